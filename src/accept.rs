@@ -48,30 +48,31 @@ pub fn start(
 ) -> io::Result<()> {
     let config = node.config.load();
     let tls_runtime = if config.uses_tls() { Some(handshakes::start(node)?) } else { None };
-    let handshaker =
-        |acceptor| tls_runtime.as_ref().map(|runtime| TlsHandshaker::new(node, runtime, acceptor));
+    let handshaker = |select_acceptor| {
+        tls_runtime.as_ref().map(|runtime| TlsHandshaker::new(node, runtime, select_acceptor))
+    };
     for listener in sockets.clients {
         accept_clients(node, shared, listener, None)?;
     }
     for listener in sockets.tls_clients {
-        accept_clients(node, shared, listener, handshaker(|credentials| Some(&credentials.clients)))?;
+        accept_clients(node, shared, listener, handshaker(|credentials| Some(&credentials.client_acceptor)))?;
     }
     for listener in sockets.http {
         accept_http(node, shared, render_metrics, listener, None)?;
     }
     for listener in sockets.tls_http {
-        let handshaker = handshaker(|credentials| Some(&credentials.clients));
+        let handshaker = handshaker(|credentials| Some(&credentials.client_acceptor));
         accept_http(node, shared, render_metrics, listener, handshaker)?;
     }
     // This `Arc` serves only as a counter (see `accept_peers`).
-    let unauthenticated = Arc::new(());
+    let handshake_counter = Arc::new(());
     for listener in sockets.peers {
         let handshaker = if config.tls_cluster {
-            handshaker(|credentials| credentials.peers.as_ref().map(|peers| &peers.accept))
+            handshaker(|credentials| credentials.peer_tls.as_ref().map(|peers| &peers.acceptor))
         } else {
             None
         };
-        accept_peers(node, listener, handshaker, Arc::clone(&unauthenticated))?;
+        accept_peers(node, listener, handshaker, Arc::clone(&handshake_counter))?;
     }
     Ok(())
 }
@@ -86,14 +87,15 @@ fn accept_clients(
 ) -> io::Result<()> {
     let (node, shared) = (Arc::clone(node), Arc::clone(shared));
     // Skip worker 0, which runs the control plane and serves no clients.
-    let mut workers = (1..node.mailboxes.len()).cycle();
+    let mut worker_indexes = (1..node.mailboxes.len()).cycle();
     let dispatch = move |node: &Arc<Node>, stream: TcpStream| {
-        let Some(worker) = workers.next() else { return };
-        let (rejection, permit) = (rejection(node, &shared, &stream), shared.clients.permits.take());
+        let Some(worker) = worker_indexes.next() else { return };
+        let (rejection_error, permit) =
+            (rejection_error(node, &shared, &stream), shared.clients.permits.acquire());
         let hand_off = hand_off_to_worker(node, worker, |worker, stream| {
             worker.clients().accept(worker, stream, permit);
         });
-        match (rejection, &handshaker) {
+        match (rejection_error, &handshaker) {
             (None, None) => hand_off(DetachedStream::Plain(stream)),
             (None, Some(handshaker)) => handshaker.handshake(stream, None, hand_off),
             (Some(text), None) => {
@@ -124,14 +126,14 @@ fn accept_http(
     handshaker: Option<TlsHandshaker>,
 ) -> io::Result<()> {
     let (node, shared, render_metrics) = (Arc::clone(node), Arc::clone(shared), Arc::clone(render_metrics));
-    let mut workers = (1..node.mailboxes.len()).cycle();
+    let mut worker_indexes = (1..node.mailboxes.len()).cycle();
     let dispatch = move |node: &Arc<Node>, stream: TcpStream| {
         // If there are too many HTTP connections, close the new one without a response. HTTP clients retry in
         // that case.
         if shared.http_permits.in_use() < files::http_connections_max(node.config.load().maxclients)
-            && let Some(worker) = workers.next()
+            && let Some(worker) = worker_indexes.next()
         {
-            let (render_metrics, permit) = (Arc::clone(&render_metrics), shared.http_permits.take());
+            let (render_metrics, permit) = (Arc::clone(&render_metrics), shared.http_permits.acquire());
             let hand_off = hand_off_to_worker(node, worker, |worker, stream| {
                 worker.clients().accept_http(worker, stream, permit, render_metrics);
             });
@@ -153,12 +155,12 @@ fn accept_peers(
     node: &Arc<Node>,
     listener: TcpListener,
     handshaker: Option<TlsHandshaker>,
-    unauthenticated: Arc<()>,
+    handshake_counter: Arc<()>,
 ) -> io::Result<()> {
     let node = Arc::clone(node);
     let dispatch = move |node: &Arc<Node>, stream| {
-        if Arc::weak_count(&unauthenticated) < PEER_HANDSHAKES_MAX {
-            let handshake_guard = Arc::downgrade(&unauthenticated);
+        if Arc::weak_count(&handshake_counter) < PEER_HANDSHAKES_MAX {
+            let handshake_guard = Arc::downgrade(&handshake_counter);
             let hand_off =
                 hand_off_to_worker(node, 0, |worker, stream| links::accept(worker, stream, handshake_guard));
             hand_off_after_tls(handshaker.as_ref(), stream, hand_off);
@@ -203,14 +205,14 @@ fn wait_until_ready(node: &Node) {
     // The maximum wait while the node has not yet checked its clock against its peers' clocks. If the node
     // can reach no peer, it gives up on that check within this time, and trusts its own clock.
     const CLOCK_WAIT_MAX: Duration = Duration::from_secs(4);
-    let started = Instant::now();
+    let started_at = Instant::now();
     while matches!(
-        health::of(node).state,
+        health::check(node).state,
         HealthState::Bootstrapping | HealthState::Starting | HealthState::Unavailable
     ) {
         let wait_max =
             if node.clock.is_trusted() || !node.is_bootstrapped() { QUORUM_WAIT_MAX } else { CLOCK_WAIT_MAX };
-        if started.elapsed() >= wait_max {
+        if started_at.elapsed() >= wait_max {
             return;
         }
         thread::sleep(Duration::from_millis(5));
@@ -233,7 +235,7 @@ fn accept_loop(
                 continue;
             }
         };
-        if node.stopping.load(Ordering::Acquire) {
+        if node.is_stopping.load(Ordering::Acquire) {
             return Ok(());
         }
         // Setting the socket options fails only if the connection is already closed. Drop such a connection.
@@ -244,14 +246,14 @@ fn accept_loop(
 }
 
 /// Returns the error with which to reject a new client, if any.
-fn rejection(node: &Node, shared: &SharedState, stream: &TcpStream) -> Option<&'static str> {
+fn rejection_error(node: &Node, shared: &SharedState, stream: &TcpStream) -> Option<&'static str> {
     let config = node.config.load();
     // `peer_addr` fails only if the client has already disconnected, so that case needs no rejection.
     let is_denied = stream.peer_addr().is_ok_and(|address| protected_mode_denies(&config, address.ip()));
     if is_denied {
         Some(PROTECTED_MODE_TEXT)
     } else if shared.clients.permits.in_use() >= config.maxclients {
-        shared.clients.rejected.fetch_add(1, Ordering::Relaxed);
+        shared.clients.rejected_count.fetch_add(1, Ordering::Relaxed);
         Some(TOO_MANY_CLIENTS_TEXT)
     } else {
         None
@@ -261,10 +263,11 @@ fn rejection(node: &Node, shared: &SharedState, stream: &TcpStream) -> Option<&'
 fn set_socket_options(node: &Node, stream: &TcpStream) -> io::Result<()> {
     stream.set_nonblocking(true)?;
     stream.set_nodelay(true)?;
-    let keepalive = node.config.load().tcp_keepalive_seconds;
-    if keepalive > 0 {
-        let probes = socket2::TcpKeepalive::new().with_time(Duration::from_secs(keepalive));
-        socket2::SockRef::from(stream).set_tcp_keepalive(&probes)?;
+    let keepalive_seconds = node.config.load().tcp_keepalive_seconds;
+    if keepalive_seconds > 0 {
+        let keepalive_options =
+            socket2::TcpKeepalive::new().with_time(Duration::from_secs(keepalive_seconds));
+        socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive_options)?;
     }
     Ok(())
 }

@@ -24,12 +24,14 @@ pub struct DescriptorBudget {
 /// [`SST_FILES_MIN`] are set aside first. Of the remainder, clients get up to `maxclients`, HTTP connections
 /// get [a quarter as many](http_connections_max) as the clients, and the store gets whatever is left, in
 /// addition to its minimum.
-pub fn divide(open_file_limit: usize, maxclients: usize) -> DescriptorBudget {
-    let free = open_file_limit.saturating_sub(RESERVED_DESCRIPTORS + SST_FILES_MIN);
-    let clients = maxclients.min(free - http_connections_max(free)).max(1);
+pub fn divide_descriptors(open_file_limit: usize, maxclients: usize) -> DescriptorBudget {
+    let unreserved_descriptors = open_file_limit.saturating_sub(RESERVED_DESCRIPTORS + SST_FILES_MIN);
+    let clients =
+        maxclients.min(unreserved_descriptors - http_connections_max(unreserved_descriptors)).max(1);
     DescriptorBudget {
         clients,
-        sst_files: SST_FILES_MIN + free.saturating_sub(clients + http_connections_max(clients)),
+        sst_files: SST_FILES_MIN
+            + unreserved_descriptors.saturating_sub(clients + http_connections_max(clients)),
     }
 }
 
@@ -40,7 +42,7 @@ pub fn http_connections_max(clients: usize) -> usize {
 }
 
 /// Raises the soft open file limit to the hard limit, and returns the limit in effect.
-pub fn raise_limit() -> usize {
+pub fn raise_open_file_limit() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // `setrlimit` fails only if a sandbox forbids the call. The old limit then remains in effect.
     let is_raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok();
@@ -54,25 +56,25 @@ mod tests {
 
     #[test]
     fn the_unreserved_descriptors_are_divided_between_clients_and_the_store() {
-        for (files, maxclients, clients, sst_files) in [
+        for (open_file_limit, maxclients, clients, sst_files) in [
             (20_000, 10_000, 10_000, 7_244),
             (1_024, 10_000, 384, 288),
             (1_024, 100, 100, 643),
             (64, 10_000, 1, 256),
         ] {
             assert_eq!(
-                divide(files, maxclients),
+                divide_descriptors(open_file_limit, maxclients),
                 DescriptorBudget { clients, sst_files },
-                "open file limit {files}, maxclients {maxclients}"
+                "open file limit {open_file_limit}, maxclients {maxclients}"
             );
         }
     }
 
     #[test]
     fn the_soft_limit_is_raised_to_the_hard_limit() {
-        let limit = raise_limit();
-        let now = getrlimit(Resource::Nofile);
-        assert_eq!(now.current, now.maximum);
+        let limit = raise_open_file_limit();
+        let limits = getrlimit(Resource::Nofile);
+        assert_eq!(limits.current, limits.maximum);
         assert!(limit >= 64);
     }
 }

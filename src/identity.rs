@@ -41,7 +41,7 @@ pub struct LocalIdentity {
     /// The latest incarnation, which identifies this process.
     incarnation: AtomicU64,
     /// Approximately when the directory was last in use before this start; zero if never.
-    last_used: Hlc,
+    last_used_at: Hlc,
 }
 
 impl LocalIdentity {
@@ -51,11 +51,11 @@ impl LocalIdentity {
     /// # Errors
     /// [`StartupError`] if the store belongs to a node other than `configured_id`, or cannot be read or
     /// written.
-    pub fn load(store: &Store, configured: Option<NodeId>) -> Result<LocalIdentity, StartupError> {
-        let node = node_id(store, configured)?;
+    pub fn load(store: &Store, configured_id: Option<NodeId>) -> Result<LocalIdentity, StartupError> {
+        let node = load_or_create_node_id(store, configured_id)?;
         let to_error = |_| corrupt_metadata(META_INCARNATION);
-        let stored = store.meta_get(META_INCARNATION)?.unwrap_or_default();
-        let mut history = IncarnationHistory::decode(&stored).map_err(to_error)?;
+        let encoded_history = store.meta_get(META_INCARNATION)?.unwrap_or_default();
+        let mut history = IncarnationHistory::decode(&encoded_history).map_err(to_error)?;
         history.record_start(rand::random());
         store.meta_put(META_INCARNATION, &history.encode())?;
         Ok(LocalIdentity {
@@ -63,7 +63,7 @@ impl LocalIdentity {
             incarnation: AtomicU64::new(history.current()),
             history: Mutex::new(history),
             advance_lock: Mutex::default(),
-            last_used: store.clock_mark(),
+            last_used_at: store.clock_mark(),
         })
     }
 
@@ -75,27 +75,41 @@ impl LocalIdentity {
 
     /// Whether the data directory has a record of `incarnation`. A number that is older than the whole
     /// recorded history counts as known, and so does 0, which means "no incarnation".
-    pub fn knows(&self, incarnation: u64) -> bool {
+    pub fn is_known_incarnation(&self, incarnation: u64) -> bool {
         self.history.lock().knows(incarnation)
     }
 
     /// Calls [`LocalIdentity::advance_past`] if the directory has no record of `reported_incarnation`, which
     /// a peer has seen for this node. A missing record means that the directory is a stale copy.
-    pub fn advance_if_stale(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
+    pub fn advance_if_stale(
+        &self,
+        store: &Store,
+        reported_incarnation: u64,
+        ring: &Ring,
+    ) -> Result<(), StorageError> {
         let _exclusive = self.advance_lock.lock();
-        if self.knows(other) { Ok(()) } else { self.advance_past(store, other, ring) }
+        if self.is_known_incarnation(reported_incarnation) {
+            Ok(())
+        } else {
+            self.advance_past(store, reported_incarnation, ring)
+        }
     }
 
     /// Moves to an incarnation above `unknown_incarnation`. The process that had that incarnation may have
     /// stored data that this directory lacks, so this node serves no replica reads until anti-entropy has
     /// completed. The exception is slots that have no other replica in `ring`, which the node keeps serving.
     /// May block on disk I/O.
-    pub fn advance_past(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
+    pub fn advance_past(
+        &self,
+        store: &Store,
+        unknown_incarnation: u64,
+        ring: &Ring,
+    ) -> Result<(), StorageError> {
         // Mark the slots as incomplete before recording the new incarnation. After a crash between the two
         // steps, the directory then still counts as stale, and both steps are repeated.
         store.mark_incomplete(&shared_slots(ring, self.node))?;
         let mut history = self.history.lock().clone();
-        history.advance_past(other, rand::random());
+        history.advance_past(unknown_incarnation, rand::random());
         store.meta_put(META_INCARNATION, &history.encode())?;
         self.incarnation.store(history.current(), Ordering::Release);
         *self.history.lock() = history;
@@ -104,7 +118,7 @@ impl LocalIdentity {
 
     /// How long the directory had been unused when this process started.
     pub fn downtime_before(&self, started_at: UnixMillis) -> Duration {
-        Duration::from_millis(started_at.0.saturating_sub(self.last_used.millis()))
+        Duration::from_millis(started_at.0.saturating_sub(self.last_used_at.millis()))
     }
 }
 
@@ -116,7 +130,7 @@ impl LocalIdentity {
 /// # Errors
 /// Fails if the store cannot be read or written. The call must then be repeated.
 pub fn detach_from_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
-    if store.meta_get(META_NODE_ID)?.is_none() || is_detached_for(store, name)? {
+    if store.meta_get(META_NODE_ID)?.is_none() || is_already_detached_for(store, name)? {
         return Ok(());
     }
     TransactionTable::clear_log(store)?;
@@ -128,7 +142,7 @@ pub fn detach_from_cluster(store: &Store, name: &str) -> Result<(), StorageError
         pass = store.expire_hints(step, Hlc(u64::MAX), HINTS_PER_STEP)?;
     }
     let clock = store.clock_mark();
-    store.mark_slots(&(0..SLOTS).map(|slot| (slot, clock)).collect::<Vec<_>>())?;
+    store.mark_for_repair(&(0..SLOTS).map(|slot| (slot, clock)).collect::<Vec<_>>())?;
     // Keep the local copy of the ACL users, so that they restrict access in the new cluster from the start,
     // even before the key that holds them has reached its new replicas.
     let users = store.meta_get(META_USERS)?;
@@ -142,8 +156,8 @@ pub fn detach_from_cluster(store: &Store, name: &str) -> Result<(), StorageError
     Ok(())
 }
 
-fn is_detached_for(store: &Store, name: &str) -> Result<bool, StorageError> {
-    Ok(store.meta_get(META_NEW_CLUSTER)?.is_some_and(|stored| stored == name.as_bytes()))
+fn is_already_detached_for(store: &Store, name: &str) -> Result<bool, StorageError> {
+    Ok(store.meta_get(META_NEW_CLUSTER)?.is_some_and(|stored_name| stored_name == name.as_bytes()))
 }
 
 /// Whether `store` holds data from a previous cluster ([`detach_from_cluster`]).
@@ -159,8 +173,8 @@ pub(crate) fn shared_slots(ring: &Ring, node: NodeId) -> SlotSet {
     shared_slots
 }
 
-fn node_id(store: &Store, configured: Option<NodeId>) -> Result<NodeId, StartupError> {
-    let stored = match store.meta_get(META_NODE_ID)? {
+fn load_or_create_node_id(store: &Store, configured_id: Option<NodeId>) -> Result<NodeId, StartupError> {
+    let stored_id = match store.meta_get(META_NODE_ID)? {
         Some(bytes) => {
             let number =
                 bytes.try_into().map(u64::from_be_bytes).map_err(|_| corrupt_metadata(META_NODE_ID))?;
@@ -168,13 +182,15 @@ fn node_id(store: &Store, configured: Option<NodeId>) -> Result<NodeId, StartupE
         }
         None => None,
     };
-    match (stored, configured) {
-        (Some(stored), Some(configured)) if stored != configured => Err(StartupError::Identity {
-            reason: format!("`node-id` is {configured}, but the data directory belongs to node {stored}"),
+    match (stored_id, configured_id) {
+        (Some(stored_id), Some(configured_id)) if stored_id != configured_id => Err(StartupError::Identity {
+            reason: format!(
+                "`node-id` is {configured_id}, but the data directory belongs to node {stored_id}"
+            ),
         }),
-        (Some(stored), _) => Ok(stored),
-        (None, configured) => {
-            let id = configured.unwrap_or_else(|| NodeId::from_random(rand::random()));
+        (Some(stored_id), _) => Ok(stored_id),
+        (None, configured_id) => {
+            let id = configured_id.unwrap_or_else(|| NodeId::from_random(rand::random()));
             store.meta_put(META_NODE_ID, &id.0.to_be_bytes())?;
             Ok(id)
         }

@@ -15,7 +15,7 @@ use tracing_subscriber::{Layer, Registry, fmt, reload};
 use crate::config::{LogFormat, LogLevel};
 
 /// The handle through which the log level is changed at run time.
-static LEVEL: OnceLock<reload::Handle<LevelFilter, Registry>> = OnceLock::new();
+static LEVEL_HANDLE: OnceLock<reload::Handle<LevelFilter, Registry>> = OnceLock::new();
 
 /// Initializes logging. A second call only changes the level.
 pub fn start(level: LogLevel, format: LogFormat) {
@@ -31,7 +31,7 @@ pub fn start(level: LogLevel, format: LogFormat) {
     };
     // `try_init` fails only if a global subscriber is already installed.
     if tracing_subscriber::registry().with(filter).with(layer).try_init().is_ok() {
-        let _ = LEVEL.set(handle);
+        let _ = LEVEL_HANDLE.set(handle);
     } else {
         set_level(level);
     }
@@ -39,7 +39,7 @@ pub fn start(level: LogLevel, format: LogFormat) {
 
 /// Changes the log level (`CONFIG SET log-level`).
 pub fn set_level(level: LogLevel) {
-    if let Some(handle) = LEVEL.get() {
+    if let Some(handle) = LEVEL_HANDLE.get() {
         // `reload` fails only if the `tracing` subscriber has been dropped.
         let _ = handle.reload(filter(level));
     }
@@ -104,8 +104,8 @@ mod tests {
     /// and exit status.
     #[test]
     fn a_panic_in_one_thread_is_logged_in_one_line_and_aborts_the_process() {
-        const CHILD: &str = "GYRE_TEST_PANIC";
-        if std::env::var_os(CHILD).is_some() {
+        const CHILD_VARIABLE: &str = "GYRE_TEST_PANIC";
+        if std::env::var_os(CHILD_VARIABLE).is_some() {
             start(LogLevel::Error, LogFormat::Text);
             abort_on_panic();
             let _ = std::thread::spawn(|| panic!("broken\ninvariant")).join();
@@ -114,7 +114,8 @@ mod tests {
         let name = std::thread::current().name().unwrap().to_owned();
         let dir = tempfile::tempdir().unwrap();
         let mut child = Command::new(std::env::current_exe().unwrap());
-        let output = child.args(["--exact", &name]).env(CHILD, "1").current_dir(dir.path()).output().unwrap();
+        let output =
+            child.args(["--exact", &name]).env(CHILD_VARIABLE, "1").current_dir(dir.path()).output().unwrap();
         let log = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.signal(), Some(signal_hook::consts::SIGABRT), "{log}");
         assert_eq!(log.lines().count(), 1, "{log}");

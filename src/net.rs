@@ -33,7 +33,7 @@ pub fn listen(
     for address in addresses.iter() {
         let listen_error =
             |source| StartupError::Listen { address: (address.ip, port).into(), setting, source };
-        match open((address.ip, port).into()) {
+        match open_listener((address.ip, port).into()) {
             Ok(listener) => listeners.push(listener),
             Err(error) if address.is_optional && error.kind() != io::ErrorKind::AddrInUse => {
                 last_skipped_error = Some(listen_error(error));
@@ -47,7 +47,7 @@ pub fn listen(
     }
 }
 
-fn open(address: SocketAddr) -> io::Result<TcpListener> {
+fn open_listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
@@ -66,9 +66,9 @@ const RETAINED_BYTES_MAX: usize = 1 << 20;
 /// Sends a buffer over the write half of a socket, without blocking. The caller owns the buffer, and this
 /// struct remembers how many of its bytes have already been sent.
 pub struct SocketSender {
-    write: StreamWriter,
-    sent: Cell<usize>,
-    closed: Cell<bool>,
+    writer: StreamWriter,
+    sent_bytes: Cell<usize>,
+    is_shut_down: Cell<bool>,
     /// Whether the socket is full and a task is waiting for it to become writable.
     pub is_blocked: Cell<bool>,
 }
@@ -77,71 +77,78 @@ pub struct SocketSender {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendProgress {
     /// Everything was sent; the buffer is empty.
-    All,
+    Complete,
     /// The socket is full; this many bytes remain.
     Remaining(usize),
 }
 
 impl SocketSender {
     /// Creates a sender that has sent nothing yet.
-    pub fn new(write: StreamWriter) -> SocketSender {
-        SocketSender { write, sent: Cell::new(0), closed: Cell::new(false), is_blocked: Cell::new(false) }
+    pub fn new(writer: StreamWriter) -> SocketSender {
+        SocketSender {
+            writer,
+            sent_bytes: Cell::new(0),
+            is_shut_down: Cell::new(false),
+            is_blocked: Cell::new(false),
+        }
     }
 
     /// Writes as much of `buffer` as possible without blocking. Between calls, the caller may append to
     /// `buffer` but must not remove bytes.
-    pub fn send(&self, out: &mut Vec<u8>) -> io::Result<SendProgress> {
-        while let Some(rest) = out.get(self.sent.get()..).filter(|rest| !rest.is_empty()) {
-            match self.write.try_write(rest) {
+    pub fn send(&self, buffer: &mut Vec<u8>) -> io::Result<SendProgress> {
+        while let Some(unsent_bytes) =
+            buffer.get(self.sent_bytes.get()..).filter(|unsent_bytes| !unsent_bytes.is_empty())
+        {
+            match self.writer.try_write(unsent_bytes) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(bytes) => self.sent.set(self.sent.get() + bytes),
+                Ok(bytes) => self.sent_bytes.set(self.sent_bytes.get() + bytes),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let remaining = rest.len();
-                    self.drop_sent(out);
+                    let remaining = unsent_bytes.len();
+                    self.discard_sent_bytes(buffer);
                     return Ok(SendProgress::Remaining(remaining));
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        self.sent.set(0);
-        if out.capacity() > RETAINED_BYTES_MAX {
-            *out = Vec::new();
+        self.sent_bytes.set(0);
+        if buffer.capacity() > RETAINED_BYTES_MAX {
+            *buffer = Vec::new();
         } else {
-            out.clear();
+            buffer.clear();
         }
-        Ok(SendProgress::All)
+        Ok(SendProgress::Complete)
     }
 
     /// Removes the already sent bytes from the front of `buffer`, once they make up at least half of it.
     /// Otherwise a buffer that is never sent completely would grow without limit.
-    fn drop_sent(&self, out: &mut Vec<u8>) {
-        if self.sent.get() * 2 >= out.len() {
-            out.drain(..self.sent.get());
-            self.sent.set(0);
+    fn discard_sent_bytes(&self, buffer: &mut Vec<u8>) {
+        if self.sent_bytes.get() * 2 >= buffer.len() {
+            buffer.drain(..self.sent_bytes.get());
+            self.sent_bytes.set(0);
         }
     }
 
     /// Number of bytes at the front of the buffer that were already sent.
-    pub fn sent(&self) -> usize {
-        self.sent.get()
+    pub fn sent_bytes(&self) -> usize {
+        self.sent_bytes.get()
     }
 
     /// Waits until the socket is writable or has failed.
     pub async fn writable(&self) -> io::Result<()> {
-        self.write.writable().await
+        self.writer.writable().await
     }
 
     /// Shuts the socket down in both directions. Unsent data is lost, and a read that is waiting on the
     /// socket returns.
     pub fn close(&self) {
-        if !self.closed.replace(true) {
-            self.write.close();
+        if !self.is_shut_down.replace(true) {
+            self.writer.close();
         }
     }
 
     /// Whether [`SocketSender::close`] was called.
     pub fn is_closed(&self) -> bool {
-        self.closed.get()
+        self.is_shut_down.get()
     }
 }

@@ -33,9 +33,9 @@ use crate::worker::{self, maintenance};
 /// The reason why a node stopped.
 enum ExitReason {
     /// The node received SIGTERM or SIGINT.
-    Stopped,
+    Signal,
     /// The node is an expired member, so it must restart in a new process, with an empty store ([`rejoin`]).
-    Rejoining,
+    MustRejoin,
 }
 
 /// Runs a node until it stops. If the node must rejoin its cluster with an empty store, re-executes the
@@ -47,8 +47,8 @@ pub fn serve(config: Config, starts_new_cluster: bool) -> Result<(), String> {
     logging::start(config.log_level, config.log_format);
     logging::abort_on_panic();
     match run(config, starts_new_cluster).map_err(|error| error.to_string())? {
-        ExitReason::Stopped => Ok(()),
-        ExitReason::Rejoining => Err(re_execute()),
+        ExitReason::Signal => Ok(()),
+        ExitReason::MustRejoin => Err(re_execute()),
     }
 }
 
@@ -68,9 +68,9 @@ fn re_execute() -> String {
 /// # Errors
 /// [`StartupError`] if the node cannot start because of its data directory, a port or its settings.
 fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, StartupError> {
-    let stop = Arc::new(AtomicBool::new(false));
+    let should_stop_maintenance = Arc::new(AtomicBool::new(false));
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT, SIGHUP])?;
-    let sst_files_max = divide_descriptors(&mut config);
+    let sst_files_max = divide_file_descriptors(&mut config);
     let sockets = ListenSockets {
         clients: net::listen(&config.bind, config.port, "port")?,
         tls_clients: net::listen(&config.bind, config.tls_port, "tls-port")?,
@@ -85,28 +85,29 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, Start
     // Worker 0 runs the control plane; the others serve clients.
     let (mailboxes, receivers): (Vec<_>, Vec<_>) = (0..=config.workers).map(|_| mailbox()).unzip();
     let node = Arc::new(Node::new(config, store, mailboxes)?);
-    let shared = Arc::new(SharedState::new(node.mailboxes.len(), node.config.load().request_bytes_max()));
+    let shared = Arc::new(SharedState::new(node.mailboxes.len(), node.config.load().request_budget_bytes()));
     acl::refresh::load_persisted(&node, &shared.users)?;
     banner::log(&node);
-    let mut threads = Vec::new();
-    for (index, tasks) in receivers.into_iter().enumerate() {
+    let mut worker_threads = Vec::new();
+    for (index, mailbox_receiver) in receivers.into_iter().enumerate() {
         let (node, shared) = (Arc::clone(&node), Arc::clone(&shared));
         let (name, on_start): (_, fn(&_)) = match index {
             0 => ("gyre-control".into(), control::start),
             _ => (format!("gyre-worker-{index}"), |_| ()),
         };
-        let work = move || worker::start(index, node, Connections::new(index, shared), tasks, on_start);
-        threads.push(spawn(name, work)?);
+        let work =
+            move || worker::start(index, node, Connections::new(index, shared), mailbox_receiver, on_start);
+        worker_threads.push(spawn(name, work)?);
     }
     let render_metrics: MetricsRenderer = {
         let (node, shared) = (Arc::clone(&node), Arc::clone(&shared));
-        Arc::new(move || gauges::exposition(&node, &shared))
+        Arc::new(move || gauges::render_metrics(&node, &shared))
     };
     accept::start(&node, &shared, sockets, &render_metrics)?;
-    let maintenance = {
-        let (node, stop) = (Arc::clone(&node), Arc::clone(&stop));
+    let maintenance_thread = {
+        let (node, should_stop_maintenance) = (Arc::clone(&node), Arc::clone(&should_stop_maintenance));
         spawn("gyre-sync".into(), move || {
-            maintenance::run(&node, &stop);
+            maintenance::run(&node, &should_stop_maintenance);
             Ok(())
         })?
     };
@@ -127,21 +128,21 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, Start
         // SIGHUP only means that the terminal that started the node was closed.
         tracing::info!("ignoring SIGHUP");
     }
-    node.stopping.store(true, Ordering::Release);
+    node.is_stopping.store(true, Ordering::Release);
     // Wake the control plane now, so that it sees `is_stopping` and announces the shutdown to the peers. The
     // peers then send this node no new requests. Requests that the node has already received are still
     // answered.
     node.notify_control(ControlInput::Tick);
-    let control = threads.remove(0);
+    let control_thread = worker_threads.remove(0);
     (1..node.mailboxes.len()).for_each(|index| node.on_worker(index, |worker| worker.request_stop()));
-    join(threads);
+    join(worker_threads);
     node.on_worker(0, |worker| worker.request_stop());
-    join(vec![control]);
-    stop.store(true, Ordering::Release);
-    maintenance.thread().unpark();
-    join(vec![maintenance]);
-    if node.rejoining.load(Ordering::Acquire) {
-        return Ok(ExitReason::Rejoining);
+    join(vec![control_thread]);
+    should_stop_maintenance.store(true, Ordering::Release);
+    maintenance_thread.thread().unpark();
+    join(vec![maintenance_thread]);
+    if node.must_rejoin.load(Ordering::Acquire) {
+        return Ok(ExitReason::MustRejoin);
     }
     match node.store.sync() {
         Ok(()) => tracing::info!("stopped; all acknowledged writes are on disk"),
@@ -153,7 +154,7 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, Start
     if let Some(reason) = node.fatal_error.get() {
         return Err(StartupError::Fatal { reason: reason.clone() });
     }
-    Ok(ExitReason::Stopped)
+    Ok(ExitReason::Signal)
 }
 
 /// Binds `http-port`. If the operator has set the port, it is bound on the same addresses as the client port.
@@ -172,9 +173,9 @@ fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartupError> {
 /// Divides the process's limit on open files between client connections and RocksDB's SST files, and lowers
 /// `maxclients` if the limit does not allow that many connections. Returns the number of SST files that the
 /// store may keep open.
-fn divide_descriptors(config: &mut Config) -> usize {
-    let files = files::raise_limit();
-    let files::DescriptorBudget { clients, sst_files } = files::divide(files, config.maxclients);
+fn divide_file_descriptors(config: &mut Config) -> usize {
+    let files = files::raise_open_file_limit();
+    let files::DescriptorBudget { clients, sst_files } = files::divide_descriptors(files, config.maxclients);
     if clients < config.maxclients {
         tracing::warn!(
             "Current maximum open files is {files}. maxclients has been reduced from {} to {clients} to compensate for \
@@ -183,7 +184,7 @@ fn divide_descriptors(config: &mut Config) -> usize {
         );
         config.maxclients = clients;
     }
-    config.maxclients_limit = files::divide(files, usize::MAX).clients;
+    config.maxclients_limit = files::divide_descriptors(files, usize::MAX).clients;
     sst_files
 }
 
@@ -195,7 +196,7 @@ fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, StartupErr
         block_cache_bytes: config.block_cache_size,
         row_cache_bytes: config.row_cache_size,
         hint_bytes_max: config.max_hint_bytes as u64,
-        ..StoreOptions::new(config.dir.join(rejoin::STORE))
+        ..StoreOptions::new(config.dir.join(rejoin::STORE_DIR))
     };
     // Create the data directory so that only its owner can access it. If the directory already exists, its
     // permissions are not changed.
@@ -204,15 +205,15 @@ fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, StartupErr
         .mode(0o700)
         .create(&config.dir)
         .map_err(|source| StartupError::Directory { dir: config.dir.clone(), source })?;
-    let rejoin = rejoin::prepare(&config.dir)?;
+    let pending_rejoin = rejoin::prepare(&config.dir)?;
     let store = Store::open(&options).map_err(|error| match error {
         StorageError::Corrupt { .. } => StartupError::Corrupt { dir: config.dir.clone(), reason: error },
         error => error.into(),
     })?;
     backup::remove_checkpoints(&config.dir);
     store.maintain(config.disk_reserve as u64);
-    if let Some(rejoin) = rejoin {
-        rejoin.finish(&store, &config.dir)?;
+    if let Some(pending_rejoin) = pending_rejoin {
+        pending_rejoin.finish(&store, &config.dir)?;
     }
     Ok(store)
 }

@@ -29,18 +29,18 @@ pub struct TlsState(ArcSwapOption<TlsCredentials>);
 /// The TLS configurations built from one version of the files.
 pub struct TlsCredentials {
     /// The acceptor for RESP and HTTP clients.
-    pub clients: TlsAcceptor,
+    pub client_acceptor: TlsAcceptor,
     /// The configuration of peer connections, if they use TLS.
-    pub peers: Option<PeerTls>,
+    pub peer_tls: Option<PeerTls>,
     /// The modification times and sizes that the files had when they were read.
-    pub files: TlsFileState,
+    pub file_state: TlsFileState,
 }
 
 /// The TLS configurations for accepting and for dialing peer connections. Each side verifies the other's
 /// certificate.
 pub struct PeerTls {
-    pub accept: TlsAcceptor,
-    pub dial: TlsConnector,
+    pub acceptor: TlsAcceptor,
+    pub connector: TlsConnector,
 }
 
 /// Paths, modification times and sizes of the TLS files, for change detection.
@@ -95,57 +95,63 @@ impl TlsCredentials {
         if !config.uses_tls() {
             return Ok(None);
         }
-        let files = TlsFileState::of(config);
-        let certificates = certificates("tls-cert-file", &config.tls_cert_file)?;
+        let file_state = TlsFileState::of(config);
+        let certificates = read_certificates("tls-cert-file", &config.tls_cert_file)?;
         let key = PrivateKeyDer::from_pem_file(&config.tls_key_file)
             .map_err(|source| file_error("tls-key-file", &config.tls_key_file, source))?;
-        let trusted = ("tls-ca-cert-file", config.tls_ca_cert_file.as_path());
-        let clients = match config.tls_auth_clients {
+        let trusted_ca = ("tls-ca-cert-file", config.tls_ca_cert_file.as_path());
+        let client_cert_verifier = match config.tls_auth_clients {
             TlsClientAuth::No => WebPkiClientVerifier::no_client_auth(),
             // If no client port uses TLS, only peer connections do, so no CA for client certificates is
             // required.
             _ if config.tls_port == 0 && config.tls_http_port == 0 => WebPkiClientVerifier::no_client_auth(),
-            mode => client_verifier(trusted, mode == TlsClientAuth::Optional)?,
+            mode => client_verifier(trusted_ca, mode == TlsClientAuth::Optional)?,
         };
-        let accept = |verifier: Arc<dyn ClientCertVerifier>| -> Result<TlsAcceptor, TlsError> {
+        let build_acceptor = |verifier: Arc<dyn ClientCertVerifier>| -> Result<TlsAcceptor, TlsError> {
             let builder = ServerConfig::builder_with_provider(crypto_provider());
             let builder = builder.with_safe_default_protocol_versions()?.with_client_cert_verifier(verifier);
             let config = builder.with_single_cert(certificates.clone(), key.clone_key())?;
             Ok(TlsAcceptor::from(Arc::new(config)))
         };
-        let peers = if config.tls_cluster {
+        let peer_tls = if config.tls_cluster {
             let cluster_ca = ("tls-cluster-ca-cert-file", config.tls_cluster_ca_cert_file.as_path());
-            let trusted = if config.has_cluster_ca() { cluster_ca } else { trusted };
+            let trusted_ca = if config.has_cluster_ca() { cluster_ca } else { trusted_ca };
             let builder = ClientConfig::builder_with_provider(crypto_provider())
                 .with_safe_default_protocol_versions()?
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyHostNameVerifier(server_verifier(trusted)?)));
-            let dial = builder.with_client_auth_cert(certificates.clone(), key.clone_key())?;
+                .with_custom_certificate_verifier(Arc::new(AnyHostNameVerifier(server_verifier(
+                    trusted_ca,
+                )?)));
+            let dial_config = builder.with_client_auth_cert(certificates.clone(), key.clone_key())?;
             Some(PeerTls {
-                accept: accept(client_verifier(trusted, false)?)?,
-                dial: TlsConnector::from(Arc::new(dial)),
+                acceptor: build_acceptor(client_verifier(trusted_ca, false)?)?,
+                connector: TlsConnector::from(Arc::new(dial_config)),
             })
         } else {
             None
         };
-        Ok(Some(TlsCredentials { clients: accept(clients)?, peers, files }))
+        Ok(Some(TlsCredentials {
+            client_acceptor: build_acceptor(client_cert_verifier)?,
+            peer_tls,
+            file_state,
+        }))
     }
 }
 
 impl TlsFileState {
     /// The current state of the files that `config` names.
     pub fn of(config: &Config) -> TlsFileState {
-        let names = [
+        let paths = [
             &config.tls_cert_file,
             &config.tls_key_file,
             &config.tls_ca_cert_file,
             &config.tls_cluster_ca_cert_file,
         ];
         let state = |path: &Path| {
-            let found = fs::metadata(path).ok()?;
-            Some((found.modified().ok()?, found.len()))
+            let metadata = fs::metadata(path).ok()?;
+            Some((metadata.modified().ok()?, metadata.len()))
         };
-        TlsFileState(names.into_iter().map(|path| (path.clone(), state(path))).collect())
+        TlsFileState(paths.into_iter().map(|path| (path.clone(), state(path))).collect())
     }
 }
 
@@ -173,9 +179,10 @@ fn file_error(setting: &'static str, path: &Path, source: pem::Error) -> TlsErro
     TlsError::File { setting, path: path.into(), source }
 }
 
-fn certificates(setting: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let read = CertificateDer::pem_file_iter(path).and_then(|found| found.collect::<Result<Vec<_>, _>>());
-    read.map_err(|source| file_error(setting, path, source))
+fn read_certificates(setting: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let result =
+        CertificateDer::pem_file_iter(path).and_then(|entries| entries.collect::<Result<Vec<_>, _>>());
+    result.map_err(|source| file_error(setting, path, source))
 }
 
 /// The name of a setting that specifies a CA file, and the path of that file.
@@ -183,7 +190,7 @@ type CaFile<'a> = (&'static str, &'a Path);
 
 fn root_certificates((setting, path): CaFile<'_>) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(setting, path)? {
+    for certificate in read_certificates(setting, path)? {
         roots.add(certificate).map_err(|source| TlsError::InvalidCa {
             setting,
             path: path.into(),
@@ -193,16 +200,20 @@ fn root_certificates((setting, path): CaFile<'_>) -> Result<Arc<RootCertStore>, 
     Ok(Arc::new(roots))
 }
 
-fn client_verifier(trusted: CaFile<'_>, is_optional: bool) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let builder = WebPkiClientVerifier::builder_with_provider(root_certificates(trusted)?, crypto_provider());
+fn client_verifier(
+    trusted_ca: CaFile<'_>,
+    is_optional: bool,
+) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    let builder =
+        WebPkiClientVerifier::builder_with_provider(root_certificates(trusted_ca)?, crypto_provider());
     let builder = if is_optional { builder.allow_unauthenticated() } else { builder };
-    builder.build().map_err(|source| empty_ca_error(trusted, source))
+    builder.build().map_err(|source| empty_ca_error(trusted_ca, source))
 }
 
-fn server_verifier(trusted: CaFile<'_>) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
-    WebPkiServerVerifier::builder_with_provider(root_certificates(trusted)?, crypto_provider())
+fn server_verifier(trusted_ca: CaFile<'_>) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
+    WebPkiServerVerifier::builder_with_provider(root_certificates(trusted_ca)?, crypto_provider())
         .build()
-        .map_err(|source| empty_ca_error(trusted, source))
+        .map_err(|source| empty_ca_error(trusted_ca, source))
 }
 
 fn empty_ca_error((setting, path): CaFile<'_>, source: VerifierBuilderError) -> TlsError {

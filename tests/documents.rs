@@ -30,7 +30,7 @@ const CRATES: &[&str] = &["gyre_cluster", "gyre_protocol", "gyre_simulation", "g
 #[test]
 fn links_are_not_broken() {
     let mut broken = Vec::new();
-    for page in files(&root(), "md") {
+    for page in files_with_extension(&root(), "md") {
         let text = fs::read_to_string(&page).unwrap();
         for link in links(&text) {
             if !link_target_exists(&page, link) {
@@ -49,7 +49,7 @@ fn the_book_is_complete_and_self_contained() {
     let book = root().join("docs").canonicalize().unwrap();
     let summary = fs::read_to_string(book.join("SUMMARY.md")).unwrap();
     let chapters: Vec<PathBuf> = links(&summary).map(|link| book.join(link)).collect();
-    for page in files(&book, "md") {
+    for page in files_with_extension(&book, "md") {
         let is_listed = page.ends_with("SUMMARY.md") || chapters.contains(&page);
         assert!(is_listed, "{} is missing from docs/SUMMARY.md", page.display());
         let text = fs::read_to_string(&page).unwrap();
@@ -65,7 +65,7 @@ fn the_book_is_complete_and_self_contained() {
 #[test]
 fn referenced_source_paths_exist() {
     let mut missing = Vec::new();
-    for page in files(&root(), "md") {
+    for page in files_with_extension(&root(), "md") {
         let text = fs::read_to_string(&page).unwrap();
         let is_missing = |source_path: &&str| {
             let path = root().join(source_path);
@@ -82,13 +82,16 @@ fn referenced_source_paths_exist() {
 
 #[test]
 fn referenced_metrics_are_exported() {
-    let sources: String =
-        files(&root().join("src"), "rs").iter().map(|file| fs::read_to_string(file).unwrap()).collect();
+    let sources: String = files_with_extension(&root().join("src"), "rs")
+        .iter()
+        .map(|file| fs::read_to_string(file).unwrap())
+        .collect();
     let mut unknown = Vec::new();
-    for page in files(&root(), "md") {
+    for page in files_with_extension(&root(), "md") {
         let text = fs::read_to_string(&page).unwrap();
         let is_unknown = |name: &&str| !CRATES.contains(name) && !sources.contains(&format!("\"{name}\""));
-        unknown.extend(metrics(&text).filter(is_unknown).map(|name| format!("{}: {name}", page.display())));
+        unknown
+            .extend(metric_names(&text).filter(is_unknown).map(|name| format!("{}: {name}", page.display())));
     }
     assert!(unknown.is_empty(), "\n{}", unknown.join("\n"));
 }
@@ -101,7 +104,7 @@ fn link_target_exists(page: &Path, link: &str) -> bool {
     }
     let (file, heading) = link.split_once('#').unwrap_or((link, ""));
     let file = if file.is_empty() { page.to_path_buf() } else { page.parent().unwrap().join(file) };
-    let has_heading = || headings(&fs::read_to_string(&file).unwrap()).any(|name| name == heading);
+    let has_heading = || heading_anchors(&fs::read_to_string(&file).unwrap()).any(|name| name == heading);
     file.exists() && (heading.is_empty() || has_heading())
 }
 
@@ -112,7 +115,7 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
 
 /// The anchors of the headings in `text`. An anchor is the heading in lowercase, without punctuation, and
 /// with dashes for spaces.
-fn headings(text: &str) -> impl Iterator<Item = String> {
+fn heading_anchors(text: &str) -> impl Iterator<Item = String> {
     let is_anchor_char = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
     text.lines().filter(|line| line.starts_with('#')).map(move |line| {
         let title = line.trim_start_matches('#').trim().to_lowercase();
@@ -133,18 +136,18 @@ fn source_paths(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The metric names in `text`.
-fn metrics(text: &str) -> impl Iterator<Item = &str> {
+fn metric_names(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with("gyre_"))
 }
 
 /// All files in `dir` and its subdirectories whose names end in `extension`.
-fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+fn files_with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if path.is_dir() && !name.starts_with('.') && !SKIPPED_DIRECTORIES.contains(&name.as_str()) {
-            found.extend(files(&path, extension));
+            found.extend(files_with_extension(&path, extension));
         } else if path.extension().is_some_and(|actual| actual == extension) {
             found.push(path);
         }
@@ -173,8 +176,8 @@ fn missing_references_are_detected() {
     );
     let text = "# A `b`: c, d\n[x](y.md#z) and [u](v), `gyre_peer_up`.";
     assert_eq!(links(text).collect::<Vec<_>>(), ["y.md#z", "v"]);
-    assert_eq!(headings(text).collect::<Vec<_>>(), ["a-b-c-d"]);
-    assert_eq!(metrics(text).collect::<Vec<_>>(), ["gyre_peer_up"]);
+    assert_eq!(heading_anchors(text).collect::<Vec<_>>(), ["a-b-c-d"]);
+    assert_eq!(metric_names(text).collect::<Vec<_>>(), ["gyre_peer_up"]);
     let text = "`src/a.rs`\n```\nsrc/b\n```\n`src/c d`, `srcs/e`, `cluster/f/`";
     assert_eq!(source_paths(text).collect::<Vec<_>>(), ["src/a.rs", "cluster/f/"]);
 }

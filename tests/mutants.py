@@ -25,10 +25,10 @@ BUGS = {
     ("storage", "elements superseded"): [
         ("an element that arrives after a newer SET or DEL is kept", "storage/src/elements.rs", "if version <= self.base {", "if false {"),
         ("the compaction filter drops a collection's newest metadata row", "storage/src/superseded.rs", "bytes()));\n                false", "bytes()));\n true"),
-        ("a deletion also removes newer elements", "storage/src/elements.rs", "if self.newest <= base {", "if true {"),
-        ("an old score stays in the score index", "storage/src/elements.rs", "by_score.remove(&ScoredMember(previous));", ""),
+        ("a deletion also removes newer elements", "storage/src/elements.rs", "if self.newest_version <= base {", "if true {"),
+        ("an old score stays in the score index", "storage/src/elements.rs", "by_score.remove(&ScoredMember(removed_element));", ""),
         ("the summary of a large collection counts superseded elements", "storage/src/read/large.rs", "if key.version <= self.base || ", "if "),
-        ("tombstone GC leaves older rows behind", "storage/src/store/purge.rs", "is_older\n                || deleted", "deleted"),
+        ("tombstone GC leaves older rows behind", "storage/src/store/purge.rs", "is_older_row_of_deleted_element\n                || deleted", "deleted"),
         ("the trim watermark of a stream is too high", "storage/src/elements/stream_trim.rs", "|id| id.raw <= up_to).collect", "|_| false).collect"),
     ],
     ("collections", "write_set::tests::a_pushed_element stream::tests::each"): [
@@ -39,7 +39,7 @@ BUGS = {
         ("an intent is not persisted", "cluster/src/coordinator/transaction/participant.rs", "_ => Steps { logs_intent, logs_record, applies_rows },", "_ => Steps { logs_intent: false, logs_record, applies_rows },"),
         ("transaction recovery ignores earlier votes", "cluster/src/transaction/paxos.rs", "self.highest_vote.map_or(Decision::Abort, |vote| vote.decision)", "Decision::Abort"),
         ("a transaction is validated without comparing digests", "cluster/src/transaction/intent.rs", " && record.digest() == self.read_digest", ""),
-        ("a younger transaction waits for an older one", "cluster/src/coordinator/locks.rs", "WaitPolicy::LowerPriority => others.all(|other| other >= rank)", "WaitPolicy::LowerPriority => true"),
+        ("a younger transaction waits for an older one", "cluster/src/coordinator/locks.rs", "WaitPolicy::LowerPriority => ranks_ahead.all(|other_rank| other_rank >= rank)", "WaitPolicy::LowerPriority => true"),
     ],
 }  # fmt: skip
 

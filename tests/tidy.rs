@@ -104,11 +104,11 @@ const ACYCLIC_CRATES: &[&str] = &["cluster/src", "protocol/src", "src"];
 
 #[test]
 fn server_modules_follow_the_dependency_order() {
-    let row = |module: &str| ORDER.iter().position(|row| row.contains(&module));
+    let layer = |module: &str| ORDER.iter().position(|layer| layer.contains(&module));
     let mut violations = Vec::new();
     for Dependency { dependent, module, location } in module_dependencies("src") {
-        match (row(&dependent), row(&module)) {
-            (Some(own_row), Some(dependency_row)) if dependency_row <= own_row => {}
+        match (layer(&dependent), layer(&module)) {
+            (Some(own_layer), Some(dependency_layer)) if dependency_layer <= own_layer => {}
             (Some(_), Some(_)) => violations.push(format!(
                 "{location}: {dependent} depends on {module}, which is later in ORDER: move the shared code to an earlier module, or pass it as a value"
             )),
@@ -121,7 +121,7 @@ fn server_modules_follow_the_dependency_order() {
 #[test]
 fn modules_have_no_dependency_cycles() {
     for source in ACYCLIC_CRATES {
-        let cycle = cycles(module_dependencies(source));
+        let cycle = cyclic_dependencies(module_dependencies(source));
         let lines: Vec<String> = cycle
             .iter()
             .map(|Dependency { dependent, module, location }| {
@@ -135,16 +135,17 @@ fn modules_have_no_dependency_cycles() {
 #[test]
 fn cores_are_pure() {
     let mut violations = Vec::new();
-    for file in CORES.iter().flat_map(|core| rust_files(&root().join(core))) {
-        let name = relative(&file);
+    for file in CORES.iter().flat_map(|core| rust_files(&checkout_root().join(core))) {
+        let name = relative_path(&file);
         if SHELLS_IN_CORES.iter().any(|shell| name == *shell || name.starts_with(&format!("{shell}/")))
             || is_test_file(&file)
         {
             continue;
         }
         let code = without_tests(&without_comments_and_strings(&fs::read_to_string(&file).unwrap()));
-        violations
-            .extend(impurities(&code).into_iter().map(|(line, message)| format!("{name}:{line}: {message}")));
+        violations.extend(
+            purity_violations(&code).into_iter().map(|(line, message)| format!("{name}:{line}: {message}")),
+        );
     }
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
@@ -152,7 +153,7 @@ fn cores_are_pure() {
 #[test]
 fn no_crate_has_a_forbidden_dependency() {
     for (crate_dir, forbidden) in FORBIDDEN_DEPENDENCIES {
-        let manifest = fs::read_to_string(root().join(crate_dir).join("Cargo.toml")).unwrap();
+        let manifest = fs::read_to_string(checkout_root().join(crate_dir).join("Cargo.toml")).unwrap();
         let dependencies = manifest.split("[dev-dependencies]").next().unwrap();
         for name in *forbidden {
             let violation = dependencies.lines().position(|line| line.starts_with(name));
@@ -168,10 +169,10 @@ fn no_crate_has_a_forbidden_dependency() {
 #[test]
 fn every_file_is_at_most_600_lines_long_and_has_a_module_doc_and_no_to_do_markers() {
     let mut violations = Vec::new();
-    for file in SOURCES.iter().flat_map(|dir| rust_files(&root().join(dir))) {
-        let name = relative(&file);
+    for file in SOURCES.iter().flat_map(|dir| rust_files(&checkout_root().join(dir))) {
+        let name = relative_path(&file);
         let text = fs::read_to_string(&file).unwrap();
-        let may_be_long = LONG_FILES.iter().any(|(long, _)| *long == name);
+        let may_be_long = LONG_FILES.iter().any(|(long_file, _)| *long_file == name);
         violations.extend(
             file_violations(&text, may_be_long)
                 .into_iter()
@@ -184,11 +185,14 @@ fn every_file_is_at_most_600_lines_long_and_has_a_module_doc_and_no_to_do_marker
 #[test]
 fn the_listed_exceptions_to_the_rules_are_still_needed() {
     for (name, reason) in LONG_FILES {
-        let lines = fs::read_to_string(root().join(name)).unwrap_or_default().lines().count();
+        let lines = fs::read_to_string(checkout_root().join(name)).unwrap_or_default().lines().count();
         assert!(lines > LINES_MAX, "{name} has {lines} lines: remove it from LONG_FILES ({reason})");
     }
     for shell in SHELLS_IN_CORES {
-        assert!(root().join(shell).exists(), "{shell} does not exist: remove it from SHELLS_IN_CORES");
+        assert!(
+            checkout_root().join(shell).exists(),
+            "{shell} does not exist: remove it from SHELLS_IN_CORES"
+        );
     }
 }
 
@@ -205,53 +209,53 @@ struct Dependency {
 /// The dependencies between the modules under `source`. Tests are exempt.
 fn module_dependencies(source: &str) -> Vec<Dependency> {
     let files: Vec<PathBuf> =
-        rust_files(&root().join(source)).into_iter().filter(|file| !is_test_file(file)).collect();
+        rust_files(&checkout_root().join(source)).into_iter().filter(|file| !is_test_file(file)).collect();
     let module_of = |file: &Path| {
-        let path = file.strip_prefix(root().join(source)).unwrap().display().to_string();
+        let path = file.strip_prefix(checkout_root().join(source)).unwrap().display().to_string();
         path.split(['/', '.']).next().unwrap().to_string()
     };
     let modules: BTreeSet<String> = files.iter().map(|file| module_of(file)).collect();
-    let mut all = Vec::new();
+    let mut dependencies = Vec::new();
     for file in files.iter().filter(|file| !file.ends_with("lib.rs") && !file.ends_with("main.rs")) {
         let (dependent, code) = (module_of(file), fs::read_to_string(file).unwrap());
         for (line, module) in crate_references(&without_tests(&without_comments_and_strings(&code))) {
             if module != dependent && modules.contains(&module) {
-                all.push(Dependency {
+                dependencies.push(Dependency {
                     dependent: dependent.clone(),
                     module,
-                    location: format!("{}:{line}", relative(file)),
+                    location: format!("{}:{line}", relative_path(file)),
                 });
             }
         }
     }
-    all
+    dependencies
 }
 
 /// The names that `code` references as `crate::name`, with their line numbers.
 fn crate_references(code: &str) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
+    let mut references = Vec::new();
     for (line, text) in code.lines().enumerate() {
         for path in tokens(text).windows(3) {
             if let [start, separator, name] = path
                 && start == "crate"
                 && separator == "::"
             {
-                found.push((line + 1, name.clone()));
+                references.push((line + 1, name.clone()));
             }
         }
     }
-    found
+    references
 }
 
 /// The dependencies that are part of a cycle or lead to one. They are found by repeatedly removing every
 /// dependency on a module that has no remaining dependencies itself.
-fn cycles(mut remaining: Vec<Dependency>) -> Vec<Dependency> {
+fn cyclic_dependencies(mut remaining: Vec<Dependency>) -> Vec<Dependency> {
     loop {
-        let before = remaining.len();
+        let count_before = remaining.len();
         let dependents: BTreeSet<String> =
             remaining.iter().map(|dependency| dependency.dependent.clone()).collect();
         remaining.retain(|dependency| dependents.contains(&dependency.module));
-        if remaining.len() == before {
+        if remaining.len() == count_before {
             return remaining;
         }
     }
@@ -259,59 +263,59 @@ fn cycles(mut remaining: Vec<Dependency>) -> Vec<Dependency> {
 
 /// The places where `code` breaks the rule that cores are pure, each as a line number and a message.
 /// Comments, strings and tests must already be removed from `code`.
-fn impurities(code: &str) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
+fn purity_violations(code: &str) -> Vec<(usize, String)> {
+    let mut violations = Vec::new();
     for (line, text) in code.lines().enumerate() {
         let tokens = tokens(text);
-        for (at, token) in tokens.iter().enumerate() {
-            let is_path = tokens.get(at + 1).is_some_and(|next| next == "::");
-            let is_in_std = at >= 2 && tokens[at - 1] == "::" && tokens[at - 2] == "std";
+        for (index, token) in tokens.iter().enumerate() {
+            let is_path = tokens.get(index + 1).is_some_and(|next| next == "::");
+            let is_in_std = index >= 2 && tokens[index - 1] == "::" && tokens[index - 2] == "std";
             let name = FORBIDDEN_NAMES.iter().find(|(name, _)| name == token);
             let module = FORBIDDEN_MODULES.iter().find(|(name, _)| name == token && (is_path || is_in_std));
             if let Some((name, reason)) = name.or(module) {
-                found.push((line + 1, format!("{name}: {reason}")));
+                violations.push((line + 1, format!("{name}: {reason}")));
             }
         }
     }
-    found
+    violations
 }
 
 /// The violations of the rules that apply to every file, each as a line number and a message.
 fn file_violations(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     if !text.starts_with("//!") {
-        found.push((1, "no module doc (//!) at the top".to_string()));
+        violations.push((1, "no module doc (//!) at the top".to_string()));
     }
     let lines = text.lines().count();
     if lines > LINES_MAX && !may_be_long {
-        found.push((lines, format!("{lines} lines, more than {LINES_MAX}: split the file")));
+        violations.push((lines, format!("{lines} lines, more than {LINES_MAX}: split the file")));
     }
     // Each marker is split in two, so that this file does not match its own rule.
     let work_markers =
         [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("unimplemented", "!("), concat!("todo", "!(")];
     for (line, text) in text.lines().enumerate() {
         if let Some(token) = work_markers.iter().find(|token| text.contains(**token)) {
-            found.push((line + 1, format!("{token}: finish the work, or file an issue")));
+            violations.push((line + 1, format!("{token}: finish the work, or file an issue")));
         }
     }
-    found
+    violations
 }
 
 /// The identifiers and `::` separators in `line`, in order.
 fn tokens(line: &str) -> Vec<String> {
     let mut tokens: Vec<String> = Vec::new();
-    let mut rest = line;
-    while let Some(first) = rest.chars().next() {
+    let mut remaining = line;
+    while let Some(first) = remaining.chars().next() {
         let length = if first.is_alphanumeric() || first == '_' {
-            rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len())
-        } else if rest.starts_with("::") {
+            remaining.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(remaining.len())
+        } else if remaining.starts_with("::") {
             2
         } else {
-            rest = &rest[first.len_utf8()..];
+            remaining = &remaining[first.len_utf8()..];
             continue;
         };
-        tokens.push(rest[..length].to_string());
-        rest = &rest[length..];
+        tokens.push(remaining[..length].to_string());
+        remaining = &remaining[length..];
     }
     tokens
 }
@@ -321,96 +325,97 @@ fn tokens(line: &str) -> Vec<String> {
 fn without_comments_and_strings(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
-    let mut at = 0;
-    while at < chars.len() {
-        let end = match chars[at] {
-            '/' if chars.get(at + 1) == Some(&'/') => line_end(&chars, at),
-            '/' if chars.get(at + 1) == Some(&'*') => block_comment_end(&chars, at),
-            '"' => string_end(&chars, at + 1),
-            'r' if is_raw_string(&chars, at) => raw_string_end(&chars, at),
-            '\'' => char_literal_end(&chars, at).unwrap_or(at),
-            _ => at,
+    let mut index = 0;
+    while index < chars.len() {
+        let end = match chars[index] {
+            '/' if chars.get(index + 1) == Some(&'/') => line_end(&chars, index),
+            '/' if chars.get(index + 1) == Some(&'*') => block_comment_end(&chars, index),
+            '"' => string_end(&chars, index + 1),
+            'r' if is_raw_string(&chars, index) => raw_string_end(&chars, index),
+            '\'' => char_literal_end(&chars, index).unwrap_or(index),
+            _ => index,
         };
-        if end == at {
-            out.push(chars[at]);
-            at += 1;
+        if end == index {
+            out.push(chars[index]);
+            index += 1;
         } else {
-            out.extend(chars[at..end].iter().map(|c| if *c == '\n' { '\n' } else { ' ' }));
-            at = end;
+            out.extend(chars[index..end].iter().map(|c| if *c == '\n' { '\n' } else { ' ' }));
+            index = end;
         }
     }
     out
 }
 
 fn line_end(chars: &[char], from: usize) -> usize {
-    (from..chars.len()).find(|at| chars[*at] == '\n').unwrap_or(chars.len())
+    (from..chars.len()).find(|index| chars[*index] == '\n').unwrap_or(chars.len())
 }
 
 fn block_comment_end(chars: &[char], from: usize) -> usize {
     (from + 2..chars.len())
-        .find(|at| chars[at - 1] == '*' && chars[*at] == '/')
-        .map_or(chars.len(), |at| at + 1)
+        .find(|index| chars[index - 1] == '*' && chars[*index] == '/')
+        .map_or(chars.len(), |index| index + 1)
 }
 
 /// The end of the string literal whose contents start at `from`.
 fn string_end(chars: &[char], from: usize) -> usize {
-    let mut at = from;
-    while at < chars.len() && chars[at] != '"' {
-        at += if chars[at] == '\\' { 2 } else { 1 };
+    let mut index = from;
+    while index < chars.len() && chars[index] != '"' {
+        index += if chars[index] == '\\' { 2 } else { 1 };
     }
-    (at + 1).min(chars.len())
+    (index + 1).min(chars.len())
 }
 
-fn is_raw_string(chars: &[char], at: usize) -> bool {
-    let continues_a_name =
-        at > 0 && (chars[at - 1].is_alphanumeric() && chars[at - 1] != 'b' || chars[at - 1] == '_');
-    let after_hashes = chars[at + 1..].iter().find(|c| **c != '#');
+fn is_raw_string(chars: &[char], index: usize) -> bool {
+    let continues_a_name = index > 0
+        && (chars[index - 1].is_alphanumeric() && chars[index - 1] != 'b' || chars[index - 1] == '_');
+    let after_hashes = chars[index + 1..].iter().find(|c| **c != '#');
     !continues_a_name && after_hashes == Some(&'"')
 }
 
 fn raw_string_end(chars: &[char], from: usize) -> usize {
     let hashes = chars[from + 1..].iter().take_while(|c| **c == '#').count();
-    let is_end = |at: &usize| {
-        chars[*at] == '"' && chars[at + 1..].iter().take(hashes).filter(|c| **c == '#').count() == hashes
+    let is_end = |index: &usize| {
+        chars[*index] == '"'
+            && chars[index + 1..].iter().take(hashes).filter(|c| **c == '#').count() == hashes
     };
-    (from + hashes + 2..chars.len()).find(is_end).map_or(chars.len(), |at| at + 1 + hashes)
+    (from + hashes + 2..chars.len()).find(is_end).map_or(chars.len(), |index| index + 1 + hashes)
 }
 
 /// The end of the character literal that starts at `at`, or `None` if the quote there starts a lifetime.
-fn char_literal_end(chars: &[char], at: usize) -> Option<usize> {
-    let last = if chars.get(at + 1) == Some(&'\\') {
-        (at + 3..chars.len()).find(|at| chars[*at] == '\'')?
+fn char_literal_end(chars: &[char], index: usize) -> Option<usize> {
+    let closing_quote = if chars.get(index + 1) == Some(&'\\') {
+        (index + 3..chars.len()).find(|index| chars[*index] == '\'')?
     } else {
-        at + 2
+        index + 2
     };
-    (chars.get(last) == Some(&'\'')).then_some(last + 1)
+    (chars.get(closing_quote) == Some(&'\'')).then_some(closing_quote + 1)
 }
 
 /// `code` without the items under `#[cfg(test)]`. Line numbers are preserved.
 fn without_tests(code: &str) -> String {
     const TEST_ATTRIBUTE: &str = "#[cfg(test)]";
     let mut out = String::with_capacity(code.len());
-    let mut rest = code;
-    while let Some(start) = rest.find(TEST_ATTRIBUTE) {
-        let (before, item) = rest.split_at(start);
+    let mut remaining = code;
+    while let Some(start) = remaining.find(TEST_ATTRIBUTE) {
+        let (before, item) = remaining.split_at(start);
         let end = item_end(item);
         out.push_str(before);
         out.extend(item[..end].chars().filter(|c| *c == '\n'));
-        rest = &item[end..];
+        remaining = &item[end..];
     }
-    out + rest
+    out + remaining
 }
 
 /// The byte offset just after the first item in `code`. An item ends with a `;`, or with the brace that
 /// matches its first opening brace.
 fn item_end(code: &str) -> usize {
     let mut depth = 0;
-    for (at, c) in code.char_indices() {
+    for (index, c) in code.char_indices() {
         match c {
             '{' => depth += 1,
-            '}' if depth <= 1 => return at + 1,
+            '}' if depth <= 1 => return index + 1,
             '}' => depth -= 1,
-            ';' if depth == 0 => return at + 1,
+            ';' if depth == 0 => return index + 1,
             _ => {}
         }
     }
@@ -442,12 +447,12 @@ fn is_test_file(file: &Path) -> bool {
 /// The root of the checkout that the test runs in. The value of `CARGO_MANIFEST_DIR` at run time is preferred
 /// to the one at compile time: if checkouts share a target directory, the test binary may have been built
 /// from another checkout.
-fn root() -> PathBuf {
+fn checkout_root() -> PathBuf {
     env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")), PathBuf::from)
 }
 
-fn relative(file: &Path) -> String {
-    file.strip_prefix(root()).unwrap_or(file).display().to_string()
+fn relative_path(file: &Path) -> String {
+    file.strip_prefix(checkout_root()).unwrap_or(file).display().to_string()
 }
 
 /// All `.rs` files under `dir`, sorted.
@@ -474,7 +479,7 @@ mod rule_tests {
 
     fn impure_lines(code: &str) -> Vec<usize> {
         let code = without_tests(&without_comments_and_strings(code));
-        impurities(&code).into_iter().map(|(line, _)| line).collect()
+        purity_violations(&code).into_iter().map(|(line, _)| line).collect()
     }
 
     #[test]
@@ -502,9 +507,12 @@ mod rule_tests {
             module: module.into(),
             location: String::new(),
         };
-        assert!(cycles(vec![dependency("a", "b"), dependency("b", "c"), dependency("a", "c")]).is_empty());
+        assert!(
+            cyclic_dependencies(vec![dependency("a", "b"), dependency("b", "c"), dependency("a", "c")])
+                .is_empty()
+        );
         let cycle = [dependency("a", "b"), dependency("b", "a")];
-        assert_eq!(cycles([&cycle[..], &[dependency("b", "c")]].concat()), cycle);
+        assert_eq!(cyclic_dependencies([&cycle[..], &[dependency("b", "c")]].concat()), cycle);
     }
 
     #[test]
@@ -533,8 +541,8 @@ mod rule_tests {
 
     #[test]
     fn test_modules_in_separate_files_are_recognized() {
-        assert!(is_test_file(&root().join("cluster/src/ring/tests.rs")));
-        assert!(!is_test_file(&root().join("cluster/src/ring.rs")));
+        assert!(is_test_file(&checkout_root().join("cluster/src/ring/tests.rs")));
+        assert!(!is_test_file(&checkout_root().join("cluster/src/ring.rs")));
     }
 
     #[test]
@@ -543,9 +551,9 @@ mod rule_tests {
             file_violations("fn f() {}\n", false),
             [(1, "no module doc (//!) at the top".to_string())]
         );
-        let long = format!("//! Doc.\n{}", "x\n".repeat(LINES_MAX));
-        assert_eq!(file_violations(&long, false)[0].0, LINES_MAX + 1);
-        assert!(file_violations(&long, true).is_empty());
+        let long_text = format!("//! Doc.\n{}", "x\n".repeat(LINES_MAX));
+        assert_eq!(file_violations(&long_text, false)[0].0, LINES_MAX + 1);
+        assert!(file_violations(&long_text, true).is_empty());
         assert_eq!(file_violations(concat!("//! Doc.\n// TO", "DO later\n"), false)[0].0, 2);
     }
 }

@@ -32,71 +32,71 @@ use world::World;
 
 /// Simulation parameters for one cluster size.
 struct Scenario {
-    nodes: usize,
+    node_count: usize,
     /// Number of simulated clusters, each with its own random seed, starting at 1.
-    clusters: u64,
+    cluster_count: u64,
     /// Warm-up time before measuring, in seconds.
     warmup_s: u64,
     /// Message loss rates at which false suspicions are counted, in percent.
     loss_percents: Vec<u64>,
     /// Run time at each loss rate, in seconds.
-    loss_s: u64,
+    run_per_loss_rate_s: u64,
     /// Run time without message loss after the last loss rate, in seconds. Message loss raises the mean
     /// interval between heartbeats that each failure detector has observed, and this time lets that mean
     /// return to normal before the next measurement.
     recovery_s: u64,
     /// Number of state changes whose propagation is measured in each cluster.
-    changes: usize,
+    change_count: usize,
     /// Time allowed for each change to reach all nodes, in seconds.
-    change_s: u64,
+    propagation_wait_s: u64,
     /// Number of nodes that crash simultaneously in each cluster.
-    crashes: usize,
+    crash_count: usize,
     /// Time for which the surviving nodes are observed after the crash, in seconds.
-    crash_s: u64,
+    crash_observation_s: u64,
 }
 
 impl Scenario {
-    fn for_cluster_size(nodes: usize) -> Scenario {
-        let all_rates = &[1, 5, 20];
-        let (clusters, loss_percents, loss_s): (u64, &[u64], u64) = match nodes {
-            0..=20 => (50, all_rates, 3_600),
-            21..=200 => (20, all_rates, 3_600),
-            201..=2_000 => (1, all_rates, 600),
+    fn for_cluster_size(node_count: usize) -> Scenario {
+        let all_loss_percents = &[1, 5, 20];
+        let (cluster_count, loss_percents, run_per_loss_rate_s): (u64, &[u64], u64) = match node_count {
+            0..=20 => (50, all_loss_percents, 3_600),
+            21..=200 => (20, all_loss_percents, 3_600),
+            201..=2_000 => (1, all_loss_percents, 600),
             _ => (1, &[20], 30),
         };
-        let is_large = nodes > 2_000;
+        let is_large = node_count > 2_000;
         Scenario {
-            nodes,
-            clusters,
+            node_count,
+            cluster_count,
             warmup_s: if is_large { 30 } else { 150 },
             loss_percents: loss_percents.to_vec(),
-            loss_s,
+            run_per_loss_rate_s,
             recovery_s: if is_large { 0 } else { 150 },
-            changes: if is_large { 2 } else { 10 },
-            change_s: if is_large { 10 } else { 20 },
-            crashes: if nodes > 200 { 10 } else { 1 },
-            crash_s: if is_large { 80 } else { 60 },
+            change_count: if is_large { 2 } else { 10 },
+            propagation_wait_s: if is_large { 10 } else { 20 },
+            crash_count: if node_count > 200 { 10 } else { 1 },
+            crash_observation_s: if is_large { 80 } else { 60 },
         }
     }
 
     fn warmed_up_world(&self, seed: u64, settings: GossipSettings) -> World {
-        let mut world = World::new(self.nodes, seed, settings);
-        world.run_for(self.warmup_s * 1_000);
+        let mut world = World::new(self.node_count, seed, settings);
+        world.run_for_ms(self.warmup_s * 1_000);
         world
     }
 
     /// Runs `measure` on `first_world`, the cluster with random seed 1, and then on a new, warmed-up cluster
     /// for each remaining seed.
-    fn for_each_cluster(&self, first: &mut World, mut measure: impl FnMut(&mut World)) {
-        measure(first);
-        (2..=self.clusters)
+    fn for_each_cluster(&self, first_world: &mut World, mut measure: impl FnMut(&mut World)) {
+        measure(first_world);
+        (2..=self.cluster_count)
             .for_each(|seed| measure(&mut self.warmed_up_world(seed, GossipSettings::default())));
     }
 }
 
 fn main() {
     let mut args = std::env::args().skip(1);
-    let Some(nodes) = args.next().and_then(|text| text.parse().ok()) else {
+    let Some(node_count) = args.next().and_then(|text| text.parse().ok()) else {
         eprintln!("usage: gossip_figures NODES [loss] [spread] [crash] [threshold]");
         return;
     };
@@ -105,18 +105,18 @@ fn main() {
         measurements.iter().any(|arg| arg.split(':').next() == Some(measurement))
             || (measurements.is_empty() && measurement != "threshold")
     };
-    let (mut scenario, started) = (Scenario::for_cluster_size(nodes), Instant::now());
+    let (mut scenario, started) = (Scenario::for_cluster_size(node_count), Instant::now());
     let custom_loss =
         measurements.iter().find_map(|measurement| measurement.strip_prefix("loss:")?.split_once(':'));
     if let Some((percent, seconds)) = custom_loss.and_then(|(p, s)| Some((p.parse().ok()?, s.parse().ok()?)))
     {
-        (scenario.loss_percents, scenario.loss_s) = (vec![percent], seconds);
+        (scenario.loss_percents, scenario.run_per_loss_rate_s) = (vec![percent], seconds);
     }
-    println!("{nodes} nodes, random seeds 1 to {}", scenario.clusters);
+    println!("{node_count} nodes, random seeds 1 to {}", scenario.cluster_count);
     let mut world = scenario.warmed_up_world(1, GossipSettings::default());
     println!("({:.0} s of real time to warm up)", started.elapsed().as_secs_f64());
     if is_selected("spread") {
-        measure_spread(&scenario, &mut world);
+        measure_propagation(&scenario, &mut world);
     }
     if is_selected("loss") {
         measure_loss(&scenario, &mut world);
@@ -137,33 +137,34 @@ fn measure_loss(scenario: &Scenario, world: &mut World) {
         world.verdicts.clear();
         world.take_sent_bytes();
         let started = Instant::now();
-        world.run_for(scenario.loss_s * 1_000);
+        world.run_for_ms(scenario.run_per_loss_rate_s * 1_000);
         let real_s = started.elapsed().as_secs_f64();
-        let sent = world.take_sent_bytes();
-        let (sum, busiest) = (sent.iter().sum::<u64>(), sent.iter().max().copied().unwrap_or(0));
-        let per_s = |bytes: u64| bytes / scenario.loss_s;
+        let sent_bytes = world.take_sent_bytes();
+        let (total_bytes, busiest_node_bytes) =
+            (sent_bytes.iter().sum::<u64>(), sent_bytes.iter().max().copied().unwrap_or(0));
+        let per_s = |bytes: u64| bytes / scenario.run_per_loss_rate_s;
         let false_suspicions = world.verdicts.iter().filter(|verdict| !verdict.is_up).count();
         println!(
             "{percent} % message loss for {} s: {false_suspicions} false suspicions; \
              {} bytes sent per node per second ({} by the busiest node), longest message {} bytes; \
              {:.1} µs of CPU per node per second",
-            scenario.loss_s,
-            per_s(sum / scenario.nodes as u64),
-            per_s(busiest),
+            scenario.run_per_loss_rate_s,
+            per_s(total_bytes / scenario.node_count as u64),
+            per_s(busiest_node_bytes),
             world.longest_message_bytes,
-            real_s * 1e6 / (scenario.loss_s as f64 * scenario.nodes as f64),
+            real_s * 1e6 / (scenario.run_per_loss_rate_s as f64 * scenario.node_count as f64),
         );
         println!("  phi values at the end, on a sample of the nodes: {}", summarize(phi_values(world)));
     }
     world.loss_per_mille = 0;
-    world.run_for(scenario.recovery_s * 1_000);
+    world.run_for_ms(scenario.recovery_s * 1_000);
 }
 
 /// Returns the current phi values of a sample of the nodes. A node has one phi value for each peer. The
 /// higher the value, the more likely the node's failure detector considers the peer to be down.
 fn phi_values(world: &World) -> Vec<f64> {
-    let step = (world.count() / 100).max(1);
-    let observers = (0..world.count()).step_by(step);
+    let step = (world.node_count() / 100).max(1);
+    let observers = (0..world.node_count()).step_by(step);
     observers
         .flat_map(|observer| {
             world.gossip(observer).peers(MonoMicros(world.now_us())).filter_map(|peer| peer.phi)
@@ -173,57 +174,58 @@ fn phi_values(world: &World) -> Vec<f64> {
 
 /// Measures the number of gossip rounds needed for a state change to reach all nodes, without message loss. A
 /// round takes one second.
-fn measure_spread(scenario: &Scenario, first: &mut World) {
-    let (mut to_half, mut to_all) = (Vec::new(), Vec::new());
-    scenario.for_each_cluster(first, |world| {
-        for _ in 0..scenario.changes {
+fn measure_propagation(scenario: &Scenario, first_world: &mut World) {
+    let (mut rounds_to_half, mut rounds_to_all) = (Vec::new(), Vec::new());
+    scenario.for_each_cluster(first_world, |world| {
+        for _ in 0..scenario.change_count {
             world.run_for_random_offset();
             let node = world.random_node();
             let change = world.change_state(node);
-            world.run_for(scenario.change_s * 1_000);
-            let spread = world.propagation_delays_us(change).expect("the change has reached all nodes");
-            to_half.push(spread[spread.len() / 2] as f64 / 1e6);
-            to_all.push(spread[spread.len() - 1] as f64 / 1e6);
+            world.run_for_ms(scenario.propagation_wait_s * 1_000);
+            let delays_us = world.propagation_delays_us(change).expect("the change has reached all nodes");
+            rounds_to_half.push(delays_us[delays_us.len() / 2] as f64 / 1e6);
+            rounds_to_all.push(delays_us[delays_us.len() - 1] as f64 / 1e6);
         }
     });
-    println!("rounds until a change reaches half of the nodes: {}", summarize(to_half));
-    println!("rounds until a change reaches all nodes: {}", summarize(to_all));
+    println!("rounds until a change reaches half of the nodes: {}", summarize(rounds_to_half));
+    println!("rounds until a change reaches all nodes: {}", summarize(rounds_to_all));
 }
 
 /// Measures how many seconds each surviving node takes to detect a crash, without message loss.
-fn measure_crash_detection(scenario: &Scenario, first: &mut World) {
-    let (mut detected, mut missed) = (Vec::new(), 0);
-    scenario.for_each_cluster(first, |world| {
-        let (times, undetected) = crash_and_observe(scenario, world);
-        detected.extend(times);
-        missed += undetected;
+fn measure_crash_detection(scenario: &Scenario, first_world: &mut World) {
+    let (mut detection_times_s, mut undetected_total) = (Vec::new(), 0);
+    scenario.for_each_cluster(first_world, |world| {
+        let (times_s, undetected_count) = crash_and_observe(scenario, world);
+        detection_times_s.extend(times_s);
+        undetected_total += undetected_count;
     });
-    println!("seconds until a surviving node detects a crash: {}", summarize(detected));
-    println!("cases in which a surviving node did not detect a crash: {missed}");
+    println!("seconds until a surviving node detects a crash: {}", summarize(detection_times_s));
+    println!("cases in which a surviving node did not detect a crash: {undetected_total}");
 }
 
 /// Crashes some nodes. Returns the detection time in seconds for each pair of survivor and crashed node, and
 /// the number of pairs in which the survivor did not detect the crash.
 fn crash_and_observe(scenario: &Scenario, world: &mut World) -> (Vec<f64>, usize) {
     world.run_for_random_offset();
-    let mut dead = Vec::new();
-    while dead.len() < scenario.crashes {
+    let mut crashed_nodes = Vec::new();
+    while crashed_nodes.len() < scenario.crash_count {
         let node = world.random_node();
-        if !dead.contains(&node) {
+        if !crashed_nodes.contains(&node) {
             world.crash(node);
-            dead.push(node);
+            crashed_nodes.push(node);
         }
     }
-    let crashed_us = world.now_us();
+    let crashed_at_us = world.now_us();
     world.verdicts.clear();
-    world.run_for(scenario.crash_s * 1_000);
+    world.run_for_ms(scenario.crash_observation_s * 1_000);
     let down_verdicts: Vec<_> = world.verdicts.iter().filter(|verdict| !verdict.is_up).collect();
-    let false_suspicions = down_verdicts.iter().filter(|verdict| !dead.contains(&verdict.peer)).count();
+    let false_suspicions =
+        down_verdicts.iter().filter(|verdict| !crashed_nodes.contains(&verdict.peer)).count();
     assert_eq!(false_suspicions, 0, "a live node was marked as down");
-    let times: Vec<f64> =
-        down_verdicts.iter().map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6).collect();
-    let missed = dead.len() * (scenario.nodes - dead.len()) - times.len();
-    (times, missed)
+    let times_s: Vec<f64> =
+        down_verdicts.iter().map(|verdict| (verdict.at_us - crashed_at_us) as f64 / 1e6).collect();
+    let undetected_count = crashed_nodes.len() * (scenario.node_count - crashed_nodes.len()) - times_s.len();
+    (times_s, undetected_count)
 }
 
 /// Compares several values of the phi threshold, above which the failure detector marks a peer as down. For
@@ -232,31 +234,31 @@ fn compare_thresholds(scenario: &Scenario) {
     for phi_threshold in [1.0, 2.0, 3.0, 4.0, 5.0, 8.0, 12.0] {
         let settings = GossipSettings { phi_threshold, ..GossipSettings::default() };
         let mut world = scenario.warmed_up_world(1, settings);
-        let mut counts = Vec::new();
+        let mut false_suspicion_counts = Vec::new();
         for percent in &scenario.loss_percents {
             world.loss_per_mille = percent * 10;
             world.verdicts.clear();
-            world.run_for(scenario.loss_s * 1_000);
-            counts.push(world.verdicts.iter().filter(|verdict| !verdict.is_up).count());
+            world.run_for_ms(scenario.run_per_loss_rate_s * 1_000);
+            false_suspicion_counts.push(world.verdicts.iter().filter(|verdict| !verdict.is_up).count());
         }
-        let mut times = Vec::new();
-        for seed in 1..=scenario.clusters {
+        let mut times_s = Vec::new();
+        for seed in 1..=scenario.cluster_count {
             let mut world = scenario.warmed_up_world(seed, settings);
             world.run_for_random_offset();
-            let (crashed_us, dead) = (world.now_us(), world.random_node());
-            world.crash(dead);
+            let (crashed_at_us, crashed_node) = (world.now_us(), world.random_node());
+            world.crash(crashed_node);
             world.verdicts.clear();
-            world.run_for(scenario.crash_s * 1_000);
+            world.run_for_ms(scenario.crash_observation_s * 1_000);
             let down_verdicts =
-                world.verdicts.iter().filter(|verdict| !verdict.is_up && verdict.peer == dead);
-            times.extend(down_verdicts.map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6));
+                world.verdicts.iter().filter(|verdict| !verdict.is_up && verdict.peer == crashed_node);
+            times_s.extend(down_verdicts.map(|verdict| (verdict.at_us - crashed_at_us) as f64 / 1e6));
         }
         println!(
-            "threshold {phi_threshold}: {counts:?} false suspicions in {} s at {:?} % message loss; \
+            "threshold {phi_threshold}: {false_suspicion_counts:?} false suspicions in {} s at {:?} % message loss; \
              seconds to detect a crash: {}",
-            scenario.loss_s,
+            scenario.run_per_loss_rate_s,
             scenario.loss_percents,
-            summarize(times)
+            summarize(times_s)
         );
     }
 }

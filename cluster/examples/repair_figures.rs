@@ -37,17 +37,17 @@ const SAMPLE_SLOTS: u64 = 16;
 /// in which at least 1,000 keys differ.
 const MODEL_ERROR_MAX: f64 = 0.15;
 /// Overhead of each message: the frame header and the message type.
-const FRAME_BYTES: u64 = 15;
+const MESSAGE_OVERHEAD_BYTES: u64 = 15;
 
 struct Node {
     store: Store,
-    core: Repair,
+    repair: Repair,
     inbox: VecDeque<Vec<u8>>,
     pending_work: VecDeque<(WorkId, RepairWork)>,
 }
 
 /// Cost of one anti-entropy session.
-struct Cost {
+struct SessionCost {
     bytes: u64,
     messages: u64,
     rows: u64,
@@ -60,14 +60,14 @@ struct Cost {
 struct NodePair {
     nodes: [Node; 2],
     /// The hybrid logical clock value that is passed to both nodes. It increases at every step.
-    clock: u64,
+    hlc: u64,
     now: MonoMicros,
     /// Maps a key's number to its name.
-    key: fn(u64) -> String,
+    key_name_fn: fn(u64) -> String,
 }
 
 impl NodePair {
-    fn new(keys: u64, key: fn(u64) -> String) -> NodePair {
+    fn new(key_count: u64, key_name_fn: fn(u64) -> String) -> NodePair {
         let member = |id| RingMember::new(NodeId(id), 150);
         let ring = Arc::new(Ring::build(&[member(1), member(2)], 2));
         let node = |id| {
@@ -76,23 +76,23 @@ impl NodePair {
                 rate: 1_000_000,
                 ..RepairConfig::new(NodeId(id), id, id)
             };
-            let core = Repair::new(config, Arc::clone(&ring), VerifiedTimes::default(), MonoMicros(0));
-            Node { store: Store::in_memory(), core, inbox: VecDeque::new(), pending_work: VecDeque::new() }
+            let repair = Repair::new(config, Arc::clone(&ring), VerifiedTimes::default(), MonoMicros(0));
+            Node { store: Store::in_memory(), repair, inbox: VecDeque::new(), pending_work: VecDeque::new() }
         };
-        let mut pair = NodePair { nodes: [node(1), node(2)], clock: 1 << 32, now: MonoMicros(0), key };
+        let mut pair = NodePair { nodes: [node(1), node(2)], hlc: 1 << 32, now: MonoMicros(0), key_name_fn };
         for id in [0, 1] {
-            pair.nodes[id].core.peer_up(NodeId(2 - id as u64));
-            pair.put(id, 0..keys, 1);
+            pair.nodes[id].repair.peer_up(NodeId(2 - id as u64));
+            pair.write_keys(id, 0..key_count, 1);
         }
         pair
     }
 
     /// Writes the keys with the given `numbers` to the node at index `node`, with the timestamp `time_ms`.
-    fn put(&mut self, node: usize, numbers: impl Iterator<Item = u64>, time_ms: u64) {
+    fn write_keys(&mut self, node: usize, numbers: impl Iterator<Item = u64>, time_ms: u64) {
         let store = &self.nodes[node].store;
         let (mut batch, version) = (store.batch(), Version { hlc: Hlc::from_millis(time_ms), node: 1 });
         for number in numbers {
-            let name = (self.key)(number);
+            let name = (self.key_name_fn)(number);
             let key = KeyRef::new(0, name.as_bytes());
             batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(&VALUE) });
             if batch.len() == 1_000 {
@@ -106,39 +106,40 @@ impl NodePair {
 
     /// The digest of all keys, for each of the two nodes.
     fn digests(&self) -> [u64; 2] {
-        [0, 1].map(|id| self.nodes[id].store.range_digests(&[PrefixRange::ALL]).unwrap()[0].sum)
+        [0, 1].map(|index| self.nodes[index].store.range_digests(&[PrefixRange::ALL]).unwrap()[0].sum)
     }
 
     /// Runs an anti-entropy session over `slots` and returns its cost.
-    fn run_session(&mut self, slots: &SlotSet) -> Cost {
+    fn run_session(&mut self, slots: &SlotSet) -> SessionCost {
         let started = Instant::now();
-        let mut cost = Cost { bytes: 0, messages: 0, rows: 0, keys_listed: 0, elapsed: Duration::ZERO };
-        let initiator = usize::from(!self.nodes[0].core.status(self.now).pairs[0].is_initiator);
-        self.nodes[initiator].core.request(slots);
+        let mut cost =
+            SessionCost { bytes: 0, messages: 0, rows: 0, keys_listed: 0, elapsed: Duration::ZERO };
+        let initiator = usize::from(!self.nodes[0].repair.status(self.now).pairs[0].is_initiator);
+        self.nodes[initiator].repair.request_repair(slots);
         let mut is_done = false;
         while !is_done {
             self.now = self.now + Duration::from_millis(1);
-            for id in [0, 1] {
+            for index in [0, 1] {
                 let mut effects = Vec::new();
-                self.clock += 1;
-                let (now, clock, node) = (self.now, Hlc(self.clock), &mut self.nodes[id]);
-                node.core.tick(now, clock, &mut effects);
+                self.hlc += 1;
+                let (now, hlc, node) = (self.now, Hlc(self.hlc), &mut self.nodes[index]);
+                node.repair.tick(now, hlc, &mut effects);
                 while let Some(bytes) = node.inbox.pop_front() {
-                    node.core.receive(now, clock, NodeId(2 - id as u64), &bytes, &mut effects).unwrap();
+                    node.repair.receive(now, hlc, NodeId(2 - index as u64), &bytes, &mut effects).unwrap();
                 }
                 while let Some((work_id, work)) = node.pending_work.pop_front() {
                     let output = work.run(&node.store).unwrap();
-                    node.core.on_work_done(now, clock, work_id, Some(output), &mut effects);
+                    node.repair.on_work_done(now, hlc, work_id, Some(output), &mut effects);
                 }
                 for effect in effects {
                     match effect {
                         RepairEffect::Send { bytes, .. } => {
-                            cost.bytes += bytes.len() as u64 + FRAME_BYTES;
+                            cost.bytes += bytes.len() as u64 + MESSAGE_OVERHEAD_BYTES;
                             cost.messages += 1;
-                            self.nodes[1 - id].inbox.push_back(bytes);
+                            self.nodes[1 - index].inbox.push_back(bytes);
                         }
                         RepairEffect::Work { work_id, work } => {
-                            self.nodes[id].pending_work.push_back((work_id, work));
+                            self.nodes[index].pending_work.push_back((work_id, work));
                         }
                         RepairEffect::SessionEnded { stats, error, .. } => {
                             assert_eq!(error, None);
@@ -146,7 +147,7 @@ impl NodePair {
                             cost.keys_listed += stats.keys_listed;
                             is_done = true;
                         }
-                        RepairEffect::Save(_) => self.nodes[id].core.on_saved(true),
+                        RepairEffect::Save(_) => self.nodes[index].repair.on_saved(true),
                         _ => {}
                     }
                 }
@@ -157,13 +158,13 @@ impl NodePair {
     }
 }
 
-fn key(number: u64) -> String {
+fn key_name(number: u64) -> String {
     format!("user:{number:012}")
 }
 
 /// A key name of the same length as those from [`key_name`], with a hash tag that places the key in one of
 /// the [`SAMPLE_SLOTS`] sampled slots.
-fn sampled_key(number: u64) -> String {
+fn sampled_key_name(number: u64) -> String {
     // Hash the number, so that keys with evenly spaced numbers still cover all sampled slots.
     let tag = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60;
     format!("{{{tag:03}}}{number:012}")
@@ -171,7 +172,7 @@ fn sampled_key(number: u64) -> String {
 
 fn sampled_slots() -> SlotSet {
     let mut slots = SlotSet::default();
-    (0..1_000).for_each(|number| slots.insert(KeyRef::new(0, sampled_key(number).as_bytes()).slot()));
+    (0..1_000).for_each(|number| slots.insert(KeyRef::new(0, sampled_key_name(number).as_bytes()).slot()));
     assert_eq!(slots.len() as u64, SAMPLE_SLOTS, "each hash tag must map to a different slot");
     slots
 }
@@ -186,14 +187,14 @@ struct SessionShape {
 }
 
 /// The model parameters for `key_count` keys spread over all slots.
-fn shape(keys: f64) -> SessionShape {
-    let per_slot = keys / SLOTS;
+fn shape_over_all_slots(key_count: f64) -> SessionShape {
+    let keys_per_slot = key_count / SLOTS;
     // A portion has enough slots to hold about 65,536 keys, but at least one slot and at most 4,096 slots.
     // The first portion of a session is an exception: it has 256 slots.
-    let slots = (65_536.0 / per_slot).floor().clamp(1.0, 4_096.0);
+    let slots_per_portion = (65_536.0 / keys_per_slot).floor().clamp(1.0, 4_096.0);
     let first_portion_slots = 256.0f64;
-    let portions = 1.0 + ((SLOTS - first_portion_slots) / slots).ceil();
-    SessionShape { portions, keys_per_range: (per_slot * slots).min(keys) }
+    let portions = 1.0 + ((SLOTS - first_portion_slots) / slots_per_portion).ceil();
+    SessionShape { portions, keys_per_range: (keys_per_slot * slots_per_portion).min(key_count) }
 }
 
 /// Predicts the bytes that a session transfers, including framing. The nodes hold `key_count` keys, of which
@@ -201,27 +202,27 @@ fn shape(keys: f64) -> SessionShape {
 ///
 /// The numbers that are added up below are the encoded sizes of messages and their fields, in bytes.
 fn predicted_bytes(
-    keys: f64,
+    key_count: f64,
     differing_keys: f64,
     SessionShape { portions, mut keys_per_range }: SessionShape,
 ) -> f64 {
     // Three messages per portion: the request for the portion's digest, the reply, and the notification that
     // the portion is verified.
-    let mut bytes = portions * (13.0 + 36.0 + 23.0 + 3.0 * FRAME_BYTES as f64);
-    let differing_fraction = differing_keys / keys;
-    let difference_probability = |keys: f64| 1.0 - (1.0 - differing_fraction).powf(keys);
+    let mut bytes = portions * (13.0 + 36.0 + 23.0 + 3.0 * MESSAGE_OVERHEAD_BYTES as f64);
+    let differing_fraction = differing_keys / key_count;
+    let difference_probability = |key_count: f64| 1.0 - (1.0 - differing_fraction).powf(key_count);
     // Each range that differs is split, and the digest and the number of keys of each subrange are sent. This
     // is repeated until the ranges have at most eight keys.
     while keys_per_range > 8.0 {
         let subranges = (keys_per_range / 4.0).floor().clamp(2.0, 16.0);
-        let ranges = keys / keys_per_range * difference_probability(keys_per_range);
-        let count_bytes = if keys_per_range / subranges >= 128.0 { 2.0 } else { 1.0 };
-        bytes += ranges * (7.0 + subranges * (8.0 + count_bytes));
+        let differing_ranges = key_count / keys_per_range * difference_probability(keys_per_range);
+        let key_count_field_bytes = if keys_per_range / subranges >= 128.0 { 2.0 } else { 1.0 };
+        bytes += differing_ranges * (7.0 + subranges * (8.0 + key_count_field_bytes));
         keys_per_range /= subranges;
     }
     // For each small range that differs, the peer lists the keys in that range. On average, such a range
     // holds `keys_per_range` keys in addition to the key that differs.
-    bytes += keys / keys_per_range
+    bytes += key_count / keys_per_range
         * difference_probability(keys_per_range)
         * (5.0 + 2.0 + 32.0 * (keys_per_range + 1.0));
     // For each differing key: the request for its record, the record with the key and value, and the record's
@@ -240,60 +241,61 @@ fn format_bytes(bytes: f64) -> String {
 }
 
 fn main() {
-    let keys: u64 = env::args().nth(1).map_or(1_000_000, |text| text.parse().unwrap());
-    println!("{keys} keys in all slots");
-    measure(keys, key, &SlotSet::all(), shape(keys as f64));
-    println!("\n{keys} keys in {SAMPLE_SLOTS} slots");
+    let key_count: u64 = env::args().nth(1).map_or(1_000_000, |text| text.parse().unwrap());
+    println!("{key_count} keys in all slots");
+    measure(key_count, key_name, &SlotSet::all(), shape_over_all_slots(key_count as f64));
+    println!("\n{key_count} keys in {SAMPLE_SLOTS} slots");
     // The sampled slots are not adjacent, so each of them is compared as a separate range. The number of
     // portions is left at zero here, because `measure` derives it from the number of messages in the first
     // session: no keys differ in that session, so it sends exactly three messages per portion.
-    let sample = SessionShape { portions: 0.0, keys_per_range: keys as f64 / SAMPLE_SLOTS as f64 };
-    measure(keys, sampled_key, &sampled_slots(), sample);
+    let sample_shape = SessionShape { portions: 0.0, keys_per_range: key_count as f64 / SAMPLE_SLOTS as f64 };
+    measure(key_count, sampled_key_name, &sampled_slots(), sample_shape);
     println!("\n| differing keys out of 1,000,000,000 | predicted bytes | bytes per differing key |");
     println!("|---|---|---|");
     for differing_fraction in [0.0, 1e-5, 1e-3, 0.1] {
-        let (keys, differing_keys) = (1e9, 1e9 * differing_fraction);
-        let bytes = predicted_bytes(keys, differing_keys, shape(keys));
-        let per_row = if differing_keys == 0.0 { "-".into() } else { format_bytes(bytes / differing_keys) };
-        println!("| {differing_keys} | {} | {per_row} |", format_bytes(bytes));
+        let (key_count, differing_keys) = (1e9, 1e9 * differing_fraction);
+        let bytes = predicted_bytes(key_count, differing_keys, shape_over_all_slots(key_count));
+        let bytes_per_key =
+            if differing_keys == 0.0 { "-".into() } else { format_bytes(bytes / differing_keys) };
+        println!("| {differing_keys} | {} | {bytes_per_key} |", format_bytes(bytes));
     }
 }
 
 /// Runs four sessions over `slots`, with an increasing number of differing keys. Prints the cost of each
 /// session next to the number of bytes that the model predicts.
-fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: SessionShape) {
-    let mut pair = NodePair::new(keys, key);
+fn measure(key_count: u64, key_name_fn: fn(u64) -> String, slots: &SlotSet, mut shape: SessionShape) {
+    let mut pair = NodePair::new(key_count, key_name_fn);
     let started = Instant::now();
     assert_eq!(pair.digests()[0], pair.digests()[1]);
     println!("computing the digests of both nodes took {:.1} s", started.elapsed().as_secs_f64());
     println!(
-        "| differing keys out of {keys} | bytes | messages | keys compared one by one | rows sent \
+        "| differing keys out of {key_count} | bytes | messages | keys compared one by one | rows sent \
          | rows per differing key | predicted bytes (error) | seconds |"
     );
     println!("|---|---|---|---|---|---|---|---|");
-    for (round, per_million) in [0u64, 10, 1_000, 100_000].into_iter().enumerate() {
-        let differing_keys = keys * per_million / 1_000_000;
-        let stride = keys.checked_div(differing_keys).unwrap_or(1);
+    for (round, differing_per_million) in [0u64, 10, 1_000, 100_000].into_iter().enumerate() {
+        let differing_keys = key_count * differing_per_million / 1_000_000;
+        let stride = key_count.checked_div(differing_keys).unwrap_or(1);
         // Each node has the newer version of half of the differing keys.
         for node in [0u64, 1] {
             let numbers =
                 (0..differing_keys).filter(|number| number % 2 == node).map(|number| number * stride);
-            pair.put(node as usize, numbers, 10 + round as u64);
+            pair.write_keys(node as usize, numbers, 10 + round as u64);
         }
         let cost = pair.run_session(slots);
         assert_eq!(pair.digests()[0], pair.digests()[1]);
         if shape.portions == 0.0 {
             shape.portions = (cost.messages / 3) as f64;
         }
-        let predicted_bytes = predicted_bytes(keys as f64, differing_keys as f64, shape);
-        let ratio = if differing_keys == 0 {
+        let predicted_bytes = predicted_bytes(key_count as f64, differing_keys as f64, shape);
+        let rows_per_key = if differing_keys == 0 {
             "-".into()
         } else {
             format!("{:.3}", cost.rows as f64 / differing_keys as f64)
         };
         println!(
-            "| {differing_keys} ({} %) | {} | {} | {} | {} | {ratio} | {} ({:+.0} %) | {:.1} |",
-            per_million as f64 / 1e4,
+            "| {differing_keys} ({} %) | {} | {} | {} | {} | {rows_per_key} | {} ({:+.0} %) | {:.1} |",
+            differing_per_million as f64 / 1e4,
             format_bytes(cost.bytes as f64),
             cost.messages,
             cost.keys_listed,

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use gyre_storage::{ACTOR_ROTATION, Record};
+use gyre_storage::{ACTOR_ROTATION_STEP, Record};
 
 /// The current actor ID of a process. All clones of an `Actor` share the same ID.
 #[derive(Clone, Debug)]
@@ -19,8 +19,8 @@ pub struct Actor(Arc<AtomicU64>);
 impl Actor {
     /// Starts with the ID `first_id`, which no earlier process may have used.
     #[must_use]
-    pub fn new(first: u64) -> Actor {
-        Actor(Arc::new(AtomicU64::new(first)))
+    pub fn new(first_id: u64) -> Actor {
+        Actor(Arc::new(AtomicU64::new(first_id)))
     }
 
     /// The actor ID under which to write the next row.
@@ -35,14 +35,14 @@ impl Actor {
 
     /// The bits of the ID that identify the process. Rotation does not change them.
     #[must_use]
-    pub fn process(&self) -> u64 {
-        self.current() % ACTOR_ROTATION
+    pub fn process_bits(&self) -> u64 {
+        self.current() % ACTOR_ROTATION_STEP
     }
 
     /// Switches to an unused ID. [`gyre_storage::is_same_process`] still recognizes the old and the new ID as
     /// IDs of the same process.
     pub fn rotate(&self) {
-        self.0.fetch_add(ACTOR_ROTATION, Ordering::SeqCst);
+        self.0.fetch_add(ACTOR_ROTATION_STEP, Ordering::SeqCst);
     }
 }
 
@@ -53,8 +53,9 @@ impl Actor {
 /// cell if it appears in the version vector of the record's siblings. That remains the case after another
 /// cell has superseded the actor's cell, because the actor's next row is still computed from its old cell.
 #[must_use]
-pub fn has_own_cell(record: &Record, is_own: impl Fn(u64) -> bool) -> bool {
-    let has_counter = record.counters().any(|cell| is_own(cell.actor) && cell.base >= record.base());
+pub fn has_own_cell(record: &Record, is_own_actor_id: impl Fn(u64) -> bool) -> bool {
+    let has_counter = record.counters().any(|cell| is_own_actor_id(cell.actor) && cell.base >= record.base());
     has_counter
-        || record.has_siblings() && record.sibling_state().set.seen().iter().any(|dot| is_own(dot.actor))
+        || record.has_siblings()
+            && record.sibling_state().set.version_vector().iter().any(|dot| is_own_actor_id(dot.actor))
 }

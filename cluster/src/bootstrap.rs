@@ -64,10 +64,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::admission::handle_fresh_node;
 pub use self::api::{BootstrapEffect, BootstrapEvent, BootstrapOptions, Promise, WaitReason};
-use self::attempt::{Attempt, Settling};
+use self::attempt::{Attempt, SettlingTracker};
 pub use self::message::{
     AdmissionError, BOOTSTRAP_NODES_MAX, BootstrapBallot, BootstrapMessage, BootstrapStatus, SEEDS_MAX,
-    SeedView,
+    SeedConnection,
 };
 use self::view::View;
 use crate::node::NodeId;
@@ -80,13 +80,13 @@ pub const STATUS_INTERVAL_MS: u64 = 250;
 /// long, instead of [`STATUS_INTERVAL_MS`].
 const STATUS_INTERVAL_MS_MIN: u64 = 20;
 /// How long a peer counts as reachable after its latest status has arrived, in milliseconds.
-pub const REACHABLE_MS: u64 = 2_000;
+pub const REACHABILITY_TIMEOUT_MS: u64 = 2_000;
 
 /// The bootstrap state machine of a node that does not belong to a cluster yet.
 #[derive(Debug)]
 pub struct Bootstrap {
     options: BootstrapOptions,
-    seeds: Vec<SeedView>,
+    seeds: Vec<SeedConnection>,
     /// The latest status of each of the other fresh nodes.
     view: View,
     /// The promise that this node has given to a proposer, until that promise is released.
@@ -94,19 +94,19 @@ pub struct Bootstrap {
     /// This node's own attempt to form a cluster, if one is in progress.
     attempt: Option<Attempt>,
     /// Number of attempts that this node has made since it started. All but the current one were aborted.
-    attempts: u64,
+    attempt_count: u64,
     /// The earliest time at which the next attempt may start.
     retry_at: MonoMicros,
     /// Optional nodes that have replied that they are bound by a promise to another proposer. Each is left
     /// out of new attempts until the given time.
     skipped_until: BTreeMap<NodeId, MonoMicros>,
     /// Tracks how long the sets of required and optional nodes have been unchanged.
-    settling: Settling,
+    settling: SettlingTracker,
     /// Sequence number of the last status that this node sent.
-    seq: u64,
+    status_seq: u64,
     status_sent_at: Option<MonoMicros>,
     /// Whether this node has a change to report, so that it should send its next status early.
-    is_status_stale: bool,
+    has_change_to_report: bool,
     is_done: bool,
     /// Whether the node has lost its disk and is reclaiming its membership. If so, `options.member` holds the
     /// new incarnation number that the node has requested.
@@ -130,20 +130,21 @@ impl Bootstrap {
         effects: &mut Vec<BootstrapEffect>,
     ) -> Bootstrap {
         options.seeds.truncate(SEEDS_MAX);
-        let seeds = options.seeds.iter().map(|addr| SeedView { addr: addr.clone(), node: None }).collect();
+        let seeds =
+            options.seeds.iter().map(|addr| SeedConnection { addr: addr.clone(), node: None }).collect();
         let mut bootstrap = Bootstrap {
             options,
             seeds,
             view: View::default(),
             promise,
             attempt: None,
-            attempts: 0,
+            attempt_count: 0,
             retry_at: now,
             skipped_until: BTreeMap::new(),
-            settling: Settling::default(),
-            seq: 0,
+            settling: SettlingTracker::default(),
+            status_seq: 0,
             status_sent_at: None,
-            is_status_stale: true,
+            has_change_to_report: true,
             is_done: false,
             is_rejoining: false,
             #[cfg(test)]
@@ -167,9 +168,11 @@ impl Bootstrap {
             return;
         }
         match event {
-            BootstrapEvent::SeedResolved { seed, node } => self.set_seed_node(seed, Some(node)),
-            BootstrapEvent::SeedIsSelf { seed } => self.set_seed_node(seed, Some(self.options.member.id)),
-            BootstrapEvent::SeedLost { seed } => self.set_seed_node(seed, None),
+            BootstrapEvent::SeedResolved { seed_index, node } => self.set_seed_node(seed_index, Some(node)),
+            BootstrapEvent::SeedIsSelf { seed_index } => {
+                self.set_seed_node(seed_index, Some(self.options.member.id));
+            }
+            BootstrapEvent::SeedLost { seed_index } => self.set_seed_node(seed_index, None),
             BootstrapEvent::Message { from, message } => self.handle_message(now, from, message, effects),
             BootstrapEvent::Tick => {}
         }
@@ -182,19 +185,19 @@ impl Bootstrap {
             return WaitReason::Done;
         }
         if let Some(promise) = &self.promise {
-            return WaitReason::Promise(Box::new(promise.clone()));
+            return WaitReason::AwaitingOutcome(Box::new(promise.clone()));
         }
         if let Some(attempt) = &self.attempt {
-            return WaitReason::Agreement {
-                missing: attempt.invited.values().filter(|&&accepted| !accepted).count(),
+            return WaitReason::AwaitingPromises {
+                missing: attempt.invited_nodes.values().filter(|&&has_promised| !has_promised).count(),
             };
         }
-        let me = self.options.member.id;
+        let own_id = self.options.member.id;
         match self.required_nodes(now) {
             Err(reason) => reason,
-            Ok(None) => WaitReason::Invitation,
+            Ok(None) => WaitReason::AwaitingInvitation,
             Ok(Some(required_nodes)) => match required_nodes.first() {
-                Some(&lowest) if lowest != me => WaitReason::Proposal { from: lowest },
+                Some(&lowest_id) if lowest_id != own_id => WaitReason::AwaitingProposal { from: lowest_id },
                 _ => WaitReason::Settling {
                     nodes: required_nodes.len() + self.optional_nodes(now, &required_nodes).len(),
                 },
@@ -207,7 +210,7 @@ impl Bootstrap {
             && seed.node != node
         {
             seed.node = node;
-            self.is_status_stale = true;
+            self.has_change_to_report = true;
         }
     }
 
@@ -220,35 +223,39 @@ impl Bootstrap {
     ) {
         match message {
             BootstrapMessage::Status(status) if status.member.id == from => {
-                if self.view.record(now, *status) {
-                    self.is_status_stale = true;
+                if self.view.record_status(now, *status) {
+                    self.has_change_to_report = true;
                 }
             }
             BootstrapMessage::Propose { ballot, addr, replication_factor } => {
                 let is_valid =
                     ballot.proposer == from && replication_factor == self.options.replication_factor;
-                if is_valid && !self.view.has_aborted(&ballot) {
+                if is_valid && !self.view.is_attempt_aborted(&ballot) {
                     self.handle_proposal(now, Promise { ballot, addr }, effects);
                 }
             }
-            BootstrapMessage::Accept { ballot } => self.handle_accept(from, ballot),
-            BootstrapMessage::Busy { ballot, holder } => self.handle_busy(now, from, ballot, holder),
-            BootstrapMessage::Formed { cluster_id } if self.options.has_data => {
-                effects.push(BootstrapEffect::Rejected(AdmissionError::HasData { cluster: cluster_id }));
+            BootstrapMessage::Promised { ballot } => self.handle_promised(from, ballot),
+            BootstrapMessage::Busy { ballot, other_proposer } => {
+                self.handle_busy(now, from, ballot, other_proposer);
             }
-            BootstrapMessage::Formed { .. } => {
-                self.end_attempt(now);
+            BootstrapMessage::ClusterExists { cluster_id } if self.options.has_previous_cluster_data => {
+                effects.push(BootstrapEffect::Rejected(AdmissionError::HasPreviousClusterData {
+                    cluster: cluster_id,
+                }));
+            }
+            BootstrapMessage::ClusterExists { .. } => {
+                self.abort_attempt(now);
                 self.request_admission(from, effects);
             }
             BootstrapMessage::Topology(topology) => self.handle_topology(now, from, *topology, effects),
             BootstrapMessage::Rejected(error) => effects.push(BootstrapEffect::Rejected(error)),
-            BootstrapMessage::Status(_) | BootstrapMessage::Admit { .. } => {}
+            BootstrapMessage::Status(_) | BootstrapMessage::RequestAdmission { .. } => {}
         }
     }
 
     fn request_admission(&self, to: NodeId, effects: &mut Vec<BootstrapEffect>) {
         let member = Box::new(self.options.member.clone());
-        effects.push(BootstrapEffect::Send { to, message: BootstrapMessage::Admit { member } });
+        effects.push(BootstrapEffect::Send { to, message: BootstrapMessage::RequestAdmission { member } });
     }
 
     /// Handles the topology of an existing cluster. This node joins that cluster if the topology lists it.
@@ -262,15 +269,17 @@ impl Bootstrap {
         let (options, id) = (&self.options, self.options.member.id);
         if topology.cluster_name != options.cluster_name {
             let (cluster, node) = (topology.cluster_name, options.cluster_name.clone());
-            return effects.push(BootstrapEffect::Rejected(AdmissionError::ClusterName { cluster, node }));
+            return effects
+                .push(BootstrapEffect::Rejected(AdmissionError::ClusterNameMismatch { cluster, node }));
         }
         let has_promised =
             self.promise.as_ref().is_some_and(|promise| promise.ballot.cluster_id == topology.cluster_id);
-        if self.options.has_data && !has_promised {
+        if self.options.has_previous_cluster_data && !has_promised {
             let cluster = topology.cluster_id;
-            return effects.push(BootstrapEffect::Rejected(AdmissionError::HasData { cluster }));
+            return effects
+                .push(BootstrapEffect::Rejected(AdmissionError::HasPreviousClusterData { cluster }));
         }
-        match topology.state(id) {
+        match topology.member_state(id) {
             None => {}
             Some(MemberState::Left) => {
                 effects.push(BootstrapEffect::Rejected(AdmissionError::IdInUse { id }));
@@ -293,19 +302,19 @@ impl Bootstrap {
         effects: &mut Vec<BootstrapEffect>,
     ) {
         let id = self.options.member.id;
-        let recorded = topology.members.get(&id).map_or(0, |member| member.incarnation);
-        let requested = self.options.member.incarnation;
-        if self.is_rejoining && recorded == requested {
+        let recorded_incarnation = topology.members.get(&id).map_or(0, |member| member.incarnation);
+        let requested_incarnation = self.options.member.incarnation;
+        if self.is_rejoining && recorded_incarnation == requested_incarnation {
             return self.join(topology, true, effects);
         }
-        if self.is_rejoining && recorded > requested {
+        if self.is_rejoining && recorded_incarnation > requested_incarnation {
             // Another process has claimed this node ID in the meantime.
             return effects.push(BootstrapEffect::Rejected(AdmissionError::IdInUse { id }));
         }
         if !self.is_rejoining {
-            self.end_attempt(now);
+            self.abort_attempt(now);
             self.is_rejoining = true;
-            self.options.member.incarnation = requested.max(recorded + 1);
+            self.options.member.incarnation = requested_incarnation.max(recorded_incarnation + 1);
         }
         self.request_admission(from, effects);
     }
@@ -314,7 +323,7 @@ impl Bootstrap {
     fn join(&mut self, mut topology: Topology, has_lost_disk: bool, effects: &mut Vec<BootstrapEffect>) {
         // Update this node's entry in the topology, including its incarnation number. The result can be
         // ignored, because the entry is known to exist.
-        let _ = topology.renew(&self.options.member);
+        let _ = topology.update_member(&self.options.member);
         self.is_done = true;
         self.attempt = None;
         let incarnation = self.options.member.incarnation;
@@ -326,34 +335,34 @@ impl Bootstrap {
         if self.is_done {
             return;
         }
-        if self.promise.as_ref().is_some_and(|promise| self.view.has_aborted(&promise.ballot)) {
+        if self.promise.as_ref().is_some_and(|promise| self.view.is_attempt_aborted(&promise.ballot)) {
             self.promise = None;
         }
         self.commit_or_abort(now, effects);
         if self.is_done {
             return;
         }
-        self.propose(now, effects);
+        self.propose_if_ready(now, effects);
         self.send_proposals(now, effects);
-        self.announce(now, effects);
+        self.broadcast_status(now, effects);
     }
 
     /// Broadcasts this node's status, and requests connections to all known fresh nodes.
-    fn announce(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
-        let interval_ms = if self.is_status_stale { STATUS_INTERVAL_MS_MIN } else { STATUS_INTERVAL_MS };
+    fn broadcast_status(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
+        let interval_ms = if self.has_change_to_report { STATUS_INTERVAL_MS_MIN } else { STATUS_INTERVAL_MS };
         if self.status_sent_at.is_some_and(|at| now.micros_since(at) < interval_ms * 1_000) {
             return;
         }
-        self.is_status_stale = false;
+        self.has_change_to_report = false;
         self.status_sent_at = Some(now);
-        self.view.drop_stale(now);
+        self.view.drop_silent_nodes(now);
         self.skipped_until.retain(|_, until| *until > now);
-        let me = self.options.member.id;
-        let status = self.status(now);
+        let own_id = self.options.member.id;
+        let status = self.next_status(now);
         let mut to: BTreeSet<NodeId> = self.seeds.iter().filter_map(|seed| seed.node).collect();
         let mut dial_targets: BTreeMap<NodeId, Endpoint> = BTreeMap::new();
         for peer_status in self.view.recent_statuses(now) {
-            dial_targets.extend(peer_status.reachable.iter().cloned());
+            dial_targets.extend(peer_status.reachable_nodes.iter().cloned());
         }
         if let Some(Promise { ballot, addr }) = &self.promise {
             dial_targets.entry(ballot.proposer).or_insert_with(|| addr.clone());
@@ -362,25 +371,27 @@ impl Bootstrap {
             dial_targets.insert(peer_status.member.id, peer_status.member.peer_addr.clone());
         }
         to.extend(self.view.nodes().chain(dial_targets.keys().copied()));
-        for (node, addr) in dial_targets.into_iter().filter(|&(node, _)| node != me) {
+        for (node, addr) in dial_targets.into_iter().filter(|&(node, _)| node != own_id) {
             effects.push(BootstrapEffect::Dial { node, addr });
         }
-        for to in to.into_iter().filter(|&node| node != me) {
+        for to in to.into_iter().filter(|&node| node != own_id) {
             let message = BootstrapMessage::Status(Box::new(status.clone()));
             effects.push(BootstrapEffect::Send { to, message });
         }
     }
 
-    fn status(&mut self, now: MonoMicros) -> BootstrapStatus {
-        self.seq += 1;
-        let reachable = self.view.recent_statuses(now);
+    fn next_status(&mut self, now: MonoMicros) -> BootstrapStatus {
+        self.status_seq += 1;
+        let recent_statuses = self.view.recent_statuses(now);
         BootstrapStatus {
             member: self.options.member.clone(),
-            seq: self.seq,
+            seq: self.status_seq,
             replication_factor: self.options.replication_factor,
-            aborted_attempts: self.attempts - u64::from(self.attempt.is_some()),
+            aborted_attempts: self.attempt_count - u64::from(self.attempt.is_some()),
             seeds: self.seeds.clone(),
-            reachable: reachable.map(|status| (status.member.id, status.member.peer_addr.clone())).collect(),
+            reachable_nodes: recent_statuses
+                .map(|status| (status.member.id, status.member.peer_addr.clone()))
+                .collect(),
         }
     }
 
@@ -399,9 +410,9 @@ impl Bootstrap {
             .collect()
     }
 
-    fn build_topology(&self, cluster_id: u128, others: impl IntoIterator<Item = Member>) -> Topology {
+    fn build_topology(&self, cluster_id: u128, other_members: impl IntoIterator<Item = Member>) -> Topology {
         let BootstrapOptions { member, cluster_name, replication_factor, .. } = &self.options;
-        let members = others.into_iter().chain([member.clone()]);
+        let members = other_members.into_iter().chain([member.clone()]);
         Topology::bootstrap(cluster_id, cluster_name, *replication_factor, members)
     }
 }

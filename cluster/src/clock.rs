@@ -29,7 +29,7 @@ use crate::time::{MonoMicros, Now};
 
 /// The default value of the *allowed drift*, which is how far a remote clock may be ahead of this node's
 /// cluster time, in milliseconds.
-pub const CLOCK_DRIFT_MS_MAX: u64 = 500;
+pub const DRIFT_MS_MAX_DEFAULT: u64 = 500;
 
 /// A remote clock is too far ahead of this node's cluster time. The caller must reject the message that
 /// carried the remote timestamp.
@@ -46,11 +46,11 @@ pub struct ClockDrift {
 #[derive(Debug)]
 pub struct HybridClock {
     /// The latest timestamp that this clock has generated or observed, as a packed integer.
-    last: AtomicU64,
+    latest: AtomicU64,
     drift_ms_max: u64,
     /// The HLC value that a majority of members has reached, in milliseconds. See
     /// [`HybridClock::set_majority_hlc`].
-    majority_ms: AtomicU64,
+    majority_hlc_ms: AtomicU64,
     /// Whether the cluster time is trusted. See [`HybridClock::is_trusted`].
     is_trusted: AtomicBool,
     /// The cluster time minus the monotonic clock, in microseconds.
@@ -59,7 +59,7 @@ pub struct HybridClock {
 
 impl Default for HybridClock {
     fn default() -> HybridClock {
-        HybridClock::new(CLOCK_DRIFT_MS_MAX)
+        HybridClock::new(DRIFT_MS_MAX_DEFAULT)
     }
 }
 
@@ -67,9 +67,9 @@ impl HybridClock {
     /// Creates a clock at zero that rejects remote clocks more than `drift_ms_max` milliseconds ahead.
     pub const fn new(drift_ms_max: u64) -> HybridClock {
         HybridClock {
-            last: AtomicU64::new(0),
+            latest: AtomicU64::new(0),
             drift_ms_max,
-            majority_ms: AtomicU64::new(0),
+            majority_hlc_ms: AtomicU64::new(0),
             is_trusted: AtomicBool::new(true),
             offset_us: AtomicI64::new(0),
         }
@@ -81,17 +81,17 @@ impl HybridClock {
     }
 
     /// Returns the monotonic time `mono` together with the cluster time at that instant.
-    pub fn at(&self, mono: MonoMicros) -> Now {
-        Now { mono, wall: UnixMillis(self.time_us(mono) / 1_000) }
+    pub fn time_at(&self, mono: MonoMicros) -> Now {
+        Now { mono, wall: UnixMillis(self.cluster_time_us(mono) / 1_000) }
     }
 
     /// The reply to a peer that asks for a reading of this node's clock at the monotonic time `mono`.
     /// `wall_us` is the uncorrected system clock, in microseconds since the Unix epoch.
     pub fn reading(&self, mono: MonoMicros, wall_us: u64) -> ClockReading {
-        ClockReading { wall_us, agreed_time_us: self.is_trusted().then(|| self.time_us(mono)) }
+        ClockReading { wall_us, cluster_time_us: self.is_trusted().then(|| self.cluster_time_us(mono)) }
     }
 
-    fn time_us(&self, mono: MonoMicros) -> u64 {
+    fn cluster_time_us(&self, mono: MonoMicros) -> u64 {
         mono.0.saturating_add_signed(self.offset_us.load(Ordering::Relaxed))
     }
 
@@ -118,8 +118,8 @@ impl HybridClock {
     /// That happens if the system clocks of a majority were set too far forward and have since been
     /// corrected: the cluster time goes back, but the members' HLCs never do. Checking against the cluster
     /// time would then reject the messages of most members, and the cluster could not work.
-    pub fn set_majority_hlc(&self, majority: Hlc) {
-        self.majority_ms.store(majority.millis(), Ordering::Relaxed);
+    pub fn set_majority_hlc(&self, majority_hlc: Hlc) {
+        self.majority_hlc_ms.store(majority_hlc.millis(), Ordering::Relaxed);
     }
 
     /// Generates a timestamp for an event at `cluster_time`. The timestamp is greater than every timestamp
@@ -139,13 +139,13 @@ impl HybridClock {
     ///
     /// Timestamps from two nodes are thus in the same order as the events that they record, unless the events
     /// are closer together than the clock skew.
-    pub fn stamp_at(&self, now: Now) -> Hlc {
+    pub fn stamp_precisely(&self, now: Now) -> Hlc {
         const COUNTS_PER_MICROSECOND: u64 = (1 << 16) / 1_000;
-        let (time_us, start) = (self.time_us(now.mono), Hlc::from_millis(now.wall.0));
-        let is_from_this_clock = time_us / 1_000 == now.wall.0;
-        self.stamp_at_least(Hlc(
-            start.0 + if is_from_this_clock { time_us % 1_000 * COUNTS_PER_MICROSECOND } else { 0 }
-        ))
+        let (cluster_time_us, millisecond_start) =
+            (self.cluster_time_us(now.mono), Hlc::from_millis(now.wall.0));
+        let is_from_this_clock = cluster_time_us / 1_000 == now.wall.0;
+        self.stamp_at_least(Hlc(millisecond_start.0
+            + if is_from_this_clock { cluster_time_us % 1_000 * COUNTS_PER_MICROSECOND } else { 0 }))
     }
 
     fn stamp_at_least(&self, minimum: Hlc) -> Hlc {
@@ -155,31 +155,31 @@ impl HybridClock {
 
     /// Generates the smallest timestamp that is at least `minimum` and greater than all earlier timestamps.
     fn advance(&self, Hlc(minimum): Hlc) -> Hlc {
-        let mut last = self.last.load(Ordering::Acquire);
+        let mut latest = self.latest.load(Ordering::Acquire);
         loop {
-            assert!(last < u64::MAX, "the hybrid clock is exhausted: 48 bits of milliseconds are used up");
-            let next = minimum.max(last + 1);
-            match self.last.compare_exchange_weak(last, next, Ordering::AcqRel, Ordering::Acquire) {
+            assert!(latest < u64::MAX, "the hybrid clock is exhausted: 48 bits of milliseconds are used up");
+            let next = minimum.max(latest + 1);
+            match self.latest.compare_exchange_weak(latest, next, Ordering::AcqRel, Ordering::Acquire) {
                 Ok(_) => return Hlc(next),
-                Err(current) => last = current,
+                Err(current) => latest = current,
             }
         }
     }
 
-    /// Generates a version that has the node ID `node` and is greater than `newest_read`. Use this method for
-    /// a row that is computed from a read, where `newest_read` is the newest version that was read.
+    /// Generates a version that has the node ID `node` and is greater than `newest_read_version`. Use this method for
+    /// a row that is computed from a read, where `newest_read_version` is the newest version that was read.
     ///
-    /// If `newest_read` is so far in the future that the clock rejects it, the result has the timestamp of
-    /// `newest_read` plus one, and the clock is not advanced to that timestamp.
-    pub fn stamp_after(&self, now: Now, node: u64, seen: Version) -> Version {
-        let version = Version { hlc: self.stamp_at(now), node };
-        if version > seen {
+    /// If `newest_read_version` is so far in the future that the clock rejects it, the result has the timestamp of
+    /// `newest_read_version` plus one, and the clock is not advanced to that timestamp.
+    pub fn stamp_after(&self, now: Now, node: u64, newest_read: Version) -> Version {
+        let version = Version { hlc: self.stamp_precisely(now), node };
+        if version > newest_read {
             return version;
         }
-        if self.observe(seen.hlc, now.wall).is_ok() {
-            return Version { hlc: self.stamp_at(now), node };
+        if self.observe(newest_read.hlc, now.wall).is_ok() {
+            return Version { hlc: self.stamp_precisely(now), node };
         }
-        Version { hlc: Hlc(seen.hlc.0.saturating_add(1)), node }
+        Version { hlc: Hlc(newest_read.hlc.0.saturating_add(1)), node }
     }
 
     /// Advances the clock to `remote`, a timestamp received in a message, so that every timestamp generated
@@ -189,10 +189,10 @@ impl HybridClock {
     /// # Errors
     /// [`ClockDrift`] if `remote` is too far ahead of `cluster_time`. The clock is then unchanged.
     pub fn observe(&self, remote: Hlc, cluster_time: UnixMillis) -> Result<(), ClockDrift> {
-        if remote <= self.now() {
+        if remote <= self.latest() {
             return Ok(());
         }
-        let reference_ms = cluster_time.0.max(self.majority_ms.load(Ordering::Relaxed));
+        let reference_ms = cluster_time.0.max(self.majority_hlc_ms.load(Ordering::Relaxed));
         if remote.millis().saturating_sub(reference_ms) > self.drift_ms_max {
             let ahead_ms = remote.millis().saturating_sub(cluster_time.0);
             return Err(ClockDrift { ahead_ms, allowed_ms: self.drift_ms_max });
@@ -212,8 +212,8 @@ impl HybridClock {
     }
 
     /// The latest timestamp generated or observed, without advancing the clock. Outgoing messages carry it.
-    pub fn now(&self) -> Hlc {
-        Hlc(self.last.load(Ordering::Acquire))
+    pub fn latest(&self) -> Hlc {
+        Hlc(self.latest.load(Ordering::Acquire))
     }
 
     /// Raises the clock to at least `minimum`, with no drift check.
@@ -221,13 +221,13 @@ impl HybridClock {
     /// Called at startup with the persisted upper bound of the timestamps that the node has issued, so that
     /// timestamps cannot go backward if the system clock was set back while the node was down.
     pub fn raise_to(&self, minimum: Hlc) {
-        self.last.fetch_max(minimum.0, Ordering::AcqRel);
+        self.latest.fetch_max(minimum.0, Ordering::AcqRel);
     }
 
     /// How far the HLC is ahead of `cluster_time`, in milliseconds. If the result exceeds the allowed drift,
     /// peers reject this node's messages.
     pub fn ahead_ms(&self, cluster_time: UnixMillis) -> u64 {
-        self.now().millis().saturating_sub(cluster_time.0)
+        self.latest().millis().saturating_sub(cluster_time.0)
     }
 }
 
@@ -247,19 +247,19 @@ mod tests {
         assert_eq!(clock.stamp(UnixMillis(7)), Hlc((7 << 16) + 1));
         assert_eq!(clock.stamp(UnixMillis(5)), Hlc((7 << 16) + 2));
         assert_eq!(clock.stamp(UnixMillis(8)), Hlc(8 << 16));
-        assert_eq!(clock.now(), Hlc(8 << 16));
+        assert_eq!(clock.latest(), Hlc(8 << 16));
     }
 
     #[test]
     fn cluster_time_follows_the_monotonic_clock_and_is_reported_to_peers_only_when_trusted() {
         let (clock, mono) = (HybridClock::default(), MonoMicros(2_000));
         clock.set_offset(5_000_000);
-        assert_eq!(clock.at(mono), Now { mono, wall: UnixMillis(5_002) });
+        assert_eq!(clock.time_at(mono), Now { mono, wall: UnixMillis(5_002) });
         // One microsecond corresponds to 65 steps of the 16-bit counter.
-        assert_eq!(clock.stamp_at(clock.at(MonoMicros(2_750))), Hlc((5_002 << 16) + 750 * 65));
-        assert_eq!(clock.reading(mono, 7), ClockReading { wall_us: 7, agreed_time_us: Some(5_002_000) });
+        assert_eq!(clock.stamp_precisely(clock.time_at(MonoMicros(2_750))), Hlc((5_002 << 16) + 750 * 65));
+        assert_eq!(clock.reading(mono, 7), ClockReading { wall_us: 7, cluster_time_us: Some(5_002_000) });
         clock.set_trusted(false);
-        assert_eq!(clock.reading(mono, 7).agreed_time_us, None);
+        assert_eq!(clock.reading(mono, 7).cluster_time_us, None);
     }
 
     #[test]
@@ -274,12 +274,15 @@ mod tests {
     fn a_timestamp_too_far_ahead_is_rejected_without_advancing_the_clock() {
         let clock = HybridClock::new(500);
         clock.stamp(UnixMillis(1_000));
-        let before = clock.now();
-        let far = Hlc::from_millis(1_501);
-        assert_eq!(clock.observe(far, UnixMillis(1_000)), Err(ClockDrift { ahead_ms: 501, allowed_ms: 500 }));
-        assert_eq!(clock.now(), before);
+        let before = clock.latest();
+        let too_far_ahead = Hlc::from_millis(1_501);
+        assert_eq!(
+            clock.observe(too_far_ahead, UnixMillis(1_000)),
+            Err(ClockDrift { ahead_ms: 501, allowed_ms: 500 })
+        );
+        assert_eq!(clock.latest(), before);
         assert_eq!(clock.observe(Hlc::from_millis(1_500), UnixMillis(1_000)), Ok(()));
-        assert_eq!(clock.now(), Hlc::from_millis(1_500));
+        assert_eq!(clock.latest(), Hlc::from_millis(1_500));
         assert!(clock.observe(Hlc(u64::MAX), UnixMillis(0)).is_err());
     }
 
@@ -296,16 +299,16 @@ mod tests {
             Ok(()),
             "a timestamp that the clock has already passed is accepted"
         );
-        assert_eq!(clock.now(), Hlc::from_millis(9_500));
+        assert_eq!(clock.latest(), Hlc::from_millis(9_500));
     }
 
     #[test]
     fn a_mark_ignores_the_cluster_time_while_that_time_is_not_trusted() {
-        let (clock, hour) = (HybridClock::default(), UnixMillis(3_600_000));
+        let (clock, untrusted_time) = (HybridClock::default(), UnixMillis(3_600_000));
         clock.raise_to(Hlc::from_millis(1_000));
         clock.set_trusted(false);
-        assert_eq!(clock.mark(hour), Hlc((1_000 << 16) + 1));
-        assert_eq!(clock.mark(hour), Hlc((1_000 << 16) + 2), "successive marks differ");
+        assert_eq!(clock.mark(untrusted_time), Hlc((1_000 << 16) + 1));
+        assert_eq!(clock.mark(untrusted_time), Hlc((1_000 << 16) + 2), "successive marks differ");
         clock.set_trusted(true);
         assert_eq!(clock.mark(UnixMillis(2_000)), Hlc::from_millis(2_000));
         assert!(clock.stamp(UnixMillis(2_000)) > Hlc::from_millis(2_000));
@@ -322,24 +325,26 @@ mod tests {
     #[test]
     fn timestamps_are_unique_across_threads() {
         const THREADS: u64 = 4;
-        const STAMPS: u64 = 5_000;
+        const STAMPS_PER_THREAD: u64 = 5_000;
         let clock = HybridClock::default();
         let generated: Vec<Vec<Hlc>> = thread::scope(|scope| {
             let workers: Vec<_> = (0..THREADS)
-                .map(|t| {
+                .map(|thread_index| {
                     let clock = &clock;
                     scope.spawn(move || {
-                        (0..STAMPS).map(|i| clock.stamp(UnixMillis(i / 100 + t))).collect::<Vec<Hlc>>()
+                        (0..STAMPS_PER_THREAD)
+                            .map(|i| clock.stamp(UnixMillis(i / 100 + thread_index)))
+                            .collect::<Vec<Hlc>>()
                     })
                 })
                 .collect();
             workers.into_iter().map(|worker| worker.join().unwrap()).collect()
         });
-        for own in &generated {
-            assert!(own.is_sorted_by(|a, b| a < b));
+        for thread_stamps in &generated {
+            assert!(thread_stamps.is_sorted_by(|a, b| a < b));
         }
         let distinct: BTreeSet<Hlc> = generated.into_iter().flatten().collect();
-        assert_eq!(distinct.len() as u64, THREADS * STAMPS);
+        assert_eq!(distinct.len() as u64, THREADS * STAMPS_PER_THREAD);
     }
 
     #[derive(Clone, Copy, Debug)]
@@ -382,7 +387,7 @@ mod tests {
                         greatest = greatest.max(Some(Hlc(minimum)));
                     }
                 }
-                prop_assert_eq!(clock.now(), greatest.unwrap_or(Hlc::ZERO));
+                prop_assert_eq!(clock.latest(), greatest.unwrap_or(Hlc::ZERO));
             }
         }
     }

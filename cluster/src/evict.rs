@@ -31,7 +31,7 @@ const HEADROOM_DIVISOR: u64 = 10;
 /// also exceed `limit / WRITE_TRIGGER_DIVISOR`.
 const WRITE_TRIGGER_DIVISOR: u64 = 32;
 /// Number of keys that one step reads. Reading that many takes a few milliseconds.
-const STEP_KEYS: usize = 4_096;
+const KEYS_PER_STEP: usize = 4_096;
 /// Unless writes trigger a round earlier, the pause after a round is this multiple of the round's duration.
 const PAUSE_FACTOR: u32 = 200;
 /// Used instead of [`PAUSE_FACTOR`] if the round found that the data exceeded the limit.
@@ -104,8 +104,8 @@ impl EvictionPolicy {
             EvictionPolicy::Volatile(order) => sample.expiry.and(Some(order))?,
         };
         Some(match order {
-            EvictionOrder::Lru => (0, sample.used_at.0),
-            EvictionOrder::Lfu => (sample.reads, sample.used_at.0),
+            EvictionOrder::Lru => (0, sample.last_used_at.0),
+            EvictionOrder::Lfu => (sample.recent_reads, sample.last_used_at.0),
             // The pseudorandom rank is a Fibonacci hash of the version. If it were a hash of the key name, a
             // key would always have the same rank, so a key that is evicted and then recreated would again be
             // among the first to be evicted.
@@ -123,7 +123,7 @@ pub struct DataLimit {
     pub policy: EvictionPolicy,
     /// Number of client databases. Databases with this index or a higher one are internal, and their keys are
     /// never evicted.
-    pub databases: usize,
+    pub client_databases: usize,
     /// Memory for tracking when and how often keys are read, in bytes.
     pub access_tracking_bytes: usize,
 }
@@ -132,12 +132,12 @@ pub struct DataLimit {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionStatus {
     /// Size of this node's keys at the last measurement, in bytes; 0 without a limit.
-    pub bytes: u64,
+    pub data_bytes: u64,
     /// Number of keys that this node has evicted since it started. Each was deleted on all of its replicas.
-    pub evicted: u64,
+    pub evicted_keys: u64,
     /// Whether writes that add data must be rejected, because the total size of the keys that the policy
     /// cannot evict exceeds the limit.
-    pub is_over_limit: bool,
+    pub must_reject_new_data: bool,
 }
 
 /// Keeps the size of one node's data within the limit. See the [module documentation](self).
@@ -146,14 +146,14 @@ pub struct Evictor {
     limit: DataLimit,
     round: Option<Round>,
     /// Whether a step, or the deletion of its victims, is in progress.
-    is_waiting: bool,
+    is_step_in_progress: bool,
     /// The position prefix (the first 32 bits of a ring position) at which sampling resumes.
-    cursor: u64,
+    sample_cursor: u64,
     /// The total number of bytes that the store had written when the last round started.
-    written_at_round_start: u64,
+    bytes_written_at_round_start: u64,
     /// Estimated size of this node's data after the last round, assuming that the other nodes also evict
     /// their shares.
-    remaining_bytes: u64,
+    bytes_after_last_round: u64,
     /// When the next round starts, unless writes trigger it earlier; `None` means immediately.
     next_round_at: Option<MonoMicros>,
     status: EvictionStatus,
@@ -168,7 +168,7 @@ struct Round {
     /// started.
     measure_cursor: Option<u64>,
     /// Total size of the keys measured so far.
-    bytes: u64,
+    total_bytes: u64,
     /// The part of `total_bytes` that belongs to keys in `primary_slots`.
     primary_bytes: u64,
     /// The part of `total_bytes` that belongs to keys without an expiry.
@@ -191,26 +191,26 @@ impl Evictor {
         bytes_written: u64,
         primary_slots: impl FnOnce() -> SlotSet,
     ) -> Option<MeasureRequest> {
-        if self.is_waiting {
+        if self.is_step_in_progress {
             return None;
         }
         if limit != self.limit {
             (self.limit, self.round, self.next_round_at) = (limit, None, None);
-            self.status.is_over_limit &= limit.bytes > 0;
-            self.status.bytes = 0;
+            self.status.must_reject_new_data &= limit.bytes > 0;
+            self.status.data_bytes = 0;
         }
-        let write_allowance =
-            limit.bytes.saturating_sub(self.remaining_bytes).max(limit.bytes / WRITE_TRIGGER_DIVISOR);
-        let is_due = bytes_written - self.written_at_round_start > write_allowance
+        let write_trigger_bytes =
+            limit.bytes.saturating_sub(self.bytes_after_last_round).max(limit.bytes / WRITE_TRIGGER_DIVISOR);
+        let is_due = bytes_written - self.bytes_written_at_round_start > write_trigger_bytes
             || self.next_round_at.is_none_or(|next_round_at| next_round_at <= now.mono);
         if self.round.is_none() && limit.bytes > 0 && is_due {
-            self.written_at_round_start = bytes_written;
+            self.bytes_written_at_round_start = bytes_written;
             let (started_at, primary_slots) = (now.mono, primary_slots());
             self.round = Some(Round {
                 started_at,
                 primary_slots,
                 measure_cursor: Some(0),
-                bytes: 0,
+                total_bytes: 0,
                 primary_bytes: 0,
                 persistent_bytes: 0,
                 prefixes_scanned: 0,
@@ -218,12 +218,12 @@ impl Evictor {
             });
         }
         let round = self.round.as_ref()?;
-        self.is_waiting = true;
+        self.is_step_in_progress = true;
         Some(MeasureRequest {
-            from: round.measure_cursor.unwrap_or(self.cursor),
-            keys: STEP_KEYS,
+            from: round.measure_cursor.unwrap_or(self.sample_cursor),
+            keys_max: KEYS_PER_STEP,
             now: now.wall,
-            selected: round.primary_slots.clone(),
+            selected_slots: round.primary_slots.clone(),
             with_samples: round.measure_cursor.is_none(),
         })
     }
@@ -237,25 +237,25 @@ impl Evictor {
         limit: DataLimit,
         page: Option<MeasuredPage>,
     ) -> Vec<EvictionSample> {
-        self.is_waiting = false;
+        self.is_step_in_progress = false;
         let (Some(mut round), Some(page), true) = (self.round.take(), page, limit == self.limit) else {
             self.next_round_at = Some(now + PAUSE_MIN);
             return Vec::new();
         };
         if round.measure_cursor.is_some() {
             round.measure_cursor = page.next;
-            round.bytes += page.bytes;
+            round.total_bytes += page.bytes;
             round.primary_bytes += page.selected_bytes;
             round.persistent_bytes += page.persistent_bytes;
         } else {
-            round.prefixes_scanned += page.next.unwrap_or(PREFIX_END) - self.cursor;
-            self.cursor = page.next.unwrap_or(0);
+            round.prefixes_scanned += page.next.unwrap_or(PREFIX_END) - self.sample_cursor;
+            self.sample_cursor = page.next.unwrap_or(0);
         }
         if round.measure_cursor.is_none() {
-            self.status.bytes = round.bytes;
+            self.status.data_bytes = round.total_bytes;
         }
         let victims = round.select_victims(limit, page.samples);
-        self.is_waiting = !victims.is_empty();
+        self.is_step_in_progress = !victims.is_empty();
         if round.measure_cursor.is_some()
             || round.freed_bytes < round.bytes_to_free(limit) && round.prefixes_scanned < PREFIX_END
         {
@@ -269,8 +269,8 @@ impl Evictor {
     /// Records how many of the victims were deleted. A victim is not deleted if it has been written since it
     /// was sampled, or if too few of its replicas are alive.
     pub fn on_evicted(&mut self, deleted_count: u64) {
-        self.is_waiting = false;
-        self.status.evicted += deleted_count;
+        self.is_step_in_progress = false;
+        self.status.evicted_keys += deleted_count;
     }
 
     /// The current statistics.
@@ -279,10 +279,13 @@ impl Evictor {
     }
 
     fn finish_round(&mut self, now: MonoMicros, round: &Round) {
-        let is_above_limit = round.bytes > self.limit.bytes;
-        self.remaining_bytes =
-            round.bytes.saturating_sub(scale(round.bytes, round.freed_bytes, round.primary_bytes));
-        self.status.is_over_limit = match self.limit.policy {
+        let is_above_limit = round.total_bytes > self.limit.bytes;
+        self.bytes_after_last_round = round.total_bytes.saturating_sub(scale(
+            round.total_bytes,
+            round.freed_bytes,
+            round.primary_bytes,
+        ));
+        self.status.must_reject_new_data = match self.limit.policy {
             EvictionPolicy::NoEviction => is_above_limit,
             EvictionPolicy::Volatile(_) => round.persistent_bytes > self.limit.bytes,
             EvictionPolicy::AllKeys(_) => false,
@@ -296,11 +299,11 @@ impl Evictor {
 impl Round {
     /// This node's share of the bytes to free.
     fn bytes_to_free(&self, limit: DataLimit) -> u64 {
-        let excess = self.bytes.saturating_sub(limit.bytes - limit.bytes / HEADROOM_DIVISOR);
+        let excess = self.total_bytes.saturating_sub(limit.bytes - limit.bytes / HEADROOM_DIVISOR);
         if limit.policy == EvictionPolicy::NoEviction {
             0
         } else {
-            scale(excess, self.primary_bytes, self.bytes)
+            scale(excess, self.primary_bytes, self.total_bytes)
         }
     }
 
@@ -308,18 +311,20 @@ impl Round {
     fn select_victims(&mut self, limit: DataLimit, mut samples: Vec<EvictionSample>) -> Vec<EvictionSample> {
         let (bytes_to_free, sampled_bytes) =
             (self.bytes_to_free(limit), samples.iter().map(|sample| sample.bytes).sum::<u64>());
-        samples
-            .retain(|sample| usize::from(sample.db) < limit.databases && limit.policy.rank(sample).is_some());
+        samples.retain(|sample| {
+            usize::from(sample.db) < limit.client_databases && limit.policy.rank(sample).is_some()
+        });
         samples.sort_by_key(|sample| limit.policy.rank(sample));
-        let default_quota =
+        let default_quota_bytes =
             samples.iter().map(|sample| sample.bytes).sum::<u64>().div_ceil(SAMPLES_PER_VICTIM);
         // Normally, `default_quota_bytes` are evicted from this page. Evict more if a full pass around the
         // ring at that rate would not free this node's share of the excess.
-        let freed_target = bytes_to_free.min(
-            self.freed_bytes + default_quota.max(scale(bytes_to_free, sampled_bytes, self.primary_bytes)),
+        let freed_bytes_target = bytes_to_free.min(
+            self.freed_bytes
+                + default_quota_bytes.max(scale(bytes_to_free, sampled_bytes, self.primary_bytes)),
         );
         samples.retain(|sample| {
-            let is_evicted = self.freed_bytes < freed_target;
+            let is_evicted = self.freed_bytes < freed_bytes_target;
             self.freed_bytes += if is_evicted { sample.bytes } else { 0 };
             is_evicted
         });

@@ -30,22 +30,22 @@ pub const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of one message. No client request is larger.
 pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
 /// Maximum number of open chunked messages in each direction of a link.
-pub const CHUNK_STREAMS_MAX: usize = 4;
+pub const OPEN_MESSAGES_MAX: usize = 4;
 /// Maximum total size of the open chunked messages, excluding the largest, in each direction of a link.
-pub const CONCURRENT_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub const OPEN_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Once `1 / PREALLOCATE_DIVISOR` of a chunked message has arrived, a buffer of its full size is allocated.
 /// Growing the buffer when most of the message has arrived would briefly hold two copies of that data.
 const PREALLOCATE_DIVISOR: usize = 8;
 
 /// Marks a frame as a chunk of a larger message.
-const CHUNK: u8 = 1;
+const FLAG_CHUNK: u8 = 1;
 /// Marks the first chunk of a message.
-const FIRST: u8 = 2;
+const FLAG_FIRST: u8 = 2;
 /// Marks the last chunk of a message.
-const LAST: u8 = 4;
+const FLAG_LAST: u8 = 4;
 /// Combined size of the two fields that begin a first chunk: the stream ID and the total message size.
-const CHUNK_HEADER_BYTES: usize = 12;
+const FIRST_CHUNK_HEADER_BYTES: usize = 12;
 
 /// The limits for one direction of a link. Both ends must use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,18 +53,18 @@ pub struct FrameLimits {
     /// Maximum size of one message.
     pub message_bytes_max: usize,
     /// Maximum number of open chunked messages.
-    pub streams_max: usize,
+    pub open_messages_max: usize,
     /// Maximum total size of the open chunked messages, excluding the largest.
-    pub concurrent_bytes_max: usize,
+    pub open_bytes_max: usize,
 }
 
 impl FrameLimits {
     /// Whether a message of `total_bytes` bytes may be opened. `open_sizes` are the sizes of the messages
     /// that are already open.
-    fn can_open(&self, open: impl Iterator<Item = usize> + Clone, total: usize) -> bool {
-        let largest = open.clone().max().unwrap_or(0).max(total);
-        let total_open_bytes = open.clone().sum::<usize>() + total;
-        open.count() < self.streams_max && total_open_bytes - largest <= self.concurrent_bytes_max
+    fn can_open(&self, open_sizes: impl Iterator<Item = usize> + Clone, total_bytes: usize) -> bool {
+        let largest = open_sizes.clone().max().unwrap_or(0).max(total_bytes);
+        let total_open_bytes = open_sizes.clone().sum::<usize>() + total_bytes;
+        open_sizes.count() < self.open_messages_max && total_open_bytes - largest <= self.open_bytes_max
     }
 }
 
@@ -72,8 +72,8 @@ impl Default for FrameLimits {
     fn default() -> FrameLimits {
         FrameLimits {
             message_bytes_max: MESSAGE_BYTES_MAX,
-            streams_max: CHUNK_STREAMS_MAX,
-            concurrent_bytes_max: CONCURRENT_BYTES_MAX,
+            open_messages_max: OPEN_MESSAGES_MAX,
+            open_bytes_max: OPEN_BYTES_MAX,
         }
     }
 }
@@ -109,9 +109,9 @@ pub enum FrameError {
 #[derive(Debug, Default)]
 pub struct FrameWriter {
     limits: FrameLimits,
-    next_stream: u32,
+    last_stream_id: u32,
     /// The sizes of the open chunked messages.
-    open: Vec<usize>,
+    open_sizes: Vec<usize>,
 }
 
 /// An outgoing chunked message, written by repeated calls to [`FrameWriter::write_chunk`]. Its payload is
@@ -119,10 +119,10 @@ pub struct FrameWriter {
 #[derive(Debug)]
 pub struct ChunkedMessage<B> {
     kind: u8,
-    stream: u32,
+    stream_id: u32,
     head: Vec<u8>,
     body: B,
-    sent: usize,
+    written_bytes: usize,
 }
 
 impl<B: AsRef<[u8]>> ChunkedMessage<B> {
@@ -132,8 +132,8 @@ impl<B: AsRef<[u8]>> ChunkedMessage<B> {
     }
 
     /// The number of bytes not yet written.
-    pub fn remaining(&self) -> usize {
-        self.total_bytes() - self.sent
+    pub fn remaining_bytes(&self) -> usize {
+        self.total_bytes() - self.written_bytes
     }
 
     /// The `head` that was passed to [`FrameWriter::begin`].
@@ -151,35 +151,38 @@ impl FrameWriter {
     /// Appends a single-frame message whose payload is the concatenation of `parts`. The payload must be
     /// small enough not to [need chunks](FrameWriter::needs_chunks).
     pub fn write_message(kind: u8, hlc: Hlc, parts: &[&[u8]], outbox: &mut Vec<u8>) {
-        let total: usize = parts.iter().map(|part| part.len()).sum();
-        debug_assert!(!FrameWriter::needs_chunks(total), "a message larger than one frame must be chunked");
-        outbox.reserve(FRAME_HEADER_BYTES + total);
-        write_header(total, kind, 0, hlc, outbox);
+        let total_bytes: usize = parts.iter().map(|part| part.len()).sum();
+        debug_assert!(
+            !FrameWriter::needs_chunks(total_bytes),
+            "a message larger than one frame must be chunked"
+        );
+        outbox.reserve(FRAME_HEADER_BYTES + total_bytes);
+        write_header(total_bytes, kind, 0, hlc, outbox);
         parts.iter().for_each(|part| outbox.extend_from_slice(part));
     }
 
     /// Whether a message of `total_bytes` bytes needs chunks.
-    pub const fn needs_chunks(total: usize) -> bool {
-        total > FRAME_BYTES_MAX
+    pub const fn needs_chunks(total_bytes: usize) -> bool {
+        total_bytes > FRAME_BYTES_MAX
     }
 
     /// Whether a message of `total_bytes` bytes is within the link's size limit.
-    pub fn is_within_limit(&self, total: usize) -> bool {
-        total <= self.limits.message_bytes_max
+    pub fn is_within_limit(&self, total_bytes: usize) -> bool {
+        total_bytes <= self.limits.message_bytes_max
     }
 
     /// Whether a chunked message of `total_bytes` bytes may [begin](FrameWriter::begin) now. If not, retry
     /// after another message has finished.
-    pub fn can_begin(&self, total: usize) -> bool {
-        self.limits.can_open(self.open.iter().copied(), total)
+    pub fn can_begin(&self, total_bytes: usize) -> bool {
+        self.limits.can_open(self.open_sizes.iter().copied(), total_bytes)
     }
 
     /// Opens a chunked message whose payload is `head` followed by `body`. Its chunks may be interleaved with
     /// other frames.
     pub fn begin<B: AsRef<[u8]>>(&mut self, kind: u8, head: Vec<u8>, body: B) -> ChunkedMessage<B> {
-        self.next_stream = self.next_stream.wrapping_add(1);
-        let message = ChunkedMessage { kind, stream: self.next_stream, head, body, sent: 0 };
-        self.open.push(message.total_bytes());
+        self.last_stream_id = self.last_stream_id.wrapping_add(1);
+        let message = ChunkedMessage { kind, stream_id: self.last_stream_id, head, body, written_bytes: 0 };
+        self.open_sizes.push(message.total_bytes());
         message
     }
 
@@ -190,17 +193,24 @@ impl FrameWriter {
         hlc: Hlc,
         outbox: &mut Vec<u8>,
     ) -> bool {
-        let total = message.total_bytes();
-        let chunk_bytes = write_chunk_header(message.kind, hlc, message.stream, message.sent, total, outbox);
-        let (start, end) = (message.sent, message.sent + chunk_bytes);
+        let total_bytes = message.total_bytes();
+        let chunk_bytes = write_chunk_header(
+            message.kind,
+            hlc,
+            message.stream_id,
+            message.written_bytes,
+            total_bytes,
+            outbox,
+        );
+        let (start, end) = (message.written_bytes, message.written_bytes + chunk_bytes);
         let head_len = message.head.len();
         outbox.extend_from_slice(message.head.get(start..end.min(head_len)).unwrap_or_default());
         let body = message.body.as_ref().get(start.saturating_sub(head_len)..end.saturating_sub(head_len));
         outbox.extend_from_slice(body.unwrap_or_default());
-        message.sent = end;
-        let is_last = end == total;
-        if is_last && let Some(index) = self.open.iter().position(|open| *open == total) {
-            self.open.swap_remove(index);
+        message.written_bytes = end;
+        let is_last = end == total_bytes;
+        if is_last && let Some(index) = self.open_sizes.iter().position(|size| *size == total_bytes) {
+            self.open_sizes.swap_remove(index);
         }
         is_last
     }
@@ -220,20 +230,20 @@ fn write_header(payload_bytes: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mu
 fn write_chunk_header(
     kind: u8,
     hlc: Hlc,
-    stream: u32,
-    sent: usize,
-    total: usize,
+    stream_id: u32,
+    offset: usize,
+    total_bytes: usize,
     outbox: &mut Vec<u8>,
 ) -> usize {
-    let chunk_bytes = (total - sent).min(FRAME_BYTES_MAX - CHUNK_HEADER_BYTES);
-    let first = if sent == 0 { FIRST } else { 0 };
-    let last = if sent + chunk_bytes == total { LAST } else { 0 };
-    let header_bytes = if sent == 0 { CHUNK_HEADER_BYTES } else { 4 };
+    let chunk_bytes = (total_bytes - offset).min(FRAME_BYTES_MAX - FIRST_CHUNK_HEADER_BYTES);
+    let first_flag = if offset == 0 { FLAG_FIRST } else { 0 };
+    let last_flag = if offset + chunk_bytes == total_bytes { FLAG_LAST } else { 0 };
+    let header_bytes = if offset == 0 { FIRST_CHUNK_HEADER_BYTES } else { 4 };
     outbox.reserve(FRAME_HEADER_BYTES + header_bytes + chunk_bytes);
-    write_header(header_bytes + chunk_bytes, kind, CHUNK | first | last, hlc, outbox);
-    outbox.extend_from_slice(&stream.to_le_bytes());
-    if sent == 0 {
-        outbox.extend_from_slice(&(total as u64).to_le_bytes());
+    write_header(header_bytes + chunk_bytes, kind, FLAG_CHUNK | first_flag | last_flag, hlc, outbox);
+    outbox.extend_from_slice(&stream_id.to_le_bytes());
+    if offset == 0 {
+        outbox.extend_from_slice(&(total_bytes as u64).to_le_bytes());
     }
     chunk_bytes
 }
@@ -254,12 +264,12 @@ pub struct IncomingMessage<'a> {
 pub struct Reassembled<'a> {
     /// Number of input bytes consumed. It can be positive even if `message` is `None`, because chunks are
     /// consumed as they arrive.
-    pub consumed: usize,
+    pub consumed_bytes: usize,
     /// The message, or `None` if the input ends before a message is complete.
     pub message: Option<IncomingMessage<'a>>,
     /// How many bytes of input, counted from `consumed_bytes`, are needed before decoding can continue. This
     /// is at most [`FRAME_HEADER_BYTES`] + [`FRAME_BYTES_MAX`], and is zero if there is a message.
-    pub needed: usize,
+    pub needed_bytes: usize,
 }
 
 /// Decodes messages from a read buffer. A single-frame message borrows from that buffer, whereas the chunks
@@ -272,9 +282,9 @@ pub struct Reassembler {
 
 #[derive(Debug)]
 struct OpenMessage {
-    stream: u32,
+    stream_id: u32,
     kind: u8,
-    total: usize,
+    total_bytes: usize,
     bytes: Vec<u8>,
 }
 
@@ -289,22 +299,22 @@ impl Reassembler {
     /// # Errors
     /// [`FrameError`] on invalid input. The link is then unusable.
     pub fn next<'a>(&mut self, input: &'a [u8]) -> Result<Reassembled<'a>, FrameError> {
-        let mut consumed = 0;
+        let mut consumed_bytes = 0;
         loop {
-            let rest = input.get(consumed..).unwrap_or_default();
+            let rest = input.get(consumed_bytes..).unwrap_or_default();
             let frame = match Frame::read(rest)? {
                 Ok(frame) => frame,
-                Err(needed) => return Ok(Reassembled { consumed, message: None, needed }),
+                Err(needed_bytes) => return Ok(Reassembled { consumed_bytes, message: None, needed_bytes }),
             };
-            consumed += FRAME_HEADER_BYTES + frame.payload.len();
+            consumed_bytes += FRAME_HEADER_BYTES + frame.payload.len();
             if let Some(message) = self.handle_frame(&frame)? {
-                return Ok(Reassembled { consumed, message: Some(message), needed: 0 });
+                return Ok(Reassembled { consumed_bytes, message: Some(message), needed_bytes: 0 });
             }
         }
     }
 
     /// The partial payloads of the open chunked messages.
-    pub fn unfinished(&self) -> impl Iterator<Item = &[u8]> {
+    pub fn partial_payloads(&self) -> impl Iterator<Item = &[u8]> {
         self.open.iter().map(|open| open.bytes.as_slice())
     }
 
@@ -314,20 +324,22 @@ impl Reassembler {
                 let payload = Cow::Borrowed(frame.payload);
                 Ok(Some(IncomingMessage { kind: frame.kind, hlc: frame.hlc, payload }))
             }
-            flags if flags & CHUNK != 0 && flags & !(CHUNK | FIRST | LAST) == 0 => self.handle_chunk(frame),
+            flags if flags & FLAG_CHUNK != 0 && flags & !(FLAG_CHUNK | FLAG_FIRST | FLAG_LAST) == 0 => {
+                self.handle_chunk(frame)
+            }
             _ => Err(FrameError::Malformed { reason: "unknown flags" }),
         }
     }
 
     fn handle_chunk<'a>(&mut self, frame: &Frame<'a>) -> Result<Option<IncomingMessage<'a>>, FrameError> {
         const TOO_SHORT: FrameError = FrameError::Malformed { reason: "a chunk shorter than its header" };
-        let (stream, rest) = frame.payload.split_first_chunk().ok_or(TOO_SHORT)?;
-        let stream = u32::from_le_bytes(*stream);
-        let found = self.open.iter().position(|open| open.stream == stream);
-        let (index, bytes) = match (frame.flags & FIRST != 0, found) {
+        let (stream_id, rest) = frame.payload.split_first_chunk().ok_or(TOO_SHORT)?;
+        let stream_id = u32::from_le_bytes(*stream_id);
+        let open_index = self.open.iter().position(|open| open.stream_id == stream_id);
+        let (index, bytes) = match (frame.flags & FLAG_FIRST != 0, open_index) {
             (true, None) => {
-                let (total, bytes) = rest.split_first_chunk().ok_or(TOO_SHORT)?;
-                self.open(stream, frame.kind, u64::from_le_bytes(*total))?;
+                let (total_bytes, bytes) = rest.split_first_chunk().ok_or(TOO_SHORT)?;
+                self.open(stream_id, frame.kind, u64::from_le_bytes(*total_bytes))?;
                 (self.open.len() - 1, bytes)
             }
             (false, Some(index)) => (index, rest),
@@ -335,27 +347,27 @@ impl Reassembler {
         };
         let Some(open) = self.open.get_mut(index) else { return Ok(None) };
         open.extend(frame.kind, bytes)?;
-        if frame.flags & LAST == 0 {
+        if frame.flags & FLAG_LAST == 0 {
             return Ok(None);
         }
-        let complete = self.open.swap_remove(index);
-        if complete.bytes.len() != complete.total {
+        let message = self.open.swap_remove(index);
+        if message.bytes.len() != message.total_bytes {
             return Err(FrameError::Malformed { reason: "a message shorter than announced" });
         }
-        Ok(Some(IncomingMessage { kind: complete.kind, hlc: frame.hlc, payload: Cow::Owned(complete.bytes) }))
+        Ok(Some(IncomingMessage { kind: message.kind, hlc: frame.hlc, payload: Cow::Owned(message.bytes) }))
     }
 
     /// Opens a chunked message whose first chunk has announced a size of `total_bytes`.
-    fn open(&mut self, stream: u32, kind: u8, total: u64) -> Result<(), FrameError> {
+    fn open(&mut self, stream_id: u32, kind: u8, total_bytes: u64) -> Result<(), FrameError> {
         let allowed = self.limits.message_bytes_max;
-        let total = usize::try_from(total)
+        let total_bytes = usize::try_from(total_bytes)
             .ok()
-            .filter(|&total| total <= allowed)
-            .ok_or(FrameError::MessageTooLong { bytes: total, allowed })?;
-        if !self.limits.can_open(self.open.iter().map(|open| open.total), total) {
+            .filter(|&total_bytes| total_bytes <= allowed)
+            .ok_or(FrameError::MessageTooLong { bytes: total_bytes, allowed })?;
+        if !self.limits.can_open(self.open.iter().map(|open| open.total_bytes), total_bytes) {
             return Err(FrameError::OpenLimitExceeded);
         }
-        self.open.push(OpenMessage { stream, kind, total, bytes: Vec::new() });
+        self.open.push(OpenMessage { stream_id, kind, total_bytes, bytes: Vec::new() });
         Ok(())
     }
 }
@@ -365,12 +377,13 @@ impl OpenMessage {
     /// size.
     fn extend(&mut self, kind: u8, bytes: &[u8]) -> Result<(), FrameError> {
         let length = self.bytes.len() + bytes.len();
-        if kind != self.kind || bytes.is_empty() || length > self.total {
+        if kind != self.kind || bytes.is_empty() || length > self.total_bytes {
             return Err(FrameError::Malformed { reason: "a chunk that does not match its message" });
         }
         if length > self.bytes.capacity() {
-            let should_preallocate = self.total / PREALLOCATE_DIVISOR <= length;
-            let capacity = if should_preallocate { self.total } else { length.max(self.bytes.len() * 2) };
+            let should_preallocate = self.total_bytes / PREALLOCATE_DIVISOR <= length;
+            let capacity =
+                if should_preallocate { self.total_bytes } else { length.max(self.bytes.len() * 2) };
             self.bytes.reserve_exact(capacity - self.bytes.len());
         }
         self.bytes.extend_from_slice(bytes);
@@ -390,10 +403,10 @@ impl<'a> Frame<'a> {
     /// Parses the frame at the start of `input`. If the frame is incomplete, returns `Ok(Err(size))`, where
     /// `size` is the length that `input` must reach before parsing can get further.
     fn read(input: &'a [u8]) -> Result<Result<Frame<'a>, usize>, FrameError> {
-        let Some((head, rest)) = input.split_first_chunk::<FRAME_HEADER_BYTES>() else {
+        let Some((header, rest)) = input.split_first_chunk::<FRAME_HEADER_BYTES>() else {
             return Ok(Err(FRAME_HEADER_BYTES));
         };
-        let [l0, l1, l2, l3, kind, flags, clock @ ..] = *head;
+        let [l0, l1, l2, l3, kind, flags, clock @ ..] = *header;
         let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         if length > FRAME_BYTES_MAX {
             return Err(FrameError::FrameTooLong { bytes: length });

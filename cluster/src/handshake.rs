@@ -66,7 +66,7 @@ const WELCOME: u8 = 4;
 const REFUSED: u8 = 5;
 const TAKEN: u8 = 6;
 /// The first byte of a RESP error reply.
-const ERROR_REPLY: u8 = b'-';
+const RESP_ERROR_PREFIX: u8 = b'-';
 const PROOF_LABEL: &[u8] = b"gyre peer handshake, proof 1";
 
 /// Random bytes, never used twice.
@@ -93,11 +93,11 @@ pub struct NodeIdentity {
     pub incarnation: u64,
     /// A random number chosen at process start. If the peer has this node's ID, this number tells whether the
     /// process has connected to itself or to a second process with the same node ID.
-    pub instance: u128,
+    pub instance_id: u128,
     /// The process's uptime, in milliseconds.
     pub uptime_ms: u64,
     /// The oldest and newest supported protocol versions.
-    pub versions: (u16, u16),
+    pub protocol_versions: (u16, u16),
 }
 
 /// The authenticated remote end of a link.
@@ -108,7 +108,7 @@ pub struct AuthenticatedPeer {
     /// others serve clients.
     pub worker: u16,
     /// The negotiated protocol version.
-    pub version: u16,
+    pub protocol_version: u16,
     /// The latest incarnation of this node that the peer has seen, or 0 if it has seen none.
     pub last_seen_incarnation: u64,
 }
@@ -120,8 +120,8 @@ pub struct AuthenticatedPeer {
 /// of workers, so a worker exchanges all of its requests and replies with one worker of the peer. A control
 /// plane (worker 0) is paired with the peer's control plane, so control messages never queue behind client
 /// requests.
-pub fn partner_worker(worker: u16, workers: u16) -> u16 {
-    worker.checked_sub(1).map_or(0, |number| 1 + number % workers.max(1))
+pub fn partner_worker(peer_worker: u16, worker_count: u16) -> u16 {
+    peer_worker.checked_sub(1).map_or(0, |client_worker_index| 1 + client_worker_index % worker_count.max(1))
 }
 
 /// Why a handshake failed.
@@ -203,7 +203,7 @@ pub struct HandshakeProgress {
 enum State {
     /// The acceptor's initial state. `worker_count` is the number of its workers that serve clients.
     AwaitingHello {
-        workers: u16,
+        worker_count: u16,
     },
     AwaitingChallenge,
     AwaitingProof,
@@ -250,15 +250,15 @@ impl Handshake {
     /// Starts the handshake of an incoming connection. `worker_count` is the number of local workers that
     /// serve clients. [`partner_worker`] uses it to assign the connection to a worker. `nonce` must be fresh
     /// random bytes.
-    pub fn accept(own: &NodeIdentity, workers: u16, secret: &ClusterSecret, nonce: Nonce) -> Handshake {
-        Handshake::new(own, 0, secret, nonce, State::AwaitingHello { workers })
+    pub fn accept(own: &NodeIdentity, worker_count: u16, secret: &ClusterSecret, nonce: Nonce) -> Handshake {
+        Handshake::new(own, 0, secret, nonce, State::AwaitingHello { worker_count })
     }
 
     /// Lets a dialer authenticate to this acceptor with either the acceptor's own secret or `alternate`. If
     /// `alternate` is empty, it is ignored.
     #[must_use]
-    pub fn with_alternate_secret(self, other: ClusterSecret) -> Handshake {
-        Handshake { alternate_secret: (!other.0.is_empty()).then_some(other), ..self }
+    pub fn with_alternate_secret(self, alternate: ClusterSecret) -> Handshake {
+        Handshake { alternate_secret: (!alternate.0.is_empty()).then_some(alternate), ..self }
     }
 
     fn new(own: &NodeIdentity, worker: u16, secret: &ClusterSecret, nonce: Nonce, state: State) -> Handshake {
@@ -330,7 +330,9 @@ impl Handshake {
         out: &mut Vec<u8>,
     ) -> Result<bool, HandshakeError> {
         match (self.state, kind) {
-            (State::AwaitingHello { workers }, HELLO) => self.hello(workers, payload, known_incarnation, out),
+            (State::AwaitingHello { worker_count }, HELLO) => {
+                self.hello(worker_count, payload, known_incarnation, out)
+            }
             (State::AwaitingChallenge, CHALLENGE) => self.challenge(payload, known_incarnation, out),
             (State::AwaitingProof, PROOF) => self.handle_proof(payload, out),
             (State::AwaitingWelcome, WELCOME) => {
@@ -351,16 +353,16 @@ impl Handshake {
     /// diagnose the mismatch itself.
     fn hello(
         &mut self,
-        workers: u16,
+        worker_count: u16,
         payload: &[u8],
         known_incarnation: &dyn Fn(NodeId) -> u64,
         out: &mut Vec<u8>,
     ) -> Result<bool, HandshakeError> {
         let mut reader = Reader::new(payload);
         let theirs = Introduction::decode(&mut reader)?;
-        reader.end()?;
-        self.own.worker = partner_worker(theirs.worker, workers);
-        let version = common_version(self.own.identity.versions, theirs.identity.versions);
+        reader.expect_end()?;
+        self.own.worker = partner_worker(theirs.worker, worker_count);
+        let version = common_version(self.own.identity.protocol_versions, theirs.identity.protocol_versions);
         self.hello = payload.to_vec();
         self.challenge.extend_from_slice(&version.unwrap_or(0).to_le_bytes());
         self.challenge.extend_from_slice(&known_incarnation(theirs.identity.node).to_le_bytes());
@@ -380,13 +382,13 @@ impl Handshake {
         out: &mut Vec<u8>,
     ) -> Result<bool, HandshakeError> {
         let mut reader = Reader::new(payload);
-        let (chosen, last_seen_incarnation) = (reader.u16()?, reader.u64()?);
+        let (chosen_version, last_seen_incarnation) = (reader.u16()?, reader.u64()?);
         let theirs = Introduction::decode(&mut reader)?;
-        reader.end()?;
-        let version = common_version(self.own.identity.versions, theirs.identity.versions);
+        reader.expect_end()?;
+        let version = common_version(self.own.identity.protocol_versions, theirs.identity.protocol_versions);
         self.incarnation_seen_by_dialer = known_incarnation(theirs.identity.node);
         self.check_peer(theirs, version, last_seen_incarnation)?;
-        if version != Some(chosen) {
+        if version != Some(chosen_version) {
             return Err(HandshakeError::Malformed);
         }
         self.challenge = payload.to_vec();
@@ -403,10 +405,10 @@ impl Handshake {
         let (last_seen_incarnation, proof) =
             payload.split_first_chunk::<8>().ok_or(HandshakeError::Malformed)?;
         self.incarnation_seen_by_dialer = u64::from_le_bytes(*last_seen_incarnation);
-        if let Some(other) = self.alternate_secret.take()
+        if let Some(alternate) = self.alternate_secret.take()
             && self.verify(Role::Dialer, proof).is_err()
         {
-            self.secret = other;
+            self.secret = alternate;
         }
         if let Err(error) = self.verify(Role::Dialer, proof) {
             put_message(REFUSED, &[], out);
@@ -421,8 +423,8 @@ impl Handshake {
             return Ok(true);
         }
         let id = ours.node;
-        let order = |identity: &NodeIdentity| (identity.uptime_ms, identity.instance);
-        if order(&peer.identity) > order(ours) {
+        let age_rank = |identity: &NodeIdentity| (identity.uptime_ms, identity.instance_id);
+        if age_rank(&peer.identity) > age_rank(ours) {
             return Err(HandshakeError::IdInUse { id });
         }
         self.reject(out);
@@ -438,22 +440,30 @@ impl Handshake {
     ) -> Result<(), HandshakeError> {
         let (ours, worker) = (&self.own.identity, theirs.worker);
         let theirs = theirs.identity;
-        if theirs.instance == ours.instance {
+        if theirs.instance_id == ours.instance_id {
             return Err(HandshakeError::SelfConnection);
         }
         let Some(version) = version else {
-            return Err(HandshakeError::UnsupportedVersion { ours: ours.versions, theirs: theirs.versions });
+            return Err(HandshakeError::UnsupportedVersion {
+                ours: ours.protocol_versions,
+                theirs: theirs.protocol_versions,
+            });
         };
         if theirs.cluster_name != ours.cluster_name {
             let ours = ours.cluster_name.clone();
             return Err(HandshakeError::OtherClusterName { ours, theirs: theirs.cluster_name });
         }
-        let is_either_fresh = theirs.cluster_id == 0 || ours.cluster_id == 0;
-        if !is_either_fresh && theirs.cluster_id != ours.cluster_id {
+        let is_either_without_cluster = theirs.cluster_id == 0 || ours.cluster_id == 0;
+        if !is_either_without_cluster && theirs.cluster_id != ours.cluster_id {
             let (ours, theirs) = (ours.cluster_id, theirs.cluster_id);
             return Err(HandshakeError::OtherClusterId { ours, theirs });
         }
-        self.peer = Some(AuthenticatedPeer { identity: theirs, worker, version, last_seen_incarnation });
+        self.peer = Some(AuthenticatedPeer {
+            identity: theirs,
+            worker,
+            protocol_version: version,
+            last_seen_incarnation,
+        });
         Ok(())
     }
 
@@ -500,15 +510,22 @@ struct Introduction {
 
 impl Introduction {
     fn encode(&self, out: &mut Vec<u8>) {
-        let NodeIdentity { cluster_name, cluster_id, node, incarnation, instance, uptime_ms, versions } =
-            &self.identity;
-        out.extend_from_slice(&versions.0.to_le_bytes());
-        out.extend_from_slice(&versions.1.to_le_bytes());
+        let NodeIdentity {
+            cluster_name,
+            cluster_id,
+            node,
+            incarnation,
+            instance_id,
+            uptime_ms,
+            protocol_versions,
+        } = &self.identity;
+        out.extend_from_slice(&protocol_versions.0.to_le_bytes());
+        out.extend_from_slice(&protocol_versions.1.to_le_bytes());
         put_text(out, cluster_name);
         out.extend_from_slice(&cluster_id.to_le_bytes());
         out.extend_from_slice(&node.0.to_le_bytes());
         out.extend_from_slice(&incarnation.to_le_bytes());
-        out.extend_from_slice(&instance.to_le_bytes());
+        out.extend_from_slice(&instance_id.to_le_bytes());
         out.extend_from_slice(&uptime_ms.to_le_bytes());
         out.extend_from_slice(&self.worker.to_le_bytes());
         out.extend_from_slice(&self.nonce);
@@ -516,12 +533,12 @@ impl Introduction {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Introduction, Malformed> {
         let identity = NodeIdentity {
-            versions: (reader.u16()?, reader.u16()?),
+            protocol_versions: (reader.u16()?, reader.u16()?),
             cluster_name: reader.text(CLUSTER_NAME_BYTES_MAX)?,
             cluster_id: reader.u128()?,
             node: NodeId::new(reader.u64()?).ok_or(Malformed)?,
             incarnation: reader.u64()?,
-            instance: reader.u128()?,
+            instance_id: reader.u128()?,
             uptime_ms: reader.u64()?,
         };
         Ok(Introduction { identity, worker: reader.u16()?, nonce: reader.array()? })
@@ -544,19 +561,19 @@ fn put_message(kind: u8, payload: &[u8], out: &mut Vec<u8>) {
 /// rejected at the first byte that differs from [`MAGIC`]. Otherwise its bytes could be misread as a length,
 /// and this node would wait for a payload that never arrives.
 fn read_message(input: &[u8]) -> Result<Option<(u8, &[u8])>, HandshakeError> {
-    if input.first() == Some(&ERROR_REPLY) {
+    if input.first() == Some(&RESP_ERROR_PREFIX) {
         return Err(HandshakeError::ClientPort);
     }
     if !input.iter().zip(&MAGIC).all(|(found, expected)| found == expected) {
         return Err(HandshakeError::Malformed);
     }
-    let Some((head, rest)) = input.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    let [_, _, _, _, _, kind, l0, l1] = *head;
-    let length = usize::from(u16::from_le_bytes([l0, l1]));
+    let Some((header, after_header)) = input.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+    let [_, _, _, _, _, kind, length_low, length_high] = *header;
+    let length = usize::from(u16::from_le_bytes([length_low, length_high]));
     if HEADER_BYTES + length > HANDSHAKE_BYTES_MAX {
         return Err(HandshakeError::Malformed);
     }
-    Ok(rest.get(..length).map(|payload| (kind, payload)))
+    Ok(after_header.get(..length).map(|payload| (kind, payload)))
 }
 
 #[cfg(test)]

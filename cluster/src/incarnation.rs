@@ -37,8 +37,8 @@ impl IncarnationHistory {
 
     /// Records a new process start. The incarnation increases by `random_step` plus one. `random_step` must
     /// be a newly generated random number.
-    pub fn record_start(&mut self, random: u32) {
-        self.0.push(next_incarnation(self.current(), random));
+    pub fn record_start(&mut self, random_step: u32) {
+        self.0.push(next_incarnation(self.current(), random_step));
         let excess = self.0.len().saturating_sub(INCARNATIONS_MAX);
         self.0.drain(..excess);
     }
@@ -46,8 +46,8 @@ impl IncarnationHistory {
     /// Switches to an incarnation higher than both the current one and `unknown_incarnation`, which a peer
     /// has reported but which is not in the history. The old history is no longer needed and is discarded,
     /// because anti-entropy will verify all of the node's data.
-    pub fn advance_past(&mut self, other: u64, random: u32) {
-        self.0 = vec![next_incarnation(self.current().max(other), random)];
+    pub fn advance_past(&mut self, unknown_incarnation: u64, random_step: u32) {
+        self.0 = vec![next_incarnation(self.current().max(unknown_incarnation), random_step)];
     }
 
     /// Encodes the history for disk.
@@ -57,17 +57,17 @@ impl IncarnationHistory {
 
     /// Decodes a history that occupies all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<IncarnationHistory, Malformed> {
-        let (numbers, rest) = bytes.as_chunks::<8>();
+        let (numbers, trailing_bytes) = bytes.as_chunks::<8>();
         let incarnations: Vec<u64> = numbers.iter().map(|number| u64::from_be_bytes(*number)).collect();
-        let is_valid = rest.is_empty()
+        let is_valid = trailing_bytes.is_empty()
             && incarnations.is_sorted_by(|a, b| a < b)
             && incarnations.len() <= INCARNATIONS_MAX;
         is_valid.then_some(IncarnationHistory(incarnations)).ok_or(Malformed)
     }
 }
 
-fn next_incarnation(incarnation: u64, random: u32) -> u64 {
-    incarnation.saturating_add(1).saturating_add(u64::from(random))
+fn next_incarnation(incarnation: u64, random_step: u32) -> u64 {
+    incarnation.saturating_add(1).saturating_add(u64::from(random_step))
 }
 
 #[cfg(test)]
@@ -76,7 +76,7 @@ mod tests {
 
     fn history_after(start_count: u32) -> IncarnationHistory {
         let mut history = IncarnationHistory::default();
-        (0..start_count).for_each(|random| history.record_start(random));
+        (0..start_count).for_each(|random_step| history.record_start(random_step));
         history
     }
 
@@ -84,11 +84,15 @@ mod tests {
     fn a_history_contains_its_own_incarnations_but_not_those_added_to_a_copy() {
         let mut original = history_after(3);
         let mut copy = original.clone();
-        let before = original.current();
+        let previous_incarnation = original.current();
         original.record_start(500);
         copy.record_start(70);
         copy.record_start(900);
-        assert!(original.current() > before && copy.knows(before) && original.knows(before));
+        assert!(
+            original.current() > previous_incarnation
+                && copy.knows(previous_incarnation)
+                && original.knows(previous_incarnation)
+        );
         assert!(
             !copy.knows(original.current()),
             "the copy lacks the original's incarnation, even though the copy was started more often"
@@ -99,12 +103,15 @@ mod tests {
 
     #[test]
     fn advancing_past_an_unknown_incarnation_makes_it_count_as_known_and_selects_a_higher_one() {
-        for other in [1, 1_000] {
+        for unknown_incarnation in [1, 1_000] {
             let mut history = history_after(2);
-            let before = history.current();
-            history.advance_past(other, 0);
-            assert!(history.knows(other) && history.knows(before));
-            assert!(history.current() > other.max(before) && !history.knows(history.current() + 1));
+            let previous_incarnation = history.current();
+            history.advance_past(unknown_incarnation, 0);
+            assert!(history.knows(unknown_incarnation) && history.knows(previous_incarnation));
+            assert!(
+                history.current() > unknown_incarnation.max(previous_incarnation)
+                    && !history.knows(history.current() + 1)
+            );
             assert_eq!(IncarnationHistory::decode(&history.encode()), Ok(history));
         }
     }

@@ -3,7 +3,7 @@
 use gyre_storage::{KeyRef, Projection};
 
 /// Keys up to this length are stored inline, without an allocation.
-const INLINE_BYTES: usize = 62;
+const INLINE_BYTES_MAX: usize = 62;
 
 /// An owned key with its *projection*, which specifies the part of the key's record that a read needs.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ enum ProjectionBuf {
 
 #[derive(Clone, Debug)]
 enum KeyBytes {
-    Inline { len: u8, bytes: [u8; INLINE_BYTES] },
+    Inline { len: u8, bytes: [u8; INLINE_BYTES_MAX] },
     Heap(Box<[u8]>),
 }
 
@@ -36,7 +36,7 @@ impl PartialEq for KeyBuf {
 
 impl KeyBuf {
     pub fn of(key: KeyRef<'_>) -> KeyBuf {
-        let mut inline = [0; INLINE_BYTES];
+        let mut inline = [0; INLINE_BYTES_MAX];
         let bytes = match (inline.get_mut(..key.key.len()), u8::try_from(key.key.len())) {
             (Some(target), Ok(len)) => {
                 target.copy_from_slice(key.key);
@@ -69,7 +69,7 @@ impl KeyBuf {
             ProjectionBuf::WholeIfReady => Projection::WholeIfReady,
             ProjectionBuf::Elements(element_ids) => Projection::Elements(element_ids),
         };
-        KeyRef::at(self.db, key, self.position).with_projection(projection)
+        KeyRef::at_position(self.db, key, self.position).with_projection(projection)
     }
 }
 
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn keys_of_every_length_round_trip() {
-        for length in [0, 1, INLINE_BYTES - 1, INLINE_BYTES, INLINE_BYTES + 1, 300, 70_000] {
+        for length in [0, 1, INLINE_BYTES_MAX - 1, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, 300, 70_000] {
             let bytes = vec![7u8; length];
             let key = KeyRef::new(3, &bytes);
             assert_eq!(KeyBuf::of(key).key(), key);

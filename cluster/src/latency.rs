@@ -10,43 +10,48 @@ const HISTOGRAM_CONFIG: Config = match Config::new(2, 32) {
 };
 /// When the histogram holds this many samples, the counts of all buckets are halved, so that older samples
 /// lose weight.
-const WINDOW_SAMPLES: u64 = 4_096;
+const DECAY_THRESHOLD_SAMPLES: u64 = 4_096;
 /// Minimum number of samples for a meaningful 99th percentile.
 const SAMPLES_MIN: u64 = 100;
 /// Number of samples between recomputations of the estimate.
-const REFRESH_SAMPLES: u64 = 64;
+const RECOMPUTE_INTERVAL_SAMPLES: u64 = 64;
 
 /// A decaying histogram of latencies: its counts are halved whenever their sum reaches 4,096, so that the
 /// estimate reflects the last few thousand samples. (Cassandra's `SPECULATIVE_RETRY 99p` keeps an
 /// exponentially decaying reservoir per table instead.)
 #[derive(Clone, Debug)]
 pub struct LatencyEstimator {
-    recent: Histogram,
+    recent_latencies: Histogram,
     sample_count: u64,
-    /// The estimate, which is recomputed every [`REFRESH_SAMPLES`] samples. It is cached because every read
+    /// The estimate, which is recomputed every [`RECOMPUTE_INTERVAL_SAMPLES`] samples. It is cached because every read
     /// uses it.
     p99: Option<u64>,
 }
 
 impl Default for LatencyEstimator {
     fn default() -> Self {
-        LatencyEstimator { recent: Histogram::with_config(&HISTOGRAM_CONFIG), sample_count: 0, p99: None }
+        LatencyEstimator {
+            recent_latencies: Histogram::with_config(&HISTOGRAM_CONFIG),
+            sample_count: 0,
+            p99: None,
+        }
     }
 }
 
 impl LatencyEstimator {
     /// Records a reply that took `micros` microseconds.
     pub fn record(&mut self, micros: u64) {
-        self.recent
+        self.recent_latencies
             .increment(micros.min(u64::from(u32::MAX)))
             .expect("the histogram covers the range of u32");
         self.sample_count += 1;
-        if self.sample_count >= WINDOW_SAMPLES {
-            self.recent.as_mut_slice().iter_mut().for_each(|count| *count /= 2);
-            self.sample_count = self.recent.as_slice().iter().sum();
+        if self.sample_count >= DECAY_THRESHOLD_SAMPLES {
+            self.recent_latencies.as_mut_slice().iter_mut().for_each(|count| *count /= 2);
+            self.sample_count = self.recent_latencies.as_slice().iter().sum();
         }
-        if self.sample_count.is_multiple_of(REFRESH_SAMPLES) {
-            let bucket = self.recent.quantile_bucket(0.99).expect("the quantile is between 0 and 1");
+        if self.sample_count.is_multiple_of(RECOMPUTE_INTERVAL_SAMPLES) {
+            let bucket =
+                self.recent_latencies.quantile_bucket(0.99).expect("the quantile is between 0 and 1");
             self.p99 = bucket.filter(|_| self.sample_count >= SAMPLES_MIN).map(|bucket| bucket.end() + 1);
         }
     }

@@ -21,15 +21,15 @@ impl Consistency {
     /// The number of replies required. `replica_count` is the length of the preference list. It includes the
     /// nodes that are down, so that at most one side of a network partition can have a majority.
     #[must_use]
-    pub const fn needed(self, replicas: usize) -> usize {
+    pub const fn needed(self, replica_count: usize) -> usize {
         match self {
             Consistency::One => 1,
-            Consistency::Quorum => replicas / 2 + 1,
+            Consistency::Quorum => replica_count / 2 + 1,
             Consistency::All => {
-                if replicas == 0 {
+                if replica_count == 0 {
                     1
                 } else {
-                    replicas
+                    replica_count
                 }
             }
         }
@@ -111,8 +111,8 @@ impl Level {
 
     /// See [`Consistency::needed`].
     #[must_use]
-    pub const fn needed(self, replicas: usize) -> usize {
-        self.consistency.needed(replicas)
+    pub const fn needed(self, replica_count: usize) -> usize {
+        self.consistency.needed(replica_count)
     }
 
     /// The encoding in peer messages.
@@ -221,7 +221,7 @@ impl Quorum {
 
     /// Bitmask of the replicas that have neither acknowledged nor failed.
     #[must_use]
-    pub fn pending(&self) -> u8 {
+    pub fn pending_mask(&self) -> u8 {
         self.mask() & !(self.acked | self.failed)
     }
 
@@ -233,7 +233,7 @@ impl Quorum {
 
     /// Whether all replicas have acknowledged.
     #[must_use]
-    pub fn is_unanimous(&self) -> bool {
+    pub fn have_all_acked(&self) -> bool {
         self.mask() & !self.acked == 0
     }
 
@@ -274,12 +274,12 @@ mod tests {
 
     #[test]
     fn a_quorum_is_a_majority_of_all_replicas() {
-        for (replicas, one, quorum, all) in
+        for (replica_count, one, quorum, all) in
             [(1, 1, 1, 1), (2, 1, 2, 2), (3, 1, 2, 3), (4, 1, 3, 4), (5, 1, 3, 5), (6, 1, 4, 6), (7, 1, 4, 7)]
         {
-            assert_eq!(Consistency::One.needed(replicas), one);
-            assert_eq!(Consistency::Quorum.needed(replicas), quorum);
-            assert_eq!(Consistency::All.needed(replicas), all);
+            assert_eq!(Consistency::One.needed(replica_count), one);
+            assert_eq!(Consistency::Quorum.needed(replica_count), quorum);
+            assert_eq!(Consistency::All.needed(replica_count), all);
         }
     }
 
@@ -305,7 +305,7 @@ mod tests {
     /// Columns: the number of acknowledgments needed, the number of replicas, the replies in order (`+i`:
     /// replica `i` acknowledges, `-i`: it fails, `.`: no replies), the expected status, the expected number
     /// of acknowledgments, and whether every replica has acknowledged or failed.
-    const TABLE: &str = "
+    const SINGLE_SET_CASES: &str = "
         1 1  .           pending 0 no
         1 1  +0          met     1 yes
         1 1  -0          lost    0 yes
@@ -332,24 +332,28 @@ mod tests {
 
     #[test]
     fn each_sequence_of_replies_results_in_the_expected_quorum_status() {
-        for line in TABLE.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        for line in SINGLE_SET_CASES.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let columns: Vec<&str> = line.split_whitespace().collect();
             let (events, expected) = columns[2..].split_at(columns.len() - 5);
-            let replicas: u32 = columns[1].parse().unwrap();
-            let mut quorum = Quorum::of((1 << replicas) - 1, columns[0].parse().unwrap());
+            let replica_count: u32 = columns[1].parse().unwrap();
+            let mut quorum = Quorum::of((1 << replica_count) - 1, columns[0].parse().unwrap());
             for event in events.iter().filter(|event| **event != ".") {
                 let index = event[1..].parse().unwrap();
                 if event.starts_with('+') { quorum.ack(index) } else { quorum.fail(index) }
             }
             let status = format!("{:?}", quorum.status()).to_lowercase();
-            let is_final = if quorum.pending() == 0 { "yes" } else { "no" };
-            assert_eq!([&*status, &*quorum.acked().to_string(), is_final], *expected, "{line}");
+            let has_no_pending_replicas = if quorum.pending_mask() == 0 { "yes" } else { "no" };
+            assert_eq!(
+                [&*status, &*quorum.acked().to_string(), has_no_pending_replicas],
+                *expected,
+                "{line}"
+            );
         }
     }
 
     /// Columns: one or two replica sets (`012:2` needs two of the replicas 0, 1 and 2), the indexes of the
     /// replicas that have acknowledged (`.` for none), and the expected status.
-    const JOINT_TABLE: &str = "
+    const JOINT_QUORUM_CASES: &str = "
         012:1            .   pending
         012:2            .   pending
         012:2            1   pending
@@ -374,7 +378,7 @@ mod tests {
         let mask_of = |digits: &str| {
             digits.chars().filter_map(|digit| digit.to_digit(10)).fold(0, |mask, digit| mask | 1 << digit)
         };
-        for line in JOINT_TABLE.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        for line in JOINT_QUORUM_CASES.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let columns: Vec<&str> = line.split_whitespace().collect();
             let (sets, [acked, status]) = columns.split_at(columns.len() - 2) else { panic!("{line}") };
             let set = |set: &&str| {

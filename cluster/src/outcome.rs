@@ -16,7 +16,7 @@ pub enum Outcome {
     /// [`Record::view`]).
     Record(Record),
     /// A read-modify-write succeeded, whether or not it changed the key.
-    Modified(RmwReply),
+    RmwDone(RmwReply),
     /// A read-modify-write could not be applied to the value that it read, for example because `INCR` found a
     /// value that is not an integer, or because the result would overflow. Nothing was written.
     Rejected(RmwError),
@@ -24,7 +24,7 @@ pub enum Outcome {
     Committed,
     /// A transaction aborted without effect, because a key had changed since the transaction read it, or
     /// because other transactions had locked its keys.
-    Stale {
+    Aborted {
         /// The ID to pass to [`Coordinator::commit`](crate::coordinator::Coordinator::commit) with the next
         /// attempt. Any locks that the aborted attempt still holds stay reserved for this ID for a limited
         /// time. The ID also preserves the transaction's age, which gives it priority over younger
@@ -33,7 +33,7 @@ pub enum Outcome {
         retry_id: RequestId,
         /// Whether the next attempt must read its keys at the client's consistency level, instead of from a
         /// single replica. That is necessary if other replicas may have newer rows than this node.
-        is_behind: bool,
+        needs_fresh_reads: bool,
     },
     /// One page of a scan.
     Scanned {
@@ -41,7 +41,7 @@ pub enum Outcome {
         keys: Vec<LiveKey>,
         /// Keys that only some of the queried replicas have, or on which the replicas differ. The caller must
         /// read each of these keys to find out whether it exists.
-        unresolved: Vec<Vec<u8>>,
+        unresolved_keys: Vec<Vec<u8>>,
         /// The ring position at which the next page begins, or `None` at the end of the requested range.
         next: Option<u64>,
     },

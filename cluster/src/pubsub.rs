@@ -64,7 +64,7 @@ pub enum SubscriptionKind {
 pub struct ByKind<T> {
     pub channels: T,
     pub patterns: T,
-    pub shards: T,
+    pub shard_channels: T,
 }
 
 impl<T> ByKind<T> {
@@ -72,7 +72,7 @@ impl<T> ByKind<T> {
         match kind {
             SubscriptionKind::Channel => &self.channels,
             SubscriptionKind::Pattern => &self.patterns,
-            SubscriptionKind::Shard => &self.shards,
+            SubscriptionKind::Shard => &self.shard_channels,
         }
     }
 
@@ -80,7 +80,7 @@ impl<T> ByKind<T> {
         match kind {
             SubscriptionKind::Channel => &mut self.channels,
             SubscriptionKind::Pattern => &mut self.patterns,
-            SubscriptionKind::Shard => &mut self.shards,
+            SubscriptionKind::Shard => &mut self.shard_channels,
         }
     }
 }
@@ -112,11 +112,11 @@ impl Topic {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recipients {
     /// Number of known recipients. A client counts once for each matching subscription.
-    pub clients: usize,
+    pub recipient_count: usize,
     /// The other nodes to forward the message to, in ascending order.
     pub nodes: Vec<NodeId>,
     /// The local recipients, as returned by [`PubSubRouter::local_subscribers`].
-    pub local: Vec<SubscriberGroup>,
+    pub local_groups: Vec<SubscriberGroup>,
 }
 
 /// The clients that receive a message because they subscribe to the same channel, or to the same pattern.
@@ -166,7 +166,7 @@ impl PubSubRouter {
     /// Replaces the routing view, when the node learns of its first ring or of a new one.
     pub fn set_view(&mut self, view: RoutingView) {
         self.view = view;
-        self.remote.update_unsynced(&self.view);
+        self.remote.update_unsynced_nodes(&self.view);
     }
 
     /// The epoch of the ring that this router uses.
@@ -215,21 +215,21 @@ impl PubSubRouter {
     /// The channels or patterns of `kind` that this node's clients subscribe to and whose names match the
     /// glob `pattern`.
     pub fn subscribed_names_matching(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
-        self.local.names(kind, pattern)
+        self.local.subscribed_names(kind, pattern)
     }
 
     /// The number of distinct channels, patterns and shard channels that this node's clients subscribe to.
     pub fn subscribed_name_counts(&self) -> ByKind<usize> {
-        self.local.counts()
+        self.local.name_counts()
     }
 
     /// The number of distinct patterns that clients subscribe to, on all nodes together.
     pub fn pattern_count(&self) -> usize {
-        let mut all = self.local.names(SubscriptionKind::Pattern, b"*");
-        all.extend(self.remote.patterns());
-        all.sort_unstable();
-        all.dedup();
-        all.len()
+        let mut patterns = self.local.subscribed_names(SubscriptionKind::Pattern, b"*");
+        patterns.extend(self.remote.patterns());
+        patterns.sort_unstable();
+        patterns.dedup();
+        patterns.len()
     }
 
     /// An upper bound on the byte comparisons that are needed to match `channel` against the patterns of either
@@ -242,18 +242,18 @@ impl PubSubRouter {
 
     /// The local recipients of a message on `channel`, in delivery order.
     pub fn local_subscribers(&self, kind: SubscriptionKind, channel: &[u8]) -> Vec<SubscriberGroup> {
-        self.local.subscribers_by_name(kind, channel)
+        self.local.subscribers(kind, channel)
     }
 
     /// The recipients of a message on `channel`. If this node is not a replica of the channel, it does not
     /// know where the subscribers are, so the message goes to all nodes.
     pub fn recipients(&self, kind: SubscriptionKind, channel: &[u8]) -> Recipients {
-        let local = self.local.subscribers_by_name(kind, channel);
-        let clients = local.iter().map(|group| group.subscribers.len()).sum();
-        let mut recipients = Recipients { clients, nodes: Vec::new(), local };
+        let local_groups = self.local.subscribers(kind, channel);
+        let recipient_count = local_groups.iter().map(|group| group.subscribers.len()).sum();
+        let mut recipients = Recipients { recipient_count, nodes: Vec::new(), local_groups };
         self.remote.add_recipients(&mut recipients, kind, channel);
         if self.replicas(channel).contains(&self.view.local_node) {
-            recipients.nodes.extend(self.remote.unsynced());
+            recipients.nodes.extend(self.remote.unsynced_nodes());
         } else {
             recipients.nodes.extend(self.view.peers().chain(self.remote.announcing_nodes()));
         }
@@ -266,7 +266,7 @@ impl PubSubRouter {
     /// channel knows the subscribers on all other nodes, so on a node that is not a replica the number may be
     /// too low.
     pub fn subscriber_count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
-        self.local.count(kind, name) + self.remote.count(&Topic::new(kind, name))
+        self.local.subscriber_count(kind, name) + self.remote.subscriber_count(&Topic::new(kind, name))
     }
 
     /// Announces all subscriptions of one worker's clients to node `to` again (a resync). `worker_index`
@@ -279,15 +279,15 @@ impl PubSubRouter {
     pub fn resync(
         &self,
         to: NodeId,
-        (worker, workers): (u16, u16),
+        (worker_index, worker_count): (u16, u16),
         is_on_worker: impl Fn(ClientId) -> bool,
         mut send: impl FnMut(&PubSubMessage<'_>) -> bool,
     ) {
-        let is_relevant =
+        let must_announce =
             |kind, name: &[u8]| kind == SubscriptionKind::Pattern || self.replicas(name).contains(&to);
         let mut can_send = send(&PubSubMessage::ResyncStart);
         self.local.for_each(|kind, name, subscribers| {
-            if can_send && is_relevant(kind, name) {
+            if can_send && must_announce(kind, name) {
                 let delta = subscribers.iter().filter(|subscriber| is_on_worker(**subscriber)).count();
                 let delta = i32::try_from(delta).unwrap_or(i32::MAX);
                 can_send = delta == 0
@@ -295,22 +295,27 @@ impl PubSubRouter {
             }
         });
         if can_send {
-            send(&PubSubMessage::ResyncEnd { epoch: self.view.epoch, worker, workers });
+            send(&PubSubMessage::ResyncEnd { epoch: self.view.epoch, worker_index, worker_count });
         }
     }
 
     /// Applies an announcement that node `from` sent over the link `source`: the start of a resync, a change
     /// of a subscriber count, or the end of a resync. Other messages are ignored.
-    pub fn apply(&mut self, source: AnnouncementSource, from: NodeId, message: &PubSubMessage<'_>) {
-        self.remote.apply(source, from, message);
+    pub fn apply_announcement(
+        &mut self,
+        source: AnnouncementSource,
+        from: NodeId,
+        message: &PubSubMessage<'_>,
+    ) {
+        self.remote.apply_announcement(source, from, message);
         if matches!(message, PubSubMessage::ResyncStart | PubSubMessage::ResyncEnd { .. }) {
-            self.remote.update_unsynced(&self.view);
+            self.remote.update_unsynced_nodes(&self.view);
         }
     }
 
     /// Drops the announcements received over the link `source`, because that link has closed.
     pub fn remove_source(&mut self, source: AnnouncementSource) {
         self.remote.remove_source(source);
-        self.remote.update_unsynced(&self.view);
+        self.remote.update_unsynced_nodes(&self.view);
     }
 }

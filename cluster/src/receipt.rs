@@ -16,7 +16,7 @@ pub struct LedgerId {
     pub node: NodeId,
     /// Identifies the process. After a restart, the entries of a ledger are numbered from zero again. Without
     /// this field, a receipt from before the restart could refer to the entry of an unrelated, newer write.
-    pub process: u64,
+    pub process_id: u64,
     pub worker: u16,
 }
 
@@ -32,9 +32,9 @@ pub struct LedgerRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
     /// At least this many nodes, fallbacks included, have acknowledged each row of each write.
-    pub acked: u8,
+    pub ack_count: u8,
     /// The ledger entries that track further acknowledgments; `None` if `ack_count` is final.
-    pub pending: Option<LedgerRange>,
+    pub pending_entries: Option<LedgerRange>,
 }
 
 impl Receipt {
@@ -43,14 +43,14 @@ impl Receipt {
 
     /// A receipt whose count is final.
     #[must_use]
-    pub const fn finalized(acked: u8) -> Receipt {
-        Receipt { acked, pending: None }
+    pub const fn finalized(ack_count: u8) -> Receipt {
+        Receipt { ack_count, pending_entries: None }
     }
 
     /// The ledger that can refresh this receipt; `None` if its count is final.
     #[must_use]
     pub fn ledger(&self) -> Option<LedgerId> {
-        self.pending.map(|range| range.ledger)
+        self.pending_entries.map(|range| range.ledger)
     }
 
     /// Combines two receipts into one that covers the writes of both, with the lower of the two counts.
@@ -61,19 +61,19 @@ impl Receipt {
     /// are pending in the same ledger, the merged count is final, so later acknowledgments do not raise it.
     #[must_use]
     pub fn merge(self, other: Receipt) -> Receipt {
-        let ranges = self.pending.zip(other.pending).filter(|(a, b)| a.ledger == b.ledger);
-        let pending =
+        let ranges = self.pending_entries.zip(other.pending_entries).filter(|(a, b)| a.ledger == b.ledger);
+        let pending_entries =
             ranges.map(|(a, b)| LedgerRange { first: a.first.min(b.first), last: a.last.max(b.last), ..a });
-        Receipt { acked: self.acked.min(other.acked), pending }
+        Receipt { ack_count: self.ack_count.min(other.ack_count), pending_entries }
     }
 
     /// Appends the encoded receipt to `out`: `ack_count`, and then, if the receipt is pending, the ledger ID
     /// (node, process and worker) and the first and last entry numbers.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.acked);
-        put_option(out, self.pending, |out, LedgerRange { ledger, first, last }| {
+        out.push(self.ack_count);
+        put_option(out, self.pending_entries, |out, LedgerRange { ledger, first, last }| {
             out.extend(ledger.node.0.to_le_bytes());
-            out.extend(ledger.process.to_le_bytes());
+            out.extend(ledger.process_id.to_le_bytes());
             out.extend(ledger.worker.to_le_bytes());
             out.extend(first.to_le_bytes());
             out.extend(last.to_le_bytes());
@@ -86,14 +86,14 @@ impl Receipt {
     /// [`Malformed`] if the bytes are truncated or the range of ledger entries is empty.
     pub fn decode(bytes: &[u8]) -> Result<(Receipt, &[u8]), Malformed> {
         let mut reader = Reader::new(bytes);
-        let acked = reader.u8()?;
-        let pending = reader.option(|reader| {
+        let ack_count = reader.u8()?;
+        let pending_entries = reader.option(|reader| {
             let ledger =
-                LedgerId { node: NodeId(reader.u64()?), process: reader.u64()?, worker: reader.u16()? };
+                LedgerId { node: NodeId(reader.u64()?), process_id: reader.u64()?, worker: reader.u16()? };
             let (first, last) = (reader.u64()?, reader.u64()?);
             if first <= last { Ok(LedgerRange { ledger, first, last }) } else { Err(Malformed) }
         })?;
-        Ok((Receipt { acked, pending }, reader.rest()))
+        Ok((Receipt { ack_count, pending_entries }, reader.take_remaining()))
     }
 }
 
@@ -101,17 +101,17 @@ impl Receipt {
 mod tests {
     use super::*;
 
-    fn pending(acked: u8, worker: u16, first: u64, last: u64) -> Receipt {
-        let ledger = LedgerId { node: NodeId(1), process: u64::MAX, worker };
-        Receipt { acked, pending: Some(LedgerRange { ledger, first, last }) }
+    fn pending_receipt(ack_count: u8, worker: u16, first: u64, last: u64) -> Receipt {
+        let ledger = LedgerId { node: NodeId(1), process_id: u64::MAX, worker };
+        Receipt { ack_count, pending_entries: Some(LedgerRange { ledger, first, last }) }
     }
 
     #[test]
     fn a_receipt_round_trips_and_a_truncated_one_is_rejected() {
-        for receipt in [Receipt::UNKNOWN, pending(2, 7, 5, 9)] {
+        for receipt in [Receipt::UNKNOWN, pending_receipt(2, 7, 5, 9)] {
             let mut bytes = Vec::new();
             receipt.encode(&mut bytes);
-            assert!((0..bytes.len()).all(|cut| Receipt::decode(&bytes[..cut]).is_err()));
+            assert!((0..bytes.len()).all(|length| Receipt::decode(&bytes[..length]).is_err()));
             bytes.push(42);
             assert_eq!(Receipt::decode(&bytes), Ok((receipt, &[42][..])));
         }
@@ -119,8 +119,11 @@ mod tests {
 
     #[test]
     fn a_merged_receipt_is_pending_only_if_both_receipts_are_pending_in_the_same_ledger() {
-        assert_eq!(pending(2, 1, 9, 9).merge(pending(1, 1, 3, 4)), pending(1, 1, 3, 9));
-        assert_eq!(pending(2, 1, 9, 9).merge(pending(1, 2, 3, 4)), Receipt::finalized(1));
-        assert_eq!(pending(2, 1, 9, 9).merge(Receipt::finalized(3)), Receipt::finalized(2));
+        assert_eq!(
+            pending_receipt(2, 1, 9, 9).merge(pending_receipt(1, 1, 3, 4)),
+            pending_receipt(1, 1, 3, 9)
+        );
+        assert_eq!(pending_receipt(2, 1, 9, 9).merge(pending_receipt(1, 2, 3, 4)), Receipt::finalized(1));
+        assert_eq!(pending_receipt(2, 1, 9, 9).merge(Receipt::finalized(3)), Receipt::finalized(2));
     }
 }

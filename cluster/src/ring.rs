@@ -124,7 +124,7 @@ struct Vnode {
     /// The token, before it is rounded to the end of a slot. Its top 14 bits are the number of the slot that
     /// it falls in, which is the last slot that the vnode covers.
     token: u128,
-    member: u32,
+    member_index: u32,
 }
 
 impl Vnode {
@@ -143,7 +143,7 @@ pub struct Ring {
     /// All vnodes, sorted by token.
     vnodes: Vec<Vnode>,
     /// For each slot, the index of the first vnode clockwise from it.
-    starts: Vec<u32>,
+    first_vnode_indexes: Vec<u32>,
     /// For each slot, the index in `spans` of its preference list. There are usually far fewer distinct lists
     /// than slots, so this indirection keeps the table small enough for the CPU cache.
     list_index: Vec<u16>,
@@ -152,7 +152,7 @@ pub struct Ring {
     /// The location of each list in `lists`.
     spans: Vec<Span>,
     /// See [`Ring::replicas_per_slot`].
-    list_len: usize,
+    replicas_per_slot: usize,
 }
 
 /// The location of one preference list in `lists`, with its owner masks.
@@ -190,13 +190,14 @@ impl Ring {
             by_id.entry(member.id).or_insert(member);
         }
         let ids: Vec<NodeId> = by_id.keys().copied().collect();
-        let racks = assign_rack_numbers(by_id.values().copied());
+        let rack_numbers = assign_rack_numbers(by_id.values().copied());
         let vnodes = place_vnodes(by_id.values().copied());
-        let list_len = replication_factor.min(ids.len());
-        let starts = starts(&vnodes);
+        let replicas_per_slot = replication_factor.min(ids.len());
+        let first_vnode_indexes = first_vnode_indexes(&vnodes);
         let (list_index, lists, spans) = (Vec::new(), Vec::new(), Vec::new());
-        let mut ring = Ring { members: ids, starts, vnodes, list_index, lists, spans, list_len };
-        ring.build_lists(&racks);
+        let mut ring =
+            Ring { members: ids, first_vnode_indexes, vnodes, list_index, lists, spans, replicas_per_slot };
+        ring.build_lists(&rack_numbers);
         ring
     }
 
@@ -217,8 +218,8 @@ impl Ring {
     /// The replicas of `slot` in the current ring, primary first, without future owners.
     #[must_use]
     pub fn owners(&self, slot: Slot) -> &[NodeId] {
-        let owners = self.owner_masks(slot).old.count_ones() as usize;
-        self.replicas(slot).get(..owners).unwrap_or_default()
+        let owner_count = self.owner_masks(slot).old.count_ones() as usize;
+        self.replicas(slot).get(..owner_count).unwrap_or_default()
     }
 
     /// The old and new owners within the preference list of `slot`.
@@ -246,9 +247,12 @@ impl Ring {
     /// The nodes that can act as fallbacks for unreachable replicas of `slot`: all members that are not in
     /// the slot's preference list, in clockwise order.
     pub fn fallbacks(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
-        let mut seen: BTreeSet<NodeId> = self.replicas(slot).iter().copied().collect();
-        let count = self.members.len() - seen.len();
-        self.walk(slot).filter(move |&(_, node)| seen.insert(node)).map(|(_, node)| node).take(count)
+        let mut excluded_nodes: BTreeSet<NodeId> = self.replicas(slot).iter().copied().collect();
+        let fallback_count = self.members.len() - excluded_nodes.len();
+        self.walk(slot)
+            .filter(move |&(_, node)| excluded_nodes.insert(node))
+            .map(|(_, node)| node)
+            .take(fallback_count)
     }
 
     /// The members that have vnodes, sorted by ID.
@@ -267,7 +271,7 @@ impl Ring {
     /// During a ring transition, it is the smaller of the numbers in the current and the next ring.
     #[must_use]
     pub fn replicas_per_slot(&self) -> usize {
-        self.list_len
+        self.replicas_per_slot
     }
 
     /// Divides the slots into the longest possible ranges in which all slots have the same primary, and
@@ -290,22 +294,22 @@ impl Ring {
     /// How much of the ring `node` holds.
     #[must_use]
     pub fn ownership(&self, node: NodeId) -> Ownership {
-        let mut owned = Ownership::default();
+        let mut ownership = Ownership::default();
         for slot in 0..SLOTS {
-            owned.primary_slots += u32::from(self.primary(slot) == Some(node));
-            owned.replica_slots += u32::from(self.is_replica(node, slot));
+            ownership.primary_slots += u32::from(self.primary(slot) == Some(node));
+            ownership.replica_slots += u32::from(self.is_replica(node, slot));
         }
-        owned
+        ownership
     }
 
     /// Groups adjacent slots into ranges. A slot extends the current range if `belongs_to_range` returns true
     /// for the preference list of the range's first slot and the slot's own preference list.
-    fn group_slots(&self, is_same: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
+    fn group_slots(&self, belongs_to_range: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
         let mut ranges: Vec<SlotRange<'_>> = Vec::new();
         for slot in 0..SLOTS {
             let replicas = self.replicas(slot);
             match ranges.last_mut() {
-                Some(run) if is_same(run.replicas, replicas) => run.last = slot,
+                Some(range) if belongs_to_range(range.replicas, replicas) => range.last = slot,
                 _ if replicas.is_empty() => {}
                 _ => ranges.push(SlotRange { first: slot, last: slot, replicas }),
             }
@@ -316,21 +320,21 @@ impl Ring {
     /// Walks the vnodes once around the ring, clockwise from `slot`. For each vnode, yields the index of its
     /// node in `members` and the node's ID. A node therefore appears once for each of its vnodes.
     fn walk(&self, slot: Slot) -> impl Iterator<Item = (usize, NodeId)> + '_ {
-        let start = self.starts.get(usize::from(slot)).map_or(0, |&start| start as usize);
+        let start = self.first_vnode_indexes.get(usize::from(slot)).map_or(0, |&start| start as usize);
         let (before, after) = self.vnodes.split_at_checked(start).unwrap_or((&[], &self.vnodes));
         after.iter().chain(before).filter_map(|vnode| {
-            let member = vnode.member as usize;
-            self.members.get(member).map(|&node| (member, node))
+            let member_index = vnode.member_index as usize;
+            self.members.get(member_index).map(|&node| (member_index, node))
         })
     }
 
     /// Computes the preference lists of all slots, storing each distinct list once.
-    fn build_lists(&mut self, racks: &[u32]) {
-        let racks_total = racks.iter().collect::<BTreeSet<_>>().len();
+    fn build_lists(&mut self, rack_numbers: &[u32]) {
+        let rack_count = rack_numbers.iter().collect::<BTreeSet<_>>().len();
         let mut list_indexes: BTreeMap<Vec<NodeId>, u16> = BTreeMap::new();
         for slot in 0..SLOTS {
-            let list = self.compute_list(slot, racks, racks_total.min(self.list_len));
-            let masks = OwnerMasks { old: prefix_mask(list.len()), new: 0 };
+            let list = self.compute_list(slot, rack_numbers, rack_count.min(self.replicas_per_slot));
+            let masks = OwnerMasks { old: first_replicas_mask(list.len()), new: 0 };
             let index = match list_indexes.get(&list) {
                 Some(&index) => index,
                 None => {
@@ -359,46 +363,47 @@ impl Ring {
     /// list yet, until the list has `racks_needed` racks. It then fills up the list with the other nodes in
     /// clockwise order, starting with the nodes that it has skipped. `rack_numbers` holds the rack number of
     /// each member.
-    fn compute_list(&self, slot: Slot, racks: &[u32], racks_needed: usize) -> Vec<NodeId> {
-        let (mut chosen, mut racks_seen, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
-        for (member, node) in self.walk(slot) {
-            if chosen.contains(&node) || skipped.contains(&node) {
+    fn compute_list(&self, slot: Slot, rack_numbers: &[u32], racks_needed: usize) -> Vec<NodeId> {
+        let (mut chosen_nodes, mut chosen_racks, mut skipped_nodes) = (Vec::new(), Vec::new(), Vec::new());
+        for (member_index, node) in self.walk(slot) {
+            if chosen_nodes.contains(&node) || skipped_nodes.contains(&node) {
                 continue;
             }
-            match racks.get(member) {
-                Some(rack) if !racks_seen.contains(rack) && racks_seen.len() < racks_needed => {
-                    racks_seen.push(*rack);
-                    chosen.push(node);
+            match rack_numbers.get(member_index) {
+                Some(rack) if !chosen_racks.contains(rack) && chosen_racks.len() < racks_needed => {
+                    chosen_racks.push(*rack);
+                    chosen_nodes.push(node);
                 }
-                _ => skipped.push(node),
+                _ => skipped_nodes.push(node),
             }
-            let racks_left = racks_needed - racks_seen.len();
-            if racks_left == 0 && chosen.len() + skipped.len() >= self.list_len {
+            let racks_left = racks_needed - chosen_racks.len();
+            if racks_left == 0 && chosen_nodes.len() + skipped_nodes.len() >= self.replicas_per_slot {
                 break;
             }
         }
-        chosen.extend(skipped);
-        chosen.truncate(self.list_len);
-        chosen
+        chosen_nodes.extend(skipped_nodes);
+        chosen_nodes.truncate(self.replicas_per_slot);
+        chosen_nodes
     }
 }
 
 /// A bitmask in which the bits of the first `count` replicas are set. A `count` above 8 is treated as 8.
-fn prefix_mask(count: usize) -> u8 {
+fn first_replicas_mask(count: usize) -> u8 {
     (0..count).fold(0, |mask, index| mask | bit(index))
 }
 
 /// Assigns each member a rack number. Each member without a rack gets a number of its own.
 fn assign_rack_numbers<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<u32> {
-    let mut named: BTreeMap<&str, u32> = BTreeMap::new();
-    let mut next = 0u32;
-    let mut number = |rack: Option<&'a str>| {
-        let unused = next;
-        let assigned = rack.map_or(unused, |name| *named.entry(name).or_insert(unused));
-        next += u32::from(assigned == unused);
-        assigned
+    let mut numbers_by_name: BTreeMap<&str, u32> = BTreeMap::new();
+    let mut next_number = 0u32;
+    let mut number_of_rack = |rack: Option<&'a str>| {
+        let unused_number = next_number;
+        let assigned_number =
+            rack.map_or(unused_number, |name| *numbers_by_name.entry(name).or_insert(unused_number));
+        next_number += u32::from(assigned_number == unused_number);
+        assigned_number
     };
-    members.map(|member| number(member.rack.as_deref())).collect()
+    members.map(|member| number_of_rack(member.rack.as_deref())).collect()
 }
 
 /// The vnodes of `members`, sorted by token. Token `i` of a member is the MurmurHash3 (x64, 128 bits) of
@@ -407,11 +412,11 @@ fn place_vnodes<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<Vnode>
     let mut vnodes = Vec::new();
     for (member, index) in members.zip(0u32..) {
         for i in 0..member.vnodes.min(VNODES_MAX) {
-            let mut seed = [0u8; 12];
-            let (id, number) = seed.split_at_mut(8);
-            id.copy_from_slice(&member.token_source.0.to_be_bytes());
-            number.copy_from_slice(&i.to_be_bytes());
-            vnodes.push(Vnode { token: murmur3_128(&seed), member: index });
+            let mut hash_input = [0u8; 12];
+            let (id_bytes, index_bytes) = hash_input.split_at_mut(8);
+            id_bytes.copy_from_slice(&member.token_source.0.to_be_bytes());
+            index_bytes.copy_from_slice(&i.to_be_bytes());
+            vnodes.push(Vnode { token: murmur3_128(&hash_input), member_index: index });
         }
     }
     vnodes.sort_unstable();
@@ -419,14 +424,14 @@ fn place_vnodes<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<Vnode>
 }
 
 /// For each slot, the index of the first vnode at or after it, clockwise.
-fn starts(vnodes: &[Vnode]) -> Vec<u32> {
-    let mut starts = Vec::with_capacity(usize::from(SLOTS));
-    let mut numbered = (0u32..).zip(vnodes).peekable();
+fn first_vnode_indexes(vnodes: &[Vnode]) -> Vec<u32> {
+    let mut first_vnode_indexes = Vec::with_capacity(usize::from(SLOTS));
+    let mut indexed_vnodes = (0u32..).zip(vnodes).peekable();
     for slot in 0..SLOTS {
-        while numbered.next_if(|(_, vnode)| vnode.slot() < slot).is_some() {}
-        starts.push(numbered.peek().map_or(0, |&(index, _)| index));
+        while indexed_vnodes.next_if(|(_, vnode)| vnode.slot() < slot).is_some() {}
+        first_vnode_indexes.push(indexed_vnodes.peek().map_or(0, |&(index, _)| index));
     }
-    starts
+    first_vnode_indexes
 }
 
 #[cfg(test)]

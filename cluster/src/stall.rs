@@ -60,13 +60,16 @@ mod tests {
         let mut detector = StallDetector::default();
         detector.record_progress(MonoMicros(MS));
         assert!(!detector.should_ping(MonoMicros(50 * MS)), "the link has just made progress");
-        let hour = MonoMicros(3_600_000 * MS);
+        let one_hour = MonoMicros(3_600_000 * MS);
         assert_eq!(detector.stalled_since(), None, "there is no stall until `should_ping` returns true");
-        assert!(detector.should_ping(hour));
-        assert!(detector.should_ping(hour + PING_AFTER), "the Ping is resent, because it may have been lost");
-        assert_eq!(detector.stalled_since(), Some(hour));
-        detector.record_progress(hour + PING_AFTER);
+        assert!(detector.should_ping(one_hour));
+        assert!(
+            detector.should_ping(one_hour + PING_AFTER),
+            "the Ping is resent, because it may have been lost"
+        );
+        assert_eq!(detector.stalled_since(), Some(one_hour));
+        detector.record_progress(one_hour + PING_AFTER);
         assert_eq!(detector.stalled_since(), None);
-        assert!(!detector.should_ping(hour + PING_AFTER));
+        assert!(!detector.should_ping(one_hour + PING_AFTER));
     }
 }

@@ -29,11 +29,11 @@ use crate::time::{MonoMicros, Now, UnixMillis};
 pub const SWEEP_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum number of index entries per step. This is about a millisecond of work, so a step barely delays
 /// other commits that have to wait for its writes.
-pub const STEP_ENTRIES: usize = 64;
+pub const STEP_ENTRIES_MAX: usize = 64;
 /// The pause after a step when there is no lag, as a multiple of the step's duration.
 pub const PAUSE_FACTOR_MAX: f64 = 9.0;
 /// The lag at which the sweeper stops pausing.
-pub const LAG_MAX: Duration = Duration::from_secs(600);
+pub const FULL_SPEED_LAG: Duration = Duration::from_secs(600);
 /// Maximum pause after a step. Without this limit, a step that took very long because the disk was
 /// unresponsive would be followed by an even longer pause.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -47,18 +47,18 @@ pub struct SweepRequest {
     /// The position in the expiry index at which the pass continues.
     pub pass: SweepPass,
     /// Only rows that expired by this time are swept.
-    pub until: UnixMillis,
+    pub expired_by: UnixMillis,
     /// Maximum number of index entries to process.
-    pub limit: usize,
+    pub entries_max: usize,
 }
 
 /// The sweeper's totals since startup, and its current lag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SweepStatus {
     /// Number of index entries that were due and have been processed.
-    pub due: u64,
+    pub entries_processed: u64,
     /// Number of rows that became tombstones.
-    pub swept: u64,
+    pub rows_swept: u64,
     /// Total size of the values of the rows that became tombstones, in bytes.
     pub bytes_freed: u64,
     /// How long the oldest entry that the last step processed had already been due, in milliseconds. Zero
@@ -113,7 +113,7 @@ impl Sweeper {
         };
         let until = UnixMillis(now.wall.0.saturating_sub(self.drift_ms));
         self.phase = Phase::Running { started_at, expired_by: until };
-        Some(SweepRequest { pass, until, limit: STEP_ENTRIES })
+        Some(SweepRequest { pass, expired_by: until, entries_max: STEP_ENTRIES_MAX })
     }
 
     /// Reports the duration and the `result` of a step. `result` is `None` if the step failed.
@@ -124,10 +124,10 @@ impl Sweeper {
             self.phase = Phase::Idle { until: now + self.interval };
             return;
         };
-        self.status.due += step.due as u64;
-        self.status.swept += step.swept as u64;
+        self.status.entries_processed += step.due_entries as u64;
+        self.status.rows_swept += step.rows_swept as u64;
         self.status.bytes_freed += step.bytes_freed;
-        let lag_ms = step.oldest.map_or(0, |oldest| expired_by.0.saturating_sub(oldest.0));
+        let lag_ms = step.earliest_expiry.map_or(0, |oldest| expired_by.0.saturating_sub(oldest.0));
         self.status.lag_ms = if step.next.is_some() { lag_ms } else { 0 };
         self.phase = match step.next {
             Some(pass) => Phase::Paused { until: now + pause_after(elapsed, lag_ms), started_at, pass },
@@ -151,9 +151,9 @@ impl Sweeper {
 
 /// The pause after a step of duration `elapsed`, at a lag of `lag_ms`.
 fn pause_after(elapsed: Duration, lag_ms: u64) -> Duration {
-    let lag = Duration::from_millis(lag_ms).min(LAG_MAX);
-    let fraction = 1.0 - lag.as_secs_f64() / LAG_MAX.as_secs_f64();
-    elapsed.mul_f64(PAUSE_FACTOR_MAX * fraction).min(PAUSE_MAX)
+    let lag = Duration::from_millis(lag_ms).min(FULL_SPEED_LAG);
+    let pause_fraction = 1.0 - lag.as_secs_f64() / FULL_SPEED_LAG.as_secs_f64();
+    elapsed.mul_f64(PAUSE_FACTOR_MAX * pause_fraction).min(PAUSE_MAX)
 }
 
 #[cfg(test)]
@@ -172,12 +172,12 @@ mod tests {
 
     /// The result of a step whose oldest entry expired `oldest_expiry_ms` milliseconds after the start of the
     /// test.
-    fn result(oldest: u64, has_more: bool) -> Option<SweepStep> {
+    fn step_result(oldest_expiry_ms: u64, has_more: bool) -> Option<SweepStep> {
         Some(SweepStep {
-            due: 10,
-            swept: 8,
+            due_entries: 10,
+            rows_swept: 8,
             bytes_freed: 100,
-            oldest: Some(UnixMillis(1_000_000 + oldest)),
+            earliest_expiry: Some(UnixMillis(1_000_000 + oldest_expiry_ms)),
             next: has_more.then(SweepPass::default),
             ..SweepStep::default()
         })
@@ -189,17 +189,17 @@ mod tests {
         assert_eq!(sweeper.step(at(9_999)), None);
         assert_eq!(sweeper.next_step_delay(at(9_999).mono), Duration::from_millis(1));
         let sweep = sweeper.step(at(10_000)).unwrap();
-        assert_eq!((sweep.until, sweep.limit), (UnixMillis(1_009_500), STEP_ENTRIES));
+        assert_eq!((sweep.expired_by, sweep.entries_max), (UnixMillis(1_009_500), STEP_ENTRIES_MAX));
         assert_eq!(sweeper.step(at(12_000)), None, "one step at a time");
-        sweeper.on_step_done(at(12_000).mono, Duration::from_secs(2), result(9_000, false));
+        sweeper.on_step_done(at(12_000).mono, Duration::from_secs(2), step_result(9_000, false));
         assert_eq!(
             sweeper.next_step_delay(at(12_000).mono),
             Duration::from_secs(8),
             "the interval is measured between the starts of passes"
         );
         assert!(sweeper.step(at(20_000)).is_some());
-        let SweepStatus { due, swept, bytes_freed, lag_ms } = sweeper.status();
-        assert_eq!((due, swept, bytes_freed, lag_ms), (10, 8, 100, 0));
+        let SweepStatus { entries_processed, rows_swept, bytes_freed, lag_ms } = sweeper.status();
+        assert_eq!((entries_processed, rows_swept, bytes_freed, lag_ms), (10, 8, 100, 0));
     }
 
     #[test]
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(pause_after(Duration::from_secs(60), 0), PAUSE_MAX);
         let mut sweeper = sweeper();
         sweeper.step(at(310_500)).unwrap();
-        sweeper.on_step_done(at(310_502).mono, elapsed, result(10_000, true));
+        sweeper.on_step_done(at(310_502).mono, elapsed, step_result(10_000, true));
         assert_eq!(sweeper.status().lag_ms, 300_000);
         assert_eq!(sweeper.next_step_delay(at(310_502).mono), Duration::from_millis(9));
         assert_eq!(sweeper.step(at(310_510)), None);
@@ -222,7 +222,7 @@ mod tests {
     fn the_next_pass_starts_immediately_if_a_pass_exceeds_the_interval() {
         let mut sweeper = sweeper();
         sweeper.step(at(10_000)).unwrap();
-        sweeper.on_step_done(at(25_000).mono, Duration::from_millis(1), result(0, false));
+        sweeper.on_step_done(at(25_000).mono, Duration::from_millis(1), step_result(0, false));
         assert_eq!(sweeper.next_step_delay(at(25_000).mono), Duration::ZERO);
     }
 

@@ -198,25 +198,25 @@ impl Topology {
     /// changes in that case.
     pub fn merge(&mut self, other: &Topology) -> Result<TopologyChanges, TopologyError> {
         self.check_same_cluster(other)?;
-        let added = other.members.keys().filter(|id| !self.members.contains_key(id)).count();
-        if self.members.len() + added > MEMBERS_MAX {
+        let new_member_count = other.members.keys().filter(|id| !self.members.contains_key(id)).count();
+        if self.members.len() + new_member_count > MEMBERS_MAX {
             return Err(TopologyError::TooManyMembers);
         }
-        let mut changed = TopologyChanges { plan: other.plan > self.plan, ..TopologyChanges::default() };
-        if changed.plan {
+        let mut changes = TopologyChanges { plan: other.plan > self.plan, ..TopologyChanges::default() };
+        if changes.plan {
             self.plan.clone_from(&other.plan);
         }
-        changed.directives = self.directives.merge(&other.directives);
+        changes.directives = self.directives.merge(&other.directives);
         for member in other.members.values() {
-            self.merge_member(member, &mut changed);
+            self.merge_member(member, &mut changes);
         }
         for (&db, &flush_version) in &other.flush_versions {
-            changed.flush_versions |= self.raise_flush_version(db, flush_version);
+            changes.flush_versions |= self.raise_flush_version(db, flush_version);
         }
         for (&id, &expiry) in &other.expiries {
-            changed.expiries |= self.merge_expiry(id, expiry);
+            changes.expiries |= self.merge_expiry(id, expiry);
         }
-        Ok(changed)
+        Ok(changes)
     }
 
     /// Admits a node that holds no data of this cluster. A new node is admitted in the state
@@ -238,7 +238,7 @@ impl Topology {
             return Err(TopologyError::InvalidMember { id });
         }
         let existing = self.members.get(&id).map(|existing| existing.incarnation);
-        match self.state(id) {
+        match self.member_state(id) {
             Some(MemberState::Left) => return Err(TopologyError::IdAlreadyUsed { id }),
             Some(MemberState::Active | MemberState::Leaving) if Some(member.incarnation) <= existing => {
                 return Ok(TopologyChanges::default());
@@ -246,11 +246,11 @@ impl Topology {
             None if self.members.len() >= MEMBERS_MAX => return Err(TopologyError::TooManyMembers),
             _ => {}
         }
-        let mut changed = TopologyChanges::default();
+        let mut changes = TopologyChanges::default();
         // The node's disk is empty, so it gets a new disk ID: the incarnation with which it is admitted.
-        self.merge_member(&Member { disk_id: member.incarnation, ..member.clone() }, &mut changed);
-        changed.expiries = self.rejoin_empty(id, member.incarnation);
-        Ok(changed)
+        self.merge_member(&Member { disk_id: member.incarnation, ..member.clone() }, &mut changes);
+        changes.expiries = self.record_empty_rejoin(id, member.incarnation);
+        Ok(changes)
     }
 
     /// Replaces a member's entry with `new_entry`, for example after the member's process has restarted. If
@@ -259,33 +259,33 @@ impl Topology {
     ///
     /// # Errors
     /// [`TopologyError::NotAMember`], [`TopologyError::InvalidMember`].
-    pub fn renew(&mut self, current: &Member) -> Result<TopologyChanges, TopologyError> {
-        if !current.is_valid() {
-            return Err(TopologyError::InvalidMember { id: current.id });
+    pub fn update_member(&mut self, new_entry: &Member) -> Result<TopologyChanges, TopologyError> {
+        if !new_entry.is_valid() {
+            return Err(TopologyError::InvalidMember { id: new_entry.id });
         }
-        let Some(existing) = self.members.get(&current.id) else {
-            return Err(TopologyError::NotAMember { id: current.id });
+        let Some(existing) = self.members.get(&new_entry.id) else {
+            return Err(TopologyError::NotAMember { id: new_entry.id });
         };
         let (incarnation, disk_id) =
-            (current.incarnation.max(existing.incarnation), current.disk_id.max(existing.disk_id));
+            (new_entry.incarnation.max(existing.incarnation), new_entry.disk_id.max(existing.disk_id));
         let is_same_process = incarnation == existing.incarnation;
         let revision = if is_same_process { existing.revision } else { 0 };
-        let mut renewed = Member { incarnation, disk_id, revision, ..current.clone() };
-        if is_same_process && renewed != *existing {
-            renewed.revision += 1;
+        let mut updated_entry = Member { incarnation, disk_id, revision, ..new_entry.clone() };
+        if is_same_process && updated_entry != *existing {
+            updated_entry.revision += 1;
         }
-        let mut changed = TopologyChanges::default();
-        self.merge_member(&renewed, &mut changed);
-        Ok(changed)
+        let mut changes = TopologyChanges::default();
+        self.merge_member(&updated_entry, &mut changes);
+        Ok(changes)
     }
 
     /// Raises the flush version of database `db` to `flush_version`. Returns whether it changed.
     pub fn raise_flush_version(&mut self, db: u8, flush_version: Version) -> bool {
-        let is_behind = self.flush_version(db) < flush_version;
-        if is_behind {
+        let is_newer = self.flush_version(db) < flush_version;
+        if is_newer {
             self.flush_versions.insert(db, flush_version);
         }
-        is_behind
+        is_newer
     }
 
     /// Raises the flush version of each of `databases` to `flush_version`.
@@ -304,8 +304,8 @@ impl Topology {
     /// The flush versions, indexed by database, up to the highest database that was flushed.
     #[must_use]
     pub fn flush_versions_by_database(&self) -> Vec<Version> {
-        let last = self.flush_versions.keys().next_back().copied();
-        last.map_or_else(Vec::new, |last| (0..=last).map(|db| self.flush_version(db)).collect())
+        let last_db = self.flush_versions.keys().next_back().copied();
+        last_db.map_or_else(Vec::new, |last_db| (0..=last_db).map(|db| self.flush_version(db)).collect())
     }
 
     /// A hash of the whole topology. Nodes that have the same topology compute the same hash.
@@ -355,7 +355,7 @@ impl Topology {
             Ok((reader.u8()?, Version { hlc: Hlc(reader.u64()?), node: reader.u64()? }))
         })?;
         let expiries = reader.list(MEMBERS_MAX, MemberExpiry::decode)?;
-        reader.end()?;
+        reader.expect_end()?;
         let is_valid = cluster_id != 0
             && members.is_sorted_by(|a, b| a.id < b.id)
             && flush_versions.is_sorted_by(|a, b| a.0 < b.0)
@@ -383,14 +383,14 @@ impl Topology {
     }
 
     /// Stores the entry `member`, unless the topology has an equal or newer entry for the same node.
-    fn merge_member(&mut self, member: &Member, changed: &mut TopologyChanges) {
+    fn merge_member(&mut self, member: &Member, changes: &mut TopologyChanges) {
         match self.members.entry(member.id) {
             Entry::Vacant(vacant) => {
-                changed.members = true;
+                changes.members = true;
                 vacant.insert(member.clone());
             }
             Entry::Occupied(mut existing) if member > existing.get() => {
-                changed.members = true;
+                changes.members = true;
                 existing.insert(member.clone());
             }
             Entry::Occupied(_) => {}

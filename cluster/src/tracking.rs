@@ -67,7 +67,7 @@ impl Invalidation {
     }
 
     /// An invalidation of the whole cache of `client`.
-    pub fn all(client: ClientId) -> Invalidation {
+    pub fn whole_cache(client: ClientId) -> Invalidation {
         Invalidation { client, key: None, broadcast_db: None }
     }
 }
@@ -90,10 +90,10 @@ pub struct TrackingTable {
     /// The sum of [`long_name_bytes`] over all entries.
     long_names_bytes: usize,
     /// The entries whose cached value has an expiry time, as (expiry time, key hash, client).
-    expiring: BTreeSet<(UnixMillis, u64, ClientId)>,
+    expiry_index: BTreeSet<(UnixMillis, u64, ClientId)>,
     /// The `BCAST` prefixes of each client. A client is notified of writes to every key that matches one of
     /// its prefixes, even if it has never read the key.
-    prefixes: BTreeMap<ClientId, Vec<Vec<u8>>>,
+    prefixes_by_client: BTreeMap<ClientId, Vec<Vec<u8>>>,
     /// The inverse of `prefixes_by_client`, so that a write need not be compared with every prefix.
     clients_by_prefix: BTreeMap<Vec<u8>, BTreeSet<ClientId>>,
     /// The [estimated memory use](prefixes_bytes) of all prefixes.
@@ -133,16 +133,16 @@ fn long_name_bytes(name: &[u8]) -> usize {
 
 /// The estimated memory use of `prefixes`. Each is stored three times (twice in the table and once in the
 /// client's settings), and has a set of clients in the index.
-fn prefixes_bytes(prefixes: &[Vec<u8>]) -> usize {
-    prefixes.iter().map(|prefix| 512 + 3 * prefix.len()).sum()
+fn prefixes_bytes(prefixes_by_client: &[Vec<u8>]) -> usize {
+    prefixes_by_client.iter().map(|prefix| 512 + 3 * prefix.len()).sum()
 }
 
 impl TrackingTable {
     /// The number of distinct tracked keys, and the number of entries. Scans the whole table.
-    pub fn count(&self) -> (usize, usize) {
+    pub fn key_and_entry_counts(&self) -> (usize, usize) {
         let hashes = self.entries.keys().map(|(hash, _)| hash);
-        let repeated = hashes.clone().zip(hashes.skip(1)).filter(|(hash, next)| hash == next).count();
-        (self.entries.len() - repeated, self.entries.len())
+        let duplicate_count = hashes.clone().zip(hashes.skip(1)).filter(|(hash, next)| hash == next).count();
+        (self.entries.len() - duplicate_count, self.entries.len())
     }
 
     /// The number of distinct tracked prefixes.
@@ -153,13 +153,14 @@ impl TrackingTable {
     /// Replaces the `BCAST` prefixes of `client` with `prefixes`. Returns `false` and changes nothing if the
     /// prefixes of all clients would then use too much memory.
     pub fn set_prefixes(&mut self, client: ClientId, prefixes: Vec<Vec<u8>>) -> bool {
-        let previous_bytes = self.prefixes.get(&client).map_or(0, |previous| prefixes_bytes(previous));
+        let previous_bytes =
+            self.prefixes_by_client.get(&client).map_or(0, |previous| prefixes_bytes(previous));
         let total_bytes = self.prefixes_bytes - previous_bytes + prefixes_bytes(&prefixes);
         if total_bytes > PREFIXES_BYTES_MAX {
             return false;
         }
         self.prefixes_bytes = total_bytes;
-        for previous in self.prefixes.remove(&client).unwrap_or_default() {
+        for previous in self.prefixes_by_client.remove(&client).unwrap_or_default() {
             if let Some(clients) = self.clients_by_prefix.get_mut(&previous)
                 && clients.remove(&client)
                 && clients.is_empty()
@@ -171,7 +172,7 @@ impl TrackingTable {
             self.clients_by_prefix.entry(prefix.clone()).or_default().insert(client);
         }
         if !prefixes.is_empty() {
-            self.prefixes.insert(client, prefixes);
+            self.prefixes_by_client.insert(client, prefixes);
         }
         true
     }
@@ -181,20 +182,21 @@ impl TrackingTable {
         // Every prefix of `key` sorts at or before `key`, so search backward from `key`. Each iteration takes
         // the greatest tracked prefix within `upper_bound`. Any further match must be a prefix of the bytes
         // that this prefix has in common with `key`, so those bytes become the new bound.
-        let (mut matching, mut bound) = (BTreeSet::new(), Included(key));
+        let (mut matching_clients, mut upper_bound) = (BTreeSet::new(), Included(key));
         while let Some((prefix, clients)) =
-            self.clients_by_prefix.range::<[u8], _>((Unbounded, bound)).next_back()
+            self.clients_by_prefix.range::<[u8], _>((Unbounded, upper_bound)).next_back()
         {
-            let common_len = prefix.iter().zip(key).take_while(|(one, other)| one == other).count();
+            let common_len =
+                prefix.iter().zip(key).take_while(|(prefix_byte, key_byte)| prefix_byte == key_byte).count();
             let (common, _) = key.split_at(common_len);
-            bound = if common_len == prefix.len() {
-                matching.extend(clients);
+            upper_bound = if common_len == prefix.len() {
+                matching_clients.extend(clients);
                 Excluded(common)
             } else {
                 Included(common)
             };
         }
-        matching
+        matching_clients
     }
 
     /// Whether clients may currently cache the values that they read.
@@ -215,18 +217,19 @@ impl TrackingTable {
     ) -> Option<Invalidation> {
         let id = (key.hash64(), client);
         let is_full = self.entries.len() >= entries_max;
-        let fits = self.long_names_bytes + long_name_bytes(key.key) <= LONG_NAMES_BYTES_MAX;
-        let newest_write = if self.is_up_to_date && fits { Version::ZERO } else { UNKNOWN_VERSION };
+        let name_fits = self.long_names_bytes + long_name_bytes(key.key) <= LONG_NAMES_BYTES_MAX;
+        let newest_write = if self.is_up_to_date && name_fits { Version::ZERO } else { UNKNOWN_VERSION };
         let new_entry = || {
-            let name = if fits { key.key.to_vec() } else { Vec::new() };
+            let name = if name_fits { key.key.to_vec() } else { Vec::new() };
             self.long_names_bytes += long_name_bytes(&name);
             Entry { name, reads_in_flight: 0, newest_write, cached: None }
         };
         self.entries.entry(id).or_insert_with(new_entry).reads_in_flight += 1;
         // If the table is full, evict the entry that follows this one. Entries are ordered by key hash, so
         // that is effectively a random choice.
-        let next = || self.entries.range((Excluded(id), Unbounded)).next().or(self.entries.first_key_value());
-        let evicted = is_full.then(next).flatten().map(|(&id, _)| id);
+        let next_entry =
+            || self.entries.range((Excluded(id), Unbounded)).next().or(self.entries.first_key_value());
+        let evicted = is_full.then(next_entry).flatten().map(|(&id, _)| id);
         evicted.and_then(|id| self.set_cached(id, None))
     }
 
@@ -249,7 +252,7 @@ impl TrackingTable {
         // cells: the read may have seen a new write to one cell, but missed an older write to another cell.
         // Such a record is treated as having the version zero, so that any reported write invalidates it.
         let version = record.filter(|record| record.is_register_only()).map_or(Version::ZERO, Record::base);
-        let is_fresh =
+        let may_cache =
             record.is_some() && (entry.newest_write == Version::ZERO || entry.newest_write <= version);
         entry.reads_in_flight = entry.reads_in_flight.saturating_sub(1);
         if entry.reads_in_flight == 0 {
@@ -257,9 +260,9 @@ impl TrackingTable {
         }
         self.set_cached(
             (key_hash, client),
-            record.filter(|_| is_fresh).map(|record| CachedValue { version, expiry: record.expiry(now) }),
+            record.filter(|_| may_cache).map(|record| CachedValue { version, expiry: record.expiry(now) }),
         );
-        is_fresh
+        may_cache
     }
 
     /// Applies a batch of write notifications, and returns the resulting invalidations, including those of
@@ -279,9 +282,10 @@ impl TrackingTable {
         if !self.is_up_to_date {
             // Writes may be going unreported, and the table does not know which keys `BCAST` clients have
             // cached, so those clients must discard their whole cache.
-            invalidations.extend(self.prefixes.keys().map(|&client| Invalidation::all(client)));
+            invalidations
+                .extend(self.prefixes_by_client.keys().map(|&client| Invalidation::whole_cache(client)));
         }
-        while let Some(&(expiry, key_hash, client)) = self.expiring.first()
+        while let Some(&(expiry, key_hash, client)) = self.expiry_index.first()
             && expiry <= now
         {
             invalidations.extend(self.set_cached((key_hash, client), None));
@@ -309,7 +313,7 @@ impl TrackingTable {
                     .map(|invalidation| invalidation.client)
                     .chain(earlier)
                     .collect();
-                return clients.into_iter().map(Invalidation::all).collect();
+                return clients.into_iter().map(Invalidation::whole_cache).collect();
             }
         }
         invalidations
@@ -319,17 +323,17 @@ impl TrackingTable {
     pub fn on_write(&mut self, key: KeyRef<'_>, version: Version) -> Vec<Invalidation> {
         let hash = key.hash64();
         let ids = (hash, ClientId(u128::MIN))..=(hash, ClientId(u128::MAX));
-        let mut stale = Vec::new();
+        let mut stale_ids = Vec::new();
         for (&id, entry) in self.entries.range_mut(ids) {
             if entry.reads_in_flight > 0 {
                 entry.newest_write = entry.newest_write.max(version);
             }
             if entry.cached.is_some_and(|cached| cached.version < version) {
-                stale.push(id);
+                stale_ids.push(id);
             }
         }
         let mut invalidations: Vec<Invalidation> =
-            stale.into_iter().filter_map(|id| self.set_cached(id, None)).collect();
+            stale_ids.into_iter().filter_map(|id| self.set_cached(id, None)).collect();
         let mut shared_name = None;
         for client in self.clients_tracking(key.key) {
             let name = shared_name.get_or_insert_with(|| Bytes::copy_from_slice(key.key));
@@ -340,15 +344,15 @@ impl TrackingTable {
 
     /// Invalidates all entries, because any key may have changed.
     pub fn invalidate_all(&mut self) -> Vec<Invalidation> {
-        let clients = self.entries.keys().map(|(_, client)| client).chain(self.prefixes.keys());
+        let clients = self.entries.keys().map(|(_, client)| client).chain(self.prefixes_by_client.keys());
         let clients: BTreeSet<ClientId> = clients.copied().collect();
-        self.expiring.clear();
+        self.expiry_index.clear();
         self.entries.retain(|_, entry| {
             (entry.newest_write, entry.cached) = (UNKNOWN_VERSION, None);
             entry.reads_in_flight > 0
         });
         self.long_names_bytes = self.entries.values().map(|entry| long_name_bytes(&entry.name)).sum();
-        clients.into_iter().map(Invalidation::all).collect()
+        clients.into_iter().map(Invalidation::whole_cache).collect()
     }
 
     /// Like [`TrackingTable::invalidate_all`], but returns one invalidation per key. This is safer for the
@@ -358,7 +362,8 @@ impl TrackingTable {
     fn invalidate_key_by_key(&mut self) -> Vec<Invalidation> {
         let cached = self.entries.iter().filter(|(_, entry)| entry.cached.is_some());
         let per_key = cached.map(|(&(_, client), entry)| Invalidation::key(client, entry.name.clone()));
-        let invalidations = per_key.chain(self.prefixes.keys().copied().map(Invalidation::all)).collect();
+        let invalidations =
+            per_key.chain(self.prefixes_by_client.keys().copied().map(Invalidation::whole_cache)).collect();
         self.invalidate_all();
         invalidations
     }
@@ -366,20 +371,20 @@ impl TrackingTable {
     /// Records which value a client has cached. `entry_id` is the key's hash and the client. If `cached` is
     /// `None` and no read is in flight, the entry is removed. Returns an invalidation for the previously
     /// cached value, if there was one.
-    fn set_cached(&mut self, id: (u64, ClientId), cached: Option<CachedValue>) -> Option<Invalidation> {
-        let entry = self.entries.get_mut(&id)?;
+    fn set_cached(&mut self, entry_id: (u64, ClientId), cached: Option<CachedValue>) -> Option<Invalidation> {
+        let entry = self.entries.get_mut(&entry_id)?;
         let previous = std::mem::replace(&mut entry.cached, cached);
         let key = previous.map(|_| entry.name.clone());
         if cached.is_none() && entry.reads_in_flight == 0 {
             self.long_names_bytes -= long_name_bytes(&entry.name);
-            self.entries.remove(&id);
+            self.entries.remove(&entry_id);
         }
-        let expiry = |cached: Option<CachedValue>| Some((cached?.expiry?, id.0, id.1));
+        let expiry = |cached: Option<CachedValue>| Some((cached?.expiry?, entry_id.0, entry_id.1));
         if let Some(expiry) = expiry(previous) {
-            self.expiring.remove(&expiry);
+            self.expiry_index.remove(&expiry);
         }
-        self.expiring.extend(expiry(cached));
-        key.map(|key| Invalidation::key(id.1, key))
+        self.expiry_index.extend(expiry(cached));
+        key.map(|key| Invalidation::key(entry_id.1, key))
     }
 }
 
@@ -389,7 +394,7 @@ mod tests {
 
     use super::*;
 
-    const KEY: KeyRef<'static> = KeyRef::at(0, b"k", 7);
+    const KEY: KeyRef<'static> = KeyRef::at_position(0, b"k", 7);
     const NOW: UnixMillis = UnixMillis(1_000);
 
     fn version(clock: u64) -> Version {
@@ -430,11 +435,11 @@ mod tests {
     fn a_client_is_notified_only_of_the_first_write_that_is_newer_than_its_cached_value() {
         let table = &mut up_to_date_table();
         assert!(read(table, 1, 5, |_| ()) && read(table, 2, 6, |_| ()));
-        assert_eq!(table.count(), (1, 2));
+        assert_eq!(table.key_and_entry_counts(), (1, 2));
         assert_eq!(table.on_write(KEY, version(5)), []);
         assert_eq!(table.on_write(KEY, version(6)), [invalidation(1)]);
         assert_eq!(table.on_write(KEY, version(7)), [invalidation(2)]);
-        assert_eq!((table.on_write(KEY, version(8)), table.count()), (vec![], (0, 0)));
+        assert_eq!((table.on_write(KEY, version(8)), table.key_and_entry_counts()), (vec![], (0, 0)));
     }
 
     #[test]
@@ -445,7 +450,7 @@ mod tests {
         assert!(!read(table, 1, 5, write_at(6)));
         assert!(read(table, 1, 6, write_at(6)), "the read returned the concurrently written value");
         assert!(!read(table, 2, 6, |table| assert_eq!(table.invalidate_all().len(), 2)));
-        assert_eq!(table.count(), (0, 0));
+        assert_eq!(table.key_and_entry_counts(), (0, 0));
         // Two reads overlap: the first starts before the write, and finishes after the second. Only the
         // second read sees the write, so the result of the first must not be cached.
         table.begin_read(KEY, ClientId(1), 100);
@@ -478,19 +483,19 @@ mod tests {
             assert!(table.finish_read(key.hash64(), ClientId(1), Some(&record(5)), NOW));
         }
         let notifications = WriteNotifications { changes: None, is_up_to_date: false };
-        assert_eq!(table.apply_notifications(&notifications, NOW), [Invalidation::all(ClientId(1))]);
+        assert_eq!(table.apply_notifications(&notifications, NOW), [Invalidation::whole_cache(ClientId(1))]);
     }
 
     #[test]
     fn an_entry_is_invalidated_when_its_key_expires() {
         let table = &mut up_to_date_table();
-        let expiring = Record::from_register(version(5), Some(UnixMillis(2_000)), Some(b"value"));
+        let expiring_record = Record::from_register(version(5), Some(UnixMillis(2_000)), Some(b"value"));
         table.begin_read(KEY, ClientId(1), 100);
-        assert!(table.finish_read(KEY.hash64(), ClientId(1), Some(&expiring), NOW));
+        assert!(table.finish_read(KEY.hash64(), ClientId(1), Some(&expiring_record), NOW));
         let no_writes = WriteNotifications { changes: Some(vec![]), is_up_to_date: true };
         assert_eq!(table.apply_notifications(&no_writes, UnixMillis(1_999)), []);
         assert_eq!(table.apply_notifications(&no_writes, UnixMillis(2_000)), [invalidation(1)]);
-        assert!(table.entries.is_empty() && table.expiring.is_empty());
+        assert!(table.entries.is_empty() && table.expiry_index.is_empty());
     }
 
     #[test]
@@ -498,19 +503,19 @@ mod tests {
         let (table, name) = (&mut up_to_date_table(), vec![b'k'; 60_000]);
         (0..400).for_each(|client| assert!(table.set_prefixes(ClientId(client), vec![Vec::new()])));
         let invalidations = table.on_writes(std::iter::repeat_n((KeyRef::new(0, &name), version(5)), 2));
-        assert_eq!(invalidations, Vec::from_iter((0..400).map(ClientId).map(Invalidation::all)));
+        assert_eq!(invalidations, Vec::from_iter((0..400).map(ClientId).map(Invalidation::whole_cache)));
     }
 
     #[test]
     fn the_prefix_index_finds_the_same_clients_as_a_comparison_with_every_prefix() {
         // The binary digits of `number` without the leading 1. This enumerates all strings of 0s and 1s.
-        let word = |number: u128| format!("{number:b}").into_bytes().split_off(1);
+        let bit_string = |number: u128| format!("{number:b}").into_bytes().split_off(1);
         let (mut table, numbers) = (TrackingTable::default(), || (1..32).filter(|number| number % 3 != 0));
-        (1..32).for_each(|number| assert!(table.set_prefixes(ClientId(number), vec![word(number)])));
-        (1..11).for_each(|third| assert!(table.set_prefixes(ClientId(3 * third), Vec::new())));
+        (1..32).for_each(|number| assert!(table.set_prefixes(ClientId(number), vec![bit_string(number)])));
+        (1..11).for_each(|index| assert!(table.set_prefixes(ClientId(3 * index), Vec::new())));
         assert_eq!(table.count_prefixes(), numbers().count());
-        for key in (1..128).map(word) {
-            let expected = numbers().filter(|&number| key.starts_with(&word(number))).map(ClientId);
+        for key in (1..128).map(bit_string) {
+            let expected = numbers().filter(|&number| key.starts_with(&bit_string(number))).map(ClientId);
             assert_eq!(table.clients_tracking(&key), expected.collect());
         }
     }
@@ -529,7 +534,7 @@ mod tests {
         table.set_prefixes(ClientId(1), Vec::new());
         assert_eq!(table.on_write(KEY, version(6)), []);
         let lagging = WriteNotifications { changes: Some(vec![]), is_up_to_date: false };
-        assert_eq!(table.apply_notifications(&lagging, NOW), [Invalidation::all(ClientId(2))]);
+        assert_eq!(table.apply_notifications(&lagging, NOW), [Invalidation::whole_cache(ClientId(2))]);
     }
 
     #[test]
@@ -537,7 +542,7 @@ mod tests {
         let table = &mut up_to_date_table();
         (0..1_024).for_each(|client| assert!(table.set_prefixes(ClientId(client), vec![Vec::new()])));
         let invalidations = table.on_writes(std::iter::repeat_n((KEY, version(5)), 2_000));
-        assert_eq!(invalidations, Vec::from_iter((0..1_024).map(ClientId).map(Invalidation::all)));
+        assert_eq!(invalidations, Vec::from_iter((0..1_024).map(ClientId).map(Invalidation::whole_cache)));
     }
 
     #[test]
@@ -549,7 +554,7 @@ mod tests {
             let evicted = table.begin_read(key, ClientId(1), 100);
             assert_eq!(evicted.is_some(), number >= 100);
             assert!(table.finish_read(key.hash64(), ClientId(1), Some(&record(5)), NOW));
-            assert!(table.count().1 <= 100);
+            assert!(table.key_and_entry_counts().1 <= 100);
         }
     }
 
@@ -564,7 +569,7 @@ mod tests {
             table.finish_read(key.hash64(), client, Some(&Record::ABSENT), UnixMillis(0))
         };
         assert_eq!((0..1_100).filter(|&number| may_cache(&mut table, &name(number))).count(), 1_024);
-        assert_eq!(table.count().1, 1_024);
+        assert_eq!(table.key_and_entry_counts().1, 1_024);
         assert!(may_cache(&mut table, b"short"));
         assert_eq!(table.on_write(KeyRef::new(0, &name(0)), UNKNOWN_VERSION).len(), 1);
         assert!(may_cache(&mut table, &name(2_000)) && !may_cache(&mut table, &name(2_001)));

@@ -20,8 +20,8 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let (array, rest) = self.bytes.split_first_chunk().ok_or(Malformed)?;
-        self.bytes = rest;
+        let (array, remaining) = self.bytes.split_first_chunk().ok_or(Malformed)?;
+        self.bytes = remaining;
         Ok(*array)
     }
 
@@ -47,20 +47,20 @@ impl<'a> Reader<'a> {
 
     /// Reads an integer written by [`put_varint`].
     pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
-        let (value, rest) = varint::take(self.bytes).ok_or(Malformed)?;
-        self.bytes = rest;
+        let (value, remaining) = varint::take(self.bytes).ok_or(Malformed)?;
+        self.bytes = remaining;
         Ok(value)
     }
 
     /// Consumes all remaining bytes.
-    pub(crate) fn rest(&mut self) -> &'a [u8] {
+    pub(crate) fn take_remaining(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.bytes)
     }
 
     /// Consumes the next `length` bytes.
     pub(crate) fn bytes(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
-        let (bytes, rest) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
-        self.bytes = rest;
+        let (bytes, remaining) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
+        self.bytes = remaining;
         Ok(bytes)
     }
 
@@ -75,11 +75,11 @@ impl<'a> Reader<'a> {
     /// Reads a string that [`put_text`] has written. Fails if it is longer than `bytes_max` bytes.
     pub(crate) fn text(&mut self, bytes_max: usize) -> Result<String, Malformed> {
         let length = usize::from(self.u16()?);
-        let (text, rest) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
+        let (text, remaining) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
         if length > bytes_max {
             return Err(Malformed);
         }
-        self.bytes = rest;
+        self.bytes = remaining;
         std::str::from_utf8(text).map(str::to_owned).map_err(|_| Malformed)
     }
 
@@ -89,25 +89,25 @@ impl<'a> Reader<'a> {
     pub(crate) fn list<T>(
         &mut self,
         count_max: usize,
-        mut item: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
+        mut read_item: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, Malformed> {
         let count = usize::from(self.u16()?);
         if count > count_max {
             return Err(Malformed);
         }
-        (0..count).map(|_| item(self)).collect()
+        (0..count).map(|_| read_item(self)).collect()
     }
 
     /// Reads an optional item written by [`put_option`].
     pub(crate) fn option<T>(
         &mut self,
-        item: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
+        read_item: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
     ) -> Result<Option<T>, Malformed> {
-        if self.bool()? { item(self).map(Some) } else { Ok(None) }
+        if self.bool()? { read_item(self).map(Some) } else { Ok(None) }
     }
 
     /// Fails if any bytes remain.
-    pub(crate) fn end(&self) -> Result<(), Malformed> {
+    pub(crate) fn expect_end(&self) -> Result<(), Malformed> {
         if self.bytes.is_empty() { Ok(()) } else { Err(Malformed) }
     }
 }
@@ -127,9 +127,9 @@ pub(crate) fn put_count(out: &mut Vec<u8>, count: usize) {
 
 /// Appends an optional item: the byte 0 for `None`, or the byte 1 followed by the bytes that `put_item`
 /// appends.
-pub(crate) fn put_option<T>(out: &mut Vec<u8>, item: Option<T>, put: impl FnOnce(&mut Vec<u8>, T)) {
+pub(crate) fn put_option<T>(out: &mut Vec<u8>, item: Option<T>, put_item: impl FnOnce(&mut Vec<u8>, T)) {
     out.push(u8::from(item.is_some()));
     if let Some(item) = item {
-        put(out, item);
+        put_item(out, item);
     }
 }

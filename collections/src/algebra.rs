@@ -8,34 +8,34 @@ use std::collections::BTreeSet;
 
 use gyre_storage::{Element, ElementId, ElementKind};
 
-use crate::args::{at_least, is};
+use crate::args::{is_keyword, parse_at_least};
 use crate::multi_key::{all_sources, destination_and_sources};
 use crate::{CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult};
 
 pub(crate) const COMMANDS: &[MultiKeyCommand] = &[
-    MultiKeyCommand { name: "sinter", keys: all_sources, run: sinter },
-    MultiKeyCommand { name: "sinterstore", keys: destination_and_sources, run: sinterstore },
-    MultiKeyCommand { name: "sintercard", keys: key_positions_from_numkeys, run: sintercard },
-    MultiKeyCommand { name: "sunion", keys: all_sources, run: sunion },
-    MultiKeyCommand { name: "sunionstore", keys: destination_and_sources, run: sunionstore },
-    MultiKeyCommand { name: "sdiff", keys: all_sources, run: sdiff },
-    MultiKeyCommand { name: "sdiffstore", keys: destination_and_sources, run: sdiffstore },
+    MultiKeyCommand { name: "sinter", key_positions: all_sources, run: sinter },
+    MultiKeyCommand { name: "sinterstore", key_positions: destination_and_sources, run: sinterstore },
+    MultiKeyCommand { name: "sintercard", key_positions: key_positions_from_numkeys, run: sintercard },
+    MultiKeyCommand { name: "sunion", key_positions: all_sources, run: sunion },
+    MultiKeyCommand { name: "sunionstore", key_positions: destination_and_sources, run: sunionstore },
+    MultiKeyCommand { name: "sdiff", key_positions: all_sources, run: sdiff },
+    MultiKeyCommand { name: "sdiffstore", key_positions: destination_and_sources, run: sdiffstore },
 ];
 
 /// `SINTER key …`.
 fn sinter(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(reply_with(intersect(&sets(keys)?)))
+    Ok(reply_with(intersect(&set_sources(keys)?)))
 }
 
 /// `SINTERSTORE destination key …`.
 fn sinterstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(store_as_set(intersect(&sets(keys)?)))
+    Ok(store_as_set(intersect(&set_sources(keys)?)))
 }
 
 /// `SINTERCARD numkeys key … [LIMIT limit]`: the size of the intersection.
 fn sintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
-    Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&sets(keys)?).take(limit).count())))
+    Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&set_sources(keys)?).take(limit).count())))
 }
 
 /// Parses `[LIMIT limit]` into the maximum number of members to count. As in Redis, 0 means no limit.
@@ -43,7 +43,9 @@ pub(crate) fn parse_limit(options: &[&[u8]]) -> Result<usize, CollectionError> {
     let mut limit = 0;
     for option in options.chunks(2) {
         match option {
-            [name, value] if is(name, "limit") => limit = at_least(0, value, "ERR LIMIT can't be negative")?,
+            [name, value] if is_keyword(name, "limit") => {
+                limit = parse_at_least(0, value, "ERR LIMIT can't be negative")?;
+            }
             _ => return Err(CollectionError::SYNTAX),
         }
     }
@@ -52,22 +54,22 @@ pub(crate) fn parse_limit(options: &[&[u8]]) -> Result<usize, CollectionError> {
 
 /// `SUNION key …`.
 fn sunion(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(reply_with(union(&sets(keys)?)))
+    Ok(reply_with(union(&set_sources(keys)?)))
 }
 
 /// `SUNIONSTORE destination key …`.
 fn sunionstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(store_as_set(union(&sets(keys)?)))
+    Ok(store_as_set(union(&set_sources(keys)?)))
 }
 
 /// `SDIFF key …`: the members of the first set that are in no other set.
 fn sdiff(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(reply_with(diff(&sets(keys)?)))
+    Ok(reply_with(diff(&set_sources(keys)?)))
 }
 
 /// `SDIFFSTORE destination key …`.
 fn sdiffstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(store_as_set(diff(&sets(keys)?)))
+    Ok(store_as_set(diff(&set_sources(keys)?)))
 }
 
 /// A result that replies with `members`, and stores nothing.
@@ -87,9 +89,9 @@ fn store_as_set<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResul
 
 /// Finds the positions of the keys in arguments of the form `numkeys key … [options]`.
 fn key_positions_from_numkeys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
-    let (numkeys, rest) = args.split_first().ok_or(CollectionError::SYNTAX)?;
-    let numkeys = at_least(1, numkeys, "ERR numkeys should be greater than 0")?;
-    if numkeys > rest.len() {
+    let (numkeys, args_after_numkeys) = args.split_first().ok_or(CollectionError::SYNTAX)?;
+    let numkeys = parse_at_least(1, numkeys, "ERR numkeys should be greater than 0")?;
+    if numkeys > args_after_numkeys.len() {
         return Err(CollectionError::text("ERR Number of keys can't be greater than number of args"));
     }
     Ok(KeyPositions { destination: None, sources: 1..1 + numkeys })
@@ -126,14 +128,14 @@ impl<'a> Source<'a> {
 }
 
 /// Interprets each of `keys` as a set. Fails if a key holds another type.
-fn sets(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
+fn set_sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
     keys.iter().map(|key| Source::new(key, &[ElementKind::Set])).collect()
 }
 
 /// The intersection: elements whose names are in all sources.
 pub(crate) fn intersect<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
-    let smallest = sources.iter().min_by_key(|source| source.len()).copied();
-    let elements = smallest.into_iter().flat_map(Source::iter);
+    let smallest_source = sources.iter().min_by_key(|source| source.len()).copied();
+    let elements = smallest_source.into_iter().flat_map(Source::iter);
     elements.filter(|element| sources.iter().all(|source| source.get(element).is_some()))
 }
 
@@ -147,17 +149,19 @@ fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
 
 /// The difference: elements of the first source whose names are in no other source.
 pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
-    let first = sources.first().copied();
+    let first_source = sources.first().copied();
     // Looking up every element of the first source in every other source would take O(elements × sources)
     // time. The sources that are smaller than the first are therefore merged into one set, `excluded_ids`,
     // which needs only one lookup per element.
-    let is_smaller = |other: &Source<'_>| first.is_some_and(|first| other.len() < first.len());
-    let (smaller, larger): (Vec<Source<'a>>, Vec<Source<'a>>) =
+    let is_smaller =
+        |source: &Source<'_>| first_source.is_some_and(|first_source| source.len() < first_source.len());
+    let (smaller_sources, larger_sources): (Vec<Source<'a>>, Vec<Source<'a>>) =
         sources.iter().skip(1).copied().partition(is_smaller);
-    let removed: BTreeSet<u128> =
-        smaller.into_iter().flat_map(Source::iter).map(|element| element.id.raw).collect();
-    first.into_iter().flat_map(Source::iter).filter(move |element| {
-        !removed.contains(&{ element.id.raw }) && larger.iter().all(|other| other.get(element).is_none())
+    let excluded_ids: BTreeSet<u128> =
+        smaller_sources.into_iter().flat_map(Source::iter).map(|element| element.id.raw).collect();
+    first_source.into_iter().flat_map(Source::iter).filter(move |element| {
+        !excluded_ids.contains(&{ element.id.raw })
+            && larger_sources.iter().all(|source| source.get(element).is_none())
     })
 }
 
@@ -178,8 +182,8 @@ mod tests {
         set
     }
 
-    fn members(result: MultiKeyResult) -> BTreeSet<u8> {
-        let stored = result.store.unwrap().elements;
+    fn stored_members(result: MultiKeyResult) -> BTreeSet<u8> {
+        let stored = result.new_collection.unwrap().elements;
         assert_eq!(result.reply, CollectionReply::count(stored.len()));
         stored.into_iter().map(|(name, _)| name[0]).collect()
     }
@@ -225,11 +229,11 @@ mod tests {
         ) {
             let keys = [set(&a), set(&b), set(&c)];
             let common = &(&a & &b) & &c;
-            prop_assert_eq!(members(sunionstore(&keys, &[]).unwrap()), &(&a | &b) | &c);
-            prop_assert_eq!(members(sdiffstore(&keys, &[]).unwrap()), &(&a - &b) - &c);
+            prop_assert_eq!(stored_members(sunionstore(&keys, &[]).unwrap()), &(&a | &b) | &c);
+            prop_assert_eq!(stored_members(sdiffstore(&keys, &[]).unwrap()), &(&a - &b) - &c);
             let args = [&b"3"[..], b"a", b"b", b"c", b"limit", &limit.to_string().into_bytes()];
             prop_assert_eq!(sintercard(&keys, &args).unwrap().reply, CollectionReply::count(common.len().min(limit)));
-            prop_assert_eq!(members(sinterstore(&keys, &[]).unwrap()), common);
+            prop_assert_eq!(stored_members(sinterstore(&keys, &[]).unwrap()), common);
         }
     }
 }

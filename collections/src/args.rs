@@ -10,33 +10,33 @@ use rustc_apfloat::{Float, Round};
 use crate::CollectionError;
 
 /// Whether `arg` equals `keyword`, such as the name of an option, ignoring case.
-pub(crate) fn is(arg: &[u8], name: &str) -> bool {
-    arg.eq_ignore_ascii_case(name.as_bytes())
+pub(crate) fn is_keyword(arg: &[u8], keyword: &str) -> bool {
+    arg.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
 /// Parses a signed 64-bit integer.
-pub(crate) fn integer(arg: &[u8]) -> Result<i64, CollectionError> {
+pub(crate) fn parse_i64(arg: &[u8]) -> Result<i64, CollectionError> {
     parse_integer(arg).ok_or(CollectionError::NOT_AN_INTEGER)
 }
 
 /// Parses a signed 64-bit integer that can be negated without overflow.
-pub(crate) fn negatable(arg: &[u8]) -> Result<i64, CollectionError> {
+pub(crate) fn parse_negatable_i64(arg: &[u8]) -> Result<i64, CollectionError> {
     // The wording, including the missing "be", is Redis's.
     let message =
         "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
-    integer(arg)
+    parse_i64(arg)
         .and_then(|number| if number == i64::MIN { Err(CollectionError::text(message)) } else { Ok(number) })
 }
 
 /// Parses an integer of at least `min`. Any other input fails with `message`.
-pub(crate) fn at_least(min: i64, arg: &[u8], message: &'static str) -> Result<usize, CollectionError> {
+pub(crate) fn parse_at_least(min: i64, arg: &[u8], message: &'static str) -> Result<usize, CollectionError> {
     let number = parse_integer(arg).filter(|number| *number >= min);
     number.and_then(|number| usize::try_from(number).ok()).ok_or(CollectionError::text(message))
 }
 
 /// Parses a non-negative element count. Zero is valid, although Redis's error message says "positive".
-pub(crate) fn count(arg: &[u8]) -> Result<usize, CollectionError> {
-    at_least(0, arg, "ERR value is out of range, must be positive")
+pub(crate) fn parse_element_count(arg: &[u8]) -> Result<usize, CollectionError> {
+    parse_at_least(0, arg, "ERR value is out of range, must be positive")
 }
 
 /// The absolute value of `number`, as a `usize`.
@@ -46,20 +46,20 @@ pub(crate) fn magnitude(number: i64) -> usize {
 
 /// Converts `index` to a rank, that is, a zero-based position in a collection of `length` elements. A
 /// negative index counts from the end. Returns `None` if a negative index points before the first element.
-pub(crate) fn rank(index: i64, length: usize) -> Option<usize> {
+pub(crate) fn index_to_rank(index: i64, length: usize) -> Option<usize> {
     if index < 0 { length.checked_sub(magnitude(index)) } else { Some(magnitude(index)) }
 }
 
 /// Converts the inclusive range of indexes from `start` to `stop` to a range of ranks in a collection of
 /// `length` elements.
-pub(crate) fn ranks(start: i64, stop: i64, length: usize) -> Range<usize> {
-    let end = rank(stop, length).map_or(0, |stop| stop.saturating_add(1).min(length));
-    rank(start, length).unwrap_or(0).min(end)..end
+pub(crate) fn indexes_to_rank_range(start: i64, stop: i64, length: usize) -> Range<usize> {
+    let end = index_to_rank(stop, length).map_or(0, |stop| stop.saturating_add(1).min(length));
+    index_to_rank(start, length).unwrap_or(0).min(end)..end
 }
 
 /// Parses a float. Rejects `nan` and values out of range.
-pub(crate) fn double(arg: &[u8]) -> Result<f64, CollectionError> {
-    match parse(arg) {
+pub(crate) fn parse_double(arg: &[u8]) -> Result<f64, CollectionError> {
+    match parse_like_strtod(arg) {
         Some((number, false)) => Ok(number),
         _ => Err(CollectionError::NOT_A_FLOAT),
     }
@@ -67,13 +67,13 @@ pub(crate) fn double(arg: &[u8]) -> Result<f64, CollectionError> {
 
 /// Parses the minimum or maximum of a score range. Redis is lenient here: a value that overflows is accepted,
 /// and treated as infinity.
-pub(crate) fn bound(arg: &[u8]) -> Option<f64> {
+pub(crate) fn parse_score_bound(arg: &[u8]) -> Option<f64> {
     parse_lenient(arg).map(|(number, _)| number)
 }
 
 /// Parses an element's *weight*: the number by which `SORT` orders the element. As in Redis, a value that is
 /// out of range or subnormal is rejected.
-pub(crate) fn weight(arg: &[u8]) -> Option<f64> {
+pub(crate) fn parse_sort_weight(arg: &[u8]) -> Option<f64> {
     parse_lenient(arg)
         .filter(|(number, is_out_of_range)| !is_out_of_range && !number.is_subnormal())
         .map(|(number, _)| number)
@@ -88,15 +88,15 @@ fn parse_lenient(arg: &[u8]) -> Option<(f64, bool)> {
     }
     let is_space = |byte: &u8| byte.is_ascii_whitespace() || *byte == 0x0b;
     let start = arg.iter().position(|byte| !is_space(byte))?;
-    parse(arg.get(start..)?)
+    parse_like_strtod(arg.get(start..)?)
 }
 
 /// Parses all of `text` like C's `strtod`, rejecting `nan`. Returns the number, and whether it was out of
 /// range: whether it overflowed to infinity or underflowed to zero.
-fn parse(text: &[u8]) -> Option<(f64, bool)> {
+fn parse_like_strtod(text: &[u8]) -> Option<(f64, bool)> {
     let text = std::str::from_utf8(text).ok()?.to_ascii_lowercase();
-    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(&text);
-    let (number, digits) = match unsigned.strip_prefix("0x") {
+    let unsigned_text = text.strip_prefix(['-', '+']).unwrap_or(&text);
+    let (number, digits) = match unsigned_text.strip_prefix("0x") {
         Some(digits) => {
             let (mantissa, exponent) = digits.split_once('p').unwrap_or((digits, "0"));
             exponent.ends_with(|last: char| last.is_ascii_digit()).then_some(())?;
@@ -104,11 +104,11 @@ fn parse(text: &[u8]) -> Option<(f64, bool)> {
             let number = Double::from_str_r(&hexadecimal, Round::NearestTiesToEven).ok()?.value;
             (f64::from_bits(u64::try_from(number.to_bits()).ok()?), mantissa)
         }
-        None if unsigned.starts_with(['-', '+']) => return None,
-        None => (unsigned.parse::<f64>().ok()?, unsigned.split('e').next()?),
+        None if unsigned_text.starts_with(['-', '+']) => return None,
+        None => (unsigned_text.parse::<f64>().ok()?, unsigned_text.split('e').next()?),
     };
     let is_out_of_range = number == 0.0 && digits.contains(|digit| !matches!(digit, '0' | '.'))
-        || number.is_infinite() && !unsigned.starts_with('i');
+        || number.is_infinite() && !unsigned_text.starts_with('i');
     let number = if text.starts_with('-') { -number } else { number };
     (!number.is_nan()).then_some((number, is_out_of_range))
 }
@@ -133,21 +133,24 @@ mod tests {
             ("0e9999", 0.0),
             ("4.9e-324", 4.9e-324),
         ] {
-            assert_eq!(double(text.as_bytes()), Ok(number), "{text}");
+            assert_eq!(parse_double(text.as_bytes()), Ok(number), "{text}");
         }
         for text in
             ["", " 1", "1 ", "nan", "-nan", "1e", "1e999", "1e-999", "0x", "0x1p", "0x1p9999", "--1", "x"]
         {
-            assert!(double(text.as_bytes()).is_err(), "{text}");
+            assert!(parse_double(text.as_bytes()).is_err(), "{text}");
         }
-        assert_eq!([bound(b""), bound(b" 1"), bound(b"1e999")], [Some(0.0), Some(1.0), Some(f64::INFINITY)]);
-        assert_eq!([bound(b" "), bound(b"1 "), bound(b"nan")], [None; 3]);
+        assert_eq!(
+            [parse_score_bound(b""), parse_score_bound(b" 1"), parse_score_bound(b"1e999")],
+            [Some(0.0), Some(1.0), Some(f64::INFINITY)]
+        );
+        assert_eq!([parse_score_bound(b" "), parse_score_bound(b"1 "), parse_score_bound(b"nan")], [None; 3]);
     }
 
     proptest! {
         #[test]
         fn parsing_never_panics(text: Vec<u8>, digits in "[-+ 0-9.eExpinf]{0,20}") {
-            let _ = (bound(&text), bound(digits.as_bytes()));
+            let _ = (parse_score_bound(&text), parse_score_bound(digits.as_bytes()));
         }
     }
 }

@@ -3,24 +3,28 @@
 use gyre_rdb::Value;
 use gyre_storage::{Element, ElementKind, UnixMillis};
 
-use crate::limits::{check_pending, check_stream_name};
+use crate::limits::{check_pending_name_bytes, check_stream_name};
 use crate::{CollectionError, KeyWriteSet, NewCollection, score, stream};
 
 /// The collection in `key` as an RDB value, or `None` if the key holds no collection.
 pub fn to_rdb(key: &KeyWriteSet) -> Option<Value> {
     let name = |element: &Element| element.name().to_vec();
     let value = |element: &Element| element.value().to_vec();
-    let has = |kind: ElementKind| key.len(kind) > 0;
+    let has_elements_of = |kind: ElementKind| key.len(kind) > 0;
     Some(match () {
-        () if has(ElementKind::Hash) => {
+        () if has_elements_of(ElementKind::Hash) => {
             Value::Hash(key.iter(ElementKind::Hash, 0).map(|field| (name(field), value(field))).collect())
         }
-        () if has(ElementKind::Set) => Value::Set(key.iter(ElementKind::Set, 0).map(name).collect()),
-        () if has(ElementKind::SortedSet) => {
+        () if has_elements_of(ElementKind::Set) => {
+            Value::Set(key.iter(ElementKind::Set, 0).map(name).collect())
+        }
+        () if has_elements_of(ElementKind::SortedSet) => {
             Value::SortedSet(key.by_score(0).map(|member| (name(member), member.score())).collect())
         }
-        () if has(ElementKind::List) => Value::List(key.iter(ElementKind::List, 0).map(value).collect()),
-        () if has(ElementKind::Stream) => Value::Stream(stream::to_rdb(key)),
+        () if has_elements_of(ElementKind::List) => {
+            Value::List(key.iter(ElementKind::List, 0).map(value).collect())
+        }
+        () if has_elements_of(ElementKind::Stream) => Value::Stream(stream::to_rdb(key)),
         () => return None,
     })
 }
@@ -42,7 +46,7 @@ pub fn check_restorable(value: &Value) -> Result<(), CollectionError> {
         .groups
         .iter()
         .flat_map(|group| group.pending.iter().filter_map(|pending| group.consumers.get(pending.consumer)));
-    check_pending(pending_consumers.map(|consumer| consumer.name.as_slice()))
+    check_pending_name_bytes(pending_consumers.map(|consumer| consumer.name.as_slice()))
 }
 
 /// Converts `value` to a collection that can be stored with [`replace_args`](crate::replace_args). `now` is
@@ -77,10 +81,10 @@ mod tests {
         let mut keys = Keyspace::default();
         commands.iter().for_each(|command| drop(keys.query(command)));
         let before = to_rdb(&keys.write_set(b"key"));
-        let Some(Ok(stored)) = before.clone().map(|value| from_rdb(value, UnixMillis(1_000))) else {
+        let Some(Ok(collection)) = before.clone().map(|value| from_rdb(value, UnixMillis(1_000))) else {
             return (before, None);
         };
-        let args = crate::replace_args(false, None, stored);
+        let args = crate::replace_args(false, None, collection);
         let args: Vec<&[u8]> = [&b"copy"[..]].into_iter().chain(args.iter().map(Vec::as_slice)).collect();
         keys.run(b"gyre.replace", &args).unwrap();
         (before, to_rdb(&keys.write_set(b"copy")))

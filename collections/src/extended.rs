@@ -30,24 +30,25 @@ impl Extended {
     /// `0x1.8p3` and `inf`, and rejects `nan` and out-of-range values.
     pub fn parse(text: &[u8]) -> Option<Extended> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= TEXT_BYTES_MAX)?;
-        let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text).to_ascii_lowercase();
-        if unsigned == "inf" || unsigned == "infinity" {
+        let unsigned_text = text.strip_prefix(['-', '+']).unwrap_or(text).to_ascii_lowercase();
+        if unsigned_text == "inf" || unsigned_text == "infinity" {
             return Some(Extended(X87DoubleExtended::INFINITY));
         }
-        let is_hexadecimal = unsigned.starts_with("0x");
+        let is_hexadecimal = unsigned_text.starts_with("0x");
         let exponent =
-            unsigned.split_once(if is_hexadecimal { 'p' } else { 'e' }).map(|(_, exponent)| exponent);
+            unsigned_text.split_once(if is_hexadecimal { 'p' } else { 'e' }).map(|(_, exponent)| exponent);
         // Unlike Redis, the parser of `rustc_apfloat` accepts `nan` and `1e`, so reject those here. That
         // parser also requires an exponent in hexadecimal numbers, so `p0` is appended below if there is
         // none.
-        if !unsigned.starts_with(|first: char| first.is_ascii_digit() || first == '.')
+        if !unsigned_text.starts_with(|first: char| first.is_ascii_digit() || first == '.')
             || exponent.is_some_and(|exponent| !exponent.ends_with(|last: char| last.is_ascii_digit()))
         {
             return None;
         }
         let suffix = if is_hexadecimal && exponent.is_none() { "p0" } else { "" };
         let parsed =
-            X87DoubleExtended::from_str_r(&format!("{unsigned}{suffix}"), Round::NearestTiesToEven).ok()?;
+            X87DoubleExtended::from_str_r(&format!("{unsigned_text}{suffix}"), Round::NearestTiesToEven)
+                .ok()?;
         let (number, is_underflow) = (parsed.value, parsed.value.is_zero() && !parsed.status.is_empty());
         let number = if text.starts_with('-') { -number } else { number };
         (number.is_finite() && !is_underflow).then_some(Extended(number))
@@ -76,19 +77,19 @@ impl Extended {
 
 /// Formats `mantissa / 2^shift` with 17 decimals, rounding ties to even and removing trailing zeros.
 fn fraction_text(mantissa: u128, shift: u32) -> String {
-    let exact = mantissa * 10u128.pow(17);
-    let scaled = match shift {
-        0 => exact,
+    let scaled_mantissa = mantissa * 10u128.pow(17);
+    let rounded_quotient = match shift {
+        0 => scaled_mantissa,
         1..=121 => {
-            let (truncated, half) = (exact >> shift, 1 << (shift - 1));
-            let remainder = exact & (half | (half - 1));
+            let (truncated, half) = (scaled_mantissa >> shift, 1 << (shift - 1));
+            let remainder = scaled_mantissa & (half | (half - 1));
             truncated + u128::from(remainder > half || remainder == half && truncated & 1 == 1)
         }
         // `scaled_mantissa` has at most 121 bits, so a shift by more than 121 bits gives a result that rounds
         // to zero.
         _ => 0,
     };
-    let text = format!("{scaled:018}");
+    let text = format!("{rounded_quotient:018}");
     let (integer_part, decimals) = text.split_at(text.len() - DECIMALS);
     let decimals = decimals.trim_end_matches('0');
     if decimals.is_empty() { integer_part.to_owned() } else { format!("{integer_part}.{decimals}") }

@@ -6,10 +6,10 @@
 
 use gyre_storage::Element;
 
-use crate::args::{at_least, double, integer, is};
+use crate::args::{is_keyword, parse_at_least, parse_double, parse_i64};
 use crate::geohash::{Point, Shape, encode_geohash, truncate_to_u64};
 use crate::multi_key::destination_and_one_source;
-use crate::sorted_set::{KIND, Options, add, scored, store_as_sorted_set};
+use crate::sorted_set::{KIND, ZaddOptions, add_members, name_and_score, store_as_sorted_set};
 use crate::{
     CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult,
     SingleKeyCommand,
@@ -30,16 +30,20 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
 /// The commands that can store their result at another key. `GEORADIUS` and `GEORADIUSBYMEMBER` do so only
 /// with `STORE` or `STOREDIST`, so they are in [`COMMANDS`] as well.
 pub(crate) const MULTI_KEY_COMMANDS: &[MultiKeyCommand] = &[
-    MultiKeyCommand { name: "geosearchstore", keys: destination_and_one_source, run: geosearchstore },
+    MultiKeyCommand {
+        name: "geosearchstore",
+        key_positions: destination_and_one_source,
+        run: geosearchstore,
+    },
     MultiKeyCommand {
         name: "georadius",
-        keys: radius_keys,
-        run: |keys, args| search_from_point(source(keys)?, args.get(1..).unwrap_or_default(), true),
+        key_positions: georadius_key_positions,
+        run: |keys, args| search_from_point(source_key(keys)?, args.get(1..).unwrap_or_default(), true),
     },
     MultiKeyCommand {
         name: "georadiusbymember",
-        keys: radius_keys,
-        run: |keys, args| search_from_member(source(keys)?, args.get(1..).unwrap_or_default(), true),
+        key_positions: georadius_key_positions,
+        run: |keys, args| search_from_member(source_key(keys)?, args.get(1..).unwrap_or_default(), true),
     },
 ];
 
@@ -51,38 +55,39 @@ const MEMBER_NOT_FOUND: CollectionError = CollectionError::text("ERR could not d
 /// `GEOADD key [NX | XX] [CH] longitude latitude member …`: the number of members added, or with `CH` the
 /// number changed.
 fn geoadd(key: &mut KeyWriteSet, mut args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let mut options = Options::default();
-    while let Some((arg, rest)) = args.split_first() {
+    let mut options = ZaddOptions::default();
+    while let Some((arg, leftover_args)) = args.split_first() {
         match arg {
-            _ if is(arg, "NX") => options.nx = true,
-            _ if is(arg, "XX") => options.xx = true,
-            _ if is(arg, "CH") => options.ch = true,
+            _ if is_keyword(arg, "NX") => options.nx = true,
+            _ if is_keyword(arg, "XX") => options.xx = true,
+            _ if is_keyword(arg, "CH") => options.ch = true,
             _ => break,
         }
-        args = rest;
+        args = leftover_args;
     }
-    let (members, rest) = args.as_chunks::<3>();
-    if members.is_empty() || !rest.is_empty() || options.nx && options.xx {
+    let (members, leftover_args) = args.as_chunks::<3>();
+    if members.is_empty() || !leftover_args.is_empty() || options.nx && options.xx {
         return Err(CollectionError::SYNTAX);
     }
     let members: Result<Vec<(f64, &[u8])>, CollectionError> = members
         .iter()
         .map(|&[longitude, latitude, name]| Ok((parse_point(longitude, latitude)?.score(), name)))
         .collect();
-    add(key, &members?, options)
+    add_members(key, &members?, options)
 }
 
 /// `GEODIST key member1 member2 [unit]`.
 fn geodist(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[one, other, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
-    let unit = match options {
+    let meters_per_unit = match options {
         [] => 1.0,
         [name] => parse_unit(name)?,
         _ => return Err(CollectionError::SYNTAX),
     };
     key.check_kind(KIND)?;
     let points = position(key, one).zip(position(key, other));
-    Ok(points.map_or(CollectionReply::Nil, |(one, other)| distance_reply(one.distance(other) / unit)))
+    Ok(points
+        .map_or(CollectionReply::Nil, |(one, other)| distance_reply(one.distance(other) / meters_per_unit)))
 }
 
 /// `GEOHASH key member …`: an 11-character geohash for each member. As in Redis, the last character is always
@@ -93,7 +98,8 @@ fn geohash(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
         // Scores cover latitudes only up to about ±85°, whereas standard geohashes cover ±90°, so the
         // position must be encoded again.
         let bits = encode_geohash(point, 90.0) << 3;
-        let digit = |at: u32| BASE32_DIGITS.get(usize::try_from(bits >> (50 - 5 * at) & 31).ok()?).copied();
+        let digit =
+            |index: u32| BASE32_DIGITS.get(usize::try_from(bits >> (50 - 5 * index) & 31).ok()?).copied();
         CollectionReply::Bytes((0..10).filter_map(digit).chain([b'0']).collect())
     };
     Ok(CollectionReply::Array(
@@ -117,7 +123,7 @@ fn geosearch(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, C
 /// `GEOSEARCHSTORE destination source …`, with the options of `GEOSEARCH`: the number of members found. With
 /// `STOREDIST`, the stored scores are the distances from the center instead of the positions.
 fn geosearchstore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    run_geosearch(source(keys)?, args.get(2..).unwrap_or_default(), Some(Scores::Positions))
+    run_geosearch(source_key(keys)?, args.get(2..).unwrap_or_default(), Some(StoredScores::Positions))
 }
 
 /// Runs `GEOSEARCH`, or `GEOSEARCHSTORE` if `stored_scores` is `Some`. `args` are the arguments after the
@@ -125,10 +131,10 @@ fn geosearchstore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult
 fn run_geosearch(
     key: &KeyWriteSet,
     args: &[&[u8]],
-    store: Option<Scores>,
+    stored_scores: Option<StoredScores>,
 ) -> Result<MultiKeyResult, CollectionError> {
     key.check_kind(KIND)?;
-    let mut search = Search { is_geosearch: true, store, ..Search::default() };
+    let mut search = Search { is_geosearch: true, stored_scores, ..Search::default() };
     search.parse(key, args)?;
     search.run(key)
 }
@@ -145,12 +151,12 @@ fn search_from_point(
     may_store: bool,
 ) -> Result<MultiKeyResult, CollectionError> {
     key.check_kind(KIND)?;
-    let &[longitude, latitude, size, unit, ref options @ ..] = args else {
+    let &[longitude, latitude, radius, unit, ref options @ ..] = args else {
         return Err(CollectionError::SYNTAX);
     };
     let center = Some(Center::At(parse_point(longitude, latitude)?));
     let mut search =
-        Search { center, shape: Some(parse_radius(size, unit)?), may_store, ..Search::default() };
+        Search { center, shape: Some(parse_radius(radius, unit)?), may_store, ..Search::default() };
     search.parse(key, options)?;
     search.run(key)
 }
@@ -167,11 +173,11 @@ fn search_from_member(
     may_store: bool,
 ) -> Result<MultiKeyResult, CollectionError> {
     key.check_kind(KIND)?;
-    let &[name, size, unit, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let &[name, radius, unit, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let mut search = Search { center: Some(Center::of_member(key, name)?), may_store, ..Search::default() };
     // Like Redis, do not validate the radius and its unit if the key does not exist.
     if key.len(KIND) > 0 {
-        search.shape = Some(parse_radius(size, unit)?);
+        search.shape = Some(parse_radius(radius, unit)?);
     }
     search.parse(key, options)?;
     search.run(key)
@@ -179,12 +185,12 @@ fn search_from_member(
 
 /// Finds the positions of the keys in the arguments of `GEORADIUS` or `GEORADIUSBYMEMBER`: `source … [STORE
 /// destination | STOREDIST destination]`. If several destinations are given, the last one is used.
-fn radius_keys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+fn georadius_key_positions(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
     // Options begin at index 4 at the earliest, after the `key member radius unit` of `GEORADIUSBYMEMBER`.
     let (mut destination, mut options) = (None, args.iter().enumerate().skip(4));
     while let Some((_, option)) = options.next() {
-        if is(option, "STORE") || is(option, "STOREDIST") {
-            destination = options.next().map(|(at, _)| at).or(destination);
+        if is_keyword(option, "STORE") || is_keyword(option, "STOREDIST") {
+            destination = options.next().map(|(index, _)| index).or(destination);
         }
     }
     if args.is_empty() {
@@ -195,7 +201,7 @@ fn radius_keys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
 }
 
 /// The key that the command searches, which is the only element of `keys`.
-fn source(keys: &[KeyWriteSet]) -> Result<&KeyWriteSet, CollectionError> {
+fn source_key(keys: &[KeyWriteSet]) -> Result<&KeyWriteSet, CollectionError> {
     keys.first().ok_or(CollectionError::SYNTAX)
 }
 
@@ -219,7 +225,7 @@ impl Center {
 
 /// The meaning of the scores in a stored result.
 #[derive(Clone, Copy, Debug)]
-enum Scores {
+enum StoredScores {
     Positions,
     Distances,
 }
@@ -236,7 +242,7 @@ struct Search {
     may_store: bool,
     /// The kind of scores to store at the destination key. `None` if the command only replies with the
     /// matches.
-    store: Option<Scores>,
+    stored_scores: Option<StoredScores>,
     with_distance: bool,
     with_hash: bool,
     with_coordinates: bool,
@@ -244,7 +250,7 @@ struct Search {
     is_descending: Option<bool>,
     count: Option<usize>,
     /// The `ANY` option: stop at the first `count` matches, instead of finding the nearest ones.
-    is_any: bool,
+    accepts_any_matches: bool,
 }
 
 impl Search {
@@ -252,47 +258,53 @@ impl Search {
         // If an option for the center or the shape is repeated, the last one is used. Combining `FROMMEMBER`
         // with `FROMLONLAT`, or `BYRADIUS` with `BYBOX`, is an error.
         let (mut from_member, mut from_point, mut by_radius, mut by_box) = (false, false, false, false);
-        while let Some((option, rest)) = args.split_first() {
-            args = rest;
-            match (option, rest) {
-                _ if is(option, "WITHDIST") => self.with_distance = true,
-                _ if is(option, "WITHHASH") => self.with_hash = true,
-                _ if is(option, "WITHCOORD") => self.with_coordinates = true,
-                _ if is(option, "ANY") => self.is_any = true,
-                _ if is(option, "ASC") => self.is_descending = Some(false),
-                _ if is(option, "DESC") => self.is_descending = Some(true),
-                (_, [count, rest @ ..]) if is(option, "COUNT") => {
+        while let Some((option, remaining_args)) = args.split_first() {
+            args = remaining_args;
+            match (option, remaining_args) {
+                _ if is_keyword(option, "WITHDIST") => self.with_distance = true,
+                _ if is_keyword(option, "WITHHASH") => self.with_hash = true,
+                _ if is_keyword(option, "WITHCOORD") => self.with_coordinates = true,
+                _ if is_keyword(option, "ANY") => self.accepts_any_matches = true,
+                _ if is_keyword(option, "ASC") => self.is_descending = Some(false),
+                _ if is_keyword(option, "DESC") => self.is_descending = Some(true),
+                (_, [count, remaining_args @ ..]) if is_keyword(option, "COUNT") => {
                     // Check first that `count` is an integer, because Redis has separate errors for a count
                     // that is not an integer and for one that is not positive.
-                    integer(count)?;
-                    self.count = Some(at_least(1, count, "ERR COUNT must be > 0")?);
-                    args = rest;
+                    parse_i64(count)?;
+                    self.count = Some(parse_at_least(1, count, "ERR COUNT must be > 0")?);
+                    args = remaining_args;
                 }
-                (_, [name, rest @ ..]) if self.is_geosearch && !from_point && is(option, "FROMMEMBER") => {
-                    (self.center, from_member, args) = (Some(Center::of_member(key, name)?), true, rest);
+                (_, [name, remaining_args @ ..])
+                    if self.is_geosearch && !from_point && is_keyword(option, "FROMMEMBER") =>
+                {
+                    (self.center, from_member, args) =
+                        (Some(Center::of_member(key, name)?), true, remaining_args);
                 }
-                (_, [longitude, latitude, rest @ ..])
-                    if self.is_geosearch && !from_member && is(option, "FROMLONLAT") =>
+                (_, [longitude, latitude, remaining_args @ ..])
+                    if self.is_geosearch && !from_member && is_keyword(option, "FROMLONLAT") =>
                 {
                     let center = Center::At(parse_point(longitude, latitude)?);
-                    (self.center, from_point, args) = (Some(center), true, rest);
+                    (self.center, from_point, args) = (Some(center), true, remaining_args);
                 }
-                (_, [size, unit, rest @ ..]) if self.is_geosearch && !by_box && is(option, "BYRADIUS") => {
-                    (self.shape, by_radius, args) = (Some(parse_radius(size, unit)?), true, rest);
-                }
-                (_, [width, height, unit, rest @ ..])
-                    if self.is_geosearch && !by_radius && is(option, "BYBOX") =>
+                (_, [radius, unit, remaining_args @ ..])
+                    if self.is_geosearch && !by_box && is_keyword(option, "BYRADIUS") =>
                 {
-                    (self.shape, by_box, args) = (Some(parse_rectangle(width, height, unit)?), true, rest);
+                    (self.shape, by_radius, args) = (Some(parse_radius(radius, unit)?), true, remaining_args);
                 }
-                _ if self.is_geosearch && self.store.is_some() && is(option, "STOREDIST") => {
-                    self.store = Some(Scores::Distances);
+                (_, [width, height, unit, remaining_args @ ..])
+                    if self.is_geosearch && !by_radius && is_keyword(option, "BYBOX") =>
+                {
+                    (self.shape, by_box, args) =
+                        (Some(parse_rectangle(width, height, unit)?), true, remaining_args);
                 }
-                (_, [_, rest @ ..]) if self.may_store && is(option, "STORE") => {
-                    (self.store, args) = (Some(Scores::Positions), rest);
+                _ if self.is_geosearch && self.stored_scores.is_some() && is_keyword(option, "STOREDIST") => {
+                    self.stored_scores = Some(StoredScores::Distances);
                 }
-                (_, [_, rest @ ..]) if self.may_store && is(option, "STOREDIST") => {
-                    (self.store, args) = (Some(Scores::Distances), rest);
+                (_, [_, remaining_args @ ..]) if self.may_store && is_keyword(option, "STORE") => {
+                    (self.stored_scores, args) = (Some(StoredScores::Positions), remaining_args);
+                }
+                (_, [_, remaining_args @ ..]) if self.may_store && is_keyword(option, "STOREDIST") => {
+                    (self.stored_scores, args) = (Some(StoredScores::Distances), remaining_args);
                 }
                 _ => return Err(CollectionError::SYNTAX),
             }
@@ -302,34 +314,38 @@ impl Search {
 
     fn run(&self, key: &KeyWriteSet) -> Result<MultiKeyResult, CollectionError> {
         let reject = |text: String| Err(CollectionError(text.into()));
-        let name = match self.store {
+        let command_description = match self.stored_scores {
             _ if !self.is_geosearch => "STORE option in GEORADIUS",
             None => "GEOSEARCH",
             Some(_) => "GEOSEARCHSTORE",
         };
-        if self.store.is_some() && (self.with_distance || self.with_hash || self.with_coordinates) {
+        if self.stored_scores.is_some() && (self.with_distance || self.with_hash || self.with_coordinates) {
             return reject(format!(
-                "ERR {name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
+                "ERR {command_description} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
             ));
         }
         if self.is_geosearch && self.center.is_none() {
             return reject(format!(
-                "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}"
+                "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {command_description}"
             ));
         }
         if self.is_geosearch && self.shape.is_none() {
-            return reject(format!("ERR exactly one of BYRADIUS and BYBOX can be specified for {name}"));
+            return reject(format!(
+                "ERR exactly one of BYRADIUS and BYBOX can be specified for {command_description}"
+            ));
         }
-        if self.is_any && self.count.is_none() {
+        if self.accepts_any_matches && self.count.is_none() {
             return Err(CollectionError::text("ERR the ANY argument requires COUNT argument"));
         }
         let found = self.find(key).into_iter();
-        Ok(match self.store {
+        Ok(match self.stored_scores {
             None => MultiKeyResult::reply_only(CollectionReply::Array(
                 found.map(|found| self.format_match(found)).collect(),
             )),
-            Some(Scores::Positions) => store_as_sorted_set(found.map(|(member, _, _)| scored(member))),
-            Some(Scores::Distances) => {
+            Some(StoredScores::Positions) => {
+                store_as_sorted_set(found.map(|(member, _, _)| name_and_score(member)))
+            }
+            Some(StoredScores::Distances) => {
                 store_as_sorted_set(found.map(|(member, _, distance)| (member.name(), distance)))
             }
         })
@@ -337,16 +353,16 @@ impl Search {
 
     /// The matching members, with their positions and their distances in the search's unit.
     fn find<'a>(&self, key: &'a KeyWriteSet) -> Vec<(&'a Element, Point, f64)> {
-        let (Some(Center::At(center)), Some((shape, unit))) = (self.center, self.shape) else {
+        let (Some(Center::At(center)), Some((shape, meters_per_unit))) = (self.center, self.shape) else {
             return Vec::new();
         };
         let count = self.count.unwrap_or(usize::MAX);
-        let scan_limit = if self.is_any { count } else { usize::MAX };
+        let scan_limit = if self.accepts_any_matches { count } else { usize::MAX };
         let (mut cells, center_cell) = (shape.covering_cells(center), shape.center_cell(center));
         // Like Redis, start with the geohash cell that contains the center. The order of the cells determines
         // which members `ANY` returns, and the order of an unsorted reply.
         cells.sort_by_key(|cell| cell.end <= center_cell.start || center_cell.end <= cell.start);
-        let mut found: Vec<(&Element, Point, f64)> = cells
+        let mut matches: Vec<(&Element, Point, f64)> = cells
             .into_iter()
             .flat_map(|cell| {
                 let first = key.score_rank(|score, _| score < cell.start);
@@ -359,17 +375,17 @@ impl Search {
             .take(scan_limit)
             .collect();
         // `COUNT` without `ANY` returns the nearest members, so it implies `ASC` unless `DESC` was given.
-        let implies_asc = self.count.is_some() && !self.is_any;
+        let implies_asc = self.count.is_some() && !self.accepts_any_matches;
         if let Some(is_descending) = self.is_descending.or(implies_asc.then_some(false)) {
-            found.sort_by(
+            matches.sort_by(
                 |(_, _, one), (_, _, other)| {
                     if is_descending { other.total_cmp(one) } else { one.total_cmp(other) }
                 },
             );
         }
-        found.truncate(count);
-        found.iter_mut().for_each(|(_, _, distance)| *distance /= unit);
-        found
+        matches.truncate(count);
+        matches.iter_mut().for_each(|(_, _, distance)| *distance /= meters_per_unit);
+        matches
     }
 
     fn format_match(&self, (member, point, distance): (&Element, Point, f64)) -> CollectionReply {
@@ -390,7 +406,7 @@ fn position(key: &KeyWriteSet, name: &[u8]) -> Option<Point> {
 }
 
 fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CollectionError> {
-    let (longitude, latitude) = (double(longitude)?, double(latitude)?);
+    let (longitude, latitude) = (parse_double(longitude)?, parse_double(latitude)?);
     Point::new(longitude, latitude).ok_or_else(|| {
         CollectionError(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
     })
@@ -408,24 +424,27 @@ fn parse_unit(name: &[u8]) -> Result<f64, CollectionError> {
 }
 
 /// Parses `radius unit`. Returns the circle, and the length of the unit in meters.
-fn parse_radius(size: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
-    let size = double(size).map_err(|_| CollectionError::text("ERR need numeric radius"))?;
-    if size < 0.0 {
+fn parse_radius(radius: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
+    let radius = parse_double(radius).map_err(|_| CollectionError::text("ERR need numeric radius"))?;
+    if radius < 0.0 {
         return Err(CollectionError::text("ERR radius cannot be negative"));
     }
-    let unit = parse_unit(unit_name)?;
-    Ok((Shape::Circle { radius: size * unit }, unit))
+    let meters_per_unit = parse_unit(unit_name)?;
+    Ok((Shape::Circle { radius: radius * meters_per_unit }, meters_per_unit))
 }
 
 /// Parses `width height unit`. Returns the rectangle, and the length of the unit in meters.
 fn parse_rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
-    let width = double(width).map_err(|_| CollectionError::text("ERR need numeric width"))?;
-    let height = double(height).map_err(|_| CollectionError::text("ERR need numeric height"))?;
+    let width = parse_double(width).map_err(|_| CollectionError::text("ERR need numeric width"))?;
+    let height = parse_double(height).map_err(|_| CollectionError::text("ERR need numeric height"))?;
     if width < 0.0 || height < 0.0 {
         return Err(CollectionError::text("ERR height or width cannot be negative"));
     }
-    let unit = parse_unit(unit_name)?;
-    Ok((Shape::Rectangle { width: width * unit, height: height * unit }, unit))
+    let meters_per_unit = parse_unit(unit_name)?;
+    Ok((
+        Shape::Rectangle { width: width * meters_per_unit, height: height * meters_per_unit },
+        meters_per_unit,
+    ))
 }
 
 fn distance_reply(distance: f64) -> CollectionReply {

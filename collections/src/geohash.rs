@@ -8,17 +8,17 @@
 use std::ops::Range;
 
 /// Radius of the spherical Earth model that Redis uses, in meters.
-const EARTH_RADIUS: f64 = 6_372_797.560_856;
+const EARTH_RADIUS_METERS: f64 = 6_372_797.560_856;
 /// Half the length of the equator in meters, as in Redis.
-const HALF_EQUATOR: f64 = 20_037_726.37;
+const HALF_EQUATOR_METERS: f64 = 20_037_726.37;
 const LONGITUDE_MAX: f64 = 180.0;
 /// The highest latitude that can be stored. As in Redis, this is the limit of the Web Mercator projection.
 const LATITUDE_MAX: f64 = 85.051_128_78;
 /// Bits per coordinate in a score.
-const BITS: u32 = 26;
+const COORDINATE_BITS: u32 = 26;
 /// The number of steps into which the range of each coordinate is divided: 2 to the power of
 /// [`COORDINATE_BITS`].
-const STEPS: f64 = 67_108_864.0;
+const STEP_COUNT: f64 = 67_108_864.0;
 /// Maximum number of geohash cells, and therefore of score ranges, that a search reads.
 const CELLS_MAX: usize = 16;
 
@@ -40,9 +40,10 @@ impl Point {
     pub(crate) fn from_score(score: f64) -> Point {
         let bits = truncate_to_u64(score);
         let cell_center = |bits: u64, max: f64| {
-            let step = |number: u32| -max + f64::from(number) / STEPS * (max * 2.0);
-            let number = gather(bits);
-            ((step(number) + step(number.saturating_add(1))) / 2.0).clamp(-max, max)
+            let step_start_degrees = |number: u32| -max + f64::from(number) / STEP_COUNT * (max * 2.0);
+            let number = gather_even_bits(bits);
+            ((step_start_degrees(number) + step_start_degrees(number.saturating_add(1))) / 2.0)
+                .clamp(-max, max)
         };
         Point { longitude: cell_center(bits >> 1, LONGITUDE_MAX), latitude: cell_center(bits, LATITUDE_MAX) }
     }
@@ -56,29 +57,30 @@ impl Point {
         let (latitude1, latitude2) = (self.latitude.to_radians(), other.latitude.to_radians());
         let sin_half_longitude = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
         if sin_half_longitude == 0.0 {
-            return EARTH_RADIUS * (latitude2 - latitude1).abs();
+            return EARTH_RADIUS_METERS * (latitude2 - latitude1).abs();
         }
         let sin_half_latitude = ((latitude2 - latitude1) / 2.0).sin();
         let haversine = sin_half_latitude * sin_half_latitude
             + latitude1.cos() * latitude2.cos() * sin_half_longitude * sin_half_longitude;
-        2.0 * EARTH_RADIUS * haversine.sqrt().asin()
+        2.0 * EARTH_RADIUS_METERS * haversine.sqrt().asin()
     }
 }
 
 /// Quantizes the longitude and latitude of `point`, and interleaves their bits. Latitudes are quantized over
 /// the range from `-latitude_max` to `latitude_max`.
 pub(crate) fn encode_geohash(point: Point, latitude_max: f64) -> u64 {
-    let step = |degrees: f64, max: f64| truncate_to_u64((degrees + max) / (max * 2.0) * STEPS);
-    spread(step(point.latitude, latitude_max)) | spread(step(point.longitude, LONGITUDE_MAX)) << 1
+    let quantize = |degrees: f64, max: f64| truncate_to_u64((degrees + max) / (max * 2.0) * STEP_COUNT);
+    spread_to_even_bits(quantize(point.latitude, latitude_max))
+        | spread_to_even_bits(quantize(point.longitude, LONGITUDE_MAX)) << 1
 }
 
 /// Moves the bits of `number` to the even bit positions.
-fn spread(number: u64) -> u64 {
-    (0..=BITS).fold(0, |spread, bit| spread | (number >> bit & 1) << (2 * bit))
+fn spread_to_even_bits(number: u64) -> u64 {
+    (0..=COORDINATE_BITS).fold(0, |result, bit| result | (number >> bit & 1) << (2 * bit))
 }
 
 /// Collects the even bits of `bits`. The inverse of [`spread_to_even_bits`].
-fn gather(bits: u64) -> u32 {
+fn gather_even_bits(bits: u64) -> u32 {
     (0..32).fold(0, |number, bit| number | u32::from(bits >> (2 * bit) & 1 == 1) << bit)
 }
 
@@ -122,20 +124,21 @@ impl Shape {
     /// The score ranges, in ascending order, of at most [`CELLS_MAX`] geohash cells that together cover the
     /// shape.
     pub(crate) fn covering_cells(self, center: Point) -> Vec<Range<f64>> {
-        let bounding_box = self.bounds(center);
+        let bounding_box = self.bounding_box(center);
         // Start with one cell for the whole map. Repeatedly split each cell into four and keep the quarters
         // that overlap the bounding box, until a further split would give more than `CELLS_MAX` cells. A cell
         // is represented by its score prefix. The maximum longitude or latitude has the step number
         // `STEP_COUNT`, which needs `COORDINATE_BITS + 1` bits, so the initial cell spans that many bits of
         // each coordinate.
-        let (mut cells, mut lower_bits) = (vec![0], BITS + 1);
-        while let Some(bits) = lower_bits.checked_sub(1) {
+        let (mut cells, mut lower_bits) = (vec![0], COORDINATE_BITS + 1);
+        while let Some(quarter_lower_bits) = lower_bits.checked_sub(1) {
             let quarters = cells.iter().flat_map(|cell| (0..4).map(move |quarter| cell << 2 | quarter));
-            let overlapping: Vec<u64> = quarters.filter(|cell| bounding_box.overlaps(*cell, bits)).collect();
+            let overlapping: Vec<u64> =
+                quarters.filter(|cell| bounding_box.overlaps(*cell, quarter_lower_bits)).collect();
             if overlapping.len() > CELLS_MAX {
                 break;
             }
-            (cells, lower_bits) = (overlapping, bits);
+            (cells, lower_bits) = (overlapping, quarter_lower_bits);
         }
         let score = |cell: u64| (cell << (2 * lower_bits)) as f64;
         cells.into_iter().map(|cell| score(cell)..score(cell + 1)).collect()
@@ -151,50 +154,53 @@ impl Shape {
         // Count how often half the equator must be halved to reach the size of the shape. Each halving
         // corresponds to one bit of each coordinate in the cell's score prefix.
         let mut halvings = 0;
-        while size < HALF_EQUATOR && halvings <= BITS {
+        while size < HALF_EQUATOR_METERS && halvings <= COORDINATE_BITS {
             (size, halvings) = (size * 2.0, halvings + 1);
         }
         let latitude = center.latitude.abs();
         // Like Redis, enlarge the cell by removing one bit of each coordinate from its prefix. Near the
         // poles, where cells are narrower, remove two or three bits.
         let extra_bits = 1 + u32::from(latitude > 66.0) + u32::from(latitude > 80.0);
-        let lower_bits = 2 * (BITS - halvings.saturating_sub(extra_bits).clamp(1, BITS));
+        let lower_bits =
+            2 * (COORDINATE_BITS - halvings.saturating_sub(extra_bits).clamp(1, COORDINATE_BITS));
         let cell = truncate_to_u64(center.score()) >> lower_bits;
         (cell << lower_bits) as f64..((cell + 1) << lower_bits) as f64
     }
 
     /// The bounding box of the shape.
-    fn bounds(self, center: Point) -> Bounds {
+    fn bounding_box(self, center: Point) -> BoundingBox {
         let (half_width, half_height) = match self {
             Shape::Circle { radius } => (radius, radius),
             Shape::Rectangle { width, height } => (width / 2.0, height / 2.0),
         };
         // Add a margin for rounding errors.
         let with_margin = |degrees: f64| degrees * 1.000_001 + 0.000_001;
-        let latitude_delta = with_margin((half_height / EARTH_RADIUS).to_degrees());
+        let latitude_delta = with_margin((half_height / EARTH_RADIUS_METERS).to_degrees());
         // Degrees of longitude get shorter toward the poles, so compute the box's width in degrees at the
         // edge that is nearest to a pole.
         let cos_latitude_min = (center.latitude.abs() + latitude_delta).min(LATITUDE_MAX).to_radians().cos();
-        let sin_half_delta =
-            (half_width / EARTH_RADIUS / 2.0).min(std::f64::consts::FRAC_PI_2).sin() / cos_latitude_min;
+        let sin_half_delta = (half_width / EARTH_RADIUS_METERS / 2.0).min(std::f64::consts::FRAC_PI_2).sin()
+            / cos_latitude_min;
         let longitude_delta = with_margin(2.0 * sin_half_delta.min(1.0).asin().to_degrees());
-        let steps = |center: f64, delta: f64, max: f64| {
-            let step = |degrees: f64| truncate_to_u64((degrees.clamp(-max, max) + max) / (max * 2.0) * STEPS);
+        let step_range = |center: f64, delta: f64, max: f64| {
+            let quantize =
+                |degrees: f64| truncate_to_u64((degrees.clamp(-max, max) + max) / (max * 2.0) * STEP_COUNT);
             (center + delta >= -max && center - delta <= max)
-                .then(|| (step(center - delta), step(center + delta)))
+                .then(|| (quantize(center - delta), quantize(center + delta)))
         };
-        Bounds {
-            latitudes: steps(center.latitude, latitude_delta, LATITUDE_MAX),
+        BoundingBox {
+            latitudes: step_range(center.latitude, latitude_delta, LATITUDE_MAX),
             // Longitude wraps around at the antimeridian.
-            longitudes: [-360.0, 0.0, 360.0]
-                .map(|wrap_degrees| steps(center.longitude + wrap_degrees, longitude_delta, LONGITUDE_MAX)),
+            longitudes: [-360.0, 0.0, 360.0].map(|wrap_degrees| {
+                step_range(center.longitude + wrap_degrees, longitude_delta, LONGITUDE_MAX)
+            }),
         }
     }
 }
 
 /// A bounding box, as inclusive ranges of quantized latitude and longitude.
 #[derive(Clone, Copy, Debug)]
-struct Bounds {
+struct BoundingBox {
     /// The range of latitudes, or `None` if it is off the map.
     latitudes: Option<(u64, u64)>,
     /// Three copies of the range of longitudes, shifted by -360°, 0° and 360°. Together they cover even a box
@@ -202,13 +208,14 @@ struct Bounds {
     longitudes: [Option<(u64, u64)>; 3],
 }
 
-impl Bounds {
+impl BoundingBox {
     /// Whether the box overlaps the geohash cell `cell`, which is given as a score prefix: a score without
     /// the `lower_bits` lowest bits of each coordinate.
     fn overlaps(&self, cell: u64, lower_bits: u32) -> bool {
-        let is_in_range = |bits: u64, steps: Option<(u64, u64)>| {
-            let number = u64::from(gather(bits));
-            steps.is_some_and(|(first, last)| (first >> lower_bits..=last >> lower_bits).contains(&number))
+        let is_in_range = |bits: u64, step_range: Option<(u64, u64)>| {
+            let number = u64::from(gather_even_bits(bits));
+            step_range
+                .is_some_and(|(first, last)| (first >> lower_bits..=last >> lower_bits).contains(&number))
         };
         is_in_range(cell, self.latitudes)
             && self.longitudes.iter().any(|longitudes| is_in_range(cell >> 1, *longitudes))
@@ -222,9 +229,9 @@ mod tests {
     use super::*;
 
     fn points() -> impl Strategy<Value = Point> {
-        let near =
+        let coordinates_up_to =
             |max: f64| prop_oneof![-max..=max, Just(max), Just(-max), max - 0.01..=max, -max..=0.01 - max];
-        (near(LONGITUDE_MAX), near(LATITUDE_MAX))
+        (coordinates_up_to(LONGITUDE_MAX), coordinates_up_to(LATITUDE_MAX))
             .prop_map(|(longitude, latitude)| Point { longitude, latitude })
     }
 
@@ -276,7 +283,7 @@ mod tests {
         let center = Point { longitude: 13.4, latitude: 52.5 };
         let cells = Shape::Circle { radius: 1000.0 }.covering_cells(center);
         let fraction_read: f64 =
-            cells.iter().map(|cell| cell.end - cell.start).sum::<f64>() / (STEPS * STEPS);
+            cells.iter().map(|cell| cell.end - cell.start).sum::<f64>() / (STEP_COUNT * STEP_COUNT);
         assert!(fraction_read < 1e-7, "{fraction_read}");
     }
 }

@@ -10,15 +10,15 @@ const WILDCARD_PART_BYTES_MAX: usize = 512;
 ///
 /// # Errors
 /// Fails if the part of the pattern that starts at the first `*` or `[` is too long.
-pub fn check(pattern: &[u8]) -> Result<(), CollectionError> {
-    let mut rest = pattern;
+pub fn check_cost(pattern: &[u8]) -> Result<(), CollectionError> {
+    let mut remaining_pattern = pattern;
     loop {
-        rest = match rest {
+        remaining_pattern = match remaining_pattern {
             [] | [b'*' | b'[', ..] => break,
-            [b'\\', _, after @ ..] | [_, after @ ..] => after,
+            [b'\\', _, after_item @ ..] | [_, after_item @ ..] => after_item,
         };
     }
-    if rest.len() > WILDCARD_PART_BYTES_MAX {
+    if remaining_pattern.len() > WILDCARD_PART_BYTES_MAX {
         return Err(CollectionError::text(
             "ERR pattern is too long: the limit is 512 bytes from the first '*' or '['",
         ));
@@ -44,29 +44,31 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut pattern, mut text) = (pattern, text);
     // Where to resume when backtracking: the pattern after the latest star, and the text after the bytes that
     // this star has consumed so far.
-    let mut star: Option<(&[u8], &[u8])> = None;
+    let mut backtrack_point: Option<(&[u8], &[u8])> = None;
     loop {
-        if let [b'*', rest @ ..] = pattern {
-            let rest = skip_stars(rest);
-            if rest.is_empty() {
+        if let [b'*', remaining_pattern @ ..] = pattern {
+            let remaining_pattern = skip_stars(remaining_pattern);
+            if remaining_pattern.is_empty() {
                 return true;
             }
-            star = Some((rest, text));
-            pattern = rest;
+            backtrack_point = Some((remaining_pattern, text));
+            pattern = remaining_pattern;
             continue;
         }
-        let step = match text {
-            [byte, after @ ..] => match_item(pattern, *byte).map(|rest| (rest, after)),
+        let advanced_inputs = match text {
+            [byte, remaining_text @ ..] => {
+                match_item(pattern, *byte).map(|remaining_pattern| (remaining_pattern, remaining_text))
+            }
             [] if pattern.is_empty() => return true,
             [] => return false,
         };
-        (pattern, text) = match (step, &mut star) {
-            (Some(step), _) => step,
+        (pattern, text) = match (advanced_inputs, &mut backtrack_point) {
+            (Some(advanced_inputs), _) => advanced_inputs,
             // Backtrack: the star consumes one more byte.
-            (None, Some((rest, from))) => {
-                let [_, after @ ..] = *from else { return false };
-                *from = after;
-                (*rest, after)
+            (None, Some((remaining_pattern, text_after_star))) => {
+                let [_, remaining_text @ ..] = *text_after_star else { return false };
+                *text_after_star = remaining_text;
+                (*remaining_pattern, remaining_text)
             }
             (None, None) => return false,
         };
@@ -114,26 +116,26 @@ impl<'a> Matcher<'a> {
     /// # Errors
     /// The same as for [`check`].
     pub fn new(pattern: &'a [u8]) -> Result<Matcher<'a>, CollectionError> {
-        check(pattern)?;
-        let mut rest = pattern;
-        while rest.first().is_some_and(|byte| *byte != b'*') {
-            rest = skip_item(rest);
+        check_cost(pattern)?;
+        let mut remaining_pattern = pattern;
+        while remaining_pattern.first().is_some_and(|byte| *byte != b'*') {
+            remaining_pattern = skip_item(remaining_pattern);
         }
-        let (head, _) = pattern.split_at(pattern.len() - rest.len());
-        let entered_by = vec![States::default(); if rest.is_empty() { 0 } else { 256 }];
+        let (head, _) = pattern.split_at(pattern.len() - remaining_pattern.len());
+        let entered_by = vec![States::default(); if remaining_pattern.is_empty() { 0 } else { 256 }];
         let mut matcher = Matcher { head, entered_by, looping: States::default(), item_count: 0 };
-        while let Some(&first) = rest.first() {
+        while let Some(&first) = remaining_pattern.first() {
             if first == b'*' {
                 insert(&mut matcher.looping, matcher.item_count);
             } else {
                 matcher.item_count += 1;
                 for (byte, states) in (0..=u8::MAX).zip(&mut matcher.entered_by) {
-                    if match_item(rest, byte).is_some() {
+                    if match_item(remaining_pattern, byte).is_some() {
                         insert(states, matcher.item_count);
                     }
                 }
             }
-            rest = skip_item(rest);
+            remaining_pattern = skip_item(remaining_pattern);
         }
         Ok(matcher)
     }
@@ -142,8 +144,10 @@ impl<'a> Matcher<'a> {
     pub fn matches(&self, text: &[u8]) -> bool {
         let (mut head, mut text) = (self.head, text.iter());
         while !head.is_empty() {
-            let Some(rest) = text.next().and_then(|byte| match_item(head, *byte)) else { return false };
-            head = rest;
+            let Some(remaining_pattern) = text.next().and_then(|byte| match_item(head, *byte)) else {
+                return false;
+            };
+            head = remaining_pattern;
         }
         if self.entered_by.is_empty() {
             return text.next().is_none();
@@ -168,8 +172,10 @@ impl<'a> Matcher<'a> {
 fn skip_item(pattern: &[u8]) -> &[u8] {
     match pattern {
         [] => pattern,
-        [b'[', b'^', rest @ ..] | [b'[', rest @ ..] => match_class(rest, 0).1,
-        [b'\\', _, rest @ ..] | [_, rest @ ..] => rest,
+        [b'[', b'^', remaining_pattern @ ..] | [b'[', remaining_pattern @ ..] => {
+            match_class(remaining_pattern, 0).1
+        }
+        [b'\\', _, remaining_pattern @ ..] | [_, remaining_pattern @ ..] => remaining_pattern,
     }
 }
 
@@ -179,8 +185,8 @@ pub fn is_literal(pattern: &[u8]) -> bool {
 }
 
 fn skip_stars(pattern: &[u8]) -> &[u8] {
-    let stars = pattern.iter().take_while(|byte| **byte == b'*').count();
-    pattern.get(stars..).unwrap_or_default()
+    let star_count = pattern.iter().take_while(|byte| **byte == b'*').count();
+    pattern.get(star_count..).unwrap_or_default()
 }
 
 /// Matches `byte` against the first item of `pattern`: a `?`, a class, or a literal byte that may be escaped.
@@ -188,39 +194,41 @@ fn skip_stars(pattern: &[u8]) -> &[u8] {
 fn match_item(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
-        [b'?', rest @ ..] => Some(rest),
+        [b'?', remaining_pattern @ ..] => Some(remaining_pattern),
         [b'[', b'^', class @ ..] => {
-            let (is_listed, rest) = match_class(class, byte);
-            (!is_listed).then_some(rest)
+            let (is_listed, remaining_pattern) = match_class(class, byte);
+            (!is_listed).then_some(remaining_pattern)
         }
         [b'[', class @ ..] => {
-            let (is_listed, rest) = match_class(class, byte);
-            is_listed.then_some(rest)
+            let (is_listed, remaining_pattern) = match_class(class, byte);
+            is_listed.then_some(remaining_pattern)
         }
-        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
+        [b'\\', literal, remaining_pattern @ ..] | [literal, remaining_pattern @ ..] => {
+            (*literal == byte).then_some(remaining_pattern)
+        }
     }
 }
 
 /// Matches `byte` against a class, such as `[a-z]`. `remaining_pattern` starts after the `[` or `[^` that
 /// opens the class. Returns whether the class lists `byte`, and the remainder of the pattern after the
 /// closing `]`.
-fn match_class(mut rest: &[u8], byte: u8) -> (bool, &[u8]) {
-    let mut inside = false;
+fn match_class(mut remaining_pattern: &[u8], byte: u8) -> (bool, &[u8]) {
+    let mut is_in_class = false;
     loop {
-        rest = match rest {
-            [b'\\', literal, after @ ..] => {
-                inside |= *literal == byte;
-                after
+        remaining_pattern = match remaining_pattern {
+            [b'\\', literal, after_item @ ..] => {
+                is_in_class |= *literal == byte;
+                after_item
             }
-            [b']', after @ ..] => return (inside, after),
-            [] => return (inside, rest),
-            [low, b'-', high, after @ ..] => {
-                inside |= (*low.min(high)..=*low.max(high)).contains(&byte);
-                after
+            [b']', after_item @ ..] => return (is_in_class, after_item),
+            [] => return (is_in_class, remaining_pattern),
+            [low, b'-', high, after_item @ ..] => {
+                is_in_class |= (*low.min(high)..=*low.max(high)).contains(&byte);
+                after_item
             }
-            [literal, after @ ..] => {
-                inside |= *literal == byte;
-                after
+            [literal, after_item @ ..] => {
+                is_in_class |= *literal == byte;
+                after_item
             }
         };
     }
@@ -232,7 +240,7 @@ mod tests {
 
     use super::{Matcher, cost_per_byte, is_literal, matches};
 
-    fn check(pattern: &str, matching: &[&str], non_matching: &[&str]) {
+    fn check_pattern(pattern: &str, matching: &[&str], non_matching: &[&str]) {
         for text in matching {
             assert!(matches(pattern.as_bytes(), text.as_bytes()), "{pattern} matches {text}");
         }
@@ -243,21 +251,21 @@ mod tests {
 
     #[test]
     fn patterns_match_as_in_redis() {
-        check("", &[""], &["a"]);
-        check("*", &["", "a", "abc"], &[]);
-        check("h?llo", &["hello", "hallo"], &["hllo", "heello", "hell"]);
-        check("h*llo", &["hllo", "heeeello"], &["hell", "hllo!"]);
-        check("h[ae]llo", &["hello", "hallo"], &["hillo", "h[llo"]);
-        check("h[^e]llo", &["hallo", "h^llo"], &["hello", "hllo"]);
-        check("h[a-c]llo", &["hallo", "hbllo", "hcllo"], &["hdllo", "h-llo"]);
-        check("h[c-a]llo", &["hbllo"], &["hdllo"]);
-        check(r"h\*llo", &["h*llo"], &["hello"]);
-        check(r"[\]]", &["]"], &["\\"]);
-        check("a[bc", &["ab", "ac"], &["a", "ad", "abc"]);
-        check("a*b*c", &["abc", "aXbXc", "abbcbc"], &["ab", "acb", "abcX"]);
-        check("**a**", &["a", "xay"], &["", "b"]);
-        check(r"a\", &[r"a\"], &["a"]);
-        check("user:*:name", &["user:1:name", "user::name"], &["user:1:names"]);
+        check_pattern("", &[""], &["a"]);
+        check_pattern("*", &["", "a", "abc"], &[]);
+        check_pattern("h?llo", &["hello", "hallo"], &["hllo", "heello", "hell"]);
+        check_pattern("h*llo", &["hllo", "heeeello"], &["hell", "hllo!"]);
+        check_pattern("h[ae]llo", &["hello", "hallo"], &["hillo", "h[llo"]);
+        check_pattern("h[^e]llo", &["hallo", "h^llo"], &["hello", "hllo"]);
+        check_pattern("h[a-c]llo", &["hallo", "hbllo", "hcllo"], &["hdllo", "h-llo"]);
+        check_pattern("h[c-a]llo", &["hbllo"], &["hdllo"]);
+        check_pattern(r"h\*llo", &["h*llo"], &["hello"]);
+        check_pattern(r"[\]]", &["]"], &["\\"]);
+        check_pattern("a[bc", &["ab", "ac"], &["a", "ad", "abc"]);
+        check_pattern("a*b*c", &["abc", "aXbXc", "abbcbc"], &["ab", "acb", "abcX"]);
+        check_pattern("**a**", &["a", "xay"], &["", "b"]);
+        check_pattern(r"a\", &[r"a\"], &["a"]);
+        check_pattern("user:*:name", &["user:1:name", "user::name"], &["user:1:names"]);
     }
 
     #[test]
@@ -280,11 +288,14 @@ mod tests {
     fn reference_matches(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], []) => true,
-            ([b'*', rest @ ..], _) => {
-                (0..=text.len()).any(|taken| reference_matches(rest, text.split_at(taken).1))
+            ([b'*', remaining_pattern @ ..], _) => (0..=text.len())
+                .any(|consumed_len| reference_matches(remaining_pattern, text.split_at(consumed_len).1)),
+            ([b'?', remaining_pattern @ ..], [_, remaining_text @ ..]) => {
+                reference_matches(remaining_pattern, remaining_text)
             }
-            ([b'?', rest @ ..], [_, after @ ..]) => reference_matches(rest, after),
-            ([literal, rest @ ..], [byte, after @ ..]) => literal == byte && reference_matches(rest, after),
+            ([literal, remaining_pattern @ ..], [byte, remaining_text @ ..]) => {
+                literal == byte && reference_matches(remaining_pattern, remaining_text)
+            }
             _ => false,
         }
     }

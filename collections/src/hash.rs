@@ -2,7 +2,7 @@
 
 use gyre_storage::{Element, ElementKind};
 
-use crate::args::integer;
+use crate::args::parse_i64;
 use crate::extended::Extended;
 use crate::limits::check_repetitions;
 use crate::random::sample_reply;
@@ -45,8 +45,8 @@ fn put_all(
     args: &[&[u8]],
     arity_error: &'static str,
 ) -> Result<usize, CollectionError> {
-    let (pairs, rest) = args.as_chunks::<2>();
-    if pairs.is_empty() || !rest.is_empty() {
+    let (pairs, leftover_args) = args.as_chunks::<2>();
+    if pairs.is_empty() || !leftover_args.is_empty() {
         return Err(CollectionError::text(arity_error));
     }
     key.check_kind(KIND)?;
@@ -63,7 +63,7 @@ fn hsetnx(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
 /// `HGET key field`.
 fn hget(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(args.first().map_or(CollectionReply::Nil, |field| value_of(key, field)))
+    Ok(args.first().map_or(CollectionReply::Nil, |field| field_value_reply(key, field)))
 }
 
 /// `HMGET key field …`.
@@ -72,12 +72,12 @@ fn hmget(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
     let fields: Vec<Option<&Element>> = args.iter().map(|field| key.get(KIND, field)).collect();
     check_repetitions(fields.iter().copied().flatten(), |field| field.value().len())?;
     Ok(CollectionReply::Array(
-        fields.into_iter().map(|field| field.map_or(CollectionReply::Nil, value)).collect(),
+        fields.into_iter().map(|field| field.map_or(CollectionReply::Nil, value_reply)).collect(),
     ))
 }
 
-fn value_of(key: &KeyWriteSet, field: &[u8]) -> CollectionReply {
-    key.get(KIND, field).map_or(CollectionReply::Nil, value)
+fn field_value_reply(key: &KeyWriteSet, field: &[u8]) -> CollectionReply {
+    key.get(KIND, field).map_or(CollectionReply::Nil, value_reply)
 }
 
 /// `HDEL key field …`: the number of fields removed.
@@ -108,39 +108,40 @@ fn hstrlen(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
 /// `HKEYS key`.
 fn hkeys(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::Array(key.iter(KIND, 0).map(name).collect()))
+    Ok(CollectionReply::Array(key.iter(KIND, 0).map(name_reply).collect()))
 }
 
 /// `HVALS key`.
 fn hvals(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::Array(key.iter(KIND, 0).map(value).collect()))
+    Ok(CollectionReply::Array(key.iter(KIND, 0).map(value_reply).collect()))
 }
 
 /// `HGETALL key`.
 fn hgetall(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let mut items = Vec::with_capacity(2 * key.len(KIND));
-    key.iter(KIND, 0).for_each(|field| items.extend([name(field), value(field)]));
+    key.iter(KIND, 0).for_each(|field| items.extend([name_reply(field), value_reply(field)]));
     Ok(CollectionReply::Map(items))
 }
 
-fn name(field: &Element) -> CollectionReply {
+fn name_reply(field: &Element) -> CollectionReply {
     CollectionReply::bytes(field.name())
 }
 
-fn value(field: &Element) -> CollectionReply {
+fn value_reply(field: &Element) -> CollectionReply {
     CollectionReply::bytes(field.value())
 }
 
 /// `HINCRBY key field increment`.
 fn hincrby(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
-    let increment = integer(increment)?;
+    let increment = parse_i64(increment)?;
     key.check_kind(KIND)?;
-    let current = key.get(KIND, field).map_or(Ok(0), |field| integer(field.value()));
-    let current = current.map_err(|_| CollectionError::text("ERR hash value is not an integer"))?;
-    let sum = current.checked_add(increment);
+    let current_value = key.get(KIND, field).map_or(Ok(0), |field| parse_i64(field.value()));
+    let current_value =
+        current_value.map_err(|_| CollectionError::text("ERR hash value is not an integer"))?;
+    let sum = current_value.checked_add(increment);
     let sum = sum.ok_or(CollectionError::text("ERR increment or decrement would overflow"))?;
     key.put(KIND, field, sum.to_string().as_bytes());
     Ok(CollectionReply::Integer(sum))
@@ -154,9 +155,10 @@ fn hincrbyfloat(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply
     let increment =
         increment.checked_add(Extended::ZERO).ok_or(CollectionError::text("ERR value is NaN or Infinity"))?;
     key.check_kind(KIND)?;
-    let current = key.get(KIND, field).map_or(Some(Extended::ZERO), |field| Extended::parse(field.value()));
-    let current = current.ok_or(CollectionError::text("ERR hash value is not a float"))?;
-    let sum = current
+    let current_value =
+        key.get(KIND, field).map_or(Some(Extended::ZERO), |field| Extended::parse(field.value()));
+    let current_value = current_value.ok_or(CollectionError::text("ERR hash value is not a float"))?;
+    let sum = current_value
         .checked_add(increment)
         .ok_or(CollectionError::text("ERR increment would produce NaN or Infinity"))?;
     let sum = sum.to_text().into_bytes();
@@ -166,7 +168,7 @@ fn hincrbyfloat(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply
 
 /// `HRANDFIELD key [count [WITHVALUES]]`.
 fn hrandfield(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    sample_reply(key, KIND, args, "withvalues", value)
+    sample_reply(key, KIND, args, "withvalues", value_reply)
 }
 
 #[cfg(test)]

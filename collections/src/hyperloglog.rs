@@ -31,28 +31,28 @@ fn pfadd(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, C
         elements
             .iter()
             .map(|element| register_and_rank(element))
-            .fold(false, |is_changed, (index, rank)| sketch.raise(index, rank) || is_changed)
+            .fold(false, |is_changed, (index, rank)| sketch.raise_register(index, rank) || is_changed)
     })?;
     Ok(CollectionReply::Integer(is_changed.into()))
 }
 
 /// The internal command `gyre.pfmerge`, which `PFMERGE` runs on its destination key after it has read the
 /// source keys. Merges `encoded_sketches`, the string values of those keys, into the destination key.
-fn pfmerge(key: &mut KeyWriteSet, strings: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let others = union(strings)?;
-    key.add_to_sketch(|sketch| sketch.merge(&others))?;
+fn pfmerge(key: &mut KeyWriteSet, encoded_sketches: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let source_union = union(encoded_sketches)?;
+    key.add_to_sketch(|sketch| sketch.merge(&source_union))?;
     Ok(CollectionReply::Ok)
 }
 
 /// `PFCOUNT`: the estimated cardinality of the union of the HyperLogLogs in `encoded_sketches`.
-pub fn count(strings: &[&[u8]]) -> Result<u64, CollectionError> {
-    Ok(estimate(&union(strings)?))
+pub fn count(encoded_sketches: &[&[u8]]) -> Result<u64, CollectionError> {
+    Ok(estimate(&union(encoded_sketches)?))
 }
 
-fn union(strings: &[&[u8]]) -> Result<HyperLogLog, CollectionError> {
+fn union(encoded_sketches: &[&[u8]]) -> Result<HyperLogLog, CollectionError> {
     let mut union = HyperLogLog::default();
-    for string in strings {
-        union.merge(&HyperLogLog::read(string)?);
+    for encoded_sketch in encoded_sketches {
+        union.merge(&HyperLogLog::parse(encoded_sketch)?);
     }
     Ok(union)
 }
@@ -70,14 +70,14 @@ fn register_and_rank(element: &[u8]) -> (usize, u8) {
 fn murmur(bytes: &[u8]) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
     let mut hash = 0xadc8_3b19 ^ (bytes.len() as u64).wrapping_mul(FACTOR);
-    let (words, rest) = bytes.as_chunks::<8>();
+    let (words, tail_bytes) = bytes.as_chunks::<8>();
     for word in words {
         let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
         hash = (hash ^ (word ^ word >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
     }
-    if !rest.is_empty() {
-        let last = rest.iter().rev().fold(0, |last, byte| last << 8 | u64::from(*byte));
-        hash = (hash ^ last).wrapping_mul(FACTOR);
+    if !tail_bytes.is_empty() {
+        let tail_word = tail_bytes.iter().rev().fold(0, |tail_word, byte| tail_word << 8 | u64::from(*byte));
+        hash = (hash ^ tail_word).wrapping_mul(FACTOR);
     }
     hash = (hash ^ hash >> 47).wrapping_mul(FACTOR);
     hash ^ hash >> 47
@@ -86,20 +86,21 @@ fn murmur(bytes: &[u8]) -> u64 {
 /// Estimates the cardinality by the method of Ertl 2017, "New cardinality estimation algorithms for
 /// HyperLogLog sketches", algorithm 6.
 fn estimate(sketch: &HyperLogLog) -> u64 {
-    let mut counts = [0u32; 64];
+    let mut rank_histogram = [0u32; 64];
     for rank in sketch.registers() {
-        if let Some(count) = counts.get_mut(usize::from(rank)) {
-            *count += 1;
+        if let Some(registers_with_rank) = rank_histogram.get_mut(usize::from(rank)) {
+            *registers_with_rank += 1;
         }
     }
-    let registers = f64::from(1 << INDEX_BITS);
-    let count = |rank: u32| counts.get(rank as usize).copied().map_or(0.0, f64::from);
-    let mut sum = registers * tau((registers - count(RANK_BITS + 1)) / registers);
+    let register_count = f64::from(1 << INDEX_BITS);
+    let registers_with_rank = |rank: u32| rank_histogram.get(rank as usize).copied().map_or(0.0, f64::from);
+    let mut sum =
+        register_count * tau((register_count - registers_with_rank(RANK_BITS + 1)) / register_count);
     for rank in (1..=RANK_BITS).rev() {
-        sum = (sum + count(rank)) * 0.5;
+        sum = (sum + registers_with_rank(rank)) * 0.5;
     }
-    sum += registers * sigma(count(0) / registers);
-    let estimate = (0.5 / std::f64::consts::LN_2 * registers * registers / sum).round();
+    sum += register_count * sigma(registers_with_rank(0) / register_count);
+    let estimate = (0.5 / std::f64::consts::LN_2 * register_count * register_count / sum).round();
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
@@ -116,10 +117,10 @@ fn sigma(fraction: f64) -> f64 {
     let (mut power, mut factor, mut sum) = (fraction, 1.0, fraction);
     loop {
         power *= power;
-        let last = sum;
+        let previous_sum = sum;
         sum += power * factor;
         factor += factor;
-        if sum == last {
+        if sum == previous_sum {
             return sum;
         }
     }
@@ -133,10 +134,10 @@ fn tau(fraction: f64) -> f64 {
     let (mut root, mut factor, mut sum) = (fraction, 1.0, 1.0 - fraction);
     loop {
         root = root.sqrt();
-        let last = sum;
+        let previous_sum = sum;
         factor *= 0.5;
         sum -= (1.0 - root).powi(2) * factor;
-        if sum == last {
+        if sum == previous_sum {
             return sum / 3.0;
         }
     }
@@ -153,17 +154,17 @@ mod tests {
         let mut sketch = HyperLogLog::default();
         for number in numbers {
             let (index, rank) = register_and_rank(format!("element {number}").as_bytes());
-            sketch.raise(index, rank);
+            sketch.raise_register(index, rank);
         }
         sketch.into_bytes()
     }
 
     #[test]
     fn estimates_match_redis() {
-        for (elements, expected) in
+        for (element_count, expected) in
             [(0, 0), (1, 1), (10, 10), (1_000, 1_003), (20_000, 19_988), (300_000, 301_212)]
         {
-            assert_eq!(count(&[&encode_range(1..elements + 1)]), Ok(expected), "{elements}");
+            assert_eq!(count(&[&encode_range(1..element_count + 1)]), Ok(expected), "{element_count}");
         }
         assert_eq!(count(&[]), Ok(0));
     }
@@ -180,12 +181,12 @@ mod tests {
         // The string that Redis stores for `PFADD key a b c`.
         let sparse = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x60\xf3\x80\x50\xb1\x84\x4b\xfb\x80\x42\x5a";
         assert_eq!(count(&[sparse]), Ok(3));
-        let mut sketch = HyperLogLog::read(sparse).unwrap();
+        let mut sketch = HyperLogLog::parse(sparse).unwrap();
         assert!(
             [b"a", b"c"]
                 .iter()
                 .map(|element| register_and_rank(*element))
-                .all(|(index, rank)| !sketch.raise(index, rank))
+                .all(|(index, rank)| !sketch.raise_register(index, rank))
         );
         assert_eq!(count(&[&sparse[..20]]), Err(HyperLogLogError::Corrupt.into()));
         assert_eq!(count(&[b"HYLL"]), Err(HyperLogLogError::WrongType.into()));

@@ -188,7 +188,7 @@ mod tests {
                 }
             }
             for command in MULTI_KEY_COMMANDS.iter().copied().flatten() {
-                let keys = (command.keys)(&args).map_or(0, |keys| args[keys.sources].len());
+                let keys = (command.key_positions)(&args).map_or(0, |keys| args[keys.sources].len());
                 let _ = (command.run)(&vec![testing::empty_write_set(1); keys], &args);
             }
         }

@@ -22,19 +22,19 @@ pub(crate) fn check_repetitions<'a>(
     elements: impl Iterator<Item = &'a Element> + Clone,
     reply_bytes: impl Fn(&Element) -> usize,
 ) -> Result<(), CollectionError> {
-    let (mut seen, mut bytes) = (BTreeSet::new(), 0);
+    let (mut counted_ids, mut repeated_bytes) = (BTreeSet::new(), 0);
     // Most replies are under the limit even if every element is counted. In that case there is no need to
     // find out which elements are repeated.
-    let mut sums = elements.clone().scan(0, |sum, element| {
+    let mut running_totals = elements.clone().scan(0, |sum, element| {
         *sum += reply_bytes(element);
         Some(*sum)
     });
-    if sums.all(|sum| sum <= REPEATED_REPLY_BYTES_MAX) {
+    if running_totals.all(|sum| sum <= REPEATED_REPLY_BYTES_MAX) {
         return Ok(());
     }
-    for element in elements.filter(|element| !seen.insert(element.id)) {
-        bytes += reply_bytes(element);
-        if bytes > REPEATED_REPLY_BYTES_MAX {
+    for element in elements.filter(|element| !counted_ids.insert(element.id)) {
+        repeated_bytes += reply_bytes(element);
+        if repeated_bytes > REPEATED_REPLY_BYTES_MAX {
             return Err(CollectionError::text(
                 "ERR repeated elements add more than 128 MiB to the reply: name each element once",
             ));
@@ -60,7 +60,9 @@ pub(crate) fn pending_entries_max(consumer: &[u8]) -> usize {
 
 /// Checks that the consumer names in the pending entries that one command stores do not take too much space
 /// in total. `consumers` yields the consumer name of each pending entry.
-pub(crate) fn check_pending<'a>(consumers: impl Iterator<Item = &'a [u8]>) -> Result<(), CollectionError> {
+pub(crate) fn check_pending_name_bytes<'a>(
+    consumers: impl Iterator<Item = &'a [u8]>,
+) -> Result<(), CollectionError> {
     if consumers.map(|name| repeated_name_bytes(name, 1)).sum::<usize>() > REPEATED_NAME_BYTES_MAX {
         return Err(CollectionError::text(
             "ERR consumer name length times number of pending entries exceeds 64 MiB: use a shorter name, or fewer entries",

@@ -17,7 +17,7 @@ pub struct MultiKeyCommand {
     /// The command name, in lowercase.
     pub name: &'static str,
     /// Finds the positions of the key names in `args`.
-    pub keys: fn(args: &[&[u8]]) -> Result<KeyPositions, CollectionError>,
+    pub key_positions: fn(args: &[&[u8]]) -> Result<KeyPositions, CollectionError>,
     pub run: MultiKeyHandler,
 }
 
@@ -35,7 +35,7 @@ pub struct KeyPositions {
 pub struct MultiKeyResult {
     pub reply: CollectionReply,
     /// The new value of the destination key, or `None` if the command stores nothing.
-    pub store: Option<NewCollection>,
+    pub new_collection: Option<NewCollection>,
 }
 
 /// A collection to store at a destination key. If the collection has no elements, the key is deleted instead.
@@ -49,7 +49,7 @@ pub struct NewCollection {
 impl MultiKeyResult {
     /// A result that consists only of `reply`. Nothing is stored.
     pub(crate) fn reply_only(reply: CollectionReply) -> MultiKeyResult {
-        MultiKeyResult { reply, store: None }
+        MultiKeyResult { reply, new_collection: None }
     }
 
     /// The result of a command that stores `elements` as a new collection, and replies with their number.
@@ -60,7 +60,7 @@ impl MultiKeyResult {
         let elements: Vec<_> = elements.collect();
         MultiKeyResult {
             reply: CollectionReply::count(elements.len()),
-            store: Some(NewCollection { kind, elements }),
+            new_collection: Some(NewCollection { kind, elements }),
         }
     }
 }

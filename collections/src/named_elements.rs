@@ -12,7 +12,7 @@ enum NameArgs {
     All,
     /// The arguments after any leading options ([`LEADING_OPTIONS`]) form groups of this size, and the last
     /// argument of each group is a name. For example, `ZADD` takes groups of two: `score member`.
-    LastOf(usize),
+    LastOfGroup(usize),
     /// The arguments form pairs, such as `field value`, and the first argument of each pair is a name.
     FirstOfPair,
 }
@@ -35,35 +35,35 @@ const NAMED_ELEMENT_COMMANDS: &[(&str, ElementKind, NameArgs)] = &[
     ("srem", ElementKind::Set, NameArgs::All),
     ("zscore", ElementKind::SortedSet, NameArgs::One(0)),
     ("zmscore", ElementKind::SortedSet, NameArgs::All),
-    ("zadd", ElementKind::SortedSet, NameArgs::LastOf(2)),
-    ("zincrby", ElementKind::SortedSet, NameArgs::LastOf(2)),
+    ("zadd", ElementKind::SortedSet, NameArgs::LastOfGroup(2)),
+    ("zincrby", ElementKind::SortedSet, NameArgs::LastOfGroup(2)),
     ("zrem", ElementKind::SortedSet, NameArgs::All),
-    ("geoadd", ElementKind::SortedSet, NameArgs::LastOf(3)),
+    ("geoadd", ElementKind::SortedSet, NameArgs::LastOfGroup(3)),
     ("geopos", ElementKind::SortedSet, NameArgs::All),
     ("geohash", ElementKind::SortedSet, NameArgs::All),
     ("geodist", ElementKind::SortedSet, NameArgs::All),
 ];
 
 /// The options of `ZADD` and `GEOADD`, which precede the members.
-const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
+const LEADING_OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
 
 /// Returns the IDs of the elements that the command called `name` accesses when `args` are its arguments
 /// after the key. The result may also include IDs that the command does not access. Returns `None` if the
 /// command may access elements that its arguments do not name.
 pub fn named_element_ids(name: &[u8], args: &[&[u8]]) -> Option<Vec<ElementId>> {
     let is = |arg: &[u8], name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
-    let &(_, kind, names) = NAMED_ELEMENT_COMMANDS.iter().find(|(command, ..)| is(name, command))?;
-    let is_option = |arg: &&&[u8]| OPTIONS.iter().any(|option| is(arg, option));
-    let named: Vec<&[u8]> = match names {
+    let &(_, kind, name_args) = NAMED_ELEMENT_COMMANDS.iter().find(|(command, ..)| is(name, command))?;
+    let is_option = |arg: &&&[u8]| LEADING_OPTIONS.iter().any(|option| is(arg, option));
+    let element_names: Vec<&[u8]> = match name_args {
         NameArgs::One(index) => args.get(index).copied().into_iter().collect(),
         NameArgs::All => args.to_vec(),
         NameArgs::FirstOfPair => args.iter().step_by(2).copied().collect(),
-        NameArgs::LastOf(count) => {
-            let options = args.iter().take_while(is_option).count();
-            args.iter().skip(options + count - 1).step_by(count).copied().collect()
+        NameArgs::LastOfGroup(group_len) => {
+            let option_count = args.iter().take_while(is_option).count();
+            args.iter().skip(option_count + group_len - 1).step_by(group_len).copied().collect()
         }
     };
-    Some(named.into_iter().map(|name| ElementId::named(kind, name)).collect())
+    Some(element_names.into_iter().map(|name| ElementId::from_name(kind, name)).collect())
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gyre_storage::{Element, ElementKind};
 
-use crate::args::{is, negatable};
+use crate::args::{is_keyword, parse_negatable_i64};
 use crate::limits::REPEATED_REPLY_BYTES_MAX;
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
@@ -26,30 +26,30 @@ pub(crate) fn sample_reply(
     let Some((count, options)) = args.split_first() else {
         key.check_kind(kind)?;
         return Ok(key
-            .random(kind)
+            .random_element(kind)
             .map_or(CollectionReply::Nil, |element| CollectionReply::bytes(element.name())));
     };
-    let count = negatable(count)?;
-    let draws = count.unsigned_abs();
-    let has_values = match options {
+    let count = parse_negatable_i64(count)?;
+    let sample_size = count.unsigned_abs();
+    let includes_values = match options {
         [] => false,
-        [option] if is(option, values_option) => true,
+        [option] if is_keyword(option, values_option) => true,
         _ => return Err(CollectionError::SYNTAX),
     };
-    if has_values && draws > i64::MAX.unsigned_abs() / 2 {
+    if includes_values && sample_size > i64::MAX.unsigned_abs() / 2 {
         return Err(OUT_OF_RANGE);
     }
     key.check_kind(kind)?;
     let bytes_of =
-        |element: &Element| element.name().len() + if has_values { element.value().len() } else { 0 };
-    let chosen = match usize::try_from(count) {
+        |element: &Element| element.name().len() + if includes_values { element.value().len() } else { 0 };
+    let sample = match usize::try_from(count) {
         Ok(count) => sample_distinct(key, kind, count),
-        Err(_) => sample_with_replacement(key, kind, draws, bytes_of)?,
+        Err(_) => sample_with_replacement(key, kind, sample_size, bytes_of)?,
     };
-    let names = chosen.iter().map(|element| CollectionReply::bytes(element.name()));
-    Ok(if has_values {
+    let names = sample.iter().map(|element| CollectionReply::bytes(element.name()));
+    Ok(if includes_values {
         CollectionReply::Pairs(
-            names.zip(chosen.iter().map(value_of)).flat_map(<[CollectionReply; 2]>::from).collect(),
+            names.zip(sample.iter().map(value_of)).flat_map(<[CollectionReply; 2]>::from).collect(),
         )
     } else {
         CollectionReply::Array(names.collect())
@@ -64,14 +64,14 @@ pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: u
         return key.iter(kind, 0).cloned().collect();
     }
     if count == 1 {
-        return key.random(kind).into_iter().collect();
+        return key.random_element(kind).into_iter().collect();
     }
     // Floyd's sampling algorithm (Bentley, Programming Pearls 1987).
     let mut indexes = BTreeSet::new();
-    for last in length - count..length {
-        let index = key.random_below(last + 1);
+    for max_index in length - count..length {
+        let index = key.random_below(max_index + 1);
         if !indexes.insert(index) {
-            indexes.insert(last);
+            indexes.insert(max_index);
         }
     }
     indexes.into_iter().filter_map(|index| key.iter(kind, index).next().cloned()).collect()
@@ -83,21 +83,21 @@ pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: u
 fn sample_with_replacement(
     key: &mut KeyWriteSet,
     kind: ElementKind,
-    draws: u64,
+    sample_size: u64,
     bytes_of: impl Fn(&Element) -> usize,
 ) -> Result<Vec<Element>, CollectionError> {
     if key.len(kind) == 0 {
         return Ok(Vec::new());
     }
-    let overhead_bytes = draws.saturating_mul(size_of::<Element>() as u64);
+    let overhead_bytes = sample_size.saturating_mul(size_of::<Element>() as u64);
     let mut remaining_bytes =
         (REPEATED_REPLY_BYTES_MAX as u64).checked_sub(overhead_bytes).ok_or(OUT_OF_RANGE)?;
-    let mut chosen = Vec::new();
-    for element in (0..draws).map_while(|_| key.random(kind)) {
+    let mut sample = Vec::new();
+    for element in (0..sample_size).map_while(|_| key.random_element(kind)) {
         remaining_bytes = remaining_bytes.checked_sub(bytes_of(&element) as u64).ok_or(OUT_OF_RANGE)?;
-        chosen.push(element);
+        sample.push(element);
     }
-    Ok(chosen)
+    Ok(sample)
 }
 
 #[cfg(test)]
@@ -126,11 +126,11 @@ mod tests {
             seed: u32, length in 0u32..40, count in 0usize..60
         ) {
             let mut set = set(seed, length);
-            let chosen = sample_distinct(&mut set, ElementKind::Set, count);
-            prop_assert_eq!(chosen.len(), count.min(length as usize));
-            prop_assert_eq!(names(&chosen).len(), chosen.len());
-            let draws = if length == 0 { 0 } else { count };
-            prop_assert_eq!(sample_with_replacement(&mut set, ElementKind::Set, count as u64, |_| 0).unwrap().len(), draws);
+            let sample = sample_distinct(&mut set, ElementKind::Set, count);
+            prop_assert_eq!(sample.len(), count.min(length as usize));
+            prop_assert_eq!(names(&sample).len(), sample.len());
+            let sample_size = if length == 0 { 0 } else { count };
+            prop_assert_eq!(sample_with_replacement(&mut set, ElementKind::Set, count as u64, |_| 0).unwrap().len(), sample_size);
         }
 
         #[test]

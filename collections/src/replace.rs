@@ -3,7 +3,7 @@
 
 use gyre_storage::{ElementKind, UnixMillis};
 
-use crate::args::{integer, is};
+use crate::args::{is_keyword, parse_i64};
 use crate::{CollectionError, CollectionReply, End, KeyWriteSet, NewCollection, SingleKeyCommand, stream};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[SingleKeyCommand { name: "gyre.replace", run: replace }];
@@ -17,9 +17,9 @@ pub fn replace_args(
 ) -> Vec<Vec<u8>> {
     let condition = if only_if_absent { "nx" } else { "" };
     let expiry = expiry.map_or(String::new(), |expires_at| expires_at.0.to_string());
-    let head = [condition.into(), expiry.into_bytes(), vec![collection.kind as u8]];
+    let leading_args = [condition.into(), expiry.into_bytes(), vec![collection.kind as u8]];
     let elements = collection.elements.into_iter().flat_map(|(name, value)| [name, value]);
-    head.into_iter().chain(elements).collect()
+    leading_args.into_iter().chain(elements).collect()
 }
 
 /// `gyre.replace key condition expiry kind [name value …]`, as built by [`replace_args`]. `condition` is `nx`
@@ -32,7 +32,7 @@ pub fn replace_args(
 fn replace(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [condition, expiry, kind, elements @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CollectionError::SYNTAX)?;
-    if is(condition, "nx") && !key.is_absent() {
+    if is_keyword(condition, "nx") && !key.is_absent() {
         return Ok(CollectionReply::Nil);
     }
     if key.is_string() {
@@ -48,7 +48,8 @@ fn replace(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
             }
         }
     }
-    let expires_at = if expiry.is_empty() { None } else { Some(UnixMillis(integer(expiry)?.unsigned_abs())) };
+    let expires_at =
+        if expiry.is_empty() { None } else { Some(UnixMillis(parse_i64(expiry)?.unsigned_abs())) };
     key.expire(expires_at);
     Ok(CollectionReply::Ok)
 }

@@ -124,35 +124,35 @@ impl CollectionReply {
 
     /// Decodes the output of [`CollectionReply::encode`]. Trailing bytes are an error.
     pub fn decode(bytes: &[u8]) -> Result<CollectionReply, MalformedReply> {
-        let mut rest = bytes;
-        let reply = take_reply(&mut rest, DEPTH_MAX).ok_or(MalformedReply)?;
-        if rest.is_empty() { Ok(reply) } else { Err(MalformedReply) }
+        let mut input = bytes;
+        let reply = take_reply(&mut input, DEPTH_MAX).ok_or(MalformedReply)?;
+        if input.is_empty() { Ok(reply) } else { Err(MalformedReply) }
     }
 }
 
 /// Decodes one reply from the start of `input`, and advances `input` past the reply. Returns `None` if the
 /// reply is malformed, or is nested more than `levels_left` levels deep.
-fn take_reply(rest: &mut &[u8], levels_left: usize) -> Option<CollectionReply> {
-    let (&code, after) = rest.split_first()?;
-    *rest = after;
+fn take_reply(input: &mut &[u8], levels_left: usize) -> Option<CollectionReply> {
+    let (&code, remaining_input) = input.split_first()?;
+    *input = remaining_input;
     Some(match code {
         0 => CollectionReply::Nil,
         1 => CollectionReply::NilArray,
         2 => CollectionReply::Ok,
-        3 => CollectionReply::Integer(i64::from_le_bytes(take_eight_bytes(rest)?)),
+        3 => CollectionReply::Integer(i64::from_le_bytes(take_eight_bytes(input)?)),
         4 | 10 => {
-            let length = take_length(rest)?;
-            let (bytes, after) = rest.split_at_checked(length)?;
-            *rest = after;
+            let length = take_length(input)?;
+            let (bytes, remaining_input) = input.split_at_checked(length)?;
+            *input = remaining_input;
             if code == 4 { CollectionReply::bytes(bytes) } else { CollectionReply::Decimal(bytes.to_vec()) }
         }
-        5 => CollectionReply::Double(f64::from_le_bytes(take_eight_bytes(rest)?)),
+        5 => CollectionReply::Double(f64::from_le_bytes(take_eight_bytes(input)?)),
         6..=9 => {
-            let (length, levels_left) = (take_length(rest)?, levels_left.checked_sub(1)?);
+            let (length, levels_left) = (take_length(input)?, levels_left.checked_sub(1)?);
             let mut items = Vec::new();
             // Each item consumes at least one byte, so the input size bounds this loop.
             for _ in 0..length {
-                items.push(take_reply(rest, levels_left)?);
+                items.push(take_reply(input, levels_left)?);
             }
             match code {
                 6 => CollectionReply::Array(items),
@@ -165,15 +165,15 @@ fn take_reply(rest: &mut &[u8], levels_left: usize) -> Option<CollectionReply> {
     })
 }
 
-fn take_eight_bytes(rest: &mut &[u8]) -> Option<[u8; 8]> {
-    let (word, after) = rest.split_first_chunk::<8>()?;
-    *rest = after;
+fn take_eight_bytes(input: &mut &[u8]) -> Option<[u8; 8]> {
+    let (word, remaining_input) = input.split_first_chunk::<8>()?;
+    *input = remaining_input;
     Some(*word)
 }
 
-fn take_length(rest: &mut &[u8]) -> Option<usize> {
-    let (length, after) = varint::take(rest)?;
-    *rest = after;
+fn take_length(input: &mut &[u8]) -> Option<usize> {
+    let (length, remaining_input) = varint::take(input)?;
+    *input = remaining_input;
     usize::try_from(length).ok()
 }
 

@@ -6,7 +6,7 @@
 
 use gyre_storage::{Element, ElementId, ElementKind};
 
-use crate::args::{integer, is};
+use crate::args::{is_keyword, parse_i64};
 use crate::glob::Matcher;
 use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand, score};
 
@@ -22,7 +22,7 @@ const SINGLE_CALL_LEN_MAX: usize = 128;
 /// clients may parse it as a 64-bit float, which cannot represent much larger integers exactly. Elements
 /// whose IDs yield the same cursor are returned by the same call.
 const CURSOR_SHIFT: u32 = 128 - 52;
-const BAD_CURSOR: CollectionError = CollectionError::text("ERR invalid cursor");
+const INVALID_CURSOR: CollectionError = CollectionError::text("ERR invalid cursor");
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count]`: returns fields and their values.
 fn hscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
@@ -52,26 +52,28 @@ fn scan(
     key.check_kind(kind)?;
     let length = key.len(kind);
     // Redis does not parse the options if the key does not exist.
-    let options = if length == 0 { Options::DEFAULT } else { Options::parse(options)? };
-    let (from, count) = if length <= SINGLE_CALL_LEN_MAX {
+    let options = if length == 0 { ElementScanOptions::DEFAULT } else { ElementScanOptions::parse(options)? };
+    let (start_index, count) = if length <= SINGLE_CALL_LEN_MAX {
         (0, SINGLE_CALL_LEN_MAX)
     } else {
         let start_id = u128::from(cursor).checked_mul(1 << CURSOR_SHIFT);
-        (start_id.map_or(length, |start_id| key.rank_of(ElementId { kind, raw: start_id })), options.count)
+        (start_id.map_or(length, |start_id| key.index_of(ElementId { kind, raw: start_id })), options.count)
     };
-    let (mut elements, mut returned) = (key.iter(kind, from).peekable(), Vec::new());
-    let (mut examined, mut last_cursor) = (0, 0);
-    while let Some(element) = elements.next_if(|next| examined < count || cursor_of(next) == last_cursor) {
-        (examined, last_cursor) = (examined + 1, cursor_of(element));
+    let (mut elements, mut reply_items) = (key.iter(kind, start_index).peekable(), Vec::new());
+    let (mut examined_count, mut last_cursor) = (0, 0);
+    while let Some(element) =
+        elements.next_if(|next| examined_count < count || cursor_of(next) == last_cursor)
+    {
+        (examined_count, last_cursor) = (examined_count + 1, cursor_of(element));
         if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name())) {
-            returned.push(CollectionReply::bytes(element.name()));
-            returned.extend(value_of(element).map(CollectionReply::Bytes));
+            reply_items.push(CollectionReply::bytes(element.name()));
+            reply_items.extend(value_of(element).map(CollectionReply::Bytes));
         }
     }
     let next = elements.peek().map_or(0, |next| cursor_of(next));
     Ok(CollectionReply::Array(vec![
         CollectionReply::Bytes(next.to_string().into_bytes()),
-        CollectionReply::Array(returned),
+        CollectionReply::Array(reply_items),
     ]))
 }
 
@@ -79,22 +81,22 @@ fn cursor_of(element: &Element) -> u128 {
     element.id.raw >> CURSOR_SHIFT
 }
 
-struct Options<'a> {
+struct ElementScanOptions<'a> {
     pattern: Option<Matcher<'a>>,
     /// `COUNT`: the number of elements to examine, including those that do not match `pattern`.
     count: usize,
 }
 
-impl<'a> Options<'a> {
-    const DEFAULT: Options<'static> = Options { pattern: None, count: 10 };
+impl<'a> ElementScanOptions<'a> {
+    const DEFAULT: ElementScanOptions<'static> = ElementScanOptions { pattern: None, count: 10 };
 
-    fn parse(args: &[&'a [u8]]) -> Result<Options<'a>, CollectionError> {
-        let (mut options, mut pattern_text) = (Options::DEFAULT, None);
+    fn parse(args: &[&'a [u8]]) -> Result<ElementScanOptions<'a>, CollectionError> {
+        let (mut options, mut pattern_text) = (ElementScanOptions::DEFAULT, None);
         for pair in args.chunks(2) {
             match pair {
-                [name, pattern] if is(name, "match") => pattern_text = Some(*pattern),
-                [name, count] if is(name, "count") => {
-                    let count = usize::try_from(integer(count)?).ok().filter(|count| *count > 0);
+                [name, pattern] if is_keyword(name, "match") => pattern_text = Some(*pattern),
+                [name, count] if is_keyword(name, "count") => {
+                    let count = usize::try_from(parse_i64(count)?).ok().filter(|count| *count > 0);
                     options.count = count.ok_or(CollectionError::SYNTAX)?;
                 }
                 _ => return Err(CollectionError::SYNTAX),
@@ -116,8 +118,8 @@ fn parse_cursor(arg: &[u8]) -> Result<u64, CollectionError> {
         digits => (false, digits),
     };
     let is_number = digits.iter().all(u8::is_ascii_digit);
-    let text = std::str::from_utf8(digits).ok().filter(|_| is_number).ok_or(BAD_CURSOR)?;
-    let cursor: u64 = text.parse().map_err(|_| BAD_CURSOR)?;
+    let text = std::str::from_utf8(digits).ok().filter(|_| is_number).ok_or(INVALID_CURSOR)?;
+    let cursor: u64 = text.parse().map_err(|_| INVALID_CURSOR)?;
     Ok(if is_negative { cursor.wrapping_neg() } else { cursor })
 }
 
@@ -161,7 +163,7 @@ mod tests {
         set: &mut KeyWriteSet,
         cursor: &str,
         count: usize,
-        returned: &mut BTreeSet<Vec<u8>>,
+        returned_members: &mut BTreeSet<Vec<u8>>,
     ) -> String {
         let reply = run(set, &format!("sscan {cursor} count {count}"));
         let Ok(CollectionReply::Array(parts)) = reply else { panic!("{reply:?}") };
@@ -169,7 +171,7 @@ mod tests {
             panic!("{parts:?}")
         };
         assert!(members.len() <= count.max(SINGLE_CALL_LEN_MAX));
-        returned.extend(members.iter().map(|member| match member {
+        returned_members.extend(members.iter().map(|member| match member {
             CollectionReply::Bytes(name) => name.clone(),
             _ => panic!("{member:?}"),
         }));
@@ -187,10 +189,10 @@ mod tests {
             }
             let mut always_present: BTreeSet<Vec<u8>> =
                 set.iter(ElementKind::Set, 0).map(|member| member.name().to_vec()).collect();
-            let (mut cursor, mut returned) = ("0".to_owned(), BTreeSet::new());
+            let (mut cursor, mut returned_members) = ("0".to_owned(), BTreeSet::new());
             let mut changes = changes.into_iter();
             loop {
-                cursor = scan_once(&mut set, &cursor, count, &mut returned);
+                cursor = scan_once(&mut set, &cursor, count, &mut returned_members);
                 if cursor == "0" {
                     break;
                 }
@@ -204,7 +206,7 @@ mod tests {
                     }
                 }
             }
-            prop_assert!(always_present.is_subset(&returned));
+            prop_assert!(always_present.is_subset(&returned_members));
         }
     }
 
@@ -216,10 +218,10 @@ mod tests {
         }
         let cursors: Vec<u128> = set.iter(ElementKind::Set, 0).map(cursor_of).collect();
         assert!(cursors.is_sorted() && cursors.iter().all(|cursor| *cursor < 1 << 52));
-        let mut returned = BTreeSet::new();
-        assert_eq!(scan_once(&mut set, "0", 10, &mut returned), cursors[10].to_string());
-        assert_eq!(returned.len(), 10);
-        assert_eq!(scan_once(&mut set, "18446744073709551615", 10, &mut returned), "0");
-        assert_eq!(returned.len(), 10);
+        let mut returned_members = BTreeSet::new();
+        assert_eq!(scan_once(&mut set, "0", 10, &mut returned_members), cursors[10].to_string());
+        assert_eq!(returned_members.len(), 10);
+        assert_eq!(scan_once(&mut set, "18446744073709551615", 10, &mut returned_members), "0");
+        assert_eq!(returned_members.len(), 10);
     }
 }

@@ -1,10 +1,10 @@
 //! The two encodings of a sorted set score: the binary one that is stored, and the text that clients see.
 
-use gyre_storage::score_key;
+use gyre_storage::encode_score;
 
 /// Encodes `score` as the stored value of a sorted set member.
 pub(crate) fn encode(score: f64) -> [u8; 8] {
-    score_key(score).to_be_bytes()
+    encode_score(score).to_be_bytes()
 }
 
 /// Formats `score` as Redis 7.2 does: as the shortest text that parses back to the same number.

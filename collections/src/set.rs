@@ -53,11 +53,11 @@ fn scard(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, Collecti
 /// `SMEMBERS key`.
 fn smembers(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::Set(key.iter(KIND, 0).map(name).collect()))
+    Ok(CollectionReply::Set(key.iter(KIND, 0).map(name_reply).collect()))
 }
 
 /// The name of `member`, as a reply.
-fn name(member: &Element) -> CollectionReply {
+fn name_reply(member: &Element) -> CollectionReply {
     CollectionReply::bytes(member.name())
 }
 
@@ -65,7 +65,7 @@ fn name(member: &Element) -> CollectionReply {
 fn spop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let count = match args {
         [] => None,
-        [count] => Some(args::count(count)?),
+        [count] => Some(args::parse_element_count(count)?),
         _ => return Err(CollectionError::SYNTAX),
     };
     key.check_kind(KIND)?;
@@ -73,7 +73,7 @@ fn spop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     for member in &popped {
         key.remove_by_id(member.id);
     }
-    let mut names = popped.iter().map(name);
+    let mut names = popped.iter().map(name_reply);
     Ok(if count.is_some() {
         CollectionReply::Set(names.collect())
     } else {
@@ -88,7 +88,7 @@ fn srandmember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply,
     }
     // Set members have no values, so `SRANDMEMBER` has no option like `WITHVALUES`, and the last two
     // arguments of this call are never used.
-    sample_reply(key, KIND, args, "", name)
+    sample_reply(key, KIND, args, "", name_reply)
 }
 
 #[cfg(test)]

@@ -12,23 +12,23 @@ use std::cmp::Ordering;
 
 use gyre_storage::ElementKind;
 
-use crate::args::{self, integer, is};
+use crate::args::{self, is_keyword, parse_i64};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 /// The parsed arguments of `SORT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SortOptions {
-    by: By,
-    descending: bool,
+    by: SortBy,
+    is_descending: bool,
     /// `ALPHA`: sort lexicographically instead of numerically.
-    alpha: bool,
+    is_alpha: bool,
     /// The offset and count of `LIMIT`.
     limit: Option<(i64, i64)>,
     /// The `GET` options, in the order in which they were given.
-    get: Vec<Get>,
+    get_options: Vec<GetOption>,
     /// The destination key of `STORE`. The key is set to a list of the resulting values, or is deleted if the
     /// result is empty. Missing values are stored as empty strings.
-    pub store: Option<Vec<u8>>,
+    pub destination: Option<Vec<u8>>,
     /// Whether the command was called by a script. If so, the members of a set are returned in lexicographic
     /// order even if `BY` disables sorting, so that the script is deterministic.
     pub is_for_script: bool,
@@ -36,34 +36,34 @@ pub struct SortOptions {
 
 /// What the elements are sorted by.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-enum By {
+enum SortBy {
     /// The element itself. This applies if there is no `BY` option.
     #[default]
     Element,
     /// The elements are not sorted, because the `BY` pattern has no `*`.
-    Nothing,
+    Unsorted,
     /// The value that is looked up for the element with this pattern.
-    Value(Pattern),
+    Lookup(Pattern),
 }
 
 /// What one `GET` option returns for each element.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Get {
+enum GetOption {
     /// The element itself (`GET #`).
     Element,
     /// Always nil, because the pattern has no `*`.
-    Nothing,
+    Nil,
     /// The value that is looked up for the element with this pattern.
-    Value(Pattern),
+    Lookup(Pattern),
 }
 
 /// A key name in which `*` stands for the element, optionally followed by `->` and a hash field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Pattern {
     /// The part of the key name before the `*`.
-    before: Vec<u8>,
+    key_prefix: Vec<u8>,
     /// The part of the key name after the `*`.
-    after: Vec<u8>,
+    key_suffix: Vec<u8>,
     field: Option<Vec<u8>>,
 }
 
@@ -79,42 +79,42 @@ pub struct SortLookup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SortResult {
     elements: Vec<Vec<u8>>,
-    get: Vec<Get>,
+    get_options: Vec<GetOption>,
 }
 
 impl SortOptions {
     /// Parses the arguments after the key. `may_store` is false for `SORT_RO`.
     pub fn parse(args: &[&[u8]], may_store: bool) -> Result<SortOptions, CollectionError> {
-        let (mut options, mut rest) = (SortOptions::default(), args);
-        while let Some((option, operands)) = rest.split_first() {
-            rest = operands;
+        let (mut options, mut unparsed_args) = (SortOptions::default(), args);
+        while let Some((option, operands)) = unparsed_args.split_first() {
+            unparsed_args = operands;
             match (option, operands) {
-                _ if is(option, "asc") => options.descending = false,
-                _ if is(option, "desc") => options.descending = true,
-                _ if is(option, "alpha") => options.alpha = true,
-                (_, [first, count, after @ ..]) if is(option, "limit") => {
-                    options.limit = Some((integer(first)?, integer(count)?));
-                    rest = after;
+                _ if is_keyword(option, "asc") => options.is_descending = false,
+                _ if is_keyword(option, "desc") => options.is_descending = true,
+                _ if is_keyword(option, "alpha") => options.is_alpha = true,
+                (_, [offset, count, following_args @ ..]) if is_keyword(option, "limit") => {
+                    options.limit = Some((parse_i64(offset)?, parse_i64(count)?));
+                    unparsed_args = following_args;
                 }
-                (_, [key, after @ ..]) if may_store && is(option, "store") => {
-                    options.store = Some(key.to_vec());
-                    rest = after;
+                (_, [key, following_args @ ..]) if may_store && is_keyword(option, "store") => {
+                    options.destination = Some(key.to_vec());
+                    unparsed_args = following_args;
                 }
-                (_, [pattern, after @ ..]) if is(option, "by") => {
+                (_, [pattern, following_args @ ..]) if is_keyword(option, "by") => {
                     // Any `BY` pattern without `*` disables sorting.
                     options.by = match Pattern::parse(pattern) {
-                        Some(pattern) if options.by != By::Nothing => By::Value(pattern),
-                        _ => By::Nothing,
+                        Some(pattern) if options.by != SortBy::Unsorted => SortBy::Lookup(pattern),
+                        _ => SortBy::Unsorted,
                     };
-                    rest = after;
+                    unparsed_args = following_args;
                 }
-                (_, [pattern, after @ ..]) if is(option, "get") => {
-                    options.get.push(match Pattern::parse(pattern) {
-                        _ if *pattern == b"#" => Get::Element,
-                        Some(pattern) => Get::Value(pattern),
-                        None => Get::Nothing,
+                (_, [pattern, following_args @ ..]) if is_keyword(option, "get") => {
+                    options.get_options.push(match Pattern::parse(pattern) {
+                        _ if *pattern == b"#" => GetOption::Element,
+                        Some(pattern) => GetOption::Lookup(pattern),
+                        None => GetOption::Nil,
                     });
-                    rest = after;
+                    unparsed_args = following_args;
                 }
                 _ => return Err(CollectionError::SYNTAX),
             }
@@ -126,7 +126,7 @@ impl SortOptions {
     /// by. The result is empty unless the command has a `BY` pattern with `*`.
     pub fn lookups(&self, source: &KeyWriteSet) -> Vec<SortLookup> {
         match (&self.by, kind(source)) {
-            (By::Value(pattern), Ok(kind)) => {
+            (SortBy::Lookup(pattern), Ok(kind)) => {
                 elements(source, kind, 0, usize::MAX).map(|element| pattern.substitute(element)).collect()
             }
             _ => Vec::new(),
@@ -136,7 +136,7 @@ impl SortOptions {
     /// The memory that [`SortOptions::lookups`] allocates, in bytes, excluding the values that are looked up.
     pub fn lookups_bytes(&self, source: &KeyWriteSet) -> usize {
         match (&self.by, kind(source)) {
-            (By::Value(pattern), Ok(kind)) => {
+            (SortBy::Lookup(pattern), Ok(kind)) => {
                 let element_bytes = elements(source, kind, 0, usize::MAX).map(<[u8]>::len).sum();
                 pattern.lookups_bytes(source.len(kind), element_bytes)
             }
@@ -153,33 +153,39 @@ impl SortOptions {
     ) -> Result<SortResult, CollectionError> {
         let kind = kind(source)?;
         let length = source.len(kind);
-        let (first, count) = self.limit.unwrap_or((0, -1));
-        let first = usize::try_from(first).unwrap_or(0).min(length);
-        let count = usize::try_from(count).unwrap_or(usize::MAX).min(length - first);
-        let all = || elements(source, kind, 0, usize::MAX);
+        let (offset, count) = self.limit.unwrap_or((0, -1));
+        let offset = usize::try_from(offset).unwrap_or(0).min(length);
+        let count = usize::try_from(count).unwrap_or(usize::MAX).min(length - offset);
+        let all_elements = || elements(source, kind, 0, usize::MAX);
         // A set has no defined order, but a result that is stored or returned to a script must be
         // deterministic.
-        let must_sort_set = kind == ElementKind::Set && (self.store.is_some() || self.is_for_script);
+        let must_sort_set = kind == ElementKind::Set && (self.destination.is_some() || self.is_for_script);
         let sorted: Vec<&[u8]> = match &self.by {
-            By::Nothing if must_sort_set => self.sort(all().map(|element| (element, element)), Ord::cmp),
-            By::Nothing => {
-                let from = if self.descending { length - first - count } else { first };
-                let mut range: Vec<&[u8]> = elements(source, kind, from, count).collect();
-                if self.descending {
+            SortBy::Unsorted if must_sort_set => {
+                self.sort(all_elements().map(|element| (element, element)), Ord::cmp)
+            }
+            SortBy::Unsorted => {
+                let start_index = if self.is_descending { length - offset - count } else { offset };
+                let mut range: Vec<&[u8]> = elements(source, kind, start_index, count).collect();
+                if self.is_descending {
                     range.reverse();
                 }
                 return Ok(self.to_result(range.into_iter()));
             }
-            By::Element if self.alpha => self.sort(all().map(|element| (element, element)), Ord::cmp),
-            By::Value(_) if self.alpha => self.sort(weights.iter().zip(all()), Ord::cmp),
-            By::Element => self.sort_by_number(all().map(|element| (Some(element), element)))?,
-            By::Value(_) => self.sort_by_number(weights.iter().map(Option::as_deref).zip(all()))?,
+            SortBy::Element if self.is_alpha => {
+                self.sort(all_elements().map(|element| (element, element)), Ord::cmp)
+            }
+            SortBy::Lookup(_) if self.is_alpha => self.sort(weights.iter().zip(all_elements()), Ord::cmp),
+            SortBy::Element => self.sort_by_number(all_elements().map(|element| (Some(element), element)))?,
+            SortBy::Lookup(_) => {
+                self.sort_by_number(weights.iter().map(Option::as_deref).zip(all_elements()))?
+            }
         };
-        Ok(self.to_result(sorted.into_iter().skip(first).take(count)))
+        Ok(self.to_result(sorted.into_iter().skip(offset).take(count)))
     }
 
     fn to_result<'a>(&self, elements: impl Iterator<Item = &'a [u8]>) -> SortResult {
-        SortResult { elements: elements.map(<[u8]>::to_vec).collect(), get: self.get.clone() }
+        SortResult { elements: elements.map(<[u8]>::to_vec).collect(), get_options: self.get_options.clone() }
     }
 
     /// Sorts `(weight, element)` pairs by the numeric value of the weight, and returns the elements. Elements
@@ -189,7 +195,7 @@ impl SortOptions {
         pairs: impl Iterator<Item = (Option<&'a [u8]>, &'a [u8])>,
     ) -> Result<Vec<&'a [u8]>, CollectionError> {
         let with_weight = |(weight, element): (Option<&[u8]>, &'a [u8])| {
-            Some(((weight.map_or(Some(0.0), args::weight)?, element), element))
+            Some(((weight.map_or(Some(0.0), args::parse_sort_weight)?, element), element))
         };
         let pairs: Option<Vec<_>> = pairs.map(with_weight).collect();
         let pairs =
@@ -208,7 +214,7 @@ impl SortOptions {
         let mut pairs: Vec<(W, &[u8])> = pairs.collect();
         pairs.sort_by(|(one, _), (other, _)| {
             let ordering = compare(one, other);
-            if self.descending { ordering.reverse() } else { ordering }
+            if self.is_descending { ordering.reverse() } else { ordering }
         });
         pairs.into_iter().map(|(_, element)| element).collect()
     }
@@ -219,10 +225,10 @@ impl SortResult {
     /// `GET` options, in bytes, excluding the values that are looked up.
     pub fn bytes_for_get_options(&self) -> usize {
         let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
-        let bytes = self.get.iter().map(|get| match get {
-            Get::Element => element_bytes,
-            Get::Nothing => 0,
-            Get::Value(pattern) => pattern.lookups_bytes(count, element_bytes),
+        let bytes = self.get_options.iter().map(|get_option| match get_option {
+            GetOption::Element => element_bytes,
+            GetOption::Nil => 0,
+            GetOption::Lookup(pattern) => pattern.lookups_bytes(count, element_bytes),
         });
         bytes.fold(0, |sum: usize, bytes| {
             sum.saturating_add(bytes).saturating_add(count * size_of::<CollectionReply>())
@@ -231,36 +237,36 @@ impl SortResult {
 
     /// The lookups that the caller must perform for the `GET` options.
     pub fn lookups(&self) -> Vec<SortLookup> {
-        let patterns = |element| {
-            self.get.iter().filter_map(move |get| match get {
-                Get::Value(pattern) => Some(pattern.substitute(element)),
-                Get::Element | Get::Nothing => None,
+        let lookups_for = |element| {
+            self.get_options.iter().filter_map(move |get_option| match get_option {
+                GetOption::Lookup(pattern) => Some(pattern.substitute(element)),
+                GetOption::Element | GetOption::Nil => None,
             })
         };
-        self.elements.iter().flat_map(|element| patterns(element)).collect()
+        self.elements.iter().flat_map(|element| lookups_for(element)).collect()
     }
 
     /// The values to return or store. `looked_up_values` are the values that the caller has read for
     /// [`SortResult::lookups`], in the order of those lookups.
-    pub fn values(self, looked_up: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
-        if self.get.is_empty() {
+    pub fn values(self, looked_up_values: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
+        if self.get_options.is_empty() {
             return self.elements.into_iter().map(Some).collect();
         }
-        let mut looked_up = looked_up.into_iter();
+        let mut looked_up_values = looked_up_values.into_iter();
         let mut values = Vec::new();
         for element in &self.elements {
-            values.extend(self.get.iter().map(|get| match get {
-                Get::Element => Some(element.clone()),
-                Get::Nothing => None,
-                Get::Value(_) => looked_up.next().flatten(),
+            values.extend(self.get_options.iter().map(|get_option| match get_option {
+                GetOption::Element => Some(element.clone()),
+                GetOption::Nil => None,
+                GetOption::Lookup(_) => looked_up_values.next().flatten(),
             }));
         }
         values
     }
 
     /// [`SortResult::values`] as a reply.
-    pub fn into_reply(self, looked_up: Vec<Option<Vec<u8>>>) -> CollectionReply {
-        let values = self.values(looked_up).into_iter();
+    pub fn into_reply(self, looked_up_values: Vec<Option<Vec<u8>>>) -> CollectionReply {
+        let values = self.values(looked_up_values).into_iter();
         CollectionReply::Array(
             values.map(|value| value.map_or(CollectionReply::Nil, CollectionReply::Bytes)).collect(),
         )
@@ -271,24 +277,30 @@ impl Pattern {
     /// Returns `None` if the pattern has no `*`.
     fn parse(pattern: &[u8]) -> Option<Pattern> {
         let star = pattern.iter().position(|&byte| byte == b'*')?;
-        let (before, rest) = pattern.split_at_checked(star)?;
-        let rest = rest.get(1..)?;
-        let arrow = rest.windows(2).position(|bytes| bytes == b"->");
-        let field = arrow.and_then(|arrow| rest.get(arrow + 2..)).filter(|field| !field.is_empty());
-        let after = if field.is_some() { rest.get(..arrow?)? } else { rest };
-        Some(Pattern { before: before.to_vec(), after: after.to_vec(), field: field.map(<[u8]>::to_vec) })
+        let (key_prefix, remaining_pattern) = pattern.split_at_checked(star)?;
+        let remaining_pattern = remaining_pattern.get(1..)?;
+        let arrow = remaining_pattern.windows(2).position(|bytes| bytes == b"->");
+        let field =
+            arrow.and_then(|arrow| remaining_pattern.get(arrow + 2..)).filter(|field| !field.is_empty());
+        let key_suffix = if field.is_some() { remaining_pattern.get(..arrow?)? } else { remaining_pattern };
+        Some(Pattern {
+            key_prefix: key_prefix.to_vec(),
+            key_suffix: key_suffix.to_vec(),
+            field: field.map(<[u8]>::to_vec),
+        })
     }
 
     /// The number of bytes needed to hold the [`SortLookup`]s for `count` elements whose lengths add up to
     /// `element_bytes`.
     fn lookups_bytes(&self, count: usize, element_bytes: usize) -> usize {
-        let pattern_bytes = self.before.len() + self.after.len() + self.field.as_ref().map_or(0, Vec::len);
+        let pattern_bytes =
+            self.key_prefix.len() + self.key_suffix.len() + self.field.as_ref().map_or(0, Vec::len);
         count.saturating_mul(size_of::<SortLookup>() + pattern_bytes).saturating_add(element_bytes)
     }
 
     /// The lookup that results from replacing `*` with `element`.
     fn substitute(&self, element: &[u8]) -> SortLookup {
-        SortLookup { key: [&self.before, element, &self.after].concat(), field: self.field.clone() }
+        SortLookup { key: [&self.key_prefix, element, &self.key_suffix].concat(), field: self.field.clone() }
     }
 }
 
@@ -302,12 +314,12 @@ fn kind(source: &KeyWriteSet) -> Result<ElementKind, CollectionError> {
 fn elements(
     source: &KeyWriteSet,
     kind: ElementKind,
-    first: usize,
+    start_index: usize,
     count: usize,
 ) -> impl Iterator<Item = &[u8]> {
     let (by_id, by_score) = match kind {
-        ElementKind::SortedSet => (None, Some(source.by_score(first))),
-        _ => (Some(source.iter(kind, first)), None),
+        ElementKind::SortedSet => (None, Some(source.by_score(start_index))),
+        _ => (Some(source.iter(kind, start_index)), None),
     };
     let elements = by_id.into_iter().flatten().chain(by_score.into_iter().flatten());
     elements

@@ -84,7 +84,7 @@ pub struct KeyWriteSet {
     string: Option<Record>,
     env: CommandEnv,
     /// The key's expiry time before any change.
-    expiry: Option<UnixMillis>,
+    original_expiry: Option<UnixMillis>,
     /// The new expiry, if it was changed. `Some(None)` means that the expiry was removed.
     new_expiry: Option<Option<UnixMillis>>,
 }
@@ -93,8 +93,8 @@ impl KeyWriteSet {
     /// Creates a write set without changes. `elements` are the key's current elements, and `string` is the
     /// key's record if the key holds a string.
     pub fn new(elements: Elements, string: Option<Record>, env: CommandEnv) -> KeyWriteSet {
-        let (expiry, elements) = (elements.expiry(), Overlay::new(elements));
-        KeyWriteSet { elements, string, env, expiry, new_expiry: None }
+        let (original_expiry, elements) = (elements.expiry(), Overlay::new(elements));
+        KeyWriteSet { elements, string, env, original_expiry, new_expiry: None }
     }
 
     /// Converts the changes to a [`Patch`], the form in which they are stored and replicated as one row. The
@@ -105,12 +105,14 @@ impl KeyWriteSet {
         for (id, element) in self.elements.changed() {
             // A trim watermark removes all elements up to a position, so that they need no individual
             // tombstones. Only the actor that pushed a list element may remove it with a watermark.
-            let is_own = id.kind == ElementKind::List && id.halves().1 == self.env.actor;
+            let was_pushed_by_this_actor = id.kind == ElementKind::List && id.halves().1 == self.env.actor;
             if let Some(element) = element {
                 patch.put(id, element.name(), element.value());
             } else if stream_watermarks.iter().any(|watermark| watermark.covers(id)) {
                 // This removal needs no tombstone, because a stream trim watermark (added below) covers it.
-            } else if is_own && let Some((watermark_id, position)) = self.elements.trim_watermark_for(id) {
+            } else if was_pushed_by_this_actor
+                && let Some((watermark_id, position)) = self.elements.trim_watermark_for(id)
+            {
                 watermarks
                     .entry(watermark_id)
                     .and_modify(|previous| *previous = outer_position(*previous, position))
@@ -121,7 +123,7 @@ impl KeyWriteSet {
         }
         watermarks.into_iter().for_each(|(watermark_id, position)| patch.trim_list(watermark_id, position));
         if let Some(expires_at) = self.new_expiry {
-            patch.expire(expires_at);
+            patch.set_expiry(expires_at);
         }
         stream_watermarks.iter().for_each(|watermark| patch.trim_stream(watermark));
         patch
@@ -135,7 +137,9 @@ impl KeyWriteSet {
             changed.any(|(id, element)| id.kind == *kind && element.is_none())
         };
         let kinds = [ElementKind::StreamEntry, ElementKind::Stream].into_iter().filter(has_removals);
-        kinds.filter_map(|kind| self.elements.all().plan_stream_trim(kind, self.primary_rank())).collect()
+        kinds
+            .filter_map(|kind| self.elements.with_changes().plan_stream_trim(kind, self.primary_rank()))
+            .collect()
     }
 
     /// The actor ID under which the changes are made. See [`actor`].
@@ -174,7 +178,7 @@ impl KeyWriteSet {
     /// longer exists. This method then clears the key's expiry, so that the old expiry does not apply to what
     /// later commands write to the key.
     pub fn finish_command(&mut self) {
-        if self.is_absent() && self.new_expiry.unwrap_or(self.expiry).is_some() {
+        if self.is_absent() && self.new_expiry.unwrap_or(self.original_expiry).is_some() {
             self.new_expiry = Some(None);
         }
     }
@@ -197,7 +201,8 @@ impl KeyWriteSet {
 
     /// Fails with `WRONGTYPE` unless the key is of `kind` or does not exist.
     pub fn check_kind(&self, kind: ElementKind) -> Result<(), CollectionError> {
-        let is_wrong_type = self.is_string() || self.elements.kind().is_some_and(|existing| existing != kind);
+        let is_wrong_type =
+            self.is_string() || self.elements.kind().is_some_and(|existing_kind| existing_kind != kind);
         if is_wrong_type { Err(CollectionError::WRONG_TYPE) } else { Ok(()) }
     }
 
@@ -213,15 +218,15 @@ impl KeyWriteSet {
         }
         // The string value of the record includes the committed sketches of all actors.
         let string = self.string.as_ref().and_then(|record| record.view(self.now())?.text());
-        let own = self
+        let own_sketch = self
             .get_by_id(ElementId::sketch(self.env.actor))
-            .and_then(|own| HyperLogLog::read(own.value()).ok());
-        let mut merged = string.map(|string| HyperLogLog::read(&string)).transpose()?;
-        match (&mut merged, own) {
-            (Some(merged), Some(own)) => {
-                merged.merge(&own);
+            .and_then(|own_sketch| HyperLogLog::parse(own_sketch.value()).ok());
+        let mut merged = string.map(|string| HyperLogLog::parse(&string)).transpose()?;
+        match (&mut merged, own_sketch) {
+            (Some(merged), Some(own_sketch)) => {
+                merged.merge(&own_sketch);
             }
-            (None, own) => merged = own,
+            (None, own_sketch) => merged = own_sketch,
             _ => {}
         }
         Ok(merged)
@@ -231,16 +236,21 @@ impl KeyWriteSet {
     /// return whether anything changed. Only this actor's sketch is written. Returns whether the key's
     /// HyperLogLog was changed or created.
     pub fn add_to_sketch(&mut self, add: impl Fn(&mut HyperLogLog) -> bool) -> Result<bool, CollectionError> {
-        let existing = self.sketch()?;
-        let exists = existing.is_some();
-        let is_changed = add(&mut existing.unwrap_or_default()) || !exists;
+        let combined_sketch = self.sketch()?;
+        let key_exists = combined_sketch.is_some();
+        let is_changed = add(&mut combined_sketch.unwrap_or_default()) || !key_exists;
         if is_changed {
             let id = ElementId::sketch(self.env.actor);
-            let own = self.elements.get(id).and_then(|own| HyperLogLog::read(own.value()).ok());
-            let existed = own.is_some();
-            let mut own = own.unwrap_or_default();
-            add(&mut own);
-            self.elements.put(id, Some(Element::new(id, UNCOMMITTED, b"", &own.into_bytes())), existed);
+            let own_sketch =
+                self.elements.get(id).and_then(|own_sketch| HyperLogLog::parse(own_sketch.value()).ok());
+            let own_sketch_existed = own_sketch.is_some();
+            let mut own_sketch = own_sketch.unwrap_or_default();
+            add(&mut own_sketch);
+            self.elements.put(
+                id,
+                Some(Element::new(id, UNCOMMITTED, b"", &own_sketch.into_bytes())),
+                own_sketch_existed,
+            );
         }
         Ok(is_changed)
     }
@@ -259,7 +269,7 @@ impl KeyWriteSet {
     /// stream's entries, that is the order that clients see. For other collections, it is arbitrary but
     /// stable.
     pub fn iter(&self, kind: ElementKind, index: usize) -> impl Iterator<Item = &Element> + Clone {
-        self.elements.all().iter(kind, index)
+        self.elements.with_changes().iter(kind, index)
     }
 
     /// Like [`KeyWriteSet::iter`], but from the last element to the first.
@@ -274,7 +284,7 @@ impl KeyWriteSet {
 
     /// The field or member named `name`.
     pub fn get(&self, kind: ElementKind, name: &[u8]) -> Option<&Element> {
-        self.get_by_id(ElementId::named(kind, name))
+        self.get_by_id(ElementId::from_name(kind, name))
     }
 
     /// The element with ID `id`.
@@ -284,14 +294,14 @@ impl KeyWriteSet {
 
     /// Number of elements of the same kind as `id` that have a lower ID. This is the index that `id` has, or
     /// would have, in [`KeyWriteSet::iter`].
-    pub fn rank_of(&self, id: ElementId) -> usize {
-        self.elements.all().rank_of(id)
+    pub fn index_of(&self, id: ElementId) -> usize {
+        self.elements.with_changes().rank_of(id)
     }
 
     /// Sets a field's value, or adds a member (with an empty `value`). Returns whether the field or member is
     /// new.
     pub fn put(&mut self, kind: ElementKind, name: &[u8], value: &[u8]) -> bool {
-        let id = ElementId::named(kind, name);
+        let id = ElementId::from_name(kind, name);
         let existed = self.elements.get(id).is_some();
         self.elements.put(id, Some(Element::new(id, UNCOMMITTED, name, value)), existed);
         !existed
@@ -300,7 +310,7 @@ impl KeyWriteSet {
     /// Adds a member with an empty value, unless a member named `name` already exists. Returns whether it was
     /// added.
     pub fn add(&mut self, kind: ElementKind, name: &[u8]) -> bool {
-        let id = ElementId::named(kind, name);
+        let id = ElementId::from_name(kind, name);
         let is_new = self.elements.get(id).is_none();
         if is_new {
             self.elements.put(id, Some(Element::new(id, UNCOMMITTED, name, b"")), false);
@@ -316,7 +326,7 @@ impl KeyWriteSet {
 
     /// Removes the field or member named `name`. Returns whether it existed.
     pub fn remove(&mut self, kind: ElementKind, name: &[u8]) -> bool {
-        self.remove_by_id(ElementId::named(kind, name))
+        self.remove_by_id(ElementId::from_name(kind, name))
     }
 
     /// Removes the element with ID `id`. Returns whether it existed.
@@ -349,7 +359,7 @@ impl KeyWriteSet {
     }
 
     /// An element chosen uniformly at random.
-    pub fn random(&mut self, kind: ElementKind) -> Option<Element> {
+    pub fn random_element(&mut self, kind: ElementKind) -> Option<Element> {
         let (length, original_len) = (self.len(kind), self.elements.original_len(kind));
         for _ in 0..if original_len == 0 { 0 } else { RANDOM_ATTEMPTS_MAX } {
             let index = self.random_below(original_len);
@@ -358,7 +368,7 @@ impl KeyWriteSet {
             }
         }
         let index = (length > 0).then(|| self.random_below(length))?;
-        self.elements.all().nth(kind, index).cloned()
+        self.elements.with_changes().nth(kind, index).cloned()
     }
 
     /// Removes all elements of `kind`.
@@ -379,13 +389,13 @@ impl KeyWriteSet {
 
     /// Iterates over a sorted set in order of score and then name, starting at `index`.
     pub fn by_score(&self, index: usize) -> impl Iterator<Item = &Element> + Clone {
-        self.elements.all().by_score(index)
+        self.elements.with_changes().by_score(index)
     }
 
     /// Counts the members of a sorted set for which `is_before(score, name)` is true, by binary search. As
     /// with `slice::partition_point`, those members must precede all others in order of score and name.
     pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
-        self.elements.all().score_rank(is_before)
+        self.elements.with_changes().score_rank(is_before)
     }
 
     /// Adds an element at one end of a list.
@@ -405,7 +415,7 @@ impl KeyWriteSet {
     }
 
     /// Replaces the value at `index` in a list. Returns whether that index exists.
-    pub fn set(&mut self, index: usize, value: &[u8]) -> bool {
+    pub fn set_in_list(&mut self, index: usize, value: &[u8]) -> bool {
         let id = self.iter(ElementKind::List, index).next().map(|element| element.id);
         if let Some(id) = id {
             self.put_in_list(id.raw, value);
@@ -414,20 +424,20 @@ impl KeyWriteSet {
     }
 
     /// Inserts an element before `index` in a list, or appends it if there is no such index.
-    pub fn insert(&mut self, index: usize, value: &[u8]) {
+    pub fn insert_in_list(&mut self, index: usize, value: &[u8]) {
         let raw_id = |index: usize| self.iter(ElementKind::List, index).next().map(|element| element.id.raw);
-        let (before, after) = (index.checked_sub(1).and_then(raw_id), raw_id(index));
-        let (Some(before), Some(after)) = (before, after) else {
+        let (previous_id, next_id) = (index.checked_sub(1).and_then(raw_id), raw_id(index));
+        let (Some(previous_id), Some(next_id)) = (previous_id, next_id) else {
             return self.push(if index == 0 { End::Left } else { End::Right }, value);
         };
-        let gap = after - before;
+        let gap = next_id - previous_id;
         if gap < ID_GAP_MIN {
             self.relabel_around(index);
-            return self.insert(index, value);
+            return self.insert_in_list(index, value);
         }
         // Another node may insert into the same gap concurrently. So that the two nodes choose different IDs,
         // each shifts the midpoint of the gap by an offset that depends on its actor ID.
-        let raw_id = before + gap / 2 + u128::from(self.env.actor) % (gap / 4);
+        let raw_id = previous_id + gap / 2 + u128::from(self.env.actor) % (gap / 4);
         self.put_in_list(raw_id, value);
     }
 
@@ -438,31 +448,32 @@ impl KeyWriteSet {
     /// for many later inserts.
     fn relabel_around(&mut self, index: usize) {
         let length = self.len(ElementKind::List);
-        let mut width = 8;
+        let mut count_per_side = 8;
         loop {
-            let first = index.saturating_sub(width);
-            let moved: Vec<Element> = self.iter(ElementKind::List, first).take(width * 2).cloned().collect();
-            let count = moved.len() as u128;
+            let first_index = index.saturating_sub(count_per_side);
+            let selected_elements: Vec<Element> =
+                self.iter(ElementKind::List, first_index).take(count_per_side * 2).cloned().collect();
+            let count = selected_elements.len() as u128;
             let raw_id =
                 |index: usize| self.iter(ElementKind::List, index).next().map(|element| element.id.raw);
             // There are practically unlimited unused IDs beyond the ends of a list. If the relabeled elements
             // include the first or the last one, extend their ID range by `margin` at that end.
             let margin = (count + 1) * count * ID_GAP_MIN * 4;
-            let low = first.checked_sub(1).and_then(raw_id);
-            let low =
-                low.or_else(|| raw_id(0).map(|raw_id| raw_id.saturating_sub(margin))).unwrap_or_default();
-            let high = raw_id(first + moved.len());
-            let high = high
+            let low_id = first_index.checked_sub(1).and_then(raw_id);
+            let low_id =
+                low_id.or_else(|| raw_id(0).map(|raw_id| raw_id.saturating_sub(margin))).unwrap_or_default();
+            let high_id = raw_id(first_index + selected_elements.len());
+            let high_id = high_id
                 .or_else(|| raw_id(length - 1).map(|raw_id| raw_id.saturating_add(margin)))
                 .unwrap_or(u128::MAX);
-            let gap = (high - low) / (count + 1);
-            if gap < count * ID_GAP_MIN * 2 && moved.len() < length {
-                width *= 2;
+            let gap = (high_id - low_id) / (count + 1);
+            if gap < count * ID_GAP_MIN * 2 && selected_elements.len() < length {
+                count_per_side *= 2;
                 continue;
             }
-            moved.iter().for_each(|element| self.elements.put(element.id, None, true));
-            let mut raw_id = low + u128::from(self.env.actor) % gap.max(1);
-            for element in &moved {
+            selected_elements.iter().for_each(|element| self.elements.put(element.id, None, true));
+            let mut raw_id = low_id + u128::from(self.env.actor) % gap.max(1);
+            for element in &selected_elements {
                 raw_id += gap;
                 self.put_in_list(raw_id, element.value());
             }

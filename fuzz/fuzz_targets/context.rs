@@ -25,17 +25,17 @@ fuzz_target!(|input: &[u8]| {
     }
     // Each part of the input describes one write. Its first byte selects the kind of write, and the remaining
     // bytes are the causal context of that write.
-    for (command, context) in parts(input).filter_map(<[u8]>::split_first) {
+    for (write_kind, context) in parts(input).filter_map(<[u8]>::split_first) {
         // Decode the context directly, as if a client had sent it in a token with a valid checksum.
-        let Ok(forged) = CausalContext::decode(context) else { continue };
-        assert_token_round_trips(forged);
-        key.apply_rmw(&match command % 4 {
+        let Ok(forged_context) = CausalContext::decode(context) else { continue };
+        assert_token_round_trips(forged_context);
+        key.apply_rmw(&match write_kind % 4 {
             0 => Rmw::SetSibling { context, value: b"1", expiry: None },
             1 => Rmw::DeleteSiblings { context },
             2 => Rmw::Add { delta: 1 },
             _ => Rmw::Delete,
         });
     }
-    key.read();
+    key.exercise_read_paths();
     assert_token_round_trips(CausalContext::of(&key.0));
 });

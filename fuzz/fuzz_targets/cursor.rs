@@ -13,12 +13,12 @@ use libfuzzer_sys::fuzz_target;
 
 /// Each scan command, paired with a key that holds the type of collection that the command scans. Each
 /// collection is too large to be returned in one reply.
-static KEYS: LazyLock<[(&str, Key); 3]> = LazyLock::new(|| {
+static SCAN_FIXTURES: LazyLock<[(&str, Key); 3]> = LazyLock::new(|| {
     let numbers: Vec<String> = (0..300).map(|number| number.to_string()).collect();
-    [("hset", "hscan"), ("sadd", "sscan"), ("zadd", "zscan")].map(|(add, scan)| {
+    [("hset", "hscan"), ("sadd", "sscan"), ("zadd", "zscan")].map(|(add_command, scan_command)| {
         let mut key = Key::default();
-        key.run(add.as_bytes(), &split_args(numbers.join(" ").as_bytes()));
-        (scan, key)
+        key.run_collection_command(add_command.as_bytes(), &split_args(numbers.join(" ").as_bytes()));
+        (scan_command, key)
     })
 });
 
@@ -31,12 +31,15 @@ fuzz_target!(|input: &[u8]| {
             assert_eq!(matcher.matches(input), glob::matches(pattern, input));
         }
     }
-    let (scan, key) = &KEYS[input.len() % KEYS.len()];
-    if let Some(RmwReply::Replies(replies)) = key.clone().run(scan.as_bytes(), &args)
+    let (scan_command, key) = &SCAN_FIXTURES[input.len() % SCAN_FIXTURES.len()];
+    if let Some(RmwReply::Replies(replies)) =
+        key.clone().run_collection_command(scan_command.as_bytes(), &args)
         && let [Ok(CollectionReply::Array(page))] = &replies[..]
     {
-        let CollectionReply::Bytes(next) = &page[0] else { panic!("a page must start with its cursor") };
-        let next = parse_cursor(next).expect("a returned cursor must parse");
-        assert!(cursor.is_ok_and(|cursor| next == 0 || next > cursor));
+        let CollectionReply::Bytes(next_cursor) = &page[0] else {
+            panic!("a page must start with its cursor")
+        };
+        let next_cursor = parse_cursor(next_cursor).expect("a returned cursor must parse");
+        assert!(cursor.is_ok_and(|cursor| next_cursor == 0 || next_cursor > cursor));
     }
 });

@@ -16,7 +16,7 @@ use libfuzzer_sys::fuzz_target;
 
 const PARAM_NAMES: [&str; 8] = ["consistency", "mode", "db", "ttl", "px", "prefix", "cursor", "limit"];
 
-fn check_target(target: &Uri) -> Result<(), Problem> {
+fn check_request_target(target: &Uri) -> Result<(), Problem> {
     black_box(request::percent_decoded(target.path()));
     let params =
         QueryParams::parse(target.query(), &PARAM_NAMES, (Consistency::One, Consistency::All).into(), 16)?;
@@ -24,20 +24,22 @@ fn check_target(target: &Uri) -> Result<(), Problem> {
         params.db < 16 && params.cursor < 1 << 32 && (1..=10_000).contains(&params.keys_max),
         "{params:?}"
     );
-    assert!(params.expiry(NOW)?.is_none_or(|at| at > NOW), "{params:?}");
+    assert!(params.expiry(NOW)?.is_none_or(|expires_at| expires_at > NOW), "{params:?}");
     Ok(())
 }
 
 fuzz_target!(|input: &[u8]| {
     let mut lines = input.split(|byte| *byte == b'\n');
     let Ok(target) = Uri::try_from(lines.next().unwrap_or_default()) else { return };
-    let values = [HOST, AUTHORIZATION, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE].into_iter().zip(lines);
+    let header_lines =
+        [HOST, AUTHORIZATION, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE].into_iter().zip(lines);
     let headers: HeaderMap =
-        values.filter_map(|(name, line)| Some((name, HeaderValue::from_bytes(line).ok()?))).collect();
+        header_lines.filter_map(|(name, line)| Some((name, HeaderValue::from_bytes(line).ok()?))).collect();
     black_box(headers.get(HOST).and_then(|host| host.to_str().ok()).map(request::is_ip_or_localhost));
     black_box(headers.get(AUTHORIZATION).and_then(request::credentials));
     black_box(request::is_not_modified(&headers, Version::ZERO));
-    for problem in [check_target(&target).err(), request::precondition(&headers).err()].into_iter().flatten()
+    for problem in
+        [check_request_target(&target).err(), request::precondition(&headers).err()].into_iter().flatten()
     {
         assert_eq!(problem.into_response().status(), 400);
     }

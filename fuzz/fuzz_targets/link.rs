@@ -30,14 +30,14 @@ fn assert_never_authenticates<'p>(mut handshake: Handshake, chunks: impl Iterato
 
 /// Reassembles the frames in `chunks`. Returns the complete messages, and the error that stopped the
 /// decoding, if any.
-fn frames<'p>(chunks: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<u8>>, Option<FrameError>) {
+fn reassemble_messages<'p>(chunks: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<u8>>, Option<FrameError>) {
     let mut reassembler = Reassembler::new(FrameLimits::default());
     let (mut buffer, mut messages) = (Vec::new(), Vec::new());
     for chunk in chunks {
         buffer.extend_from_slice(chunk);
         loop {
             let (consumed, message) = match reassembler.next(&buffer) {
-                Ok(step) => (step.consumed, step.message.map(|message| message.payload.into_owned())),
+                Ok(step) => (step.consumed_bytes, step.message.map(|message| message.payload.into_owned())),
                 Err(error) => return (messages, Some(error)),
             };
             buffer.drain(..consumed);
@@ -49,16 +49,16 @@ fn frames<'p>(chunks: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<u8>>, Opti
 }
 
 fuzz_target!(|input: &[u8]| {
-    let Some((size, bytes)) = input.split_first() else { return };
-    let chunks = || bytes.chunks(usize::from(*size).max(1));
+    let Some((chunk_bytes, bytes)) = input.split_first() else { return };
+    let chunks = || bytes.chunks(usize::from(*chunk_bytes).max(1));
     let identity = NodeIdentity {
         cluster_name: "gyre".into(),
         cluster_id: 1,
         node: NodeId(1),
         incarnation: 1,
-        instance: 1,
+        instance_id: 1,
         uptime_ms: 1,
-        versions: (1, 1),
+        protocol_versions: (1, 1),
     };
     // Derive the secret from the input. With a constant secret and nonce, the correct response to the
     // handshake's challenge could be constant too. The fuzzer sees the operands of every comparison in the
@@ -66,5 +66,5 @@ fuzz_target!(|input: &[u8]| {
     let secret = ClusterSecret([b"secret", input].concat());
     assert_never_authenticates(Handshake::accept(&identity, 2, &secret, [1; 32]), chunks());
     assert_never_authenticates(Handshake::dial(&identity, 1, &secret, [1; 32], &mut Vec::new()), chunks());
-    assert_eq!(frames(chunks()), frames([bytes]));
+    assert_eq!(reassemble_messages(chunks()), reassemble_messages([bytes]));
 });

@@ -23,7 +23,7 @@ macro_rules! assert_reencodes {
 }
 
 /// Turns `encode`, which appends to a buffer, into a function that returns the encoded bytes.
-fn to_vec_with<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
+fn returning_bytes<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
     move |message| {
         let mut out = Vec::new();
         encode(message, &mut out);
@@ -33,7 +33,7 @@ fn to_vec_with<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
 
 /// If `bytes` hold a valid topology, merges that topology into `local`, and asserts that the result can be
 /// encoded and decoded again.
-fn merge(local: &mut Option<Topology>, bytes: &[u8]) {
+fn merge_and_check_topology(local: &mut Option<Topology>, bytes: &[u8]) {
     let Ok(remote) = Topology::decode(bytes) else { return };
     let local = local.get_or_insert_with(|| remote.clone());
     if local.merge(&remote).is_ok() {
@@ -44,19 +44,19 @@ fn merge(local: &mut Option<Topology>, bytes: &[u8]) {
 fuzz_target!(|input: &[u8]| {
     let mut topology = None;
     for bytes in gyre_fuzz::parts(input).take(2) {
-        assert_reencodes!(bytes, Message::decode, to_vec_with(Message::encode));
+        assert_reencodes!(bytes, Message::decode, returning_bytes(Message::encode));
         match Message::decode(bytes) {
             Ok(Message::Bootstrap { bytes }) => {
-                assert_reencodes!(bytes, BootstrapMessage::decode, to_vec_with(BootstrapMessage::encode))
+                assert_reencodes!(bytes, BootstrapMessage::decode, returning_bytes(BootstrapMessage::encode))
             }
             Ok(Message::Gossip { bytes }) => {
-                assert_reencodes!(bytes, GossipMessage::decode, to_vec_with(GossipMessage::encode))
+                assert_reencodes!(bytes, GossipMessage::decode, returning_bytes(GossipMessage::encode))
             }
             Ok(Message::RingPaxos { bytes }) => {
-                assert_reencodes!(bytes, PaxosMessage::decode, to_vec_with(PaxosMessage::encode))
+                assert_reencodes!(bytes, PaxosMessage::decode, returning_bytes(PaxosMessage::encode))
             }
             Ok(Message::AntiEntropy { bytes }) => {
-                assert_reencodes!(bytes, RepairMessage::decode, to_vec_with(RepairMessage::encode))
+                assert_reencodes!(bytes, RepairMessage::decode, returning_bytes(RepairMessage::encode))
             }
             Ok(Message::TombstoneGc { bytes }) => {
                 assert_reencodes!(bytes, GcMessage::decode, GcMessage::encode)
@@ -70,7 +70,7 @@ fuzz_target!(|input: &[u8]| {
             Ok(Message::Prepare { bytes, .. }) => {
                 assert_reencodes!(bytes, transaction::Intent::decode, transaction::Intent::encode)
             }
-            Ok(Message::Topology { bytes }) => merge(&mut topology, bytes),
+            Ok(Message::Topology { bytes }) => merge_and_check_topology(&mut topology, bytes),
             _ => {}
         }
     }

@@ -27,5 +27,5 @@ fuzz_target!(|input: &[u8]| {
             _ => break,
         }
     }
-    key.read();
+    key.exercise_read_paths();
 });

@@ -29,6 +29,6 @@ fn parse_all<'p>(chunks: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<Vec<u8>
 }
 
 fuzz_target!(|input: (u8, &[u8])| {
-    let (size, bytes) = input;
-    assert_eq!(parse_all(bytes.chunks(usize::from(size).max(1))), parse_all([bytes]));
+    let (chunk_bytes, bytes) = input;
+    assert_eq!(parse_all(bytes.chunks(usize::from(chunk_bytes).max(1))), parse_all([bytes]));
 });

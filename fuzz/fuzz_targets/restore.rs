@@ -17,8 +17,8 @@ static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 const VALUE_BYTES_MAX: u64 = 1 << 16;
 
 fuzz_target!(|input: &[u8]| {
-    if let Ok(file) = RdbReader::open(input, VALUE_BYTES_MAX) {
-        black_box(file.count());
+    if let Ok(rdb_reader) = RdbReader::open(input, VALUE_BYTES_MAX) {
+        black_box(rdb_reader.count());
     }
     black_box(AofReader::new(input, VALUE_BYTES_MAX).take_while(Result::is_ok).count());
     let (mut key, mut parts) = (Key::default(), parts(input));
@@ -27,15 +27,15 @@ fuzz_target!(|input: &[u8]| {
     if let Ok(Ok(collection)) = gyre_rdb::restore(&payload, VALUE_BYTES_MAX).map(|value| from_rdb(value, NOW))
     {
         let args = replace_args(false, None, collection);
-        key.run(b"gyre.replace", &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        key.run_collection_command(b"gyre.replace", &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
     }
     for args in parts.map(split_args) {
         let name = String::from_utf8_lossy(args[0]).to_ascii_lowercase();
         // Clients cannot call the internal `gyre.*` commands. Commands that return random elements, such as
         // `SRANDMEMBER`, can build a reply of 256 MiB, which would take all the fuzzer's time.
         if !name.starts_with("gyre.") && !name.contains("rand") {
-            key.run(args[0], &args[1..]);
+            key.run_collection_command(args[0], &args[1..]);
         }
     }
-    key.read();
+    key.exercise_read_paths();
 });

@@ -34,25 +34,25 @@ impl Key {
         let may_grow = matches!(rmw, Rmw::SetRange { .. } | Rmw::SetBit { .. } | Rmw::BitField { .. });
         let is_rewritten_in_full =
             || self.0.text(NOW).is_none() && (self.0.is_live(NOW) || self.0.has_siblings());
-        if self.is_too_long() || may_grow && is_rewritten_in_full() {
+        if self.holds_oversized_string() || may_grow && is_rewritten_in_full() {
             return None;
         }
         // The new row's timestamp. For a sibling write, it is also the event number that identifies the write
         // in the dotted version vector.
-        let event = newest_version_in_context(rmw, &self.0).ok()?.hlc.0.checked_add(1)?;
+        let timestamp = newest_version_in_context(rmw, &self.0).ok()?.hlc.0.checked_add(1)?;
         let effect = if rmw.has_context() {
-            apply_in_context(rmw, &self.0, NOW, Dot { event, actor: ACTOR }).ok()?
+            apply_in_context(rmw, &self.0, NOW, Dot { event: timestamp, actor: ACTOR }).ok()?
         } else {
             apply(rmw, &self.0, NOW, ACTOR).ok()?
         };
         if let Some(row) = effect.row {
-            self.0.add(&row.to_row(KeyRef::new(0, KEY), Version { hlc: Hlc(event), node: 1 }));
+            self.0.add(&row.to_row(KeyRef::new(0, KEY), Version { hlc: Hlc(timestamp), node: 1 }));
         }
         Some(effect.reply)
     }
 
     /// Runs the collection command `name`, such as `HSET`, on the key.
-    pub fn run(&mut self, name: &[u8], args: &[&[u8]]) -> Option<RmwReply> {
+    pub fn run_collection_command(&mut self, name: &[u8], args: &[&[u8]]) -> Option<RmwReply> {
         let mut commands = Vec::new();
         put_command(&mut commands, name, args.iter().copied());
         self.apply_rmw(&Rmw::Collection { commands: &commands })
@@ -60,9 +60,9 @@ impl Key {
 
     /// Calls the methods that client commands, replication and tombstone GC use to read a record, to check
     /// that none of these methods panics.
-    pub fn read(&self) {
+    pub fn exercise_read_paths(&self) {
         let record = &self.0;
-        let newest = record.newest_version();
+        let newest_version = record.newest_version();
         Record::decode(record.encoded()).expect("an encoded record must decode");
         black_box((
             record.digest(),
@@ -71,11 +71,11 @@ impl Key {
             record.encoding(NOW),
         ));
         black_box((
-            record.is_dead_at(newest.hlc),
-            record.apply_gc_watermark(newest.hlc),
+            record.is_dead_at(newest_version.hlc),
+            record.apply_gc_watermark(newest_version.hlc),
             record.is_purge_marker(),
         ));
-        if !self.is_too_long() {
+        if !self.holds_oversized_string() {
             black_box((
                 record.view(NOW).and_then(ValueView::text),
                 record.siblings(NOW),
@@ -89,7 +89,7 @@ impl Key {
     /// modified in place is stored in numbered chunks, so this function looks for a chunk beyond the limit.
     /// The search stops before `ElementId::REWRITTEN`, which is not the ID of a chunk, but of a marker that
     /// sorts after all chunks.
-    fn is_too_long(&self) -> bool {
+    fn holds_oversized_string(&self) -> bool {
         let ids_over_limit = ElementId::chunk(STRING_BYTES_MAX / CHUNK_BYTES)..ElementId::REWRITTEN;
         self.0.elements().is_some_and(|elements| {
             elements.iter(ElementKind::Chunk, 0).any(|chunk| ids_over_limit.contains(&chunk.id))

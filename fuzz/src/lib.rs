@@ -36,14 +36,14 @@ const PARTS_MAX: usize = 16;
 
 /// Splits a fuzzer input at each `SEPARATOR`. Yields at least one part, and at most `PARTS_MAX`.
 pub fn parts(input: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let mut rest = Some(input);
-    let next = move || {
-        let bytes = rest?;
+    let mut remaining_input = Some(input);
+    let next_part = move || {
+        let bytes = remaining_input?;
         let end = bytes.windows(SEPARATOR.len()).position(|window| window == SEPARATOR);
-        rest = end.map(|end| &bytes[end + SEPARATOR.len()..]);
+        remaining_input = end.map(|end| &bytes[end + SEPARATOR.len()..]);
         Some(&bytes[..end.unwrap_or(bytes.len())])
     };
-    std::iter::from_fn(next).take(PARTS_MAX)
+    std::iter::from_fn(next_part).take(PARTS_MAX)
 }
 
 /// Splits a command line into its arguments.

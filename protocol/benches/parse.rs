@@ -21,14 +21,14 @@ fn pipelines() -> [(&'static str, Vec<u8>); 3] {
 }
 
 fn parse_all(parser: &mut Parser, stream: &[u8]) {
-    let mut rest = stream;
-    while let Ok(Parsed::Request { consumed }) = parser.parse(black_box(rest), &Limits::DEFAULT) {
-        black_box(parser.args(rest).arg(1));
-        rest = rest.get(consumed..).unwrap_or_default();
+    let mut unparsed = stream;
+    while let Ok(Parsed::Request { consumed }) = parser.parse(black_box(unparsed), &Limits::DEFAULT) {
+        black_box(parser.args(unparsed).arg(1));
+        unparsed = unparsed.get(consumed..).unwrap_or_default();
     }
 }
 
-fn requests(criterion: &mut Criterion) {
+fn bench_request_parsing(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("request");
     group.throughput(Throughput::Elements(PIPELINE_DEPTH as u64));
     for (name, stream) in pipelines() {
@@ -39,10 +39,10 @@ fn requests(criterion: &mut Criterion) {
         if name != "inline" {
             group.bench_function(BenchmarkId::new("redis-protocol", name), |bencher| {
                 bencher.iter(|| {
-                    let mut rest = &stream[..];
-                    while let Ok(Some((frame, consumed))) = resp2::decode::decode(black_box(rest)) {
+                    let mut unparsed = &stream[..];
+                    while let Ok(Some((frame, consumed))) = resp2::decode::decode(black_box(unparsed)) {
                         black_box(frame);
-                        rest = rest.get(consumed..).unwrap_or_default();
+                        unparsed = unparsed.get(consumed..).unwrap_or_default();
                     }
                 });
             });
@@ -51,7 +51,7 @@ fn requests(criterion: &mut Criterion) {
     group.finish();
 }
 
-fn replies(criterion: &mut Criterion) {
+fn bench_reply_writing(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("reply");
     group.throughput(Throughput::Elements(PIPELINE_DEPTH as u64));
     let value = [b'x'; 64];
@@ -83,5 +83,5 @@ fn replies(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, requests, replies);
+criterion_group!(benches, bench_request_parsing, bench_reply_writing);
 criterion_main!(benches);

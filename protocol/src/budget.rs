@@ -56,16 +56,17 @@ impl Reservation {
     /// # Errors
     /// [`BudgetExhausted`] if the budget has too few bytes left. The reservation is then unchanged.
     pub fn grow(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
-        let total = self.bytes.checked_add(bytes).ok_or(BudgetExhausted)?;
-        let charged = counted_bytes(total) - counted_bytes(self.bytes);
-        if charged > 0 {
+        let new_size = self.bytes.checked_add(bytes).ok_or(BudgetExhausted)?;
+        let charged_bytes = counted_bytes(new_size) - counted_bytes(self.bytes);
+        if charged_bytes > 0 {
             let MemoryBudget { bytes_max, used_bytes } = &*self.budget;
-            let add = |used: usize| used.checked_add(charged).filter(|used| used <= bytes_max);
+            let add_if_it_fits =
+                |used: usize| used.checked_add(charged_bytes).filter(|used| used <= bytes_max);
             used_bytes
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_it_fits)
                 .map_err(|_| BudgetExhausted)?;
         }
-        self.bytes = total;
+        self.bytes = new_size;
         Ok(())
     }
 
@@ -75,9 +76,9 @@ impl Reservation {
     /// If the reservation is smaller than `bytes`.
     pub fn shrink(&mut self, bytes: usize) {
         assert!(bytes <= self.bytes, "cannot release {bytes} bytes of a reservation of {}", self.bytes);
-        let returned = counted_bytes(self.bytes) - counted_bytes(self.bytes - bytes);
-        if returned > 0 {
-            self.budget.used_bytes.fetch_sub(returned, Ordering::Relaxed);
+        let released_bytes = counted_bytes(self.bytes) - counted_bytes(self.bytes - bytes);
+        if released_bytes > 0 {
+            self.budget.used_bytes.fetch_sub(released_bytes, Ordering::Relaxed);
         }
         self.bytes -= bytes;
     }
@@ -127,8 +128,8 @@ mod tests {
 
     #[test]
     fn small_reservations_succeed_while_the_budget_is_exhausted() {
-        let mut small = MemoryBudget::new(0).reservation();
-        assert_eq!(small.grow(UNCOUNTED_BYTES), Ok(()));
-        assert_eq!(small.grow(1), Err(BudgetExhausted));
+        let mut reservation = MemoryBudget::new(0).reservation();
+        assert_eq!(reservation.grow(UNCOUNTED_BYTES), Ok(()));
+        assert_eq!(reservation.grow(1), Err(BudgetExhausted));
     }
 }

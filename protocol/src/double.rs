@@ -26,20 +26,20 @@ pub fn format(value: f64) -> String {
     let scientific = format!("{:e}", value.abs());
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let digits: String = mantissa.chars().filter(|c| *c != '.').collect();
-    format!("{sign}{}", layout(&digits, exponent.parse().unwrap_or(0)))
+    format!("{sign}{}", format_digits(&digits, exponent.parse().unwrap_or(0)))
 }
 
 /// Formats a number in plain or scientific notation, given its significant `digits`. The first digit has the
 /// place value 10^`exponent`. The thresholds that select the notation are those of Redis's `fpconv_dtoa`.
-fn layout(digits: &str, exponent: i32) -> String {
-    let count = i32::try_from(digits.len()).unwrap_or(i32::MAX);
+fn format_digits(digits: &str, exponent: i32) -> String {
+    let digit_count = i32::try_from(digits.len()).unwrap_or(i32::MAX);
     // The number equals `digits`, read as an integer, times 10^`last_digit_exponent`.
-    let shift = exponent - (count - 1);
-    if shift >= 0 && exponent.abs() < count + 7 {
-        let zeros = usize::try_from(shift).unwrap_or(0);
-        return format!("{digits}{}", "0".repeat(zeros));
+    let last_digit_exponent = exponent - (digit_count - 1);
+    if last_digit_exponent >= 0 && exponent.abs() < digit_count + 7 {
+        let trailing_zeros = usize::try_from(last_digit_exponent).unwrap_or(0);
+        return format!("{digits}{}", "0".repeat(trailing_zeros));
     }
-    if shift < 0 && (shift > -7 || exponent.abs() < 4) {
+    if last_digit_exponent < 0 && (last_digit_exponent > -7 || exponent.abs() < 4) {
         return match usize::try_from(exponent + 1) {
             Ok(whole @ 1..) => {
                 let (whole, fraction) = digits.split_at(whole);
@@ -48,10 +48,10 @@ fn layout(digits: &str, exponent: i32) -> String {
             _ => format!("0.{}{digits}", "0".repeat(usize::try_from(-(exponent + 1)).unwrap_or(0))),
         };
     }
-    let (first, rest) = digits.split_at(1);
-    let point = if rest.is_empty() { "" } else { "." };
+    let (first_digit, other_digits) = digits.split_at(1);
+    let point = if other_digits.is_empty() { "" } else { "." };
     let sign = if exponent < 0 { '-' } else { '+' };
-    format!("{first}{point}{rest}e{sign}{}", exponent.abs())
+    format!("{first_digit}{point}{other_digits}e{sign}{}", exponent.abs())
 }
 
 #[cfg(test)]

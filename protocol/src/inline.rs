@@ -11,50 +11,52 @@ use crate::request::Span;
 /// Redis, which treats the line as a C string.
 pub(crate) fn split(line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> Option<()> {
     let line = line.split(|byte| *byte == 0).next().unwrap_or_default();
-    let mut rest = line;
+    let mut input = line;
     loop {
-        rest = skip_spaces(rest);
-        if rest.is_empty() {
+        input = skip_spaces(input);
+        if input.is_empty() {
             return Some(());
         }
         let start = u32::try_from(bytes.len()).ok()?;
-        rest = take_argument(rest, bytes)?;
+        input = take_argument(input, bytes)?;
         let end = u32::try_from(bytes.len()).ok()?;
         spans.push(Span { start, end });
     }
 }
 
 /// Appends the first argument of `input` to `bytes`, and returns the remaining input.
-fn take_argument<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
-    while let Some((first, after)) = rest.split_first() {
+fn take_argument<'a>(mut input: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
+    while let Some((first, remaining_input)) = input.split_first() {
         match first {
-            b' ' | b'\n' | b'\r' | b'\t' => return Some(rest),
-            b'"' => return check_after_quote(double_quoted(after, bytes)?),
-            b'\'' => return check_after_quote(single_quoted(after, bytes)?),
+            b' ' | b'\n' | b'\r' | b'\t' => return Some(input),
+            b'"' => return check_after_quote(take_double_quoted(remaining_input, bytes)?),
+            b'\'' => return check_after_quote(take_single_quoted(remaining_input, bytes)?),
             byte => bytes.push(*byte),
         }
-        rest = after;
+        input = remaining_input;
     }
-    Some(rest)
+    Some(input)
 }
 
 /// Decodes the text that follows an opening `"`, and appends it to `bytes`. Returns the input after the
 /// closing quote, or `None` if there is no closing quote.
-fn double_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
+fn take_double_quoted<'a>(mut input: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
-        rest = match rest {
-            [b'"', after @ ..] => return Some(after),
-            [b'\\', b'x', high, low, after @ ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+        input = match input {
+            [b'"', remaining_input @ ..] => return Some(remaining_input),
+            [b'\\', b'x', high, low, remaining_input @ ..]
+                if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
+            {
                 bytes.push(hex_digit_value(*high) << 4 | hex_digit_value(*low));
-                after
+                remaining_input
             }
-            [b'\\', escaped, after @ ..] => {
+            [b'\\', escaped, remaining_input @ ..] => {
                 bytes.push(unescape(*escaped));
-                after
+                remaining_input
             }
-            [byte, after @ ..] => {
+            [byte, remaining_input @ ..] => {
                 bytes.push(*byte);
-                after
+                remaining_input
             }
             [] => return None,
         };
@@ -63,17 +65,17 @@ fn double_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]
 
 /// Decodes the text that follows an opening `'`, and appends it to `bytes`. Returns the input after the
 /// closing quote, or `None` if there is no closing quote.
-fn single_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
+fn take_single_quoted<'a>(mut input: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
-        rest = match rest {
-            [b'\\', b'\'', after @ ..] => {
+        input = match input {
+            [b'\\', b'\'', remaining_input @ ..] => {
                 bytes.push(b'\'');
-                after
+                remaining_input
             }
-            [b'\'', after @ ..] => return Some(after),
-            [byte, after @ ..] => {
+            [b'\'', remaining_input @ ..] => return Some(remaining_input),
+            [byte, remaining_input @ ..] => {
                 bytes.push(*byte);
-                after
+                remaining_input
             }
             [] => return None,
         };
@@ -82,13 +84,13 @@ fn single_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]
 
 /// Checks the `input` that follows a closing quote. Returns it if it is empty or starts with whitespace, and
 /// otherwise returns `None`.
-fn check_after_quote(rest: &[u8]) -> Option<&[u8]> {
-    rest.first().is_none_or(|byte| is_space(*byte)).then_some(rest)
+fn check_after_quote(input: &[u8]) -> Option<&[u8]> {
+    input.first().is_none_or(|byte| is_space(*byte)).then_some(input)
 }
 
 fn skip_spaces(bytes: &[u8]) -> &[u8] {
-    let spaces = bytes.iter().take_while(|byte| is_space(**byte)).count();
-    bytes.get(spaces..).unwrap_or_default()
+    let space_count = bytes.iter().take_while(|byte| is_space(**byte)).count();
+    bytes.get(space_count..).unwrap_or_default()
 }
 
 /// C's `isspace`.

@@ -91,11 +91,11 @@ enum Stage {
     /// Before the first byte.
     Start,
     /// In the `*count` line.
-    Count { searched: usize },
+    Count { searched_up_to: usize },
     /// In an inline command.
-    Inline { searched: usize },
+    Inline { searched_up_to: usize },
     /// In an argument's `$length` line.
-    Length { searched: usize },
+    Length { searched_up_to: usize },
     /// In an argument of `length` bytes.
     Bulk { length: usize },
 }
@@ -107,13 +107,13 @@ pub struct Parser {
     /// The offset in the read buffer of the next line or argument.
     offset: usize,
     /// The number of arguments still to come.
-    remaining: usize,
+    remaining_arguments: usize,
     /// The byte ranges of the arguments parsed so far: within `inline_command` for an inline command, and
     /// otherwise within the read buffer.
     spans: Vec<Span>,
     /// The arguments of an inline command, with their quotes removed and their escapes decoded. Empty if the
     /// request is a RESP array.
-    inline: Vec<u8>,
+    inline_command: Vec<u8>,
     is_inline: bool,
 }
 
@@ -129,9 +129,9 @@ impl Parser {
         Self {
             stage: Stage::Start,
             offset: 0,
-            remaining: 0,
+            remaining_arguments: 0,
             spans: Vec::new(),
-            inline: Vec::new(),
+            inline_command: Vec::new(),
             is_inline: false,
         }
     }
@@ -148,43 +148,49 @@ impl Parser {
     pub fn parse(&mut self, buffer: &[u8], limits: &Limits) -> Result<Parsed, ProtocolError> {
         match self.stage {
             Stage::Start => match buffer.first() {
-                Some(b'*') => self.count(buffer, 0, limits),
-                Some(_) => self.inline(buffer, 0, limits),
+                Some(b'*') => self.parse_array(buffer, 0, limits),
+                Some(_) => self.inline_command(buffer, 0, limits),
                 None => Ok(Parsed::Incomplete { missing_bytes: 1 }),
             },
-            Stage::Count { searched } => self.count(buffer, searched, limits),
-            Stage::Inline { searched } => self.inline(buffer, searched, limits),
-            Stage::Length { .. } | Stage::Bulk { .. } => self.arguments(buffer, limits),
+            Stage::Count { searched_up_to } => self.parse_array(buffer, searched_up_to, limits),
+            Stage::Inline { searched_up_to } => self.inline_command(buffer, searched_up_to, limits),
+            Stage::Length { .. } | Stage::Bulk { .. } => self.parse_arguments(buffer, limits),
         }
     }
 
     /// The arguments of the request that [`Parser::parse`] has just completed in `buffer`.
     #[inline]
     pub fn args<'a>(&'a self, buffer: &'a [u8]) -> Args<'a> {
-        Args::new(if self.is_inline { &self.inline } else { buffer }, &self.spans)
+        Args::new(if self.is_inline { &self.inline_command } else { buffer }, &self.spans)
     }
 
     /// The heap memory that the parser's buffers use, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.spans.capacity() * size_of::<Span>() + self.inline.capacity()
+        self.spans.capacity() * size_of::<Span>() + self.inline_command.capacity()
     }
 
     /// Reads the `*count` line, and then the arguments.
     #[inline]
-    fn count(&mut self, buffer: &[u8], searched: usize, limits: &Limits) -> Result<Parsed, ProtocolError> {
-        let (count, next) = match line(buffer, 0, searched, limits.inline_bytes_max) {
-            Line::Number { value, next } => (value, next),
-            Line::Invalid => return Err(ProtocolError::InvalidMultibulkLength),
-            Line::TooLong => return Err(ProtocolError::MultibulkCountTooLong),
-            Line::Incomplete { searched } => {
-                self.stage = Stage::Count { searched };
+    fn parse_array(
+        &mut self,
+        buffer: &[u8],
+        searched_up_to: usize,
+        limits: &Limits,
+    ) -> Result<Parsed, ProtocolError> {
+        let (count, next_offset) = match parse_number_line(buffer, 0, searched_up_to, limits.inline_bytes_max)
+        {
+            NumberLine::Number { value, next_offset } => (value, next_offset),
+            NumberLine::Invalid => return Err(ProtocolError::InvalidMultibulkLength),
+            NumberLine::TooLong => return Err(ProtocolError::MultibulkCountTooLong),
+            NumberLine::Incomplete { searched_up_to } => {
+                self.stage = Stage::Count { searched_up_to };
                 return Ok(Parsed::Incomplete { missing_bytes: 1 });
             }
         };
         self.reset();
         let count = match usize::try_from(count) {
             // As in Redis, a count of zero or a negative count is an empty request.
-            Ok(0) | Err(_) => return Ok(Parsed::Empty { consumed: next }),
+            Ok(0) | Err(_) => return Ok(Parsed::Empty { consumed: next_offset }),
             Ok(count) => count,
         };
         if count > limits.arguments_max {
@@ -194,14 +200,14 @@ impl Parser {
                 ProtocolError::InvalidMultibulkLength
             });
         }
-        self.remaining = count;
-        self.offset = next;
-        self.stage = Stage::Length { searched: next };
-        self.arguments(buffer, limits)
+        self.remaining_arguments = count;
+        self.offset = next_offset;
+        self.stage = Stage::Length { searched_up_to: next_offset };
+        self.parse_arguments(buffer, limits)
     }
 
     /// Reads the arguments that are still to come.
-    fn arguments(&mut self, buffer: &[u8], limits: &Limits) -> Result<Parsed, ProtocolError> {
+    fn parse_arguments(&mut self, buffer: &[u8], limits: &Limits) -> Result<Parsed, ProtocolError> {
         if matches!(self.stage, Stage::Length { .. }) && self.parse_short_arguments(buffer, limits) {
             let consumed = self.offset;
             self.stage = Stage::Start;
@@ -210,31 +216,33 @@ impl Parser {
         loop {
             let length = match self.stage {
                 Stage::Bulk { length } => length,
-                Stage::Length { searched } => match self.length(buffer, searched, limits)? {
-                    Some(length) => length,
-                    None => return Ok(Parsed::Incomplete { missing_bytes: 1 }),
-                },
+                Stage::Length { searched_up_to } => {
+                    match self.parse_length_line(buffer, searched_up_to, limits)? {
+                        Some(length) => length,
+                        None => return Ok(Parsed::Incomplete { missing_bytes: 1 }),
+                    }
+                }
                 Stage::Start | Stage::Count { .. } | Stage::Inline { .. } => {
                     return Ok(Parsed::Incomplete { missing_bytes: 1 });
                 }
             };
             let end = self.offset.saturating_add(length);
-            let next = end.saturating_add(2);
-            if buffer.len() < next {
+            let next_offset = end.saturating_add(2);
+            if buffer.len() < next_offset {
                 self.stage = Stage::Bulk { length };
-                return Ok(Parsed::Incomplete { missing_bytes: next - buffer.len() });
+                return Ok(Parsed::Incomplete { missing_bytes: next_offset - buffer.len() });
             }
             let (Ok(start), Ok(end)) = (u32::try_from(self.offset), u32::try_from(end)) else {
                 return Err(ProtocolError::RequestTooBig);
             };
             self.spans.push(Span { start, end });
-            self.remaining -= 1;
-            if self.remaining == 0 {
+            self.remaining_arguments -= 1;
+            if self.remaining_arguments == 0 {
                 self.stage = Stage::Start;
-                return Ok(Parsed::Request { consumed: next });
+                return Ok(Parsed::Request { consumed: next_offset });
             }
-            self.offset = next;
-            self.stage = Stage::Length { searched: next };
+            self.offset = next_offset;
+            self.stage = Stage::Length { searched_up_to: next_offset };
         }
     }
 
@@ -243,32 +251,33 @@ impl Parser {
     #[inline]
     fn parse_short_arguments(&mut self, buffer: &[u8], limits: &Limits) -> bool {
         let end_max = buffer.len().min(limits.request_bytes_max);
-        let (mut offset, mut remaining) = (self.offset, self.remaining);
-        while remaining > 0 {
-            let Some((length, header)) = buffer.get(offset..).and_then(parse_short_length_line) else {
+        let (mut offset, mut remaining_arguments) = (self.offset, self.remaining_arguments);
+        while remaining_arguments > 0 {
+            let Some((length, length_line_bytes)) = buffer.get(offset..).and_then(parse_short_length_line)
+            else {
                 break;
             };
-            let start = offset + header;
-            let (end, next) = (start + length, start + length + 2);
-            if next > end_max || length > limits.bulk_bytes_max {
+            let start = offset + length_line_bytes;
+            let (end, next_offset) = (start + length, start + length + 2);
+            if next_offset > end_max || length > limits.bulk_bytes_max {
                 break;
             }
             let (Ok(start), Ok(end)) = (u32::try_from(start), u32::try_from(end)) else { break };
             self.spans.push(Span { start, end });
-            offset = next;
-            remaining -= 1;
+            offset = next_offset;
+            remaining_arguments -= 1;
         }
-        (self.offset, self.remaining) = (offset, remaining);
-        self.stage = Stage::Length { searched: offset };
-        remaining == 0
+        (self.offset, self.remaining_arguments) = (offset, remaining_arguments);
+        self.stage = Stage::Length { searched_up_to: offset };
+        remaining_arguments == 0
     }
 
     /// Reads a `$length` line. Returns `None` if the line is not complete yet.
     #[inline]
-    fn length(
+    fn parse_length_line(
         &mut self,
         buffer: &[u8],
-        searched: usize,
+        searched_up_to: usize,
         limits: &Limits,
     ) -> Result<Option<usize>, ProtocolError> {
         match buffer.get(self.offset) {
@@ -276,15 +285,16 @@ impl Parser {
             Some(got) => return Err(ProtocolError::ExpectedDollar { got: *got }),
             None => return Ok(None),
         }
-        let (length, next) = match line(buffer, self.offset, searched, limits.inline_bytes_max) {
-            Line::Number { value, next } => (value, next),
-            Line::Invalid => return Err(ProtocolError::InvalidBulkLength),
-            Line::TooLong => return Err(ProtocolError::BulkCountTooLong),
-            Line::Incomplete { searched } => {
-                self.stage = Stage::Length { searched };
-                return Ok(None);
-            }
-        };
+        let (length, next_offset) =
+            match parse_number_line(buffer, self.offset, searched_up_to, limits.inline_bytes_max) {
+                NumberLine::Number { value, next_offset } => (value, next_offset),
+                NumberLine::Invalid => return Err(ProtocolError::InvalidBulkLength),
+                NumberLine::TooLong => return Err(ProtocolError::BulkCountTooLong),
+                NumberLine::Incomplete { searched_up_to } => {
+                    self.stage = Stage::Length { searched_up_to };
+                    return Ok(None);
+                }
+            };
         let length = usize::try_from(length).map_err(|_| ProtocolError::InvalidBulkLength)?;
         if length > limits.bulk_bytes_max {
             return Err(if limits.unauthenticated && length <= Limits::DEFAULT.bulk_bytes_max {
@@ -293,30 +303,37 @@ impl Parser {
                 ProtocolError::InvalidBulkLength
             });
         }
-        if next.saturating_add(length) > limits.request_bytes_max.min(u32::MAX as usize) {
+        if next_offset.saturating_add(length) > limits.request_bytes_max.min(u32::MAX as usize) {
             return Err(ProtocolError::RequestTooBig);
         }
-        self.offset = next;
+        self.offset = next_offset;
         Ok(Some(length))
     }
 
     /// Reads an inline command whose first `searched_up_to` bytes contain no line feed.
-    fn inline(&mut self, buffer: &[u8], searched: usize, limits: &Limits) -> Result<Parsed, ProtocolError> {
-        let found = buffer.get(searched..).and_then(|rest| memchr::memchr(b'\n', rest));
-        let length = found.map_or(buffer.len(), |offset| searched + offset);
+    fn inline_command(
+        &mut self,
+        buffer: &[u8],
+        searched_up_to: usize,
+        limits: &Limits,
+    ) -> Result<Parsed, ProtocolError> {
+        let line_feed_offset =
+            buffer.get(searched_up_to..).and_then(|unsearched| memchr::memchr(b'\n', unsearched));
+        let length = line_feed_offset.map_or(buffer.len(), |offset| searched_up_to + offset);
         if length > limits.inline_bytes_max {
             return Err(ProtocolError::InlineTooLong);
         }
-        if found.is_none() {
-            self.stage = Stage::Inline { searched: length };
+        if line_feed_offset.is_none() {
+            self.stage = Stage::Inline { searched_up_to: length };
             return Ok(Parsed::Incomplete { missing_bytes: 1 });
         }
         let line = buffer.get(..length).unwrap_or_default();
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         self.reset();
         self.is_inline = true;
-        inline::split(line, &mut self.inline, &mut self.spans).ok_or(ProtocolError::UnbalancedQuotes)?;
-        if is_http_line(Args::new(&self.inline, &self.spans)) {
+        inline::split(line, &mut self.inline_command, &mut self.spans)
+            .ok_or(ProtocolError::UnbalancedQuotes)?;
+        if is_http_line(Args::new(&self.inline_command, &self.spans)) {
             return Err(ProtocolError::Http);
         }
         let consumed = length + 1;
@@ -329,12 +346,12 @@ impl Parser {
     fn reset(&mut self) {
         self.stage = Stage::Start;
         self.offset = 0;
-        self.remaining = 0;
+        self.remaining_arguments = 0;
         self.spans.clear();
         if self.is_inline {
             self.is_inline = false;
-            self.inline.clear();
-            self.inline.shrink_to(RETAINED_INLINE_BYTES_MAX);
+            self.inline_command.clear();
+            self.inline_command.shrink_to(RETAINED_INLINE_BYTES_MAX);
         }
         if self.spans.capacity() > RETAINED_SPANS_MAX {
             self.spans.shrink_to(RETAINED_SPANS_MAX);
@@ -343,15 +360,15 @@ impl Parser {
 }
 
 /// The result of parsing a line that consists of a type byte and a number.
-enum Line {
+enum NumberLine {
     /// The number, and the offset at which the next line begins.
     Number {
         value: i64,
-        next: usize,
+        next_offset: usize,
     },
     /// The line is not complete yet. It contains no carriage return before offset `searched_up_to`.
     Incomplete {
-        searched: usize,
+        searched_up_to: usize,
     },
     Invalid,
     TooLong,
@@ -360,16 +377,16 @@ enum Line {
 /// Parses the `*count` or `$length` line at offset `start`. Earlier calls have already looked for the end of
 /// the line up to offset `searched_up_to`.
 #[inline]
-fn line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
+fn parse_number_line(buffer: &[u8], start: usize, searched_up_to: usize, bytes_max: usize) -> NumberLine {
     let Some(text) = buffer.get(start..) else {
-        return Line::Incomplete { searched };
+        return NumberLine::Incomplete { searched_up_to };
     };
     // Nearly every count has one digit.
     match text {
         [_, digit @ b'0'..=b'9', b'\r', _, ..] => {
-            Line::Number { value: i64::from(digit & 0x0f), next: start + 4 }
+            NumberLine::Number { value: i64::from(digit & 0x0f), next_offset: start + 4 }
         }
-        _ => parse_any_line(buffer, start, searched, bytes_max),
+        _ => parse_number_line_slow_path(buffer, start, searched_up_to, bytes_max),
     }
 }
 
@@ -390,40 +407,46 @@ fn parse_short_length_line(text: &[u8]) -> Option<(usize, usize)> {
 /// The general case of [`parse_number_line`]: the number has several digits, or the line is incomplete or
 /// invalid.
 #[cold]
-fn parse_any_line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
-    let from = searched.max(start);
-    let found = buffer.get(from..).and_then(|rest| memchr::memchr(b'\r', rest));
-    let end = found.map_or(buffer.len(), |offset| from + offset);
+fn parse_number_line_slow_path(
+    buffer: &[u8],
+    start: usize,
+    searched_up_to: usize,
+    bytes_max: usize,
+) -> NumberLine {
+    let search_start = searched_up_to.max(start);
+    let carriage_return_offset =
+        buffer.get(search_start..).and_then(|unsearched| memchr::memchr(b'\r', unsearched));
+    let end = carriage_return_offset.map_or(buffer.len(), |offset| search_start + offset);
     if end - start.min(end) > bytes_max {
-        return Line::TooLong;
+        return NumberLine::TooLong;
     }
     // The byte after the carriage return belongs to the line, whether or not it is a line feed.
-    if found.is_none() || end + 1 >= buffer.len() {
-        return Line::Incomplete { searched: end };
+    if carriage_return_offset.is_none() || end + 1 >= buffer.len() {
+        return NumberLine::Incomplete { searched_up_to: end };
     }
-    match buffer.get(start + 1..end).and_then(integer) {
-        Some(value) => Line::Number { value, next: end + 2 },
-        None => Line::Invalid,
+    match buffer.get(start + 1..end).and_then(parse_i64) {
+        Some(value) => NumberLine::Number { value, next_offset: end + 2 },
+        None => NumberLine::Invalid,
     }
 }
 
 /// Parses an integer in canonical form, like Redis's `string2ll`. Returns `None` if the text has a `+` sign,
 /// leading zeros or spaces, or if the number does not fit in an `i64`.
-pub fn integer(text: &[u8]) -> Option<i64> {
+pub fn parse_i64(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     match digits {
         [b'0'] if digits.len() == text.len() => return Some(0),
         [b'1'..=b'9', ..] => {}
         _ => return None,
     }
-    let negative = digits.len() != text.len();
+    let is_negative = digits.len() != text.len();
     digits.iter().try_fold(0_i64, |value, digit| {
         let digit = i64::from(digit.wrapping_sub(b'0'));
         if !(0..=9).contains(&digit) {
             return None;
         }
         let value = value.checked_mul(10)?;
-        if negative { value.checked_sub(digit) } else { value.checked_add(digit) }
+        if is_negative { value.checked_sub(digit) } else { value.checked_add(digit) }
     })
 }
 

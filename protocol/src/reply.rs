@@ -205,17 +205,17 @@ mod tests {
             ("flags", Reply::Set(vec![Reply::simple("write")])),
             ("items", Reply::Array(vec![Reply::count(2), Reply::Null, Reply::Boolean(true)])),
         ]);
-        let written = |resp| {
+        let encode = |resp| {
             let mut out = Vec::new();
             reply.write(&mut Writer::new(&mut out, resp));
             String::from_utf8(out).unwrap()
         };
         assert_eq!(
-            written(Resp::Two),
+            encode(Resp::Two),
             "*4\r\n$5\r\nflags\r\n*1\r\n+write\r\n$5\r\nitems\r\n*3\r\n:2\r\n$-1\r\n:1\r\n"
         );
         assert_eq!(
-            written(Resp::Three),
+            encode(Resp::Three),
             "%2\r\n$5\r\nflags\r\n~1\r\n+write\r\n$5\r\nitems\r\n*3\r\n:2\r\n_\r\n#t\r\n"
         );
     }

@@ -46,7 +46,7 @@ impl<'o> Writer<'o> {
 
     /// The length of the output buffer, in bytes.
     #[inline]
-    pub fn written(&self) -> usize {
+    pub fn output_len(&self) -> usize {
         self.out.len()
     }
 
@@ -137,30 +137,30 @@ impl<'o> Writer<'o> {
 
     /// The start of an array. The caller must then write `item_count` replies.
     #[inline]
-    pub fn array(&mut self, items: usize) {
-        self.header(b'*', items);
+    pub fn array(&mut self, item_count: usize) {
+        self.header(b'*', item_count);
     }
 
     /// The start of a map. The caller must then write `pair_count` key-value pairs.
     #[inline]
-    pub fn map(&mut self, pairs: usize) {
+    pub fn map(&mut self, pair_count: usize) {
         match self.resp {
-            Resp::Two => self.header(b'*', pairs.saturating_mul(2)),
-            Resp::Three => self.header(b'%', pairs),
+            Resp::Two => self.header(b'*', pair_count.saturating_mul(2)),
+            Resp::Three => self.header(b'%', pair_count),
         }
     }
 
     /// The start of a set. The caller must then write `item_count` replies.
     #[inline]
-    pub fn set(&mut self, items: usize) {
-        self.header_for_resp_version(b'*', b'~', items);
+    pub fn set(&mut self, item_count: usize) {
+        self.header_for_resp_version(b'*', b'~', item_count);
     }
 
     /// The start of a push (a message that is not the reply to a command). The caller must then write
     /// `item_count` replies.
     #[inline]
-    pub fn push(&mut self, items: usize) {
-        self.header_for_resp_version(b'*', b'>', items);
+    pub fn push(&mut self, item_count: usize) {
+        self.header_for_resp_version(b'*', b'>', item_count);
     }
 
     /// A floating-point number, with the fewest digits that round-trip, as in Redis 7.2.
@@ -208,35 +208,35 @@ impl<'o> Writer<'o> {
     /// Appends a header that starts with `resp2_type_byte` or `resp3_type_byte`, depending on the protocol
     /// version.
     #[inline]
-    fn header_for_resp_version(&mut self, resp2: u8, resp3: u8, items: usize) {
-        let kind = match self.resp {
-            Resp::Two => resp2,
-            Resp::Three => resp3,
+    fn header_for_resp_version(&mut self, resp2_type_byte: u8, resp3_type_byte: u8, item_count: usize) {
+        let type_byte = match self.resp {
+            Resp::Two => resp2_type_byte,
+            Resp::Three => resp3_type_byte,
         };
-        self.header(kind, items);
+        self.header(type_byte, item_count);
     }
 
     /// Appends `type_byte`, `count` and CRLF.
     #[inline]
-    fn header(&mut self, kind: u8, count: usize) {
+    fn header(&mut self, type_byte: u8, count: usize) {
         match u8::try_from(count) {
-            Ok(count @ 0..=9) => self.out.extend_from_slice(&[kind, b'0' + count, b'\r', b'\n']),
+            Ok(count @ 0..=9) => self.out.extend_from_slice(&[type_byte, b'0' + count, b'\r', b'\n']),
             Ok(count @ 10..=99) => {
-                self.out.extend_from_slice(&[kind, b'0' + count / 10, b'0' + count % 10, b'\r', b'\n']);
+                self.out.extend_from_slice(&[type_byte, b'0' + count / 10, b'0' + count % 10, b'\r', b'\n']);
             }
-            _ => self.line(kind, itoa::Buffer::new().format(count).as_bytes()),
+            _ => self.line(type_byte, itoa::Buffer::new().format(count).as_bytes()),
         }
     }
 
     #[inline]
-    fn integer_line(&mut self, kind: u8, value: i64) {
-        self.line(kind, itoa::Buffer::new().format(value).as_bytes());
+    fn integer_line(&mut self, type_byte: u8, value: i64) {
+        self.line(type_byte, itoa::Buffer::new().format(value).as_bytes());
     }
 
     #[inline]
-    fn line(&mut self, kind: u8, text: &[u8]) {
+    fn line(&mut self, type_byte: u8, text: &[u8]) {
         self.out.reserve(text.len() + 3);
-        self.out.push(kind);
+        self.out.push(type_byte);
         self.out.extend_from_slice(text);
         self.crlf();
     }
@@ -251,7 +251,7 @@ impl<'o> Writer<'o> {
 mod tests {
     use super::{Resp, Writer};
 
-    fn in_both_versions(write: impl Fn(&mut Writer<'_>)) -> (String, String) {
+    fn encode_in_both_versions(write: impl Fn(&mut Writer<'_>)) -> (String, String) {
         let text = |resp| {
             let mut out = Vec::new();
             write(&mut Writer::new(&mut out, resp));
@@ -261,7 +261,7 @@ mod tests {
     }
 
     fn assert_same_in_both_versions(write: impl Fn(&mut Writer<'_>), expected: &str) {
-        assert_eq!(in_both_versions(write), (expected.to_owned(), expected.to_owned()));
+        assert_eq!(encode_in_both_versions(write), (expected.to_owned(), expected.to_owned()));
     }
 
     #[test]
@@ -278,27 +278,27 @@ mod tests {
             |w| w.bulk_integer(1_000_000_000_000_000),
             "$16\r\n1000000000000000\r\n",
         );
-        for (items, header) in
+        for (item_count, header) in
             [(0, "*0\r\n"), (9, "*9\r\n"), (10, "*10\r\n"), (99, "*99\r\n"), (100, "*100\r\n")]
         {
-            assert_same_in_both_versions(|w| w.array(items), header);
+            assert_same_in_both_versions(|w| w.array(item_count), header);
         }
     }
 
     #[test]
     fn resp3_types_fall_back_to_the_closest_resp2_type() {
-        let pair = |two: &str, three: &str| (two.to_owned(), three.to_owned());
-        assert_eq!(in_both_versions(|w| w.null()), pair("$-1\r\n", "_\r\n"));
-        assert_eq!(in_both_versions(|w| w.null_array()), pair("*-1\r\n", "_\r\n"));
-        assert_eq!(in_both_versions(|w| w.map(2)), pair("*4\r\n", "%2\r\n"));
-        assert_eq!(in_both_versions(|w| w.set(2)), pair("*2\r\n", "~2\r\n"));
-        assert_eq!(in_both_versions(|w| w.push(300)), pair("*300\r\n", ">300\r\n"));
-        assert_eq!(in_both_versions(|w| w.double(1.5)), pair("$3\r\n1.5\r\n", ",1.5\r\n"));
-        assert_eq!(in_both_versions(|w| w.boolean(true)), pair(":1\r\n", "#t\r\n"));
-        assert_eq!(in_both_versions(|w| w.boolean(false)), pair(":0\r\n", "#f\r\n"));
-        assert_eq!(in_both_versions(|w| w.big_number("-12")), pair("$3\r\n-12\r\n", "(-12\r\n"));
+        let pair = |resp2_text: &str, resp3_text: &str| (resp2_text.to_owned(), resp3_text.to_owned());
+        assert_eq!(encode_in_both_versions(|w| w.null()), pair("$-1\r\n", "_\r\n"));
+        assert_eq!(encode_in_both_versions(|w| w.null_array()), pair("*-1\r\n", "_\r\n"));
+        assert_eq!(encode_in_both_versions(|w| w.map(2)), pair("*4\r\n", "%2\r\n"));
+        assert_eq!(encode_in_both_versions(|w| w.set(2)), pair("*2\r\n", "~2\r\n"));
+        assert_eq!(encode_in_both_versions(|w| w.push(300)), pair("*300\r\n", ">300\r\n"));
+        assert_eq!(encode_in_both_versions(|w| w.double(1.5)), pair("$3\r\n1.5\r\n", ",1.5\r\n"));
+        assert_eq!(encode_in_both_versions(|w| w.boolean(true)), pair(":1\r\n", "#t\r\n"));
+        assert_eq!(encode_in_both_versions(|w| w.boolean(false)), pair(":0\r\n", "#f\r\n"));
+        assert_eq!(encode_in_both_versions(|w| w.big_number("-12")), pair("$3\r\n-12\r\n", "(-12\r\n"));
         assert_eq!(
-            in_both_versions(|w| w.verbatim(*b"txt", b"ab")),
+            encode_in_both_versions(|w| w.verbatim(*b"txt", b"ab")),
             pair("$2\r\nab\r\n", "=6\r\ntxt:ab\r\n")
         );
     }
@@ -315,9 +315,9 @@ mod tests {
     fn truncate_discards_a_partial_reply() {
         let mut out = b"+OK\r\n".to_vec();
         let mut writer = Writer::new(&mut out, Resp::Two);
-        let before = writer.written();
+        let len_before = writer.output_len();
         writer.array(2);
-        writer.truncate(before);
+        writer.truncate(len_before);
         writer.error("ERR no");
         assert_eq!(out, b"+OK\r\n-ERR no\r\n");
     }

@@ -33,7 +33,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// The number of bytes that `work` allocates.
-fn allocated(work: impl FnOnce()) -> usize {
+fn bytes_allocated_by(work: impl FnOnce()) -> usize {
     let before = BYTES.get();
     work();
     BYTES.get() - before
@@ -41,13 +41,13 @@ fn allocated(work: impl FnOnce()) -> usize {
 
 /// Parses all of `stream`, and returns the number of requests.
 fn parse_all(parser: &mut Parser, stream: &[u8]) -> usize {
-    let (mut rest, mut requests) = (stream, 0);
-    while let Ok(Parsed::Request { consumed }) = parser.parse(rest, &Limits::DEFAULT) {
-        assert!(!parser.args(rest).arg(0).is_empty());
-        rest = rest.get(consumed..).unwrap_or_default();
-        requests += 1;
+    let (mut unparsed, mut request_count) = (stream, 0);
+    while let Ok(Parsed::Request { consumed }) = parser.parse(unparsed, &Limits::DEFAULT) {
+        assert!(!parser.args(unparsed).arg(0).is_empty());
+        unparsed = unparsed.get(consumed..).unwrap_or_default();
+        request_count += 1;
     }
-    requests
+    request_count
 }
 
 #[test]
@@ -58,14 +58,14 @@ fn pipelined_requests_are_parsed_without_allocation() {
     let mut parser = Parser::new();
     // The first pass is not measured, because it allocates the parser's own buffers.
     assert_eq!(parse_all(&mut parser, &stream), 256);
-    let bytes = allocated(|| assert_eq!(parse_all(&mut parser, &stream), 256));
+    let bytes = bytes_allocated_by(|| assert_eq!(parse_all(&mut parser, &stream), 256));
     assert_eq!(bytes, 0);
 }
 
 #[test]
 fn replies_are_written_into_the_output_without_further_allocation() {
     let mut out = Vec::with_capacity(4096);
-    let bytes = allocated(|| {
+    let bytes = bytes_allocated_by(|| {
         let mut writer = Writer::new(&mut out, Resp::Three);
         writer.ok();
         writer.bulk(&[b'x'; 1000]);
@@ -88,7 +88,7 @@ fn no_memory_is_allocated_for_announced_arguments_before_they_arrive() {
         b"*3\r\n$1",
     ] {
         let mut parser = Parser::new();
-        let bytes = allocated(|| {
+        let bytes = bytes_allocated_by(|| {
             let _ = std::hint::black_box(parser.parse(header, &Limits::DEFAULT));
         });
         assert_eq!(bytes, 0, "{}", header.escape_ascii());
@@ -97,11 +97,16 @@ fn no_memory_is_allocated_for_announced_arguments_before_they_arrive() {
 
 #[test]
 fn memory_is_released_after_a_request_with_many_arguments() {
-    let many = format!("*100000\r\n{}", "$0\r\n\r\n".repeat(100_000)).into_bytes();
+    let large_request = format!("*100000\r\n{}", "$0\r\n\r\n".repeat(100_000)).into_bytes();
     let mut parser = Parser::new();
-    let bytes =
-        allocated(|| assert!(matches!(parser.parse(&many, &Limits::DEFAULT), Ok(Parsed::Request { .. }))));
-    assert!(bytes < 4 * many.len(), "{bytes} bytes allocated for a request of {} bytes", many.len());
+    let bytes = bytes_allocated_by(|| {
+        assert!(matches!(parser.parse(&large_request, &Limits::DEFAULT), Ok(Parsed::Request { .. })));
+    });
+    assert!(
+        bytes < 4 * large_request.len(),
+        "{bytes} bytes allocated for a request of {} bytes",
+        large_request.len()
+    );
     assert!(parser.parse(b"PING\r\n", &Limits::DEFAULT).is_ok());
     assert!(parser.memory_bytes() < 64 << 10, "{} bytes retained", parser.memory_bytes());
 }

@@ -15,7 +15,7 @@ const LOW_LIMITS: Limits = Limits {
 
 /// The result of parsing all the input of one connection.
 #[derive(Debug, PartialEq, Eq, Default)]
-struct Session {
+struct ParseOutcome {
     /// The complete requests, each as a list of arguments.
     requests: Vec<Vec<Vec<u8>>>,
     /// The error that ended the connection, if any.
@@ -25,14 +25,14 @@ struct Session {
 }
 
 /// Feeds `pieces` to one parser, as if each piece were the result of one read from a socket.
-fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> Session {
-    let (mut parser, mut buffer, mut session) = (Parser::new(), Vec::new(), Session::default());
+fn parse_pieces<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> ParseOutcome {
+    let (mut parser, mut buffer, mut outcome) = (Parser::new(), Vec::new(), ParseOutcome::default());
     for piece in pieces {
         buffer.extend_from_slice(piece);
         loop {
             match parser.parse(&buffer, limits) {
                 Ok(Parsed::Request { consumed }) => {
-                    session.requests.push(parser.args(&buffer).iter().map(<[u8]>::to_vec).collect());
+                    outcome.requests.push(parser.args(&buffer).iter().map(<[u8]>::to_vec).collect());
                     buffer.drain(..consumed);
                 }
                 Ok(Parsed::Empty { consumed }) => {
@@ -44,21 +44,21 @@ fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> S
                     break;
                 }
                 Err(error) => {
-                    session.error = Some(error);
-                    return session;
+                    outcome.error = Some(error);
+                    return outcome;
                 }
             }
         }
     }
-    session.unparsed = buffer;
-    session
+    outcome.unparsed = buffer;
+    outcome
 }
 
 /// Asserts that `stream` parses identically in one piece, byte by byte, and in pieces of `size` bytes.
 fn assert_independent_of_splits(stream: &[u8], size: usize) {
-    let whole = session([stream], &LOW_LIMITS);
-    assert_eq!(session(stream.chunks(1), &LOW_LIMITS), whole, "{}", stream.escape_ascii());
-    assert_eq!(session(stream.chunks(size), &LOW_LIMITS), whole, "{}", stream.escape_ascii());
+    let unsplit_outcome = parse_pieces([stream], &LOW_LIMITS);
+    assert_eq!(parse_pieces(stream.chunks(1), &LOW_LIMITS), unsplit_outcome, "{}", stream.escape_ascii());
+    assert_eq!(parse_pieces(stream.chunks(size), &LOW_LIMITS), unsplit_outcome, "{}", stream.escape_ascii());
 }
 
 /// Generates byte streams from valid and invalid fragments of RESP. Such streams exercise more of the
@@ -106,8 +106,8 @@ proptest! {
         let stream = encode(&requests);
         for split in 0..=stream.len() {
             let (first, second) = stream.split_at(split);
-            let session = session([first, second], &LOW_LIMITS);
-            assert_eq!((&session.requests, session.error, session.unparsed.len()), (&requests, None, 0));
+            let outcome = parse_pieces([first, second], &LOW_LIMITS);
+            assert_eq!((&outcome.requests, outcome.error, outcome.unparsed.len()), (&requests, None, 0));
         }
     }
 

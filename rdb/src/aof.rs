@@ -34,7 +34,7 @@ impl<R: BufRead> AofReader<R> {
         self.input
     }
 
-    fn line(&mut self, bytes_max: u64) -> Result<Vec<u8>, Error> {
+    fn read_line(&mut self, bytes_max: u64) -> Result<Vec<u8>, Error> {
         let mut line = Vec::new();
         self.input.by_ref().take(bytes_max).read_until(b'\n', &mut line)?;
         match line.strip_suffix(b"\n") {
@@ -45,34 +45,35 @@ impl<R: BufRead> AofReader<R> {
     }
 
     /// Reads a line that consists of `prefix` and a number.
-    fn number(&mut self, prefix: u8) -> Result<u64, Error> {
-        let line = self.line(LINE_BYTES_MAX)?;
+    fn read_number_line(&mut self, prefix: u8) -> Result<u64, Error> {
+        let line = self.read_line(LINE_BYTES_MAX)?;
         let digits = line.strip_prefix(&[prefix]).and_then(|digits| std::str::from_utf8(digits).ok());
         digits.and_then(|digits| digits.parse().ok()).ok_or(CORRUPT)
     }
 
-    fn read(&mut self) -> Result<Option<Vec<Vec<u8>>>, Error> {
+    fn read_command(&mut self) -> Result<Option<Vec<Vec<u8>>>, Error> {
         loop {
             match self.input.fill_buf()?.first() {
                 None => return Ok(None),
-                Some(b'#') => drop(self.line(ANNOTATION_BYTES_MAX)?),
+                Some(b'#') => drop(self.read_line(ANNOTATION_BYTES_MAX)?),
                 Some(b'*') => break,
                 Some(_) => return Err(CORRUPT),
             }
         }
-        let (count, mut remaining_bytes, mut args) = (self.number(b'*')?, self.command_bytes_max, Vec::new());
+        let (count, mut remaining_bytes, mut args) =
+            (self.read_number_line(b'*')?, self.command_bytes_max, Vec::new());
         for _ in 0..count {
-            let length = self.number(b'$')?;
-            let needed = length.saturating_add(size_of::<Vec<u8>>() as u64);
+            let length = self.read_number_line(b'$')?;
+            let needed_bytes = length.saturating_add(size_of::<Vec<u8>>() as u64);
             remaining_bytes = remaining_bytes
-                .checked_sub(needed)
+                .checked_sub(needed_bytes)
                 .ok_or(Error::TooLarge { bytes_max: self.command_bytes_max })?;
             let mut arg =
                 Vec::with_capacity(usize::try_from(length.min(PREALLOCATION_BYTES_MAX)).unwrap_or_default());
             self.input.by_ref().take(length).read_to_end(&mut arg)?;
-            let mut end = [0; 2];
-            self.input.read_exact(&mut end)?;
-            if end != *b"\r\n" {
+            let mut terminator = [0; 2];
+            self.input.read_exact(&mut terminator)?;
+            if terminator != *b"\r\n" {
                 return Err(CORRUPT);
             }
             args.push(arg);
@@ -88,7 +89,7 @@ impl<R: BufRead> Iterator for AofReader<R> {
         if self.is_finished {
             return None;
         }
-        let command = self.read().transpose();
+        let command = self.read_command().transpose();
         self.is_finished = !matches!(command, Some(Ok(_)));
         command
     }
@@ -98,7 +99,7 @@ impl<R: BufRead> Iterator for AofReader<R> {
 mod tests {
     use super::*;
 
-    fn read(file: &[u8]) -> (Vec<Vec<Vec<u8>>>, Option<Error>) {
+    fn read_all(file: &[u8]) -> (Vec<Vec<Vec<u8>>>, Option<Error>) {
         let (mut commands, mut error) = (Vec::new(), None);
         for command in AofReader::new(file, 999) {
             match command {
@@ -113,10 +114,10 @@ mod tests {
     fn the_complete_commands_before_a_truncated_command_are_read() {
         let file = b"#TS:1\r\n*1\r\n$4\r\nPING\r\n#TS:2\r\n*2\r\n$3\r\nGET\r\n$2\r\n\r\n\r\n";
         let expected = vec![vec![b"PING".to_vec()], vec![b"GET".to_vec(), b"\r\n".to_vec()]];
-        let (commands, error) = read(file);
+        let (commands, error) = read_all(file);
         assert!(commands == expected && error.is_none(), "{commands:?} {error:?}");
         for end in 30..file.len() {
-            let (commands, error) = read(&file[..end]);
+            let (commands, error) = read_all(&file[..end]);
             assert!(commands == expected[..1] && matches!(error, Some(Error::Truncated)), "{end}: {error:?}");
         }
     }
@@ -126,7 +127,7 @@ mod tests {
         for file in
             [&b"PING\r\n"[..], b"P", b"*1\r\n$1\r\nab\r\n", b"*x\r\n", b"*1\r\n$9999\r\n", &[b'*'; 99]]
         {
-            assert!(!matches!(read(file), (_, None | Some(Error::Truncated))), "{file:?}");
+            assert!(!matches!(read_all(file), (_, None | Some(Error::Truncated))), "{file:?}");
         }
     }
 }

@@ -18,13 +18,13 @@ const CHECKSUM_VERSION_MIN: u32 = 5;
 const SLOT_INFO: u8 = 244;
 const FUNCTION: u8 = 245;
 const MODULE_AUX: u8 = 247;
-const IDLE: u8 = 248;
-const FREQUENCY: u8 = 249;
+const LRU_IDLE_TIME: u8 = 248;
+const LFU_FREQUENCY: u8 = 249;
 const AUX: u8 = 250;
 const RESIZE_DB: u8 = 251;
 const EXPIRY_MS: u8 = 252;
 const EXPIRY_SECONDS: u8 = 253;
-const DATABASE: u8 = 254;
+const SELECT_DB: u8 = 254;
 const END: u8 = 255;
 
 /// An item that [`RdbReader`] returns: a key or a function library.
@@ -80,14 +80,14 @@ impl<R: Read> RdbReader<R> {
         self.source.into_input()
     }
 
-    fn read(&mut self) -> Result<Option<FileItem>, Error> {
+    fn read_item(&mut self) -> Result<Option<FileItem>, Error> {
         let mut expiry_ms = None;
         loop {
             let source = &mut self.source;
             source.begin_value();
             match source.byte()? {
-                END => return self.finish().map(|()| None),
-                DATABASE => self.db = source.length()?,
+                END => return self.verify_checksum().map(|()| None),
+                SELECT_DB => self.db = source.length()?,
                 // A time before 1970 is clamped to zero, which is also in the past.
                 EXPIRY_MS => expiry_ms = Some(i64::from_le_bytes(source.array()?).try_into().unwrap_or(0)),
                 EXPIRY_SECONDS => {
@@ -96,28 +96,28 @@ impl<R: Read> RdbReader<R> {
                 }
                 RESIZE_DB => drop((source.length()?, source.length()?)),
                 AUX => drop((source.string()?, source.string()?)),
-                FREQUENCY => drop(source.byte()?),
-                IDLE => drop(source.length()?),
+                LFU_FREQUENCY => drop(source.byte()?),
+                LRU_IDLE_TIME => drop(source.length()?),
                 MODULE_AUX => drop(value::skip_module(source)?),
                 SLOT_INFO => drop((source.length()?, source.length()?, source.length()?)),
                 FUNCTION => return Ok(Some(FileItem::Library(source.string()?))),
-                code => {
+                type_code => {
                     let key = source.string()?;
-                    let value = value::read(source, code, self.dialect)?;
+                    let value = value::read(source, type_code, self.dialect)?;
                     return Ok(Some(FileItem::Entry(DumpEntry { db: self.db, key, value, expiry_ms })));
                 }
             }
         }
     }
 
-    fn finish(&mut self) -> Result<(), Error> {
+    fn verify_checksum(&mut self) -> Result<(), Error> {
         let checksum = self.source.finish_checksum();
         if self.version < CHECKSUM_VERSION_MIN {
             return Ok(());
         }
         // Redis stores 0 if checksums are disabled (`rdbchecksum no`).
         match u64::from_le_bytes(self.source.array()?) {
-            stored if stored != 0 && stored != checksum => Err(Error::Checksum),
+            stored_checksum if stored_checksum != 0 && stored_checksum != checksum => Err(Error::Checksum),
             _ => Ok(()),
         }
     }
@@ -130,7 +130,7 @@ impl<R: Read> Iterator for RdbReader<R> {
         if self.is_finished {
             return None;
         }
-        let item = self.read().transpose();
+        let item = self.read_item().transpose();
         self.is_finished = !matches!(item, Some(Ok(_)));
         item
     }
@@ -157,7 +157,7 @@ impl<W: Write> RdbWriter<W> {
     }
 
     /// Adds a function library.
-    pub fn library(&mut self, source: &[u8]) -> io::Result<()> {
+    pub fn add_library(&mut self, source: &[u8]) -> io::Result<()> {
         let mut bytes = vec![FUNCTION];
         encode::put_string(&mut bytes, source);
         self.put(&bytes)
@@ -168,18 +168,18 @@ impl<W: Write> RdbWriter<W> {
     ///
     /// # Errors
     /// [`Error::Checksum`] if the payload is corrupt. Nothing is written in that case.
-    pub fn entry(
+    pub fn add_entry(
         &mut self,
         db: u64,
         key: &[u8],
         expiry_ms: Option<u64>,
         dump_payload: &[u8],
     ) -> Result<(), Error> {
-        let (content, _) = payload::split(dump_payload)?;
-        let (code, value) = content.split_first().ok_or(Error::Truncated)?;
+        let (content, _) = payload::verify_and_split(dump_payload)?;
+        let (type_code, value) = content.split_first().ok_or(Error::Truncated)?;
         let mut header = Vec::new();
         if self.db != Some(db) {
-            header.push(DATABASE);
+            header.push(SELECT_DB);
             encode::put_length(&mut header, db);
             self.db = Some(db);
         }
@@ -187,7 +187,7 @@ impl<W: Write> RdbWriter<W> {
             header.push(EXPIRY_MS);
             header.extend_from_slice(&expiry_ms.to_le_bytes());
         }
-        header.push(*code);
+        header.push(*type_code);
         encode::put_string(&mut header, key);
         self.put(&header)?;
         Ok(self.put(value)?)

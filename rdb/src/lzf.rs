@@ -16,20 +16,24 @@ const CORRUPT: Error = Error::Malformed("invalid LZF-compressed string");
 /// Decompresses `input`, which must yield exactly `length` bytes. Memory is allocated only as the output
 /// grows.
 pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
-    let (mut out, mut rest) = (Vec::new(), input);
-    while let Some((&control, after)) = rest.split_first() {
-        let high = usize::from(control >> 5);
-        if high == 0 {
-            let (literal, after) = after.split_at_checked(usize::from(control) + 1).ok_or(CORRUPT)?;
+    let (mut out, mut unread) = (Vec::new(), input);
+    while let Some((&control, remaining_input)) = unread.split_first() {
+        let length_bits = usize::from(control >> 5);
+        if length_bits == 0 {
+            let (literal, remaining_input) =
+                remaining_input.split_at_checked(usize::from(control) + 1).ok_or(CORRUPT)?;
             out.extend_from_slice(literal);
-            rest = after;
+            unread = remaining_input;
         } else {
-            let (extra_length, after) =
-                if high == 7 { after.split_first().ok_or(CORRUPT)? } else { (&0, after) };
-            let (low, after) = after.split_first().ok_or(CORRUPT)?;
-            let distance = (usize::from(control & 0x1f) << 8 | usize::from(*low)) + 1;
-            copy_back_reference(&mut out, distance, high + usize::from(*extra_length) + 2)?;
-            rest = after;
+            let (extra_length, remaining_input) = if length_bits == 7 {
+                remaining_input.split_first().ok_or(CORRUPT)?
+            } else {
+                (&0, remaining_input)
+            };
+            let (offset_low_byte, remaining_input) = remaining_input.split_first().ok_or(CORRUPT)?;
+            let distance = (usize::from(control & 0x1f) << 8 | usize::from(*offset_low_byte)) + 1;
+            copy_back_reference(&mut out, distance, length_bits + usize::from(*extra_length) + 2)?;
+            unread = remaining_input;
         }
         if out.len() as u64 > length {
             return Err(CORRUPT);
@@ -43,9 +47,9 @@ pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
 fn copy_back_reference(out: &mut Vec<u8>, distance: usize, mut count: usize) -> Result<(), Error> {
     let start = out.len().checked_sub(distance).ok_or(CORRUPT)?;
     while count > 0 {
-        let part = count.min(out.len() - start);
-        out.extend_from_within(start..start + part);
-        count -= part;
+        let chunk_len = count.min(out.len() - start);
+        out.extend_from_within(start..start + chunk_len);
+        count -= chunk_len;
     }
     Ok(())
 }

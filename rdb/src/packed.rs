@@ -32,12 +32,12 @@ impl PackedElement<'_> {
 
     /// The element as a sorted set score.
     pub(crate) fn score(self) -> Result<f64, Error> {
-        score(&self.into_bytes())
+        parse_score(&self.into_bytes())
     }
 }
 
 /// Parses a score. NaN is rejected.
-pub(crate) fn score(text: &[u8]) -> Result<f64, Error> {
+pub(crate) fn parse_score(text: &[u8]) -> Result<f64, Error> {
     let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
     number.filter(|number| !number.is_nan()).ok_or(Error::Malformed("a sorted set score is not a number"))
 }
@@ -57,30 +57,30 @@ pub(crate) enum Encoding {
 #[derive(Clone, Debug)]
 pub(crate) struct PackedReader<'a> {
     encoding: Encoding,
-    rest: Bytes<'a>,
+    unread: Bytes<'a>,
     /// Whether the next element is a zipmap value rather than a key.
-    is_value: bool,
+    is_zipmap_value_next: bool,
 }
 
 impl<'a> PackedReader<'a> {
     pub(crate) fn new(encoding: Encoding, bytes: &'a [u8]) -> Result<PackedReader<'a>, Error> {
-        let (mut rest, mut encoding) = (Bytes(bytes), encoding);
+        let (mut unread, mut encoding) = (Bytes(bytes), encoding);
         match &mut encoding {
             // Skip the total size and the element count.
-            Encoding::Listpack => drop(rest.take(6)?),
+            Encoding::Listpack => drop(unread.take(6)?),
             // Skip the total size, the tail offset and the element count.
-            Encoding::Ziplist => drop(rest.take(10)?),
+            Encoding::Ziplist => drop(unread.take(10)?),
             // Skip the element count.
-            Encoding::Zipmap => drop(rest.take(1)?),
+            Encoding::Zipmap => drop(unread.take(1)?),
             Encoding::Intset(width) => {
-                *width = rest.little_endian(4)?;
-                let count = rest.little_endian(4)?;
-                if !matches!(width, 2 | 4 | 8) || count.checked_mul(*width) != Some(rest.0.len()) {
+                *width = unread.little_endian_length(4)?;
+                let count = unread.little_endian_length(4)?;
+                if !matches!(width, 2 | 4 | 8) || count.checked_mul(*width) != Some(unread.0.len()) {
                     return Err(CORRUPT);
                 }
             }
         }
-        Ok(PackedReader { encoding, rest, is_value: false })
+        Ok(PackedReader { encoding, unread, is_zipmap_value_next: false })
     }
 
     /// The next element, or an error if there is none.
@@ -94,20 +94,21 @@ impl<'a> Iterator for PackedReader<'a> {
 
     fn next(&mut self) -> Option<Result<PackedElement<'a>, Error>> {
         let is_end = match self.encoding {
-            Encoding::Intset(_) => self.rest.0.is_empty(),
-            _ => self.rest.0 == b"\xff",
+            Encoding::Intset(_) => self.unread.0.is_empty(),
+            _ => self.unread.0 == b"\xff",
         };
         (!is_end).then(|| match self.encoding {
-            Encoding::Listpack => self.rest.listpack(),
-            Encoding::Ziplist => self.rest.ziplist(),
-            Encoding::Intset(width) => self.rest.integer(width),
+            Encoding::Listpack => self.unread.listpack_entry(),
+            Encoding::Ziplist => self.unread.ziplist_entry(),
+            Encoding::Intset(width) => self.unread.integer(width),
             Encoding::Zipmap => {
-                let length = self.rest.zipmap_length()?;
+                let length = self.unread.zipmap_length()?;
                 // A zipmap value is followed by unused bytes, whose number is stored before the value.
-                let unused_bytes = if self.is_value { self.rest.little_endian(1)? } else { 0 };
-                self.is_value = !self.is_value;
-                let element = self.rest.take(length)?;
-                self.rest.take(unused_bytes)?;
+                let unused_bytes =
+                    if self.is_zipmap_value_next { self.unread.little_endian_length(1)? } else { 0 };
+                self.is_zipmap_value_next = !self.is_zipmap_value_next;
+                let element = self.unread.take(length)?;
+                self.unread.take(unused_bytes)?;
                 Ok(PackedElement::Bytes(element))
             }
         })
@@ -120,8 +121,8 @@ struct Bytes<'a>(&'a [u8]);
 
 impl<'a> Bytes<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], Error> {
-        let (taken, rest) = self.0.split_at_checked(count).ok_or(CORRUPT)?;
-        self.0 = rest;
+        let (taken, unread) = self.0.split_at_checked(count).ok_or(CORRUPT)?;
+        self.0 = unread;
         Ok(taken)
     }
 
@@ -130,21 +131,21 @@ impl<'a> Bytes<'a> {
     }
 
     /// Reads a little-endian length of `width` bytes.
-    fn little_endian(&mut self, width: usize) -> Result<usize, Error> {
+    fn little_endian_length(&mut self, width: usize) -> Result<usize, Error> {
         Ok(self.take(width)?.iter().rev().fold(0, |length, byte| length << 8 | usize::from(*byte)))
     }
 
     /// Reads the `width` low bytes of a big-endian length. The caller has already read the most significant
     /// bits of the length, and passes them as `high_bits`.
-    fn big_endian(&mut self, high: u8, width: usize) -> Result<usize, Error> {
-        Ok(self.take(width)?.iter().fold(high.into(), |length, byte| length << 8 | usize::from(*byte)))
+    fn big_endian_length(&mut self, high_bits: u8, width: usize) -> Result<usize, Error> {
+        Ok(self.take(width)?.iter().fold(high_bits.into(), |length, byte| length << 8 | usize::from(*byte)))
     }
 
     /// Reads a signed little-endian integer of `width` bytes.
     fn integer(&mut self, width: usize) -> Result<PackedElement<'a>, Error> {
         let mut bytes = [0; 8];
         let taken = self.take(width)?;
-        bytes.iter_mut().rev().zip(taken.iter().rev()).for_each(|(to, byte)| *to = *byte);
+        bytes.iter_mut().rev().zip(taken.iter().rev()).for_each(|(destination, byte)| *destination = *byte);
         Ok(PackedElement::Integer(i64::from_le_bytes(bytes) >> (64 - 8 * width.clamp(1, 8))))
     }
 
@@ -154,48 +155,48 @@ impl<'a> Bytes<'a> {
 
     /// Reads a listpack entry: the element, followed by the element's encoded length, which Redis uses to
     /// traverse the listpack backward.
-    fn listpack(&mut self) -> Result<PackedElement<'a>, Error> {
-        let before = self.0.len();
-        let first = self.byte()?;
-        let element = match first {
-            0..=0x7f => PackedElement::Integer(first.into()),
-            0x80..=0xbf => self.string(usize::from(first & 0x3f))?,
+    fn listpack_entry(&mut self) -> Result<PackedElement<'a>, Error> {
+        let unread_bytes_before = self.0.len();
+        let first_byte = self.byte()?;
+        let element = match first_byte {
+            0..=0x7f => PackedElement::Integer(first_byte.into()),
+            0x80..=0xbf => self.string(usize::from(first_byte & 0x3f))?,
             0xc0..=0xdf => {
-                let number = i64::from(first & 0x1f) << 8 | i64::from(self.byte()?);
+                let number = i64::from(first_byte & 0x1f) << 8 | i64::from(self.byte()?);
                 PackedElement::Integer(if number < 1 << 12 { number } else { number - (1 << 13) })
             }
             0xe0..=0xef => {
-                let length = self.big_endian(first & 0x0f, 1)?;
+                let length = self.big_endian_length(first_byte & 0x0f, 1)?;
                 self.string(length)?
             }
             0xf0 => {
-                let length = self.little_endian(4)?;
+                let length = self.little_endian_length(4)?;
                 self.string(length)?
             }
-            0xf1..=0xf3 => self.integer(usize::from(first - 0xef))?,
+            0xf1..=0xf3 => self.integer(usize::from(first_byte - 0xef))?,
             0xf4 => self.integer(8)?,
             0xf5..=0xff => return Err(CORRUPT),
         };
-        self.take(back_length_bytes(before - self.0.len()))?;
+        self.take(length_suffix_bytes(unread_bytes_before - self.0.len()))?;
         Ok(element)
     }
 
     /// Reads a ziplist entry: the length of the previous entry, followed by the element.
-    fn ziplist(&mut self) -> Result<PackedElement<'a>, Error> {
+    fn ziplist_entry(&mut self) -> Result<PackedElement<'a>, Error> {
         if self.byte()? == 0xfe {
             self.take(4)?;
         }
-        let first = self.byte()?;
-        let length = match first {
-            0..=0x3f => usize::from(first),
-            0x40..=0x7f => self.big_endian(first & 0x3f, 1)?,
-            0x80 => self.big_endian(0, 4)?,
+        let first_byte = self.byte()?;
+        let length = match first_byte {
+            0..=0x3f => usize::from(first_byte),
+            0x40..=0x7f => self.big_endian_length(first_byte & 0x3f, 1)?,
+            0x80 => self.big_endian_length(0, 4)?,
             0xc0 => return self.integer(2),
             0xd0 => return self.integer(4),
             0xe0 => return self.integer(8),
             0xf0 => return self.integer(3),
             0xfe => return self.integer(1),
-            0xf1..=0xfd => return Ok(PackedElement::Integer(i64::from(first & 0x0f) - 1)),
+            0xf1..=0xfd => return Ok(PackedElement::Integer(i64::from(first_byte & 0x0f) - 1)),
             _ => return Err(CORRUPT),
         };
         self.string(length)
@@ -203,7 +204,7 @@ impl<'a> Bytes<'a> {
 
     fn zipmap_length(&mut self) -> Result<usize, Error> {
         match self.byte()? {
-            0xfe => self.little_endian(4),
+            0xfe => self.little_endian_length(4),
             0xff => Err(CORRUPT),
             length => Ok(length.into()),
         }
@@ -212,7 +213,7 @@ impl<'a> Bytes<'a> {
 
 /// The size of the length field that follows a listpack entry of `length` bytes (Redis calls this field
 /// `backlen`). The thresholds are the same as in Redis.
-fn back_length_bytes(length: usize) -> usize {
+fn length_suffix_bytes(length: usize) -> usize {
     match length {
         0..=127 => 1,
         128..=16_382 => 2,
@@ -252,15 +253,15 @@ impl ListpackBuilder {
 
     /// Appends an entry. `header` holds the bytes that select the entry's encoding, and `content` holds the
     /// data that follows them.
-    fn put(&mut self, head: &[u8], content: &[u8]) {
-        self.elements.extend_from_slice(head);
+    fn put(&mut self, header: &[u8], content: &[u8]) {
+        self.elements.extend_from_slice(header);
         self.elements.extend_from_slice(content);
-        let length = head.len() + content.len();
+        let length = header.len() + content.len();
         // Append the entry's length, which Redis uses to traverse the listpack backward. Each byte holds
         // seven bits of the length, starting with the most significant bits. The high bit is set in all bytes
         // but the first.
-        for byte_index in (0..back_length_bytes(length)).rev() {
-            let is_first = byte_index + 1 == back_length_bytes(length);
+        for byte_index in (0..length_suffix_bytes(length)).rev() {
+            let is_first = byte_index + 1 == length_suffix_bytes(length);
             let bits = u8::try_from(length >> (7 * byte_index) & 0x7f).unwrap_or_default();
             self.elements.push(if is_first { bits } else { bits | 0x80 });
         }
@@ -268,11 +269,11 @@ impl ListpackBuilder {
     }
 
     pub(crate) fn finish(self) -> Vec<u8> {
-        let bytes = u32::try_from(self.elements.len() + 7).unwrap_or(u32::MAX);
+        let total_bytes = u32::try_from(self.elements.len() + 7).unwrap_or(u32::MAX);
         // A count that does not fit is stored as `u16::MAX`, which tells a reader to count the elements by
         // traversing the listpack.
         let count = u16::try_from(self.count).unwrap_or(u16::MAX);
-        [&bytes.to_le_bytes(), &count.to_le_bytes()[..], &self.elements, b"\xff"].concat()
+        [&total_bytes.to_le_bytes(), &count.to_le_bytes()[..], &self.elements, b"\xff"].concat()
     }
 }
 
@@ -292,8 +293,8 @@ mod tests {
         assert_eq!(unpack_all(Encoding::Zipmap, zipmap).unwrap(), [&b"foo"[..], b"bar", b"hello", b"world"]);
         let ziplist = b"\0\0\0\0\0\0\0\0\0\0\x00\x02ab\x04\xf3\x02\xfe\xff\x03\xc0\x00\x01\xfe\0\0\0\0\xf0\xff\xff\xff\xff";
         assert_eq!(unpack_all(Encoding::Ziplist, ziplist).unwrap(), [&b"ab"[..], b"2", b"-1", b"256", b"-1"]);
-        let integers = b"\x02\0\0\0\x02\0\0\0\xfe\xff\x05\x00";
-        assert_eq!(unpack_all(Encoding::Intset(0), integers).unwrap(), [&b"-2"[..], b"5"]);
+        let intset = b"\x02\0\0\0\x02\0\0\0\xfe\xff\x05\x00";
+        assert_eq!(unpack_all(Encoding::Intset(0), intset).unwrap(), [&b"-2"[..], b"5"]);
         assert!(unpack_all(Encoding::Intset(0), b"\x03\0\0\0\x01\0\0\0\0\0\0").is_err());
     }
 

@@ -24,19 +24,19 @@ pub fn dump(value: &Value) -> Vec<u8> {
 /// # Errors
 /// [`Error::Checksum`] if `payload` is not a complete, intact `DUMP` payload.
 pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
-    let (content, version) = split(payload)?;
-    let (code, mut content) = content.split_first().ok_or(Error::Truncated)?;
+    let (content, version) = verify_and_split(payload)?;
+    let (type_code, mut content) = content.split_first().ok_or(Error::Truncated)?;
     let dialect = if version >= VALKEY_VERSION_MIN { Dialect::Valkey } else { Dialect::Redis };
-    let value = value::read(&mut Source::new(&mut content, bytes_max), *code, dialect)??;
+    let value = value::read(&mut Source::new(&mut content, bytes_max), *type_code, dialect)??;
     if content.is_empty() { Ok(value) } else { Err(Error::Malformed("trailing bytes after the value")) }
 }
 
 /// Verifies a payload's checksum, and splits the payload. Returns the payload's content (the type code
 /// followed by the value) and its RDB version.
-pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], u16), Error> {
-    let (checksummed, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
-    let (content, version) = checksummed.split_last_chunk().ok_or(Error::Checksum)?;
-    if CHECKSUM.checksum(checksummed) != u64::from_le_bytes(*checksum) {
+pub(crate) fn verify_and_split(payload: &[u8]) -> Result<(&[u8], u16), Error> {
+    let (checksummed_bytes, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
+    let (content, version) = checksummed_bytes.split_last_chunk().ok_or(Error::Checksum)?;
+    if CHECKSUM.checksum(checksummed_bytes) != u64::from_le_bytes(*checksum) {
         return Err(Error::Checksum);
     }
     Ok((content, u16::from_le_bytes(*version)))

@@ -63,9 +63,11 @@ impl<R: Read> Source<R> {
     /// Counts an element of size `bytes`, plus [`ELEMENT_OVERHEAD_BYTES`], against the current value's memory
     /// limit.
     pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Error> {
-        let left =
-            self.remaining_bytes.checked_sub(bytes).and_then(|left| left.checked_sub(ELEMENT_OVERHEAD_BYTES));
-        self.remaining_bytes = left.ok_or(Error::TooLarge { bytes_max: self.value_bytes_max })?;
+        let remaining_bytes = self
+            .remaining_bytes
+            .checked_sub(bytes)
+            .and_then(|remaining_bytes| remaining_bytes.checked_sub(ELEMENT_OVERHEAD_BYTES));
+        self.remaining_bytes = remaining_bytes.ok_or(Error::TooLarge { bytes_max: self.value_bytes_max })?;
         Ok(())
     }
 
@@ -105,15 +107,15 @@ impl<R: Read> Source<R> {
     }
 
     fn length_or_encoding(&mut self) -> Result<Length, Error> {
-        let first = self.byte()?;
-        let low = u64::from(first & 0x3f);
-        Ok(match first >> 6 {
-            0 => Length::Plain(low),
-            1 => Length::Plain(low << 8 | u64::from(self.byte()?)),
-            2 if first == 0x80 => Length::Plain(u32::from_be_bytes(self.array()?).into()),
-            2 if first == 0x81 => Length::Plain(u64::from_be_bytes(self.array()?)),
+        let first_byte = self.byte()?;
+        let low_bits = u64::from(first_byte & 0x3f);
+        Ok(match first_byte >> 6 {
+            0 => Length::Plain(low_bits),
+            1 => Length::Plain(low_bits << 8 | u64::from(self.byte()?)),
+            2 if first_byte == 0x80 => Length::Plain(u32::from_be_bytes(self.array()?).into()),
+            2 if first_byte == 0x81 => Length::Plain(u64::from_be_bytes(self.array()?)),
             2 => return Err(Error::Malformed("invalid length encoding")),
-            _ => Length::Special(first & 0x3f),
+            _ => Length::Special(first_byte & 0x3f),
         })
     }
 

@@ -27,7 +27,7 @@ const NODE_BYTES_MAX: usize = 4096;
 
 /// The version of the stream encoding. Each version extends the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Version {
+pub(crate) enum EncodingVersion {
     One,
     /// Adds the number of entries that were ever appended to the stream, and the number of entries that each
     /// consumer group has read.
@@ -94,7 +94,7 @@ pub struct PendingEntry {
     pub delivery_count: u64,
 }
 
-fn id(ms: u64, sequence: u64) -> u128 {
+fn make_id(ms: u64, sequence: u64) -> u128 {
     u128::from(ms) << 64 | u128::from(sequence)
 }
 
@@ -106,30 +106,30 @@ fn split_id(id: u128) -> (u64, u64) {
 
 fn read_id<R: Read>(source: &mut Source<R>) -> Result<u128, Error> {
     let ms = source.length()?;
-    Ok(id(ms, source.length()?))
+    Ok(make_id(ms, source.length()?))
 }
 
-pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<StreamValue, Error> {
+pub(crate) fn read<R: Read>(source: &mut Source<R>, version: EncodingVersion) -> Result<StreamValue, Error> {
     let mut stream = StreamValue::default();
     for _ in 0..source.length()? {
-        let master = <[u8; 16]>::try_from(source.string()?);
-        let master = master.map_err(|_| Error::Malformed("invalid stream entry ID"))?;
+        let master_id = <[u8; 16]>::try_from(source.string()?);
+        let master_id = master_id.map_err(|_| Error::Malformed("invalid stream entry ID"))?;
         let listpack = source.string()?;
-        read_entries(source, u128::from_be_bytes(master), &listpack, &mut stream.entries)?;
+        read_entries(source, u128::from_be_bytes(master_id), &listpack, &mut stream.entries)?;
     }
     let _length = source.length()?;
     stream.last_id = read_id(source)?;
     stream.entries_added = stream.entries.len() as u64;
-    if version >= Version::Two {
-        let _first = read_id(source)?;
+    if version >= EncodingVersion::Two {
+        let _first_id = read_id(source)?;
         stream.max_deleted_id = read_id(source)?;
         stream.entries_added = source.length()?;
     }
     stream.groups = source.sequence(|source| read_group(source, version))?;
-    if version >= Version::Four {
+    if version >= EncodingVersion::Four {
         skip_idempotency_ids(source)?;
     }
-    if version == Version::One {
+    if version == EncodingVersion::One {
         let entries_read: Vec<Option<u64>> =
             stream.groups.iter().map(|group| stream.entry_count_up_to(group.last_id)).collect();
         stream
@@ -158,7 +158,7 @@ impl StreamValue {
 
 /// Skips the idempotency IDs with which Redis 8.6 deduplicates recently added entries.
 fn skip_idempotency_ids<R: Read>(source: &mut Source<R>) -> Result<(), Error> {
-    let (_seconds, _count_max) = (source.length()?, source.length()?);
+    let (_retention_seconds, _count_max) = (source.length()?, source.length()?);
     source.sequence(|source| {
         source.string()?;
         source.sequence(|source| {
@@ -166,23 +166,23 @@ fn skip_idempotency_ids<R: Read>(source: &mut Source<R>) -> Result<(), Error> {
             read_id(source)
         })
     })?;
-    let (_added, _repeated) = (source.length()?, source.length()?);
+    let (_added_count, _duplicate_count) = (source.length()?, source.length()?);
     Ok(())
 }
 
 fn read_entries<R: Read>(
     source: &mut Source<R>,
-    master: u128,
+    master_id: u128,
     listpack: &[u8],
     entries: &mut Vec<StreamEntry>,
 ) -> Result<(), Error> {
     let mut reader = PackedReader::new(Encoding::Listpack, listpack)?;
-    let (_entries, _deleted) = (reader.expect_next()?, reader.expect_next()?);
-    let count = reader.expect_next()?.integer()?;
-    let fields = (0..count).map(|_| source.charge(0).and_then(|()| reader.expect_next()));
-    let fields = fields.collect::<Result<Vec<PackedElement<'_>>, Error>>()?;
-    let _end = reader.expect_next()?;
-    let (master_ms, master_sequence) = split_id(master);
+    let (_entry_count, _deleted_count) = (reader.expect_next()?, reader.expect_next()?);
+    let field_count = reader.expect_next()?.integer()?;
+    let master_fields = (0..field_count).map(|_| source.charge(0).and_then(|()| reader.expect_next()));
+    let master_fields = master_fields.collect::<Result<Vec<PackedElement<'_>>, Error>>()?;
+    let _terminator = reader.expect_next()?;
+    let (master_ms, master_sequence) = split_id(master_id);
     while let Some(flags) = reader.next() {
         let flags = flags?.integer()?;
         let ms = master_ms.wrapping_add_signed(reader.expect_next()?.integer()?);
@@ -191,7 +191,7 @@ fn read_entries<R: Read>(
         source.charge(0)?;
         let mut fields_and_values = Vec::new();
         if flags & SAME_FIELDS != 0 {
-            for field in &fields {
+            for field in &master_fields {
                 fields_and_values.push(source.copy_element(*field)?);
                 fields_and_values.push(source.copy_element(reader.expect_next()?)?);
             }
@@ -201,17 +201,17 @@ fn read_entries<R: Read>(
                 fields_and_values.push(source.copy_element(reader.expect_next()?)?);
             }
         }
-        let _elements = reader.expect_next()?;
+        let _element_count = reader.expect_next()?;
         if flags & DELETED == 0 {
-            entries.push(StreamEntry { id: id(ms, sequence), fields_and_values });
+            entries.push(StreamEntry { id: make_id(ms, sequence), fields_and_values });
         }
     }
     Ok(())
 }
 
-fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<ConsumerGroup, Error> {
+fn read_group<R: Read>(source: &mut Source<R>, version: EncodingVersion) -> Result<ConsumerGroup, Error> {
     let (name, last_id) = (source.string()?, read_id(source)?);
-    let entries_read = if version >= Version::Two { source.length()? } else { u64::MAX };
+    let entries_read = if version >= EncodingVersion::Two { source.length()? } else { u64::MAX };
     let mut pending = source.sequence(|source| {
         let (id, delivered_ms) = (u128::from_be_bytes(source.array()?), u64::from_le_bytes(source.array()?));
         source.charge(0)?;
@@ -221,26 +221,27 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Consu
     let mut consumers = Vec::new();
     for consumer in 0..source.length()? {
         let (name, seen_ms) = (source.string()?, u64::from_le_bytes(source.array()?));
-        let active_ms = if version >= Version::Three { i64::from_le_bytes(source.array()?) } else { -1 };
+        let active_ms =
+            if version >= EncodingVersion::Three { i64::from_le_bytes(source.array()?) } else { -1 };
         consumers.push(StreamConsumer { name, seen_ms, active_ms: u64::try_from(active_ms).ok() });
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
-            let found = pending.binary_search_by_key(&id, |pending| pending.id).ok();
-            let found = found.and_then(|at| pending.get_mut(at));
-            let found =
-                found.ok_or(Error::Malformed("a consumer's pending entry is missing from its group"))?;
-            found.consumer = usize::try_from(consumer).unwrap_or(usize::MAX);
+            let pending_entry = pending.binary_search_by_key(&id, |pending| pending.id).ok();
+            let pending_entry = pending_entry.and_then(|index| pending.get_mut(index));
+            let pending_entry = pending_entry
+                .ok_or(Error::Malformed("a consumer's pending entry is missing from its group"))?;
+            pending_entry.consumer = usize::try_from(consumer).unwrap_or(usize::MAX);
         }
     }
-    if version >= Version::Five {
+    if version >= EncodingVersion::Five {
         // In Redis 8.8, a pending entry that a consumer has released belongs to no consumer. Gyre requires
         // each pending entry to have a consumer, so such an entry is assigned to the first one. Other
         // consumers can still claim the entry, because Redis gives it a delivery time that is long past.
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
-            let found = pending.binary_search_by_key(&id, |pending| pending.id).ok();
-            if let Some(found) = found.and_then(|at| pending.get_mut(at)) {
-                found.consumer = 0;
+            let pending_entry = pending.binary_search_by_key(&id, |pending| pending.id).ok();
+            if let Some(pending_entry) = pending_entry.and_then(|index| pending.get_mut(index)) {
+                pending_entry.consumer = 0;
             }
             if consumers.is_empty() {
                 consumers.push(StreamConsumer { name: Vec::new(), seen_ms: 0, active_ms: None });
@@ -272,7 +273,7 @@ pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
     for node in nodes {
         let Some(first) = node.first() else { continue };
         encode::put_string(out, &first.id.to_be_bytes());
-        encode::put_string(out, &listpack(first, node));
+        encode::put_string(out, &encode_node(first, node));
     }
     encode::put_length(out, stream.entries.len() as u64);
     put_id(out, stream.last_id);
@@ -285,24 +286,24 @@ pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
 
 /// Splits `entries` into stream nodes, each of which is stored as one listpack.
 fn split_into_nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
-    let (mut nodes, mut rest) = (Vec::new(), entries);
-    while !rest.is_empty() {
+    let (mut nodes, mut remaining_entries) = (Vec::new(), entries);
+    while !remaining_entries.is_empty() {
         let mut bytes = 0;
         let fits_in_node = |entry: &&StreamEntry| {
             let fits = bytes < NODE_BYTES_MAX;
             bytes += entry.fields_and_values.iter().map(Vec::len).sum::<usize>();
             fits
         };
-        let count = rest.iter().take(NODE_ENTRIES_MAX).take_while(fits_in_node).count();
-        let (node, after) = rest.split_at(count);
+        let count = remaining_entries.iter().take(NODE_ENTRIES_MAX).take_while(fits_in_node).count();
+        let (node, later_entries) = remaining_entries.split_at(count);
         nodes.push(node);
-        rest = after;
+        remaining_entries = later_entries;
     }
     nodes
 }
 
 /// Encodes `entries` as the listpack of one stream node. `master` is the first of the entries.
-fn listpack(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
+fn encode_node(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let field_count = |entry: &StreamEntry| entry.fields_and_values.len() / 2;
     let mut builder = ListpackBuilder::default();
@@ -341,12 +342,12 @@ fn write_group(out: &mut Vec<u8>, group: &ConsumerGroup) {
         out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
         encode::put_length(out, pending.delivery_count);
     }
-    let mut by_consumer: Vec<Vec<u128>> = vec![Vec::new(); group.consumers.len()];
+    let mut pending_ids_by_consumer: Vec<Vec<u128>> = vec![Vec::new(); group.consumers.len()];
     for pending in &group.pending {
-        by_consumer.get_mut(pending.consumer).into_iter().for_each(|ids| ids.push(pending.id));
+        pending_ids_by_consumer.get_mut(pending.consumer).into_iter().for_each(|ids| ids.push(pending.id));
     }
     encode::put_length(out, group.consumers.len() as u64);
-    for (consumer, ids) in group.consumers.iter().zip(by_consumer) {
+    for (consumer, ids) in group.consumers.iter().zip(pending_ids_by_consumer) {
         encode::put_string(out, &consumer.name);
         out.extend_from_slice(&consumer.seen_ms.to_le_bytes());
         encode::put_length(out, ids.len() as u64);

@@ -32,12 +32,13 @@ fn pairs<A: ToString, B>(pairs: impl IntoIterator<Item = (A, B)>) -> Vec<(Vec<u8
 
 /// The keys that `make.py` writes, except for the stream. The elements of sets, hashes and sorted sets are in
 /// the order that [`sort_elements`] produces.
-fn expected() -> Vec<(&'static str, Value)> {
+fn expected_values() -> Vec<(&'static str, Value)> {
     let text = |text: &str| Value::String(text.into());
-    let repeated: Vec<u8> = b"abc".repeat(1_000).into_iter().chain(0..=255).collect();
-    let numbers = ["a", "0", "127", "-1", "4095", "-4096", "30000", "-8000000", "2000000000", "5000000000"];
-    let long = [63, 64, 300].map(|length| "x".repeat(length));
-    let list = byte_strings(numbers).into_iter().chain(byte_strings(long)).collect();
+    let compressible_bytes: Vec<u8> = b"abc".repeat(1_000).into_iter().chain(0..=255).collect();
+    let short_elements =
+        ["a", "0", "127", "-1", "4095", "-4096", "30000", "-8000000", "2000000000", "5000000000"];
+    let long_elements = [63, 64, 300].map(|length| "x".repeat(length));
+    let list = byte_strings(short_elements).into_iter().chain(byte_strings(long_elements)).collect();
     let elements = (0..2_000).map(|number| format!("element:{number}")).chain(["y".repeat(20_000)]);
     let members = || (0..20u8).map(|number| (format!("member:{number}"), f64::from(number) / 4.0));
     let fields = (0..20).map(|number| (format!("field:{number}"), number.to_string().into_bytes()));
@@ -47,7 +48,7 @@ fn expected() -> Vec<(&'static str, Value)> {
         ("empty", text("")),
         ("expires", text("text")),
         ("elsewhere", text("text")),
-        ("repeats", Value::String(repeated)),
+        ("repeats", Value::String(compressible_bytes)),
         ("number:7", text("7")),
         ("number:-200", text("-200")),
         ("number:70000", text("70000")),
@@ -64,13 +65,13 @@ fn expected() -> Vec<(&'static str, Value)> {
         ("zset:short", Value::SortedSet(pairs(scores))),
         ("zset:long", Value::SortedSet(pairs(members()))),
     ];
-    expected.iter_mut().for_each(|(_, value)| sort(value));
+    expected.iter_mut().for_each(|(_, value)| sort_elements(value));
     expected
 }
 
 /// Sorts the elements of a set, hash or sorted set by name, so that values can be compared regardless of the
 /// order in which the server wrote the elements.
-fn sort(value: &mut Value) {
+fn sort_elements(value: &mut Value) {
     match value {
         Value::Set(members) => members.sort(),
         Value::SortedSet(members) => members.sort_by(|one, other| one.0.cmp(&other.0)),
@@ -83,10 +84,10 @@ fn sort(value: &mut Value) {
 fn values_of_every_type_are_read_from_redis_and_valkey_files() {
     for (name, file) in FILES {
         let mut entries = entries(file);
-        for (key, expected) in expected() {
+        for (key, expected) in expected_values() {
             let entry = entries.remove(key.as_bytes()).unwrap_or_else(|| panic!("{name}: no key {key}"));
             let mut value = entry.value.unwrap();
-            sort(&mut value);
+            sort_elements(&mut value);
             assert!(value == expected, "{name}: {key} is {value:?}");
             assert_eq!(entry.expiry_ms, (key == "expires").then_some(4_102_444_800_000), "{name}: {key}");
             assert_eq!(entry.db, if key == "elsewhere" { 3 } else { 0 }, "{name}: {key}");
@@ -103,10 +104,10 @@ fn streams_are_read_with_their_consumer_groups() {
             panic!("{name}: no stream")
         };
         let id = |ms: u128, number: u128| ms << 64 | number;
-        let remaining: Vec<u128> = (0..250).filter(|number| *number != 2).collect();
-        let ids = remaining.iter().map(|number| id(1_000 + number / 2, *number));
+        let undeleted_numbers: Vec<u128> = (0..250).filter(|number| *number != 2).collect();
+        let ids = undeleted_numbers.iter().map(|number| id(1_000 + number / 2, *number));
         assert!(stream.entries.iter().map(|entry| entry.id).eq(ids), "{name}");
-        for (entry, number) in stream.entries.iter().zip(remaining) {
+        for (entry, number) in stream.entries.iter().zip(undeleted_numbers) {
             let number = number.to_string();
             let has_two_fields = number.parse::<u8>().unwrap() % 3 == 0;
             let expected =
@@ -116,8 +117,8 @@ fn streams_are_read_with_their_consumer_groups() {
         // Redis 6.2 stores neither the greatest deleted ID nor the number of entries ever added.
         let is_redis_6 = *name == "redis-6.2";
         assert_eq!(stream.last_id, id(1_124, 249), "{name}");
-        let (deleted, added) = if is_redis_6 { (0, 249) } else { (id(1_001, 2), 250) };
-        assert_eq!((stream.max_deleted_id, stream.entries_added), (deleted, added), "{name}");
+        let (max_deleted_id, entries_added) = if is_redis_6 { (0, 249) } else { (id(1_001, 2), 250) };
+        assert_eq!((stream.max_deleted_id, stream.entries_added), (max_deleted_id, entries_added), "{name}");
         let [group] = &stream.groups[..] else { panic!("{name}: {:?}", stream.groups) };
         assert_eq!((&group.name[..], group.last_id), (&b"group"[..], id(1_002, 5)), "{name}");
         let consumers: Vec<&[u8]> = group.consumers.iter().map(|consumer| &consumer.name[..]).collect();
@@ -152,19 +153,19 @@ fn files_round_trip_through_the_writer() {
             RdbReader::open(*file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap).collect();
         for item in &items {
             match item {
-                FileItem::Library(source) => writer.library(source).unwrap(),
+                FileItem::Library(source) => writer.add_library(source).unwrap(),
                 FileItem::Entry(entry) => {
                     let payload = dump(entry.value.as_ref().unwrap());
-                    writer.entry(entry.db, &entry.key, entry.expiry_ms, &payload).unwrap();
+                    writer.add_entry(entry.db, &entry.key, entry.expiry_ms, &payload).unwrap();
                 }
             }
         }
-        let written = writer.finish().unwrap();
-        let reread = RdbReader::open(&written[..], VALUE_BYTES_MAX)
+        let written_file = writer.finish().unwrap();
+        let reread_items = RdbReader::open(&written_file[..], VALUE_BYTES_MAX)
             .unwrap()
             .map(Result::unwrap)
             .map(without_active_times);
-        assert!(reread.eq(items.into_iter().map(without_active_times)), "{name}");
+        assert!(reread_items.eq(items.into_iter().map(without_active_times)), "{name}");
     }
 }
 
@@ -196,10 +197,10 @@ fn corrupt_files_are_rejected() {
     for end in (0..file.len()).step_by(61) {
         assert!(matches!(error_of(&file[..end]), Some(Error::Truncated)), "{end}");
     }
-    let mut flipped = file.to_vec();
+    let mut corrupted_file = file.to_vec();
     let position = file.windows(4).position(|item| item == b"text").unwrap();
-    flipped[position] ^= 1;
-    assert!(matches!(error_of(&flipped), Some(Error::Checksum)));
+    corrupted_file[position] ^= 1;
+    assert!(matches!(error_of(&corrupted_file), Some(Error::Checksum)));
     assert!(matches!(error_of(b"SQLite format 3"), Some(Error::NotRdb)));
 }
 
@@ -209,9 +210,10 @@ fn unsupported_values_are_reported_and_skipped() {
     // version 3.
     let letters = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let position = |letter: &u8| letters.iter().position(|candidate| candidate == letter).unwrap() as u64;
-    let id = b"ReJSON-RL".iter().fold(0, |id, letter| id << 6 | position(letter)) << 10 | 3;
+    let module_id =
+        b"ReJSON-RL".iter().fold(0, |module_id, letter| module_id << 6 | position(letter)) << 10 | 3;
     let mut file = b"REDIS0012\x07\x01a\x81".to_vec();
-    file.extend_from_slice(&id.to_be_bytes());
+    file.extend_from_slice(&module_id.to_be_bytes());
     file.extend_from_slice(b"\x05\x03{}!\x02\x05\x04\0\0\0\0\0\0\0\0\x00");
     // Append a hash with a field that expires, and a hash without such a field.
     file.extend_from_slice(
@@ -232,10 +234,10 @@ fn unsupported_values_are_reported_and_skipped() {
 fn no_value_takes_more_memory_than_allowed() {
     // The inputs are a compressed string and a plain string that each announce a length of 200 MiB, and a
     // list of 65,536 empty elements.
-    let mut many = vec![1, 0x80, 0, 1, 0, 0];
-    many.extend([0; 1 << 16]);
+    let mut long_list = vec![1, 0x80, 0, 1, 0, 0];
+    long_list.extend([0; 1 << 16]);
     for content in
-        [&b"\x00\xc3\x05\x80\x0c\x80\x00\x00\x00a\xff\xff\x00"[..], b"\x00\x80\x0c\x80\x00\x00", &many]
+        [&b"\x00\xc3\x05\x80\x0c\x80\x00\x00\x00a\xff\xff\x00"[..], b"\x00\x80\x0c\x80\x00\x00", &long_list]
     {
         let payload = with_footer(content);
         assert!(
@@ -282,7 +284,7 @@ fn stream() -> impl Strategy<Value = StreamValue> {
     let pending = prop::collection::btree_map(any::<u128>(), (0usize..2, any::<u64>(), any::<u64>()), 0..9);
     let group = (string(), any::<u128>(), 0u64..9, pending);
     (entries, any::<u128>(), any::<u64>(), prop::collection::vec(group, 0..3)).prop_map(
-        |(entries, last_id, added, groups)| {
+        |(entries, last_id, entries_added, groups)| {
             let flatten = |fields: Vec<(Vec<u8>, Vec<u8>)>| {
                 fields.into_iter().flat_map(|(field, value)| [field, value]).collect()
             };
@@ -313,7 +315,7 @@ fn stream() -> impl Strategy<Value = StreamValue> {
                 entries,
                 last_id,
                 max_deleted_id: last_id / 2,
-                entries_added: added,
+                entries_added,
                 groups: groups.collect(),
             }
         },

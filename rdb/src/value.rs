@@ -2,9 +2,9 @@
 
 use std::io::Read;
 
-use crate::packed::{Encoding, PackedElement, PackedReader, score};
+use crate::packed::{Encoding, PackedElement, PackedReader, parse_score};
 use crate::source::Source;
-use crate::stream::{self, Version};
+use crate::stream::{self, EncodingVersion};
 use crate::{Error, Unsupported, Value};
 
 const CORRUPT: Error = Error::Malformed("invalid quicklist node");
@@ -21,34 +21,36 @@ pub(crate) enum Dialect {
 /// That value has been skipped, so the caller can continue reading.
 pub(crate) fn read<R: Read>(
     source: &mut Source<R>,
-    code: u8,
+    type_code: u8,
     dialect: Dialect,
 ) -> Result<Result<Value, Unsupported>, Error> {
     source.begin_value();
-    Ok(Ok(match code {
+    Ok(Ok(match type_code {
         0 => Value::String(source.string()?),
         1 => Value::List(source.sequence(Source::string)?),
         2 => Value::Set(source.sequence(Source::string)?),
-        3 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, text_score(source)?)))?),
+        3 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, read_text_score(source)?)))?),
         4 => Value::Hash(source.sequence(|source| Ok((source.string()?, source.string()?)))?),
-        5 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, binary_score(source)?)))?),
+        5 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, read_binary_score(source)?)))?),
         7 => {
             return skip_module(source)
                 .map(|module| Err(Unsupported(format!("a value of the module {module}"))));
         }
-        9 => hash(source, Encoding::Zipmap)?,
-        10 => Value::List(elements(source, Encoding::Ziplist)?),
-        11 => Value::Set(elements(source, Encoding::Intset(0))?),
-        12 => sorted_set(source, Encoding::Ziplist)?,
-        13 => hash(source, Encoding::Ziplist)?,
-        14 => Value::List(flatten(source.sequence(|source| elements(source, Encoding::Ziplist))?)),
-        15 => Value::Stream(stream::read(source, Version::One)?),
-        16 => hash(source, Encoding::Listpack)?,
-        17 => sorted_set(source, Encoding::Listpack)?,
-        18 => Value::List(flatten(source.sequence(quicklist_node)?)),
-        19 => Value::Stream(stream::read(source, Version::Two)?),
-        20 => Value::Set(elements(source, Encoding::Listpack)?),
-        21 => Value::Stream(stream::read(source, Version::Three)?),
+        9 => read_packed_hash(source, Encoding::Zipmap)?,
+        10 => Value::List(read_packed_elements(source, Encoding::Ziplist)?),
+        11 => Value::Set(read_packed_elements(source, Encoding::Intset(0))?),
+        12 => read_packed_sorted_set(source, Encoding::Ziplist)?,
+        13 => read_packed_hash(source, Encoding::Ziplist)?,
+        14 => {
+            Value::List(flatten(source.sequence(|source| read_packed_elements(source, Encoding::Ziplist))?))
+        }
+        15 => Value::Stream(stream::read(source, EncodingVersion::One)?),
+        16 => read_packed_hash(source, Encoding::Listpack)?,
+        17 => read_packed_sorted_set(source, Encoding::Listpack)?,
+        18 => Value::List(flatten(source.sequence(read_quicklist_node)?)),
+        19 => Value::Stream(stream::read(source, EncodingVersion::Two)?),
+        20 => Value::Set(read_packed_elements(source, Encoding::Listpack)?),
+        21 => Value::Stream(stream::read(source, EncodingVersion::Three)?),
         22 if dialect == Dialect::Valkey => {
             let fields = source.sequence(|source| {
                 let (field, value) = (source.string()?, source.string()?);
@@ -57,44 +59,44 @@ pub(crate) fn read<R: Read>(
             return Ok(reject_field_expiry(fields));
         }
         24 | 25 if dialect == Dialect::Redis => {
-            return expiring_fields(source, code).map(reject_field_expiry);
+            return read_expiring_fields(source, type_code).map(reject_field_expiry);
         }
-        26 if dialect == Dialect::Redis => Value::Stream(stream::read(source, Version::Four)?),
-        27 if dialect == Dialect::Redis => Value::Stream(stream::read(source, Version::Five)?),
-        _ => return Err(Error::UnknownType(code)),
+        26 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Four)?),
+        27 if dialect == Dialect::Redis => Value::Stream(stream::read(source, EncodingVersion::Five)?),
+        _ => return Err(Error::UnknownType(type_code)),
     }))
 }
 
 /// Reads a score that is stored as length-prefixed text. Three special lengths denote NaN (which is rejected)
 /// and the two infinities.
-fn text_score<R: Read>(source: &mut Source<R>) -> Result<f64, Error> {
+fn read_text_score<R: Read>(source: &mut Source<R>) -> Result<f64, Error> {
     match source.byte()? {
-        253 => score(b"nan"),
+        253 => parse_score(b"nan"),
         254 => Ok(f64::INFINITY),
         255 => Ok(f64::NEG_INFINITY),
         length => {
             let text: Result<Vec<u8>, Error> = (0..length).map(|_| source.byte()).collect();
-            score(&text?)
+            parse_score(&text?)
         }
     }
 }
 
-fn binary_score<R: Read>(source: &mut Source<R>) -> Result<f64, Error> {
+fn read_binary_score<R: Read>(source: &mut Source<R>) -> Result<f64, Error> {
     let number = f64::from_le_bytes(source.array()?);
     if number.is_nan() { Err(Error::Malformed("a sorted set score is not a number")) } else { Ok(number) }
 }
 
-fn elements<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Vec<Vec<u8>>, Error> {
+fn read_packed_elements<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Vec<Vec<u8>>, Error> {
     let packed = source.string()?;
     PackedReader::new(encoding, &packed)?.map(|element| source.copy_element(element?)).collect()
 }
 
 /// Reads one node of a quicklist, which is Redis's encoding of a list as a sequence of nodes. A node holds
 /// either a single element as a plain string, or a listpack of elements.
-fn quicklist_node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, Error> {
+fn read_quicklist_node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, Error> {
     match source.length()? {
         1 => Ok(vec![source.string()?]),
-        2 => elements(source, Encoding::Listpack),
+        2 => read_packed_elements(source, Encoding::Listpack),
         _ => Err(CORRUPT),
     }
 }
@@ -106,7 +108,7 @@ fn flatten(nodes: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
 
 /// Reads a collection in the compact encoding `encoding` as a list of pairs, converting the second element of
 /// each pair with `convert`.
-fn pairs<R: Read, T>(
+fn read_packed_pairs<R: Read, T>(
     source: &mut Source<R>,
     encoding: Encoding,
     convert: impl Fn(&mut Source<R>, PackedElement<'_>) -> Result<T, Error>,
@@ -119,24 +121,24 @@ fn pairs<R: Read, T>(
     Ok(pairs)
 }
 
-fn hash<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Value, Error> {
-    pairs(source, encoding, Source::copy_element).map(Value::Hash)
+fn read_packed_hash<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Value, Error> {
+    read_packed_pairs(source, encoding, Source::copy_element).map(Value::Hash)
 }
 
-fn sorted_set<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Value, Error> {
-    pairs(source, encoding, |_, packed| packed.score()).map(Value::SortedSet)
+fn read_packed_sorted_set<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Value, Error> {
+    read_packed_pairs(source, encoding, |_, packed| packed.score()).map(Value::SortedSet)
 }
 
 /// A hash field, its value, and whether the field has an expiry time.
 type ExpiringField = (Vec<u8>, Vec<u8>, bool);
 
 /// Reads a Redis 7.4 hash, which may have per-field expiry.
-fn expiring_fields<R: Read>(source: &mut Source<R>, code: u8) -> Result<Vec<ExpiringField>, Error> {
+fn read_expiring_fields<R: Read>(source: &mut Source<R>, type_code: u8) -> Result<Vec<ExpiringField>, Error> {
     let _earliest_expiry: [u8; 8] = source.array()?;
-    if code == 24 {
+    if type_code == 24 {
         return source.sequence(|source| {
-            let expires = source.length()? != 0;
-            Ok((source.string()?, source.string()?, expires))
+            let has_expiry = source.length()? != 0;
+            Ok((source.string()?, source.string()?, has_expiry))
         });
     }
     let packed = source.string()?;
@@ -150,7 +152,7 @@ fn expiring_fields<R: Read>(source: &mut Source<R>, code: u8) -> Result<Vec<Expi
 
 /// Converts `fields` to a hash, or returns [`Unsupported`] if any field has an expiry time.
 fn reject_field_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported> {
-    if fields.iter().any(|(.., expires)| *expires) {
+    if fields.iter().any(|(.., has_expiry)| *has_expiry) {
         return Err(Unsupported("a hash with per-field expiry".into()));
     }
     Ok(Value::Hash(fields.into_iter().map(|(field, value, _)| (field, value)).collect()))

@@ -11,17 +11,17 @@ pub(crate) struct Edit {
     pub(crate) find: &'static str,
     /// The new text, in which `$0` stands for the text of `find`.
     pub(crate) replacement: &'static str,
-    pub(crate) matches: usize,
+    pub(crate) expected_matches: usize,
 }
 
 const fn edit(file: &'static str, find: &'static str, replacement: &'static str) -> Edit {
-    Edit { file, find, replacement, matches: 1 }
+    Edit { file, find, replacement, expected_matches: 1 }
 }
 
 impl Edit {
     /// For an edit whose `find` text occurs more than once. All occurrences are replaced.
-    const fn times(self, matches: usize) -> Self {
-        Self { matches, ..self }
+    const fn with_expected_matches(self, expected_matches: usize) -> Self {
+        Self { expected_matches, ..self }
     }
 }
 
@@ -52,7 +52,7 @@ pub(crate) const EDITS: &[Edit] = &[
            if (n > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many results)");"#),
     // Without this check, `pcall` and `xpcall` would push their boolean result beyond the end of their stack
     // frame if the called function has returned many values.
-    edit("lbaselib.c", "lua_pushboolean(L, (status == 0));", r#"luaL_checkstack(L, 1, "too many results"); $0"#).times(2),
+    edit("lbaselib.c", "lua_pushboolean(L, (status == 0));", r#"luaL_checkstack(L, 1, "too many results"); $0"#).with_expected_matches(2),
     // Never load bytecode: Lua does not verify it reliably, so crafted bytecode can escape the sandbox.
     edit("ldo.c", "((c == LUA_SIGNATURE[0]) ? luaU_undump : luaY_parser)", "luaY_parser"),
     // `lua_resume` creates the three error messages below outside of a protected call. If allocating one of
@@ -127,7 +127,7 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("lstring.c", "if (ts->tsv.len == l && (",
         "gyre_charge(ts->tsv.hash == h ? 4 + l / 32 : 4);\nif (ts->tsv.hash == h && ts->tsv.len == l && ("),
     edit("lstring.c", "p = next;", "$0 gyre_charge(10);"),
-    edit("ltable.c", "else n = gnext(n);", "else { gyre_charge(1); n = gnext(n); }").times(4),
+    edit("ltable.c", "else n = gnext(n);", "else { gyre_charge(1); n = gnext(n); }").with_expected_matches(4),
     edit("ltable.c", "othern = gnext(othern);", "{ gyre_charge(1); $0 }"),
     edit("ltable.c", "for (i++; i < t->sizearray; i++) {", "$0 gyre_charge(1);"),
     edit("ltable.c", "i < sizenode(t); i++) {", "$0 gyre_charge(1);"),
@@ -148,7 +148,7 @@ pub(crate) const EDITS: &[Edit] = &[
 
     edit("lgc.c", "lua_assert(isgray(o));\n  gray2black(o);", "$0 gyre_charge(10);"),
     edit("lgc.c", "markvalue(g, &h->array[i]);", "{ gyre_charge(2); $0 }"),
-    edit("lgc.c", "Node *n = gnode(h, i);", "$0 gyre_charge(4);").times(2),
+    edit("lgc.c", "Node *n = gnode(h, i);", "$0 gyre_charge(4);").with_expected_matches(2),
     edit("lgc.c", "TValue *o = &h->array[i];", "$0 gyre_charge(2);"),
     edit("lgc.c", "lim = l->top;", "$0 gyre_charge(l->stacksize);"),
     edit("lgc.c", "count-- > 0) {", "$0 gyre_charge(4);"),
@@ -171,7 +171,7 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("lbaselib.c", "n = strtoul(s1, &s2, base);", "gyre_check(L, lua_objlen(L, 1)); $0"),
     edit("lstrlib.c", "strfrmt = scanformat(L, strfrmt, form);", "gyre_check(L, 100); $0"),
     edit("ltablib.c", "for (i=1; i <= n; i++) {", "$0 gyre_check(L, 4);"),
-    edit("ltablib.c", "while (lua_next(L, 1)) {", "$0 gyre_check(L, 4);").times(2),
+    edit("ltablib.c", "while (lua_next(L, 1)) {", "$0 gyre_check(L, 4);").with_expected_matches(2),
     edit("ltablib.c", "for (i = e; i > pos; i--) {", "$0 gyre_check(L, 4);"),
     edit("ltablib.c", "for ( ;pos<e; pos++) {", "$0 gyre_check(L, 4);"),
     edit("ltablib.c", "luaL_Buffer *b, int i) {", "$0 gyre_check(L, 8);"),

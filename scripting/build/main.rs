@@ -17,33 +17,33 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 const PROBE: &str = "probe";
 
 fn main() -> Result<()> {
-    let out = PathBuf::from(env::var("OUT_DIR")?);
-    let probe = out.join(PROBE);
+    let out_dir = PathBuf::from(env::var("OUT_DIR")?);
+    let probe_dir = out_dir.join(PROBE);
     if env::args().any(|argument| argument == PROBE) {
         let mut build = lua_src::Build::new();
-        build.out_dir(probe).target(&env::var("HOST")?).opt_level("0").debug(false);
+        build.out_dir(probe_dir).target(&env::var("HOST")?).opt_level("0").debug(false);
         return build.try_build(lua_src::Lua51).map(drop);
     }
     println!("cargo::rerun-if-changed=build");
     println!("cargo::rerun-if-changed=native");
-    let patched = out.join("lua");
-    let files = patch(&find_sources(&probe)?, &patched)?;
-    compile(&patched, &files)
+    let patched_dir = out_dir.join("lua");
+    let files = patch(&find_sources(&probe_dir)?, &patched_dir)?;
+    compile(&patched_dir, &files)
 }
 
 /// Finds the directory of Lua's sources. `lua-src` has no API that returns it, and the path depends on
 /// whether the crate comes from a registry or from `cargo vendor`. So a child process uses `lua-src` to
 /// compile the sources into `probe_dir`, with the compiler flag `-MMD`. That flag makes the compiler write
 /// the path of each source to a dependency file.
-fn find_sources(probe: &Path) -> Result<PathBuf> {
-    if probe.exists() {
-        fs::remove_dir_all(probe)?;
+fn find_sources(probe_dir: &Path) -> Result<PathBuf> {
+    if probe_dir.exists() {
+        fs::remove_dir_all(probe_dir)?;
     }
     let child = Command::new(env::current_exe()?).arg(PROBE).env("CFLAGS", "-MMD").output()?;
     if !child.status.success() {
         return Err(format!("cannot compile lua-src: {}", String::from_utf8_lossy(&child.stderr)).into());
     }
-    for entry in fs::read_dir(probe.join("lib"))? {
+    for entry in fs::read_dir(probe_dir.join("lib"))? {
         let path = entry?.path();
         if path.to_string_lossy().ends_with("lapi.d") {
             // The file contains a Makefile rule, in which a backslash escapes a space.
@@ -58,23 +58,23 @@ fn find_sources(probe: &Path) -> Result<PathBuf> {
 
 /// Copies the sources from `source_dir` to `patched_dir`, and applies the edits to the copies. Returns the
 /// paths of the patched C files, sorted for a reproducible build.
-fn patch(from: &Path, to: &Path) -> Result<Vec<PathBuf>> {
-    fs::create_dir_all(to)?;
+fn patch(source_dir: &Path, patched_dir: &Path) -> Result<Vec<PathBuf>> {
+    fs::create_dir_all(patched_dir)?;
     let mut files = Vec::new();
-    for entry in fs::read_dir(from)? {
+    for entry in fs::read_dir(source_dir)? {
         let entry = entry?;
-        let path = to.join(entry.file_name());
+        let path = patched_dir.join(entry.file_name());
         fs::write(&path, fs::read(entry.path())?)?;
         if path.extension() == Some(OsStr::new("c")) {
             files.push(path);
         }
     }
     for edit in edits::EDITS {
-        let path = to.join(edit.file);
+        let path = patched_dir.join(edit.file);
         let text = fs::read_to_string(&path)?;
         let matches = text.matches(edit.find).count();
-        if matches != edit.matches {
-            let edits::Edit { file, find, matches: expected, .. } = edit;
+        if matches != edit.expected_matches {
+            let edits::Edit { file, find, expected_matches: expected, .. } = edit;
             return Err(format!("{file} contains {find:?} {matches} times instead of {expected}").into());
         }
         fs::write(path, text.replace(edit.find, &edit.replacement.replace("$0", edit.find)))?;
@@ -83,9 +83,9 @@ fn patch(from: &Path, to: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn compile(patched: &Path, files: &[PathBuf]) -> Result<()> {
+fn compile(patched_dir: &Path, files: &[PathBuf]) -> Result<()> {
     let mut build = cc::Build::new();
-    build.files(files).file("native/gyre.c").include(patched).include("native").warnings(false);
+    build.files(files).file("native/gyre.c").include(patched_dir).include("native").warnings(false);
     // Lua's overflow checks assume that signed integers wrap; without `-fwrapv`, the optimizer deletes those
     // checks.
     build.flag("-fwrapv").define("LUA_USE_POSIX", None).flag("-Werror=implicit-function-declaration");

@@ -10,9 +10,9 @@ use gyre_scripting::{Interpreter, ScriptCall, ScriptCode, ScriptInput, ScriptSou
 const RUNS: u32 = 200_000;
 
 fn main() {
-    let started = Instant::now();
+    let start_time = Instant::now();
     let mut interpreter = Interpreter::new("7.4.0", &MemoryBudget::new(640 << 20)).unwrap();
-    println!("{:>8.1} us  creating an interpreter", started.elapsed().as_secs_f64() * 1e6);
+    println!("{:>8.1} us  creating an interpreter", start_time.elapsed().as_secs_f64() * 1e6);
     for (name, text) in [
         ("no commands", "return 1"),
         ("one command", "return redis.call('incr', KEYS[1])"),
@@ -26,31 +26,31 @@ fn main() {
         ("matching a pattern", "return ('key:1234'):match('(%d+)')"),
     ] {
         let source = ScriptSource::new(text.as_bytes());
-        let started = Instant::now();
+        let start_time = Instant::now();
         for _ in 0..RUNS {
             let mut call = ScriptCall::new(ScriptCode::Script(source.clone()));
             call.keys = vec![b"counter".to_vec()];
             call.arguments = vec![b"60".to_vec()];
-            let mut running = interpreter.begin(call);
+            let mut execution = interpreter.begin(call);
             let mut input = ScriptInput::Continue;
             interpreter = loop {
-                match running.resume(input) {
+                match execution.resume(input) {
                     ScriptStep::Command(_) => input = ScriptInput::Reply(Reply::Integer(1)),
                     ScriptStep::Pause => input = ScriptInput::Continue,
                     ScriptStep::Done(output) => break output.interpreter.unwrap(),
                 }
             };
         }
-        println!("{:>8.2} us  {name}", started.elapsed().as_secs_f64() * 1e6 / f64::from(RUNS));
+        println!("{:>8.2} us  {name}", start_time.elapsed().as_secs_f64() * 1e6 / f64::from(RUNS));
     }
-    let mut running = interpreter.begin(ScriptCall::new(ScriptCode::Script(ScriptSource::new(
+    let mut execution = interpreter.begin(ScriptCall::new(ScriptCode::Script(ScriptSource::new(
         *b"local n = 0 while true do n = n + 1 end",
     ))));
-    let started = Instant::now();
+    let start_time = Instant::now();
     for _ in 0..100 {
-        running.resume(ScriptInput::Continue);
+        execution.resume(ScriptInput::Continue);
     }
     // Each `resume` above has run the loop until its next pause. The factor 1e4 converts the total time in
     // seconds to microseconds (1e6), and divides it by the 100 calls.
-    println!("{:>8.1} us  between pauses of an endless loop", started.elapsed().as_secs_f64() * 1e4);
+    println!("{:>8.1} us  between pauses of an endless loop", start_time.elapsed().as_secs_f64() * 1e4);
 }

@@ -49,18 +49,19 @@ impl ChunkCache {
             return None;
         }
         let mut by_key = self.by_key.borrow_mut();
-        let mut evicted = Vec::new();
+        let mut evicted_indexes = Vec::new();
         while by_key.len() >= CHUNKS_MAX || self.source_bytes.get() + source_bytes > SOURCE_BYTES_MAX {
-            let oldest = by_key.iter().min_by_key(|(_, chunk)| chunk.last_used).map(|(key, _)| *key)?;
-            if let Some(chunk) = by_key.remove(&oldest) {
+            let least_recently_used_key =
+                by_key.iter().min_by_key(|(_, chunk)| chunk.last_used).map(|(key, _)| *key)?;
+            if let Some(chunk) = by_key.remove(&least_recently_used_key) {
                 self.source_bytes.set(self.source_bytes.get() - chunk.source_bytes);
-                evicted.push(chunk.index);
+                evicted_indexes.push(chunk.index);
             }
         }
         let index = self.tick();
         by_key.insert(key, Chunk { index, source_bytes, last_used: index });
         self.source_bytes.set(self.source_bytes.get() + source_bytes);
-        Some((index, evicted))
+        Some((index, evicted_indexes))
     }
 
     /// Removes all scripts.
@@ -82,27 +83,27 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_script_is_evicted() {
-        let chunks = ChunkCache::default();
+        let cache = ChunkCache::default();
         let key = |number: usize| (Sha::of(&number.to_le_bytes()), false);
         let indexes: Vec<u64> =
-            (0..CHUNKS_MAX).map(|number| chunks.insert(key(number), 10).unwrap().0).collect();
-        assert_eq!(chunks.get(key(0)), Some(indexes[0]));
-        assert_eq!(chunks.insert(key(CHUNKS_MAX), 10).unwrap().1, [indexes[1]]);
+            (0..CHUNKS_MAX).map(|number| cache.insert(key(number), 10).unwrap().0).collect();
+        assert_eq!(cache.get(key(0)), Some(indexes[0]));
+        assert_eq!(cache.insert(key(CHUNKS_MAX), 10).unwrap().1, [indexes[1]]);
         assert!(
-            chunks.get(key(0)).is_some()
-                && chunks.get(key(1)).is_none()
-                && chunks.get(key(CHUNKS_MAX)).is_some()
+            cache.get(key(0)).is_some()
+                && cache.get(key(1)).is_none()
+                && cache.get(key(CHUNKS_MAX)).is_some()
         );
     }
 
     #[test]
     fn scripts_are_evicted_when_their_total_size_exceeds_the_limit() {
-        let chunks = ChunkCache::default();
+        let cache = ChunkCache::default();
         let key = |number: usize| (Sha::of(&number.to_le_bytes()), false);
-        assert_eq!(chunks.insert(key(0), SOURCE_BYTES_MAX), None);
+        assert_eq!(cache.insert(key(0), SOURCE_BYTES_MAX), None);
         for number in 0..5 {
-            chunks.insert(key(number), SOURCE_BYTES_MAX / 4).unwrap();
+            cache.insert(key(number), SOURCE_BYTES_MAX / 4).unwrap();
         }
-        assert!(chunks.get(key(0)).is_none() && chunks.get(key(1)).is_some() && chunks.get(key(4)).is_some());
+        assert!(cache.get(key(0)).is_none() && cache.get(key(1)).is_some() && cache.get(key(4)).is_some());
     }
 }

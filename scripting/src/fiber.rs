@@ -14,7 +14,7 @@ use crate::host;
 use crate::interpreter::{FunctionInfo, ScriptCall, ScriptCode, ScriptLogLine};
 use crate::memory::BufferReservation;
 use crate::meter::{Meter, Work};
-use crate::native::{NativeError, error_message, message_of};
+use crate::native::{NativeError, error_message, string_or_number_to_text};
 use crate::run::RunState;
 use crate::shebang::{self, ScriptFlags};
 use crate::source::{ScriptSource, TEXT_BYTES_MAX};
@@ -22,10 +22,10 @@ use crate::to_lua::VALUE_BYTES;
 
 /// Maximum heap size of an idle interpreter. If a script leaves a larger heap, a full garbage collection
 /// runs.
-const IDLE_BYTES_MAX: usize = 4 << 20;
+const IDLE_HEAP_BYTES_MAX: usize = 4 << 20;
 /// Maximum heap size after the full garbage collection that [`IDLE_HEAP_BYTES_MAX`] triggers. If the heap is
 /// still larger, the interpreter is discarded, together with its compiled scripts.
-const RETAINED_BYTES_MAX: usize = 3 << 20;
+const RETAINED_HEAP_BYTES_MAX: usize = 3 << 20;
 /// The memory that is reserved for a script before it starts, in addition to the current heap size.
 const INITIAL_RESERVATION_BYTES: usize = 128 << 10;
 /// Maximum total size of the names and descriptions of a library's functions. The size is limited because
@@ -144,9 +144,9 @@ impl From<NativeError> for ExecutionError {
 struct Sandbox<'a> {
     lua: &'a Lua,
     run: &'a RunState<'a>,
-    chunks: ChunkCache,
+    chunk_cache: ChunkCache,
     /// The compiled scripts, at the indexes that `chunk_cache` assigns.
-    compiled: Table,
+    compiled_code: Table,
     run_script: LuaFunction,
     load_library: LuaFunction,
     run_function: LuaFunction,
@@ -168,8 +168,8 @@ impl<'a> Sandbox<'a> {
         Ok(Self {
             lua,
             run,
-            chunks: ChunkCache::default(),
-            compiled: lua.create_table()?,
+            chunk_cache: ChunkCache::default(),
+            compiled_code: lua.create_table()?,
             run_script: sandbox.raw_get("run_script")?,
             load_library: sandbox.raw_get("load_library")?,
             run_function: sandbox.raw_get("run_function")?,
@@ -189,7 +189,7 @@ impl<'a> Sandbox<'a> {
         };
         let result = outcome.map_err(|error| match error {
             ExecutionError::Message(text) => text,
-            ExecutionError::Raised(raised) => Self::format_raised_error(&raised, &name()),
+            ExecutionError::Raised(error_value) => Self::format_raised_error(&error_value, &name()),
             ExecutionError::Lua(error) => {
                 format!("ERR Error running script {}, {}", name(), error_message(&error))
             }
@@ -214,24 +214,27 @@ impl<'a> Sandbox<'a> {
         if meter.try_reserve_heap(INITIAL_RESERVATION_BYTES).is_err() {
             // The node's memory budget is exhausted. The first 512 KiB of the heap do not count against the
             // budget, so a small script can still run if the memory of earlier scripts is freed first.
-            self.chunks.clear();
-            self.compiled.clear()?;
+            self.chunk_cache.clear();
+            self.compiled_code.clear()?;
             self.collect_garbage()?;
         }
         let code = match &call.code {
-            ScriptCode::Script(source) | ScriptCode::CompileOnly(source) => self.compiled(source, false)?,
+            ScriptCode::Script(source) | ScriptCode::CompileOnly(source) => {
+                self.compiled_code(source, false)?
+            }
             ScriptCode::Library(source) | ScriptCode::Function { library: source, .. } => {
-                self.compiled(source, true)?
+                self.compiled_code(source, true)?
             }
         };
         if let ScriptCode::CompileOnly(_) = &call.code {
             return Ok(Reply::Ok);
         }
-        let bytes = call.keys.iter().chain(&call.arguments).map(|text| VALUE_BYTES + text.len()).sum();
-        let (keys, arguments) = meter.with_reserved_heap(bytes, || {
+        let argument_bytes =
+            call.keys.iter().chain(&call.arguments).map(|text| VALUE_BYTES + text.len()).sum();
+        let (keys, arguments) = meter.with_reserved_heap(argument_bytes, || {
             Ok((self.string_table(&call.keys)?, self.string_table(&call.arguments)?))
         })?;
-        let (is_ok, value): (bool, Value) = meter.protected(|| match &call.code {
+        let (is_ok, value): (bool, Value) = meter.run_protected(|| match &call.code {
             ScriptCode::Library(_) => self.load_library.call(code),
             ScriptCode::Function { name, .. } => {
                 self.run_function.call((code, name.as_str(), keys, arguments))
@@ -243,8 +246,8 @@ impl<'a> Sandbox<'a> {
         if !is_ok {
             return Err(ExecutionError::Raised(value));
         }
-        if let (ScriptCode::Library(_), Value::Table(registered)) = (&call.code, &value) {
-            *functions = registered_functions(registered)?;
+        if let (ScriptCode::Library(_), Value::Table(functions_by_name)) = (&call.code, &value) {
+            *functions = registered_functions(functions_by_name)?;
             return match functions.is_empty() {
                 true => Err(ExecutionError::Message("ERR No functions registered".to_string())),
                 false => Ok(Reply::Ok),
@@ -254,12 +257,12 @@ impl<'a> Sandbox<'a> {
     }
 
     /// Returns the compiled script or library from the cache, or compiles it.
-    fn compiled(&self, source: &ScriptSource, is_library: bool) -> Result<LuaFunction, ExecutionError> {
+    fn compiled_code(&self, source: &ScriptSource, is_library: bool) -> Result<LuaFunction, ExecutionError> {
         let key = (source.sha(), is_library);
-        if let Some(index) = self.chunks.get(key) {
-            return Ok(self.compiled.raw_get(index)?);
+        if let Some(index) = self.chunk_cache.get(key) {
+            return Ok(self.compiled_code.raw_get(index)?);
         }
-        let (name, kind, code) = match is_library {
+        let (name, code_kind, code) = match is_library {
             true => (
                 FUNCTION_CHUNK_NAME,
                 "function",
@@ -272,15 +275,15 @@ impl<'a> Sandbox<'a> {
             ),
         };
         let code = code.map_err(|text| ExecutionError::Message(format!("ERR {text}")))?;
-        let function = self.run.meter.protected(|| compile(self.lua, name, code));
+        let function = self.run.meter.run_protected(|| compile(self.lua, name, code));
         let function = function
-            .map_err(|text| ExecutionError::Message(format!("ERR Error compiling {kind}: {text}")))?;
+            .map_err(|text| ExecutionError::Message(format!("ERR Error compiling {code_kind}: {text}")))?;
         if is_library {
             function.set_environment(self.library_globals.clone())?;
         }
-        if let Some((index, evicted)) = self.chunks.insert(key, source.text().len()) {
-            evicted.into_iter().try_for_each(|index| self.compiled.raw_set(index, Value::Nil))?;
-            self.compiled.raw_set(index, &function)?;
+        if let Some((index, evicted)) = self.chunk_cache.insert(key, source.text().len()) {
+            evicted.into_iter().try_for_each(|index| self.compiled_code.raw_set(index, Value::Nil))?;
+            self.compiled_code.raw_set(index, &function)?;
         }
         Ok(function)
     }
@@ -288,7 +291,7 @@ impl<'a> Sandbox<'a> {
     fn string_table(&self, strings: &[Vec<u8>]) -> Result<Table, NativeError> {
         let table = self.lua.create_table_with_capacity(strings.len(), 0)?;
         for (index, text) in strings.iter().enumerate() {
-            Work::new().charge_checked(10)?;
+            Work::new().charge_and_check(10)?;
             table.raw_set(index + 1, self.lua.create_string(text)?)?;
         }
         Ok(table)
@@ -297,16 +300,19 @@ impl<'a> Sandbox<'a> {
     /// Formats the error reply for an error that the script raised. `raised` is the value that the sandbox's
     /// error handler returned. `name` is the script's SHA-1 or the function's name, and is empty while a
     /// library is being loaded.
-    fn format_raised_error(raised: &Value, name: &str) -> String {
-        let Value::Table(raised) = raised else {
-            let text = message_of(raised).unwrap_or_else(|| "execution failure".to_string());
+    fn format_raised_error(error_value: &Value, name: &str) -> String {
+        let Value::Table(error_value) = error_value else {
+            let text =
+                string_or_number_to_text(error_value).unwrap_or_else(|| "execution failure".to_string());
             return match name.is_empty() {
                 true => format!("ERR Error registering functions: ERR {text}"),
                 false => format!("ERR Error running script {name}, {text}"),
             };
         };
         // Use raw access, because a metamethod would run script code without time or memory limits.
-        let field = |field: &str| raised.raw_get::<Value>(field).ok().and_then(|value| message_of(&value));
+        let field = |field: &str| {
+            error_value.raw_get::<Value>(field).ok().and_then(|value| string_or_number_to_text(&value))
+        };
         let text = field("err").unwrap_or_else(|| "ERR unknown error".to_string());
         match (field("source"), field("line")) {
             _ if name.is_empty() => format!("ERR Error registering functions: {text}"),
@@ -317,8 +323,8 @@ impl<'a> Sandbox<'a> {
 
     /// Collects garbage if the heap is large. Returns whether the interpreter is small enough to reuse.
     fn shrink_heap(&self) -> bool {
-        self.lua.used_memory() <= IDLE_BYTES_MAX
-            || self.collect_garbage().is_ok() && self.lua.used_memory() <= RETAINED_BYTES_MAX
+        self.lua.used_memory() <= IDLE_HEAP_BYTES_MAX
+            || self.collect_garbage().is_ok() && self.lua.used_memory() <= RETAINED_HEAP_BYTES_MAX
     }
 
     /// Collects garbage until the heap stops shrinking noticeably. One cycle is not enough, because each
@@ -326,9 +332,9 @@ impl<'a> Sandbox<'a> {
     fn collect_garbage(&self) -> mlua::Result<()> {
         self.reset.call::<()>(())?;
         loop {
-            let before = self.lua.used_memory();
+            let heap_bytes_before = self.lua.used_memory();
             self.lua.gc_collect()?;
-            if self.lua.used_memory() >= before - before / 8 {
+            if self.lua.used_memory() >= heap_bytes_before - heap_bytes_before / 8 {
                 return Ok(());
             }
         }
@@ -354,10 +360,10 @@ pub(crate) fn compile(lua: &Lua, name: &'static str, code: &[u8]) -> Result<LuaF
         .map_err(|error| error_message(&error))
 }
 
-fn registered_functions(registered: &Table) -> Result<Vec<FunctionInfo>, NativeError> {
+fn registered_functions(functions_by_name: &Table) -> Result<Vec<FunctionInfo>, NativeError> {
     let (mut functions, mut bytes) = (Vec::new(), 0);
-    for pair in registered.pairs::<LuaString, Table>() {
-        Work::new().charge_checked(200)?;
+    for pair in functions_by_name.pairs::<LuaString, Table>() {
+        Work::new().charge_and_check(200)?;
         let (name, function) = pair?;
         let description: Option<LuaString> = function.raw_get("description")?;
         bytes += size_of::<FunctionInfo>() + name.as_bytes().len();
@@ -377,6 +383,6 @@ fn registered_functions(registered: &Table) -> Result<Vec<FunctionInfo>, NativeE
                 .collect(),
         });
     }
-    functions.sort_by(|one, other| one.name.cmp(&other.name));
+    functions.sort_by(|left, right| left.name.cmp(&right.name));
     Ok(functions)
 }

@@ -5,7 +5,7 @@ use mlua::{Table, Value};
 
 use crate::memory::BufferReservation;
 use crate::meter::Work;
-use crate::native::{MESSAGE_BYTES_MAX, NativeError, lossy_string};
+use crate::native::{MESSAGE_BYTES_MAX, NativeError, to_truncated_string};
 use crate::number;
 use crate::to_lua::FieldNames;
 
@@ -17,10 +17,10 @@ const DEPTH_MAX: usize = 1000;
 const ITEMS_MAX: usize = 4 << 20;
 
 struct ReplyBuilder<'a> {
-    names: &'a FieldNames,
+    field_names: &'a FieldNames,
     resp: Resp,
     depth: usize,
-    items: usize,
+    item_count: usize,
     reservation: &'a mut BufferReservation,
     work: Work,
 }
@@ -34,15 +34,16 @@ impl FieldNames {
         resp: Resp,
         reservation: &mut BufferReservation,
     ) -> Result<Reply, NativeError> {
-        ReplyBuilder { names: self, resp, depth: 0, items: 0, reservation, work: Work::new() }.reply(value)
+        ReplyBuilder { field_names: self, resp, depth: 0, item_count: 0, reservation, work: Work::new() }
+            .reply(value)
     }
 }
 
 impl ReplyBuilder<'_> {
     fn reply(&mut self, value: Value) -> Result<Reply, NativeError> {
-        self.items += 1;
-        self.work.charge_checked(20)?;
-        if self.items > ITEMS_MAX {
+        self.item_count += 1;
+        self.work.charge_and_check(20)?;
+        if self.item_count > ITEMS_MAX {
             return Err(NativeError::new("the reply of the script is too large"));
         }
         match value {
@@ -65,31 +66,34 @@ impl ReplyBuilder<'_> {
     /// Converts a table. As in Redis, a field such as `err`, `ok` or `map` selects the reply's type. A table
     /// without such a field becomes an array, which ends before the first nil.
     fn table(&mut self, table: &Table) -> Result<Reply, NativeError> {
-        let names = self.names;
-        if let Value::String(text) = table.raw_get(&names.err)? {
-            return Ok(Reply::error(self.message(&text.as_bytes())?));
+        let field_names = self.field_names;
+        if let Value::String(text) = table.raw_get(&field_names.err)? {
+            return Ok(Reply::error(self.error_text(&text.as_bytes())?));
         }
-        if let Value::String(text) = table.raw_get(&names.ok)? {
+        if let Value::String(text) = table.raw_get(&field_names.ok)? {
             return Ok(match &*text.as_bytes() {
                 b"OK" => Reply::Ok,
-                text => Reply::simple(self.one_line(text)?),
+                text => Reply::simple(self.single_line_text(text)?),
             });
         }
-        if let Value::Number(number) = as_number(table.raw_get(&names.double)?) {
+        if let Value::Number(number) = as_number(table.raw_get(&field_names.double)?) {
             return Ok(Reply::Double(number));
         }
-        if let Value::String(digits) = table.raw_get(&names.big_number)? {
-            return Ok(Reply::BigNumber(self.one_line(&digits.as_bytes())?));
+        if let Value::String(digits) = table.raw_get(&field_names.big_number)? {
+            return Ok(Reply::BigNumber(self.single_line_text(&digits.as_bytes())?));
         }
-        if let Value::Table(verbatim) = table.raw_get(&names.verbatim_string)?
-            && let Value::String(format) = verbatim.raw_get(&names.format)?
-            && let Value::String(text) = verbatim.raw_get(&names.string)?
+        if let Value::Table(verbatim) = table.raw_get(&field_names.verbatim_string)?
+            && let Value::String(format) = verbatim.raw_get(&field_names.format)?
+            && let Value::String(text) = verbatim.raw_get(&field_names.string)?
         {
-            let mut letters = [b' '; 3];
-            letters.iter_mut().zip(&*format.as_bytes()).for_each(|(letter, byte)| *letter = *byte);
-            return Ok(Reply::Verbatim { format: letters, text: self.reservation.copy(&text.as_bytes())? });
+            let mut format_code = [b' '; 3];
+            format_code.iter_mut().zip(&*format.as_bytes()).for_each(|(letter, byte)| *letter = *byte);
+            return Ok(Reply::Verbatim {
+                format: format_code,
+                text: self.reservation.copy(&text.as_bytes())?,
+            });
         }
-        if let Value::Table(map) = table.raw_get(&names.map)? {
+        if let Value::Table(map) = table.raw_get(&field_names.map)? {
             let mut pairs = Vec::new();
             for pair in map.pairs::<Value, Value>() {
                 let (key, value) = pair?;
@@ -98,7 +102,7 @@ impl ReplyBuilder<'_> {
             }
             return Ok(Reply::Map(pairs));
         }
-        if let Value::Table(set) = table.raw_get(&names.set)? {
+        if let Value::Table(set) = table.raw_get(&field_names.set)? {
             let mut items = Vec::new();
             for pair in set.pairs::<Value, Value>() {
                 self.reservation.reserve(&mut items, 1)?;
@@ -119,20 +123,20 @@ impl ReplyBuilder<'_> {
     }
 
     /// Converts `bytes` to the text of an error reply, and reserves memory for that text.
-    fn message(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
-        let text = lossy_string(bytes);
+    fn error_text(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
+        let text = to_truncated_string(bytes);
         self.reservation.grow(text.capacity())?;
         Ok(text)
     }
 
     /// Converts `bytes` to text with spaces in place of line breaks, and reserves memory for that text.
-    fn one_line(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
+    fn single_line_text(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
         if bytes.len() > MESSAGE_BYTES_MAX {
             return Err(NativeError::new(format!(
                 "a status reply or big number is limited to {MESSAGE_BYTES_MAX} bytes; return a string instead"
             )));
         }
-        let line = lossy_string(bytes).replace(['\r', '\n'], " ");
+        let line = to_truncated_string(bytes).replace(['\r', '\n'], " ");
         self.reservation.grow(line.capacity())?;
         Ok(line)
     }

@@ -9,7 +9,7 @@ use mlua::{Lua, LuaString, Scope, Table};
 use crate::fiber::compile;
 use crate::memory::Buffer;
 use crate::meter::{SLICE_BYTES, Work};
-use crate::native::{Arguments, NativeError, lossy_string, register, script_location};
+use crate::native::{Arguments, NativeError, register, script_location, to_truncated_string};
 use crate::run::RunState;
 use crate::shebang::ScriptFlags;
 use crate::source::TEXT_BYTES_MAX;
@@ -25,17 +25,18 @@ pub(crate) fn functions<'scope, 'env>(
     let host = lua.create_table()?;
     host.raw_set("TEXT_BYTES_MAX", TEXT_BYTES_MAX)?;
     host.raw_set("redis", redis::library(lua, scope, run, version)?)?;
-    host.raw_set("math", redis::math(lua, scope, run)?)?;
+    host.raw_set("math", redis::random_functions(lua, scope, run)?)?;
     host.raw_set("bit", bit::library(lua)?)?;
     host.raw_set("struct", structs::library(lua)?)?;
     host.raw_set("cjson", json::library(lua, &run.json_settings)?)?;
     host.raw_set("cmsgpack", msgpack::library(lua)?)?;
     host.raw_set("new_cjson", lua.create_function(|lua, ()| json::library(lua, &Rc::default()))?)?;
 
-    host.raw_set("clock", scope.create_function(|_, ()| Ok(run.clock()))?)?;
+    host.raw_set("clock", scope.create_function(|_, ()| Ok(run.clock_seconds()))?)?;
     host.raw_set("location", lua.create_function(|lua, ()| Ok(script_location(lua).unzip()))?)?;
-    let is_flag =
-        |_: &Lua, name: LuaString| Ok(ScriptFlags::from_name(&lossy_string(&name.as_bytes())).is_some());
+    let is_flag = |_: &Lua, name: LuaString| {
+        Ok(ScriptFlags::from_name(&to_truncated_string(&name.as_bytes())).is_some())
+    };
     host.raw_set("is_flag", lua.create_function(is_flag)?)?;
     let compile = |lua: &Lua, code: LuaString| {
         Ok(match compile(lua, run.chunk_name(), &code.as_bytes()) {
@@ -50,7 +51,7 @@ pub(crate) fn functions<'scope, 'env>(
     register(lua, &host, "gsub", pattern::substitute)?;
     register(lua, &host, "rep", repeat)?;
     register(lua, &host, "raise", |args| {
-        Err::<(), _>(NativeError::new(lossy_string(&args.text(1)?.as_bytes())))
+        Err::<(), _>(NativeError::new(to_truncated_string(&args.text(1)?.as_bytes())))
     })?;
     Ok(host)
 }
@@ -67,8 +68,8 @@ fn repeat(args: &Arguments<'_>) -> Result<LuaString, NativeError> {
     let block = text.repeat(count.min(SLICE_BYTES.checked_div(text.len()).unwrap_or(0)));
     let block = if block.is_empty() { &*text } else { &block };
     while bytes.len() < length {
-        let missing = length - bytes.len();
-        let slice = block.get(..missing).unwrap_or(block);
+        let missing_bytes = length - bytes.len();
+        let slice = block.get(..missing_bytes).unwrap_or(block);
         bytes.extend_from_slice(slice);
         Work::new().charge_bytes(slice.len())?;
     }

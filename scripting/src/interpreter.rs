@@ -220,7 +220,7 @@ impl ScriptExecution {
     pub fn resume(&mut self, input: ScriptInput) -> ScriptStep {
         let (mut interpreter, fiber_input) = match (mem::replace(&mut self.0, State::Finished), input) {
             (State::Prepared(interpreter, _), ScriptInput::Stop(text)) => {
-                return done(Some(interpreter), FiberResult::error(text));
+                return done_step(Some(interpreter), FiberResult::error(text));
             }
             (State::Prepared(interpreter, call), _) => (interpreter, FiberInput::Call(call)),
             (State::Started(interpreter), ScriptInput::Continue) => (interpreter, FiberInput::Continue),
@@ -229,7 +229,10 @@ impl ScriptExecution {
             }
             (State::Started(interpreter), ScriptInput::Stop(text)) => (interpreter, FiberInput::Stop(text)),
             (State::Finished, _) => {
-                return done(None, FiberResult::error("ERR the script has already finished".to_string()));
+                return done_step(
+                    None,
+                    FiberResult::error("ERR the script has already finished".to_string()),
+                );
             }
         };
         let step = match interpreter.resume(fiber_input) {
@@ -237,7 +240,7 @@ impl ScriptExecution {
             FiberOutput::Pause | FiberOutput::Ready => ScriptStep::Pause,
             FiberOutput::Done(fiber_result) => {
                 let is_reusable = fiber_result.is_reusable && !interpreter.fiber.done();
-                return done(is_reusable.then_some(interpreter), *fiber_result);
+                return done_step(is_reusable.then_some(interpreter), *fiber_result);
             }
         };
         self.0 = State::Started(interpreter);
@@ -245,7 +248,7 @@ impl ScriptExecution {
     }
 }
 
-fn done(interpreter: Option<Interpreter>, fiber_result: FiberResult) -> ScriptStep {
+fn done_step(interpreter: Option<Interpreter>, fiber_result: FiberResult) -> ScriptStep {
     let FiberResult { result, functions, logs, .. } = fiber_result;
     ScriptStep::Done(Box::new(ScriptOutput { interpreter, result, functions, logs }))
 }

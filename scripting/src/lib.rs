@@ -61,5 +61,5 @@ pub use interpreter::{
     ScriptLogLevel, ScriptLogLine, ScriptOutput, ScriptStep,
 };
 pub use memory::MEMORY_BYTES_MAX;
-pub use redis::ACL_CHECK;
+pub use redis::ACL_CHECK_COMMAND;
 pub use source::{ScriptSource, Sha, TEXT_BYTES_MAX, sha1hex};

@@ -106,13 +106,13 @@ impl MemoryAccount {
     fn resize(&mut self, heap_bytes: usize, buffer_bytes: usize) -> Result<(), MemoryLimit> {
         // Round the size of the buffers down to a multiple of `RESERVATION_STEP_BYTES`, so that small buffers
         // cause no update of the budget's counter, which all threads share.
-        let needed = (heap_bytes + buffer_bytes / RESERVATION_STEP_BYTES * RESERVATION_STEP_BYTES)
+        let needed_bytes = (heap_bytes + buffer_bytes / RESERVATION_STEP_BYTES * RESERVATION_STEP_BYTES)
             .saturating_sub(BUDGET_EXEMPT_BYTES);
-        let reserved = self.reservation.bytes();
-        if needed > reserved {
-            self.reservation.grow(needed - reserved).map_err(|_| MemoryLimit::Budget)?;
-        } else if needed < reserved {
-            self.reservation.shrink(reserved - needed);
+        let reserved_bytes = self.reservation.bytes();
+        if needed_bytes > reserved_bytes {
+            self.reservation.grow(needed_bytes - reserved_bytes).map_err(|_| MemoryLimit::Budget)?;
+        } else if needed_bytes < reserved_bytes {
+            self.reservation.shrink(reserved_bytes - needed_bytes);
         }
         (self.heap_bytes, self.buffer_bytes) = (heap_bytes, buffer_bytes);
         Ok(())
@@ -130,7 +130,7 @@ impl BufferReservation {
     /// Grows the reservation by `bytes`. Call this method before allocating that memory. If the memory is not
     /// available, the script is stopped.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), NativeError> {
-        Meter::current(|meter| meter.reserve_buffer(bytes))?;
+        Meter::with_current(|meter| meter.reserve_buffer(bytes))?;
         self.bytes += bytes;
         Ok(())
     }
@@ -151,11 +151,13 @@ impl BufferReservation {
     }
 
     fn enlarge<T>(&mut self, items: &mut Vec<T>, count: usize) -> Result<(), NativeError> {
-        let old = items.capacity();
-        let added = if old * size_of::<T>() < DOUBLING_BYTES_MAX { old } else { old / 4 };
-        let new = items.len().saturating_add(count).max(old + added).max(64 / size_of::<T>());
-        self.grow((new - old).saturating_mul(size_of::<T>()))?;
-        items.reserve_exact(new - items.len());
+        let old_capacity = items.capacity();
+        let added_capacity =
+            if old_capacity * size_of::<T>() < DOUBLING_BYTES_MAX { old_capacity } else { old_capacity / 4 };
+        let new_capacity =
+            items.len().saturating_add(count).max(old_capacity + added_capacity).max(64 / size_of::<T>());
+        self.grow((new_capacity - old_capacity).saturating_mul(size_of::<T>()))?;
+        items.reserve_exact(new_capacity - items.len());
         Ok(())
     }
 }
@@ -163,7 +165,7 @@ impl BufferReservation {
 impl Drop for BufferReservation {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            Meter::current(|meter| meter.release_buffer(self.bytes));
+            Meter::with_current(|meter| meter.release_buffer(self.bytes));
         }
     }
 }

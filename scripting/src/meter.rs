@@ -26,9 +26,9 @@ use crate::memory::{MemoryAccount, MemoryLimit};
 use crate::native::NativeError;
 
 /// The number of Lua instructions between two pauses. Executing them takes about a millisecond.
-const PAUSE_INSTRUCTIONS: isize = 100_000;
+const INSTRUCTIONS_BETWEEN_PAUSES: isize = 100_000;
 /// The number of [`Work`] units between two pauses. That much work takes about a millisecond.
-const PAUSE_WORK: isize = 200_000;
+const WORK_BETWEEN_PAUSES: isize = 200_000;
 /// Long strings are scanned, copied and hashed in slices of this many bytes. Between two slices, the script
 /// can be paused or stopped.
 pub(crate) const SLICE_BYTES: usize = 64 << 10;
@@ -104,7 +104,7 @@ impl Meter<'_> {
     ///
     /// # Panics
     /// If this function is called from code that does not run on an interpreter's stack.
-    pub(crate) fn current<T>(action: impl FnOnce(&Meter<'_>) -> T) -> T {
+    pub(crate) fn with_current<T>(action: impl FnOnce(&Meter<'_>) -> T) -> T {
         let meter = gyre_thread_counters().meter.get().cast::<Meter<'_>>();
         // SAFETY: the pointer is cleared whenever control leaves the meter's stack, and when the meter is
         // dropped. So it is either null, or points to the meter in the stack frame of an `install` call that
@@ -116,8 +116,8 @@ impl Meter<'_> {
 
     /// Starts metering a script. `now_ms` is the initial value of the script's `os.clock`.
     pub(crate) fn begin(&self, now_ms: u64) {
-        self.counters.instructions.set(PAUSE_INSTRUCTIONS);
-        self.counters.work.set(PAUSE_WORK);
+        self.counters.instructions.set(INSTRUCTIONS_BETWEEN_PAUSES);
+        self.counters.work.set(WORK_BETWEEN_PAUSES);
         self.is_running.set(true);
         self.is_out_of_memory.set(false);
         self.now_ms.set(now_ms);
@@ -146,28 +146,28 @@ impl Meter<'_> {
     /// counters in the meantime, so the counters are saved here and restored on resumption.
     pub(crate) fn suspend(&self, output: FiberOutput) -> FiberInput {
         let Counters { instructions, work, is_stopped, is_protected, meter, .. } = self.counters;
-        let saved = (instructions.get(), work.get(), is_stopped.take(), is_protected.take());
+        let saved_counters = (instructions.get(), work.get(), is_stopped.take(), is_protected.take());
         let own_meter = meter.replace(ptr::null());
         let input = self.yielder.suspend(output);
         meter.set(own_meter);
-        instructions.set(saved.0);
-        work.set(saved.1);
-        is_stopped.set(saved.2);
-        is_protected.set(saved.3);
+        instructions.set(saved_counters.0);
+        work.set(saved_counters.1);
+        is_stopped.set(saved_counters.2);
+        is_protected.set(saved_counters.3);
         input
     }
 
     /// Suspends the script until the caller has run `command`, and returns the reply.
     pub(crate) fn call_command(&self, command: Vec<Vec<u8>>) -> Result<Reply, NativeError> {
-        Work::new().charge_checked(0)?;
+        Work::new().charge_and_check(0)?;
         self.handle_input(self.suspend(FiberOutput::Command(command))).ok_or(NativeError::Stopped)
     }
 
     fn pause(&self) {
         let Counters { instructions, work, is_stopped, .. } = self.counters;
-        work.set(PAUSE_WORK);
+        work.set(WORK_BETWEEN_PAUSES);
         if instructions.get() < 0 && !is_stopped.get() {
-            instructions.set(PAUSE_INSTRUCTIONS);
+            instructions.set(INSTRUCTIONS_BETWEEN_PAUSES);
             self.now_ms.set(self.now_ms.get().saturating_add(1));
         }
         if !self.is_running.get() {
@@ -201,7 +201,7 @@ impl Meter<'_> {
         self.stop_reason.borrow_mut().get_or_insert(reason);
         self.counters.is_stopped.set(true);
         self.counters.instructions.set(0);
-        self.counters.work.set(PAUSE_WORK);
+        self.counters.work.set(WORK_BETWEEN_PAUSES);
     }
 
     /// Stops the script because it has reached `limit`. The script cannot catch this error with `pcall`.
@@ -228,8 +228,8 @@ impl Meter<'_> {
     }
 
     pub(crate) fn reserve_buffer(&self, bytes: usize) -> Result<(), NativeError> {
-        let reserved = self.account.borrow_mut().grow_buffers(bytes);
-        reserved.map_err(|limit| self.stop_out_of_memory(limit))
+        let result = self.account.borrow_mut().grow_buffers(bytes);
+        result.map_err(|limit| self.stop_out_of_memory(limit))
     }
 
     pub(crate) fn release_buffer(&self, bytes: usize) {
@@ -238,7 +238,7 @@ impl Meter<'_> {
 
     /// Runs `action` in *protected* mode, in which each Lua allocation is checked against the memory limits
     /// and may fail. Script code must be compiled and executed only in this mode.
-    pub(crate) fn protected<T>(&self, action: impl FnOnce() -> T) -> T {
+    pub(crate) fn run_protected<T>(&self, action: impl FnOnce() -> T) -> T {
         self.with_protection(true, action)
     }
 
@@ -255,7 +255,7 @@ impl Meter<'_> {
     }
 
     fn with_protection<T>(&self, is_protected: bool, action: impl FnOnce() -> T) -> T {
-        let set = |is_protected: bool| {
+        let set_protection = |is_protected: bool| {
             self.counters.is_protected.set(is_protected);
             self.set_lua_heap_limit(if is_protected { self.account.borrow().heap_bytes().max(1) } else { 0 });
         };
@@ -263,9 +263,9 @@ impl Meter<'_> {
         if was_protected == is_protected {
             return action();
         }
-        set(is_protected);
+        set_protection(is_protected);
         let result = action();
-        set(was_protected);
+        set_protection(was_protected);
         result
     }
 
@@ -302,9 +302,9 @@ impl Work {
     /// last pause.
     #[inline]
     pub(crate) fn charge(self, units: usize) {
-        let left = self.0.work.get().saturating_sub_unsigned(units);
-        self.0.work.set(left);
-        if left < 0 {
+        let remaining_units = self.0.work.get().saturating_sub_unsigned(units);
+        self.0.work.set(remaining_units);
+        if remaining_units < 0 {
             gyre_pause();
         }
     }
@@ -312,7 +312,7 @@ impl Work {
     /// Like [`Work::charge`], but returns an error if the script has been stopped. Call it with 0 units just
     /// to check whether the script has been stopped.
     #[inline]
-    pub(crate) fn charge_checked(self, units: usize) -> Result<(), NativeError> {
+    pub(crate) fn charge_and_check(self, units: usize) -> Result<(), NativeError> {
         self.charge(units);
         if self.0.is_stopped.get() { Err(NativeError::Stopped) } else { Ok(()) }
     }
@@ -320,7 +320,7 @@ impl Work {
     /// Like [`Work::charge_and_check`], for the work of copying or comparing `bytes` bytes.
     #[inline]
     pub(crate) fn charge_bytes(self, bytes: usize) -> Result<(), NativeError> {
-        self.charge_checked(1 + bytes / 16)
+        self.charge_and_check(1 + bytes / 16)
     }
 
     /// The length of the longest prefix of `bytes` whose bytes all satisfy `predicate`. Counts the scan as
@@ -335,7 +335,7 @@ impl Work {
         for slice in bytes.chunks(SLICE_BYTES) {
             let count = slice.iter().position(|byte| !predicate(*byte)).unwrap_or(slice.len());
             length += count;
-            self.charge_checked(1 + count / 2)?;
+            self.charge_and_check(1 + count / 2)?;
             if count < slice.len() {
                 break;
             }

@@ -43,7 +43,7 @@ fn pack(args: &Arguments<'_>) -> Result<Value, NativeError> {
     }
     let mut packer = Packer { out: Buffer::default(), work: Work::new() };
     for position in 1..=args.len() {
-        packer.value(args.get(position), 0)?;
+        packer.pack_value(args.get(position), 0)?;
     }
     Ok(Value::String(args.lua.create_string(&*packer.out)?))
 }
@@ -54,8 +54,8 @@ struct Packer {
 }
 
 impl Packer {
-    fn value(&mut self, value: &Value, depth: usize) -> Result<(), NativeError> {
-        self.work.charge_checked(20)?;
+    fn pack_value(&mut self, value: &Value, depth: usize) -> Result<(), NativeError> {
+        self.work.charge_and_check(20)?;
         let out = self.out.reserve(HEADER_BYTES_MAX)?;
         match value {
             Value::String(text) => {
@@ -67,45 +67,45 @@ impl Packer {
             Value::Boolean(value) => out.push(if *value { 0xc3 } else { 0xc2 }),
             Value::Integer(number) => pack_integer(out, *number),
             Value::Number(number) => pack_number(out, *number),
-            Value::Table(table) if depth < PACK_DEPTH_MAX => self.table(table, depth + 1)?,
+            Value::Table(table) if depth < PACK_DEPTH_MAX => self.pack_table(table, depth + 1)?,
             _ => out.push(0xc0),
         }
         Ok(())
     }
 
-    fn table(&mut self, table: &Table, depth: usize) -> Result<(), NativeError> {
+    fn pack_table(&mut self, table: &Table, depth: usize) -> Result<(), NativeError> {
         // A table is an array if its keys are exactly 1 to n.
-        let (mut count, mut largest, mut is_array) = (0, 0, true);
+        let (mut entry_count, mut largest_index, mut is_array) = (0, 0, true);
         for pair in table.pairs::<Value, Value>() {
-            self.work.charge_checked(10)?;
+            self.work.charge_and_check(10)?;
             match pair?.0 {
                 Value::Integer(index) if (1..=i64::from(i32::MAX)).contains(&index) => {
-                    largest = largest.max(index);
+                    largest_index = largest_index.max(index);
                 }
                 _ => is_array = false,
             }
-            count += 1;
+            entry_count += 1;
         }
-        if is_array && i64::try_from(count) == Ok(largest) {
+        if is_array && i64::try_from(entry_count) == Ok(largest_index) {
             pack_length(
                 self.out.reserve(HEADER_BYTES_MAX)?,
-                count,
+                entry_count,
                 &[(15, 0x90), (0xffff, 0xdc), (usize::MAX, 0xdd)],
             );
-            for index in 1..=count {
-                self.value(&table.raw_get(index)?, depth)?;
+            for index in 1..=entry_count {
+                self.pack_value(&table.raw_get(index)?, depth)?;
             }
             return Ok(());
         }
         pack_length(
             self.out.reserve(HEADER_BYTES_MAX)?,
-            count,
+            entry_count,
             &[(15, 0x80), (0xffff, 0xde), (usize::MAX, 0xdf)],
         );
         for pair in table.pairs::<Value, Value>() {
             let (key, value) = pair?;
-            self.value(&key, depth)?;
-            self.value(&value, depth)?;
+            self.pack_value(&key, depth)?;
+            self.pack_value(&value, depth)?;
         }
         Ok(())
     }
@@ -122,7 +122,7 @@ fn pack_length(out: &mut Vec<u8>, length: usize, formats: &[(usize, u8)]) {
         return;
     };
     let bytes = length.to_be_bytes();
-    let count = match length_max {
+    let length_byte_count = match length_max {
         _ if index == 0 => {
             out.push(type_byte | bytes.last().copied().unwrap_or(0));
             return;
@@ -132,18 +132,18 @@ fn pack_length(out: &mut Vec<u8>, length: usize, formats: &[(usize, u8)]) {
         _ => 4,
     };
     out.push(type_byte);
-    out.extend(bytes.iter().skip(bytes.len() - count));
+    out.extend(bytes.iter().skip(bytes.len() - length_byte_count));
 }
 
 /// Appends `number` in the first of these formats that represents it exactly: integer, `f32` or `f64`.
 fn pack_number(out: &mut Vec<u8>, number: f64) {
     let integer = number::to_integer(number);
-    let single = number::to_single(number);
+    let single_precision = number::to_f32(number);
     if number::from_integer(integer).total_cmp(&(number + 0.0)).is_eq() {
         pack_integer(out, integer);
-    } else if f64::from(single).total_cmp(&number).is_eq() && !number.is_nan() {
+    } else if f64::from(single_precision).total_cmp(&number).is_eq() && !number.is_nan() {
         out.push(0xca);
-        out.extend(single.to_be_bytes());
+        out.extend(single_precision.to_be_bytes());
     } else {
         out.push(0xcb);
         out.extend(number.to_be_bytes());
@@ -151,7 +151,7 @@ fn pack_number(out: &mut Vec<u8>, number: f64) {
 }
 
 fn pack_integer(out: &mut Vec<u8>, number: i64) {
-    let (type_byte, count) = match number {
+    let (type_byte, byte_count) = match number {
         -32..=127 => (None, 1),
         128..=0xff => (Some(0xcc), 1),
         0x100..=0xffff => (Some(0xcd), 2),
@@ -163,15 +163,15 @@ fn pack_integer(out: &mut Vec<u8>, number: i64) {
         _ => (Some(0xd3), 8),
     };
     out.extend(type_byte);
-    out.extend(number.to_be_bytes().iter().skip(8 - count));
+    out.extend(number.to_be_bytes().iter().skip(8 - byte_count));
 }
 
 /// Unpacks up to `limit` values, starting at byte `offset` of the input. The first result is the offset of
 /// the next value, or -1 if the input is used up. The other results are the unpacked values. If `limit` is
 /// `None`, the results are all values of the input, with no offset before them.
 fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<MultiValue, NativeError> {
-    let text = args.text(1)?;
-    let text = text.as_bytes();
+    let input = args.text(1)?;
+    let input = input.as_bytes();
     // If both the limit and the offset are 0, `unpack_limit` behaves like `unpack`: it returns all values and
     // no offset.
     let limit = limit.filter(|limit| *limit != 0 || offset != 0);
@@ -179,16 +179,16 @@ fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<Multi
         // As in Redis, the number that the message calls the limit is actually the length of the input.
         return Err(NativeError::new(format!(
             "Invalid request to unpack with offset of {offset} and limit of {}.",
-            text.len()
+            input.len()
         )));
     }
-    let rest = usize::try_from(offset).ok().and_then(|offset| text.get(offset..));
-    let rest = rest.ok_or_else(|| {
-        NativeError::new(format!("Start offset {offset} greater than input length {}.", text.len()))
+    let remaining = usize::try_from(offset).ok().and_then(|offset| input.get(offset..));
+    let remaining = remaining.ok_or_else(|| {
+        NativeError::new(format!("Start offset {offset} greater than input length {}.", input.len()))
     })?;
-    let mut unpacker = Unpacker { lua: args.lua, rest, depth: 0, work: Work::new() };
+    let mut unpacker = Unpacker { lua: args.lua, remaining, depth: 0, work: Work::new() };
     let mut results = Vec::new();
-    while !unpacker.rest.is_empty()
+    while !unpacker.remaining.is_empty()
         && limit.is_none_or(|limit| i64::try_from(results.len()).is_ok_and(|count| count < limit))
     {
         if results.len() >= RESULTS_MAX {
@@ -196,95 +196,97 @@ fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<Multi
                 "stack overflow (too many return values at once; use unpack_one or unpack_limit instead.)",
             ));
         }
-        results.push(unpacker.value()?);
+        results.push(unpacker.read_value()?);
     }
     if limit.is_some() {
-        let next = if unpacker.rest.is_empty() {
+        let next_offset = if unpacker.remaining.is_empty() {
             -1
         } else {
-            i64::try_from(text.len() - unpacker.rest.len()).unwrap_or(-1)
+            i64::try_from(input.len() - unpacker.remaining.len()).unwrap_or(-1)
         };
-        results.insert(0, Value::Integer(next));
+        results.insert(0, Value::Integer(next_offset));
     }
     Ok(MultiValue::from_vec(results))
 }
 
 struct Unpacker<'a> {
     lua: &'a Lua,
-    rest: &'a [u8],
+    remaining: &'a [u8],
     depth: usize,
     work: Work,
 }
 
 impl<'a> Unpacker<'a> {
-    fn take(&mut self, count: usize) -> Result<&'a [u8], NativeError> {
-        let (taken, rest) =
-            self.rest.split_at_checked(count).ok_or_else(|| NativeError::new("Missing bytes in input."))?;
-        self.rest = rest;
+    fn take(&mut self, byte_count: usize) -> Result<&'a [u8], NativeError> {
+        let (taken, remaining) = self
+            .remaining
+            .split_at_checked(byte_count)
+            .ok_or_else(|| NativeError::new("Missing bytes in input."))?;
+        self.remaining = remaining;
         Ok(taken)
     }
 
     /// Reads a big-endian unsigned integer of `byte_count` bytes.
-    fn unsigned(&mut self, count: usize) -> Result<u64, NativeError> {
-        Ok(self.take(count)?.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
+    fn read_unsigned(&mut self, byte_count: usize) -> Result<u64, NativeError> {
+        Ok(self.take(byte_count)?.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
     }
 
-    fn signed(&mut self, count: u32) -> Result<Value, NativeError> {
-        let unused_bits = 64 - 8 * count;
-        let value = self.unsigned(usize::try_from(count).unwrap_or(8))?;
+    fn read_signed(&mut self, byte_count: u32) -> Result<Value, NativeError> {
+        let unused_bits = 64 - 8 * byte_count;
+        let value = self.read_unsigned(usize::try_from(byte_count).unwrap_or(8))?;
         Ok(Value::Number(number::from_integer((value << unused_bits).cast_signed() >> unused_bits)))
     }
 
-    fn length(&mut self, count: usize) -> Result<usize, NativeError> {
-        Ok(usize::try_from(self.unsigned(count)?).unwrap_or(usize::MAX))
+    fn read_length(&mut self, byte_count: usize) -> Result<usize, NativeError> {
+        Ok(usize::try_from(self.read_unsigned(byte_count)?).unwrap_or(usize::MAX))
     }
 
-    fn text(&mut self, length: usize) -> Result<Value, NativeError> {
+    fn read_string(&mut self, length: usize) -> Result<Value, NativeError> {
         Ok(Value::String(self.lua.create_string(self.take(length)?)?))
     }
 
-    fn value(&mut self) -> Result<Value, NativeError> {
-        self.work.charge_checked(20)?;
+    fn read_value(&mut self) -> Result<Value, NativeError> {
+        self.work.charge_and_check(20)?;
         let type_byte = self.take(1)?.first().copied().unwrap_or(0xc0);
         let inline_length = usize::from(type_byte & 0x0f);
         match type_byte {
             0..=0x7f => Ok(Value::Integer(i64::from(type_byte))),
             0xe0..=0xff => Ok(Value::Integer(i64::from(type_byte.cast_signed()))),
-            0xa0..=0xbf => self.text(usize::from(type_byte & 0x1f)),
-            0x90..=0x9f => self.array(inline_length),
-            0x80..=0x8f => self.map(inline_length),
-            0xcc => Ok(Value::Number(number::from_unsigned(self.unsigned(1)?))),
-            0xcd => Ok(Value::Number(number::from_unsigned(self.unsigned(2)?))),
-            0xce => Ok(Value::Number(number::from_unsigned(self.unsigned(4)?))),
-            0xcf => Ok(Value::Number(number::from_unsigned(self.unsigned(8)?))),
-            0xd0 => self.signed(1),
-            0xd1 => self.signed(2),
-            0xd2 => self.signed(4),
-            0xd3 => self.signed(8),
+            0xa0..=0xbf => self.read_string(usize::from(type_byte & 0x1f)),
+            0x90..=0x9f => self.read_array(inline_length),
+            0x80..=0x8f => self.read_map(inline_length),
+            0xcc => Ok(Value::Number(number::from_unsigned(self.read_unsigned(1)?))),
+            0xcd => Ok(Value::Number(number::from_unsigned(self.read_unsigned(2)?))),
+            0xce => Ok(Value::Number(number::from_unsigned(self.read_unsigned(4)?))),
+            0xcf => Ok(Value::Number(number::from_unsigned(self.read_unsigned(8)?))),
+            0xd0 => self.read_signed(1),
+            0xd1 => self.read_signed(2),
+            0xd2 => self.read_signed(4),
+            0xd3 => self.read_signed(8),
             0xc0 => Ok(Value::Nil),
             0xc2 => Ok(Value::Boolean(false)),
             0xc3 => Ok(Value::Boolean(true)),
             0xca => {
-                let bits = u32::try_from(self.unsigned(4)?).unwrap_or_default();
+                let bits = u32::try_from(self.read_unsigned(4)?).unwrap_or_default();
                 Ok(Value::Number(f64::from(f32::from_bits(bits))))
             }
-            0xcb => Ok(Value::Number(f64::from_bits(self.unsigned(8)?))),
-            0xd9 => self.length(1).and_then(|length| self.text(length)),
-            0xda => self.length(2).and_then(|length| self.text(length)),
-            0xdb => self.length(4).and_then(|length| self.text(length)),
-            0xdc => self.length(2).and_then(|length| self.array(length)),
-            0xdd => self.length(4).and_then(|length| self.array(length)),
-            0xde => self.length(2).and_then(|length| self.map(length)),
-            0xdf => self.length(4).and_then(|length| self.map(length)),
+            0xcb => Ok(Value::Number(f64::from_bits(self.read_unsigned(8)?))),
+            0xd9 => self.read_length(1).and_then(|length| self.read_string(length)),
+            0xda => self.read_length(2).and_then(|length| self.read_string(length)),
+            0xdb => self.read_length(4).and_then(|length| self.read_string(length)),
+            0xdc => self.read_length(2).and_then(|length| self.read_array(length)),
+            0xdd => self.read_length(4).and_then(|length| self.read_array(length)),
+            0xde => self.read_length(2).and_then(|length| self.read_map(length)),
+            0xdf => self.read_length(4).and_then(|length| self.read_map(length)),
             _ => Err(NativeError::new("Bad data format in input.")),
         }
     }
 
-    fn array(&mut self, length: usize) -> Result<Value, NativeError> {
-        self.descend()?;
+    fn read_array(&mut self, length: usize) -> Result<Value, NativeError> {
+        self.enter_nested_value()?;
         let table = self.lua.create_table()?;
         for index in 1..=length {
-            match self.value()? {
+            match self.read_value()? {
                 Value::Nil => {}
                 value => table.raw_set(index, value)?,
             }
@@ -293,11 +295,11 @@ impl<'a> Unpacker<'a> {
         Ok(Value::Table(table))
     }
 
-    fn map(&mut self, length: usize) -> Result<Value, NativeError> {
-        self.descend()?;
+    fn read_map(&mut self, length: usize) -> Result<Value, NativeError> {
+        self.enter_nested_value()?;
         let table = self.lua.create_table()?;
         for _ in 0..length {
-            let (key, value) = (self.value()?, self.value()?);
+            let (key, value) = (self.read_value()?, self.read_value()?);
             table.raw_set(key, value)?;
         }
         self.depth -= 1;
@@ -305,7 +307,7 @@ impl<'a> Unpacker<'a> {
     }
 
     /// Enters a nested array or map. Fails if that exceeds [`UNPACK_DEPTH_MAX`].
-    fn descend(&mut self) -> Result<(), NativeError> {
+    fn enter_nested_value(&mut self) -> Result<(), NativeError> {
         self.depth += 1;
         match self.depth > UNPACK_DEPTH_MAX {
             true => Err(NativeError::new("stack overflow (too many nested values)")),

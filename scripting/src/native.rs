@@ -56,7 +56,7 @@ impl NativeError {
         // Reserve the memory in advance, so that the allocation cannot fail. If it could fail, `mlua` would
         // create the value inside a protected call (`lua_pcall`), and that call would itself fail if the
         // script had reached Lua's limit on nested C calls.
-        Meter::current(|meter| {
+        Meter::with_current(|meter| {
             meter.with_reserved_heap(text.len(), || {
                 if let Self::Reply { is_from_command, .. } = self {
                     return Ok(error_table(lua, text, is_from_command)?);
@@ -89,7 +89,10 @@ impl From<mlua::Error> for NativeError {
 /// The chunk name (the source name in Lua's error messages) and line number of the script's innermost stack
 /// frame.
 pub(crate) fn script_location(lua: &Lua) -> Option<(String, usize)> {
-    (1..STACK_SEARCH_DEPTH_MAX).map_while(|level| lua.inspect_stack(level, location_of)).flatten().next()
+    (1..STACK_SEARCH_DEPTH_MAX)
+        .map_while(|level| lua.inspect_stack(level, script_location_of_frame))
+        .flatten()
+        .next()
 }
 
 /// The chunk name and line number from which the script called the current function. Skips the frames of the
@@ -97,14 +100,16 @@ pub(crate) fn script_location(lua: &Lua) -> Option<(String, usize)> {
 fn caller_location(lua: &Lua) -> Option<(String, usize)> {
     (1..STACK_SEARCH_DEPTH_MAX)
         .map_while(|level| {
-            lua.inspect_stack(level, |frame| (frame.source().what != "C").then(|| location_of(frame)))?
+            lua.inspect_stack(level, |frame| {
+                (frame.source().what != "C").then(|| script_location_of_frame(frame))
+            })?
         })
         .flatten()
         .next()
 }
 
 /// The chunk name and current line of `frame`, if it belongs to the script.
-fn location_of(frame: &mlua::debug::Debug<'_>) -> Option<(String, usize)> {
+fn script_location_of_frame(frame: &mlua::debug::Debug<'_>) -> Option<(String, usize)> {
     let source = frame.source().source?;
     let is_script = [SCRIPT_CHUNK_NAME, FUNCTION_CHUNK_NAME].contains(&&*source);
     is_script.then(|| Some((source.into_owned(), frame.current_line()?))).flatten()
@@ -131,9 +136,9 @@ pub(crate) fn to_lua_results(
 /// The message of an error, without the context and traceback that `mlua` adds.
 pub(crate) fn error_message(error: &mlua::Error) -> String {
     match error {
-        mlua::Error::SyntaxError { message, .. } => lossy_string(message.as_bytes()),
+        mlua::Error::SyntaxError { message, .. } => to_truncated_string(message.as_bytes()),
         mlua::Error::RuntimeError(text) | mlua::Error::MemoryError(text) => {
-            lossy_string(text.split("\nstack traceback:").next().unwrap_or_default().as_bytes())
+            to_truncated_string(text.split("\nstack traceback:").next().unwrap_or_default().as_bytes())
         }
         mlua::Error::CallbackError { cause, .. } => error_message(cause),
         other => other.to_string(),
@@ -147,23 +152,23 @@ pub(crate) fn register<R: IntoLuaMulti>(
     name: &'static str,
     function: impl Fn(&Arguments<'_>) -> Result<R, NativeError> + 'static,
 ) -> mlua::Result<()> {
-    let native = lua.create_function(move |lua, values: MultiValue| {
+    let lua_function = lua.create_function(move |lua, values: MultiValue| {
         to_lua_results(lua, function(&Arguments::new(lua, name, &values)))
     })?;
-    table.raw_set(name, native)
+    table.raw_set(name, lua_function)
 }
 
 /// The arguments of a function call. Positions count from 1, as in error messages.
 pub(crate) struct Arguments<'a> {
     pub(crate) lua: &'a Lua,
-    name: &'static str,
+    function_name: &'static str,
     pub(crate) values: &'a MultiValue,
 }
 
 impl<'a> Arguments<'a> {
-    pub(crate) fn new(lua: &'a Lua, name: &'static str, values: &'a MultiValue) -> Self {
+    pub(crate) fn new(lua: &'a Lua, function_name: &'static str, values: &'a MultiValue) -> Self {
         Work::new().charge(ARGUMENT_WORK * (1 + values.len()));
-        Self { lua, name, values }
+        Self { lua, function_name, values }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -177,14 +182,16 @@ impl<'a> Arguments<'a> {
 
     /// A string argument. A number is converted to a string.
     pub(crate) fn text(&self, position: usize) -> Result<LuaString, NativeError> {
-        self.optional_text(position)?.ok_or_else(|| self.type_error(position, "string"))
+        self.try_text(position)?.ok_or_else(|| self.type_error(position, "string"))
     }
 
     /// Like [`Arguments::text`], but returns `None` if the argument is neither a string nor a number.
-    pub(crate) fn optional_text(&self, position: usize) -> Result<Option<LuaString>, NativeError> {
+    pub(crate) fn try_text(&self, position: usize) -> Result<Option<LuaString>, NativeError> {
         match self.get(position) {
             Value::String(text) => Ok(Some(text.clone())),
-            value => Ok(message_of(value).map(|digits| self.lua.create_string(digits)).transpose()?),
+            value => Ok(string_or_number_to_text(value)
+                .map(|digits| self.lua.create_string(digits))
+                .transpose()?),
         }
     }
 
@@ -194,7 +201,7 @@ impl<'a> Arguments<'a> {
             Value::Number(number) => Ok(*number),
             Value::Integer(number) => Ok(number::from_integer(*number)),
             value @ Value::String(_) => {
-                Work::new().charge_checked(0)?;
+                Work::new().charge_and_check(0)?;
                 self.lua.coerce_number(value.clone())?.ok_or_else(|| self.type_error(position, "number"))
             }
             _ => Err(self.type_error(position, "number")),
@@ -213,12 +220,12 @@ impl<'a> Arguments<'a> {
 
     /// Lua's "bad argument" error.
     pub(crate) fn bad_argument(&self, position: usize, reason: &str) -> NativeError {
-        NativeError::Text(format!("bad argument #{position} to '{}' ({reason})", self.name))
+        NativeError::Text(format!("bad argument #{position} to '{}' ({reason})", self.function_name))
     }
 
-    fn type_error(&self, position: usize, kind: &str) -> NativeError {
-        let actual = self.values.get(position.wrapping_sub(1)).map_or("no value", type_name);
-        self.bad_argument(position, &format!("{kind} expected, got {actual}"))
+    fn type_error(&self, position: usize, expected_type: &str) -> NativeError {
+        let actual_type = self.values.get(position.wrapping_sub(1)).map_or("no value", type_name);
+        self.bad_argument(position, &format!("{expected_type} expected, got {actual_type}"))
     }
 }
 
@@ -238,9 +245,9 @@ pub(crate) fn type_name(value: &Value) -> &'static str {
 
 /// Converts a Lua string or number to a Rust string of limited length, for example to use it as an error
 /// message. Returns `None` for other types.
-pub(crate) fn message_of(value: &Value) -> Option<String> {
+pub(crate) fn string_or_number_to_text(value: &Value) -> Option<String> {
     match value {
-        Value::String(text) => Some(lossy_string(&text.as_bytes())),
+        Value::String(text) => Some(to_truncated_string(&text.as_bytes())),
         Value::Integer(number) => Some(number::format(number::from_integer(*number), 14)),
         Value::Number(number) => Some(number::format(*number, 14)),
         _ => None,
@@ -248,13 +255,13 @@ pub(crate) fn message_of(value: &Value) -> Option<String> {
 }
 
 /// `bytes`, cut to a length of at most [`MESSAGE_BYTES_MAX`].
-pub(crate) fn truncated(bytes: &[u8]) -> &[u8] {
+pub(crate) fn truncate_message(bytes: &[u8]) -> &[u8] {
     let bytes = bytes.get(..MESSAGE_BYTES_MAX).unwrap_or(bytes);
     Work::new().charge(bytes.len());
     bytes
 }
 
 /// Converts at most the first [`MESSAGE_BYTES_MAX`] of `bytes` to a string, replacing invalid UTF-8.
-pub(crate) fn lossy_string(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(truncated(bytes)).into_owned()
+pub(crate) fn to_truncated_string(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(truncate_message(bytes)).into_owned()
 }

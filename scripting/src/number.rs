@@ -23,7 +23,7 @@ pub(crate) fn from_unsigned(number: u64) -> f64 {
 /// Truncates `number` to an integer, and returns the 64 bits of that integer, in two's complement if it is
 /// negative. NaN and values below `i64::MIN` give 2^63, and values above `u64::MAX` give 0.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked first")]
-pub(crate) fn to_bits(number: f64) -> u64 {
+pub(crate) fn to_integer_bits(number: f64) -> u64 {
     const LIMIT: f64 = 18_446_744_073_709_551_616.0;
     if number < 0.0 || number.is_nan() {
         to_integer(number).cast_unsigned()
@@ -36,7 +36,7 @@ pub(crate) fn to_bits(number: f64) -> u64 {
 
 /// `number` in single precision.
 #[expect(clippy::cast_possible_truncation, reason = "the loss of precision is intended")]
-pub(crate) fn to_single(number: f64) -> f32 {
+pub(crate) fn to_f32(number: f64) -> f32 {
     number as f32
 }
 
@@ -48,38 +48,39 @@ pub(crate) fn millis_to_seconds(milliseconds: u64) -> f64 {
 /// Parses the number at the start of `text` like C's `strtod`. Returns the number and how many bytes of
 /// `text` it occupies.
 pub(crate) fn parse_prefix(text: &[u8]) -> Option<(f64, usize)> {
-    let sign = usize::from(matches!(text.first(), Some(b'+' | b'-')));
+    let sign_length = usize::from(matches!(text.first(), Some(b'+' | b'-')));
     let is_negative = text.first() == Some(&b'-');
-    let signed = |value: f64| if is_negative { -value } else { value };
-    let unsigned = text.get(sign..)?;
-    let has_prefix =
-        |prefix: &[u8]| unsigned.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+    let apply_sign = |value: f64| if is_negative { -value } else { value };
+    let text_after_sign = text.get(sign_length..)?;
+    let has_prefix = |prefix: &[u8]| {
+        text_after_sign.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+    };
     for (prefix, value) in [(&b"infinity"[..], f64::INFINITY), (b"inf", f64::INFINITY), (b"nan", f64::NAN)] {
         if has_prefix(prefix) {
-            return Some((signed(value), sign + prefix.len()));
+            return Some((apply_sign(value), sign_length + prefix.len()));
         }
     }
     if has_prefix(b"0x")
-        && let Some((value, length)) = parse_hexadecimal(unsigned.get(2..)?)
+        && let Some((value, length)) = parse_hexadecimal(text_after_sign.get(2..)?)
     {
-        return Some((signed(value), sign + 2 + length));
+        return Some((apply_sign(value), sign_length + 2 + length));
     }
-    let digits = |from: usize| text.iter().skip(from).take_while(|byte| byte.is_ascii_digit()).count();
-    let whole = digits(sign);
-    let mut end = sign + whole;
+    let count_digits = |from: usize| text.iter().skip(from).take_while(|byte| byte.is_ascii_digit()).count();
+    let integer_digits = count_digits(sign_length);
+    let mut end = sign_length + integer_digits;
     if text.get(end) == Some(&b'.') {
-        let fraction = digits(end + 1);
-        if whole + fraction == 0 {
+        let fraction_digits = count_digits(end + 1);
+        if integer_digits + fraction_digits == 0 {
             return None;
         }
-        end += 1 + fraction;
-    } else if whole == 0 {
+        end += 1 + fraction_digits;
+    } else if integer_digits == 0 {
         return None;
     }
     if matches!(text.get(end), Some(b'e' | b'E')) {
-        let sign = usize::from(matches!(text.get(end + 1), Some(b'+' | b'-')));
-        let exponent = digits(end + 1 + sign);
-        end += if exponent > 0 { 1 + sign + exponent } else { 0 };
+        let sign_length = usize::from(matches!(text.get(end + 1), Some(b'+' | b'-')));
+        let exponent_digits = count_digits(end + 1 + sign_length);
+        end += if exponent_digits > 0 { 1 + sign_length + exponent_digits } else { 0 };
     }
     let value = str::from_utf8(text.get(..end)?).ok()?.parse().ok()?;
     Some((value, end))
@@ -88,29 +89,32 @@ pub(crate) fn parse_prefix(text: &[u8]) -> Option<(f64, usize)> {
 /// Parses the part after `0x`: digits, an optional fraction, and an optional binary exponent. Returns the
 /// number and how many bytes of `text` it occupies.
 fn parse_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
-    let (mut value, mut scale, mut has_digits, mut is_fraction, mut at) = (0.0, 0_i32, false, false, 0);
-    while let Some(byte) = text.get(at) {
+    let (mut value, mut binary_exponent, mut has_digits, mut is_after_point, mut offset) =
+        (0.0, 0_i32, false, false, 0);
+    while let Some(byte) = text.get(offset) {
         match char::from(*byte).to_digit(16) {
             Some(digit) => {
                 value = value * 16.0 + f64::from(digit);
-                scale -= if is_fraction { 4 } else { 0 };
+                binary_exponent -= if is_after_point { 4 } else { 0 };
                 has_digits = true;
             }
-            None if *byte == b'.' && !is_fraction => is_fraction = true,
+            None if *byte == b'.' && !is_after_point => is_after_point = true,
             None => break,
         }
-        at += 1;
+        offset += 1;
     }
-    if matches!(text.get(at), Some(b'p' | b'P')) {
-        let sign = usize::from(matches!(text.get(at + 1), Some(b'+' | b'-')));
-        let digits = text.iter().skip(at + 1 + sign).take_while(|byte| byte.is_ascii_digit()).count();
-        let exponent = text.get(at + 1..at + 1 + sign + digits).filter(|_| digits > 0);
+    if matches!(text.get(offset), Some(b'p' | b'P')) {
+        let sign_length = usize::from(matches!(text.get(offset + 1), Some(b'+' | b'-')));
+        let exponent_digits =
+            text.iter().skip(offset + 1 + sign_length).take_while(|byte| byte.is_ascii_digit()).count();
+        let exponent =
+            text.get(offset + 1..offset + 1 + sign_length + exponent_digits).filter(|_| exponent_digits > 0);
         if let Some(exponent) = exponent.and_then(|exponent| str::from_utf8(exponent).ok()) {
-            scale = scale.saturating_add(exponent.parse().unwrap_or(i32::MAX));
-            at += 1 + sign + digits;
+            binary_exponent = binary_exponent.saturating_add(exponent.parse().unwrap_or(i32::MAX));
+            offset += 1 + sign_length + exponent_digits;
         }
     }
-    has_digits.then(|| (value * 2_f64.powi(scale), at))
+    has_digits.then(|| (value * 2_f64.powi(binary_exponent), offset))
 }
 
 /// Formats `number` like C's `%g`, with `digits` significant digits.

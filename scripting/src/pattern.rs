@@ -22,25 +22,27 @@ const NEEDLE_HEAD_BYTES: usize = 1024;
 
 /// `string.find`.
 pub(crate) fn find(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
-    const SPECIAL: &[u8] = b"^$*+?.([%-";
+    const SPECIAL_CHARACTERS: &[u8] = b"^$*+?.([%-";
     let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-    let from = parse_start(args, subject.len())?;
+    let start_offset = parse_start(args, subject.len())?;
     let work = Work::new();
     let is_plain = !matches!(args.get(4), Value::Nil | Value::Boolean(false)) || {
         let head = work.until_nul(&pattern);
-        work.prefix_len(head, |byte| !SPECIAL.contains(&byte))? == head.len()
+        work.prefix_len(head, |byte| !SPECIAL_CHARACTERS.contains(&byte))? == head.len()
     };
     if !is_plain {
         let mut matcher = Matcher::new(&subject, &pattern, true);
-        return match matcher.search(from)? {
-            Some((start, end)) => matcher.results(args.lua, start, end),
+        return match matcher.search(start_offset)? {
+            Some((start, end)) => matcher.positions_and_captures(args.lua, start, end),
             None => Ok(MultiValue::from_vec(vec![Value::Nil])),
         };
     }
-    let found = find_plain(subject.get(from..).unwrap_or_default(), &pattern, work)?;
+    let found = find_plain(subject.get(start_offset..).unwrap_or_default(), &pattern, work)?;
     Ok(MultiValue::from_vec(match found {
-        Some(at) => vec![lua_position(from + at + 1), lua_position(from + at + pattern.len())],
+        Some(at) => {
+            vec![lua_position(start_offset + at + 1), lua_position(start_offset + at + pattern.len())]
+        }
         None => vec![Value::Nil],
     }))
 }
@@ -50,12 +52,14 @@ pub(crate) fn find(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
 fn find_plain(subject: &[u8], needle: &[u8], work: Work) -> Result<Option<usize>, NativeError> {
     let head = needle.get(..NEEDLE_HEAD_BYTES).unwrap_or(needle);
     let mut at = 0;
-    while let Some(rest) = subject.get(at..).filter(|rest| rest.len() >= needle.len()) {
-        let window = rest.get(..SLICE_BYTES + head.len()).unwrap_or(rest);
+    while let Some(remaining) = subject.get(at..).filter(|remaining| remaining.len() >= needle.len()) {
+        let window = remaining.get(..SLICE_BYTES + head.len()).unwrap_or(remaining);
         let found = memchr::memmem::find(window, head);
-        work.charge_checked(head.len() + found.unwrap_or(window.len()) / 4 + needle.len() / 16)?;
+        work.charge_and_check(head.len() + found.unwrap_or(window.len()) / 4 + needle.len() / 16)?;
         match found {
-            Some(offset) if rest.get(offset..).is_some_and(|rest| rest.starts_with(needle)) => {
+            Some(offset)
+                if remaining.get(offset..).is_some_and(|remaining| remaining.starts_with(needle)) =>
+            {
                 return Ok(Some(at + offset));
             }
             Some(offset) => at += offset + 1,
@@ -69,11 +73,13 @@ fn find_plain(subject: &[u8], needle: &[u8], work: Work) -> Result<Option<usize>
 pub(crate) fn match_first(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-    let from = parse_start(args, subject.len())?;
+    let start_offset = parse_start(args, subject.len())?;
     let mut matcher = Matcher::new(&subject, &pattern, true);
-    let Some((start, end)) = matcher.search(from)? else { return Ok(MultiValue::from_vec(vec![Value::Nil])) };
-    let count = matcher.captures.len().max(1);
-    (0..count).map(|index| matcher.capture(args.lua, index, start, end)).collect()
+    let Some((start, end)) = matcher.search(start_offset)? else {
+        return Ok(MultiValue::from_vec(vec![Value::Nil]));
+    };
+    let result_count = matcher.captures.len().max(1);
+    (0..result_count).map(|index| matcher.capture_to_lua(args.lua, index, start, end)).collect()
 }
 
 /// Implements `host.search(subject, pattern, from, allows_anchor)`, on which `lua/strings.lua` builds
@@ -86,7 +92,7 @@ pub(crate) fn search_next(args: &Arguments<'_>) -> Result<MultiValue, NativeErro
     let allows_anchor = matches!(args.get(4), Value::Boolean(true));
     let mut matcher = Matcher::new(&subject, &pattern, allows_anchor);
     match matcher.search(from)? {
-        Some((start, end)) => matcher.results(args.lua, start, end),
+        Some((start, end)) => matcher.positions_and_captures(args.lua, start, end),
         None => Ok(MultiValue::new()),
     }
 }
@@ -95,28 +101,31 @@ pub(crate) fn search_next(args: &Arguments<'_>) -> Result<MultiValue, NativeErro
 pub(crate) fn substitute(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let replacement =
-        args.optional_text(3)?.ok_or_else(|| args.bad_argument(3, "string/function/table expected"))?;
+        args.try_text(3)?.ok_or_else(|| args.bad_argument(3, "string/function/table expected"))?;
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
     let replacement = replacement.as_bytes();
-    let count_max = args.optional_integer(4, i64::MAX)?;
+    let replacements_max = args.optional_integer(4, i64::MAX)?;
     let mut matcher = Matcher::new(&subject, &pattern, true);
-    let (mut out, mut at, mut count) = (Buffer::default(), 0, 0);
-    while count < count_max {
-        let Some((start, end)) = matcher.search(at)? else { break };
-        count += 1;
-        out.extend(subject.get(at..start).unwrap_or_default())?;
-        matcher.expand(&replacement, start, end, &mut out)?;
-        at = end;
+    let (mut out, mut offset, mut replacement_count) = (Buffer::default(), 0, 0);
+    while replacement_count < replacements_max {
+        let Some((start, end)) = matcher.search(offset)? else { break };
+        replacement_count += 1;
+        out.extend(subject.get(offset..start).unwrap_or_default())?;
+        matcher.append_replacement(&replacement, start, end, &mut out)?;
+        offset = end;
         if start == end {
             out.extend(subject.get(end..=end).unwrap_or_default())?;
-            at += 1;
+            offset += 1;
         }
-        if matcher.is_anchored || at > subject.len() {
+        if matcher.is_anchored || offset > subject.len() {
             break;
         }
     }
-    out.extend(subject.get(at..).unwrap_or_default())?;
-    Ok(MultiValue::from_vec(vec![Value::String(args.lua.create_string(&*out)?), Value::Integer(count)]))
+    out.extend(subject.get(offset..).unwrap_or_default())?;
+    Ok(MultiValue::from_vec(vec![
+        Value::String(args.lua.create_string(&*out)?),
+        Value::Integer(replacement_count),
+    ]))
 }
 
 /// Parses the third argument of `find` and `match`, which is the 1-based start position, counted from the end
@@ -124,8 +133,9 @@ pub(crate) fn substitute(args: &Arguments<'_>) -> Result<MultiValue, NativeError
 fn parse_start(args: &Arguments<'_>, length: usize) -> Result<usize, NativeError> {
     let start_argument = args.optional_integer(3, 1)?;
     let length = i64::try_from(length).unwrap_or(i64::MAX);
-    let from = if start_argument < 0 { length.saturating_add(start_argument) } else { start_argument - 1 };
-    Ok(usize::try_from(from.clamp(0, length)).unwrap_or(0))
+    let start_offset =
+        if start_argument < 0 { length.saturating_add(start_argument) } else { start_argument - 1 };
+    Ok(usize::try_from(start_offset.clamp(0, length)).unwrap_or(0))
 }
 
 fn lua_position(position: usize) -> Value {
@@ -167,7 +177,7 @@ impl<'a> Matcher<'a> {
         // As in Lua 5.1, a pattern ends at its first NUL byte. To match a NUL byte, a pattern must use `%z`.
         let pattern = work.until_nul(pattern);
         let (pattern, is_anchored) = match pattern.strip_prefix(b"^") {
-            Some(rest) if allows_anchor => (rest, true),
+            Some(remaining) if allows_anchor => (remaining, true),
             _ => (pattern, false),
         };
         Self { subject, pattern, is_anchored, captures: Vec::new(), depth: 0, work }
@@ -206,7 +216,7 @@ impl<'a> Matcher<'a> {
     /// The body of [`Matcher::match_from`], without the depth check. Matches one pattern item per iteration.
     fn match_loop(&mut self, mut s: usize, mut p: usize) -> MatchResult {
         loop {
-            self.work.charge_checked(1)?;
+            self.work.charge_and_check(1)?;
             match self.pattern_byte(p) {
                 None => return Ok(Some(s)),
                 Some(b'(') if self.pattern_byte(p + 1) == Some(b')') => {
@@ -218,7 +228,7 @@ impl<'a> Matcher<'a> {
                     return Ok((s == self.subject.len()).then_some(s));
                 }
                 Some(b'%') if self.pattern_byte(p + 1) == Some(b'b') => {
-                    let Some(end) = self.balanced(s, p + 2)? else { return Ok(None) };
+                    let Some(end) = self.match_balanced(s, p + 2)? else { return Ok(None) };
                     (s, p) = (end, p + 4);
                     continue;
                 }
@@ -229,17 +239,20 @@ impl<'a> Matcher<'a> {
                         return Err(NativeError::new("missing '[' after '%f' in pattern"));
                     }
                     let end = self.item_end(p + 2)?;
-                    let before =
-                        s.checked_sub(1).and_then(|before| self.subject.get(before)).copied().unwrap_or(0);
+                    let previous = s
+                        .checked_sub(1)
+                        .and_then(|previous| self.subject.get(previous))
+                        .copied()
+                        .unwrap_or(0);
                     let current = self.subject.get(s).copied().unwrap_or(0);
-                    if self.in_set(before, p + 2, end - 1) || !self.in_set(current, p + 2, end - 1) {
+                    if self.is_in_set(previous, p + 2, end - 1) || !self.is_in_set(current, p + 2, end - 1) {
                         return Ok(None);
                     }
                     p = end;
                     continue;
                 }
                 Some(b'%') if self.pattern_byte(p + 1).is_some_and(|digit| digit.is_ascii_digit()) => {
-                    let Some(end) = self.back_reference(s, p + 1)? else { return Ok(None) };
+                    let Some(end) = self.match_back_reference(s, p + 1)? else { return Ok(None) };
                     (s, p) = (end, p + 2);
                     continue;
                 }
@@ -248,10 +261,10 @@ impl<'a> Matcher<'a> {
             let end = self.item_end(p)?;
             match self.pattern_byte(end) {
                 Some(b'?') => {
-                    if self.matches_single(s, p, end)
-                        && let Some(found) = self.match_from(s + 1, end + 1)?
+                    if self.matches_item(s, p, end)
+                        && let Some(match_end) = self.match_from(s + 1, end + 1)?
                     {
-                        return Ok(Some(found));
+                        return Ok(Some(match_end));
                     }
                     p = end + 1;
                 }
@@ -259,7 +272,7 @@ impl<'a> Matcher<'a> {
                 Some(b'+') => return self.match_greedy(s, p, end, 1),
                 Some(b'-') => return self.match_lazy(s, p, end),
                 _ => {
-                    if !self.matches_single(s, p, end) {
+                    if !self.matches_item(s, p, end) {
                         return Ok(None);
                     }
                     (s, p) = (s + 1, end);
@@ -268,28 +281,28 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn match_greedy(&mut self, s: usize, p: usize, item_end: usize, count_min: usize) -> MatchResult {
-        let mut count = 0;
-        while self.matches_single(s + count, p, item_end) {
-            self.work.charge_checked(1)?;
-            count += 1;
+    fn match_greedy(&mut self, s: usize, p: usize, item_end: usize, repetitions_min: usize) -> MatchResult {
+        let mut repetitions = 0;
+        while self.matches_item(s + repetitions, p, item_end) {
+            self.work.charge_and_check(1)?;
+            repetitions += 1;
         }
-        while count >= count_min {
-            if let Some(found) = self.match_from(s + count, item_end + 1)? {
-                return Ok(Some(found));
+        while repetitions >= repetitions_min {
+            if let Some(match_end) = self.match_from(s + repetitions, item_end + 1)? {
+                return Ok(Some(match_end));
             }
-            let Some(fewer) = count.checked_sub(1) else { break };
-            count = fewer;
+            let Some(fewer_repetitions) = repetitions.checked_sub(1) else { break };
+            repetitions = fewer_repetitions;
         }
         Ok(None)
     }
 
     fn match_lazy(&mut self, mut s: usize, p: usize, item_end: usize) -> MatchResult {
         loop {
-            if let Some(found) = self.match_from(s, item_end + 1)? {
-                return Ok(Some(found));
+            if let Some(match_end) = self.match_from(s, item_end + 1)? {
+                return Ok(Some(match_end));
             }
-            if !self.matches_single(s, p, item_end) {
+            if !self.matches_item(s, p, item_end) {
                 return Ok(None);
             }
             s += 1;
@@ -300,13 +313,13 @@ impl<'a> Matcher<'a> {
         if self.captures.len() >= CAPTURES_MAX {
             return Err(NativeError::new("too many captures"));
         }
-        let count = self.captures.len();
+        let capture_count = self.captures.len();
         self.captures.push((s, end));
-        let found = self.match_from(s, p)?;
-        if found.is_none() {
-            self.captures.truncate(count);
+        let match_end = self.match_from(s, p)?;
+        if match_end.is_none() {
+            self.captures.truncate(capture_count);
         }
-        Ok(found)
+        Ok(match_end)
     }
 
     fn close_capture(&mut self, s: usize, p: usize) -> MatchResult {
@@ -315,15 +328,15 @@ impl<'a> Matcher<'a> {
             .iter()
             .rposition(|(_, end)| *end == CaptureEnd::Open)
             .ok_or_else(|| NativeError::new("invalid pattern capture"))?;
-        self.set_end(index, CaptureEnd::At(s));
-        let found = self.match_from(s, p)?;
-        if found.is_none() {
-            self.set_end(index, CaptureEnd::Open);
+        self.set_capture_end(index, CaptureEnd::At(s));
+        let match_end = self.match_from(s, p)?;
+        if match_end.is_none() {
+            self.set_capture_end(index, CaptureEnd::Open);
         }
-        Ok(found)
+        Ok(match_end)
     }
 
-    fn set_end(&mut self, index: usize, end: CaptureEnd) {
+    fn set_capture_end(&mut self, index: usize, end: CaptureEnd) {
         if let Some(capture) = self.captures.get_mut(index) {
             capture.1 = end;
         }
@@ -331,17 +344,17 @@ impl<'a> Matcher<'a> {
 
     /// Matches `%bxy`: text between the balanced delimiters `x` and `y`. `p` is the offset of `x` in the
     /// pattern.
-    fn balanced(&self, s: usize, p: usize) -> MatchResult {
+    fn match_balanced(&self, s: usize, p: usize) -> MatchResult {
         let (Some(open), Some(close)) = (self.pattern_byte(p), self.pattern_byte(p + 1)) else {
             return Err(NativeError::new("unbalanced pattern"));
         };
-        let mut rest = self.subject.iter().enumerate().skip(s);
-        if rest.next().is_none_or(|(_, first)| *first != open) {
+        let mut remaining = self.subject.iter().enumerate().skip(s);
+        if remaining.next().is_none_or(|(_, first)| *first != open) {
             return Ok(None);
         }
         let mut depth = 1_usize;
-        for (position, byte) in rest {
-            self.work.charge_checked(1)?;
+        for (position, byte) in remaining {
+            self.work.charge_and_check(1)?;
             if *byte == close {
                 depth -= 1;
                 if depth == 0 {
@@ -355,17 +368,17 @@ impl<'a> Matcher<'a> {
     }
 
     /// Matches a back-reference (`%1` to `%9`), whose digit is at `p`.
-    fn back_reference(&self, s: usize, p: usize) -> MatchResult {
+    fn match_back_reference(&self, s: usize, p: usize) -> MatchResult {
         let index = self.pattern_byte(p).and_then(|digit| usize::from(digit).checked_sub(usize::from(b'1')));
         let (start, end) = match index.and_then(|index| self.captures.get(index)) {
             Some((start, CaptureEnd::At(end))) => (start, end),
             Some((_, CaptureEnd::Position)) => return Ok(None),
             _ => return Err(NativeError::new("invalid capture index")),
         };
-        let captured = self.subject.get(*start..*end).unwrap_or_default();
-        self.work.charge_bytes(captured.len())?;
-        let is_match = self.subject.get(s..).is_some_and(|rest| rest.starts_with(captured));
-        Ok(is_match.then_some(s + captured.len()))
+        let captured_text = self.subject.get(*start..*end).unwrap_or_default();
+        self.work.charge_bytes(captured_text.len())?;
+        let is_match = self.subject.get(s..).is_some_and(|remaining| remaining.starts_with(captured_text));
+        Ok(is_match.then_some(s + captured_text.len()))
     }
 
     /// The end of the pattern item at `p`, which is a single character, a `%` escape, or a set.
@@ -376,21 +389,21 @@ impl<'a> Matcher<'a> {
             }
             Some(b'%') => Ok(p + 2),
             Some(b'[') => {
-                let mut at = p + 1;
-                if self.pattern_byte(at) == Some(b'^') {
-                    at += 1;
+                let mut offset = p + 1;
+                if self.pattern_byte(offset) == Some(b'^') {
+                    offset += 1;
                 }
                 loop {
-                    self.work.charge_checked(1)?;
+                    self.work.charge_and_check(1)?;
                     // Consume a character before looking for the closing `]`, because a `]` at the start of a
                     // set is an ordinary member of the set.
-                    match self.pattern_byte(at) {
+                    match self.pattern_byte(offset) {
                         None => return Err(NativeError::new("malformed pattern (missing ']')")),
-                        Some(b'%') => at += 2,
-                        Some(_) => at += 1,
+                        Some(b'%') => offset += 2,
+                        Some(_) => offset += 1,
                     }
-                    if self.pattern_byte(at) == Some(b']') {
-                        return Ok(at + 1);
+                    if self.pattern_byte(offset) == Some(b']') {
+                        return Ok(offset + 1);
                     }
                 }
             }
@@ -399,24 +412,24 @@ impl<'a> Matcher<'a> {
     }
 
     /// Whether the subject's byte at `s` matches the pattern item from `p` to `end`.
-    fn matches_single(&self, s: usize, p: usize, end: usize) -> bool {
+    fn matches_item(&self, s: usize, p: usize, end: usize) -> bool {
         let Some(byte) = self.subject.get(s).copied() else { return false };
         match self.pattern_byte(p) {
             Some(b'.') => true,
             Some(b'%') => self.pattern_byte(p + 1).is_some_and(|class| matches_class(byte, class)),
-            Some(b'[') => self.in_set(byte, p, end - 1),
+            Some(b'[') => self.is_in_set(byte, p, end - 1),
             other => other == Some(byte),
         }
     }
 
-    /// Whether `byte` is in the set whose `[` is at pattern offset `p` and whose `]` is at offset `set_end`.
-    fn in_set(&self, byte: u8, mut p: usize, last: usize) -> bool {
+    /// Whether `byte` is in the set whose `[` is at pattern offset `p` and whose `]` is at offset `set_capture_end`.
+    fn is_in_set(&self, byte: u8, mut p: usize, set_end: usize) -> bool {
         let result_if_found = self.pattern_byte(p + 1) != Some(b'^');
         if !result_if_found {
             p += 1;
         }
         p += 1;
-        while p < last {
+        while p < set_end {
             self.work.charge(1);
             let Some(current) = self.pattern_byte(p) else { break };
             if current == b'%' {
@@ -424,7 +437,7 @@ impl<'a> Matcher<'a> {
                     return result_if_found;
                 }
                 p += 2;
-            } else if self.pattern_byte(p + 1) == Some(b'-') && p + 2 < last {
+            } else if self.pattern_byte(p + 1) == Some(b'-') && p + 2 < set_end {
                 if self.pattern_byte(p + 2).is_some_and(|high| (current..=high).contains(&byte)) {
                     return result_if_found;
                 }
@@ -441,7 +454,7 @@ impl<'a> Matcher<'a> {
 
     /// Returns capture number `index` of the match that extends from `start` to `end`. If the pattern has no
     /// captures, index 0 is the whole match.
-    fn captured(&self, index: usize, start: usize, end: usize) -> Result<Capture<'a>, NativeError> {
+    fn get_capture(&self, index: usize, start: usize, end: usize) -> Result<Capture<'a>, NativeError> {
         let (from, to) = match self.captures.get(index) {
             Some((from, CaptureEnd::At(to))) => (*from, *to),
             Some((from, CaptureEnd::Position)) => return Ok(Capture::Position(from + 1)),
@@ -453,34 +466,46 @@ impl<'a> Matcher<'a> {
     }
 
     /// The result of [`Matcher::get_capture`], converted to a Lua value.
-    fn capture(&self, lua: &Lua, index: usize, start: usize, end: usize) -> Result<Value, NativeError> {
-        self.work.charge_checked(20)?;
-        Ok(match self.captured(index, start, end)? {
+    fn capture_to_lua(
+        &self,
+        lua: &Lua,
+        index: usize,
+        start: usize,
+        end: usize,
+    ) -> Result<Value, NativeError> {
+        self.work.charge_and_check(20)?;
+        Ok(match self.get_capture(index, start, end)? {
             Capture::Text(text) => Value::String(lua.create_string(text)?),
             Capture::Position(at) => lua_position(at),
         })
     }
 
     /// The first and the last position of the match as Lua values, followed by the match's captures.
-    fn results(&self, lua: &Lua, start: usize, end: usize) -> Result<MultiValue, NativeError> {
-        let ends = [Ok(lua_position(start + 1)), Ok(lua_position(end))];
-        let captures = (0..self.captures.len()).map(|index| self.capture(lua, index, start, end));
-        ends.into_iter().chain(captures).collect()
+    fn positions_and_captures(&self, lua: &Lua, start: usize, end: usize) -> Result<MultiValue, NativeError> {
+        let positions = [Ok(lua_position(start + 1)), Ok(lua_position(end))];
+        let captures = (0..self.captures.len()).map(|index| self.capture_to_lua(lua, index, start, end));
+        positions.into_iter().chain(captures).collect()
     }
 
     /// Appends the replacement `text` to `out`. In `text`, `%0` stands for the whole match, which extends
     /// from `start` to `end`, and `%1` through `%9` stand for the captures.
-    fn expand(&self, text: &[u8], start: usize, end: usize, out: &mut Buffer) -> Result<(), NativeError> {
+    fn append_replacement(
+        &self,
+        text: &[u8],
+        start: usize,
+        end: usize,
+        out: &mut Buffer,
+    ) -> Result<(), NativeError> {
         let mut bytes = text.iter();
         while let Some(byte) = bytes.next() {
-            self.work.charge_checked(2)?;
+            self.work.charge_and_check(2)?;
             if *byte != b'%' {
                 out.push(*byte)?;
                 continue;
             }
             match bytes.next().copied().unwrap_or(0) {
                 b'0' => out.extend(self.subject.get(start..end).unwrap_or_default())?,
-                digit @ b'1'..=b'9' => match self.captured(usize::from(digit - b'1'), start, end)? {
+                digit @ b'1'..=b'9' => match self.get_capture(usize::from(digit - b'1'), start, end)? {
                     Capture::Text(text) => out.extend(text)?,
                     Capture::Position(at) => out.extend(at.to_string().as_bytes())?,
                 },

@@ -18,8 +18,8 @@ impl Random {
 
     /// Creates the generator that `math.randomseed(seed)` selects. Only the lower 32 bits of `seed` are used.
     pub(crate) fn from_script_seed(seed: i64) -> Self {
-        let low = u64::from_le_bytes(seed.to_le_bytes()) & 0xffff_ffff;
-        Self(low << 16 | 0x330e)
+        let low_bits = u64::from_le_bytes(seed.to_le_bytes()) & 0xffff_ffff;
+        Self(low_bits << 16 | 0x330e)
     }
 
     /// The next 31-bit number.
@@ -30,7 +30,7 @@ impl Random {
 
     /// `math.random`. Without arguments, returns a fraction in [0, 1). Otherwise returns an integer between
     /// the given bounds, both inclusive. The lower bound defaults to 1.
-    pub(crate) fn number(&mut self, args: &Arguments<'_>) -> Result<f64, NativeError> {
+    pub(crate) fn math_random(&mut self, args: &Arguments<'_>) -> Result<f64, NativeError> {
         const MAX: i64 = i32::MAX as i64;
         let fraction = number::from_integer(self.next() % MAX) / number::from_integer(MAX);
         let (low, high) = match args.len() {

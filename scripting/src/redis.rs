@@ -8,15 +8,15 @@ use mlua::{Lua, MultiValue, Scope, Table, Value};
 use crate::interpreter::ScriptLogLevel;
 use crate::memory::BufferReservation;
 use crate::meter::{SLICE_BYTES, Work};
-use crate::native::{Arguments, NativeError, lossy_string, to_lua_results, truncated};
+use crate::native::{Arguments, NativeError, to_lua_results, to_truncated_string, truncate_message};
 use crate::number;
 use crate::run::RunState;
 use crate::source::Sha;
-use crate::to_lua::{error_table, error_text, reply_bytes};
+use crate::to_lua::{error_table, estimate_reply_bytes, normalize_error};
 
 /// The name of the pseudo-command that `redis.acl_check_cmd` sends to the caller. The arguments after this
 /// name are the command to check. The caller replies with null if the script's user may not run that command.
-pub const ACL_CHECK: &[u8] = b"redis.acl_check_cmd";
+pub const ACL_CHECK_COMMAND: &[u8] = b"redis.acl_check_cmd";
 
 const LOG_LEVELS: [(&str, i64); 4] =
     [("LOG_DEBUG", 0), ("LOG_VERBOSE", 1), ("LOG_NOTICE", 2), ("LOG_WARNING", 3)];
@@ -27,31 +27,33 @@ const REPLICATION_FLAGS: [(&str, i64); 5] =
 pub(crate) fn library<'scope, 'env>(
     lua: &Lua,
     scope: &'scope Scope<'scope, 'env>,
-    run: &'env RunState<'env>,
+    run_state: &'env RunState<'env>,
     version: &str,
 ) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    let registrar = Registrar { scope, run, table: &table };
-    registrar.register("call", |run, args| call(run, args, None))?;
-    registrar.register("pcall", |run, args| match call(run, args, None) {
+    let registrar = Registrar { scope, run_state, table: &table };
+    registrar.register("call", |run_state, args| call(run_state, args, None))?;
+    registrar.register("pcall", |run_state, args| match call(run_state, args, None) {
         Err(error @ NativeError::Reply { .. }) => error.into_value(args.lua),
         outcome => outcome,
     })?;
     registrar.register("sha1hex", sha1hex)?;
     registrar.register("error_reply", |_, args| match (args.len(), args.get(1)) {
-        (1, Value::String(text)) => {
-            Ok(error_table(args.lua, &lossy_string(&error_text(truncated(&text.as_bytes()))), false)?)
-        }
+        (1, Value::String(text)) => Ok(error_table(
+            args.lua,
+            &to_truncated_string(&normalize_error(truncate_message(&text.as_bytes()))),
+            false,
+        )?),
         _ => Ok(error_table(args.lua, "ERR wrong number or type of arguments", false)?),
     })?;
-    registrar.register("status_reply", |run, args| match (args.len(), args.get(1)) {
-        (1, Value::String(text)) => Ok(run.field_names.status(args.lua, text)?),
+    registrar.register("status_reply", |run_state, args| match (args.len(), args.get(1)) {
+        (1, Value::String(text)) => Ok(run_state.field_names.status_table(args.lua, text)?),
         _ => Ok(error_table(args.lua, "ERR wrong number or type of arguments", false)?),
     })?;
     registrar.register("log", log)?;
-    registrar.register("setresp", |run, args| {
+    registrar.register("setresp", |run_state, args| {
         expect_one_arg(args, "redis.setresp() requires one argument.")?;
-        run.set_resp(match integer_or_zero(args, 1) {
+        run_state.set_resp(match integer_or_zero(args, 1) {
             2 => Resp::Two,
             3 => Resp::Three,
             _ => return Err(NativeError::reply("RESP version must be 2 or 3.")),
@@ -73,8 +75,8 @@ pub(crate) fn library<'scope, 'env>(
     registrar.register("replicate_commands", |_, _| Ok(Value::Boolean(true)))?;
     registrar.register("breakpoint", |_, _| Ok(Value::Boolean(false)))?;
     registrar.register("debug", |_, _| Ok(Value::Nil))?;
-    registrar.register("acl_check_cmd", |run, args| {
-        let reply = call(run, args, Some(ACL_CHECK))?;
+    registrar.register("acl_check_cmd", |run_state, args| {
+        let reply = call(run_state, args, Some(ACL_CHECK_COMMAND))?;
         Ok(Value::Boolean(!matches!(reply, Value::Nil | Value::Boolean(false))))
     })?;
     for (name, value) in LOG_LEVELS.into_iter().chain(REPLICATION_FLAGS) {
@@ -86,16 +88,16 @@ pub(crate) fn library<'scope, 'env>(
 }
 
 /// Creates a table with the functions `math.random` and `math.randomseed`.
-pub(crate) fn math<'scope, 'env>(
+pub(crate) fn random_functions<'scope, 'env>(
     lua: &Lua,
     scope: &'scope Scope<'scope, 'env>,
-    run: &'env RunState<'env>,
+    run_state: &'env RunState<'env>,
 ) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    let registrar = Registrar { scope, run, table: &table };
-    registrar.register("random", |run, args| run.random(args).map(Value::Number))?;
-    registrar.register("randomseed", |run, args| {
-        run.seed(args.integer(1)?);
+    let registrar = Registrar { scope, run_state, table: &table };
+    registrar.register("random", |run_state, args| run_state.random(args).map(Value::Number))?;
+    registrar.register("randomseed", |run_state, args| {
+        run_state.reseed(args.integer(1)?);
         Ok(Value::Nil)
     })?;
     Ok(table)
@@ -104,7 +106,7 @@ pub(crate) fn math<'scope, 'env>(
 /// Adds functions to a Lua table, and passes the script's [`RunState`] to each of them when it is called.
 struct Registrar<'a, 'scope, 'env> {
     scope: &'scope Scope<'scope, 'env>,
-    run: &'env RunState<'env>,
+    run_state: &'env RunState<'env>,
     table: &'a Table,
 }
 
@@ -114,9 +116,9 @@ impl Registrar<'_, '_, '_> {
         name: &'static str,
         function: fn(&RunState<'_>, &Arguments<'_>) -> Result<Value, NativeError>,
     ) -> mlua::Result<()> {
-        let run = self.run;
-        let native = self.scope.create_function(move |lua, mut values: MultiValue| {
-            let outcome = function(run, &Arguments::new(lua, name, &values));
+        let run_state = self.run_state;
+        let lua_function = self.scope.create_function(move |lua, mut values: MultiValue| {
+            let outcome = function(run_state, &Arguments::new(lua, name, &values));
             // Reuse the vector of arguments for the result, to save an allocation.
             values.clear();
             to_lua_results(
@@ -127,7 +129,7 @@ impl Registrar<'_, '_, '_> {
                 }),
             )
         })?;
-        self.table.raw_set(name, native)
+        self.table.raw_set(name, lua_function)
     }
 }
 
@@ -144,13 +146,13 @@ fn integer_or_zero(args: &Arguments<'_>, position: usize) -> i64 {
 
 fn sha1hex(_: &RunState<'_>, args: &Arguments<'_>) -> Result<Value, NativeError> {
     expect_one_arg(args, "wrong number of arguments")?;
-    let text = args.optional_text(1)?.map(|text| text.as_bytes());
+    let text = args.try_text(1)?.map(|text| text.as_bytes());
     let slices = text.as_deref().unwrap_or_default().chunks(SLICE_BYTES);
-    let sha = Sha::of_slices(slices.map(|slice| Work::new().charge_checked(slice.len()).map(|()| slice)))?;
+    let sha = Sha::of_slices(slices.map(|slice| Work::new().charge_and_check(slice.len()).map(|()| slice)))?;
     Ok(Value::String(args.lua.create_string(sha.to_string())?))
 }
 
-fn log(run: &RunState<'_>, args: &Arguments<'_>) -> Result<Value, NativeError> {
+fn log(run_state: &RunState<'_>, args: &Arguments<'_>) -> Result<Value, NativeError> {
     if args.len() < 2 {
         return Err(NativeError::reply("redis.log() requires two arguments or more."));
     }
@@ -163,37 +165,43 @@ fn log(run: &RunState<'_>, args: &Arguments<'_>) -> Result<Value, NativeError> {
         3 => ScriptLogLevel::Warning,
         _ => return Err(NativeError::reply("Invalid debug level.")),
     };
-    let parts = (2..=args.len()).filter_map(|position| args.optional_text(position).transpose());
-    run.log(level, &parts.collect::<Result<Vec<_>, _>>()?)?;
+    let parts = (2..=args.len()).filter_map(|position| args.try_text(position).transpose());
+    run_state.log(level, &parts.collect::<Result<Vec<_>, _>>()?)?;
     Ok(Value::Nil)
 }
 
 /// Sends the command in `args` to the caller, and returns the reply. An error reply becomes an `Err`. If
 /// `pseudo_command` is given (see [`ACL_CHECK_COMMAND`]), it is inserted before the command's name.
-fn call(run: &RunState<'_>, args: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<Value, NativeError> {
+fn call(
+    run_state: &RunState<'_>,
+    args: &Arguments<'_>,
+    pseudo_command: Option<&[u8]>,
+) -> Result<Value, NativeError> {
     let reply = {
         let mut reservation = BufferReservation::default();
-        run.meter.call_command(command_args(args, prefix, &mut reservation)?)?
+        run_state.meter.call_command(command_args(args, pseudo_command, &mut reservation)?)?
     };
     if let Reply::Error(text) = &reply {
-        let text = lossy_string(&error_text(truncated(text.as_bytes())));
+        let text = to_truncated_string(&normalize_error(truncate_message(text.as_bytes())));
         return Err(NativeError::Reply { text, is_from_command: true });
     }
     if matches!(reply, Reply::Integer(_) | Reply::Null) {
         // Integers and nulls need no memory on the Lua heap, so nothing has to be reserved.
-        return Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?);
+        return Ok(run_state.field_names.to_lua(args.lua, &reply, run_state.resp())?);
     }
     // Reserve memory for both the Rust reply and its Lua copy. Both exist until the conversion ends, and the
     // script can pause during the conversion, so other requests may allocate from the budget in the meantime.
-    let (bytes, mut reservation) = (reply_bytes(&reply), BufferReservation::default());
+    let (bytes, mut reservation) = (estimate_reply_bytes(&reply), BufferReservation::default());
     reservation.grow(bytes)?;
-    run.meter.with_reserved_heap(bytes, || Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?))
+    run_state
+        .meter
+        .with_reserved_heap(bytes, || Ok(run_state.field_names.to_lua(args.lua, &reply, run_state.resp())?))
 }
 
 /// Converts Lua arguments to command arguments, as Redis does.
 fn command_args(
     args: &Arguments<'_>,
-    prefix: Option<&[u8]>,
+    pseudo_command: Option<&[u8]>,
     reservation: &mut BufferReservation,
 ) -> Result<Vec<Vec<u8>>, NativeError> {
     if args.len() == 0 {
@@ -201,7 +209,7 @@ fn command_args(
     }
     reservation.grow(args.len() * size_of::<Vec<u8>>())?;
     let mut command = Vec::with_capacity(args.len() + 1);
-    command.extend(prefix.map(<[u8]>::to_vec));
+    command.extend(pseudo_command.map(<[u8]>::to_vec));
     for value in args.values {
         command.push(match value {
             Value::String(text) => reservation.copy(&text.as_bytes())?,

@@ -82,15 +82,15 @@ impl<'y> RunState<'y> {
     }
 
     /// The current value of `os.clock`, in seconds.
-    pub(crate) fn clock(&self) -> f64 {
+    pub(crate) fn clock_seconds(&self) -> f64 {
         number::millis_to_seconds(self.meter.now_ms())
     }
 
     pub(crate) fn random(&self, args: &Arguments<'_>) -> Result<f64, NativeError> {
-        self.random.borrow_mut().number(args)
+        self.random.borrow_mut().math_random(args)
     }
 
-    pub(crate) fn seed(&self, seed: i64) {
+    pub(crate) fn reseed(&self, seed: i64) {
         self.random.replace(Random::from_script_seed(seed));
     }
 

@@ -4,7 +4,7 @@
 //! Parsing needs no Lua interpreter. This crate only reports the flags; it is up to the server to act on
 //! them.
 
-use crate::native::lossy_string;
+use crate::native::to_truncated_string;
 
 /// Maximum length of the shebang line, in bytes. The line needs a limit of its own, because a script's time
 /// and memory limits do not apply while the line is parsed.
@@ -151,22 +151,22 @@ fn split_first_line(text: &[u8]) -> Option<(&[u8], &[u8])> {
 fn split_tokens(line: &[u8]) -> Option<Vec<String>> {
     let mut tokens = Vec::new();
     let mut token: Option<Vec<u8>> = None;
-    let mut quote = None;
+    let mut open_quote = None;
     for byte in line {
-        match (quote, byte) {
-            (Some(open), byte) if open == *byte => quote = None,
+        match (open_quote, byte) {
+            (Some(quote_byte), byte) if quote_byte == *byte => open_quote = None,
             (None, b'"' | b'\'') => {
-                quote = Some(*byte);
+                open_quote = Some(*byte);
                 token.get_or_insert_default();
             }
             (None, byte) if byte.is_ascii_whitespace() => {
-                tokens.extend(token.take().map(|token| lossy_string(&token)));
+                tokens.extend(token.take().map(|token| to_truncated_string(&token)));
             }
             _ => token.get_or_insert_default().push(*byte),
         }
     }
-    tokens.extend(token.take().map(|token| lossy_string(&token)));
-    quote.is_none().then_some(tokens)
+    tokens.extend(token.take().map(|token| to_truncated_string(&token)));
+    open_quote.is_none().then_some(tokens)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
 /// One item of a format string, such as `i4` or `>`.
 struct Item {
     /// The character that starts the item and determines its type.
-    letter: u8,
+    specifier: u8,
     /// The number of bytes that the item takes in the packed data.
     bytes: usize,
     /// Padding bytes before the item, for alignment.
@@ -32,32 +32,32 @@ struct Item {
 
 /// A parser for format strings.
 struct FormatParser<'a> {
-    rest: &'a [u8],
+    remaining: &'a [u8],
     is_big_endian: bool,
-    align: usize,
+    alignment_max: usize,
     work: Work,
 }
 
 impl<'a> FormatParser<'a> {
-    fn new(text: &'a [u8]) -> Self {
+    fn new(format_string: &'a [u8]) -> Self {
         let work = Work::new();
-        Self { rest: work.until_nul(text), is_big_endian: false, align: 1, work }
+        Self { remaining: work.until_nul(format_string), is_big_endian: false, alignment_max: 1, work }
     }
 
     /// Parses the next item. `offset` is the current position in the packed data, which determines the item's
     /// padding.
-    fn next(&mut self, offset: usize) -> Result<Option<Item>, NativeError> {
-        self.work.charge_checked(10)?;
-        let Some((letter, rest)) = self.rest.split_first() else { return Ok(None) };
-        self.rest = rest;
-        let bytes = match letter {
+    fn next_item(&mut self, offset: usize) -> Result<Option<Item>, NativeError> {
+        self.work.charge_and_check(10)?;
+        let Some((specifier, remaining)) = self.remaining.split_first() else { return Ok(None) };
+        self.remaining = remaining;
+        let bytes = match specifier {
             b'B' | b'b' | b'x' => 1,
             b'H' | b'h' => 2,
             b'f' => 4,
             b'L' | b'l' | b'T' | b'd' => 8,
-            b'c' => self.number(1)?,
+            b'c' => self.parse_number(1)?,
             b'i' | b'I' => {
-                let bytes = self.number(4)?;
+                let bytes = self.parse_number(4)?;
                 if bytes > INTEGER_BYTES_MAX {
                     return Err(NativeError::new(format!(
                         "integral size {bytes} is larger than limit of {INTEGER_BYTES_MAX}"
@@ -67,42 +67,46 @@ impl<'a> FormatParser<'a> {
             }
             _ => 0,
         };
-        let padding = if bytes == 0 || *letter == b'c' {
+        let padding = if bytes == 0 || *specifier == b'c' {
             0
         } else {
-            let unit = bytes.min(self.align);
-            unit.wrapping_sub(offset & (unit - 1)) & (unit - 1)
+            let alignment = bytes.min(self.alignment_max);
+            alignment.wrapping_sub(offset & (alignment - 1)) & (alignment - 1)
         };
-        Ok(Some(Item { letter: *letter, bytes, padding }))
+        Ok(Some(Item { specifier: *specifier, bytes, padding }))
     }
 
     /// Applies an item that packs no value. `<` and `>` set the byte order, `!` sets the alignment, and a
     /// space is ignored. Any other character is an error.
-    fn apply_option(&mut self, letter: u8, args: &Arguments<'_>) -> Result<(), NativeError> {
-        match letter {
+    fn apply_option(&mut self, specifier: u8, args: &Arguments<'_>) -> Result<(), NativeError> {
+        match specifier {
             b' ' => {}
             b'>' => self.is_big_endian = true,
             b'<' => self.is_big_endian = false,
             b'!' => {
-                let align = self.number(8)?;
-                if !align.is_power_of_two() {
-                    return Err(NativeError::new(format!("alignment {align} is not a power of 2")));
+                let alignment_max = self.parse_number(8)?;
+                if !alignment_max.is_power_of_two() {
+                    return Err(NativeError::new(format!("alignment {alignment_max} is not a power of 2")));
                 }
-                self.align = align;
+                self.alignment_max = alignment_max;
             }
-            _ => return Err(args.bad_argument(1, &format!("invalid format option '{}'", char::from(letter)))),
+            _ => {
+                return Err(
+                    args.bad_argument(1, &format!("invalid format option '{}'", char::from(specifier)))
+                );
+            }
         }
         Ok(())
     }
 
     /// Parses the decimal number that follows an item's specifier. Returns `default` if there is none.
-    fn number(&mut self, default: usize) -> Result<usize, NativeError> {
-        let digits = self.work.prefix_len(self.rest, |byte| byte.is_ascii_digit())?;
+    fn parse_number(&mut self, default: usize) -> Result<usize, NativeError> {
+        let digits = self.work.prefix_len(self.remaining, |byte| byte.is_ascii_digit())?;
         if digits == 0 {
             return Ok(default);
         }
-        let (text, rest) = self.rest.split_at(digits);
-        self.rest = rest;
+        let (text, remaining) = self.remaining.split_at(digits);
+        self.remaining = remaining;
         let number = str::from_utf8(text).ok().and_then(|text| text.parse::<i32>().ok());
         number
             .and_then(|number| usize::try_from(number).ok())
@@ -113,26 +117,26 @@ impl<'a> FormatParser<'a> {
 fn pack(args: &Arguments<'_>) -> Result<Value, NativeError> {
     let text = args.text(1)?;
     let text = text.as_bytes();
-    let mut format = FormatParser::new(&text);
+    let mut parser = FormatParser::new(&text);
     let mut buffer = Buffer::default();
     let mut arg_position = 2;
-    while let Some(Item { letter, bytes, padding }) = format.next(buffer.len())? {
+    while let Some(Item { specifier, bytes, padding }) = parser.next_item(buffer.len())? {
         let packed = buffer.reserve(padding + INTEGER_BYTES_MAX)?;
         packed.resize(packed.len() + padding, 0);
-        match letter {
+        match specifier {
             b'b' | b'B' | b'h' | b'H' | b'l' | b'L' | b'T' | b'i' | b'I' => {
-                put_integer(packed, args.number(arg_position)?, bytes, format.is_big_endian);
+                put_integer(packed, args.number(arg_position)?, bytes, parser.is_big_endian);
                 arg_position += 1;
             }
             b'x' => packed.push(0),
             b'f' => {
-                let number = number::to_single(args.number(arg_position)?);
-                packed.extend(if format.is_big_endian { number.to_be_bytes() } else { number.to_le_bytes() });
+                let number = number::to_f32(args.number(arg_position)?);
+                packed.extend(if parser.is_big_endian { number.to_be_bytes() } else { number.to_le_bytes() });
                 arg_position += 1;
             }
             b'd' => {
                 let number = args.number(arg_position)?;
-                packed.extend(if format.is_big_endian { number.to_be_bytes() } else { number.to_le_bytes() });
+                packed.extend(if parser.is_big_endian { number.to_be_bytes() } else { number.to_le_bytes() });
                 arg_position += 1;
             }
             b'c' | b's' => {
@@ -144,51 +148,53 @@ fn pack(args: &Arguments<'_>) -> Result<Value, NativeError> {
                 buffer.extend(
                     text.get(..bytes).ok_or_else(|| args.bad_argument(arg_position, "string too short"))?,
                 )?;
-                if letter == b's' {
+                if specifier == b's' {
                     buffer.push(0)?;
                 }
             }
-            _ => format.apply_option(letter, args)?,
+            _ => parser.apply_option(specifier, args)?,
         }
     }
     Ok(Value::String(args.lua.create_string(&*buffer)?))
 }
 
 fn put_integer(out: &mut Vec<u8>, number: f64, bytes: usize, is_big_endian: bool) {
-    let value = number::to_bits(number).to_le_bytes();
+    let value = number::to_integer_bits(number).to_le_bytes();
     let little_endian = value.into_iter().chain([0; INTEGER_BYTES_MAX]).take(bytes);
     let start = out.len();
     out.extend(little_endian);
-    if is_big_endian && let Some(added) = out.get_mut(start..) {
-        added.reverse();
+    if is_big_endian && let Some(integer_bytes) = out.get_mut(start..) {
+        integer_bytes.reverse();
     }
 }
 
 fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
-    let (text, data) = (args.text(1)?, args.text(2)?);
-    let (text, data) = (text.as_bytes(), data.as_bytes());
-    let from = args.optional_integer(3, 1)?;
-    if from == 0 {
+    let (format_string, data) = (args.text(1)?, args.text(2)?);
+    let (format_string, data) = (format_string.as_bytes(), data.as_bytes());
+    let start_position = args.optional_integer(3, 1)?;
+    if start_position == 0 {
         return Err(args.bad_argument(3, "offset must be 1 or greater"));
     }
-    let too_short = || args.bad_argument(2, "data string too short");
-    let mut offset = usize::try_from(from).map_err(|_| too_short())? - 1;
-    let mut format = FormatParser::new(&text);
+    let too_short_error = || args.bad_argument(2, "data string too short");
+    let mut offset = usize::try_from(start_position).map_err(|_| too_short_error())? - 1;
+    let mut parser = FormatParser::new(&format_string);
     let mut results = Vec::new();
-    while let Some(Item { letter, mut bytes, padding }) = format.next(offset)? {
+    while let Some(Item { specifier, mut bytes, padding }) = parser.next_item(offset)? {
         offset = offset.saturating_add(padding);
-        let rest = data.get(offset..).ok_or_else(too_short)?;
-        let item = rest.get(..bytes).ok_or_else(too_short)?;
+        let remaining = data.get(offset..).ok_or_else(too_short_error)?;
+        let item = remaining.get(..bytes).ok_or_else(too_short_error)?;
         if results.len() >= RESULTS_MAX {
             return Err(NativeError::new("stack overflow (too many results)"));
         }
         let little_endian_bytes = || -> Vec<u8> {
-            if format.is_big_endian { item.iter().rev().copied().collect() } else { item.to_vec() }
+            if parser.is_big_endian { item.iter().rev().copied().collect() } else { item.to_vec() }
         };
-        match letter {
+        match specifier {
             b'b' | b'B' | b'h' | b'H' | b'l' | b'L' | b'T' | b'i' | b'I' => {
-                results
-                    .push(Value::Number(decode_integer(&little_endian_bytes(), letter.is_ascii_lowercase())));
+                results.push(Value::Number(decode_integer(
+                    &little_endian_bytes(),
+                    specifier.is_ascii_lowercase(),
+                )));
             }
             b'x' => {}
             b'f' => {
@@ -210,18 +216,21 @@ fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
                     if length < 0.0 {
                         return Err(NativeError::new("format 'c0' needs a previous size"));
                     }
-                    bytes = usize::try_from(number::to_integer(length)).map_err(|_| too_short())?;
+                    bytes = usize::try_from(number::to_integer(length)).map_err(|_| too_short_error())?;
                 }
-                let item = rest.get(..bytes).ok_or_else(too_short)?;
+                let item = remaining.get(..bytes).ok_or_else(too_short_error)?;
                 results.push(Value::String(args.lua.create_string(item)?));
             }
             b's' => {
-                let length = Some(format.work.until_nul(rest).len()).filter(|length| *length < rest.len());
+                let length =
+                    Some(parser.work.until_nul(remaining).len()).filter(|length| *length < remaining.len());
                 let length = length.ok_or_else(|| NativeError::new("unfinished string in data"))?;
-                results.push(Value::String(args.lua.create_string(rest.get(..length).unwrap_or_default())?));
+                results.push(Value::String(
+                    args.lua.create_string(remaining.get(..length).unwrap_or_default())?,
+                ));
                 bytes = length + 1;
             }
-            _ => format.apply_option(letter, args)?,
+            _ => parser.apply_option(specifier, args)?,
         }
         offset += bytes;
     }
@@ -240,15 +249,15 @@ fn decode_integer(little_endian: &[u8], is_signed: bool) -> f64 {
 }
 
 fn size(args: &Arguments<'_>) -> Result<Value, NativeError> {
-    let text = args.text(1)?;
-    let text = text.as_bytes();
-    let mut format = FormatParser::new(&text);
+    let format_string = args.text(1)?;
+    let format_string = format_string.as_bytes();
+    let mut parser = FormatParser::new(&format_string);
     let mut offset = 0_usize;
-    while let Some(Item { letter, bytes, padding }) = format.next(offset)? {
-        match letter {
+    while let Some(Item { specifier, bytes, padding }) = parser.next_item(offset)? {
+        match specifier {
             b's' => return Err(args.bad_argument(1, "option 's' has no fixed size")),
             b'c' if bytes == 0 => return Err(args.bad_argument(1, "option 'c0' has no fixed size")),
-            letter if !letter.is_ascii_alphanumeric() => format.apply_option(letter, args)?,
+            specifier if !specifier.is_ascii_alphanumeric() => parser.apply_option(specifier, args)?,
             _ => {}
         }
         offset = offset.saturating_add(padding).saturating_add(bytes);

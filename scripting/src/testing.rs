@@ -10,10 +10,10 @@ pub(crate) fn run(
     call: ScriptCall,
     mut handle_command: impl FnMut(Vec<Vec<u8>>) -> Reply,
 ) -> ScriptOutput {
-    let mut running = interpreter.begin(call);
+    let mut execution = interpreter.begin(call);
     let mut input = ScriptInput::Continue;
     for _ in 0..100_000 {
-        match running.resume(input) {
+        match execution.resume(input) {
             ScriptStep::Command(command) => input = ScriptInput::Reply(handle_command(command)),
             ScriptStep::Pause => input = ScriptInput::Continue,
             ScriptStep::Done(output) => return *output,
@@ -35,13 +35,13 @@ pub(crate) fn script(text: &str) -> ScriptCall {
 }
 
 /// Runs the script `text`, replying to each of its commands with `reply`.
-pub(crate) fn eval_with(text: &str, reply: &Reply) -> Result<Reply, String> {
+pub(crate) fn eval_with_reply(text: &str, reply: &Reply) -> Result<Reply, String> {
     run(interpreter(), script(text), |_| reply.clone()).result
 }
 
 /// Runs a script that calls no commands.
 pub(crate) fn eval(text: &str) -> Result<Reply, String> {
-    eval_with(text, &Reply::error("ERR no command is expected"))
+    eval_with_reply(text, &Reply::error("ERR no command is expected"))
 }
 
 /// Runs `script`, which must return a string, and returns that string.

@@ -4,7 +4,7 @@ use gyre_protocol::{Reply, Resp, double};
 use mlua::{Lua, LuaString, Table, Value};
 
 use crate::meter::Work;
-use crate::native::lossy_string;
+use crate::native::to_truncated_string;
 use crate::number;
 
 /// The names of the table fields that identify reply types in Lua, such as `ok` in `{ok = "OK"}`. Each
@@ -39,7 +39,7 @@ impl FieldNames {
     }
 
     /// The Lua table for a status reply: `{ok = text}`.
-    pub(crate) fn status(&self, lua: &Lua, text: &LuaString) -> mlua::Result<Value> {
+    pub(crate) fn status_table(&self, lua: &Lua, text: &LuaString) -> mlua::Result<Value> {
         single_field_table(lua, &self.ok, text)
     }
 
@@ -47,13 +47,15 @@ impl FieldNames {
     ///
     /// The recursion cannot overflow the stack, because command replies nest only a few levels deep.
     pub(crate) fn to_lua(&self, lua: &Lua, reply: &Reply, resp: Resp) -> mlua::Result<Value> {
-        Work::new().charge_checked(20).map_err(mlua::Error::external)?;
+        Work::new().charge_and_check(20).map_err(mlua::Error::external)?;
         let text = |bytes: &[u8]| Ok(Value::String(lua.create_string(bytes)?));
         let is_resp2 = resp == Resp::Two;
         match reply {
             Reply::Ok => single_field_table(lua, &self.ok, lua.create_string("OK")?),
             Reply::Simple(line) => single_field_table(lua, &self.ok, lua.create_string(line.as_bytes())?),
-            Reply::Error(line) => error_table(lua, &lossy_string(&error_text(line.as_bytes())), true),
+            Reply::Error(line) => {
+                error_table(lua, &to_truncated_string(&normalize_error(line.as_bytes())), true)
+            }
             Reply::Integer(value) => Ok(Value::Number(number::from_integer(*value))),
             // `Raw` holds a reply that another node has already encoded. The commands that a script calls
             // never return `Raw`; it is listed only to make the match exhaustive.
@@ -61,9 +63,9 @@ impl FieldNames {
             Reply::Null | Reply::NullArray if is_resp2 => Ok(Value::Boolean(false)),
             Reply::Null | Reply::NullArray => Ok(Value::Nil),
             Reply::Array(items) | Reply::Push(items) | Reply::Multiple(items) => {
-                self.sequence(lua, items, resp)
+                self.array_table(lua, items, resp)
             }
-            Reply::Set(items) if is_resp2 => self.sequence(lua, items, resp),
+            Reply::Set(items) if is_resp2 => self.array_table(lua, items, resp),
             Reply::Set(items) => {
                 let set = lua.create_table_with_capacity(0, items.len())?;
                 for item in items {
@@ -71,8 +73,8 @@ impl FieldNames {
                 }
                 single_field_table(lua, &self.set, set)
             }
-            Reply::Map(pairs) if is_resp2 => self.flat_pairs(lua, pairs, resp),
-            Reply::ByKey(pairs) if is_resp2 => self.nested_pairs(lua, pairs, resp),
+            Reply::Map(pairs) if is_resp2 => self.flat_pairs_table(lua, pairs, resp),
+            Reply::ByKey(pairs) if is_resp2 => self.nested_pairs_table(lua, pairs, resp),
             Reply::Map(pairs) | Reply::ByKey(pairs) => {
                 let map = lua.create_table_with_capacity(0, pairs.len())?;
                 for (key, value) in pairs {
@@ -80,8 +82,8 @@ impl FieldNames {
                 }
                 single_field_table(lua, &self.map, map)
             }
-            Reply::Pairs(pairs) if is_resp2 => self.flat_pairs(lua, pairs, resp),
-            Reply::Pairs(pairs) => self.nested_pairs(lua, pairs, resp),
+            Reply::Pairs(pairs) if is_resp2 => self.flat_pairs_table(lua, pairs, resp),
+            Reply::Pairs(pairs) => self.nested_pairs_table(lua, pairs, resp),
             Reply::Double(value) if is_resp2 => text(double::format(*value).as_bytes()),
             Reply::Double(value) => single_field_table(lua, &self.double, *value),
             Reply::Decimal(digits) if is_resp2 => text(digits),
@@ -103,7 +105,7 @@ impl FieldNames {
         }
     }
 
-    fn sequence(&self, lua: &Lua, items: &[Reply], resp: Resp) -> mlua::Result<Value> {
+    fn array_table(&self, lua: &Lua, items: &[Reply], resp: Resp) -> mlua::Result<Value> {
         let table = lua.create_table_with_capacity(items.len(), 0)?;
         for (index, item) in items.iter().enumerate() {
             table.raw_set(index + 1, self.to_lua(lua, item, resp)?)?;
@@ -111,7 +113,7 @@ impl FieldNames {
         Ok(Value::Table(table))
     }
 
-    fn nested_pairs(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
+    fn nested_pairs_table(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
         let table = lua.create_table_with_capacity(pairs.len(), 0)?;
         for (index, (first, second)) in pairs.iter().enumerate() {
             let pair = lua.create_table_with_capacity(2, 0)?;
@@ -122,7 +124,7 @@ impl FieldNames {
         Ok(Value::Table(table))
     }
 
-    fn flat_pairs(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
+    fn flat_pairs_table(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
         let table = lua.create_table_with_capacity(pairs.len() * 2, 0)?;
         for (index, item) in pairs.iter().flat_map(|(key, value)| [key, value]).enumerate() {
             table.raw_set(index + 1, self.to_lua(lua, item, resp)?)?;
@@ -138,7 +140,7 @@ pub(crate) const VALUE_BYTES: usize = 48;
 const TABLE_BYTES: usize = 128;
 
 /// Estimates the memory that `reply` takes, which is about the same in Rust and in Lua.
-pub(crate) fn reply_bytes(reply: &Reply) -> usize {
+pub(crate) fn estimate_reply_bytes(reply: &Reply) -> usize {
     Work::new().charge(1);
     VALUE_BYTES
         + match reply {
@@ -149,13 +151,13 @@ pub(crate) fn reply_bytes(reply: &Reply) -> usize {
             Reply::Simple(line) | Reply::Error(line) => TABLE_BYTES + line.len(),
             Reply::BigNumber(digits) => TABLE_BYTES + digits.len(),
             Reply::Array(items) | Reply::Push(items) | Reply::Multiple(items) | Reply::Set(items) => {
-                TABLE_BYTES + items.iter().map(reply_bytes).sum::<usize>()
+                TABLE_BYTES + items.iter().map(estimate_reply_bytes).sum::<usize>()
             }
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::ByKey(pairs) => {
                 TABLE_BYTES
                     + pairs
                         .iter()
-                        .map(|(first, second)| reply_bytes(first) + reply_bytes(second))
+                        .map(|(first, second)| estimate_reply_bytes(first) + estimate_reply_bytes(second))
                         .sum::<usize>()
             }
         }
@@ -191,22 +193,22 @@ fn set_if_key_is_valid(table: &Table, key: Value, value: impl mlua::IntoLua) -> 
 
 /// Normalizes an error to the form `CODE message` for the `err` field, and removes a leading `-`. If the text
 /// has several words, the first one is taken as the code. Otherwise the text is prefixed with the code `ERR`.
-pub(crate) fn error_text(text: &[u8]) -> Vec<u8> {
+pub(crate) fn normalize_error(text: &[u8]) -> Vec<u8> {
     let text = text.strip_prefix(b"-").unwrap_or(text);
-    let (code, rest) = match text.iter().position(|byte| *byte == b' ') {
+    let (code, message) = match text.iter().position(|byte| *byte == b' ') {
         Some(space) => text.split_at(space),
         None => (&b"ERR"[..], text),
     };
     let is_line_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
-    let rest = rest.strip_prefix(b" ").unwrap_or(rest);
-    let start = rest.iter().position(|byte| !is_line_break(byte)).unwrap_or(rest.len());
-    let end = rest.iter().rposition(|byte| !is_line_break(byte)).map_or(start, |last| last + 1);
-    [code, b" ", rest.get(start..end).unwrap_or_default()].concat()
+    let message = message.strip_prefix(b" ").unwrap_or(message);
+    let start = message.iter().position(|byte| !is_line_break(byte)).unwrap_or(message.len());
+    let end = message.iter().rposition(|byte| !is_line_break(byte)).map_or(start, |last| last + 1);
+    [code, b" ", message.get(start..end).unwrap_or_default()].concat()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::error_text;
+    use super::normalize_error;
 
     #[test]
     fn an_error_without_a_code_is_prefixed_with_err() {
@@ -218,7 +220,7 @@ mod tests {
             ("WRONGTYPE two\r\n", "WRONGTYPE two"),
             ("", "ERR "),
         ] {
-            assert_eq!(error_text(input.as_bytes()), expected.as_bytes(), "{input:?}");
+            assert_eq!(normalize_error(input.as_bytes()), expected.as_bytes(), "{input:?}");
         }
     }
 }

@@ -29,7 +29,7 @@ pub struct TlsHandshaker {
     node: Arc<Node>,
     runtime: Handle,
     log_limiter: Arc<Mutex<LogLimiter>>,
-    acceptor: fn(&TlsCredentials) -> Option<&TlsAcceptor>,
+    select_acceptor: fn(&TlsCredentials) -> Option<&TlsAcceptor>,
 }
 
 /// Starts the TLS thread, which runs until the process exits, and returns a handle to its runtime.
@@ -48,10 +48,10 @@ impl TlsHandshaker {
     pub fn new(
         node: &Arc<Node>,
         runtime: &Handle,
-        acceptor: fn(&TlsCredentials) -> Option<&TlsAcceptor>,
+        select_acceptor: fn(&TlsCredentials) -> Option<&TlsAcceptor>,
     ) -> TlsHandshaker {
         let (node, runtime) = (Arc::clone(node), runtime.clone());
-        TlsHandshaker { node, runtime, log_limiter: Arc::default(), acceptor }
+        TlsHandshaker { node, runtime, log_limiter: Arc::default(), select_acceptor }
     }
 
     /// Performs the handshake on `socket` and passes the connection to `hand_off`. If `error_reply` is set,
@@ -63,12 +63,13 @@ impl TlsHandshaker {
         hand_off: impl FnOnce(DetachedStream) + Send + 'static,
     ) {
         let credentials = self.node.tls.load();
-        let acceptor = credentials.as_deref().and_then(self.acceptor).cloned();
+        let acceptor = credentials.as_deref().and_then(self.select_acceptor).cloned();
         let log_limiter = Arc::clone(&self.log_limiter);
         self.runtime.spawn(async move {
             let (Some(acceptor), Ok(from)) = (acceptor, socket.peer_addr()) else { return };
-            let pending = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(&acceptor, socket));
-            match (pending.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())), error_reply) {
+            let timed_handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(&acceptor, socket));
+            match (timed_handshake.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())), error_reply)
+            {
                 (Ok(stream), None) => hand_off(DetachedStream::Tls(Box::new(TlsStream::Server(stream)))),
                 (Ok(mut stream), Some(error_reply)) => {
                     // Best effort: the connection is closed either way.
@@ -111,15 +112,18 @@ fn log_failure(error: &io::Error, from: SocketAddr, log_limiter: &Mutex<LogLimit
 
 /// Reloads the certificates whenever their files change.
 async fn watch_certificates(node: &Node) {
-    let (mut previous, mut rejected) = (None, None);
+    let (mut previous_files, mut rejected_files) = (None, None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let config = node.config.load_full();
         let files = TlsFileState::of(&config);
-        let is_new = node.tls.load().is_none_or(|credentials| credentials.files != files);
+        let have_files_changed = node.tls.load().is_none_or(|credentials| credentials.file_state != files);
         // Load changed files only once two consecutive polls have found them in the same state, because
         // another process may still be writing them. Do not retry files that have already failed to load.
-        if is_new && previous.as_ref() == Some(&files) && rejected.as_ref() != Some(&files) {
+        if have_files_changed
+            && previous_files.as_ref() == Some(&files)
+            && rejected_files.as_ref() != Some(&files)
+        {
             match TlsCredentials::read(&config) {
                 Ok(credentials) => {
                     node.tls.replace(credentials);
@@ -127,10 +131,10 @@ async fn watch_certificates(node: &Node) {
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot load the changed TLS certificates: the previous ones remain in use");
-                    rejected = Some(files.clone());
+                    rejected_files = Some(files.clone());
                 }
             }
         }
-        previous = Some(files);
+        previous_files = Some(files);
     }
 }

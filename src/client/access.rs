@@ -34,7 +34,7 @@ pub fn users_not_loaded_reason(node: &Node) -> String {
     if node.is_bootstrapped() {
         "this node has not loaded the ACL users yet: too few other nodes are reachable".into()
     } else {
-        format!("the cluster has not formed yet: {}", node.control.load().bootstrap_wait_reason)
+        format!("the cluster has not formed yet: {}", node.control_status.load().bootstrap_wait_reason)
     }
 }
 
@@ -61,7 +61,7 @@ impl SessionSettings {
     /// Puts the connection in the state of a client that has sent no credentials: logged in as `default` if
     /// that user needs no password, and unauthenticated otherwise.
     pub fn log_in_anonymously(&mut self, users: &Users, config: &Config) {
-        match users.anonymous(config) {
+        match users.anonymous_user(config) {
             Some(user) => self.log_in(user),
             None => (self.auth_state, self.user) = (AuthState::Unauthenticated, User::default_user()),
         }
@@ -71,7 +71,7 @@ impl SessionSettings {
     /// (`BCAST`), an invalidation names a key that the client may never have read. To receive such an
     /// invalidation, the client's user must therefore have permission to read that key and to select the
     /// key's database.
-    pub fn may_receive(&self, invalidation: &Invalidation) -> bool {
+    pub fn may_receive_invalidation(&self, invalidation: &Invalidation) -> bool {
         let (Some(key), Some(db)) = (&invalidation.key, invalidation.broadcast_db) else { return true };
         self.auth_state == AuthState::Unrestricted
             || self.user.may_read_key(key) && (db == self.db || self.may_select(db))
@@ -87,7 +87,7 @@ impl SessionSettings {
     /// logged in as another user since the `SELECT`, nothing is checked: as in Redis, the client keeps the
     /// database even if the new user may not select it.
     fn may_use_database(&self) -> bool {
-        self.db == 0 || self.selected_by != Some(self.user.id) || self.may_select(self.db)
+        self.db == 0 || self.db_selected_by != Some(self.user.id) || self.may_select(self.db)
     }
 }
 
@@ -120,9 +120,10 @@ impl Session {
                 .then(|| Reply::error("NOAUTH Authentication required."));
         }
         let origin = if settings.multi.is_some() { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
-        let client = || line::render(&self.entry, settings, command.name, tick.now.mono);
+        let describe_client = || line::render(&self.entry, settings, command.name, tick.now.mono);
         let denial =
-            authorize(tick.node, &users.log, &settings.user, (command, args), origin, client).err()?;
+            authorize(tick.node, &users.log, &settings.user, (command, args), origin, describe_client)
+                .err()?;
         Some(denial.into_error().into())
     }
 
@@ -148,7 +149,7 @@ impl Session {
         let Some(handle) = self.entry.handle().filter(|_| self.settings.is_subscriber()) else { return true };
         [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard].into_iter().all(
             |kind| {
-                let names = self.connections.shared.channels.lock().subscriptions_of(handle, kind);
+                let names = self.connections.shared.pubsub.lock().subscriptions_of(handle, kind);
                 names
                     .iter()
                     .all(|name| self.settings.user.may_subscribe(name, kind == SubscriptionKind::Pattern))

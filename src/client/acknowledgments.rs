@@ -29,7 +29,7 @@ const RECEIPTS_MAX: usize = 256;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Acknowledgments {
     /// The lowest acknowledgment count among the receipts that can no longer be refreshed.
-    final_count: Option<u8>,
+    finalized_min_acked: Option<u8>,
     /// Receipts whose count may still rise, oldest first. One receipt is stored inline, so a set with a
     /// single receipt, such as that of a transaction, needs no allocation.
     pending: SmallVec<[Receipt; 1]>,
@@ -38,33 +38,36 @@ pub struct Acknowledgments {
 impl Acknowledgments {
     /// Adds the receipt of a write.
     pub fn add(&mut self, receipt: Receipt) {
-        let Some(ledger) = receipt.ledger() else { return self.add_final_count(receipt.acked) };
+        let Some(ledger) = receipt.ledger() else { return self.add_finalized(receipt.ack_count) };
         if self.pending.len() >= SEPARATE_RECEIPTS_MAX
-            && let Some(latest) = self.pending.iter_mut().rfind(|existing| existing.ledger() == Some(ledger))
+            && let Some(latest_receipt) =
+                self.pending.iter_mut().rfind(|existing| existing.ledger() == Some(ledger))
         {
-            *latest = latest.merge(receipt);
+            *latest_receipt = latest_receipt.merge(receipt);
             return;
         }
         if self.pending.len() >= RECEIPTS_MAX {
-            let oldest = self.pending.remove(0);
-            self.add_final_count(oldest.acked);
+            let oldest_receipt = self.pending.remove(0);
+            self.add_finalized(oldest_receipt.ack_count);
         }
         self.pending.push(receipt);
     }
 
-    fn add_final_count(&mut self, acked: u8) {
-        self.final_count = Some(self.final_count.map_or(acked, |final_count| final_count.min(acked)));
+    fn add_finalized(&mut self, acked: u8) {
+        self.finalized_min_acked = Some(
+            self.finalized_min_acked.map_or(acked, |finalized_min_acked| finalized_min_acked.min(acked)),
+        );
     }
 
     /// Receipts that together cover all writes that were added: one finalized receipt with the count
     /// `finalized_min_acked`, if that field is set, followed by the pending receipts.
     pub fn receipts(&self) -> impl Iterator<Item = Receipt> {
-        self.final_count.map(Receipt::finalized).into_iter().chain(self.pending.iter().copied())
+        self.finalized_min_acked.map(Receipt::finalized).into_iter().chain(self.pending.iter().copied())
     }
 
     /// The lowest number of nodes that have acknowledged any one of the writes; `None` if there was no write.
-    pub fn count(&self) -> Option<usize> {
-        self.receipts().map(|receipt| receipt.acked.into()).min()
+    pub fn min_acked(&self) -> Option<usize> {
+        self.receipts().map(|receipt| receipt.ack_count.into()).min()
     }
 
     /// The ledgers of the pending receipts.
@@ -86,7 +89,7 @@ impl Acknowledgments {
     /// Asks this node's worker with the index `worker` to refresh the receipts, and returns the refreshed
     /// copy. All pending receipts must belong to that worker's ledger. Returns `None` if there is no such
     /// worker.
-    pub async fn refresh_on(&self, node: &Node, worker: u16) -> Option<Acknowledgments> {
+    pub async fn refresh_on_worker(&self, node: &Node, worker: u16) -> Option<Acknowledgments> {
         let (receipts, (sender, refreshed)) = (Vec::from_iter(self.receipts()), oneshot::channel());
         node.on_worker(worker.into(), move |worker| {
             let refreshed = worker
@@ -111,14 +114,14 @@ impl Acknowledgments {
     /// # Errors
     /// [`Malformed`] if the bytes do not start with an encoded set.
     pub fn decode(mut bytes: &[u8]) -> Result<(Acknowledgments, &[u8]), Malformed> {
-        let mut all = Acknowledgments::default();
+        let mut acknowledgments = Acknowledgments::default();
         loop {
             match bytes.split_first() {
-                Some((0, rest)) => return Ok((all, rest)),
-                Some((1, rest)) => {
-                    let (receipt, rest) = Receipt::decode(rest)?;
-                    all.add(receipt);
-                    bytes = rest;
+                Some((0, remaining)) => return Ok((acknowledgments, remaining)),
+                Some((1, remaining)) => {
+                    let (receipt, remaining) = Receipt::decode(remaining)?;
+                    acknowledgments.add(receipt);
+                    bytes = remaining;
                 }
                 _ => return Err(Malformed),
             }
@@ -128,9 +131,9 @@ impl Acknowledgments {
 
 impl FromIterator<Receipt> for Acknowledgments {
     fn from_iter<I: IntoIterator<Item = Receipt>>(receipts: I) -> Acknowledgments {
-        let mut all = Acknowledgments::default();
-        receipts.into_iter().for_each(|receipt| all.add(receipt));
-        all
+        let mut acknowledgments = Acknowledgments::default();
+        receipts.into_iter().for_each(|receipt| acknowledgments.add(receipt));
+        acknowledgments
     }
 }
 
@@ -142,47 +145,55 @@ mod tests {
     use super::*;
 
     fn ledger(node: u64) -> LedgerId {
-        LedgerId { node: NodeId(node), process: 1, worker: 1 }
+        LedgerId { node: NodeId(node), process_id: 1, worker: 1 }
     }
 
     fn pending(acked: u8, node: u64, number: u64) -> Receipt {
-        Receipt { acked, pending: Some(LedgerRange { ledger: ledger(node), first: number, last: number }) }
+        Receipt {
+            ack_count: acked,
+            pending_entries: Some(LedgerRange { ledger: ledger(node), first: number, last: number }),
+        }
     }
 
     #[test]
     fn a_bounded_number_of_receipts_covers_any_number_of_writes() {
-        let all: Acknowledgments = (0..1_000).map(|number| pending(2, number % 3, number)).collect();
-        assert_eq!((all.pending.len(), all.final_count), (SEPARATE_RECEIPTS_MAX, None));
+        let acknowledgments: Acknowledgments =
+            (0..1_000).map(|number| pending(2, number % 3, number)).collect();
+        assert_eq!(
+            (acknowledgments.pending.len(), acknowledgments.finalized_min_acked),
+            (SEPARATE_RECEIPTS_MAX, None)
+        );
         for number in 0..1_000 {
-            let ledger_receipts = all.of_ledger(ledger(number % 3));
-            let mut ranges = ledger_receipts.receipts().filter_map(|receipt| receipt.pending);
+            let ledger_receipts = acknowledgments.of_ledger(ledger(number % 3));
+            let mut ranges = ledger_receipts.receipts().filter_map(|receipt| receipt.pending_entries);
             assert!(ranges.any(|range| (range.first..=range.last).contains(&number)), "{number}");
         }
     }
 
     #[test]
     fn an_evicted_receipt_is_still_included_in_the_minimum_count() {
-        let all: Acknowledgments =
+        let acknowledgments: Acknowledgments =
             (0..1_000).map(|node| pending(if node == 0 { 1 } else { 2 }, node, 0)).collect();
-        assert_eq!((all.pending.len(), all.count()), (RECEIPTS_MAX, Some(1)));
+        assert_eq!((acknowledgments.pending.len(), acknowledgments.min_acked()), (RECEIPTS_MAX, Some(1)));
     }
 
     #[test]
     fn the_count_remains_the_minimum_over_all_ledgers_after_each_refresh() {
-        let mut all: Acknowledgments = [pending(1, 1, 0), pending(2, 2, 0)].into_iter().collect();
-        let complete = Acknowledgments::from_iter([Receipt::finalized(3)]);
-        all.replace(&all.of_ledger(ledger(1)), &complete);
-        assert_eq!(all.count(), Some(2));
-        all.replace(&all.of_ledger(ledger(2)), &complete);
-        assert_eq!(all, complete);
+        let mut acknowledgments: Acknowledgments = [pending(1, 1, 0), pending(2, 2, 0)].into_iter().collect();
+        let fully_acknowledged = Acknowledgments::from_iter([Receipt::finalized(3)]);
+        acknowledgments.replace(&acknowledgments.of_ledger(ledger(1)), &fully_acknowledged);
+        assert_eq!(acknowledgments.min_acked(), Some(2));
+        acknowledgments.replace(&acknowledgments.of_ledger(ledger(2)), &fully_acknowledged);
+        assert_eq!(acknowledgments, fully_acknowledged);
     }
 
     #[test]
     fn a_set_round_trips_through_encoding() {
-        let all: Acknowledgments = [pending(1, 1, 0), Receipt::finalized(2)].into_iter().collect();
+        let acknowledgments: Acknowledgments =
+            [pending(1, 1, 0), Receipt::finalized(2)].into_iter().collect();
         let mut bytes = Vec::new();
-        all.encode(&mut bytes);
+        acknowledgments.encode(&mut bytes);
         assert!((0..bytes.len()).all(|length| Acknowledgments::decode(&bytes[..length]).is_err()));
-        assert_eq!(Acknowledgments::decode(&bytes), Ok((all, &[][..])));
+        assert_eq!(Acknowledgments::decode(&bytes), Ok((acknowledgments, &[][..])));
     }
 }

@@ -29,7 +29,7 @@ pub struct CommandBatch {
     /// consecutively.
     first_sequence: u32,
     /// The number of commands in the batch.
-    count: u16,
+    command_count: u16,
     /// The commands, encoded by [`put_command`].
     commands: Vec<u8>,
 }
@@ -41,41 +41,48 @@ pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     let (db, levels) = (session.settings.db, session.settings.levels);
     let (key, next_sequence) = (args.arg(1), session.pipeline.next_sequence());
     let continues_batch = |batch: &CommandBatch| {
-        let is_next = batch.first_sequence.wrapping_add(batch.count.into()) == next_sequence
+        let can_append = batch.first_sequence.wrapping_add(batch.command_count.into()) == next_sequence
             && batch.commands.len() < BATCH_BYTES_MAX;
-        is_next && (batch.db, &batch.key[..], batch.levels) == (db, key, levels)
+        can_append && (batch.db, &batch.key[..], batch.levels) == (db, key, levels)
     };
     if !session.batch.as_ref().is_some_and(continues_batch) {
         session.send_batch(tick);
         let key_ref = KeyRef::new(db, key);
         if !session.pipeline.may_start(key_ref.hash64(), Access::Rmw) {
-            return Some(Dispatch::Blocked);
+            return Some(Dispatch::MustWait);
         }
         let (key, position, first_sequence) = (key.to_vec(), key_ref.position, next_sequence);
-        session.batch =
-            Some(CommandBatch { db, key, position, levels, first_sequence, count: 0, commands: Vec::new() });
+        session.batch = Some(CommandBatch {
+            db,
+            key,
+            position,
+            levels,
+            first_sequence,
+            command_count: 0,
+            commands: Vec::new(),
+        });
     }
     let batch = session.batch.as_mut()?;
-    let shape = ReplyShape::BatchReply(batch.count);
-    batch.count += 1;
+    let shape = ReplyShape::BatchReply(batch.command_count);
+    batch.command_count += 1;
     put_command(&mut batch.commands, args.arg(0), args.from(2).iter());
-    let hash = KeyRef::at(db, key, batch.position).hash64();
+    let hash = KeyRef::at_position(db, key, batch.position).hash64();
     session.begin(command, hash, Access::Rmw, shape, tick);
-    Some(Dispatch::Started)
+    Some(Dispatch::Handled)
 }
 
 impl Session {
     /// Passes the current batch, if any, to the coordinator.
     pub(super) fn send_batch(&mut self, tick: &mut Tick<'_>) {
-        let Some(CommandBatch { db, key, position, levels, first_sequence, count, commands }) =
+        let Some(CommandBatch { db, key, position, levels, first_sequence, command_count, commands }) =
             self.batch.take()
         else {
             return;
         };
-        if count > 1 {
-            self.batches_in_flight.push((first_sequence, count));
+        if command_count > 1 {
+            self.batches_in_flight.push((first_sequence, command_count));
         }
-        let (key, rmw) = (KeyRef::at(db, &key, position), Rmw::Collection { commands: &commands });
+        let (key, rmw) = (KeyRef::at_position(db, &key, position), Rmw::Collection { commands: &commands });
         tick.core.read_modify_write(tick.shell, tick.now, self.tag(first_sequence), key, &rmw, levels);
     }
 
@@ -83,7 +90,10 @@ impl Session {
     /// commands. That list holds only batches of several commands, so the result is 1 if the batch is not
     /// listed.
     pub(super) fn take_batch_size(&mut self, first_sequence: u32) -> u16 {
-        let index = self.batches_in_flight.iter().position(|&(start, _)| start == first_sequence);
+        let index = self
+            .batches_in_flight
+            .iter()
+            .position(|&(batch_first_sequence, _)| batch_first_sequence == first_sequence);
         index.map_or(1, |index| self.batches_in_flight.swap_remove(index).1)
     }
 }

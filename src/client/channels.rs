@@ -37,7 +37,7 @@ use crate::worker::backpressure::LARGE_REQUEST_BYTES;
 use crate::worker::{Tick, Worker};
 
 /// Publishers wait while the [`DeliveryQueues`] of all workers together hold more than this many bytes.
-const QUEUED_BYTES_HIGH: usize = 16 << 20;
+const QUEUED_BYTES_HIGH_WATERMARK: usize = 16 << 20;
 /// A message is dropped if it would make the [`DeliveryQueues`] exceed this many bytes. This limit is needed
 /// for messages that arrive from other nodes, because their publishers cannot be made to wait.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
@@ -58,7 +58,7 @@ pub struct DeliveryQueues {
     /// The total size of the deliveries in all queues.
     bytes: AtomicUsize,
     /// The number of messages that were dropped because the queue to a peer or a worker was full.
-    dropped: AtomicU64,
+    dropped_count: AtomicU64,
 }
 
 /// The pending deliveries of one worker.
@@ -83,40 +83,40 @@ impl Delivery {
 
 impl DeliveryQueues {
     /// Creates one empty queue per worker.
-    pub fn new(workers: usize) -> DeliveryQueues {
-        let queues = (0..workers).map(|_| Mutex::default()).collect();
-        DeliveryQueues { queues, bytes: AtomicUsize::new(0), dropped: AtomicU64::new(0) }
+    pub fn new(worker_count: usize) -> DeliveryQueues {
+        let queues = (0..worker_count).map(|_| Mutex::default()).collect();
+        DeliveryQueues { queues, bytes: AtomicUsize::new(0), dropped_count: AtomicU64::new(0) }
     }
 
     /// The number of messages dropped since startup.
-    pub fn dropped(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed)
+    pub fn dropped_count(&self) -> u64 {
+        self.dropped_count.load(Ordering::Relaxed)
     }
 
     fn is_congested(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > QUEUED_BYTES_HIGH
+        self.bytes.load(Ordering::Relaxed) > QUEUED_BYTES_HIGH_WATERMARK
     }
 
     /// Whether the queues currently have room for a message of `bytes` bytes. [`DeliveryQueues::push`] can
     /// still drop the message, because other threads may fill the queues first.
     fn has_capacity(&self, bytes: usize) -> bool {
-        let queued = self.bytes.load(Ordering::Relaxed);
-        queued == 0 || queued + bytes <= QUEUED_BYTES_MAX
+        let queued_bytes = self.bytes.load(Ordering::Relaxed);
+        queued_bytes == 0 || queued_bytes + bytes <= QUEUED_BYTES_MAX
     }
 
-    fn count_dropped(&self) {
-        self.dropped.fetch_add(1, Ordering::Relaxed);
+    fn record_dropped_message(&self) {
+        self.dropped_count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Appends `delivery` to the queue of the given worker, or drops it if the queues are full. Returns
     /// whether the caller must wake the worker.
-    fn push(&self, index: usize, delivery: Delivery) -> bool {
-        let (Some(queue), bytes) = (self.queues.get(index), delivery.bytes()) else { return false };
+    fn push(&self, worker_index: usize, delivery: Delivery) -> bool {
+        let (Some(queue), bytes) = (self.queues.get(worker_index), delivery.bytes()) else { return false };
         // If all queues are empty, accept even a message that is larger than the limit.
-        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before > 0 && before + bytes > QUEUED_BYTES_MAX {
+        let queued_bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        if queued_bytes_before > 0 && queued_bytes_before + bytes > QUEUED_BYTES_MAX {
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-            self.count_dropped();
+            self.record_dropped_message();
             return false;
         }
         let mut queue = queue.lock();
@@ -126,8 +126,8 @@ impl DeliveryQueues {
 
     /// Removes and returns the next batch of deliveries for the given worker. An empty batch tells the
     /// worker to stop draining its queue until it is woken again.
-    fn pop_batch(&self, index: usize) -> Vec<Delivery> {
-        let Some(queue) = self.queues.get(index) else { return Vec::new() };
+    fn pop_batch(&self, worker_index: usize) -> Vec<Delivery> {
+        let Some(queue) = self.queues.get(worker_index) else { return Vec::new() };
         let (mut batch, mut bytes, queue) = (Vec::new(), 0, &mut *queue.lock());
         while bytes < DELIVERY_BYTES_PER_TICK
             && let Some(delivery) = queue.deliveries.pop_front()
@@ -161,7 +161,7 @@ pub async fn publish(
             )
             .await[..]
             {
-                [PubSubResponse::Number(clients)] => Ok(clients),
+                [PubSubResponse::Number(client_count)] => Ok(client_count),
                 // The outcome is unknown: the message may have been delivered.
                 _ => Err(Failure::Timeout { needed: 1, acked: 0 }),
             }
@@ -171,14 +171,14 @@ pub async fn publish(
 
 /// The number of clients that would receive a message published to `channel`. Unlike [`subscriber_count`],
 /// this includes pattern subscribers, except when this node has to ask a replica of the channel.
-pub async fn receiver_count(
+pub async fn recipient_count(
     worker: &Rc<Worker>,
     shared: &SharedState,
     kind: SubscriptionKind,
     channel: &[u8],
 ) -> u64 {
     match replica_to_query(worker, shared, channel) {
-        None => shared.channels.lock().recipients(kind, channel).clients as u64,
+        None => shared.pubsub.lock().recipients(kind, channel).recipient_count as u64,
         Some(_) => subscriber_count(worker, shared, kind, channel).await,
     }
 }
@@ -187,7 +187,7 @@ pub async fn receiver_count(
 /// if this node should handle them itself, because it is one of the channel's replicas or because no replica
 /// is alive.
 fn replica_to_query(worker: &Rc<Worker>, shared: &SharedState, name: &[u8]) -> Option<NodeId> {
-    let replicas = shared.channels.lock().replicas(name).to_vec();
+    let replicas = shared.pubsub.lock().replicas(name).to_vec();
     if replicas.contains(&worker.node().id) {
         return None;
     }
@@ -196,7 +196,7 @@ fn replica_to_query(worker: &Rc<Worker>, shared: &SharedState, name: &[u8]) -> O
 
 /// Publishes a message if that is possible without waiting, and returns the number of its recipients.
 /// Otherwise returns `None`, and the caller must use [`publish`].
-pub fn publish_now(
+pub fn try_publish(
     tick: &mut Tick<'_>,
     shared: &Arc<SharedState>,
     (kind, channel): (SubscriptionKind, &[u8]),
@@ -207,16 +207,17 @@ pub fn publish_now(
     if is_chunked(channel, message) || !has_capacity {
         return None;
     }
-    let channels = shared.channels.lock();
+    let channels = shared.pubsub.lock();
     let is_slow = channels.matching_cost(kind, channel) > INLINE_MATCHING_COST_MAX;
     if is_slow || !channels.replicas(channel).contains(&tick.node.id) {
         return None;
     }
-    let Recipients { clients, nodes, local } = channels.recipients(kind, channel);
+    let Recipients { recipient_count: client_count, nodes, local_groups } =
+        channels.recipients(kind, channel);
     drop(channels);
-    queue_for_local_subscribers(tick.worker, shared, local, (kind, channel), message);
+    queue_for_local_subscribers(tick.worker, shared, local_groups, (kind, channel), message);
     send_one_way(tick, shared, &nodes, &PubSubMessage::Deliver { kind, channel, payload: message });
-    Some(clients as u64)
+    Some(client_count as u64)
 }
 
 /// Sends a message to all subscribers in the cluster, and returns the number of subscribers.
@@ -230,17 +231,18 @@ async fn fan_out(
     // requests start to wait at a much lower queue size than small ones. Publishers therefore cannot fill a
     // queue to the point where ordinary reads and writes have to wait.
     worker.wait_for_send_capacity(LARGE_REQUEST_BYTES).await;
-    let Recipients { clients, nodes, local } = shared.channels.lock().recipients(kind, channel);
-    queue_for_local_subscribers(worker, shared, local, (kind, channel), message);
+    let Recipients { recipient_count: client_count, nodes, local_groups } =
+        shared.pubsub.lock().recipients(kind, channel);
+    queue_for_local_subscribers(worker, shared, local_groups, (kind, channel), message);
     let request = PubSubMessage::Deliver { kind, channel, payload: message };
     if is_chunked(channel, message) {
         let target_count = nodes.len();
         let acked_count = query_nodes(worker, nodes, &request).await.len();
-        (acked_count..target_count).for_each(|_| shared.delivery_queues.count_dropped());
+        (acked_count..target_count).for_each(|_| shared.delivery_queues.record_dropped_message());
     } else {
         worker.step(|tick| send_one_way(tick, shared, &nodes, &request));
     }
-    clients as u64
+    client_count as u64
 }
 
 /// Whether the message is so long that it is sent to peers in chunks. Shorter messages can overtake a chunked
@@ -258,7 +260,7 @@ fn send_one_way(tick: &mut Tick<'_>, shared: &SharedState, nodes: &[NodeId], req
     let bytes = request.encode();
     for node in nodes {
         if !tick.shell.send(*node, &Message::PubSub { request: RequestId::NONE, bytes: &bytes }) {
-            shared.delivery_queues.count_dropped();
+            shared.delivery_queues.record_dropped_message();
         }
     }
 }
@@ -286,10 +288,11 @@ pub async fn subscriber_count(
     name: &[u8],
 ) -> u64 {
     match replica_to_query(worker, shared, name) {
-        None => shared.channels.lock().subscriber_count(kind, name) as u64,
+        None => shared.pubsub.lock().subscriber_count(kind, name) as u64,
         Some(replica) => {
-            match query_nodes(worker, vec![replica], &PubSubMessage::Count { kind, name }).await[..] {
-                [PubSubResponse::Number(clients)] => clients,
+            match query_nodes(worker, vec![replica], &PubSubMessage::SubscriberCount { kind, name }).await[..]
+            {
+                [PubSubResponse::Number(client_count)] => client_count,
                 _ => 0,
             }
         }
@@ -305,10 +308,10 @@ pub async fn active_channels(
 ) -> Vec<Vec<u8>> {
     let peers = worker.step(|tick| tick.core.live_peers().to_vec());
     let mut names: BTreeSet<_> =
-        shared.channels.lock().subscribed_names_matching(kind, pattern).into_iter().collect();
-    for response in query_nodes(worker, peers, &PubSubMessage::Names { kind, pattern }).await {
-        if let PubSubResponse::Names(more) = response {
-            names.extend(more);
+        shared.pubsub.lock().subscribed_names_matching(kind, pattern).into_iter().collect();
+    for response in query_nodes(worker, peers, &PubSubMessage::ChannelNames { kind, pattern }).await {
+        if let PubSubResponse::ChannelNames(peer_names) = response {
+            names.extend(peer_names);
         }
     }
     names.iter().map(|name| name.to_vec()).collect()
@@ -326,17 +329,23 @@ fn queue_for_local_subscribers(
         // The encoded message includes the matching pattern, so each group of subscribers needs its own copy.
         // Skip the encoding if the queues are so full that the copy would be dropped anyway.
         if !shared.delivery_queues.has_capacity(channel.len() + message.len()) {
-            shared.delivery_queues.count_dropped();
+            shared.delivery_queues.record_dropped_message();
             continue;
         }
         let message = encode_for_client(kind, pattern.as_deref(), channel, message);
-        for subscribers in subscribers.chunk_by(|one, next| unpack_handle(*one).0 == unpack_handle(*next).0) {
-            let Some(index) = subscribers.first().map(|first| unpack_handle(*first).0) else { continue };
+        for subscribers in
+            subscribers.chunk_by(|previous, next| unpack_handle(*previous).0 == unpack_handle(*next).0)
+        {
+            let Some(worker_index) = subscribers.first().map(|first| unpack_handle(*first).0) else {
+                continue;
+            };
             if shared
                 .delivery_queues
-                .push(index, Delivery { message: message.clone(), subscribers: subscribers.to_vec() })
+                .push(worker_index, Delivery { message: message.clone(), subscribers: subscribers.to_vec() })
             {
-                worker.node().on_worker(index, |worker| worker.clients().deliver_published(worker));
+                worker
+                    .node()
+                    .on_worker(worker_index, |worker| worker.clients().deliver_pubsub_messages(worker));
             }
         }
     }
@@ -378,7 +387,7 @@ pub fn announce_subscription_change(
     name: &[u8],
     change: i32,
 ) -> Vec<NodeId> {
-    let targets = shared.channels.lock().announcement_targets(kind, name);
+    let targets = shared.pubsub.lock().announcement_targets(kind, name);
     let bytes = PubSubMessage::SubscriberDelta { topic: Topic::new(kind, name), delta: change }.encode();
     for node in &targets {
         let message = Message::PubSub { request: RequestId::NONE, bytes: &bytes };
@@ -395,10 +404,10 @@ pub fn announce_subscription_change(
 /// Removes all subscriptions of the connection `handle`.
 pub fn unsubscribe_all(tick: &mut Tick<'_>, shared: &SharedState, handle: ClientId) {
     for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
-        let names = shared.channels.lock().subscriptions_of(handle, kind);
+        let names = shared.pubsub.lock().subscriptions_of(handle, kind);
         for name in names {
-            let changed = shared.channels.lock().set_subscription(handle, kind, &name, false);
-            if changed == Ok(true) {
+            let has_changed = shared.pubsub.lock().set_subscription(handle, kind, &name, false);
+            if has_changed == Ok(true) {
                 announce_subscription_change(tick, shared, kind, &name, -1);
             }
         }
@@ -415,7 +424,7 @@ impl Connections {
             }
             self.deliver_all(deliveries, worker.now().mono, &worker.config());
             worker.schedule_tick_end();
-            worker.tick_ended().await;
+            worker.wait_for_tick_end().await;
         }
     }
 
@@ -428,13 +437,14 @@ impl Connections {
     /// Sends all subscriptions of this worker's clients to `peer`. Does nothing on worker 0, which runs the
     /// control plane and has no clients.
     pub(super) fn announce_all_subscriptions(&self, tick: &mut Tick<'_>, peer: NodeId) {
-        let index = tick.worker.index;
-        if index == 0 {
+        let worker_index = tick.worker.index;
+        if worker_index == 0 {
             return;
         }
-        let workers = (u16::try_from(index).unwrap_or(u16::MAX), tick.node.client_workers());
-        let is_on_this_worker = |handle| unpack_handle(handle).0 == index;
-        self.shared.channels.lock().resync(peer, workers, is_on_this_worker, |request| {
+        let worker_index_and_count =
+            (u16::try_from(worker_index).unwrap_or(u16::MAX), tick.node.client_worker_count());
+        let is_on_this_worker = |handle| unpack_handle(handle).0 == worker_index;
+        self.shared.pubsub.lock().resync(peer, worker_index_and_count, is_on_this_worker, |request| {
             let message = Message::PubSub { request: RequestId::NONE, bytes: &request.encode() };
             tick.shell.send(peer, &message)
         });
@@ -452,7 +462,7 @@ impl Connections {
             return;
         }
         let ring = Arc::clone(&node.rings.load().routing);
-        let mut channels = self.shared.channels.lock();
+        let mut channels = self.shared.pubsub.lock();
         if channels.epoch() < epoch {
             channels.set_view(RoutingView { local_node: node.id, ring, epoch });
         }
@@ -487,27 +497,28 @@ impl Connections {
             PubSubMessage::ResyncStart
             | PubSubMessage::SubscriberDelta { .. }
             | PubSubMessage::ResyncEnd { .. } => {
-                shared.channels.lock().apply((tick.worker.index, link), from, &request);
+                shared.pubsub.lock().apply_announcement((tick.worker.index, link), from, &request);
                 return Ok(());
             }
             PubSubMessage::Barrier => PubSubResponse::Done,
             PubSubMessage::Deliver { kind, channel, payload: message } => {
-                let subscriber_groups = shared.channels.lock().local_subscribers(kind, channel);
+                let subscriber_groups = shared.pubsub.lock().local_subscribers(kind, channel);
                 queue_for_local_subscribers(tick.worker, shared, subscriber_groups, (kind, channel), message);
                 PubSubResponse::Done
             }
-            PubSubMessage::Count { kind, name } => {
-                PubSubResponse::Number(shared.channels.lock().subscriber_count(kind, name) as u64)
+            PubSubMessage::SubscriberCount { kind, name } => {
+                PubSubResponse::Number(shared.pubsub.lock().subscriber_count(kind, name) as u64)
             }
-            PubSubMessage::Names { kind, pattern } => {
-                PubSubResponse::Names(shared.channels.lock().subscribed_names_matching(kind, pattern))
+            PubSubMessage::ChannelNames { kind, pattern } => {
+                PubSubResponse::ChannelNames(shared.pubsub.lock().subscribed_names_matching(kind, pattern))
             }
             PubSubMessage::Publish { kind, channel, payload: message } => {
                 let (worker, shared) = (Rc::clone(tick.worker), Arc::clone(shared));
                 let (channel, message) = (channel.to_vec(), message.to_vec());
                 spawn_local(async move {
-                    let clients = fan_out(&worker, &shared, (kind, &channel), &message).await;
-                    worker.step(|tick| respond(tick, link, request_id, &PubSubResponse::Number(clients)));
+                    let client_count = fan_out(&worker, &shared, (kind, &channel), &message).await;
+                    worker
+                        .step(|tick| respond(tick, link, request_id, &PubSubResponse::Number(client_count)));
                 });
                 return Ok(());
             }
@@ -559,18 +570,18 @@ mod tests {
         let queues = DeliveryQueues::new(1);
         assert!(queues.push(0, delivery(QUEUED_BYTES_MAX * 2)) && queues.is_congested());
         assert!(!queues.push(0, delivery(1)));
-        assert_eq!((queues.dropped(), queues.pop_batch(0).len(), queues.pop_batch(0).len()), (1, 1, 0));
+        assert_eq!((queues.dropped_count(), queues.pop_batch(0).len(), queues.pop_batch(0).len()), (1, 1, 0));
         assert!(queues.push(0, delivery(1)) && !queues.is_congested());
     }
 
     #[test]
     fn the_encoding_of_a_message_depends_on_the_subscription_kind() {
-        let text = |kind, pattern| {
+        let encode = |kind, pattern| {
             String::from_utf8(encode_for_client(kind, pattern, b"c", b"hi").to_vec()).unwrap()
         };
-        assert_eq!(text(SubscriptionKind::Channel, None), ">3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$2\r\nhi\r\n");
-        assert_eq!(text(SubscriptionKind::Shard, None), ">3\r\n$8\r\nsmessage\r\n$1\r\nc\r\n$2\r\nhi\r\n");
-        let by_pattern = text(SubscriptionKind::Channel, Some(b"*"));
-        assert_eq!(by_pattern, ">4\r\n$8\r\npmessage\r\n$1\r\n*\r\n$1\r\nc\r\n$2\r\nhi\r\n");
+        assert_eq!(encode(SubscriptionKind::Channel, None), ">3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$2\r\nhi\r\n");
+        assert_eq!(encode(SubscriptionKind::Shard, None), ">3\r\n$8\r\nsmessage\r\n$1\r\nc\r\n$2\r\nhi\r\n");
+        let pattern_message = encode(SubscriptionKind::Channel, Some(b"*"));
+        assert_eq!(pattern_message, ">4\r\n$8\r\npmessage\r\n$1\r\n*\r\n$1\r\nc\r\n$2\r\nhi\r\n");
     }
 }

@@ -29,18 +29,18 @@ pub struct CollectionRead {
     arguments: Arguments,
 }
 
-/// Starts a read-only command on a single collection. Returns [`Dispatch::Blocked`] if the command must first
+/// Starts a read-only command on a single collection. Returns [`Dispatch::MustWait`] if the command must first
 /// wait for earlier commands of the same connection.
 pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
     let key = KeyRef::new(db, args.arg(1)).with_projection(Projection::WholeIfReady);
     if !session.pipeline.may_start(key.hash64(), Access::Read) {
-        return Some(Dispatch::Blocked);
+        return Some(Dispatch::MustWait);
     }
     let sequence = session.begin(command, key.hash64(), Access::Read, ReplyShape::Custom, tick);
     session.collection_reads.push_back(CollectionRead { sequence, db, levels, arguments: args.to_owned() });
     tick.core.read(tick.shell, tick.now, session.tag(sequence), key, ReadMode::Record, levels.read_level());
-    Some(Dispatch::Started)
+    Some(Dispatch::Handled)
 }
 
 impl Session {
@@ -76,7 +76,7 @@ impl Session {
                 let write = |writer: &mut Writer<'_>| write_collection_reply(&result, writer);
                 self.complete_with(sequence, write, None, arguments, tick);
             }
-            Err(error) => self.complete_reply(sequence, &error.into(), &[], arguments, tick),
+            Err(error) => self.complete_task(sequence, &error.into(), &[], arguments, tick),
         }
     }
 

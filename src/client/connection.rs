@@ -34,7 +34,7 @@ pub struct Connection {
     pub index: u32,
     pub session: RefCell<Session>,
     /// Whether the connection is on the worker's list of connections that have output to flush.
-    pub dirty: Cell<bool>,
+    pub needs_flush: Cell<bool>,
     /// Whether the connection is on the worker's list of connections whose next request is waiting for free
     /// space in the send queues to peers.
     pub is_waiting_for_peers: Cell<bool>,
@@ -49,7 +49,7 @@ impl Connection {
         Connection {
             index,
             session: RefCell::new(session),
-            dirty: Cell::new(false),
+            needs_flush: Cell::new(false),
             is_waiting_for_peers: Cell::new(false),
             sender: SocketSender::new(writer),
             reader_wakeup: Notify::new(),
@@ -88,7 +88,7 @@ impl Connection {
 
     /// Sends the ready replies without blocking. Called once per event-loop iteration.
     pub fn flush(self: &Rc<Self>, worker: &Rc<Worker>) {
-        self.dirty.set(false);
+        self.needs_flush.set(false);
         if self.sender.is_blocked.get() || self.is_closed() {
             return;
         }
@@ -103,21 +103,21 @@ impl Connection {
     /// output exceeds `client-output-buffer-limit`.
     fn send(&self, worker: &Worker) -> bool {
         let mut session = self.session.borrow_mut();
-        let has_more = session.pipeline.refill_output();
+        let has_more_output = session.pipeline.refill_output();
         let buffered_bytes = session.pipeline.out.len();
-        let sent = self.sender.send(&mut session.pipeline.out);
+        let send_result = self.sender.send(&mut session.pipeline.out);
         session.pipeline.release_memory();
-        if session.has_regained_capacity() {
+        if session.has_regained_reply_capacity() {
             session.connections.resume_later(self.index);
             worker.schedule_tick_end();
         }
-        match sent {
-            Ok(SendProgress::All) => {
+        match send_result {
+            Ok(SendProgress::Complete) => {
                 session.connections.metrics.add_bytes_out(buffered_bytes);
-                if !has_more && session.is_finished() {
+                if !has_more_output && session.is_finished() {
                     self.close();
                 }
-                !has_more
+                !has_more_output
             }
             Ok(SendProgress::Remaining(remaining_bytes)) => {
                 session.connections.metrics.add_bytes_out(buffered_bytes.saturating_sub(remaining_bytes));
@@ -139,17 +139,17 @@ impl Connection {
 
     /// Closes the connection if its unsent output exceeds `client-output-buffer-limit`.
     pub fn enforce_output_limit(&self, session: &Session, now: MonoMicros, config: &Config) {
-        let bytes = session.pipeline.unsent_bytes().saturating_sub(self.sender.sent());
+        let unsent_bytes = session.pipeline.unsent_bytes().saturating_sub(self.sender.sent_bytes());
         let limit = session.output_limit(config);
-        if self.output_tracker.borrow_mut().exceeds_limit(bytes, limit, now) {
+        if self.output_tracker.borrow_mut().exceeds_limit(unsent_bytes, limit, now) {
             let (client, is_subscriber) = (session.settings.id, session.settings.is_subscriber());
             tracing::warn!(
                 client,
                 is_subscriber,
-                bytes,
+                unsent_bytes,
                 "closing a client: client-output-buffer-limit exceeded"
             );
-            session.connections.shared.clients.overflowed.fetch_add(1, Ordering::Relaxed);
+            session.connections.shared.clients.output_overflow_count.fetch_add(1, Ordering::Relaxed);
             self.close();
         }
     }
@@ -159,11 +159,11 @@ impl Connection {
     pub fn record_buffer_sizes(&self) {
         let Session { buffer, pipeline, entry, settings, .. } = &*self.session.borrow();
         let queued_bytes = pipeline.unsent_bytes() - pipeline.out.len();
-        *entry.buffers.lock() = BufferSizes {
+        *entry.buffer_sizes.lock() = BufferSizes {
             input_bytes: buffer.len(),
             input_free_bytes: buffer.capacity() - buffer.len(),
-            output_bytes: pipeline.out.capacity(),
-            unsent_bytes: pipeline.unsent_bytes().saturating_sub(self.sender.sent()),
+            output_capacity_bytes: pipeline.out.capacity(),
+            unsent_bytes: pipeline.unsent_bytes().saturating_sub(self.sender.sent_bytes()),
             total_bytes: buffer.capacity() + pipeline.out.capacity() + queued_bytes,
         };
         entry.settings.lock().multi = settings.multi;
@@ -256,7 +256,7 @@ async fn read_some(connection: &Connection, reader: &mut StreamReader) -> io::Re
 
 impl Session {
     /// The size limits for this session's requests.
-    pub(super) fn limits(&self, config: &Config) -> Limits {
+    pub(super) fn request_limits(&self, config: &Config) -> Limits {
         if self.settings.auth_state != AuthState::Unauthenticated {
             Limits {
                 bulk_bytes_max: config.proto_max_bulk_len,

@@ -44,9 +44,9 @@ impl<T> ConnectionTable<T> {
 
     /// Frees `index` if `connection` is still the entry at that index. The next connection at that index will
     /// use `next_sequence` as the sequence number of its first command.
-    pub fn remove(&mut self, index: u32, value: &T, next_sequence: u32) {
+    pub fn remove(&mut self, index: u32, connection: &T, next_sequence: u32) {
         let index = index as usize;
-        if self.entries.get(index).is_some_and(|current| std::ptr::eq(&**current, value)) {
+        if self.entries.get(index).is_some_and(|current| std::ptr::eq(&**current, connection)) {
             self.entries.remove(index);
             if let Some(first_sequence) = self.first_sequences.get_mut(index) {
                 *first_sequence = next_sequence;
@@ -55,7 +55,7 @@ impl<T> ConnectionTable<T> {
     }
 
     pub fn all(&self) -> Vec<Rc<T>> {
-        self.entries.iter().map(|(_, value)| Rc::clone(value)).collect()
+        self.entries.iter().map(|(_, connection)| Rc::clone(connection)).collect()
     }
 }
 

@@ -49,7 +49,7 @@ pub struct Connections {
     pub metrics: WorkerMetrics,
     table: RefCell<ConnectionTable<Connection>>,
     /// Indexes of the connections that have output to flush.
-    dirty: RefCell<Vec<u32>>,
+    to_flush: RefCell<Vec<u32>>,
     /// Indexes of the connections whose next request could not start earlier, and should now be tried again.
     resumable: RefCell<Vec<u32>>,
     pub http: HttpState,
@@ -74,12 +74,12 @@ pub struct Connections {
 
 impl Connections {
     /// Creates an empty set of connections for the worker with index `worker_index`.
-    pub fn new(worker: usize, shared: Arc<SharedState>) -> Rc<Connections> {
+    pub fn new(worker_index: usize, shared: Arc<SharedState>) -> Rc<Connections> {
         Rc::new(Connections {
-            metrics: shared.metrics.worker(worker),
+            metrics: shared.metrics.worker(worker_index),
             shared,
             table: RefCell::default(),
-            dirty: RefCell::default(),
+            to_flush: RefCell::default(),
             resumable: RefCell::default(),
             waiting_for_peers: RefCell::default(),
             announced_epoch: Cell::new(0),
@@ -99,8 +99,8 @@ impl Connections {
     /// The connection that `handle` identifies, unless it has been removed. A handle combines the worker's
     /// index, the connection's index in `table`, and the ID that `CLIENT ID` returns.
     fn by_handle(&self, handle: ClientId) -> Option<Rc<Connection>> {
-        let (_, index, client) = tracking::unpack_handle(handle);
-        self.get(index).filter(|connection| connection.session.borrow().settings.id == client)
+        let (_, index, client_id) = tracking::unpack_handle(handle);
+        self.get(index).filter(|connection| connection.session.borrow().settings.id == client_id)
     }
 
     fn all(&self) -> Vec<Rc<Connection>> {
@@ -110,7 +110,7 @@ impl Connections {
     /// Processes the requests in `connection`'s read buffer.
     pub fn process_requests(&self, worker: &Rc<Worker>, connection: &Connection) {
         worker.step(|tick| self.process_requests_in_tick(tick, connection));
-        worker.end_tick_if_full();
+        worker.end_tick_at_rmw_limit();
     }
 
     /// Like [`Connections::process_requests`], for a caller that already has a [`Tick`], which gives
@@ -121,7 +121,7 @@ impl Connections {
         if session.waits_for_peer_capacity() && !connection.is_waiting_for_peers.replace(true) {
             self.waiting_for_peers.borrow_mut().push(connection.index);
         }
-        self.mark_dirty(connection);
+        self.queue_for_flush(connection);
     }
 
     /// Delivers the reply of a command that ran as a task to the connection at `index`. `sequence` is the
@@ -137,7 +137,7 @@ impl Connections {
     ) {
         let Some(connection) = self.get(index) else { return };
         worker.step(|tick| {
-            connection.session.borrow_mut().complete_reply(sequence, reply, invalidations, arguments, tick);
+            connection.session.borrow_mut().complete_task(sequence, reply, invalidations, arguments, tick);
             self.after_completion(&connection);
         });
     }
@@ -145,7 +145,7 @@ impl Connections {
     /// Schedules `connection` to be flushed after one of its commands has completed. If its next request is
     /// waiting, also schedules another attempt to start that request.
     fn after_completion(&self, connection: &Connection) {
-        self.mark_dirty(connection);
+        self.queue_for_flush(connection);
         if connection.session.borrow().is_waiting() {
             self.resume_later(connection.index);
         }
@@ -158,9 +158,9 @@ impl Connections {
         self.resumable.borrow_mut().push(index);
     }
 
-    fn mark_dirty(&self, connection: &Connection) {
-        if !connection.dirty.replace(true) {
-            self.dirty.borrow_mut().push(connection.index);
+    fn queue_for_flush(&self, connection: &Connection) {
+        if !connection.needs_flush.replace(true) {
+            self.to_flush.borrow_mut().push(connection.index);
         }
     }
 
@@ -175,11 +175,11 @@ impl Connections {
                 client = session.settings.id,
                 "closing a client: its unread invalidations exceed the memory budget"
             );
-            self.shared.clients.overflowed.fetch_add(1, Ordering::Relaxed);
+            self.shared.clients.output_overflow_count.fetch_add(1, Ordering::Relaxed);
             connection.close();
             session.pipeline.discard_output();
         } else {
-            self.mark_dirty(connection);
+            self.queue_for_flush(connection);
         }
     }
 
@@ -196,8 +196,13 @@ impl Connections {
         let mut settings = SessionSettings::new(self.shared.clients.next_id(), &config);
         settings.log_in_anonymously(&self.shared.users, &config);
         let mailbox = node.mailboxes.get(worker.index).cloned().ok_or(std::io::ErrorKind::NotFound)?;
-        let accepted =
-            AcceptedConnection { address, local_address, descriptor, mailbox, now: worker.now().mono };
+        let accepted = AcceptedConnection {
+            address,
+            local_address,
+            file_descriptor: descriptor,
+            mailbox,
+            now: worker.now().mono,
+        };
         let entry = self.shared.clients.insert(settings.clone(), accepted);
         self.publish_client_count(worker);
         let (reader, writer) = stream.split();
@@ -225,7 +230,7 @@ impl Connections {
         if connection.is_socket_full() {
             connection.enforce_output_limit(session, now, config);
         }
-        self.mark_dirty(&connection);
+        self.queue_for_flush(&connection);
     }
 
     /// Removes a closed connection. If any of its commands are still in flight, their results will be
@@ -244,12 +249,12 @@ impl Connections {
 
     /// Updates the node's client count, which is reported to peers.
     fn publish_client_count(&self, worker: &Worker) {
-        worker.node().clients.store(self.shared.clients.len(), Ordering::Relaxed);
+        worker.node().client_count.store(self.shared.clients.len(), Ordering::Relaxed);
     }
 }
 
 impl Clients for Connections {
-    fn start(self: Rc<Self>, worker: &Rc<Worker>) {
+    fn start_background_tasks(self: Rc<Self>, worker: &Rc<Worker>) {
         // Worker 0 runs the control plane, so worker 1 is the first that serves clients.
         if worker.index == 1 {
             spawn_local(notifications::notify_expired(Rc::clone(worker), Arc::clone(&self.shared)));
@@ -279,8 +284,9 @@ impl Clients for Connections {
     }
 
     fn kill(&self, id: u64) {
-        let all = self.all();
-        all.iter()
+        let connections = self.all();
+        connections
+            .iter()
             .filter(|connection| connection.session.borrow().settings.id == id)
             .for_each(|connection| connection.close());
     }
@@ -305,7 +311,7 @@ impl Clients for Connections {
         }
     }
 
-    fn complete(
+    fn deliver_outcome(
         &self,
         index: u32,
         sequence: u32,
@@ -321,13 +327,13 @@ impl Clients for Connections {
 
     fn keys_changed(&self, worker: &Rc<Worker>, notification: &WriteNotifications) {
         let mut notification = notification.clone();
-        notification.changes.iter_mut().for_each(|all| all.retain(|change| is_client_db(change.db)));
+        notification.changes.iter_mut().for_each(|changes| changes.retain(|change| is_client_db(change.db)));
         tracking::invalidate(worker, &self.shared, None, |tracking_table| {
             tracking_table.apply_notifications(&notification, worker.now().wall)
         });
     }
 
-    fn evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]) {
+    fn key_evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]) {
         notifications::notify_evicted(worker, &self.shared, db, key);
     }
 
@@ -338,21 +344,28 @@ impl Clients for Connections {
         changed_by: Option<u64>,
     ) -> Vec<(ClientId, Vec<Invalidation>)> {
         let mut redirected = Vec::new();
-        for keys in invalidations.chunk_by(|one, next| one.client == next.client) {
-            let Some(connection) = keys.first().and_then(|first| self.by_handle(first.client)) else {
+        for client_invalidations in invalidations.chunk_by(|previous, next| previous.client == next.client) {
+            let Some(connection) =
+                client_invalidations.first().and_then(|first| self.by_handle(first.client))
+            else {
                 continue;
             };
             let session = &mut *connection.session.borrow_mut();
             let is_own_change = changed_by == Some(session.settings.id);
-            let keys: Vec<Invalidation> =
-                keys.iter().filter(|key| session.settings.may_receive(key)).cloned().collect();
+            let client_invalidations: Vec<Invalidation> = client_invalidations
+                .iter()
+                .filter(|invalidation| session.settings.may_receive_invalidation(invalidation))
+                .cloned()
+                .collect();
             match &session.settings.tracking {
-                _ if keys.is_empty() => {}
+                _ if client_invalidations.is_empty() => {}
                 None => {}
                 Some(tracking) if tracking.no_loop && is_own_change => {}
-                Some(ClientTracking { redirect: Some(target), .. }) => redirected.push((target.handle, keys)),
+                Some(ClientTracking { redirect: Some(target), .. }) => {
+                    redirected.push((target.handle, client_invalidations));
+                }
                 Some(_) => {
-                    session.send_invalidations(&keys);
+                    session.send_invalidations(&client_invalidations);
                     self.flush_invalidations(&connection, session);
                 }
             }
@@ -378,11 +391,11 @@ impl Clients for Connections {
     fn redirect_broken(&self, worker: &Rc<Worker>, handle: ClientId) {
         let Some(connection) = self.by_handle(handle) else { return };
         connection.session.borrow_mut().mark_redirect_broken();
-        self.mark_dirty(&connection);
+        self.queue_for_flush(&connection);
         worker.schedule_tick_end();
     }
 
-    fn deliver_published(self: Rc<Self>, worker: &Rc<Worker>) {
+    fn deliver_pubsub_messages(self: Rc<Self>, worker: &Rc<Worker>) {
         spawn_local(self.drain_deliveries(Rc::clone(worker)));
     }
 
@@ -404,12 +417,12 @@ impl Clients for Connections {
         self.handle_pubsub_message(tick, from, request, bytes)
     }
 
-    fn run(self: Rc<Self>, worker: &Rc<Worker>, origin: RequestOrigin, commands: &[u8]) {
+    fn run_transaction(self: Rc<Self>, worker: &Rc<Worker>, origin: RequestOrigin, commands: &[u8]) {
         self.run_forwarded_request(worker, origin, commands);
     }
 
     fn link_closed(&self, worker: &Worker, link: LinkId) {
-        self.shared.channels.lock().remove_source((worker.index, link));
+        self.shared.pubsub.lock().remove_source((worker.index, link));
     }
 
     fn resume(&self, tick: &mut Tick<'_>) {
@@ -424,7 +437,7 @@ impl Clients for Connections {
         }
     }
 
-    fn may_resume(&self) -> bool {
+    fn has_resumable_requests(&self) -> bool {
         !self.resumable.borrow().is_empty()
     }
 
@@ -442,20 +455,20 @@ impl Clients for Connections {
     }
 
     fn flush(&self, worker: &Rc<Worker>) {
-        let mut dirty = self.dirty.take();
-        for index in dirty.drain(..) {
+        let mut indexes = self.to_flush.take();
+        for index in indexes.drain(..) {
             if let Some(connection) = self.get(index) {
                 connection.flush(worker);
             }
         }
         // Keep the emptied vector, to reuse its allocation.
-        let dirty_now = &mut *self.dirty.borrow_mut();
-        if dirty_now.is_empty() {
-            *dirty_now = dirty;
+        let to_flush = &mut *self.to_flush.borrow_mut();
+        if to_flush.is_empty() {
+            *to_flush = indexes;
         }
     }
 
-    fn close_overdue(&self, now: MonoMicros, config: &Config) {
+    fn close_timed_out(&self, now: MonoMicros, config: &Config) {
         for connection in self.all() {
             connection.record_buffer_sizes();
             let close_reason = connection.session.borrow().close_reason(now, config);
@@ -469,7 +482,7 @@ impl Clients for Connections {
         }
     }
 
-    fn stop_accepting(&self) {
+    fn stop_accepting_requests(&self) {
         self.all().iter().for_each(|connection| connection.session.borrow_mut().start_closing());
     }
 
@@ -480,7 +493,7 @@ impl Clients for Connections {
         self.http.requests_in_flight.get() > 0 || self.all().iter().any(is_busy)
     }
 
-    fn close(&self) {
+    fn close_all(&self) {
         self.all().iter().for_each(|connection| connection.close());
     }
 }

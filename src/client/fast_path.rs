@@ -18,7 +18,7 @@ use crate::worker::Tick;
 use crate::worker::shell::LocalReadResult;
 
 /// A session's next request, together with the state that is needed to start it. A fast-path handler starts
-/// the request, or returns `Dispatch::Blocked` if the request must wait for earlier commands of the
+/// the request, or returns `Dispatch::MustWait` if the request must wait for earlier commands of the
 /// connection.
 pub struct FastPathRequest<'r, 't> {
     pub session: &'r mut Session,
@@ -32,18 +32,18 @@ pub struct FastPathRequest<'r, 't> {
 pub fn get(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let key = KeyRef::new(session.settings.db, args.arg(1));
     if !session.pipeline.may_start(key.hash64(), Access::Read) {
-        return Some(Dispatch::Blocked);
+        return Some(Dispatch::MustWait);
     }
     let sequence = session.begin(command, key.hash64(), Access::Read, ReplyShape::Value, tick);
-    tick.shell.last_read = LocalReadResult::Nothing;
+    tick.shell.last_read = LocalReadResult::NoRead;
     let (tag, level) = (session.tag(sequence), session.settings.levels.read_level());
     tick.core.read(tick.shell, tick.now, tag, key, ReadMode::Record, level);
     match tick.shell.last_read {
-        LocalReadResult::Nothing => {}
+        LocalReadResult::NoRead => {}
         LocalReadResult::Bytes(bytes) => session.pipeline.expect_reply_bytes(bytes),
         LocalReadResult::Deferred => session.pipeline.expect_disk_read(),
     }
-    Some(Dispatch::Started)
+    Some(Dispatch::Handled)
 }
 
 /// `SET key value`, with or without an expiry, but without options that need the key's current value.
@@ -51,54 +51,54 @@ pub fn set(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     let expiry = blind_set_expiry(args, tick.now.wall)?;
     let key = KeyRef::new(session.settings.db, args.arg(1));
     if !session.pipeline.may_start(key.hash64(), Access::BlindWrite) {
-        return Some(Dispatch::Blocked);
+        return Some(Dispatch::MustWait);
     }
     let sequence = session.begin(command, key.hash64(), Access::BlindWrite, ReplyShape::Ok, tick);
     let (tag, level) = (session.tag(sequence), session.settings.levels.write_level());
     // An expiry time in the past deletes the key, as in Redis.
-    let value = Some(args.arg(2)).filter(|_| expiry.is_none_or(|at| at > tick.now.wall));
+    let value = Some(args.arg(2)).filter(|_| expiry.is_none_or(|expiry_time| expiry_time > tick.now.wall));
     tick.core.write(tick.shell, tick.now, tag, key, value, expiry, level);
-    Some(Dispatch::Started)
+    Some(Dispatch::Handled)
 }
 
 /// `INCR key`.
 pub fn incr(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
-    Some(request.add(1))
+    Some(request.start_add(1))
 }
 
 /// `DECR key`.
 pub fn decr(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
-    Some(request.add(-1))
+    Some(request.start_add(-1))
 }
 
 /// `INCRBY key increment`.
 pub fn incrby(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let delta = parse_integer(request.args.arg(2))?;
-    Some(request.add(delta))
+    Some(request.start_add(delta))
 }
 
 /// `DECRBY key decrement`.
 pub fn decrby(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let delta = parse_integer(request.args.arg(2))?.checked_neg()?;
-    Some(request.add(delta))
+    Some(request.start_add(delta))
 }
 
 /// `DEL key` and `UNLINK key`, with a single key.
 pub fn del(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
-    (request.args.len() == 2).then(|| request.rmw(Access::Rmw, &Rmw::Delete))
+    (request.args.len() == 2).then(|| request.start_rmw(Access::Rmw, &Rmw::Delete))
 }
 
 impl FastPathRequest<'_, '_> {
-    fn add(self, delta: i64) -> Dispatch {
-        self.rmw(Access::Add, &Rmw::Add { delta })
+    fn start_add(self, delta: i64) -> Dispatch {
+        self.start_rmw(Access::Increment, &Rmw::Add { delta })
     }
 
     /// Starts `rmw` on the request's key. The reply of `rmw` must be an integer.
-    fn rmw(self, access: Access, rmw: &Rmw<'_>) -> Dispatch {
+    fn start_rmw(self, access: Access, rmw: &Rmw<'_>) -> Dispatch {
         let FastPathRequest { session, command, args, tick } = self;
         let key = KeyRef::new(session.settings.db, args.arg(1));
         if !session.pipeline.may_start(key.hash64(), access) {
-            return Dispatch::Blocked;
+            return Dispatch::MustWait;
         }
         let sequence = session.begin(command, key.hash64(), access, ReplyShape::Integer, tick);
         tick.core.read_modify_write(
@@ -109,7 +109,7 @@ impl FastPathRequest<'_, '_> {
             rmw,
             session.settings.levels,
         );
-        Dispatch::Started
+        Dispatch::Handled
     }
 }
 
@@ -122,7 +122,7 @@ fn blind_set_expiry(args: Args<'_>, now: UnixMillis) -> Option<Option<UnixMillis
     let options = options::parse_set(args.from(3).iter(), now).ok()?;
     match (options.condition, options.expiry, options.get) {
         (SetCondition::Always, ExpiryChange::Clear, false) => Some(None),
-        (SetCondition::Always, ExpiryChange::At(at), false) => Some(Some(at)),
+        (SetCondition::Always, ExpiryChange::At(expiry_time), false) => Some(Some(expiry_time)),
         _ => None,
     }
 }

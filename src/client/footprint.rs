@@ -1,5 +1,5 @@
 //! Counts the memory that commands and transactions use against the node's [memory
-//! budget](super::shared::SharedState::request_memory).
+//! budget](super::shared::SharedState::memory_budget).
 //!
 //! Some commands, such as `MGET` or `KEYS`, can need far more memory than the size of their request suggests.
 //! Such a command counts its memory in a [`Footprint`] while it builds its result. `docs/limits.md` states
@@ -18,7 +18,7 @@ pub const OUT_OF_MEMORY: &str = "OOM the request needs more memory than the node
 
 /// The fixed overhead that is counted for each key that is read, in addition to the size of the key's name
 /// and record.
-const READ_ENTRY_BYTES: usize = 256;
+const READ_OVERHEAD_BYTES: usize = 256;
 /// Each byte of a key name beyond this length is charged an extra [`LONG_NAME_COST_FACTOR`] bytes. The reason
 /// is that a commit copies the name many times: into messages, intents, rows, RocksDB index blocks and hints.
 /// All of those copies are made on the worker's event loop, where they delay other clients. A long value is
@@ -47,7 +47,7 @@ struct Usage {
     /// The total size of the values that were produced: replies, writes and published messages.
     produced_bytes: usize,
     /// The size of the largest single value that is included in `produced_bytes`.
-    largest_bytes: usize,
+    largest_value_bytes: usize,
 }
 
 impl Footprint {
@@ -56,8 +56,8 @@ impl Footprint {
     /// # Errors
     /// The budget is exhausted. The transaction of `cx`, if there is one, is aborted.
     pub fn add_value(&self, cx: &CommandContext, bytes: usize) -> Result<(), CommandError> {
-        let largest_bytes = self.0.borrow().largest_bytes.max(bytes);
-        self.0.borrow_mut().largest_bytes = largest_bytes;
+        let largest_value_bytes = self.0.borrow().largest_value_bytes.max(bytes);
+        self.0.borrow_mut().largest_value_bytes = largest_value_bytes;
         self.add_values(cx, bytes)
     }
 
@@ -76,7 +76,7 @@ impl Footprint {
     ///
     /// # Errors
     /// The same as for [`Footprint::add_value`].
-    pub fn of_expansion(
+    pub fn for_expansion(
         cx: &CommandContext,
         value_bytes: usize,
         source_bytes: usize,
@@ -112,10 +112,10 @@ impl Footprint {
         } else {
             // Charge at most three quarters of the budget for one record, so that commands can still read a
             // key that is larger than the whole budget.
-            usage.read_bytes += bytes.min(cx.shared().request_memory.bytes_max() / 4 * 3);
+            usage.read_bytes += bytes.min(cx.shared().memory_budget.bytes_max() / 4 * 3);
         }
         let long_name_bytes = key.key.len().saturating_sub(SHORT_NAME_BYTES_MAX);
-        usage.read_bytes += READ_ENTRY_BYTES + key.key.len() + LONG_NAME_COST_FACTOR * long_name_bytes;
+        usage.read_bytes += READ_OVERHEAD_BYTES + key.key.len() + LONG_NAME_COST_FACTOR * long_name_bytes;
         usage.reserve(cx)
     }
 }
@@ -127,8 +127,8 @@ impl Usage {
     /// produced value counts only once. Second, the charge is either the total for what was read or the total
     /// for what was produced, whichever is greater, rather than the sum of the two.
     fn charged_bytes(&self) -> usize {
-        let copies = self.produced_bytes.saturating_sub(self.largest_bytes);
-        self.read_bytes.max(self.produced_bytes.saturating_add(copies))
+        let copied_bytes = self.produced_bytes.saturating_sub(self.largest_value_bytes);
+        self.read_bytes.max(self.produced_bytes.saturating_add(copied_bytes))
     }
 
     fn reserve(&mut self, cx: &CommandContext) -> Result<(), CommandError> {
@@ -136,9 +136,11 @@ impl Usage {
         if bytes <= UNCOUNTED_BYTES {
             return Ok(());
         }
-        let reservation = self.reservation.get_or_insert_with(|| cx.shared().request_memory.reservation());
-        let missing = bytes.saturating_sub(reservation.bytes());
-        reservation.grow(missing).map_err(|_| abort_with_limit_error(cx, CommandError::text(OUT_OF_MEMORY)))
+        let reservation = self.reservation.get_or_insert_with(|| cx.shared().memory_budget.reservation());
+        let missing_bytes = bytes.saturating_sub(reservation.bytes());
+        reservation
+            .grow(missing_bytes)
+            .map_err(|_| abort_with_limit_error(cx, CommandError::text(OUT_OF_MEMORY)))
     }
 }
 
@@ -157,7 +159,7 @@ pub fn abort_with_limit_error(cx: &CommandContext, error: CommandError) -> Comma
 ///
 /// # Errors
 /// Too little memory is left in the budget. The reservation is unchanged.
-pub fn resize(reservation: &mut Reservation, bytes: usize) -> Result<(), BudgetExhausted> {
+pub fn resize_reservation(reservation: &mut Reservation, bytes: usize) -> Result<(), BudgetExhausted> {
     reservation.shrink(reservation.bytes().saturating_sub(bytes));
     reservation.grow(bytes - reservation.bytes())
 }

@@ -67,21 +67,21 @@ struct HealthInputs {
     /// Whether the node has compared its clock with its peers' clocks, and may therefore assign versions.
     is_clock_trusted: bool,
     /// Whether the node has not loaded the ACL users yet.
-    lacks_users: bool,
+    is_loading_users: bool,
     coverage: Coverage,
     /// Addresses of the members that are down or unresponsive.
-    down: Vec<String>,
+    down_members: Vec<String>,
     /// Addresses of the members whose disk is full.
-    full: Vec<String>,
+    disk_full_members: Vec<String>,
     /// Addresses of the members that have incomplete slots: slots for which they may have lost data, and for
     /// which they serve no replica reads until anti-entropy has restored that data.
-    incomplete: Vec<String>,
+    members_with_incomplete_slots: Vec<String>,
 }
 
 /// The current health of `node`.
-pub fn of(node: &Node) -> Health {
+pub fn check(node: &Node) -> Health {
     let topology = node.topology.load();
-    let store_failure = node.store.poisoned().map(|error| error.to_string());
+    let store_failure = node.store.poison_error().map(|error| error.to_string());
     let is_live = |id| match id == node.id {
         true => store_failure.is_none(),
         false => node.peers.is_up(id) && !node.is_unresponsive(id),
@@ -90,19 +90,21 @@ pub fn of(node: &Node) -> Health {
     let members = (**topology).as_ref().map(|topology| topology.members.values());
     let members = members.into_iter().flatten().filter(|member| ring.contains(member.id));
     let mut inputs = HealthInputs {
-        bootstrap_wait_reason: topology.is_none().then(|| node.control.load().bootstrap_wait_reason.clone()),
+        bootstrap_wait_reason: topology
+            .is_none()
+            .then(|| node.control_status.load().bootstrap_wait_reason.clone()),
         is_clock_trusted: node.clock.is_trusted(),
-        lacks_users: !node.are_users_loaded.load(Ordering::Relaxed),
-        coverage: ring.coverage(|id| is_live(id) && !node.is_full(id)),
+        is_loading_users: !node.are_users_loaded.load(Ordering::Relaxed),
+        coverage: ring.coverage(|id| is_live(id) && !node.is_disk_full(id)),
         ..HealthInputs::default()
     };
     for member in members {
         if !is_live(member.id) {
-            inputs.down.push(member.client_addr.to_string());
-        } else if node.is_full(member.id) {
-            inputs.full.push(member.client_addr.to_string());
-        } else if node.is_incomplete(member.id) {
-            inputs.incomplete.push(member.client_addr.to_string());
+            inputs.down_members.push(member.client_addr.to_string());
+        } else if node.is_disk_full(member.id) {
+            inputs.disk_full_members.push(member.client_addr.to_string());
+        } else if node.has_incomplete_slots(member.id) {
+            inputs.members_with_incomplete_slots.push(member.client_addr.to_string());
         }
     }
     inputs.store_failure = store_failure;
@@ -114,14 +116,14 @@ fn evaluate(inputs: HealthInputs) -> Health {
         bootstrap_wait_reason,
         store_failure,
         is_clock_trusted,
-        lacks_users,
+        is_loading_users,
         coverage,
-        down,
-        full,
-        incomplete,
+        down_members,
+        disk_full_members,
+        members_with_incomplete_slots,
     } = inputs;
-    let total = coverage.assigned;
-    let affected_nodes: String = [("down", down), ("disk full", full)]
+    let slot_count = coverage.assigned_slots;
+    let affected_nodes: String = [("down", down_members), ("disk full", disk_full_members)]
         .into_iter()
         .filter(|(_, members)| !members.is_empty())
         .map(|(label, members)| format!("; {label}: {}", members.join(", ")))
@@ -130,15 +132,15 @@ fn evaluate(inputs: HealthInputs) -> Health {
         (HealthState::Failed, format!("the store has failed and rejects writes: {store_failure}"))
     } else if let Some(bootstrap_wait_reason) = bootstrap_wait_reason {
         (HealthState::Bootstrapping, format!("the cluster has not formed yet: {bootstrap_wait_reason}"))
-    } else if !coverage.is_complete() {
-        let without_quorum = total - coverage.majority;
+    } else if !coverage.has_majority_everywhere() {
+        let slots_without_quorum = slot_count - coverage.majority_slots;
         (
             HealthState::Unavailable,
-            format!("{without_quorum} of {total} slots have no quorum{affected_nodes}"),
+            format!("{slots_without_quorum} of {slot_count} slots have no quorum{affected_nodes}"),
         )
     } else if !is_clock_trusted {
         (HealthState::Starting, "this node is still comparing its clock with its peers' clocks".into())
-    } else if lacks_users {
+    } else if is_loading_users {
         (HealthState::Starting, "this node is loading the ACL users from the other nodes".into())
     } else {
         (HealthState::Ok, format!("all slots have a quorum{affected_nodes}"))
@@ -146,12 +148,15 @@ fn evaluate(inputs: HealthInputs) -> Health {
     let cannot_stop_reason = if state != HealthState::Ok {
         Some(reason.clone())
     } else if !coverage.tolerates_one_failure() {
-        let without_redundancy = total - coverage.redundant;
+        let slots_without_redundancy = slot_count - coverage.redundant_slots;
         Some(format!(
-            "{without_redundancy} of {total} slots need all of their live replicas for a quorum{affected_nodes}"
+            "{slots_without_redundancy} of {slot_count} slots need all of their live replicas for a quorum{affected_nodes}"
         ))
-    } else if !incomplete.is_empty() {
-        Some(format!("these nodes may lack data until anti-entropy completes: {}", incomplete.join(", ")))
+    } else if !members_with_incomplete_slots.is_empty() {
+        Some(format!(
+            "these nodes may lack data until anti-entropy completes: {}",
+            members_with_incomplete_slots.join(", ")
+        ))
     } else {
         None
     };
@@ -166,34 +171,43 @@ mod tests {
 
     /// Inputs in which `slots_with_quorum` slots have a quorum, and `slots_with_redundancy` slots would still
     /// have one if another replica failed.
-    fn inputs(majority: u32, redundant: u32) -> HealthInputs {
-        let coverage = Coverage { assigned: u32::from(SLOTS), majority, redundant, ..Coverage::default() };
+    fn inputs(slots_with_quorum: u32, slots_with_redundancy: u32) -> HealthInputs {
+        let coverage = Coverage {
+            assigned_slots: u32::from(SLOTS),
+            majority_slots: slots_with_quorum,
+            redundant_slots: slots_with_redundancy,
+            ..Coverage::default()
+        };
         HealthInputs { is_clock_trusted: true, coverage, ..HealthInputs::default() }
     }
 
     #[test]
     fn a_node_is_healthy_only_if_every_slot_has_a_quorum() {
-        let total = u32::from(SLOTS);
-        let health = evaluate(inputs(total, total));
+        let slot_count = u32::from(SLOTS);
+        let health = evaluate(inputs(slot_count, slot_count));
         assert_eq!((health.state, health.cannot_stop_reason), (HealthState::Ok, None));
-        let health = evaluate(HealthInputs { down: vec!["a:1".into(), "b:2".into()], ..inputs(84, 0) });
+        let health =
+            evaluate(HealthInputs { down_members: vec!["a:1".into(), "b:2".into()], ..inputs(84, 0) });
         assert_eq!(health.state, HealthState::Unavailable);
         assert_eq!(health.reason, "16300 of 16384 slots have no quorum; down: a:1, b:2");
         assert_eq!(health.cannot_stop_reason, Some(health.reason));
-        let health = evaluate(HealthInputs { full: vec!["a:1".into()], ..inputs(0, 0) });
+        let health = evaluate(HealthInputs { disk_full_members: vec!["a:1".into()], ..inputs(0, 0) });
         assert_eq!(health.reason, "16384 of 16384 slots have no quorum; disk full: a:1");
     }
 
     #[test]
     fn no_node_is_safe_to_stop_while_a_member_is_down_or_has_incomplete_slots() {
-        let total = u32::from(SLOTS);
-        let health = evaluate(HealthInputs { down: vec!["a:1".into()], ..inputs(total, 0) });
+        let slot_count = u32::from(SLOTS);
+        let health = evaluate(HealthInputs { down_members: vec!["a:1".into()], ..inputs(slot_count, 0) });
         assert_eq!(
             (health.state, health.reason.as_str()),
             (HealthState::Ok, "all slots have a quorum; down: a:1")
         );
         assert!(health.cannot_stop_reason.unwrap().starts_with("16384 of 16384 slots need all"));
-        let health = evaluate(HealthInputs { incomplete: vec!["b:2".into()], ..inputs(total, total) });
+        let health = evaluate(HealthInputs {
+            members_with_incomplete_slots: vec!["b:2".into()],
+            ..inputs(slot_count, slot_count)
+        });
         assert!(
             health.state == HealthState::Ok && health.cannot_stop_reason.unwrap().ends_with("completes: b:2")
         );

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_collections::stream;
-use gyre_protocol::{Args, Reply, integer};
+use gyre_protocol::{Args, Reply, parse_i64};
 use gyre_storage::{
     Cell, ElementId, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
 };
@@ -56,11 +56,11 @@ pub fn written_keys(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey
     let is_written = |(_, flags): &(usize, crate::client::table::FlagSet)| {
         !flags.contains("RO") || command.name == "xreadgroup"
     };
-    let events = events_of(command, args);
+    let event_names = event_names_of(command, args);
     let keys = command.keys(args).filter(is_written).map(|(index, _)| args.arg(index).to_vec());
     let mut written_keys = Vec::new();
     for (key_index, key) in keys.enumerate() {
-        let event = events.get(key_index).or(events.last()).cloned().unwrap_or_default();
+        let event = event_names.get(key_index).or(event_names.last()).cloned().unwrap_or_default();
         written_keys.push(WrittenKey { db, key, class: command.event_class(), event });
     }
     // MOVE and COPY take the destination database as an argument.
@@ -69,12 +69,13 @@ pub fn written_keys(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey
         "copy" => args.iter().skip(3).skip_while(|arg| !is(arg, "DB")).nth(1),
         _ => None,
     };
-    let target_db = target_db.and_then(integer).and_then(|db| u8::try_from(db).ok());
+    let target_db = target_db.and_then(parse_i64).and_then(|db| u8::try_from(db).ok());
     match (command.name, target_db, written_keys.first_mut()) {
-        ("copy", Some(db), Some(copy)) => copy.db = db,
-        ("move", Some(db), Some(from)) => {
-            let to = WrittenKey { db, key: from.key.clone(), class: from.class, event: "move_to".into() };
-            written_keys.push(to);
+        ("copy", Some(db), Some(destination)) => destination.db = db,
+        ("move", Some(db), Some(source)) => {
+            let destination =
+                WrittenKey { db, key: source.key.clone(), class: source.class, event: "move_to".into() };
+            written_keys.push(destination);
         }
         _ => {}
     }
@@ -83,10 +84,10 @@ pub fn written_keys(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey
 
 /// Redis's event names for the keys that `command` writes, in order. The last name also applies to any
 /// further keys.
-fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
+fn event_names_of(command: &Command, args: Args<'_>) -> Vec<String> {
     let event_for_side =
         |arg: &[u8], left: &str, right: &str| if is(arg, "LEFT") { left } else { right }.to_string();
-    let after_keys = || args.arg(command.keys(args).last().map_or(0, |(index, _)| index + 1));
+    let arg_after_keys = || args.arg(command.keys(args).last().map_or(0, |(index, _)| index + 1));
     let event = match command.name {
         "bitop" | "getset" | "mset" | "msetnx" | "psetex" | "setex" | "setnx" | "vc.set" => "set",
         "incr" | "decr" | "decrby" => "incrby",
@@ -102,9 +103,9 @@ fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
         "rpushx" => "rpush",
         "sort" => "sortstore",
         "zincrby" => "zincr",
-        "zmpop" if is(after_keys(), "MAX") => "zpopmax",
+        "zmpop" if is(arg_after_keys(), "MAX") => "zpopmax",
         "zmpop" => "zpopmin",
-        "lmpop" if is(after_keys(), "LEFT") => "lpop",
+        "lmpop" if is(arg_after_keys(), "LEFT") => "lpop",
         "lmpop" => "rpop",
         "lmove" => {
             return vec![
@@ -116,8 +117,10 @@ fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
         "rpoplpush" => return vec!["rpop".into(), "lpush".into()],
         "smove" => return vec!["srem".into(), "sadd".into()],
         "xautoclaim" | "xclaim" | "xreadgroup" => CREATE_CONSUMER_EVENT,
-        group if group.starts_with("xgroup|") => return vec![group.replace('|', "-")],
-        command_event => command_event,
+        subcommand_name if subcommand_name.starts_with("xgroup|") => {
+            return vec![subcommand_name.replace('|', "-")];
+        }
+        command_name => command_name,
     };
     vec![event.into()]
 }
@@ -132,9 +135,9 @@ impl WrittenKey {
         let command_event = (self.class, self.event.as_str());
         // As in Redis, XACK publishes no event, and commands that read or claim entries publish one only if
         // they create a consumer.
-        let consumers = |record: &Record| record.elements().map_or(0, stream::consumer_count);
+        let consumer_count = |record: &Record| record.elements().map_or(0, stream::consumer_count);
         if self.event == "xack"
-            || self.event == CREATE_CONSUMER_EVENT && consumers(after) <= consumers(before)
+            || self.event == CREATE_CONSUMER_EVENT && consumer_count(after) <= consumer_count(before)
         {
             return Vec::new();
         }
@@ -142,7 +145,7 @@ impl WrittenKey {
         // If a command deletes a collection by removing its last element, the command's own event is
         // published before `del`. A command such as SINTERSTORE, which replaces the whole key, causes only
         // `del`.
-        let removes_elements = matches!(self.class, 'h' | 'l' | 's' | 'z') && !self.event.ends_with("store");
+        let changes_elements = matches!(self.class, 'h' | 'l' | 's' | 'z') && !self.event.ends_with("store");
         let mut events = Vec::new();
         if !existed {
             events.push(('n', "new"));
@@ -151,11 +154,11 @@ impl WrittenKey {
             "expire" if exists && expiry.is_none() => events.push(('g', "persist")),
             "rename_from" | "move_from" => events.push(command_event),
             _ if exists => events.push(command_event),
-            _ if removes_elements => events.extend([command_event, ('g', "del")]),
+            _ if changes_elements => events.extend([command_event, ('g', "del")]),
             _ => events.push(('g', "del")),
         }
-        let entries = |record: &Record| record.elements().map_or(0, stream::length);
-        if self.event == "xadd" && entries(after) <= entries(before) {
+        let entry_count = |record: &Record| record.elements().map_or(0, stream::length);
+        if self.event == "xadd" && entry_count(after) <= entry_count(before) {
             events.push((self.class, "xtrim"));
         }
         if self.event == "set" && expiry.is_some() && expiry != before.expiry(now) {
@@ -171,7 +174,7 @@ pub async fn run_and_notify(
     written_keys: Vec<WrittenKey>,
     command: impl Future<Output = Reply>,
 ) -> Reply {
-    let enabled = cx.node().config.load().notify_keyspace_events;
+    let enabled_events = cx.node().config.load().notify_keyspace_events;
     let mut before = Vec::new();
     for WrittenKey { db, key, .. } in &written_keys {
         before.push(cx.peek(*db, key).await);
@@ -183,8 +186,10 @@ pub async fn run_and_notify(
             continue;
         };
         for (class, event) in written_key.events(&before, &after, cx.now()) {
-            if enabled.has(class) {
-                for (channel, message) in event_messages(enabled, (written_key.db, &written_key.key), event) {
+            if enabled_events.contains(class) {
+                for (channel, message) in
+                    event_messages(enabled_events, (written_key.db, &written_key.key), event)
+                {
                     match cx.transaction() {
                         Some(transaction) => {
                             transaction.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
@@ -201,10 +206,10 @@ pub async fn run_and_notify(
 /// The channel and payload of each message that announces `event`. The letters `K` and `E` of
 /// `notify-keyspace-events` enable the keyspace channel and the keyevent channel, respectively.
 fn event_messages(enabled: KeyEvents, (db, key): (u8, &[u8]), event: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let by_key = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
-    let by_event = format!("__keyevent@{db}__:{event}").into_bytes();
-    let all = [('K', by_key, event.as_bytes()), ('E', by_event, key)].into_iter();
-    let enabled = all.filter(|(letter, ..)| enabled.has(*letter));
+    let keyspace_channel = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
+    let keyevent_channel = format!("__keyevent@{db}__:{event}").into_bytes();
+    let messages = [('K', keyspace_channel, event.as_bytes()), ('E', keyevent_channel, key)].into_iter();
+    let enabled = messages.filter(|(letter, ..)| enabled.contains(*letter));
     enabled.map(|(_, channel, message)| (channel, message.to_vec())).collect()
 }
 
@@ -219,26 +224,27 @@ async fn publish_event(worker: &Rc<Worker>, shared: &Arc<SharedState>, channel: 
 pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
     let mut checked_until = worker.now().wall;
     loop {
-        let enabled = worker.config().notify_keyspace_events;
-        let is_published = enabled.is_enabled() && enabled.has('x');
-        let is_wanted = is_published || worker.node().store.is_change_log_polled();
-        tokio::time::sleep(if is_wanted { EXPIRY_POLL_INTERVAL } else { EXPIRY_POLL_INTERVAL_IDLE }).await;
+        let enabled_events = worker.config().notify_keyspace_events;
+        let publishes_events = enabled_events.is_enabled() && enabled_events.contains('x');
+        let needs_polling = publishes_events || worker.node().store.is_change_log_polled();
+        tokio::time::sleep(if needs_polling { EXPIRY_POLL_INTERVAL } else { EXPIRY_POLL_INTERVAL_IDLE })
+            .await;
         let now = worker.now().wall;
-        let mut next = Some(ExpiryCursor::at(std::mem::replace(&mut checked_until, now)));
-        if !is_wanted && !worker.node().store.is_change_log_polled() {
+        let mut resume_from = Some(ExpiryCursor::at(std::mem::replace(&mut checked_until, now)));
+        if !needs_polling && !worker.node().store.is_change_log_polled() {
             continue;
         }
-        while let Some(cursor) = next {
+        while let Some(cursor) = resume_from {
             let store = Arc::clone(&worker.node().store);
             // A storage error just ends this poll. It is not logged here, because other parts of the node
             // report storage errors.
             let (keys, next_cursor) =
                 blocking(move || expired_keys(&store, cursor, now)).await.unwrap_or_default();
-            next = next_cursor;
+            resume_from = next_cursor;
             for (db, key) in keys {
                 worker.node().store.record_expired(KeyRef::new(db, &key));
-                if is_published && is_primary(&worker, KeyRef::new(db, &key)) {
-                    for (channel, message) in event_messages(enabled, (db, &key), "expired") {
+                if publishes_events && is_primary(&worker, KeyRef::new(db, &key)) {
+                    for (channel, message) in event_messages(enabled_events, (db, &key), "expired") {
                         publish_event(&worker, &shared, &channel, &message).await;
                     }
                 }
@@ -249,9 +255,9 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
 
 /// Publishes the `evicted` event for `key`.
 pub fn notify_evicted(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, key: &[u8]) {
-    let enabled = worker.config().notify_keyspace_events;
-    if enabled.has('e') {
-        for (channel, message) in event_messages(enabled, (db, key), "evicted") {
+    let enabled_events = worker.config().notify_keyspace_events;
+    if enabled_events.contains('e') {
+        for (channel, message) in event_messages(enabled_events, (db, key), "evicted") {
             let (worker, shared) = (Rc::clone(worker), Arc::clone(shared));
             tokio::task::spawn_local(
                 async move { publish_event(&worker, &shared, &channel, &message).await },
@@ -271,34 +277,34 @@ fn expired_keys(
     cursor: ExpiryCursor,
     now: UnixMillis,
 ) -> Result<(KeySet, Option<ExpiryCursor>), StorageError> {
-    let (mut expired_keys, (entries, next)) =
-        (KeySet::new(), store.expired_after(cursor, now, EXPIRED_BATCH_MAX)?);
+    let (mut expired_keys, (entries, next_cursor)) =
+        (KeySet::new(), store.due_entries_after(cursor, now, EXPIRED_BATCH_MAX)?);
     for entry in entries {
         let record =
             store.read(KeyRef::new(entry.db, &entry.key).with_projection(Projection::NO_ELEMENTS))?;
         // The index entry is obsolete if the key was overwritten or deleted after this expiry time was set.
-        let current = match entry.cell {
+        let current_version = match entry.cell {
             Cell::Register => record.register().map(|register| register.version),
             Cell::Element { id: ElementId::EXPIRY } => {
                 record.elements().and_then(|elements| elements.version_of(ElementId::EXPIRY))
             }
             _ => None,
         };
-        if current == Some(entry.version) && !record.is_live(now) {
+        if current_version == Some(entry.version) && !record.is_live(now) {
             expired_keys.insert((entry.db, entry.key));
         }
     }
-    Ok((expired_keys, next))
+    Ok((expired_keys, next_cursor))
 }
 
 /// Whether this node is the primary of `key`: its first live replica.
 fn is_primary(worker: &Rc<Worker>, key: KeyRef<'_>) -> bool {
     let (ring, local_id) = (worker.node().ring(), worker.node().id);
-    let first = worker.step(|tick| {
+    let first_live_replica = worker.step(|tick| {
         let is_live = |node: &&_| **node == local_id || tick.core.live_peers().contains(*node);
         ring.replicas(key.slot()).iter().find(is_live).copied()
     });
-    first == Some(local_id)
+    first_live_replica == Some(local_id)
 }
 
 #[cfg(test)]
@@ -309,7 +315,7 @@ mod tests {
     use super::*;
     use crate::client::table::resolve;
 
-    fn events_for(line: &str) -> Vec<(u8, String, char, String)> {
+    fn written_keys_for(line: &str) -> Vec<(u8, String, char, String)> {
         let args: OwnedArgs = line.split(' ').collect();
         let written_keys = written_keys(resolve(args.args()).unwrap(), args.args(), 3);
         written_keys
@@ -344,17 +350,18 @@ mod tests {
                 .iter()
                 .map(|&(db, key, class, event)| (db, key.into(), class, event.into()))
                 .collect();
-            assert_eq!(events_for(line), expected, "{line}");
+            assert_eq!(written_keys_for(line), expected, "{line}");
         }
     }
 
-    fn record(clock: u64, value: Option<&[u8]>, expiry: Option<u64>) -> Record {
-        Record::from_register(Version { hlc: Hlc(clock), node: 1 }, expiry.map(UnixMillis), value)
+    fn record(timestamp: u64, value: Option<&[u8]>, expiry: Option<u64>) -> Record {
+        Record::from_register(Version { hlc: Hlc(timestamp), node: 1 }, expiry.map(UnixMillis), value)
     }
 
     #[test]
     fn events_are_derived_from_the_records_before_and_after_the_command() {
-        let (none, one, other) = (Record::ABSENT, record(1, Some(b"1"), None), record(2, Some(b"2"), None));
+        let (absent, first_value, second_value) =
+            (Record::ABSENT, record(1, Some(b"1"), None), record(2, Some(b"2"), None));
         let (deleted, expiring) = (record(3, None, None), record(4, Some(b"1"), Some(900)));
         let events = |class, event: &str, before: &Record, after: &Record| -> String {
             let written_key = WrittenKey { db: 0, key: Vec::new(), class, event: event.into() };
@@ -362,18 +369,18 @@ mod tests {
             events.iter().map(|(class, event)| format!("{class}:{event} ")).collect()
         };
         for (class, event, before, after, expected) in [
-            ('$', "set", &none, &one, "n:new $:set "),
-            ('$', "set", &one, &other, "$:set "),
-            ('$', "set", &one, &expiring, "$:set g:expire "),
-            ('$', "set", &one, &one, ""),
-            ('$', "set", &none, &deleted, ""),
-            ('s', "srem", &one, &deleted, "s:srem g:del "),
-            ('s', "sinterstore", &one, &deleted, "g:del "),
-            ('g', "del", &one, &deleted, "g:del "),
-            ('g', "expire", &one, &expiring, "g:expire "),
-            ('g', "expire", &expiring, &one, "g:persist "),
-            ('g', "expire", &one, &deleted, "g:del "),
-            ('g', "rename_from", &one, &deleted, "g:rename_from "),
+            ('$', "set", &absent, &first_value, "n:new $:set "),
+            ('$', "set", &first_value, &second_value, "$:set "),
+            ('$', "set", &first_value, &expiring, "$:set g:expire "),
+            ('$', "set", &first_value, &first_value, ""),
+            ('$', "set", &absent, &deleted, ""),
+            ('s', "srem", &first_value, &deleted, "s:srem g:del "),
+            ('s', "sinterstore", &first_value, &deleted, "g:del "),
+            ('g', "del", &first_value, &deleted, "g:del "),
+            ('g', "expire", &first_value, &expiring, "g:expire "),
+            ('g', "expire", &expiring, &first_value, "g:persist "),
+            ('g', "expire", &first_value, &deleted, "g:del "),
+            ('g', "rename_from", &first_value, &deleted, "g:rename_from "),
         ] {
             assert_eq!(events(class, event, before, after), expected, "{class} {event}");
         }
@@ -382,9 +389,9 @@ mod tests {
     #[test]
     fn an_expired_key_is_reported_once_and_a_key_overwritten_or_deleted_before_its_expiry_is_not_reported() {
         let store = Store::in_memory();
-        let write = |key: &[u8], clock, value: Option<&'static [u8]>, expiry: Option<u64>| {
+        let write = |key: &[u8], timestamp, value: Option<&'static [u8]>, expiry: Option<u64>| {
             let body = value.map_or(Body::Tombstone, Body::Value);
-            let (key, version) = (KeyRef::new(0, key), Version { hlc: Hlc(clock), node: 1 });
+            let (key, version) = (KeyRef::new(0, key), Version { hlc: Hlc(timestamp), node: 1 });
             let mut batch = store.batch();
             batch.push(&Row { key, cell: Cell::Register, version, expiry: expiry.map(UnixMillis), body });
             store.commit(&mut batch).unwrap();

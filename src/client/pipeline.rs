@@ -13,7 +13,7 @@ use gyre_cluster::outcome::Outcome;
 use gyre_protocol::{Args, Reservation, Resp, Writer};
 use gyre_storage::KeyRef;
 
-use crate::client::footprint::resize;
+use crate::client::footprint::resize_reservation;
 use crate::client::render::{ReplyShape, long_string, render};
 use crate::client::table::Command;
 
@@ -23,7 +23,7 @@ pub const IN_FLIGHT_MAX: usize = 256;
 /// replies to its commands in flight. No further command starts while that sum is at or above the limit. So
 /// if a client sends all its requests before it reads any reply, the node buffers the requests that cannot
 /// start yet, rather than executing them all and buffering their replies.
-const REPLY_BYTES_MAX: usize = 4 << 20;
+const REPLY_MEMORY_BYTES_MAX: usize = 4 << 20;
 /// The minimum estimate for a reply whose size is not known yet. The estimate is higher if the connection's
 /// recent replies were larger.
 const EXPECTED_BYTES_MIN: usize = 64 << 10;
@@ -51,10 +51,10 @@ const REPLY_DROPPED: &str = "ERR the command was executed, but its reply was dro
 
 /// Once the last output buffer (see [`Pipeline::last_buffer`]) has reached this size, further replies go to a
 /// new buffer.
-const TAIL_BYTES_MAX: usize = 16 << 20;
+const OUTPUT_BUFFER_BYTES_MAX: usize = 16 << 20;
 /// If a pub/sub message has at least this size, all subscribers share one copy of it in memory. A shorter
 /// message is copied to each subscriber's output buffer.
-const SHARED_BYTES_MIN: usize = 16 << 10;
+const SHARED_MESSAGE_BYTES_MIN: usize = 16 << 10;
 /// A long string is copied to the output buffer in chunks of this size.
 const OUTPUT_CHUNK_BYTES: usize = 512 << 10;
 
@@ -70,7 +70,7 @@ pub enum Access {
     BlindWrite,
     /// Increments the key. Several increments of one key may be in flight together, because the key's primary
     /// executes them in the order in which they arrive.
-    Add,
+    Increment,
     /// Any other read-modify-write. No other command of the connection runs on that key at the same time,
     /// because large requests travel more slowly than small ones: a later, smaller request could reach the
     /// primary first, and be executed before this one.
@@ -96,7 +96,7 @@ impl Access {
     /// Whether a command with this access may start while a command with the access `earlier` is in flight on
     /// the same key.
     fn may_overlap_with(self, earlier: Access) -> bool {
-        self == earlier && matches!(self, Access::Read | Access::BlindWrite | Access::Add)
+        self == earlier && matches!(self, Access::Read | Access::BlindWrite | Access::Increment)
     }
 }
 
@@ -135,7 +135,7 @@ pub struct Pipeline {
     /// that follow that string. The string is a stored value, a pub/sub message or a large reply. The string
     /// may share its memory with a record or with the output of other subscribers, and is not copied to `out`
     /// until just before it is sent.
-    shared_chunks: VecDeque<(Bytes, Vec<u8>)>,
+    queued_output: VecDeque<(Bytes, Vec<u8>)>,
     reply_slots: VecDeque<ReplySlot>,
     /// The sequence number of the first entry in `reply_slots`.
     head_sequence: u32,
@@ -143,7 +143,7 @@ pub struct Pipeline {
     /// The total actual or expected size of the replies in `reply_slots`.
     reply_slot_bytes: usize,
     /// The expected size of a reply whose size is unknown.
-    expected_bytes: usize,
+    expected_reply_bytes: usize,
     /// The share of the node's memory budget that the replies hold.
     memory: Reservation,
     /// Whether the last attempt to reserve memory from the budget has failed. The next successful reservation
@@ -157,12 +157,12 @@ impl Pipeline {
     pub fn starting_at(first_sequence: u32, memory: Reservation) -> Pipeline {
         Pipeline {
             out: Vec::new(),
-            shared_chunks: VecDeque::new(),
+            queued_output: VecDeque::new(),
             reply_slots: VecDeque::new(),
             head_sequence: first_sequence,
             in_flight: 0,
             reply_slot_bytes: 0,
-            expected_bytes: INITIAL_EXPECTED_BYTES,
+            expected_reply_bytes: INITIAL_EXPECTED_BYTES,
             memory,
             is_over_budget: false,
         }
@@ -176,15 +176,15 @@ impl Pipeline {
     /// Whether the limit on reply memory allows another command to start.
     pub fn has_capacity(&self) -> bool {
         self.unsent_bytes() + self.reply_slot_bytes
-            < if self.is_over_budget { UNCOUNTED_OUTPUT_BYTES } else { REPLY_BYTES_MAX }
+            < if self.is_over_budget { UNCOUNTED_OUTPUT_BYTES } else { REPLY_MEMORY_BYTES_MAX }
     }
 
     /// The number of bytes that are ready to be sent. It includes all of `out`, even if a part of that buffer
     /// has already been sent.
     pub fn unsent_bytes(&self) -> usize {
-        let shared_bytes: usize =
-            self.shared_chunks.iter().map(|(string, following)| string.len() + following.len()).sum();
-        self.out.len() + shared_bytes
+        let queued_bytes: usize =
+            self.queued_output.iter().map(|(string, later_replies)| string.len() + later_replies.len()).sum();
+        self.out.len() + queued_bytes
     }
 
     /// Reserves memory for the replies that are already buffered, plus an additional `bytes`. Returns whether
@@ -192,9 +192,9 @@ impl Pipeline {
     fn reserve(&mut self, bytes: usize) -> bool {
         let out_of_order_bytes: usize = self.reply_slots.iter().map(|slot| slot.reply.len()).sum();
         let buffered_bytes = self.unsent_bytes() + out_of_order_bytes + bytes;
-        let counted =
+        let counted_bytes =
             buffered_bytes.saturating_sub(UNCOUNTED_OUTPUT_BYTES).next_multiple_of(UNCOUNTED_OUTPUT_BYTES);
-        self.is_over_budget = resize(&mut self.memory, counted).is_err();
+        self.is_over_budget = resize_reservation(&mut self.memory, counted_bytes).is_err();
         !self.is_over_budget
     }
 
@@ -222,7 +222,7 @@ impl Pipeline {
 
     /// Frees the output of a connection that is closed.
     pub fn discard_output(&mut self) {
-        (self.out, self.shared_chunks) = Default::default();
+        (self.out, self.queued_output) = Default::default();
         self.release_memory();
     }
 
@@ -235,31 +235,31 @@ impl Pipeline {
     /// `queued_output`.
     pub fn refill_output(&mut self) -> bool {
         while self.out.len() < OUTPUT_CHUNK_BYTES
-            && let Some((string, following)) = self.shared_chunks.front_mut()
+            && let Some((string, later_replies)) = self.queued_output.front_mut()
         {
             self.out.extend_from_slice(&string.split_to(string.len().min(OUTPUT_CHUNK_BYTES)));
             if string.is_empty() {
-                self.out.append(following);
-                self.shared_chunks.pop_front();
+                self.out.append(later_replies);
+                self.queued_output.pop_front();
             }
         }
-        !self.shared_chunks.is_empty()
+        !self.queued_output.is_empty()
     }
 
     /// The buffer to which the next reply is appended.
-    fn tail(&mut self) -> &mut Vec<u8> {
+    fn last_buffer(&mut self) -> &mut Vec<u8> {
         // Appending to a large buffer would double its capacity, so start a new one.
-        match self.shared_chunks.back_mut() {
-            None if self.out.len() >= TAIL_BYTES_MAX => {
-                self.shared_chunks.push_back((Bytes::new(), Vec::new()));
+        match self.queued_output.back_mut() {
+            None if self.out.len() >= OUTPUT_BUFFER_BYTES_MAX => {
+                self.queued_output.push_back((Bytes::new(), Vec::new()));
             }
-            Some((_, following)) if following.len() >= TAIL_BYTES_MAX => {
-                let full = std::mem::take(following);
-                self.shared_chunks.push_back((full.into(), Vec::new()));
+            Some((_, later_replies)) if later_replies.len() >= OUTPUT_BUFFER_BYTES_MAX => {
+                let full_buffer = std::mem::take(later_replies);
+                self.queued_output.push_back((full_buffer.into(), Vec::new()));
             }
             _ => {}
         }
-        self.shared_chunks.back_mut().map_or(&mut self.out, |(_, following)| following)
+        self.queued_output.back_mut().map_or(&mut self.out, |(_, later_replies)| later_replies)
     }
 
     /// Whether a command with this access to this key may start now.
@@ -277,16 +277,17 @@ impl Pipeline {
     }
 
     /// Whether the most recently started command is a single-key read that is still in flight.
-    pub fn is_reading(&self) -> bool {
-        let last = self.reply_slots.back().and_then(|slot| slot.pending.as_ref());
-        last.is_some_and(|last| matches!(last.access, Access::Read | Access::DiskRead))
+    pub fn last_command_is_read(&self) -> bool {
+        let last_command = self.reply_slots.back().and_then(|slot| slot.pending.as_ref());
+        last_command
+            .is_some_and(|last_command| matches!(last_command.access, Access::Read | Access::DiskRead))
     }
 
     /// Adds a command, and returns the sequence number with which its outcome must be passed to
     /// [`Pipeline::complete`].
     pub fn begin(&mut self, pending: PendingCommand) -> u32 {
         let sequence = self.next_sequence();
-        let bytes = if pending.shape.is_short() { 0 } else { self.expected_bytes };
+        let bytes = if pending.shape.is_short() { 0 } else { self.expected_reply_bytes };
         self.reply_slot_bytes += bytes;
         self.reply_slots.push_back(ReplySlot { pending: Some(pending), bytes, reply: Vec::new() });
         self.in_flight += 1;
@@ -296,7 +297,7 @@ impl Pipeline {
     /// Marks the most recently started command as a disk read, and raises its expected reply size, because a
     /// value on disk may be large.
     pub fn expect_disk_read(&mut self) {
-        self.expect_reply_bytes(self.expected_bytes.max(EXPECTED_DISK_READ_BYTES_MIN));
+        self.expect_reply_bytes(self.expected_reply_bytes.max(EXPECTED_DISK_READ_BYTES_MIN));
         if let Some(pending) = self.reply_slots.back_mut().and_then(|slot| slot.pending.as_mut()) {
             pending.access = Access::DiskRead;
         }
@@ -318,20 +319,20 @@ impl Pipeline {
         outcome: &Outcome,
         now_wall_ms: u64,
     ) -> Option<(&'static Command, u64)> {
-        let next = self.reply_slots.front().and_then(|slot| slot.pending.as_ref());
+        let oldest_command = self.reply_slots.front().and_then(|slot| slot.pending.as_ref());
         if sequence == self.head_sequence
-            && next.is_some_and(|next| !next.is_suppressed)
+            && oldest_command.is_some_and(|oldest_command| !oldest_command.is_suppressed)
             && let Some(string) = long_string(outcome, now_wall_ms)
         {
             let length = string.len();
             if self.reserve(length) {
-                self.tail().extend_from_slice(format!("${length}\r\n").as_bytes());
-                self.shared_chunks.push_back((string, b"\r\n".to_vec()));
+                self.last_buffer().extend_from_slice(format!("${length}\r\n").as_bytes());
+                self.queued_output.push_back((string, b"\r\n".to_vec()));
             } else {
-                Writer::new(self.tail(), Resp::Two).error(REPLY_TOO_LARGE);
+                Writer::new(self.last_buffer(), Resp::Two).error(REPLY_TOO_LARGE);
             }
             let completed = self.complete_with(sequence, |_, _, _| ());
-            self.expected_bytes = self.expected_bytes.max(length);
+            self.expected_reply_bytes = self.expected_reply_bytes.max(length);
             return completed;
         }
         self.complete_with(sequence, |out, resp, shape| render(outcome, shape, resp, now_wall_ms, out))
@@ -351,20 +352,20 @@ impl Pipeline {
         self.reply_slot_bytes -= slot.bytes;
         // The reply of the oldest command is next in order, so it is appended directly to the output. The
         // reply of any other command goes into a buffer of its own, where it waits for the earlier replies.
-        let mut out = if index == 0 { std::mem::take(self.tail()) } else { Vec::new() };
-        let before = out.len();
+        let mut out = if index == 0 { std::mem::take(self.last_buffer()) } else { Vec::new() };
+        let reply_start = out.len();
         if !is_suppressed {
             write(&mut out, resp, shape);
         }
-        let reply_bytes = out.len() - before;
+        let reply_bytes = out.len() - reply_start;
         if reply_bytes >= REJECTABLE_REPLY_BYTES_MIN && !self.reserve(out.len()) {
-            out.truncate(before);
+            out.truncate(reply_start);
             out.shrink_to_fit();
             let error = if command.flags.contains("readonly") { REPLY_TOO_LARGE } else { REPLY_DROPPED };
             Writer::new(&mut out, resp).error(error);
         }
         if index == 0 {
-            *self.tail() = out;
+            *self.last_buffer() = out;
             self.pop_head();
             self.output_completed_replies();
             self.reserve_for_output();
@@ -373,7 +374,8 @@ impl Pipeline {
             (slot.bytes, slot.reply) = (out.len(), out);
         }
         if !shape.is_short() {
-            self.expected_bytes = reply_bytes.max(self.expected_bytes / 2).max(EXPECTED_BYTES_MIN);
+            self.expected_reply_bytes =
+                reply_bytes.max(self.expected_reply_bytes / 2).max(EXPECTED_BYTES_MIN);
         }
         Some((command, started_us))
     }
@@ -382,7 +384,7 @@ impl Pipeline {
     /// after the replies of all earlier commands.
     pub fn write_immediate(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         if self.reply_slots.is_empty() {
-            write(self.tail());
+            write(self.last_buffer());
             return self.reserve_for_output();
         }
         let mut reply = Vec::new();
@@ -402,28 +404,28 @@ impl Pipeline {
 
     /// Writes an out-of-band push message at once, ahead of the replies of commands in flight.
     pub fn write_push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        write(self.tail());
+        write(self.last_buffer());
         self.reserve_for_output();
     }
 
     /// Writes the RESP3-encoded pub/sub `message` in the protocol version `resp`. If
     /// `follows_pending_replies` is set, the message is sent after the replies of all commands in flight.
     /// Otherwise it is sent ahead of those replies.
-    pub fn write_message(&mut self, message: &Bytes, resp: Resp, is_after_pending: bool) {
+    pub fn write_message(&mut self, message: &Bytes, resp: Resp, follows_pending_replies: bool) {
         // The RESP2 and RESP3 encodings differ only in their first byte.
         let type_byte = if resp == Resp::Three { b'>' } else { b'*' };
-        let rest = message.get(1..).unwrap_or_default();
+        let message_body = message.get(1..).unwrap_or_default();
         let write = |out: &mut Vec<u8>| {
             out.push(type_byte);
-            out.extend_from_slice(rest);
+            out.extend_from_slice(message_body);
         };
-        if is_after_pending {
+        if follows_pending_replies {
             self.write_immediate(write);
-        } else if rest.len() < SHARED_BYTES_MIN {
-            write(self.tail());
+        } else if message_body.len() < SHARED_MESSAGE_BYTES_MIN {
+            write(self.last_buffer());
         } else {
-            self.tail().push(type_byte);
-            self.shared_chunks.push_back((message.slice(1..), Vec::new()));
+            self.last_buffer().push(type_byte);
+            self.queued_output.push_back((message.slice(1..), Vec::new()));
         }
     }
 
@@ -450,9 +452,9 @@ impl Pipeline {
             self.reply_slot_bytes -= *bytes;
             let reply = std::mem::take(reply);
             if reply.len() < OUTPUT_CHUNK_BYTES {
-                self.tail().extend_from_slice(&reply);
+                self.last_buffer().extend_from_slice(&reply);
             } else {
-                self.shared_chunks.push_back((reply.into(), Vec::new()));
+                self.queued_output.push_back((reply.into(), Vec::new()));
             }
             self.pop_head();
         }

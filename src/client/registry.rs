@@ -22,19 +22,19 @@ pub struct ClientEntry {
     pub address: SocketAddr,
     pub local_address: SocketAddr,
     /// The file descriptor number, for CLIENT LIST.
-    pub descriptor: i32,
+    pub file_descriptor: i32,
     pub connected_at: MonoMicros,
     /// The time that [`ClientEntry::last_active`] returns, in monotonic microseconds.
     last_active_us: AtomicU64,
     /// The number of commands that the client has run.
-    pub commands: AtomicU64,
+    pub command_count: AtomicU64,
     /// A copy of the connection's settings, refreshed when a command changes them.
     pub settings: Mutex<SessionSettings>,
     /// The [index](crate::client::table::Command::index) of the client's last command in the command table.
-    pub last_command: AtomicUsize,
+    pub last_command_index: AtomicUsize,
     /// The sizes of the connection's buffers. The connection's worker updates them once a second rather than
     /// after each command, because an update after each command would reduce throughput.
-    pub buffers: Mutex<BufferSizes>,
+    pub buffer_sizes: Mutex<BufferSizes>,
     mailbox: Mailbox,
     /// The value by which other workers locate the connection on this node. It combines the index of the
     /// worker, the connection's index in that worker's table, and `id`.
@@ -53,7 +53,7 @@ pub struct BufferSizes {
     /// The unused capacity of the input buffer.
     pub input_free_bytes: usize,
     /// The capacity of the output buffer.
-    pub output_bytes: usize,
+    pub output_capacity_bytes: usize,
     /// Reply bytes that have not been sent, in the output buffer or queued after it.
     pub unsent_bytes: usize,
     /// The total memory of the input buffer, the output buffer and the replies that are queued after the
@@ -74,19 +74,19 @@ impl ClientEntry {
     /// Creates an entry. [`ClientRegistry::insert`] calls this for each accepted connection. A command that
     /// runs without a RESP connection on this node, such as one that was forwarded from another node, gets a
     /// placeholder entry, which is not added to the registry.
-    pub fn new(settings: SessionSettings, accepted: AcceptedConnection) -> ClientEntry {
-        let AcceptedConnection { address, local_address, descriptor, mailbox, now } = accepted;
+    pub fn new(settings: SessionSettings, connection: AcceptedConnection) -> ClientEntry {
+        let AcceptedConnection { address, local_address, file_descriptor, mailbox, now } = connection;
         ClientEntry {
             id: settings.id,
             address,
             local_address,
-            descriptor,
+            file_descriptor,
             connected_at: now,
             last_active_us: AtomicU64::new(now.0),
-            commands: AtomicU64::new(0),
+            command_count: AtomicU64::new(0),
             settings: Mutex::new(settings),
-            last_command: AtomicUsize::new(0),
-            buffers: Mutex::default(),
+            last_command_index: AtomicUsize::new(0),
+            buffer_sizes: Mutex::default(),
             mailbox,
             handle: OnceLock::new(),
             killed: AtomicBool::new(false),
@@ -96,20 +96,20 @@ impl ClientEntry {
 
     /// Marks the client as blocked until [`ClientEntry::unblock`] is called or the returned receiver is
     /// dropped.
-    pub fn block(&self) -> oneshot::Receiver<UnblockReason> {
-        let (unblock, unblocked) = oneshot::channel();
-        *self.unblock.lock() = Some(unblock);
-        unblocked
+    pub fn mark_blocked(&self) -> oneshot::Receiver<UnblockReason> {
+        let (sender, receiver) = oneshot::channel();
+        *self.unblock.lock() = Some(sender);
+        receiver
     }
 
     /// Interrupts the client's blocking command. Returns whether the client was blocked.
     pub fn unblock(&self, reason: UnblockReason) -> bool {
-        self.unblock.lock().take().is_some_and(|unblock| unblock.send(reason).is_ok())
+        self.unblock.lock().take().is_some_and(|sender| sender.send(reason).is_ok())
     }
 
     /// Whether the client is waiting in a blocking command.
     pub fn is_blocked(&self) -> bool {
-        self.unblock.lock().as_ref().is_some_and(|unblock| !unblock.is_closed())
+        self.unblock.lock().as_ref().is_some_and(|sender| !sender.is_closed())
     }
 
     /// When the client last started a command, or made progress on a long request or reply.
@@ -157,7 +157,7 @@ pub struct AcceptedConnection {
     pub address: SocketAddr,
     pub local_address: SocketAddr,
     /// The file descriptor number.
-    pub descriptor: i32,
+    pub file_descriptor: i32,
     /// The channel through which other threads send work to the worker that serves the connection.
     pub mailbox: Mailbox,
     pub now: MonoMicros,
@@ -171,11 +171,11 @@ pub struct ClientRegistry {
     next_id: AtomicU64,
     clients: Mutex<BTreeMap<u64, Arc<ClientEntry>>>,
     /// The number of connections accepted since the node started.
-    pub accepted: AtomicU64,
+    pub accepted_count: AtomicU64,
     /// The number of connections rejected because of `maxclients`.
-    pub rejected: AtomicU64,
+    pub rejected_count: AtomicU64,
     /// The number of connections closed because their unread output exceeded a limit.
-    pub overflowed: AtomicU64,
+    pub output_overflow_count: AtomicU64,
 }
 
 impl ClientRegistry {
@@ -185,9 +185,9 @@ impl ClientRegistry {
     }
 
     /// Registers a connection until [`ClientRegistry::remove`] is called.
-    pub fn insert(&self, settings: SessionSettings, accepted: AcceptedConnection) -> Arc<ClientEntry> {
-        let entry = Arc::new(ClientEntry::new(settings, accepted));
-        self.accepted.fetch_add(1, Ordering::Relaxed);
+    pub fn insert(&self, settings: SessionSettings, connection: AcceptedConnection) -> Arc<ClientEntry> {
+        let entry = Arc::new(ClientEntry::new(settings, connection));
+        self.accepted_count.fetch_add(1, Ordering::Relaxed);
         self.clients.lock().insert(entry.id, Arc::clone(&entry));
         entry
     }

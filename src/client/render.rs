@@ -67,8 +67,8 @@ pub fn render(outcome: &Outcome, shape: ReplyShape, resp: Resp, now_wall_ms: u64
             None => writer.null(),
         },
         (ReplyShape::Ok, Outcome::Written(_)) => writer.ok(),
-        (ReplyShape::Integer, Outcome::Modified(RmwReply::Integer(value))) => writer.integer(*value),
-        (ReplyShape::BatchReply(index), Outcome::Modified(RmwReply::Replies(replies))) => {
+        (ReplyShape::Integer, Outcome::RmwDone(RmwReply::Integer(value))) => writer.integer(*value),
+        (ReplyShape::BatchReply(index), Outcome::RmwDone(RmwReply::Replies(replies))) => {
             match replies.get(usize::from(index)) {
                 Some(Ok(reply)) => write_collection_reply(reply, &mut writer),
                 Some(Err(CollectionError(text))) => writer.error(text),
@@ -118,12 +118,15 @@ mod tests {
 
     #[test]
     fn writing_a_collection_reply_directly_gives_the_same_bytes_as_converting_it_first() {
-        let two = || vec![CollectionReply::bytes(b"name"), CollectionReply::Double(1.5)];
-        let inner =
+        let two_items = || vec![CollectionReply::bytes(b"name"), CollectionReply::Double(1.5)];
+        let nested_replies =
             [CollectionReply::Array, CollectionReply::Set, CollectionReply::Map, CollectionReply::Pairs]
-                .map(|variant| variant(two()));
+                .map(|variant| variant(two_items()));
         let reply = CollectionReply::Array(
-            inner.into_iter().chain([CollectionReply::Nil, CollectionReply::Map(Vec::new())]).collect(),
+            nested_replies
+                .into_iter()
+                .chain([CollectionReply::Nil, CollectionReply::Map(Vec::new())])
+                .collect(),
         );
         for resp in [Resp::Two, Resp::Three] {
             let (mut written, mut expected) = (Vec::new(), Vec::new());

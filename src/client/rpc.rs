@@ -16,7 +16,7 @@ use futures_util::future::{Either, join_all};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::LedgerId;
-use gyre_protocol::{Limits, Parsed, Parser, integer};
+use gyre_protocol::{Limits, Parsed, Parser, parse_i64};
 use gyre_storage::{ElementKind, Hlc, KeyRef, Record};
 use tokio::sync::oneshot;
 
@@ -42,7 +42,7 @@ const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// time.
 const WOKEN_WAITER_GRACE: Duration = Duration::from_millis(50);
 /// The name of the RPC that adds a client to a key's wait queue. It is unrelated to the `WAIT` command.
-const WAIT: &[u8] = b"wait";
+const WAIT_IN_QUEUE: &[u8] = b"wait";
 /// The name of the RPC that removes a client from a key's wait queue.
 const CANCEL_WAIT: &[u8] = b"cancel-wait";
 /// The name of the RPC that makes a node reload the ACL users.
@@ -51,7 +51,7 @@ const REFRESH_USERS: &[u8] = b"refresh-users";
 /// by the record that holds the users, or is empty if the node has not loaded them.
 const GET_USERS: &[u8] = b"get-users";
 /// The first byte of a reply to [`GET_USERS`] that contains a copy of the users.
-const HAS_COPY: &[u8] = b"+";
+const HAS_COPY_PREFIX: &[u8] = b"+";
 /// The name of the RPC that fetches the current acknowledgment counts of receipts. The arguments are the
 /// receipts and the index of the worker that owns their ledger.
 const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
@@ -67,7 +67,7 @@ pub type WaitGuard<'a> = Either<WaitQueueEntry<'a>, RemoteWaitGuard<'a>>;
 ///
 /// Returns after [`QUEUE_WAIT_MAX`] even if the key has not changed, so that the caller's next attempt finds
 /// the new primary after a failover.
-pub async fn wait_for<'a>(
+pub async fn wait_for_key<'a>(
     cx: &'a CommandContext,
     db: u8,
     key: &'a [u8],
@@ -81,7 +81,7 @@ pub async fn wait_for<'a>(
     };
     let guard = RemoteWaitGuard { worker: cx.worker(), primary, key: key_ref, waiter_id: rand::random() };
     let numbers = [guard.waiter_id, u64::from(db), condition.kind as u64, waiting_since.0];
-    if call(cx.worker(), primary, &[WAIT, key], numbers.into_iter().chain(condition.last_seen_entry))
+    if call(cx.worker(), primary, &[WAIT_IN_QUEUE, key], numbers.into_iter().chain(condition.last_seen_entry))
         .await
         .is_none()
     {
@@ -120,11 +120,14 @@ pub async fn call(
 ) -> Option<Vec<u8>> {
     let numbers = numbers.into_iter().map(|number| number.cast_signed().to_string().into_bytes());
     let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).chain(numbers).collect();
-    let mut out = Vec::new();
-    encode_request(&mut out, args.iter().map(Vec::as_slice));
+    let mut request = Vec::new();
+    encode_request(&mut request, args.iter().map(Vec::as_slice));
     // An RPC is sent in the same kind of message as a forwarded transaction. The receiver tells the two apart
     // by the name of the RPC.
-    match worker.execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, out)).await {
+    match worker
+        .execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, request))
+        .await
+    {
         Outcome::RpcReplies(mut responses) => responses.pop().map(|(_, response)| response),
         _ => None,
     }
@@ -138,11 +141,12 @@ pub async fn refresh_users_on_all_nodes(cx: &CommandContext) {
 
 /// Asks every other member for its copy of the ACL users.
 pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
-    let decode = |reply: Option<Vec<u8>>| match reply.as_deref().map(|reply| reply.strip_prefix(HAS_COPY)) {
-        Some(Some(record)) => Record::decode(record).map_or(PeerCopy::NoReply, PeerCopy::HasCopy),
-        Some(None) => PeerCopy::NoCopy,
-        None => PeerCopy::NoReply,
-    };
+    let decode =
+        |reply: Option<Vec<u8>>| match reply.as_deref().map(|reply| reply.strip_prefix(HAS_COPY_PREFIX)) {
+            Some(Some(record)) => Record::decode(record).map_or(PeerCopy::NoReply, PeerCopy::HasCopy),
+            Some(None) => PeerCopy::NoCopy,
+            None => PeerCopy::NoReply,
+        };
     call_all_peers(worker, &[GET_USERS]).await.into_iter().map(decode).collect()
 }
 
@@ -153,7 +157,7 @@ pub async fn refresh_receipts(
     receipts: &Acknowledgments,
 ) -> Option<Acknowledgments> {
     if ledger.node == worker.node().id {
-        return receipts.refresh_on(worker.node(), ledger.worker).await;
+        return receipts.refresh_on_worker(worker.node(), ledger.worker).await;
     }
     let mut bytes = Vec::new();
     receipts.encode(&mut bytes);
@@ -182,13 +186,13 @@ async fn wait_locally<'a>(
 ) -> WaitQueueEntry<'a> {
     let node = worker.node();
     let mut waiter = node.wait_queues.join(&node.store, worker.now().wall, key, condition, waiting_since);
-    let _ = tokio::time::timeout(QUEUE_WAIT_MAX, &mut waiter.woken).await;
+    let _ = tokio::time::timeout(QUEUE_WAIT_MAX, &mut waiter.wakeup).await;
     waiter
 }
 
 /// Waits in a key's queue on behalf of a client of another node. After this returns, the client keeps its
 /// place in the queue until it cancels the wait or [`WOKEN_WAITER_GRACE`] has passed.
-async fn wait_for_remote_client(
+async fn wait_on_behalf_of_remote_client(
     worker: Rc<Worker>,
     waiter_id: u64,
     db: u8,
@@ -196,13 +200,13 @@ async fn wait_for_remote_client(
     condition: WaitCondition,
     waiting_since: Hlc,
 ) {
-    let (canceled, (wake, woken)) =
+    let (canceled, (woken_sender, woken_receiver)) =
         (worker.node().wait_queues.register_remote(waiter_id), oneshot::channel::<()>());
     tokio::task::spawn_local(async move {
         let waiting = async {
             let _waiter = wait_locally(&worker, KeyRef::new(db, &key), condition, waiting_since).await;
             // This lets the enclosing function return. The task continues, to keep the client's place.
-            drop(wake);
+            drop(woken_sender);
             tokio::time::sleep(WOKEN_WAITER_GRACE).await;
         };
         tokio::select! {
@@ -210,7 +214,7 @@ async fn wait_for_remote_client(
             _ = canceled => {}
         }
     });
-    let _ = woken.await;
+    let _ = woken_receiver.await;
 }
 
 /// A decoded RPC from another node.
@@ -230,17 +234,17 @@ impl RpcRequest {
         let mut parser = Parser::new();
         let Parsed::Request { .. } = parser.parse(bytes, &Limits::DEFAULT).ok()? else { return None };
         let args = parser.args(bytes);
-        let number = |index| integer(args.arg(index)).map(i64::cast_unsigned);
+        let number = |index| parse_i64(args.arg(index)).map(i64::cast_unsigned);
         let byte = |index| number(index).and_then(|number| u8::try_from(number).ok());
         match args.arg(0) {
-            WAIT => {
+            WAIT_IN_QUEUE => {
                 let condition =
                     WaitCondition { kind: ElementKind::from_code(byte(4)?)?, last_seen_entry: number(6) };
                 let (key, waiting_since) = (args.arg(1).to_vec(), Hlc(number(5)?));
                 Some(RpcRequest::Wait { waiter_id: number(2)?, db: byte(3)?, key, condition, waiting_since })
             }
             CANCEL_WAIT => Some(RpcRequest::CancelWait { waiter_id: number(2)? }),
-            ScriptRequest::NAME => ScriptRequest::decode(args).map(RpcRequest::Script),
+            ScriptRequest::RPC_NAME => ScriptRequest::decode(args).map(RpcRequest::Script),
             GET_USERS => Some(RpcRequest::GetUsers),
             REFRESH_USERS => Some(RpcRequest::RefreshUsers),
             REFRESH_RECEIPTS => {
@@ -257,7 +261,15 @@ impl RpcRequest {
         let (wait_queues, shared) = (&worker.node().wait_queues, &connections.shared);
         match self {
             RpcRequest::Wait { waiter_id, db, key, condition, waiting_since } => {
-                wait_for_remote_client(Rc::clone(worker), waiter_id, db, key, condition, waiting_since).await;
+                wait_on_behalf_of_remote_client(
+                    Rc::clone(worker),
+                    waiter_id,
+                    db,
+                    key,
+                    condition,
+                    waiting_since,
+                )
+                .await;
             }
             RpcRequest::CancelWait { waiter_id } => wait_queues.cancel_remote(waiter_id),
             RpcRequest::Script(request) => return request.serve(worker.node(), &shared.scripts),
@@ -266,11 +278,11 @@ impl RpcRequest {
                 return shared
                     .users
                     .record()
-                    .map_or_else(Vec::new, |copy| [HAS_COPY, copy.encoded()].concat());
+                    .map_or_else(Vec::new, |copy| [HAS_COPY_PREFIX, copy.encoded()].concat());
             }
             RpcRequest::RefreshReceipts { ledger_worker, receipts } => {
                 let mut reply = Vec::new();
-                if let Some(refreshed) = receipts.refresh_on(worker.node(), ledger_worker).await {
+                if let Some(refreshed) = receipts.refresh_on_worker(worker.node(), ledger_worker).await {
                     refreshed.encode(&mut reply);
                 }
                 return reply;

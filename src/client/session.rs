@@ -37,7 +37,7 @@ use crate::client::tracking;
 use crate::client::transaction_request::{self, MultiQueue, TransactionRequest};
 use crate::worker::backpressure::LARGE_REQUEST_BYTES;
 use crate::worker::clients::ClientPermit;
-use crate::worker::{Tick, tag_of};
+use crate::worker::{Tick, command_tag};
 
 /// A RESP2 subscriber cannot tell replies from pub/sub messages, so most of its commands get this error.
 const SUBSCRIBER_MODE_ERROR: &str =
@@ -68,14 +68,14 @@ pub struct Session {
     /// The share of the node's memory budget that is reserved for buffered and queued requests.
     input_memory: Reservation,
     /// The length of the request at the front of the buffer, if it has been parsed but cannot start yet.
-    parsed_bytes: Option<usize>,
+    parsed_request_bytes: Option<usize>,
     /// A large request that has not started yet. It is split off `buffer` to avoid copying its arguments.
     large_request: Option<Bytes>,
     /// What the next request is waiting for, if anything.
     waiting_for: Option<WaitingFor>,
     /// Whether `CLIENT TRACKING` or a command that changes subscriptions is in flight. While such a command
     /// runs, no other command starts, and pub/sub messages are queued behind the command's reply.
-    is_subscribing: bool,
+    is_changing_subscriptions: bool,
     /// Consecutive writes to one collection, which are being gathered to run as one read-modify-write.
     pub(super) batch: Option<CommandBatch>,
     /// The first sequence number and the command count of each in-flight batch of two or more commands.
@@ -102,9 +102,9 @@ pub struct Session {
 /// The result of dispatching the request at the front of the buffer.
 pub enum Dispatch {
     /// The request was consumed: it has been started, queued for EXEC, or replied to at once.
-    Started,
+    Handled,
     /// The request cannot start until earlier commands of this connection have completed.
-    Blocked,
+    MustWait,
 }
 
 /// What a session's next request waits for.
@@ -128,7 +128,7 @@ impl Session {
         permit: ClientPermit,
         connections: Rc<Connections>,
     ) -> Session {
-        let budget = &connections.shared.request_memory;
+        let budget = &connections.shared.memory_budget;
         Session {
             pipeline: Pipeline::starting_at(first_sequence, budget.reservation()),
             input_memory: budget.reservation(),
@@ -140,10 +140,10 @@ impl Session {
             buffer: BytesMut::new(),
             parser: Parser::new(),
             missing_bytes: 0,
-            parsed_bytes: None,
+            parsed_request_bytes: None,
             large_request: None,
             waiting_for: None,
-            is_subscribing: false,
+            is_changing_subscriptions: false,
             batch: None,
             batches_in_flight: Vec::new(),
             collection_reads: VecDeque::new(),
@@ -168,7 +168,7 @@ impl Session {
     }
 
     /// Whether the next request was waiting for space in the reply buffer, and there is space now.
-    pub fn has_regained_capacity(&self) -> bool {
+    pub fn has_regained_reply_capacity(&self) -> bool {
         self.waiting_for == Some(WaitingFor::ReplyCapacity) && self.pipeline.has_capacity()
     }
 
@@ -182,10 +182,10 @@ impl Session {
                 || self.entry.is_blocked()
                 || Rc::strong_count(&self.disconnect_watchers) > 1
         };
-        let has_capacity = self
+        let may_read = self
             .waiting_for
             .is_none_or(|waiting_for| keeps_reading(waiting_for) && self.buffer.len() < buffer_bytes_max);
-        !self.is_closing && !self.input_ended && has_capacity
+        !self.is_closing && !self.input_ended && may_read
     }
 
     /// Whether at least `buffer_bytes_max` bytes of requests are buffered, and none of those requests can
@@ -206,8 +206,8 @@ impl Session {
 
     /// Starts requests from the read buffer until no complete request is left, or the next one must wait.
     pub fn process_requests(&mut self, tick: &mut Tick<'_>) {
-        let has_capacity = tick.shell.outboxes.have_capacity(tick.now.mono, false);
-        self.waiting_for = (!has_capacity).then_some(WaitingFor::PeerCapacity);
+        let peers_have_capacity = tick.shell.outboxes.have_capacity(tick.now.mono, false);
+        self.waiting_for = (!peers_have_capacity).then_some(WaitingFor::PeerCapacity);
         self.missing_bytes = 0;
         let mut parser = std::mem::take(&mut self.parser);
         let mut buffer = std::mem::take(&mut self.buffer);
@@ -220,9 +220,9 @@ impl Session {
                 self.dispatch_large(request, &parser, tick);
                 continue;
             }
-            let parsed = match self.parsed_bytes.take() {
+            let parsed = match self.parsed_request_bytes.take() {
                 Some(consumed) => Ok(Parsed::Request { consumed }),
-                None => parser.parse(&buffer, &self.limits(tick.config)),
+                None => parser.parse(&buffer, &self.request_limits(tick.config)),
             };
             match parsed {
                 Ok(Parsed::Request { consumed }) if consumed >= LARGE_REQUEST_BYTES => {
@@ -234,12 +234,12 @@ impl Session {
                 }
                 Ok(Parsed::Request { consumed }) => match self.dispatch_monitored(parser.args(&buffer), tick)
                 {
-                    Dispatch::Started => {
+                    Dispatch::Handled => {
                         buffer.advance(consumed);
                         self.prefetch_keys(&buffer, tick);
                     }
-                    Dispatch::Blocked => {
-                        self.parsed_bytes = Some(consumed);
+                    Dispatch::MustWait => {
+                        self.parsed_request_bytes = Some(consumed);
                         self.waiting_for = Some(WaitingFor::Commands);
                     }
                 },
@@ -261,17 +261,17 @@ impl Session {
     /// function prefetches the row cache entries of their keys into the CPU cache, so that the memory
     /// accesses run in parallel. It guesses that each request's first argument is a key in the selected
     /// database. A wrong guess is harmless.
-    fn prefetch_keys(&mut self, rest: &[u8], tick: &Tick<'_>) {
+    fn prefetch_keys(&mut self, input: &[u8], tick: &Tick<'_>) {
         self.prefetched_requests = self.prefetched_requests.saturating_sub(1);
-        if self.prefetched_requests > 0 || rest.is_empty() || !self.pipeline.is_reading() {
+        if self.prefetched_requests > 0 || input.is_empty() || !self.pipeline.last_command_is_read() {
             return;
         }
-        let (mut parser, mut rest) = (Parser::new(), rest.get(..PREFETCH_BYTES_MAX).unwrap_or(rest));
+        let (mut parser, mut input) = (Parser::new(), input.get(..PREFETCH_BYTES_MAX).unwrap_or(input));
         let mut hashes = [0; PREFETCH_KEYS_MAX];
         for hash in &mut hashes {
-            let Ok(Parsed::Request { consumed }) = parser.parse(rest, &Limits::DEFAULT) else { break };
-            *hash = KeyRef::new(self.settings.db, parser.args(rest).arg(1)).hash64();
-            rest = rest.get(consumed..).unwrap_or_default();
+            let Ok(Parsed::Request { consumed }) = parser.parse(input, &Limits::DEFAULT) else { break };
+            *hash = KeyRef::new(self.settings.db, parser.args(input).arg(1)).hash64();
+            input = input.get(consumed..).unwrap_or_default();
             self.prefetched_requests += 1;
         }
         tick.node.store.prefetch(hashes.into_iter().take(self.prefetched_requests));
@@ -283,7 +283,7 @@ impl Session {
             self.waiting_for = Some(WaitingFor::PeerCapacity);
         } else {
             tick.shell.outboxes.shared_buffers.register(request.clone());
-            if let Dispatch::Blocked = self.dispatch_monitored(parser.args(&request), tick) {
+            if let Dispatch::MustWait = self.dispatch_monitored(parser.args(&request), tick) {
                 self.waiting_for = Some(WaitingFor::Commands);
             }
             tick.shell.outboxes.shared_buffers.register(Bytes::new());
@@ -301,7 +301,7 @@ impl Session {
 
     /// Sends the client a RESP3-encoded pub/sub message.
     pub fn deliver_message(&mut self, message: &Bytes) {
-        self.pipeline.write_message(message, self.settings.resp, self.is_subscribing);
+        self.pipeline.write_message(message, self.settings.resp, self.is_changing_subscriptions);
     }
 
     /// Stops accepting requests. Commands in flight still complete.
@@ -332,15 +332,15 @@ impl Session {
             Ok(command) => command,
             Err(_) if is_http_keyword(args.arg(0)) => {
                 self.close_with_error(&ProtocolError::Http);
-                return Dispatch::Started;
+                return Dispatch::Handled;
             }
             Err(error) => return self.reject_request(&error),
         };
         if let Some(error) = self.admission_error(command, args, tick) {
             return self.reject_command(command, &error);
         }
-        if self.is_subscribing {
-            return Dispatch::Blocked;
+        if self.is_changing_subscriptions {
+            return Dispatch::MustWait;
         }
         if self.settings.resp == Resp::Two
             && self.settings.is_subscriber()
@@ -355,7 +355,7 @@ impl Session {
         {
             let text = format!(
                 "UNAVAILABLE the cluster has not formed yet: {}",
-                tick.node.control.load().bootstrap_wait_reason
+                tick.node.control_status.load().bootstrap_wait_reason
             );
             return self.reject_command(command, &Reply::error(text));
         }
@@ -369,7 +369,7 @@ impl Session {
             return dispatch;
         }
         match command.handler {
-            Handler::Immediate(_) if !self.may_run_immediately(command) => Dispatch::Blocked,
+            Handler::Immediate(_) if !self.may_run_immediately(command) => Dispatch::MustWait,
             Handler::Immediate(run) => self.run_immediately(command, run, args, tick),
             Handler::Task(run) => self.start_task(command, run, args, tick),
             Handler::Subcommands => self.reject_request(&table::wrong_arity(command)),
@@ -387,10 +387,10 @@ impl Session {
     /// Whether `command` must bypass the [fast path](super::fast_path): either this client uses client-side
     /// caching, or the command is a write that may cause cache invalidations or keyspace notifications.
     fn must_bypass_fast_path(&self, command: &Command, tick: &Tick<'_>) -> bool {
-        let (is_tracked, is_notified) =
+        let (are_keys_tracked, are_events_enabled) =
             (tick.node.are_keys_tracked(), tick.config.notify_keyspace_events.is_enabled());
-        is_tracked && self.settings.tracking.is_some()
-            || (is_tracked || is_notified) && command.flags.contains("write")
+        are_keys_tracked && self.settings.tracking.is_some()
+            || (are_keys_tracked || are_events_enabled) && command.flags.contains("write")
     }
 
     /// Rejects a known command that this client may not run now.
@@ -401,7 +401,7 @@ impl Session {
 
     /// Queues a command for EXEC.
     fn queue(&mut self, command: &'static Command, args: Args<'_>, tick: &Tick<'_>) -> Dispatch {
-        let Some(multi) = &mut self.settings.multi else { return Dispatch::Started };
+        let Some(multi) = &mut self.settings.multi else { return Dispatch::Handled };
         if let Err(text) = multi.add(command, args, tick.config.client_query_buffer_limit) {
             return self.reject_command(command, &Reply::error(text));
         }
@@ -410,7 +410,7 @@ impl Session {
         if !self.settings.take_reply_suppression() {
             self.pipeline.write_immediate(|out| Writer::new(out, resp).simple("QUEUED"));
         }
-        Dispatch::Started
+        Dispatch::Handled
     }
 
     fn reject_request(&mut self, error: &Reply) -> Dispatch {
@@ -422,7 +422,7 @@ impl Session {
         if !self.settings.take_reply_suppression() {
             self.pipeline.write_immediate(|out| error.write(&mut Writer::new(out, resp)));
         }
-        Dispatch::Started
+        Dispatch::Handled
     }
 
     fn run_immediately(
@@ -433,7 +433,7 @@ impl Session {
         tick: &mut Tick<'_>,
     ) -> Dispatch {
         if self.settings.reply_mode == ReplyMode::SkipNext {
-            self.settings.reply_mode = ReplyMode::Skip;
+            self.settings.reply_mode = ReplyMode::SkipCurrent;
         }
         if let Some(tracking) = &mut self.settings.tracking
             && !(command.name.starts_with("client") || command.name == "multi")
@@ -457,7 +457,7 @@ impl Session {
             let handle = tracking::client_handle(tick.worker.index, self.index, self.settings.id);
             channels::unsubscribe_all(tick, &self.connections.shared, handle);
         }
-        if self.settings.multi.is_none_or(|multi| multi.count == 0) {
+        if self.settings.multi.is_none_or(|multi| multi.command_count == 0) {
             self.queue.commands.clear();
         }
         if self.settings.watched_count == 0 {
@@ -475,12 +475,12 @@ impl Session {
                 let resp = self.settings.resp;
                 self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));
             }
-            ReplyMode::Skip => self.settings.reply_mode = ReplyMode::On,
+            ReplyMode::SkipCurrent => self.settings.reply_mode = ReplyMode::On,
             ReplyMode::Off | ReplyMode::SkipNext => {}
         }
         self.is_closing |= self.settings.close_after_reply
             || self.settings.user.id != earlier_user_id && !self.may_keep_subscriptions();
-        Dispatch::Started
+        Dispatch::Handled
     }
 
     /// Replies to a command that has completed without waiting.
@@ -496,7 +496,7 @@ impl Session {
         if !self.settings.take_reply_suppression() {
             self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));
         }
-        Dispatch::Started
+        Dispatch::Handled
     }
 
     fn start_task(
@@ -508,10 +508,10 @@ impl Session {
     ) -> Dispatch {
         let (key_hash, access) = Access::of(command, args, self.settings.db);
         if !self.pipeline.may_start(key_hash, access) {
-            return Dispatch::Blocked;
+            return Dispatch::MustWait;
         }
         let sequence = self.begin(command, key_hash, access, ReplyShape::Custom, tick);
-        self.is_subscribing = command.changes_subscriptions() || command.name == "client|tracking";
+        self.is_changing_subscriptions = command.changes_subscriptions() || command.name == "client|tracking";
         if command.changes_subscriptions() {
             self.pipeline.force_reply();
         }
@@ -521,8 +521,8 @@ impl Session {
         }
         let (arguments, resp) = (args.to_owned(), self.settings.resp);
         let is_multi_key_write = transaction_request::is_multi_key_write(command, args);
-        let is_notified = tick.config.notify_keyspace_events.is_enabled() && command.flags.contains("write");
-        let written_keys = is_notified.then(|| notifications::written_keys(command, args, self.settings.db));
+        let may_notify = tick.config.notify_keyspace_events.is_enabled() && command.flags.contains("write");
+        let written_keys = may_notify.then(|| notifications::written_keys(command, args, self.settings.db));
         let is_reply_cached = self
             .settings
             .tracking
@@ -538,16 +538,16 @@ impl Session {
                 let reply = Box::pin(txn.submit(&cx)).await;
                 return cx.complete(sequence, &reply, txn.commands.first().unwrap_or(&Arguments::default()));
             }
-            let running = async { run(&cx, &arguments).await.unwrap_or_else(Reply::from) };
+            let execution = async { run(&cx, &arguments).await.unwrap_or_else(Reply::from) };
             let reply = match written_keys {
                 Some(written_keys) => {
-                    Box::pin(notifications::run_and_notify(&cx, written_keys, running)).await
+                    Box::pin(notifications::run_and_notify(&cx, written_keys, execution)).await
                 }
-                None => running.await,
+                None => execution.await,
             };
             cx.complete(sequence, &reply, &arguments);
         });
-        Dispatch::Started
+        Dispatch::Handled
     }
 
     /// Adds a command to the pipeline and the client's statistics, and returns its sequence number.
@@ -581,14 +581,14 @@ impl Session {
 
     fn mark_command_started(&self, command: &'static Command, tick: &Tick<'_>) {
         self.mark_active(tick);
-        self.entry.last_command.store(command.index(), Ordering::Relaxed);
+        self.entry.last_command_index.store(command.index(), Ordering::Relaxed);
         // Only this worker writes the counter, so it needs no atomic increment.
-        let commands = self.entry.commands.load(Ordering::Relaxed);
-        self.entry.commands.store(commands + 1, Ordering::Relaxed);
+        let command_count = self.entry.command_count.load(Ordering::Relaxed);
+        self.entry.command_count.store(command_count + 1, Ordering::Relaxed);
     }
 
     /// The ID under which the coordinator reports the outcome of the command with the number `sequence`.
     pub(super) fn tag(&self, sequence: u32) -> Tag {
-        tag_of(self.index, sequence)
+        command_tag(self.index, sequence)
     }
 }

@@ -24,13 +24,13 @@ pub enum ReplyMode {
     /// `CLIENT REPLY SKIP` has just run, so the next command gets no reply.
     SkipNext,
     /// The current command gets no reply, because the previous command was `CLIENT REPLY SKIP`.
-    Skip,
+    SkipCurrent,
 }
 
 /// The state of an open MULTI block: the number and total size of the commands that are queued for EXEC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MultiState {
-    pub count: usize,
+    pub command_count: usize,
     pub bytes: usize,
     /// Whether a command has been rejected since MULTI. If so, EXEC aborts the transaction.
     pub is_aborted: bool,
@@ -47,7 +47,7 @@ impl MultiState {
         if self.bytes > bytes_max {
             return Err("ERR the commands queued since MULTI exceed client-query-buffer-limit");
         }
-        self.count += 1;
+        self.command_count += 1;
         Ok(())
     }
 }
@@ -60,7 +60,7 @@ pub struct SessionSettings {
     pub db: u8,
     /// The user who chose `db` with the latest SELECT. If that user loses the permission to select `db` while
     /// still logged in on this connection, the connection is closed.
-    pub selected_by: Option<UserId>,
+    pub db_selected_by: Option<UserId>,
     /// The protocol version, which is RESP2 until the client sends `HELLO 3`.
     pub resp: Resp,
     /// Which access checks the connection's requests need.
@@ -106,7 +106,7 @@ impl SessionSettings {
         SessionSettings {
             id,
             db: 0,
-            selected_by: None,
+            db_selected_by: None,
             resp: Resp::Two,
             auth_state: AuthState::Unauthenticated,
             user: User::default_user(),
@@ -132,7 +132,7 @@ impl SessionSettings {
         match self.reply_mode {
             ReplyMode::On => false,
             ReplyMode::Off => true,
-            ReplyMode::SkipNext | ReplyMode::Skip => {
+            ReplyMode::SkipNext | ReplyMode::SkipCurrent => {
                 self.reply_mode = ReplyMode::On;
                 true
             }

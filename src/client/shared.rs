@@ -37,7 +37,7 @@ pub struct SharedState {
     pub http_permits: ClientPermits,
     /// The node's memory budget, which limits the combined memory usage of scripts, transactions, large
     /// replies and HTTP uploads.
-    pub request_memory: Arc<MemoryBudget>,
+    pub memory_budget: Arc<MemoryBudget>,
     pub metrics: Metrics,
     pub slowlog: SlowLog,
     /// Computes per-second rates from the node's counters, for monitoring reports.
@@ -52,9 +52,9 @@ pub struct SharedState {
     pub tracking_table: Mutex<TrackingTable>,
     /// Lets a task wait until the node has sent all client-side cache invalidations that it has issued so
     /// far.
-    pub last_invalidation: Mutex<InvalidationBarrier>,
+    pub invalidation_barrier: Mutex<InvalidationBarrier>,
     /// Pub/sub subscriptions.
-    pub channels: Mutex<PubSubRouter>,
+    pub pubsub: Mutex<PubSubRouter>,
     /// Pub/sub messages that are queued for the clients of each worker.
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
@@ -76,23 +76,23 @@ impl Drop for BlockedClientGuard<'_> {
 impl SharedState {
     /// Creates the state for a node with `worker_count` workers. `memory_budget_bytes` is the node's memory
     /// budget: the total number of bytes that the requests in progress may use.
-    pub fn new(workers: usize, request_bytes_max: usize) -> SharedState {
+    pub fn new(worker_count: usize, memory_budget_bytes: usize) -> SharedState {
         SharedState {
             clients: ClientRegistry::default(),
             users: Users::default(),
             http_permits: ClientPermits::default(),
             blocked_clients: AtomicUsize::new(0),
-            request_memory: MemoryBudget::new(request_bytes_max),
-            metrics: Metrics::new(workers),
+            memory_budget: MemoryBudget::new(memory_budget_bytes),
+            metrics: Metrics::new(worker_count),
             slowlog: SlowLog::default(),
             rate_meter: RateMeter::default(),
             monitors: Monitors::default(),
             scan_permits: Semaphore::new(CONCURRENT_SCANS_MAX),
             scan_read_ahead: ReadAheadCache::default(),
             tracking_table: Mutex::default(),
-            last_invalidation: Mutex::default(),
-            channels: Mutex::default(),
-            delivery_queues: DeliveryQueues::new(workers),
+            invalidation_barrier: Mutex::default(),
+            pubsub: Mutex::default(),
+            delivery_queues: DeliveryQueues::new(worker_count),
             scripts: Scripts::default(),
             group_workers: Mutex::default(),
         }

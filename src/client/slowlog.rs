@@ -27,7 +27,7 @@ pub struct SlowEntry {
     /// When the command completed.
     pub unix_seconds: u64,
     /// The time from the command's arrival to its reply, in microseconds.
-    pub micros: u64,
+    pub duration_us: u64,
     /// The command's name and arguments, shortened by [`shorten_arguments`].
     pub arguments: Vec<Vec<u8>>,
     pub address: SocketAddr,
@@ -44,8 +44,8 @@ pub struct SlowLog {
 
 /// Whether a command that took `duration_us` belongs in the slow log.
 #[inline]
-pub fn is_slow(config: &Config, micros: u64) -> bool {
-    u64::try_from(config.slowlog_log_slower_than_micros).is_ok_and(|threshold| micros >= threshold)
+pub fn is_slow(config: &Config, duration_us: u64) -> bool {
+    u64::try_from(config.slowlog_log_slower_than_micros).is_ok_and(|threshold| duration_us >= threshold)
 }
 
 impl SlowLog {
@@ -54,7 +54,7 @@ impl SlowLog {
     pub fn record<'a>(
         &self,
         entries_max: usize,
-        micros: u64,
+        duration_us: u64,
         unix_seconds: u64,
         arguments: impl ExactSizeIterator<Item = &'a [u8]>,
         address: SocketAddr,
@@ -64,7 +64,7 @@ impl SlowLog {
         let mut entries = self.entries.lock();
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let client_name = client_name.to_vec();
-        entries.push_front(SlowEntry { id, unix_seconds, micros, arguments, address, client_name });
+        entries.push_front(SlowEntry { id, unix_seconds, duration_us, arguments, address, client_name });
         entries.truncate(entries_max);
     }
 
@@ -89,29 +89,33 @@ impl SlowLog {
 /// Credentials are redacted.
 pub fn shorten_arguments<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let count = arguments.len();
-    let retained: Vec<&[u8]> =
+    let retained_arguments: Vec<&[u8]> =
         arguments.take(if count > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { count }).collect();
-    let logged = retained.iter().enumerate().map(|(index, argument)| match is_password(&retained, index) {
-        true => REDACTED.to_vec(),
-        false => truncate(argument),
-    });
-    let rest = (count > retained.len())
-        .then(|| format!("... ({} more arguments)", count - retained.len()).into_bytes());
-    logged.chain(rest).collect()
+    let logged_arguments =
+        retained_arguments.iter().enumerate().map(|(index, argument)| {
+            match is_credential(&retained_arguments, index) {
+                true => REDACTED.to_vec(),
+                false => truncate(argument),
+            }
+        });
+    let omission_note = (count > retained_arguments.len())
+        .then(|| format!("... ({} more arguments)", count - retained_arguments.len()).into_bytes());
+    logged_arguments.chain(omission_note).collect()
 }
 
 /// Whether the argument at `index` is a credential in AUTH, `HELLO … AUTH`, `CONFIG SET` or `ACL SETUSER`.
-fn is_password(arguments: &[&[u8]], index: usize) -> bool {
-    let is = |index: usize, name: &str| arguments.get(index).is_some_and(|argument| is(argument, name));
-    let follows = |names: &[&str]| index > 0 && names.iter().any(|name| is(index - 1, name));
-    if is(0, "hello") {
-        return follows(&["auth"]) || index > 1 && is(index - 2, "auth");
+fn is_credential(arguments: &[&[u8]], index: usize) -> bool {
+    let argument_is =
+        |index: usize, name: &str| arguments.get(index).is_some_and(|argument| is(argument, name));
+    let follows = |names: &[&str]| index > 0 && names.iter().any(|name| argument_is(index - 1, name));
+    if argument_is(0, "hello") {
+        return follows(&["auth"]) || index > 1 && argument_is(index - 2, "auth");
     }
-    if is(0, "acl") {
-        return is(1, "setuser") && index > 1;
+    if argument_is(0, "acl") {
+        return argument_is(1, "setuser") && index > 1;
     }
-    let is_config_value = is(0, "config") && is(1, "set") && index % 2 == 1;
-    is(0, "auth") && index > 0
+    let is_config_value = argument_is(0, "config") && argument_is(1, "set") && index % 2 == 1;
+    argument_is(0, "auth") && index > 0
         || is_config_value
             && follows(&["requirepass", "cluster-secret", "cluster-secret-secondary", "masterauth"])
 }
@@ -119,10 +123,10 @@ fn is_password(arguments: &[&[u8]], index: usize) -> bool {
 /// Truncates a long argument as Redis does.
 pub fn truncate(argument: &[u8]) -> Vec<u8> {
     match argument.split_at_checked(ARGUMENT_BYTES_MAX) {
-        Some((start, rest)) if !rest.is_empty() => {
-            let mut short = start.to_vec();
-            short.extend_from_slice(format!("... ({} more bytes)", rest.len()).as_bytes());
-            short
+        Some((prefix, excess)) if !excess.is_empty() => {
+            let mut truncated = prefix.to_vec();
+            truncated.extend_from_slice(format!("... ({} more bytes)", excess.len()).as_bytes());
+            truncated
         }
         _ => argument.to_vec(),
     }
@@ -132,10 +136,10 @@ pub fn truncate(argument: &[u8]) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    const CLIENT: &str = "127.0.0.1:5000";
+    const CLIENT_ADDRESS: &str = "127.0.0.1:5000";
 
     fn record(log: &SlowLog, arguments: &[&[u8]]) {
-        log.record(3, 10, 1_700_000_000, arguments.iter().copied(), CLIENT.parse().unwrap(), b"app");
+        log.record(3, 10, 1_700_000_000, arguments.iter().copied(), CLIENT_ADDRESS.parse().unwrap(), b"app");
     }
 
     fn logged(arguments: &[&str]) -> String {
@@ -161,23 +165,23 @@ mod tests {
     #[test]
     fn a_log_with_a_maximum_length_of_zero_keeps_no_entries() {
         let log = SlowLog::default();
-        log.record(0, 1, 1, [&b"ping"[..]].into_iter(), CLIENT.parse().unwrap(), b"");
+        log.record(0, 1, 1, [&b"ping"[..]].into_iter(), CLIENT_ADDRESS.parse().unwrap(), b"");
         assert_eq!(log.len(), 0);
     }
 
     #[test]
     fn long_arguments_and_long_argument_lists_are_truncated_as_in_redis() {
-        let long = vec![b'x'; 130];
-        let args = shorten_arguments([&b"set"[..], b"k", &long].into_iter());
+        let long_argument = vec![b'x'; 130];
+        let args = shorten_arguments([&b"set"[..], b"k", &long_argument].into_iter());
         assert_eq!(args[2], [&[b'x'; 128][..], b"... (2 more bytes)"].concat());
-        let exact = vec![b'x'; 128];
-        assert_eq!(shorten_arguments([&exact[..]].into_iter())[0], exact);
+        let argument_at_limit = vec![b'x'; 128];
+        assert_eq!(shorten_arguments([&argument_at_limit[..]].into_iter())[0], argument_at_limit);
 
-        let many = vec![&b"k"[..]; 33];
-        let args = shorten_arguments(many.iter().copied());
+        let many_arguments = vec![&b"k"[..]; 33];
+        let args = shorten_arguments(many_arguments.iter().copied());
         assert_eq!(args.len(), 32);
         assert_eq!(args[31], b"... (2 more arguments)");
-        assert_eq!(shorten_arguments(many.iter().take(32).copied()).len(), 32);
+        assert_eq!(shorten_arguments(many_arguments.iter().take(32).copied()).len(), 32);
     }
 
     #[test]
@@ -197,9 +201,10 @@ mod tests {
 
     #[test]
     fn a_threshold_of_zero_logs_every_command_and_a_negative_one_logs_none() {
-        let with = |threshold| Config { slowlog_log_slower_than_micros: threshold, ..Config::default() };
-        assert!(is_slow(&with(0), 0));
-        assert!(!is_slow(&with(-1), u64::MAX));
-        assert!(is_slow(&with(10), 10) && !is_slow(&with(10), 9));
+        let config_with =
+            |threshold| Config { slowlog_log_slower_than_micros: threshold, ..Config::default() };
+        assert!(is_slow(&config_with(0), 0));
+        assert!(!is_slow(&config_with(-1), u64::MAX));
+        assert!(is_slow(&config_with(10), 10) && !is_slow(&config_with(10), 9));
     }
 }

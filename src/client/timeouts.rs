@@ -13,7 +13,7 @@ const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
 /// An inactive connection is closed after this long in two situations: if its input buffer is full because
 /// the client is not reading replies, or if it holds part of the node's memory budget while [more than half
 /// of the budget](Session::is_memory_scarce) is in use.
-const STALL_TIME_MAX: Duration = Duration::from_secs(60);
+const INACTIVE_TIME_MAX: Duration = Duration::from_secs(60);
 /// The limit on an unauthenticated client's unread output. Bytes that are already in the socket's send buffer
 /// do not count toward it.
 const UNAUTHENTICATED_OUTPUT_LIMIT: OutputLimit =
@@ -29,8 +29,8 @@ pub struct OutputLimitTracker {
 impl OutputLimitTracker {
     /// Whether `bytes` of unread output exceed `limit` at `now`, by the same rules as in Redis.
     pub fn exceeds_limit(&mut self, bytes: usize, limit: OutputLimit, now: MonoMicros) -> bool {
-        let is_above = limit.soft_bytes > 0 && bytes > limit.soft_bytes;
-        self.above_soft_limit_since = is_above.then(|| self.above_soft_limit_since.unwrap_or(now));
+        let is_above_soft_limit = limit.soft_bytes > 0 && bytes > limit.soft_bytes;
+        self.above_soft_limit_since = is_above_soft_limit.then(|| self.above_soft_limit_since.unwrap_or(now));
         let is_above_for_too_long = self
             .above_soft_limit_since
             .is_some_and(|since| now.since(since) > Duration::from_secs(limit.soft_seconds));
@@ -57,9 +57,9 @@ impl Session {
             Some("it has been idle for longer than the `timeout` setting allows")
         } else if self.settings.auth_state == AuthState::Unauthenticated && idle_time > LOGIN_TIME_MAX {
             Some("it did not authenticate in time")
-        } else if self.is_input_full(config.client_query_buffer_limit) && idle_time > STALL_TIME_MAX {
+        } else if self.is_input_full(config.client_query_buffer_limit) && idle_time > INACTIVE_TIME_MAX {
             Some("it is not reading replies, and its requests have reached client-query-buffer-limit")
-        } else if idle_time > STALL_TIME_MAX && self.holds_memory() && self.is_memory_scarce() {
+        } else if idle_time > INACTIVE_TIME_MAX && self.holds_memory() && self.is_memory_scarce() {
             Some("it is inactive, and holds memory that other requests need")
         } else {
             None
@@ -68,7 +68,7 @@ impl Session {
 
     /// Whether more than half of the node's memory budget for requests is in use.
     fn is_memory_scarce(&self) -> bool {
-        let budget = &self.connections.shared.request_memory;
+        let budget = &self.connections.shared.memory_budget;
         budget.used_bytes() > budget.bytes_max() / 2
     }
 }
@@ -85,16 +85,16 @@ mod tests {
 
     /// Whether the server closes the connection of a client that has been idle for `idle_seconds` since it
     /// connected.
-    fn is_closed(authenticated: bool, timeout_seconds: u64, seconds: u64) -> bool {
+    fn is_closed(is_authenticated: bool, timeout_seconds: u64, idle_seconds: u64) -> bool {
         let settings = SessionSettings {
-            auth_state: if authenticated { AuthState::Unrestricted } else { AuthState::Unauthenticated },
+            auth_state: if is_authenticated { AuthState::Unrestricted } else { AuthState::Unauthenticated },
             ..settings()
         };
         let shared = Arc::new(SharedState::new(1, usize::MAX));
         let entry = connect(&shared.clients, settings.clone(), 1);
         let config = Config { timeout_seconds, ..Config::default() };
-        let now = MonoMicros::default().plus_millis(1_000 + seconds * 1_000);
-        Session::new(0, 0, settings, entry, shared.clients.permits.take(), Connections::new(0, shared))
+        let now = MonoMicros::default().plus_millis(1_000 + idle_seconds * 1_000);
+        Session::new(0, 0, settings, entry, shared.clients.permits.acquire(), Connections::new(0, shared))
             .close_reason(now, &config)
             .is_some()
     }

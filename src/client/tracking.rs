@@ -18,7 +18,7 @@ use crate::client::table::Command;
 use crate::worker::Worker;
 
 /// The pub/sub channel on which RESP2 clients receive invalidations.
-const CHANNEL: &str = "__redis__:invalidate";
+const INVALIDATION_CHANNEL: &str = "__redis__:invalidate";
 
 /// A client's tracking options.
 #[derive(Clone, Debug)]
@@ -76,9 +76,9 @@ impl ClientTracking {
     /// Whether the client caches what `command` reads. This includes the reads of the commands that an `EXEC`
     /// or a script runs. If the result is true, also records `sequence` as `last_cached_sequence`.
     pub fn record_if_reply_is_cached(&mut self, command: &Command, sequence: u32) -> bool {
-        let reads = command.flags.contains("readonly")
+        let may_read_keys = command.flags.contains("readonly")
             || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
-        let is_cached = self.take_caching_decision() && reads;
+        let is_cached = self.take_caching_decision() && may_read_keys;
         if is_cached {
             self.last_cached_sequence = Some(sequence);
         }
@@ -86,15 +86,15 @@ impl ClientTracking {
     }
 
     /// Whether `key` starts with one of the client's prefixes. Always true if the client has no prefixes.
-    pub fn covers(&self, key: &[u8]) -> bool {
+    pub fn matches_prefixes(&self, key: &[u8]) -> bool {
         self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 }
 
 /// Packs a worker index, a connection index and a client ID into a handle that identifies the connection on
 /// this node.
-pub fn client_handle(worker: usize, index: u32, client: u64) -> ClientId {
-    ClientId((worker as u128) << 96 | u128::from(index) << 64 | u128::from(client))
+pub fn client_handle(worker: usize, connection_index: u32, client: u64) -> ClientId {
+    ClientId((worker as u128) << 96 | u128::from(connection_index) << 64 | u128::from(client))
 }
 
 /// Splits a handle from [`client_handle`] into the worker index, the connection index and the client ID.
@@ -106,18 +106,20 @@ pub fn unpack_handle(ClientId(handle): ClientId) -> (usize, u32, u64) {
 /// The RESP3 push message for `invalidations`. If one of them has no key, the message invalidates the whole
 /// cache.
 pub fn invalidation_push(invalidations: &[Invalidation]) -> Reply {
-    let mut names: Option<Vec<Reply>> =
+    let mut key_names: Option<Vec<Reply>> =
         invalidations.iter().map(|entry| entry.key.as_deref().map(Reply::bulk)).collect();
     // The message does not name a database, so a key name that has changed in several databases is listed
     // only once.
-    names.iter_mut().for_each(Vec::dedup);
-    Reply::Push(vec![Reply::bulk("invalidate"), names.map_or(Reply::Null, Reply::Array)])
+    key_names.iter_mut().for_each(Vec::dedup);
+    Reply::Push(vec![Reply::bulk("invalidate"), key_names.map_or(Reply::Null, Reply::Array)])
 }
 
 /// The RESP2 form of [`invalidation_push`]: a pub/sub message on [`CHANNEL`].
 pub fn invalidation_message(invalidations: &[Invalidation]) -> Reply {
     let Reply::Push(mut parts) = invalidation_push(invalidations) else { return Reply::Null };
-    Reply::Array([Reply::bulk("message"), Reply::bulk(CHANNEL)].into_iter().chain(parts.pop()).collect())
+    Reply::Array(
+        [Reply::bulk("message"), Reply::bulk(INVALIDATION_CHANNEL)].into_iter().chain(parts.pop()).collect(),
+    )
 }
 
 /// The RESP3 push message that tells a client that its [`Redirect`] target has disconnected.
@@ -169,9 +171,9 @@ pub struct InvalidationBarrier(Option<watch::Receiver<()>>);
 impl InvalidationBarrier {
     /// Waits until the invalidations have been sent to all clients that can receive them.
     pub async fn wait_until_sent(self) {
-        if let Some(mut done) = self.0 {
+        if let Some(mut completion_receiver) = self.0 {
             // No value is ever sent: this returns when the sender is dropped.
-            let _ = done.changed().await;
+            let _ = completion_receiver.changed().await;
         }
     }
 }
@@ -187,21 +189,23 @@ pub fn invalidate(
     worker: &Rc<Worker>,
     shared: &SharedState,
     changed_by: Option<u64>,
-    find: impl FnOnce(&mut TrackingTable) -> Vec<Invalidation>,
+    find_invalidations: impl FnOnce(&mut TrackingTable) -> Vec<Invalidation>,
 ) -> InvalidationBarrier {
-    let mut last = shared.last_invalidation.lock();
-    let invalidations = find(&mut shared.tracking_table.lock());
+    let mut last_barrier = shared.invalidation_barrier.lock();
+    let invalidations = find_invalidations(&mut shared.tracking_table.lock());
     if !invalidations.is_empty() {
-        let (in_flight, done) = watch::channel(());
-        let (worker, earlier) =
-            (Rc::clone(worker), std::mem::replace(&mut *last, InvalidationBarrier(Some(done))));
+        let (completion_sender, completion_receiver) = watch::channel(());
+        let (worker, earlier_barrier) = (
+            Rc::clone(worker),
+            std::mem::replace(&mut *last_barrier, InvalidationBarrier(Some(completion_receiver))),
+        );
         tokio::task::spawn_local(async move {
             send(&worker, invalidations, changed_by).await;
-            earlier.wait_until_sent().await;
-            drop(in_flight);
+            earlier_barrier.wait_until_sent().await;
+            drop(completion_sender);
         });
     }
-    last.clone()
+    last_barrier.clone()
 }
 
 /// Passes each invalidation to the worker that serves its client, and waits until all have been sent.
@@ -212,15 +216,17 @@ async fn send(worker: &Rc<Worker>, mut invalidations: Vec<Invalidation>, changed
     invalidations.dedup();
     let mut invalidations = invalidations.into_iter().peekable();
     while let Some(first) = invalidations.peek() {
-        let (index, ..) = unpack_handle(first.client);
-        let mut for_worker = Vec::new();
-        while let Some(next) = invalidations.next_if(|next| unpack_handle(next.client).0 == index) {
-            for_worker.push(next);
+        let (worker_index, ..) = unpack_handle(first.client);
+        let mut worker_invalidations = Vec::new();
+        while let Some(next) = invalidations.next_if(|next| unpack_handle(next.client).0 == worker_index) {
+            worker_invalidations.push(next);
         }
         let guard = guard.clone();
-        worker.node().on_worker(index, move |worker| {
-            for (target, keys) in worker.clients().invalidate(worker, &for_worker, changed_by) {
-                redirect(worker, target, keys, guard.clone());
+        worker.node().on_worker(worker_index, move |worker| {
+            for (target, redirected_invalidations) in
+                worker.clients().invalidate(worker, &worker_invalidations, changed_by)
+            {
+                send_to_redirect_target(worker, target, redirected_invalidations, guard.clone());
             }
             hold_until_flushed(worker, guard);
         });
@@ -233,7 +239,7 @@ async fn send(worker: &Rc<Worker>, mut invalidations: Vec<Invalidation>, changed
 /// Sends the `invalidations` of one tracking client to its redirect `target`. If `target` has disconnected,
 /// notifies the tracking client. `guard` is dropped once the invalidations have been written to the socket,
 /// which is what [`send`] waits for.
-fn redirect(
+fn send_to_redirect_target(
     worker: &Rc<Worker>,
     target: ClientId,
     invalidations: Vec<Invalidation>,
@@ -256,7 +262,7 @@ fn redirect(
 fn hold_until_flushed(worker: &Rc<Worker>, guard: mpsc::Sender<()>) {
     let worker = Rc::clone(worker);
     tokio::task::spawn_local(async move {
-        worker.tick_ended().await;
+        worker.wait_for_tick_end().await;
         drop(guard);
     });
 }

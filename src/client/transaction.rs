@@ -58,7 +58,7 @@ const TOO_MANY_CONFLICTS: CommandError = CommandError::text(
 
 /// The failure that reads and writes return once their transaction has been aborted. It is only a
 /// placeholder: the client receives the error that caused the abort.
-const ABORTED: Failure = Failure::Overloaded;
+const ABORTED_PLACEHOLDER: Failure = Failure::Overloaded;
 
 /// The state of one attempt to run a transaction.
 pub struct Transaction {
@@ -72,18 +72,18 @@ pub struct Transaction {
     /// Whether each read is preceded by a read at level ALL, which repairs all replicas.
     reads_all_replicas: bool,
     /// Set if a WATCH check has failed on a read that may be stale. See [`Transaction::retry_if_stale`].
-    needs_fresh_retry: Cell<bool>,
+    needs_retry_at_client_level: Cell<bool>,
     /// Whether a script in this attempt was killed, so that the attempt's writes must be discarded.
-    is_killed: Cell<bool>,
+    is_script_killed: Cell<bool>,
     /// Why a read in this attempt has failed, if one has.
     failure: Cell<Option<Failure>>,
     /// Set if the attempt has exceeded a limit, such as the memory budget. The whole transaction then fails
     /// with this error.
-    aborted_by: RefCell<Option<CommandError>>,
+    abort_error: RefCell<Option<CommandError>>,
     /// Charges the read set, write set, replies and pub/sub messages to the node's memory budget.
     pub footprint: Footprint,
     /// When this attempt started, or last yielded to the event loop.
-    slice_started: Cell<Instant>,
+    slice_started_at: Cell<Instant>,
     messages: RefCell<Vec<PendingMessage>>,
     /// Collects the keys that the currently running request changes, if they are needed to invalidate
     /// client-side caches (see [`TransactionRequest::changed_keys`]).
@@ -104,12 +104,12 @@ impl Transaction {
             write_set: RefCell::default(),
             reads_at_client_level,
             reads_all_replicas: reads_at_client_level && attempt >= READ_ALL_FROM_ATTEMPT,
-            needs_fresh_retry: Cell::new(false),
-            is_killed: Cell::new(false),
+            needs_retry_at_client_level: Cell::new(false),
+            is_script_killed: Cell::new(false),
             failure: Cell::new(None),
-            aborted_by: RefCell::default(),
+            abort_error: RefCell::default(),
             footprint: Footprint::default(),
-            slice_started: Cell::new(Instant::now()),
+            slice_started_at: Cell::new(Instant::now()),
             messages: RefCell::default(),
             changed_keys: RefCell::default(),
         }
@@ -117,9 +117,9 @@ impl Transaction {
 
     /// Lets the worker serve other clients, if this transaction has run for a [`TIME_SLICE`].
     pub async fn yield_if_due(&self) {
-        if self.slice_started.get().elapsed() >= TIME_SLICE {
+        if self.slice_started_at.get().elapsed() >= TIME_SLICE {
             tokio::task::yield_now().await;
-            self.slice_started.set(Instant::now());
+            self.slice_started_at.set(Instant::now());
         }
     }
 
@@ -131,7 +131,7 @@ impl Transaction {
         {
             return Outcome::Failed(failure);
         }
-        Outcome::Record(self.write_set.borrow().get(key).cloned().unwrap_or_default().detached())
+        Outcome::Record(self.write_set.borrow().get(key).cloned().unwrap_or_default().detach_from_cache())
     }
 
     /// Adds `keys` to the read set concurrently. If they were read one at a time, each read would wait
@@ -141,15 +141,15 @@ impl Transaction {
         cx: &CommandContext,
         keys: impl Iterator<Item = KeyRef<'_>>,
     ) -> Result<(), CommandError> {
-        let (keys, mut missing) = (Vec::from_iter(keys), Vec::new());
+        let (keys, mut unread_keys) = (Vec::from_iter(keys), Vec::new());
         for chunk in keys.chunks(PREFETCH_KEYS_MAX) {
             cx.node().store.prefetch(chunk.iter().map(KeyRef::hash64));
-            missing.extend(chunk.iter().copied().filter(|key| !self.try_read_locally(cx, *key)));
+            unread_keys.extend(chunk.iter().copied().filter(|key| !self.try_read_locally(cx, *key)));
         }
-        if !missing.is_empty() {
-            let mut distinct = HashSet::new();
-            missing.retain(|key| distinct.insert(*key));
-            gather(missing, async |key| self.fetch(cx, key).await.map_err(CommandError::Cluster)).await?;
+        if !unread_keys.is_empty() {
+            let mut distinct_keys = HashSet::new();
+            unread_keys.retain(|key| distinct_keys.insert(*key));
+            gather(unread_keys, async |key| self.fetch(cx, key).await.map_err(CommandError::Cluster)).await?;
         }
         Ok(())
     }
@@ -176,16 +176,16 @@ impl Transaction {
     fn add_to_read_set(&self, cx: &CommandContext, key: KeyRef<'_>, record: Record) -> Result<(), Failure> {
         if let Err(error) = self.footprint.add_read(cx, key, &record) {
             self.abort(&error);
-            return Err(ABORTED);
+            return Err(ABORTED_PLACEHOLDER);
         }
-        self.write_set.borrow_mut().read(key, record);
+        self.write_set.borrow_mut().add_to_read_set(key, record);
         Ok(())
     }
 
     /// Reads `key` through the coordinator, and adds it to the read set.
     async fn fetch(&self, cx: &CommandContext, key: KeyRef<'_>) -> Result<(), Failure> {
         if self.is_aborted() {
-            return Err(ABORTED);
+            return Err(ABORTED_PLACEHOLDER);
         }
         let level = if self.reads_at_client_level { cx.levels().read } else { Consistency::One };
         let (key, level) = (
@@ -219,38 +219,38 @@ impl Transaction {
             return Outcome::Failed(failure);
         }
         let node = cx.node();
-        let stamp = |seen: Version| node.clock.stamp_after(node.now(), node.id.0, seen);
+        let stamp = |previous: Version| node.clock.stamp_after(node.now(), node.id.0, previous);
         // Both IDs identify this node as the author of the new rows. Siblings use the actor ID, whereas
         // collections and counters use the writer ID (see `CoordinatorConfig::writer_id`).
         let (actor, writer_id) = (node.actor.current(), cx.worker().inspect(|core| core.writer_id(key)));
-        let env = WriteSetEnv { now: self.now, actor, writer_id, stamp: &stamp };
+        let env = WriteSetEnv { now: self.now, actor, writer_id, version_after: &stamp };
         let write_set = &mut *self.write_set.borrow_mut();
-        let before = write_set.written_bytes();
+        let bytes_before = write_set.written_bytes();
         let result = write_set.apply_rmw(key, rmw, &env);
-        self.footprint.remove_values(before.saturating_sub(write_set.written_bytes()));
-        if self.footprint.add_value(cx, write_set.written_bytes().saturating_sub(before)).is_err() {
-            return Outcome::Failed(ABORTED);
+        self.footprint.remove_values(bytes_before.saturating_sub(write_set.written_bytes()));
+        if self.footprint.add_value(cx, write_set.written_bytes().saturating_sub(bytes_before)).is_err() {
+            return Outcome::Failed(ABORTED_PLACEHOLDER);
         }
         if let Err(error) = result
-            && error.is_over_limit()
+            && error.exceeds_key_name_limit()
         {
             self.abort(&error.into());
         }
-        result.map_or_else(Outcome::Rejected, Outcome::Modified)
+        result.map_or_else(Outcome::Rejected, Outcome::RmwDone)
     }
 
     /// Aborts the whole transaction with `error`, unless it is already aborted.
     pub fn abort(&self, error: &CommandError) {
-        self.aborted_by.borrow_mut().get_or_insert_with(|| error.clone());
+        self.abort_error.borrow_mut().get_or_insert_with(|| error.clone());
     }
 
     /// The error that the transaction was [aborted](Transaction::abort) with.
-    pub fn aborted_by(&self) -> Option<CommandError> {
-        self.aborted_by.borrow().clone()
+    pub fn abort_error(&self) -> Option<CommandError> {
+        self.abort_error.borrow().clone()
     }
 
     fn is_aborted(&self) -> bool {
-        self.aborted_by.borrow().is_some()
+        self.abort_error.borrow().is_some()
     }
 
     /// Records that the running request has changed `key`.
@@ -264,13 +264,13 @@ impl Transaction {
     /// runs again with reads at the client's consistency level. `EXEC` aborts only if the check fails again
     /// with those reads.
     pub fn retry_if_stale(&self) {
-        self.needs_fresh_retry.set(!self.reads_at_client_level);
+        self.needs_retry_at_client_level.set(!self.reads_at_client_level);
     }
 
     /// Marks the running script as killed. The attempt is discarded, and the other requests in its group run
     /// again.
-    pub fn mark_killed(&self) {
-        self.is_killed.set(true);
+    pub fn mark_script_killed(&self) {
+        self.is_script_killed.set(true);
     }
 
     /// Queues `message` to be published after the commit. Aborts the transaction if the message does not fit
@@ -301,7 +301,7 @@ pub struct GroupMember {
     request: Rc<TransactionRequest>,
     reply_sender: Option<oneshot::Sender<Reply>>,
     /// The reply of a request whose script was killed. Such a request does not run again.
-    killed_reply: Option<Reply>,
+    killed_script_reply: Option<Reply>,
     /// The memory that the request's arguments take. It counts against the memory budget while the request is
     /// queued.
     queued_memory: Cell<Footprint>,
@@ -319,10 +319,10 @@ pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply
     if group_key.is_none() && !request.is_contended {
         return run_in_one_transaction(&mut vec![member], |_| ()).await.pop().unwrap_or(Reply::Null);
     }
-    let (group_key, own_worker) = ((request.levels, group_key), cx.worker().index);
-    let worker = *cx.shared().group_workers.lock().entry(group_key).or_insert(own_worker);
-    if worker != own_worker
-        && let Some(reply) = request.run_on_worker(cx, worker).await
+    let (group_key, this_worker) = ((request.levels, group_key), cx.worker().index);
+    let group_worker = *cx.shared().group_workers.lock().entry(group_key).or_insert(this_worker);
+    if group_worker != this_worker
+        && let Some(reply) = request.run_on_worker(cx, group_worker).await
     {
         return reply;
     }
@@ -343,13 +343,13 @@ pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply
     }
     groups.borrow_mut().insert(group_key, Vec::new());
     let own_reply = run_group(groups, group_key, vec![member]).await;
-    if let Some(next) = next_group(cx, group_key) {
+    if let Some(next_members) = take_queued_members(cx, group_key) {
         let cx = cx.copy();
         tokio::task::spawn_local(async move {
-            let mut next = Some(next);
-            while let Some(members) = next {
+            let mut next_members = Some(next_members);
+            while let Some(members) = next_members {
                 run_group(&cx.connections().transaction_groups, group_key, members).await;
-                next = next_group(&cx, group_key);
+                next_members = take_queued_members(&cx, group_key);
             }
         });
     }
@@ -357,17 +357,17 @@ pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply
 }
 
 /// Takes the requests that are queued for the group's next commit. If there are none, removes the group.
-fn next_group(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMember>> {
+fn take_queued_members(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMember>> {
     let mut groups = cx.connections().transaction_groups.borrow_mut();
-    let next = std::mem::take(groups.get_mut(&group_key)?);
-    if next.is_empty() {
+    let next_members = std::mem::take(groups.get_mut(&group_key)?);
+    if next_members.is_empty() {
         groups.remove(&group_key);
         let mut workers = cx.shared().group_workers.lock();
         if workers.get(&group_key) == Some(&cx.worker().index) {
             workers.remove(&group_key);
         }
     }
-    Some(next).filter(|next| !next.is_empty())
+    Some(next_members).filter(|next_members| !next_members.is_empty())
 }
 
 /// Runs `members`, together with any requests that join the group while they run, and sends each member its
@@ -375,9 +375,9 @@ fn next_group(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMembe
 async fn run_group(groups: &TransactionGroups, group_key: GroupKey, mut members: Vec<GroupMember>) -> Reply {
     let replies = run_in_one_transaction(&mut members, |members| {
         if members.len() < GROUP_SIZE_MAX
-            && let Some(waiting) = groups.borrow_mut().get_mut(&group_key)
+            && let Some(queued_members) = groups.borrow_mut().get_mut(&group_key)
         {
-            members.append(waiting);
+            members.append(queued_members);
         }
     });
     let mut replies = replies.await.into_iter();
@@ -398,7 +398,7 @@ impl GroupMember {
             cx: cx.copy(),
             request: Rc::clone(request),
             reply_sender: None,
-            killed_reply: None,
+            killed_script_reply: None,
             queued_memory: Cell::default(),
         }
     }
@@ -409,7 +409,7 @@ impl GroupMember {
         transaction.changed_keys.replace(
             self.request.changed_keys.clone().inspect(|changed_keys| changed_keys.borrow_mut().clear()),
         );
-        match &self.killed_reply {
+        match &self.killed_script_reply {
             Some(reply) => reply.clone(),
             None => {
                 self.request
@@ -422,7 +422,7 @@ impl GroupMember {
     /// Runs the request again, in the group of contended requests. `keys` are the keys that the conflicting
     /// attempt tried to write.
     async fn run_contended(&self, keys: &[KeyBuf]) -> Reply {
-        match &self.killed_reply {
+        match &self.killed_script_reply {
             Some(reply) => reply.clone(),
             None => Box::pin(self.request.run_contended(&self.cx, keys)).await,
         }
@@ -455,27 +455,28 @@ async fn run_in_one_transaction(
         let mut replies = Vec::new();
         while let Some(member) = members.get(replies.len()) {
             replies.push(member.run(&transaction).await);
-            if transaction.is_killed.get() || transaction.is_aborted() {
+            if transaction.is_script_killed.get() || transaction.is_aborted() {
                 break;
             }
             if replies.len() == members.len() {
                 add_members(members);
             }
         }
-        if transaction.is_killed.get() {
+        if transaction.is_script_killed.get() {
             if let Some(member) = members.get_mut(replies.len().saturating_sub(1)) {
-                member.killed_reply = replies.pop();
+                member.killed_script_reply = replies.pop();
             }
             continue;
         }
-        if let Some(error) = transaction.aborted_by().or(transaction.failure.get().map(CommandError::Cluster))
+        if let Some(error) =
+            transaction.abort_error().or(transaction.failure.get().map(CommandError::Cluster))
         {
             // Free the memory of the failed attempt first, because the members need it to run individually.
             drop((transaction, replies));
             release_locks(&cx, retry_id).await;
             return run_individually(members, error.into()).await;
         }
-        if transaction.needs_fresh_retry.get() {
+        if transaction.needs_retry_at_client_level.get() {
             // Release the locks that an earlier attempt has left reserved, to avoid a deadlock: reads at the
             // client's level wait for other transactions, which may be waiting for those locks.
             release_locks(&cx, retry_id.take()).await;
@@ -483,7 +484,7 @@ async fn run_in_one_transaction(
             continue;
         }
         let write_set = transaction.write_set.take();
-        written_keys = write_set.written().map(|(key, ..)| key.clone()).collect();
+        written_keys = write_set.written_keys().map(|(key, ..)| key.clone()).collect();
         let (outcome, receipt) = commit(&cx, write_set, reads_at_client_level, retry_id).await;
         members.iter().for_each(|member| member.cx.add_receipts(receipt));
         match outcome {
@@ -497,7 +498,7 @@ async fn run_in_one_transaction(
                 }
                 return replies;
             }
-            Outcome::Stale { retry_id: next_retry_id, is_behind } => {
+            Outcome::Aborted { retry_id: next_retry_id, needs_fresh_reads: is_behind } => {
                 (retry_id, reads_at_client_level) = (Some(next_retry_id), is_behind);
                 if attempt == ATTEMPTS_BEFORE_CONTENDED
                     && members.iter().all(|member| !member.request.is_contended)
@@ -534,7 +535,7 @@ async fn run_individually(members: &[GroupMember], error_reply: Reply) -> Vec<Re
     let mut replies = Vec::new();
     for member in members {
         let mut group = vec![GroupMember {
-            killed_reply: member.killed_reply.clone(),
+            killed_script_reply: member.killed_script_reply.clone(),
             ..GroupMember::new(&member.cx, &member.request)
         }];
         let reply = Box::pin(run_in_one_transaction(&mut group, |_| ())).await;

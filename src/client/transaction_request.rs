@@ -14,14 +14,14 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::UNKNOWN_VERSION;
-use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, integer};
+use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, parse_i64};
 use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
 use tokio::sync::oneshot;
 
 use crate::client::access::users_not_loaded_reason;
 use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl::refresh::refresh;
-use crate::client::acl::{CommandOrigin, Denied, UserId};
+use crate::client::acl::{CommandOrigin, DeniedPart, UserId};
 use crate::client::commands::{Arguments, CommandContext, CommandError};
 use crate::client::connections::Connections;
 use crate::client::footprint::Footprint;
@@ -95,7 +95,7 @@ pub struct WatchedKey {
     digest: u64,
     /// If the key is a collection, an element with a later timestamp than this counts as a change, even if
     /// the digest is the same. The digest stays the same if an element is added and then removed again.
-    newest_hlc: Hlc,
+    change_threshold: Hlc,
     existed: bool,
 }
 
@@ -106,13 +106,13 @@ impl WatchedKey {
         // tombstone that is missing from this record, and must not mistake it for a change. A row that is
         // written after `now` cannot have a timestamp before `now` minus the clock skew, so rows with earlier
         // timestamps do not count as changes.
-        let newest_hlc =
+        let change_threshold =
             record.newest_version().hlc.max(Hlc::from_millis(now.0.saturating_sub(CLOCK_SKEW_MAX_MS)));
         WatchedKey {
             db,
             key: key.to_vec(),
             digest: record.digest(),
-            newest_hlc,
+            change_threshold,
             existed: record.is_live(now),
         }
     }
@@ -127,7 +127,9 @@ impl WatchedKey {
             !self.existed && (record.is_absent() || record.newest_version() == flush_version);
         is_still_absent
             || record.digest() == self.digest
-                && record.elements().is_none_or(|all| all.newest().hlc <= self.newest_hlc)
+                && record
+                    .elements()
+                    .is_none_or(|elements| elements.newest_version().hlc <= self.change_threshold)
     }
 }
 
@@ -192,7 +194,7 @@ impl TransactionRequest {
     /// Whether the request can run on another node or worker. It cannot if a command needs the client's
     /// connection, or if the client caches what the commands read.
     fn is_forwardable(&self, cx: &CommandContext) -> bool {
-        !cx.is_cached()
+        !cx.is_result_cached()
             && self.commands.iter().all(|command| {
                 let command = table::resolve(command.args());
                 command.is_ok_and(|command| {
@@ -206,10 +208,10 @@ impl TransactionRequest {
         let primary = self
             .first_key()
             .and_then(|first| cx.worker().inspect(|core| core.primary_of(first, self.levels.quorum_mode)));
-        let running = self.run_on_node(cx, primary.unwrap_or(cx.node().id));
+        let reply_future = self.run_on_node(cx, primary.unwrap_or(cx.node().id));
         let reply = tokio::select! {
             biased;
-            reply = running => reply,
+            reply = reply_future => reply,
             never = scripts::stop_when_abandoned(cx, self) => match never {},
         };
         if let Some(changed_keys) = self.changed_keys.as_deref().map(RefCell::take) {
@@ -227,8 +229,8 @@ impl TransactionRequest {
             let primaries = keys.iter().map(|key| core.primary_of(key.key(), self.levels.quorum_mode));
             primaries.flatten().min()
         });
-        let contended = Rc::new(TransactionRequest { is_contended: true, ..self.clone() });
-        contended.run_on_node(cx, target.unwrap_or(cx.node().id)).await
+        let contended_request = Rc::new(TransactionRequest { is_contended: true, ..self.clone() });
+        contended_request.run_on_node(cx, target.unwrap_or(cx.node().id)).await
     }
 
     /// Runs the request on `node`, or locally if it cannot be forwarded.
@@ -259,7 +261,7 @@ impl TransactionRequest {
         }
         let (encoded, (sender, reply)) = (self.encode(), oneshot::channel());
         cx.node().on_worker(worker, move |worker| {
-            worker.clients().run(worker, RequestOrigin::Worker(sender), &encoded);
+            worker.clients().run_transaction(worker, RequestOrigin::Worker(sender), &encoded);
         });
         Some(reply.await.map_or_else(|_| outcome_unknown(cx), |reply| self.decode_reply(cx, reply)))
     }
@@ -267,9 +269,9 @@ impl TransactionRequest {
     /// Checks the watched keys and runs the commands once, in the transaction of `cx`.
     pub async fn run_once(&self, cx: &CommandContext) -> Reply {
         for watched in &self.watched {
-            let current = cx.peek(watched.db, &watched.key).await;
+            let record = cx.peek(watched.db, &watched.key).await;
             let flush_version = cx.node().store.flush_version(watched.db);
-            if current.is_some_and(|current| !watched.is_unchanged(&current, cx.now(), flush_version)) {
+            if record.is_some_and(|record| !watched.is_unchanged(&record, cx.now(), flush_version)) {
                 if let Some(transaction) = cx.transaction() {
                     transaction.retry_if_stale();
                 }
@@ -280,9 +282,9 @@ impl TransactionRequest {
         for command in &self.commands {
             let origin = if self.is_exec { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
             replies.push(match (cx.authorize(origin, command.args()), table::resolve(command.args())) {
-                (Ok(()), Ok(spec)) => run_command(cx, spec, command).await,
+                (Ok(()), Ok(table_entry)) => run_command(cx, table_entry, command).await,
                 (Ok(()), Err(error)) => error,
-                (Err(denial), _) if self.is_exec => acl_changed_error(denial.denied),
+                (Err(denial), _) if self.is_exec => acl_changed_error(denial.denied_part),
                 (Err(denial), _) => denial.into_error().into(),
             });
             if let (Some(transaction), Some(reply)) = (cx.transaction(), replies.last()) {
@@ -309,8 +311,8 @@ impl TransactionRequest {
             u8::from(self.changed_keys.is_some()).to_string().into_bytes(),
             self.id.cast_signed().to_string().into_bytes(),
         ];
-        for WatchedKey { db, key, digest, newest_hlc, existed } in &self.watched {
-            let numbers = [u64::from(*db), *digest, u64::from(*existed), newest_hlc.0];
+        for WatchedKey { db, key, digest, change_threshold, existed } in &self.watched {
+            let numbers = [u64::from(*db), *digest, u64::from(*existed), change_threshold.0];
             header.push(key.clone());
             header.extend(numbers.map(|number| number.cast_signed().to_string().into_bytes()));
         }
@@ -322,21 +324,21 @@ impl TransactionRequest {
 
     /// Decodes the output of [`encode`](TransactionRequest::encode). Returns `None` if it is malformed.
     fn decode(bytes: &[u8]) -> Option<TransactionRequest> {
-        let (mut parser, mut rest, mut requests) = (Parser::new(), bytes, Vec::new());
-        while !rest.is_empty() {
-            let (request, after) = split_request(&mut parser, rest)?;
+        let (mut parser, mut unparsed, mut requests) = (Parser::new(), bytes, Vec::new());
+        while !unparsed.is_empty() {
+            let (request, after_request) = split_request(&mut parser, unparsed)?;
             requests.push(request);
-            rest = after;
+            unparsed = after_request;
         }
         let mut requests = requests.into_iter();
         let header = requests.next()?;
-        let byte = |index| u8::try_from(integer(header.get(index))?).ok();
+        let byte = |index| u8::try_from(parse_i64(header.get(index))?).ok();
         let (read, write) = (Level::from_byte(byte(1)?)?, Level::from_byte(byte(2)?)?);
         let levels =
             Levels { read: read.consistency, write: write.consistency, quorum_mode: write.quorum_mode };
         let resp = if byte(3)? == 3 { Resp::Three } else { Resp::Two };
         let mut watched = Vec::new();
-        let number = |index| integer(header.get(index)).map(i64::cast_unsigned);
+        let number = |index| parse_i64(header.get(index)).map(i64::cast_unsigned);
         let user = if header.get(6).is_empty() { None } else { Some(UserId(number(6)?)) };
         for offset in (9..header.len()).step_by(5) {
             watched.push(WatchedKey {
@@ -344,7 +346,7 @@ impl TransactionRequest {
                 key: header.get(offset).to_vec(),
                 digest: number(offset + 2)?,
                 existed: number(offset + 3)? == 1,
-                newest_hlc: Hlc(number(offset + 4)?),
+                change_threshold: Hlc(number(offset + 4)?),
             });
         }
         let (is_exec, is_contended, commands) = (byte(4)? == 1, byte(5)? == 1, requests.collect());
@@ -381,11 +383,11 @@ impl TransactionRequest {
     /// Decodes the output of [`encode_reply`](TransactionRequest::encode_reply), and records its receipts and
     /// changed keys.
     fn decode_reply(&self, cx: &CommandContext, mut bytes: Vec<u8>) -> Reply {
-        let Ok((acknowledgments, rest)) = Acknowledgments::decode(&bytes) else {
+        let Ok((acknowledgments, remaining)) = Acknowledgments::decode(&bytes) else {
             return outcome_unknown(cx);
         };
         cx.add_receipts(acknowledgments.receipts());
-        bytes.drain(..bytes.len() - rest.len());
+        bytes.drain(..bytes.len() - remaining.len());
         let Some(changed_keys) = &self.changed_keys else { return wrap_encoded_reply(bytes) };
         let Some((args, reply)) = split_request(&mut Parser::new(), &bytes) else {
             return OUTCOME_UNKNOWN.into();
@@ -406,11 +408,11 @@ fn outcome_unknown(cx: &CommandContext) -> Reply {
 
 /// The error for a command that was allowed when it was queued, but that the user may no longer run at
 /// `EXEC`.
-fn acl_changed_error(denied: Denied) -> Reply {
+fn acl_changed_error(denied: DeniedPart) -> Reply {
     let reason = match denied {
-        Denied::Command => "no permission to execute the command or subcommand",
-        Denied::Key(_) => "no permission to touch the specified keys",
-        Denied::Channel(_) => "no permission to access one of the channels used as arguments",
+        DeniedPart::Command => "no permission to execute the command or subcommand",
+        DeniedPart::Key(_) => "no permission to touch the specified keys",
+        DeniedPart::Channel(_) => "no permission to access one of the channels used as arguments",
     };
     let text = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
                 command is no longer allowed for the following reason:";
@@ -443,11 +445,11 @@ fn wrap_encoded_reply(bytes: Vec<u8>) -> Reply {
 
 /// Runs one command of a transaction.
 pub async fn run_command(cx: &CommandContext, command: &'static Command, arguments: &Arguments) -> Reply {
-    if let Some(error) = cx.transaction().and_then(|transaction| transaction.aborted_by()) {
+    if let Some(error) = cx.transaction().and_then(|transaction| transaction.abort_error()) {
         return error.into();
     }
     let args = arguments.args();
-    let running = async {
+    let reply_future = async {
         match command.handler {
             Handler::Task(run) => run(cx, arguments).await.unwrap_or_else(Reply::from),
             Handler::Immediate(run) => cx
@@ -460,9 +462,9 @@ pub async fn run_command(cx: &CommandContext, command: &'static Command, argumen
         cx.node().config.load().notify_keyspace_events.is_enabled() && command.flags.contains("write");
     if should_notify {
         let written_keys = notifications::written_keys(command, args, cx.db());
-        Box::pin(notifications::run_and_notify(cx, written_keys, running)).await
+        Box::pin(notifications::run_and_notify(cx, written_keys, reply_future)).await
     } else {
-        running.await
+        reply_future.await
     }
 }
 
@@ -583,11 +585,11 @@ mod tests {
     #[test]
     fn a_flush_does_not_change_a_watched_key_that_is_absent() {
         let (version, now) = (Version { hlc: Hlc(1), node: 1 }, UnixMillis(9));
-        let deleted = Record::from_register(version, None, None);
-        let watched = WatchedKey::new(0, b"k", &deleted, now);
+        let tombstone = Record::from_register(version, None, None);
+        let watched = WatchedKey::new(0, b"k", &tombstone, now);
         assert!(watched.is_unchanged(&Record::ABSENT, now, Version::ZERO));
         let flush_version = Version { hlc: Hlc(2), node: 1 };
-        assert!(watched.is_unchanged(&deleted.apply_flush_version(flush_version), now, flush_version));
-        assert!(!WatchedKey::new(0, b"k", &Record::ABSENT, now).is_unchanged(&deleted, now, flush_version));
+        assert!(watched.is_unchanged(&tombstone.apply_flush_version(flush_version), now, flush_version));
+        assert!(!WatchedKey::new(0, b"k", &Record::ABSENT, now).is_unchanged(&tombstone, now, flush_version));
     }
 }

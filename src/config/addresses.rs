@@ -10,7 +10,7 @@ const ADDRESSES_MAX: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
     first: Address,
-    others: Vec<Address>,
+    remaining: Vec<Address>,
 }
 
 /// One address to listen on.
@@ -27,13 +27,13 @@ impl Default for Addresses {
     /// All interfaces, as in Redis: `* -::*`.
     fn default() -> Addresses {
         let any_v6 = Address { ip: Ipv6Addr::UNSPECIFIED.into(), is_optional: true };
-        Addresses { others: vec![any_v6], ..IpAddr::from(Ipv4Addr::UNSPECIFIED).into() }
+        Addresses { remaining: vec![any_v6], ..IpAddr::from(Ipv4Addr::UNSPECIFIED).into() }
     }
 }
 
 impl From<IpAddr> for Addresses {
     fn from(ip: IpAddr) -> Addresses {
-        Addresses { first: Address { ip, is_optional: false }, others: Vec::new() }
+        Addresses { first: Address { ip, is_optional: false }, remaining: Vec::new() }
     }
 }
 
@@ -42,14 +42,14 @@ impl Addresses {
     /// `-` prefix marks it as optional.
     pub fn parse(text: &str) -> Option<Addresses> {
         let entries = text.split([' ', ',']).filter(|entry| !entry.is_empty());
-        let mut all = entries.map(Address::parse).collect::<Option<Vec<_>>>()?.into_iter();
-        let addresses = Addresses { first: all.next()?, others: all.collect() };
-        (addresses.others.len() < ADDRESSES_MAX).then_some(addresses)
+        let mut parsed_addresses = entries.map(Address::parse).collect::<Option<Vec<_>>>()?.into_iter();
+        let addresses = Addresses { first: parsed_addresses.next()?, remaining: parsed_addresses.collect() };
+        (addresses.remaining.len() < ADDRESSES_MAX).then_some(addresses)
     }
 
     /// Iterates over the addresses in order.
     pub fn iter(&self) -> impl Iterator<Item = Address> {
-        std::iter::once(self.first).chain(self.others.iter().copied())
+        std::iter::once(self.first).chain(self.remaining.iter().copied())
     }
 
     /// Whether all addresses are loopback addresses.
@@ -102,7 +102,7 @@ impl fmt::Display for Address {
 impl fmt::Display for Addresses {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.first.fmt(f)?;
-        self.others.iter().try_for_each(|address| write!(f, " {address}"))
+        self.remaining.iter().try_for_each(|address| write!(f, " {address}"))
     }
 }
 

@@ -12,7 +12,7 @@ pub enum SettingSource {
     /// A command-line flag. The string is the flag's name without the leading `--`.
     Flag(String),
     /// An environment variable. The string is the variable's full name, such as `GYRE_PORT`.
-    Variable(String),
+    EnvironmentVariable(String),
     /// A key of the TOML file.
     File {
         path: PathBuf,
@@ -20,7 +20,7 @@ pub enum SettingSource {
         key: String,
     },
     /// A `CONFIG SET` command. The string is the parameter's name.
-    Command(String),
+    ConfigSet(String),
 }
 
 impl SettingSource {
@@ -33,9 +33,9 @@ impl fmt::Display for SettingSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SettingSource::Flag(name) => write!(f, "--{name} on the command line"),
-            SettingSource::Variable(name) => write!(f, "{name} in the environment"),
+            SettingSource::EnvironmentVariable(name) => write!(f, "{name} in the environment"),
             SettingSource::File { path, key } => write!(f, "{key} in {}", path.display()),
-            SettingSource::Command(name) => write!(f, "{name} in CONFIG SET"),
+            SettingSource::ConfigSet(name) => write!(f, "{name} in CONFIG SET"),
         }
     }
 }
@@ -45,7 +45,7 @@ impl fmt::Display for SettingSource {
 pub enum ConfigError {
     /// No setting has this name.
     #[error("unknown setting: {origin}{}", suggestion(.closest))]
-    Unknown {
+    UnknownSetting {
         origin: SettingSource,
         /// The most similar setting name, offered as a suggestion.
         closest: Option<&'static str>,
@@ -73,10 +73,10 @@ pub enum ConfigError {
     },
     /// The parameter exists only for Redis compatibility and has a fixed value.
     #[error("{name} is fixed at '{value}' in Gyre")]
-    Fixed { name: &'static str, value: String },
+    FixedParameter { name: &'static str, value: String },
     /// `maxmemory` cannot be set: Gyre has two settings in its place, `max-data` and `memory`.
     #[error("Gyre stores keys on disk: use max-data to limit the data size, and memory to size the caches")]
-    MaxMemory,
+    MaxMemoryUnsupported,
     /// `maxclients` exceeds what the open file limit allows.
     #[error(
         "The operating system is not able to handle the specified number of clients, try with {possible}"
@@ -87,17 +87,17 @@ pub enum ConfigError {
     },
     /// The combination of settings is invalid. The string explains why.
     #[error("{0}")]
-    Contradiction(String),
+    InvalidCombination(String),
     /// The file is not valid TOML.
     #[error("{path} is not valid TOML: {reason}", path = .path.display())]
-    Syntax {
+    InvalidToml {
         path: PathBuf,
         /// The TOML parser's message, including the line number.
         reason: String,
     },
     /// The file could not be read or written.
     #[error("cannot access {path}: {source}", path = .path.display())]
-    Access { path: PathBuf, source: std::io::Error },
+    FileAccess { path: PathBuf, source: std::io::Error },
     /// CONFIG REWRITE was sent to a node that was started without a config file.
     #[error("The server is running without a config file")]
     NoFile,
@@ -108,18 +108,18 @@ impl ConfigError {
     /// wording where Redis has an equivalent error.
     pub fn reply_text(&self) -> String {
         match self {
-            ConfigError::Unknown { origin: SettingSource::Command(name), .. } => {
+            ConfigError::UnknownSetting { origin: SettingSource::ConfigSet(name), .. } => {
                 format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
             }
-            ConfigError::BadValue { origin: SettingSource::Command(name), value, expected } => {
+            ConfigError::BadValue { origin: SettingSource::ConfigSet(name), value, expected } => {
                 config_set_error(name, &reason(value, expected))
             }
             ConfigError::Immutable { name } => config_set_error(name, "can't set immutable config"),
             ConfigError::Duplicate { name } => config_set_error(name, "duplicate parameter"),
-            ConfigError::Fixed { name, .. } => config_set_error(name, &self.to_string()),
-            ConfigError::MaxMemory => config_set_error("maxmemory", &self.to_string()),
+            ConfigError::FixedParameter { name, .. } => config_set_error(name, &self.to_string()),
+            ConfigError::MaxMemoryUnsupported => config_set_error("maxmemory", &self.to_string()),
             ConfigError::TooManyClients { .. } => config_set_error("maxclients", &self.to_string()),
-            ConfigError::Access { source, .. } => format!("ERR Rewriting config file: {source}"),
+            ConfigError::FileAccess { source, .. } => format!("ERR Rewriting config file: {source}"),
             other => format!("ERR {other}"),
         }
     }

@@ -25,7 +25,7 @@ impl KeyEvents {
     }
 
     /// Whether the event class or channel type with this letter is enabled.
-    pub fn has(self, letter: char) -> bool {
+    pub fn contains(self, letter: char) -> bool {
         LETTERS.find(letter).is_some_and(|index| self.0 & 1 << index != 0)
     }
 
@@ -38,12 +38,12 @@ impl KeyEvents {
 
 impl fmt::Display for KeyEvents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let has_all = LETTERS.chars().take(ALIAS_LETTER_COUNT).all(|letter| self.has(letter));
+        let has_alias_classes = LETTERS.chars().take(ALIAS_LETTER_COUNT).all(|letter| self.contains(letter));
         let letters = LETTERS
             .chars()
-            .skip(if has_all { ALIAS_LETTER_COUNT } else { 0 })
-            .filter(|letter| self.has(*letter));
-        write!(f, "{}{}", if has_all { "A" } else { "" }, letters.collect::<String>())
+            .skip(if has_alias_classes { ALIAS_LETTER_COUNT } else { 0 })
+            .filter(|letter| self.contains(*letter));
+        write!(f, "{}{}", if has_alias_classes { "A" } else { "" }, letters.collect::<String>())
     }
 }
 
@@ -60,7 +60,9 @@ mod tests {
         }
         assert_eq!((KeyEvents::parse("Km"), KeyEvents::parse("K E")), (None, None));
         let events = KeyEvents::parse("El").unwrap();
-        assert!(events.is_enabled() && events.has('l') && !events.has('K') && !events.has('s'));
+        assert!(
+            events.is_enabled() && events.contains('l') && !events.contains('K') && !events.contains('s')
+        );
         assert!(!KeyEvents::parse("An").unwrap().is_enabled(), "neither K nor E is set");
         assert!(KeyEvents::parse("K").unwrap().is_enabled());
     }

@@ -16,7 +16,7 @@ pub const VARIABLE_PREFIX: &str = "GYRE_";
 
 /// The name under which the path of the config file is given: `--config` as a flag, and `GYRE_CONFIG` as an
 /// environment variable.
-const FILE_SETTING: &str = "config";
+const CONFIG_FILE_OPTION: &str = "config";
 
 /// Explicitly set values and their sources, by setting name.
 type ExplicitValues = BTreeMap<&'static str, (SettingSource, String)>;
@@ -34,35 +34,40 @@ impl Config {
         for (variable, value) in variables {
             let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else { continue };
             let name = name.to_ascii_lowercase().replace('_', "-");
-            if name == FILE_SETTING {
+            if name == CONFIG_FILE_OPTION {
                 file = Some(PathBuf::from(value));
             } else {
-                insert(&mut from_environment, &name, SettingSource::Variable(variable), value)?;
+                insert_explicit_value(
+                    &mut from_environment,
+                    &name,
+                    SettingSource::EnvironmentVariable(variable),
+                    value,
+                )?;
             }
         }
         let mut from_flags = ExplicitValues::new();
         for (name, value) in flags {
-            if name == FILE_SETTING {
+            if name == CONFIG_FILE_OPTION {
                 file = Some(PathBuf::from(value));
             } else {
-                insert(&mut from_flags, &name, SettingSource::Flag(name.clone()), value)?;
+                insert_explicit_value(&mut from_flags, &name, SettingSource::Flag(name.clone()), value)?;
             }
         }
-        let mut explicit = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
-        explicit.extend(from_environment);
-        explicit.extend(from_flags);
+        let mut explicit_values = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
+        explicit_values.extend(from_environment);
+        explicit_values.extend(from_flags);
 
         let mut config = Config { file, ..Config::default() };
-        config.set_memory(memory::default_per_node(1));
+        config.set_memory(memory::default_bytes_per_node(1));
         // Apply the values in the order of `SETTINGS`, not in the order in which they were given: the
         // defaults of some settings depend on earlier settings. For example, `peer-port` depends on `port`.
         for setting in SETTINGS {
-            if let Some((origin, value)) = explicit.remove(setting.name) {
+            if let Some((origin, value)) = explicit_values.remove(setting.name) {
                 apply(&mut config, setting, &value, origin)?;
             }
         }
         if config.workers == 0 {
-            config.workers = workers_default();
+            config.workers = default_worker_count();
         }
         rules::check(&config)?;
         Ok(config)
@@ -72,7 +77,7 @@ impl Config {
 /// The default worker count leaves one CPU core free for RocksDB's background work. If a worker had to share
 /// its core with a memtable flush, all of the worker's clients would be delayed whenever the OS scheduler ran
 /// the flush instead of the worker.
-pub(super) fn workers_default() -> usize {
+pub(super) fn default_worker_count() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
 }
 
@@ -90,23 +95,24 @@ pub(super) fn apply(
     })
 }
 
-fn insert(
-    explicit: &mut ExplicitValues,
+fn insert_explicit_value(
+    explicit_values: &mut ExplicitValues,
     name: &str,
     origin: SettingSource,
     value: String,
 ) -> Result<(), ConfigError> {
     let Some(setting) = find(name) else {
-        return Err(ConfigError::Unknown { closest: closest(name), origin });
+        return Err(ConfigError::UnknownSetting { closest: closest_setting_name(name), origin });
     };
-    explicit.insert(setting.name, (origin, value));
+    explicit_values.insert(setting.name, (origin, value));
     Ok(())
 }
 
 /// The setting name most similar to `name`, if any is close enough.
-pub(super) fn closest(name: &str) -> Option<&'static str> {
-    let names = SETTINGS.iter().map(|setting| (strsim::jaro_winkler(setting.name, name), setting.name));
-    names
+pub(super) fn closest_setting_name(name: &str) -> Option<&'static str> {
+    let scored_names =
+        SETTINGS.iter().map(|setting| (strsim::jaro_winkler(setting.name, name), setting.name));
+    scored_names
         .filter(|(similarity, _)| *similarity > 0.85)
         .max_by(|a, b| a.0.total_cmp(&b.0))
         .map(|(_, name)| name)
@@ -114,27 +120,27 @@ pub(super) fn closest(name: &str) -> Option<&'static str> {
 
 fn read_file(path: &Path) -> Result<ExplicitValues, ConfigError> {
     let document = read_document(path)?;
-    let mut explicit = ExplicitValues::new();
+    let mut explicit_values = ExplicitValues::new();
     for (key, item) in document.iter() {
         let origin = SettingSource::file(path, key);
         let Some(setting) = find(key).filter(|setting| setting.name == key) else {
-            return Err(ConfigError::Unknown { closest: closest(key), origin });
+            return Err(ConfigError::UnknownSetting { closest: closest_setting_name(key), origin });
         };
-        let value = item.as_value().and_then(text_of).ok_or_else(|| ConfigError::BadValue {
+        let value = item.as_value().and_then(value_text).ok_or_else(|| ConfigError::BadValue {
             origin: origin.clone(),
             value: if setting.is_secret() { "<hidden>".into() } else { item.to_string().trim().into() },
             expected: setting.expected,
         })?;
-        explicit.insert(setting.name, (origin, value));
+        explicit_values.insert(setting.name, (origin, value));
     }
-    Ok(explicit)
+    Ok(explicit_values)
 }
 
 /// Reads and parses the TOML file at `path`.
 pub(super) fn read_document(path: &Path) -> Result<DocumentMut, ConfigError> {
     let text = std::fs::read_to_string(path)
-        .map_err(|source| ConfigError::Access { path: path.to_path_buf(), source })?;
-    text.parse().map_err(|error: toml_edit::TomlError| ConfigError::Syntax {
+        .map_err(|source| ConfigError::FileAccess { path: path.to_path_buf(), source })?;
+    text.parse().map_err(|error: toml_edit::TomlError| ConfigError::InvalidToml {
         path: path.to_path_buf(),
         reason: error.to_string().trim().to_string(),
     })
@@ -142,10 +148,10 @@ pub(super) fn read_document(path: &Path) -> Result<DocumentMut, ConfigError> {
 
 /// Converts a TOML item to the text form that the settings table parses.
 pub(super) fn item_text(item: &Item) -> Option<String> {
-    item.as_value().and_then(text_of)
+    item.as_value().and_then(value_text)
 }
 
-fn text_of(value: &Value) -> Option<String> {
+fn value_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.value().clone()),
         Value::Integer(number) => Some(number.value().to_string()),
@@ -261,13 +267,15 @@ mod tests {
             (config.memtable_size, config.block_cache_size, config.row_cache_size)
         };
         let (memtable, block_cache, row_cache) = sizes(&[("memory", "512mb")]);
-        let double = sizes(&[("memory", "1gb")]);
-        assert_eq!(double.0, 2 * memtable);
-        assert!(double.1.abs_diff(2 * block_cache) + double.2.abs_diff(2 * row_cache) < 1 << 10);
+        let doubled_sizes = sizes(&[("memory", "1gb")]);
+        assert_eq!(doubled_sizes.0, 2 * memtable);
+        assert!(
+            doubled_sizes.1.abs_diff(2 * block_cache) + doubled_sizes.2.abs_diff(2 * row_cache) < 1 << 10
+        );
         // An explicit size overrides the derived one, regardless of the order of the flags.
-        let explicit = sizes(&[("row-cache-size", "7mb"), ("memory", "512mb")]);
-        assert_eq!(explicit, (memtable, block_cache, 7 << 20));
-        assert_eq!(load(&[], &[]).unwrap().memory, memory::default_per_node(1));
+        let sizes_with_override = sizes(&[("row-cache-size", "7mb"), ("memory", "512mb")]);
+        assert_eq!(sizes_with_override, (memtable, block_cache, 7 << 20));
+        assert_eq!(load(&[], &[]).unwrap().memory, memory::default_bytes_per_node(1));
     }
 
     #[test]

@@ -7,24 +7,24 @@ use std::path::{Path, PathBuf};
 use super::Config;
 
 /// Minimum value of the `memory` setting, in bytes.
-pub const MEMORY_MIN: usize = 32 << 20;
+pub const MEMORY_BYTES_MIN: usize = 32 << 20;
 /// The memory that a node always needs in addition to its caches and memtables, in bytes.
-const RESERVE_BYTES: usize = 128 << 20;
-/// By default, `memory` is the available memory minus [`RESERVE_BYTES`], divided by this. The remaining
+const FIXED_OVERHEAD_BYTES: usize = 128 << 20;
+/// By default, `memory` is the available memory minus [`FIXED_OVERHEAD_BYTES`], divided by this. The remaining
 /// memory is left for transient allocations (clients, messages, flushes, compactions), allocator overhead and
 /// the OS page cache.
 const DEFAULT_MEMORY_DIVISOR: usize = 2;
 /// Assumed physical memory if the OS does not report it, in bytes.
 const ASSUMED_MACHINE_BYTES: usize = 2 << 30;
 /// `memtable-size` is the amount of data that RocksDB buffers in memtables before a flush. By default it is
-/// `memory` divided by this, but at most [`MEMTABLE_MAX`].
+/// `memory` divided by this, but at most [`MEMTABLE_BYTES_MAX`].
 const MEMTABLE_DIVISOR: usize = 16;
 /// All memtables together take at most this many times `memtable-size`, because writes continue while earlier
 /// memtables wait to be flushed.
-const MEMTABLE_COUNT_MAX: usize = 3;
+const MEMTABLE_MEMORY_FACTOR: usize = 3;
 /// Upper bound on the default `memtable-size`, in bytes. Larger memtables would slow down crash recovery
 /// without speeding up writes.
-const MEMTABLE_MAX: usize = 64 << 20;
+const MEMTABLE_BYTES_MAX: usize = 64 << 20;
 /// The size of the key filter (a Bloom filter of all stored keys) is the row cache's size divided by this.
 /// The filter's memory is not part of `row-cache-size`.
 const KEY_FILTER_DIVISOR: usize = 32;
@@ -41,24 +41,27 @@ const REQUEST_BUDGET_BYTES_MIN: usize = 640 << 20;
 
 /// Memory available to this process, in bytes: the smaller of physical memory and the tightest limit of an
 /// enclosing cgroup (a container or systemd unit).
-pub fn available() -> usize {
-    available_from(&|path| fs::read_to_string(path).ok())
+pub fn available_bytes() -> usize {
+    available_bytes_from(&|path| fs::read_to_string(path).ok())
 }
 
 /// The default `memory`, in bytes, for each node if `node_count` nodes share this machine.
-pub fn default_per_node(nodes: usize) -> usize {
-    let nodes = nodes.max(1);
-    (available().saturating_sub(RESERVE_BYTES * nodes) / DEFAULT_MEMORY_DIVISOR / nodes).max(MEMORY_MIN)
+pub fn default_bytes_per_node(node_count: usize) -> usize {
+    let node_count = node_count.max(1);
+    (available_bytes().saturating_sub(FIXED_OVERHEAD_BYTES * node_count)
+        / DEFAULT_MEMORY_DIVISOR
+        / node_count)
+        .max(MEMORY_BYTES_MIN)
 }
 
 impl Config {
     /// Sets `memory` and the memtable and cache sizes derived from it.
     pub(super) fn set_memory(&mut self, memory: usize) {
         self.memory = memory;
-        self.memtable_size = (memory / MEMTABLE_DIVISOR).min(MEMTABLE_MAX);
-        let caches = memory - MEMTABLE_COUNT_MAX * self.memtable_size;
-        self.block_cache_size = caches / 3;
-        self.row_cache_size = caches / 3 * 2 / (1 + KEY_FILTER_DIVISOR) * KEY_FILTER_DIVISOR;
+        self.memtable_size = (memory / MEMTABLE_DIVISOR).min(MEMTABLE_BYTES_MAX);
+        let cache_bytes = memory - MEMTABLE_MEMORY_FACTOR * self.memtable_size;
+        self.block_cache_size = cache_bytes / 3;
+        self.row_cache_size = cache_bytes / 3 * 2 / (1 + KEY_FILTER_DIVISOR) * KEY_FILTER_DIVISOR;
     }
 
     /// The memory for the per-key access statistics, in bytes. It is used only if the eviction policy needs
@@ -69,16 +72,16 @@ impl Config {
 
     /// The node's memory budget: the memory that scripts, transactions, large replies and HTTP uploads in
     /// progress may hold together, in bytes.
-    pub fn request_bytes_max(&self) -> usize {
-        let longest_value = self.proto_max_bulk_len.saturating_add(self.proto_max_bulk_len / 4);
-        (self.memory / REQUEST_BUDGET_DIVISOR).max(REQUEST_BUDGET_BYTES_MIN).max(longest_value)
+    pub fn request_budget_bytes(&self) -> usize {
+        let longest_value_with_headroom = self.proto_max_bulk_len.saturating_add(self.proto_max_bulk_len / 4);
+        (self.memory / REQUEST_BUDGET_DIVISOR).max(REQUEST_BUDGET_BYTES_MIN).max(longest_value_with_headroom)
     }
 
     /// Total size limit of caches and memtables, in bytes. Equals `memory` unless one of the sizes was set
     /// explicitly. Includes the key filter (see [`KEY_FILTER_DIVISOR`]).
-    pub fn total_cache_bytes(&self) -> usize {
+    pub fn cache_and_memtable_bytes(&self) -> usize {
         [
-            MEMTABLE_COUNT_MAX * self.memtable_size,
+            MEMTABLE_MEMORY_FACTOR * self.memtable_size,
             self.block_cache_size,
             self.row_cache_size,
             self.row_cache_size / KEY_FILTER_DIVISOR,
@@ -89,26 +92,26 @@ impl Config {
 }
 
 /// Implements [`available`]. `read` returns the contents of a file; tests pass a fake.
-fn available_from(read: &dyn Fn(&Path) -> Option<String>) -> usize {
-    let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
+fn available_bytes_from(read: &dyn Fn(&Path) -> Option<String>) -> usize {
+    let physical_bytes = read(Path::new("/proc/meminfo")).and_then(|text| {
         let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         total.split_whitespace().next()?.parse::<usize>().ok()?.checked_mul(1024)
     });
     let limits = limit_files(&read(Path::new("/proc/self/cgroup")).unwrap_or_default());
     // A cgroup without a limit reports "max", or a number larger than any machine's memory.
     let limits = limits.iter().filter_map(|file| read(file)?.trim().parse().ok());
-    limits.chain([machine.unwrap_or(ASSUMED_MACHINE_BYTES)]).min().unwrap_or(ASSUMED_MACHINE_BYTES)
+    limits.chain([physical_bytes.unwrap_or(ASSUMED_MACHINE_BYTES)]).min().unwrap_or(ASSUMED_MACHINE_BYTES)
 }
 
 /// The paths of the files that hold the memory limits of this process's cgroups and of their ancestors.
 /// `cgroup_list` is the text of `/proc/self/cgroup`. In a container without a cgroup namespace, that text
 /// contains the host's paths, which do not exist in the container. The container's limit is still found,
 /// because its own cgroup is mounted as the root cgroup, which is an ancestor of every path.
-fn limit_files(groups: &str) -> Vec<PathBuf> {
+fn limit_files(cgroup_list: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
-    for line in groups.lines() {
+    for line in cgroup_list.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(group)) = (parts.next(), parts.next()) else { continue };
+        let (Some(controllers), Some(cgroup_path)) = (parts.next(), parts.next()) else { continue };
         let (root, names): (_, &[&str]) = if controllers.is_empty() {
             ("/sys/fs/cgroup", &["memory.max", "memory.high"])
         } else if controllers.split(',').any(|controller| controller == "memory") {
@@ -116,7 +119,7 @@ fn limit_files(groups: &str) -> Vec<PathBuf> {
         } else {
             continue;
         };
-        for ancestor in Path::new(group.trim_start_matches('/')).ancestors() {
+        for ancestor in Path::new(cgroup_path.trim_start_matches('/')).ancestors() {
             files.extend(names.iter().map(|name| Path::new(root).join(ancestor).join(name)));
         }
     }
@@ -127,11 +130,11 @@ fn limit_files(groups: &str) -> Vec<PathBuf> {
 mod tests {
     use super::*;
 
-    const MACHINE: (&str, &str) = ("/proc/meminfo", "MemTotal:       65011712 kB\nMemFree:  1 kB\n");
+    const MEMINFO_FILE: (&str, &str) = ("/proc/meminfo", "MemTotal:       65011712 kB\nMemFree:  1 kB\n");
     const MACHINE_BYTES: usize = 62 << 30;
 
     fn available_with(files: &[(&str, &str)]) -> usize {
-        available_from(&|path| {
+        available_bytes_from(&|path| {
             files.iter().find(|(name, _)| Path::new(name) == path).map(|(_, text)| text.to_string())
         })
     }
@@ -140,12 +143,12 @@ mod tests {
     fn the_tightest_enclosing_cgroup_limit_applies() {
         let unlimited = "9223372036854771712\n";
         for (case, files, expected) in [
-            ("no cgroup", vec![MACHINE], MACHINE_BYTES),
+            ("no cgroup", vec![MEMINFO_FILE], MACHINE_BYTES),
             ("no information from the OS", vec![], ASSUMED_MACHINE_BYTES),
             (
                 "a container, cgroup v2",
                 vec![
-                    MACHINE,
+                    MEMINFO_FILE,
                     ("/proc/self/cgroup", "0::/\n"),
                     ("/sys/fs/cgroup/memory.max", "536870912\n"),
                     ("/sys/fs/cgroup/memory.high", "max\n"),
@@ -155,7 +158,7 @@ mod tests {
             (
                 "a systemd unit with MemoryHigh=1G, in a slice with MemoryMax=2G",
                 vec![
-                    MACHINE,
+                    MEMINFO_FILE,
                     ("/proc/self/cgroup", "0::/system.slice/gyre.service\n"),
                     ("/sys/fs/cgroup/system.slice/gyre.service/memory.max", "max\n"),
                     ("/sys/fs/cgroup/system.slice/gyre.service/memory.high", "1073741824\n"),
@@ -166,7 +169,7 @@ mod tests {
             (
                 "a container without a cgroup namespace, cgroup v1",
                 vec![
-                    MACHINE,
+                    MEMINFO_FILE,
                     ("/proc/self/cgroup", "5:cpu,cpuacct:/docker/7f\n4:memory:/docker/7f\n0::/\n"),
                     ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "268435456\n"),
                 ],
@@ -175,7 +178,7 @@ mod tests {
             (
                 "cgroup v1 without a limit",
                 vec![
-                    MACHINE,
+                    MEMINFO_FILE,
                     ("/proc/self/cgroup", "4:memory:/user\n"),
                     ("/sys/fs/cgroup/memory/user/memory.limit_in_bytes", unlimited),
                     ("/sys/fs/cgroup/memory/memory.limit_in_bytes", unlimited),
@@ -189,17 +192,20 @@ mod tests {
 
     #[test]
     fn the_derived_sizes_add_up_to_the_memory_setting() {
-        for memory in [MEMORY_MIN, 256 << 20, 1 << 30, 32 << 30, 1 << 40] {
+        for memory in [MEMORY_BYTES_MIN, 256 << 20, 1 << 30, 32 << 30, 1 << 40] {
             let mut config = Config::default();
             config.set_memory(memory);
-            let total = config.total_cache_bytes();
+            let total = config.cache_and_memtable_bytes();
             assert!(total <= memory && total > memory - (1 << 20), "{memory}: {total}");
         }
     }
 
     #[test]
     fn nodes_on_one_machine_share_its_memory() {
-        assert!(default_per_node(1) <= available() / 2 || default_per_node(1) == MEMORY_MIN);
-        assert!(3 * default_per_node(3) <= default_per_node(1).max(3 * MEMORY_MIN));
+        assert!(
+            default_bytes_per_node(1) <= available_bytes() / 2
+                || default_bytes_per_node(1) == MEMORY_BYTES_MIN
+        );
+        assert!(3 * default_bytes_per_node(3) <= default_bytes_per_node(1).max(3 * MEMORY_BYTES_MIN));
     }
 }

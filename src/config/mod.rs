@@ -218,7 +218,7 @@ pub struct Config {
     /// The file given by `--config`, which CONFIG REWRITE writes.
     pub file: Option<PathBuf>,
     /// Settings changed by CONFIG SET since startup.
-    pub changed: BTreeSet<&'static str>,
+    pub changed_settings: BTreeSet<&'static str>,
 }
 
 /// The value of `memory` in `Config::default()`. [`Config::load`] replaces it with one based on the available
@@ -304,7 +304,7 @@ impl Default for Config {
             latency_monitor_threshold_ms: 0,
             maxclients_limit: usize::MAX,
             file: None,
-            changed: BTreeSet::new(),
+            changed_settings: BTreeSet::new(),
         };
         config.set_memory(PLACEHOLDER_MEMORY);
         config
@@ -357,8 +357,8 @@ impl Config {
     /// disabled when the default port would exceed 65535 or is one of this node's other ports.
     pub fn http_port(&self) -> Option<u16> {
         let port = self.http_port.or_else(|| self.client_port().checked_add(HTTP_PORT_OFFSET));
-        let others = [self.tls_port, self.peer_port, self.tls_http_port];
-        port.filter(|port| *port != 0 && (self.http_port.is_some() || !others.contains(port)))
+        let other_ports = [self.tls_port, self.peer_port, self.tls_http_port];
+        port.filter(|port| *port != 0 && (self.http_port.is_some() || !other_ports.contains(port)))
     }
 
     /// The consistency levels of a new connection.

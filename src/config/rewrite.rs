@@ -23,20 +23,20 @@ impl Config {
         let path = self.file.as_deref().ok_or(ConfigError::NoFile)?;
         let mut document = read_document(path)?;
         self.write_into(&mut document);
-        replace(path, document.to_string().as_bytes())
-            .map_err(|source| ConfigError::Access { path: path.to_path_buf(), source })
+        replace_file(path, document.to_string().as_bytes())
+            .map_err(|source| ConfigError::FileAccess { path: path.to_path_buf(), source })
     }
 
     fn write_into(&self, document: &mut DocumentMut) {
         for setting in SETTINGS {
             let text = (setting.read)(self);
-            let existing = document.get(setting.name);
-            if existing.is_some_and(|item| self.has_value(setting, item, &text)) {
+            let existing_item = document.get(setting.name);
+            if existing_item.is_some_and(|item| self.item_has_value(setting, item, &text)) {
                 continue;
             }
-            let changed = self.changed.contains(setting.name);
-            let differs = !setting.is_secret() && !self.is_default(setting);
-            if existing.is_some() || changed || differs {
+            let was_set_at_runtime = self.changed_settings.contains(setting.name);
+            let is_non_secret_override = !setting.is_secret() && !self.is_default(setting);
+            if existing_item.is_some() || was_set_at_runtime || is_non_secret_override {
                 document[setting.name] = toml_item(setting, &text);
             }
         }
@@ -44,10 +44,10 @@ impl Config {
 
     /// Whether the file's `item` already has the value `text`. The item may use another notation, such as
     /// `1kb` for `1024`.
-    fn has_value(&self, setting: &Setting, item: &Item, text: &str) -> bool {
-        let mut parsed = Config::default();
-        let written = item_text(item).and_then(|item| (setting.write)(&mut parsed, &item));
-        written.is_some() && (setting.read)(&parsed) == text
+    fn item_has_value(&self, setting: &Setting, item: &Item, text: &str) -> bool {
+        let mut scratch_config = Config::default();
+        let parse_result = item_text(item).and_then(|item| (setting.write)(&mut scratch_config, &item));
+        parse_result.is_some() && (setting.read)(&scratch_config) == text
     }
 
     /// Whether the setting has its default value. Some defaults are computed from other settings or from the
@@ -58,13 +58,13 @@ impl Config {
         match setting.name {
             "peer-port" => Some(self.peer_port) == self.client_port().checked_add(super::PEER_PORT_OFFSET),
             "http-port" => self.http_port.is_none(),
-            "memory" => self.memory == memory::default_per_node(1),
+            "memory" => self.memory == memory::default_bytes_per_node(1),
             "memtable-size" | "block-cache-size" | "row-cache-size" => {
-                let mut derived = Config::default();
-                derived.set_memory(self.memory);
-                is_same_as(&derived)
+                let mut derived_config = Config::default();
+                derived_config.set_memory(self.memory);
+                is_same_as(&derived_config)
             }
-            "workers" => self.workers == super::load::workers_default(),
+            "workers" => self.workers == super::load::default_worker_count(),
             "tombstone-grace" => self.tombstone_grace_seconds.is_none(),
             _ => is_same_as(&Config::default()),
         }
@@ -84,24 +84,25 @@ fn toml_item(setting: &Setting, text: &str) -> Item {
 }
 
 /// Atomically replaces the contents of the file at `path` with `bytes`.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     // If the path is a symbolic link, keep the link and replace its target.
     let path = fs::canonicalize(path)?;
     let directory = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temporary = directory.join(format!(".{name}.{}.tmp", std::process::id()));
-    let written = write_new(&temporary, &path, bytes).and_then(|()| fs::rename(&temporary, &path));
-    if written.is_err() {
-        let _ = fs::remove_file(&temporary);
+    let temporary_path = directory.join(format!(".{name}.{}.tmp", std::process::id()));
+    let result =
+        write_temporary_file(&temporary_path, &path, bytes).and_then(|()| fs::rename(&temporary_path, &path));
+    if result.is_err() {
+        let _ = fs::remove_file(&temporary_path);
     }
-    written.and_then(|()| fs::File::open(directory)?.sync_all())
+    result.and_then(|()| fs::File::open(directory)?.sync_all())
 }
 
 /// Creates a file at `temporary_path` with the permissions of the file at `old_path`, writes `bytes` to it,
 /// and syncs it.
-fn write_new(temporary: &Path, old: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = fs::File::create(temporary)?;
-    file.set_permissions(fs::metadata(old)?.permissions())?;
+fn write_temporary_file(temporary_path: &Path, old_path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = fs::File::create(temporary_path)?;
+    file.set_permissions(fs::metadata(old_path)?.permissions())?;
     file.write_all(bytes)?;
     file.sync_all()
 }
@@ -112,20 +113,22 @@ mod tests {
 
     use super::*;
 
-    fn loaded(text: &str, flags: &[(&str, &str)]) -> (tempfile::TempDir, Config) {
+    fn load_from_file(text: &str, flags: &[(&str, &str)]) -> (tempfile::TempDir, Config) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("gyre.toml");
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        let mut all = vec![("config".to_string(), path.to_str().unwrap().to_string())];
-        all.extend(flags.iter().map(|(name, value)| (name.to_string(), value.to_string())));
-        (dir, Config::load(all, []).unwrap())
+        let mut all_flags = vec![("config".to_string(), path.to_str().unwrap().to_string())];
+        all_flags.extend(flags.iter().map(|(name, value)| (name.to_string(), value.to_string())));
+        (dir, Config::load(all_flags, []).unwrap())
     }
 
     #[test]
     fn a_rewrite_keeps_comments_and_adds_changed_settings() {
-        let (dir, mut config) =
-            loaded("# header\nmemtable-size = \"32mb\" # small\nmaxclients = 10\n", &[("databases", "4")]);
+        let (dir, mut config) = load_from_file(
+            "# header\nmemtable-size = \"32mb\" # small\nmaxclients = 10\n",
+            &[("databases", "4")],
+        );
         config.set("maxclients", "20").unwrap();
         config.set("requirepass", "12345").unwrap();
         config.rewrite().unwrap();
@@ -151,7 +154,7 @@ mod tests {
 
     #[test]
     fn sizes_derived_from_the_memory_setting_are_not_written_to_the_file() {
-        let (dir, config) = loaded("", &[("memory", "1001mb"), ("block-cache-size", "5mb")]);
+        let (dir, config) = load_from_file("", &[("memory", "1001mb"), ("block-cache-size", "5mb")]);
         config.rewrite().unwrap();
         let text = fs::read_to_string(dir.path().join("gyre.toml")).unwrap();
         assert_eq!(text, "memory = 1049624576\nblock-cache-size = 5242880\n");
@@ -160,7 +163,7 @@ mod tests {
     #[test]
     fn secrets_given_as_flags_are_not_written_to_the_file() {
         let (dir, config) =
-            loaded("", &[("requirepass", "p"), ("cluster-secret", "s"), ("seeds", "a:1,b:2")]);
+            load_from_file("", &[("requirepass", "p"), ("cluster-secret", "s"), ("seeds", "a:1,b:2")]);
         config.rewrite().unwrap();
         let text = fs::read_to_string(dir.path().join("gyre.toml")).unwrap();
         assert_eq!(text, "seeds = [\"a:1\", \"b:2\"]\n");

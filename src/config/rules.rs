@@ -29,11 +29,13 @@ pub fn protected_mode_denies(config: &Config, client_ip: IpAddr) -> bool {
 /// authentication, a non-loopback `bind` is replaced with 127.0.0.1, and a non-loopback `peer-bind` is an
 /// error.
 pub fn peer_bind(config: &Config) -> Result<Addresses, ConfigError> {
-    let configured = config.peer_bind.as_ref().unwrap_or(&config.bind);
+    let configured_addresses = config.peer_bind.as_ref().unwrap_or(&config.bind);
     match &config.peer_bind {
-        _ if config.has_peer_authentication() || configured.are_loopback() => Ok(configured.clone()),
+        _ if config.has_peer_authentication() || configured_addresses.are_loopback() => {
+            Ok(configured_addresses.clone())
+        }
         None => Ok(IpAddr::from(Ipv4Addr::LOCALHOST).into()),
-        Some(addresses) => Err(ConfigError::Contradiction(format!(
+        Some(addresses) => Err(ConfigError::InvalidCombination(format!(
             "peer-bind {addresses} needs a cluster-secret: without one, the peer port is bound to loopback only, because it gives read \
              and write access to all data"
         ))),
@@ -47,12 +49,12 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
         return Err(ConfigError::TooManyClients { possible: config.maxclients_limit });
     }
     if config.client_port() == 0 {
-        return Err(ConfigError::Contradiction(
+        return Err(ConfigError::InvalidCombination(
             "port and tls-port are both 0, so clients cannot connect; set one of them".into(),
         ));
     }
     if config.peer_port == 0 {
-        return Err(ConfigError::Contradiction(format!(
+        return Err(ConfigError::InvalidCombination(format!(
             "port {} is too high for the default peer port (port + 10000); set peer-port",
             config.client_port()
         )));
@@ -67,16 +69,16 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     ];
     for (index, (name, port)) in ports.iter().enumerate().filter(|(_, (_, port))| *port != 0) {
         if let Some((other, _)) = ports.iter().skip(index + 1).find(|(_, other)| other == port) {
-            return Err(ConfigError::Contradiction(format!("{name} and {other} are both {port}")));
+            return Err(ConfigError::InvalidCombination(format!("{name} and {other} are both {port}")));
         }
     }
     if !config.has_peer_authentication() {
-        let remote = config
+        let remote_seed = config
             .seeds
             .iter()
             .find(|seed| seed.host.parse::<IpAddr>().is_ok_and(|address| !is_loopback(address)));
-        if let Some(seed) = remote {
-            return Err(ConfigError::Contradiction(format!(
+        if let Some(seed) = remote_seed {
+            return Err(ConfigError::InvalidCombination(format!(
                 "seed {seed} is on another machine, so every node needs a cluster-secret: without one, the \
                  peer port is bound to loopback only"
             )));
@@ -90,15 +92,15 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
 fn check_tls(config: &Config) -> Result<(), ConfigError> {
     if config.has_cluster_ca() && !config.tls_cluster {
         let text = "tls-cluster-ca-cert-file can be used only if tls-cluster is set to yes";
-        return Err(ConfigError::Contradiction(text.into()));
+        return Err(ConfigError::InvalidCombination(text.into()));
     }
     if config.has_cluster_ca() && config.tls_cluster_ca_cert_file == config.tls_ca_cert_file {
         let text = "tls-cluster-ca-cert-file must differ from tls-ca-cert-file, or any client could authenticate as a node";
-        return Err(ConfigError::Contradiction(text.into()));
+        return Err(ConfigError::InvalidCombination(text.into()));
     }
     let verifies_clients =
         (config.tls_port != 0 || config.tls_http_port != 0) && config.tls_auth_clients != TlsClientAuth::No;
-    let needed = [
+    let file_requirements = [
         (config.uses_tls(), "tls-cert-file", &config.tls_cert_file, ""),
         (config.uses_tls(), "tls-key-file", &config.tls_key_file, ""),
         (
@@ -109,8 +111,10 @@ fn check_tls(config: &Config) -> Result<(), ConfigError> {
         ),
         (verifies_clients, "tls-ca-cert-file", &config.tls_ca_cert_file, ", unless tls-auth-clients is no"),
     ];
-    match needed.iter().find(|(is_needed, _, path, _)| *is_needed && path.as_os_str().is_empty()) {
-        Some((_, name, _, hint)) => Err(ConfigError::Contradiction(format!("TLS needs {name}{hint}"))),
+    match file_requirements.iter().find(|(is_needed, _, path, _)| *is_needed && path.as_os_str().is_empty()) {
+        Some((_, name, _, explanation)) => {
+            Err(ConfigError::InvalidCombination(format!("TLS needs {name}{explanation}")))
+        }
         None => Ok(()),
     }
 }
@@ -129,8 +133,8 @@ mod tests {
         let mut config = Config::default();
         assert!(protected_mode_denies(&config, REMOTE_IP));
         assert!(protected_mode_denies(&config, "::ffff:10.0.0.1".parse().unwrap()));
-        for local in ["127.0.0.1", "127.1.2.3", "::1", "::ffff:127.0.0.1"] {
-            assert!(!protected_mode_denies(&config, local.parse().unwrap()), "{local}");
+        for local_ip in ["127.0.0.1", "127.1.2.3", "::1", "::ffff:127.0.0.1"] {
+            assert!(!protected_mode_denies(&config, local_ip.parse().unwrap()), "{local_ip}");
         }
         config.requirepass = SecretString::new("p");
         assert!(!protected_mode_denies(&config, REMOTE_IP));

@@ -9,7 +9,7 @@ use gyre_cluster::rmw::STRING_BYTES_MAX;
 use gyre_cluster::topology::Endpoint;
 use gyre_storage::FsyncPolicy;
 
-use super::memory::MEMORY_MIN;
+use super::memory::MEMORY_BYTES_MIN;
 use super::value::{ClientMode, LogFormat, LogLevel, SecretString, TlsClientAuth, endpoint, size, yes_no};
 use super::{Addresses, Config, KeyEvents, PEER_PORT_OFFSET};
 
@@ -105,43 +105,43 @@ pub static SETTINGS: &[Setting] = &[
     setting!("peer-bind" "ADDR …" "a list of addresses in the format of bind" start,
         "Addresses to listen on for other nodes; defaults to the addresses in bind if cluster-secret is set, \
          and to loopback otherwise",
-        |config| optional(&config.peer_bind),
-        |config, text| { config.peer_bind = or_unset(text, Addresses::parse)?; Some(()) }),
+        |config| show_optional(&config.peer_bind),
+        |config, text| { config.peer_bind = parse_optional(text, Addresses::parse)?; Some(()) }),
     plain!("seeds" "HOST:PORT,…" "a list of host:port, separated by commas" start,
         "Addresses (host and peer port) of the seed nodes, which this node contacts to find its cluster",
-        seeds, show_list, seeds),
+        seeds, show_seeds, seeds),
     plain!("replication-factor" "N" "a number from 1 to 7" start,
         "Number of replicas of each key when a new cluster is formed; change it later with gyre topology set",
         replication_factor, show, |text| integer_in_range(text, 1, gyre_cluster::level::REPLICAS_MAX)),
     setting!("node-id" "HEX" "16 hex digits, not all zero, or the 40-digit form that gyre status shows" start,
         "Node ID; if unset, a random one is generated at the first start",
-        |config| optional(&config.node_id),
-        |config, text| { config.node_id = or_unset(text, |text| text.parse().ok())?; Some(()) }),
+        |config| show_optional(&config.node_id),
+        |config, text| { config.node_id = parse_optional(text, |text| text.parse().ok())?; Some(()) }),
     plain!("rack" "NAME" "a name without spaces, 64 bytes at most" start,
-        "This node's failure domain; the replicas of a key are placed in different racks", rack, show, rack),
+        "This node's failure domain; the replicas of a key are placed in different racks", rack, show, rack_or_cluster_name),
     setting!("announce-host" "HOST" "a host name or an IP address" start,
         "Host that clients are told to connect to; defaults to an address from bind",
-        |config| optional(&config.announce_host),
-        |config, text| { config.announce_host = or_unset(text, host)?; Some(()) }),
+        |config| show_optional(&config.announce_host),
+        |config, text| { config.announce_host = parse_optional(text, host)?; Some(()) }),
     setting!("announce-port" "PORT" "a port, 1 to 65535" start,
         "Port that clients are told to connect to, if it differs from the client port (as behind NAT)",
-        |config| optional(&config.announce_port),
-        |config, text| { config.announce_port = or_unset(text, port)?; Some(()) }),
+        |config| show_optional(&config.announce_port),
+        |config, text| { config.announce_port = parse_optional(text, port)?; Some(()) }),
     setting!("announce-tls-port" "PORT" "a port, 1 to 65535" start,
         "TLS port that clients are told to connect to, if it differs from tls-port",
-        |config| optional(&config.announce_tls_port),
-        |config, text| { config.announce_tls_port = or_unset(text, port)?; Some(()) }),
+        |config| show_optional(&config.announce_tls_port),
+        |config, text| { config.announce_tls_port = parse_optional(text, port)?; Some(()) }),
     setting!("announce-peer-host" "HOST" "a host name or an IP address" start,
         "Host that other nodes are told to connect to; defaults to an address from peer-bind or bind",
-        |config| optional(&config.announce_peer_host),
-        |config, text| { config.announce_peer_host = or_unset(text, host)?; Some(()) }),
+        |config| show_optional(&config.announce_peer_host),
+        |config, text| { config.announce_peer_host = parse_optional(text, host)?; Some(()) }),
     setting!("announce-peer-port" "PORT" "a port, 1 to 65535" start,
         "Port that other nodes are told to connect to, if it differs from peer-port",
-        |config| optional(&config.announce_peer_port),
-        |config, text| { config.announce_peer_port = or_unset(text, port)?; Some(()) }),
+        |config| show_optional(&config.announce_peer_port),
+        |config, text| { config.announce_peer_port = parse_optional(text, port)?; Some(()) }),
     plain!("cluster-name" "NAME" "a name without spaces, 1 to 64 bytes" start,
         "Cluster name; nodes with different names never join the same cluster", cluster_name, show,
-        |text| rack(text).filter(|name| !name.is_empty())),
+        |text| rack_or_cluster_name(text).filter(|name| !name.is_empty())),
     plain!("cluster-secret" "SECRET" "a string" start,
         "Shared secret with which nodes authenticate each other; required for nodes on different machines",
         cluster_secret, show_secret, secret),
@@ -150,7 +150,7 @@ pub static SETTINGS: &[Setting] = &[
         show_secret, secret),
     plain!("requirepass" "PASSWORD" "a string" runtime, "Password for clients", requirepass, show_secret, secret),
     plain!("protected-mode" "yes|no" "'yes' or 'no'" runtime, "Accept only loopback clients while no password is set",
-        protected_mode, show_flag, yes_no),
+        protected_mode, show_yes_no, yes_no),
     plain!("tls-cert-file" "FILE" "a file" runtime, "This node's certificate, followed by any intermediate certificates (PEM)",
         tls_cert_file, show_path, path),
     plain!("tls-key-file" "FILE" "a file" runtime,
@@ -161,7 +161,7 @@ pub static SETTINGS: &[Setting] = &[
         "Whether TLS clients must present a certificate", tls_auth_clients,
         |mode: &TlsClientAuth| mode.name().to_string(), TlsClientAuth::parse),
     plain!("tls-cluster" "yes|no" "'yes' or 'no'" start,
-        "Use mutual TLS between nodes; must be the same on all nodes", tls_cluster, show_flag, yes_no),
+        "Use mutual TLS between nodes; must be the same on all nodes", tls_cluster, show_yes_no, yes_no),
     plain!("tls-cluster-ca-cert-file" "FILE" "a file" start,
         "Certificate of a separate CA that signs only node certificates (PEM). If it is set, nodes verify \
          each other with this CA instead of tls-ca-cert-file, and need no cluster-secret",
@@ -180,7 +180,7 @@ pub static SETTINGS: &[Setting] = &[
         "Total memory for caches and RocksDB memtables (write buffers); determines the defaults of \
          memtable-size, block-cache-size and row-cache-size",
         |config| config.memory.to_string(),
-        |config, text| { config.set_memory(size_at_least(text, MEMORY_MIN)?); Some(()) }),
+        |config, text| { config.set_memory(size_at_least(text, MEMORY_BYTES_MIN)?); Some(()) }),
     plain!("memtable-size" "SIZE" "a size of at least 1mb, such as 64mb" start, "Amount of data that RocksDB buffers in memtables before a flush",
         memtable_size, show, |text| size_at_least(text, 1 << 20)),
     plain!("block-cache-size" "SIZE" "a size of at least 1mb, such as 128mb" start, "Size of RocksDB's block cache",
@@ -344,7 +344,7 @@ fn show<T: ToString>(value: &T) -> String {
     value.to_string()
 }
 
-fn show_flag(value: &bool) -> String {
+fn show_yes_no(value: &bool) -> String {
     if *value { "yes" } else { "no" }.to_string()
 }
 
@@ -356,7 +356,7 @@ fn path(text: &str) -> Option<PathBuf> {
     Some(text.into())
 }
 
-fn show_list(seeds: &[Endpoint]) -> String {
+fn show_seeds(seeds: &[Endpoint]) -> String {
     seeds.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(",")
 }
 
@@ -379,13 +379,13 @@ pub fn show_fsync(policy: &FsyncPolicy) -> String {
 }
 
 /// Formats an optional setting. An unset one becomes the empty string.
-fn optional<T: ToString>(value: &Option<T>) -> String {
+fn show_optional<T: ToString>(value: &Option<T>) -> String {
     value.as_ref().map(T::to_string).unwrap_or_default()
 }
 
 /// Parses an optional setting. Returns `Some(None)` for an empty string, which unsets the setting, and `None`
 /// for an invalid value.
-fn or_unset<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Option<T>> {
+fn parse_optional<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Option<T>> {
     if text.is_empty() { Some(None) } else { parse(text).map(Some) }
 }
 
@@ -414,7 +414,7 @@ fn secret(text: &str) -> Option<SecretString> {
 }
 
 /// Parses a rack name. Cluster names follow the same rules.
-fn rack(text: &str) -> Option<String> {
+fn rack_or_cluster_name(text: &str) -> Option<String> {
     let is_valid = text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic());
     is_valid.then(|| text.to_string())
 }
@@ -541,18 +541,18 @@ mod tests {
         let names: Vec<&str> = SETTINGS.iter().map(|setting| setting.name).collect();
         let examples: Vec<&str> = EXAMPLES.iter().map(|example| example.0).collect();
         assert_eq!(names, examples, "one example for each setting");
-        for (setting, (name, good, bad)) in SETTINGS.iter().zip(EXAMPLES) {
+        for (setting, (name, valid_text, invalid_texts)) in SETTINGS.iter().zip(EXAMPLES) {
             let mut config = Config::default();
-            assert_eq!((setting.write)(&mut config, good), Some(()), "{name} {good}");
+            assert_eq!((setting.write)(&mut config, valid_text), Some(()), "{name} {valid_text}");
             let formatted = (setting.read)(&config);
             // A node ID may be given as 16 hex digits, but is displayed with 40, as in Redis Cluster.
             assert!(
-                formatted == *good || (*name == "node-id" && formatted.starts_with(good)),
+                formatted == *valid_text || (*name == "node-id" && formatted.starts_with(valid_text)),
                 "{name} is formatted as {formatted}"
             );
             let accepts_empty = setting.is_secret() || setting.name.ends_with("-file");
-            let invalid = bad.iter().filter(|text| !(text.is_empty() && accepts_empty));
-            for text in invalid {
+            let texts_to_reject = invalid_texts.iter().filter(|text| !(text.is_empty() && accepts_empty));
+            for text in texts_to_reject {
                 assert_eq!((setting.write)(&mut config, text), None, "{name} '{text}'");
                 assert_eq!((setting.read)(&config), formatted, "a rejected value changes nothing");
             }

@@ -34,10 +34,10 @@ impl fmt::Debug for SecretString {
 /// to `default_port`.
 pub fn endpoint(text: &str, default_port: u16) -> Option<Endpoint> {
     let (host, port) = match text.strip_prefix('[') {
-        Some(rest) => {
-            let (host, rest) = rest.split_once(']')?;
+        Some(remaining) => {
+            let (host, remaining) = remaining.split_once(']')?;
             host.parse::<std::net::Ipv6Addr>().ok()?;
-            (host, if rest.is_empty() { None } else { Some(rest.strip_prefix(':')?) })
+            (host, if remaining.is_empty() { None } else { Some(remaining.strip_prefix(':')?) })
         }
         None => match text.rsplit_once(':') {
             Some((host, port)) => (host, Some(port)),
@@ -111,9 +111,9 @@ impl OutputLimits {
 
 impl fmt::Display for OutputLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (n, p) = (self.normal, self.pubsub);
-        write!(f, "normal {} {} {} ", n.hard_bytes, n.soft_bytes, n.soft_seconds)?;
-        write!(f, "slave 0 0 0 pubsub {} {} {}", p.hard_bytes, p.soft_bytes, p.soft_seconds)
+        let (normal, pubsub) = (self.normal, self.pubsub);
+        write!(f, "normal {} {} {} ", normal.hard_bytes, normal.soft_bytes, normal.soft_seconds)?;
+        write!(f, "slave 0 0 0 pubsub {} {} {}", pubsub.hard_bytes, pubsub.soft_bytes, pubsub.soft_seconds)
     }
 }
 
@@ -189,8 +189,8 @@ named! {
 /// Parses a size in Redis's units, ignoring case: `1k` is 1,000 bytes and `1kb` is 1,024; likewise `m`, `mb`,
 /// `g`, `gb`.
 pub fn size(text: &str) -> Option<usize> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at_checked(digits)?;
+    let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (number, unit) = text.split_at_checked(digit_count)?;
     let unit: usize = match unit.to_ascii_lowercase().as_str() {
         "" | "b" => 1,
         "k" => 1_000,
@@ -255,10 +255,10 @@ mod tests {
     #[test]
     fn parsing_output_limits_changes_only_the_named_classes() {
         let limits = OutputLimits::default();
-        let changed = limits.parse("pubsub 1mb 1k 5").unwrap();
-        assert_eq!(changed.normal, limits.normal);
-        assert_eq!(changed.pubsub, OutputLimit { hard_bytes: 1 << 20, soft_bytes: 1000, soft_seconds: 5 });
-        assert_eq!(limits.parse(&changed.to_string()), Some(changed));
+        let new_limits = limits.parse("pubsub 1mb 1k 5").unwrap();
+        assert_eq!(new_limits.normal, limits.normal);
+        assert_eq!(new_limits.pubsub, OutputLimit { hard_bytes: 1 << 20, soft_bytes: 1000, soft_seconds: 5 });
+        assert_eq!(limits.parse(&new_limits.to_string()), Some(new_limits));
         for text in ["", "normal 1 2", "other 1 2 3", "normal x 0 0", "normal 0 0 0 pubsub"] {
             assert_eq!(limits.parse(text), None, "{text}");
         }

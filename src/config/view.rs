@@ -7,7 +7,7 @@ use gyre_collections::glob;
 
 use super::Config;
 use super::error::{ConfigError, SettingSource};
-use super::load::{apply, closest};
+use super::load::{apply, closest_setting_name};
 use super::rules;
 use super::table::{SETTINGS, Setting, find};
 use super::value::{ClientMode, LogLevel};
@@ -15,7 +15,7 @@ use super::value::{ClientMode, LogLevel};
 /// Redis parameters that have a fixed value in Gyre. Setting one to that value succeeds; any other value
 /// fails. Accepting and ignoring other values would mislead clients. For example, a client that sets `save`
 /// to request a snapshot every minute would believe that Gyre takes those snapshots.
-const FIXED: &[(&str, &str)] = &[
+const FIXED_PARAMETERS: &[(&str, &str)] = &[
     ("active-expire-effort", "1"),
     ("activedefrag", "no"),
     ("activerehashing", "yes"),
@@ -77,23 +77,23 @@ impl Config {
     /// with their values, sorted by name. Never returns the cluster secrets.
     pub fn get(&self, pattern: &str) -> Vec<(&'static str, String)> {
         let pattern = pattern.to_ascii_lowercase();
-        let mut found = self.parameters();
-        found.retain(|(name, _)| glob::matches(pattern.as_bytes(), name.as_bytes()));
-        found.sort_unstable();
-        found
+        let mut matches = self.all_parameters();
+        matches.retain(|(name, _)| glob::matches(pattern.as_bytes(), name.as_bytes()));
+        matches.sort_unstable();
+        matches
     }
 
     /// Implements CONFIG SET for one parameter. If it returns an error, the configuration is unchanged.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
-        let setting = match self.parameter(name)? {
+        let setting = match self.resolve_parameter(name)? {
             Parameter::Fixed(_, fixed_value) if value == fixed_value => return Ok(()),
-            Parameter::Fixed("maxmemory", _) => return Err(ConfigError::MaxMemory),
-            Parameter::Fixed(name, value) => return Err(ConfigError::Fixed { name, value }),
+            Parameter::Fixed("maxmemory", _) => return Err(ConfigError::MaxMemoryUnsupported),
+            Parameter::Fixed(name, value) => return Err(ConfigError::FixedParameter { name, value }),
             Parameter::Setting(setting) => setting,
         };
         let value = if name.eq_ignore_ascii_case("loglevel") { from_redis_log_level(value) } else { value };
-        apply(self, setting, value, SettingSource::Command(name.to_ascii_lowercase()))?;
-        self.changed.insert(setting.name);
+        apply(self, setting, value, SettingSource::ConfigSet(name.to_ascii_lowercase()))?;
+        self.changed_settings.insert(setting.name);
         Ok(())
     }
 
@@ -103,58 +103,60 @@ impl Config {
     pub fn with_parameters(&self, pairs: &[(&str, &str)]) -> Result<Config, ConfigError> {
         let mut names = BTreeSet::new();
         for (name, _) in pairs {
-            self.parameter(name)?;
+            self.resolve_parameter(name)?;
             if !names.insert(name.to_ascii_lowercase()) {
                 return Err(ConfigError::Duplicate { name: name.to_string() });
             }
         }
-        let mut changed = self.clone();
+        let mut new_config = self.clone();
         for (name, value) in pairs {
-            changed.set(name, value)?;
+            new_config.set(name, value)?;
         }
-        rules::check(&changed)?;
-        Ok(changed)
+        rules::check(&new_config)?;
+        Ok(new_config)
     }
 
     /// Resolves a CONFIG SET parameter name.
-    fn parameter(&self, name: &str) -> Result<Parameter, ConfigError> {
-        let lower = name.to_ascii_lowercase();
-        if let Some((name, value)) = self.fixed().into_iter().find(|(fixed, _)| *fixed == lower) {
+    fn resolve_parameter(&self, name: &str) -> Result<Parameter, ConfigError> {
+        let lowercase_name = name.to_ascii_lowercase();
+        if let Some((name, value)) =
+            self.fixed_parameters().into_iter().find(|(fixed_name, _)| *fixed_name == lowercase_name)
+        {
             return Ok(Parameter::Fixed(name, value));
         }
-        match find(if lower == "loglevel" { "log-level" } else { &lower }) {
+        match find(if lowercase_name == "loglevel" { "log-level" } else { &lowercase_name }) {
             Some(setting) if setting.runtime => Ok(Parameter::Setting(setting)),
             Some(_) => Err(ConfigError::Immutable { name: name.into() }),
             None => {
                 // Redis prints the name as a C string, which ends at the first NUL byte. Truncate the name in
                 // the same way.
-                let origin = SettingSource::Command(name.split('\0').next().unwrap_or_default().into());
-                Err(ConfigError::Unknown { closest: closest(&lower), origin })
+                let origin = SettingSource::ConfigSet(name.split('\0').next().unwrap_or_default().into());
+                Err(ConfigError::UnknownSetting { closest: closest_setting_name(&lowercase_name), origin })
             }
         }
     }
 
-    fn parameters(&self) -> Vec<(&'static str, String)> {
+    fn all_parameters(&self) -> Vec<(&'static str, String)> {
         let settings = SETTINGS.iter().filter(|setting| !setting.name.starts_with("cluster-secret"));
-        let mut all: Vec<(&'static str, String)> =
+        let mut parameters: Vec<(&'static str, String)> =
             settings.map(|setting| (setting.name, (setting.read)(self))).collect();
-        all.extend(self.fixed());
-        all.push(("loglevel", to_redis_log_level(self.log_level).to_string()));
-        all
+        parameters.extend(self.fixed_parameters());
+        parameters.push(("loglevel", to_redis_log_level(self.log_level).to_string()));
+        parameters
     }
 
     /// [`FIXED`], plus the read-only Redis parameters that are derived from a setting.
-    fn fixed(&self) -> Vec<(&'static str, String)> {
-        let cluster = if self.client_mode == ClientMode::Cluster { "yes" } else { "no" };
-        let mut all: Vec<(&'static str, String)> =
-            FIXED.iter().map(|(name, value)| (*name, value.to_string())).collect();
-        all.push(("cluster-enabled", cluster.to_string()));
-        all.push(("cluster-announce-ip", self.announce_host.clone().unwrap_or_default()));
-        all.push(("cluster-announce-port", self.announce_port.unwrap_or(0).to_string()));
-        all.push(("cluster-announce-tls-port", self.announce_tls_port.unwrap_or(0).to_string()));
-        all.push(("cluster-port", self.peer_port.to_string()));
-        all.push(("io-threads", self.workers.to_string()));
-        all
+    fn fixed_parameters(&self) -> Vec<(&'static str, String)> {
+        let cluster_enabled = if self.client_mode == ClientMode::Cluster { "yes" } else { "no" };
+        let mut parameters: Vec<(&'static str, String)> =
+            FIXED_PARAMETERS.iter().map(|(name, value)| (*name, value.to_string())).collect();
+        parameters.push(("cluster-enabled", cluster_enabled.to_string()));
+        parameters.push(("cluster-announce-ip", self.announce_host.clone().unwrap_or_default()));
+        parameters.push(("cluster-announce-port", self.announce_port.unwrap_or(0).to_string()));
+        parameters.push(("cluster-announce-tls-port", self.announce_tls_port.unwrap_or(0).to_string()));
+        parameters.push(("cluster-port", self.peer_port.to_string()));
+        parameters.push(("io-threads", self.workers.to_string()));
+        parameters
     }
 }
 
@@ -192,9 +194,9 @@ mod tests {
     use crate::config::SecretString;
 
     fn value(config: &Config, name: &str) -> String {
-        let found = config.get(name);
-        assert_eq!(found.len(), 1, "{name}");
-        found[0].1.clone()
+        let matches = config.get(name);
+        assert_eq!(matches.len(), 1, "{name}");
+        matches[0].1.clone()
     }
 
     #[test]
@@ -226,11 +228,11 @@ mod tests {
         let (cluster_secret, cluster_secret_secondary) =
             (SecretString::new("s3cret"), SecretString::new("s3cret"));
         let config = Config { cluster_secret, cluster_secret_secondary, ..Config::default() };
-        let all = config.get("*");
-        let names: BTreeSet<&str> = all.iter().map(|(name, _)| *name).collect();
-        assert_eq!(names.len(), all.len());
-        assert!(all.iter().all(|(name, value)| *name != "cluster-secret" && value != "s3cret"));
-        assert!(all.len() > SETTINGS.len());
+        let parameters = config.get("*");
+        let names: BTreeSet<&str> = parameters.iter().map(|(name, _)| *name).collect();
+        assert_eq!(names.len(), parameters.len());
+        assert!(parameters.iter().all(|(name, value)| *name != "cluster-secret" && value != "s3cret"));
+        assert!(parameters.len() > SETTINGS.len());
     }
 
     #[test]
@@ -242,7 +244,7 @@ mod tests {
         assert_eq!((config.maxclients, config.log_level), (7, LogLevel::Debug));
         assert_eq!(config.requirepass.expose(), "p");
         assert_eq!(
-            config.changed.iter().copied().collect::<Vec<_>>(),
+            config.changed_settings.iter().copied().collect::<Vec<_>>(),
             ["log-level", "maxclients", "requirepass"]
         );
     }
@@ -271,14 +273,14 @@ mod tests {
         let mut config = Config::default();
         config.set("save", "").unwrap();
         config.set("appendonly", "yes").unwrap();
-        assert!(config.changed.is_empty());
+        assert!(config.changed_settings.is_empty());
     }
 
     #[test]
     fn config_set_of_several_parameters_is_atomic() {
         let config = Config::default();
-        let changed = config.with_parameters(&[("maxclients", "5"), ("timeout", "9")]).unwrap();
-        assert_eq!((changed.maxclients, changed.timeout_seconds), (5, 9));
+        let new_config = config.with_parameters(&[("maxclients", "5"), ("timeout", "9")]).unwrap();
+        assert_eq!((new_config.maxclients, new_config.timeout_seconds), (5, 9));
         assert!(config.with_parameters(&[("maxclients", "5"), ("timeout", "soon")]).is_err());
     }
 }

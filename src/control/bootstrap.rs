@@ -22,13 +22,13 @@ use crate::worker::{Tick, Worker};
 pub(super) fn options(node: &Node) -> Result<BootstrapOptions, StorageError> {
     let config = node.config.load();
     Ok(BootstrapOptions {
-        member: node.member(),
+        member: node.local_member(),
         cluster_name: config.cluster_name.clone(),
         replication_factor: u8::try_from(config.replication_factor).unwrap_or(u8::MAX),
         seeds: config.seeds.clone(),
         settle_ms: config.bootstrap_settle_ms,
-        random: rand::random(),
-        has_data: identity::has_data_from_previous_cluster(&node.store)?,
+        random_bits: rand::random(),
+        has_previous_cluster_data: identity::has_data_from_previous_cluster(&node.store)?,
     })
 }
 
@@ -47,7 +47,7 @@ pub(super) fn join(node: &Node, mut topology: Topology, lost_incarnation: Option
             return node.stop_with_error(&format!("cannot store the incarnation: {error}"));
         }
     }
-    if let Err(error) = topology.renew(&node.member()) {
+    if let Err(error) = topology.update_member(&node.local_member()) {
         return node.stop_with_error(&format!("cannot update this node's entry in the topology: {error}"));
     }
     for db in 0..=u8::MAX {
@@ -55,14 +55,14 @@ pub(super) fn join(node: &Node, mut topology: Topology, lost_incarnation: Option
         // cluster is bootstrapped from a copied data directory.
         topology.raise_flush_version(db, node.store.flush_version(db));
     }
-    let (members, id) = (topology.members.len(), topology.cluster_id);
+    let (members, cluster_id) = (topology.members.len(), topology.cluster_id);
     match node.install_topology(|_| Some(topology)) {
         Ok(_) => {
             let share_percent = node.ring().ownership(node.id).replica_share() * 100.0;
             let share = format!("{share_percent:.1} %");
             tracing::info!(
                 members,
-                cluster = format!("{id:032x}"),
+                cluster = format!("{cluster_id:032x}"),
                 share,
                 "this node is a member of the cluster"
             );
@@ -85,16 +85,16 @@ pub(super) fn handle_message(worker: &Rc<Worker>, from: NodeId, link: LinkId, by
         }
     };
     let mut reply = None;
-    let stored = worker.node().install_topology(|current| {
+    let install_result = worker.node().install_topology(|current| {
         let mut topology = current?.clone();
-        let (changed, response) = handle_fresh_node(&mut topology, from, &message);
+        let (changes, response) = handle_fresh_node(&mut topology, from, &message);
         reply = response;
-        changed.any().then_some(topology)
+        changes.any().then_some(topology)
     });
-    match (stored, reply) {
+    match (install_result, reply) {
         (Ok(_), Some(reply)) => worker.step(|tick| {
-            let clock = tick.node.clock.now();
-            tick.shell.outboxes.respond(link, &Message::Bootstrap { bytes: &encoded(&reply) }, clock);
+            let clock = tick.node.clock.latest();
+            tick.shell.outboxes.respond(link, &Message::Bootstrap { bytes: &encode_message(&reply) }, clock);
         }),
         (Ok(_), None) => {}
         (Err(error), _) => tracing::error!(%error, "cannot store the topology"),
@@ -102,12 +102,12 @@ pub(super) fn handle_message(worker: &Rc<Worker>, from: NodeId, link: LinkId, by
 }
 
 fn send(tick: &mut Tick<'_>, to: NodeId, message: &BootstrapMessage) {
-    let clock = tick.node.clock.now();
+    let clock = tick.node.clock.latest();
     // If there is no connection to `to`, the message is dropped. The bootstrap protocol sends it again later.
-    tick.shell.outboxes.send(to, &Message::Bootstrap { bytes: &encoded(message) }, clock);
+    tick.shell.outboxes.send(to, &Message::Bootstrap { bytes: &encode_message(message) }, clock);
 }
 
-fn encoded(message: &BootstrapMessage) -> Vec<u8> {
+fn encode_message(message: &BootstrapMessage) -> Vec<u8> {
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
     bytes
@@ -120,14 +120,14 @@ fn encoded(message: &BootstrapMessage) -> Vec<u8> {
 pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };
-    let id = peer.identity.node;
+    let peer_id = peer.identity.node;
     worker.step(|tick| {
-        let (clock, bytes) = (tick.node.clock.now(), topology.encode());
-        tick.shell.outboxes.send(id, &Message::Topology { bytes: &bytes }, clock);
+        let (clock, bytes) = (tick.node.clock.latest(), topology.encode());
+        tick.shell.outboxes.send(peer_id, &Message::Topology { bytes: &bytes }, clock);
         if peer.identity.cluster_id == 0 {
             // The peer belongs to no cluster. It may be a member that has lost its disk, and would bootstrap
             // a second cluster unless it is told that this cluster exists.
-            send(tick, id, &BootstrapMessage::Formed { cluster_id: topology.cluster_id });
+            send(tick, peer_id, &BootstrapMessage::ClusterExists { cluster_id: topology.cluster_id });
         }
     });
 }

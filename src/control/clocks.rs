@@ -9,8 +9,8 @@ use gyre_cluster::time::Now;
 /// Logs the result of comparing this node's wall clock with those of its peers. The log field `votes` is the
 /// number of clocks compared, including this node's.
 pub(super) fn log_verdict(verdict: ClockVerdict) {
-    let ClockVerdict { votes, state, .. } = verdict;
-    match explain(verdict) {
+    let ClockVerdict { vote_count: votes, state, .. } = verdict;
+    match describe_clock_problem(verdict) {
         Some(problem) => tracing::warn!(votes, "{problem}"),
         None => {
             tracing::info!(votes, state = state.name(), "compared this node's clock with those of its peers");
@@ -31,9 +31,9 @@ pub(super) fn log_peer_skew(skew: &Skew, is_excessive: bool) {
 
 /// Clock warnings for the operator, one line each.
 pub fn warnings(status: &ControlStatus, clock: &HybridClock, now: Now) -> Vec<String> {
-    let mut lines: Vec<String> = explain(status.clock).into_iter().collect();
+    let mut lines: Vec<String> = describe_clock_problem(status.clock_verdict).into_iter().collect();
     let drift_ms_max = clock.drift_ms_max();
-    let is_agreed = status.clock.state == ClockState::Agreed;
+    let is_agreed = status.clock_verdict.state == ClockState::Agreed;
     for skew in status.skews.iter().filter(|skew| is_agreed && skew.exceeds(drift_ms_max)) {
         lines.push(format!(
             "the wall clock of node {} is {} this node's",
@@ -52,7 +52,7 @@ pub fn warnings(status: &ControlStatus, clock: &HybridClock, now: Now) -> Vec<St
 }
 
 /// Describes the problem with this node's clock, if there is one.
-fn explain(verdict: ClockVerdict) -> Option<String> {
+fn describe_clock_problem(verdict: ClockVerdict) -> Option<String> {
     let offset = format_offset(verdict.correction_us.saturating_neg());
     match verdict.state {
         ClockState::Outvoted => Some(format!(
@@ -85,10 +85,10 @@ mod tests {
     fn a_warning_explains_why_the_node_does_not_use_its_wall_clock() {
         let verdict =
             |state| ClockVerdict { state, correction_us: -3_600_000_000, ..ClockVerdict::default() };
-        let text = explain(verdict(ClockState::Outvoted)).unwrap();
+        let text = describe_clock_problem(verdict(ClockState::Outvoted)).unwrap();
         assert!(text.contains("3600000 ms ahead of those of most members"), "{text}");
-        assert!(explain(verdict(ClockState::Unconfirmed)).unwrap().contains("too few"));
-        assert_eq!(explain(verdict(ClockState::Agreed)), None);
+        assert!(describe_clock_problem(verdict(ClockState::Unconfirmed)).unwrap().contains("too few"));
+        assert_eq!(describe_clock_problem(verdict(ClockState::Agreed)), None);
     }
 
     #[test]
@@ -97,8 +97,12 @@ mod tests {
             let clock = ClockVerdict { state: ClockState::Agreed, ..ClockVerdict::default() };
             let skews = vec![Skew { peer: NodeId(1), ahead_us, error_us: 100_000 }];
             let now = Now { mono: MonoMicros(0), wall: UnixMillis(0) };
-            warnings(&ControlStatus { clock, skews, ..ControlStatus::default() }, &HybridClock::new(500), now)
-                .len()
+            warnings(
+                &ControlStatus { clock_verdict: clock, skews, ..ControlStatus::default() },
+                &HybridClock::new(500),
+                now,
+            )
+            .len()
         };
         assert_eq!((warning_count(600_000), warning_count(-600_001)), (0, 1));
     }

@@ -62,12 +62,12 @@ struct ControlShell {
     core: RefCell<Control>,
     /// The IDs and addresses of the nodes, other than seeds, that were discovered during bootstrap. Each of
     /// them already has a task that maintains a connection to it.
-    dialed: RefCell<HashSet<(NodeId, String)>>,
+    dialed_nodes: RefCell<HashSet<(NodeId, String)>>,
     /// Wakes the timer task, because an input may have moved the next deadline earlier.
     timer_wakeup: Notify,
     status_refreshed_at: Cell<Option<Instant>>,
     /// Whether the shutdown that follows this node's decommissioning has been scheduled.
-    is_leaving: Cell<bool>,
+    is_exit_scheduled: Cell<bool>,
 }
 
 /// Starts the control plane on `worker`, which must not serve clients.
@@ -95,10 +95,10 @@ pub fn start(worker: &Rc<Worker>) {
     let shell = Rc::new(ControlShell {
         worker: Rc::clone(worker),
         core: RefCell::new(core),
-        dialed: RefCell::default(),
+        dialed_nodes: RefCell::default(),
         timer_wakeup: Notify::new(),
         status_refreshed_at: Cell::default(),
-        is_leaving: Cell::default(),
+        is_exit_scheduled: Cell::default(),
     });
     worker.set_control_plane(Rc::clone(&shell) as Rc<dyn ControlPlane>);
     effects.into_iter().for_each(|effect| shell.execute(effect));
@@ -116,21 +116,21 @@ impl ControlPlane for ControlShell {
         self.input(input);
     }
 
-    fn linked(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget) {
+    fn link_opened(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget) {
         let id = peer.identity.node;
         self.input(ControlInput::LinkChanged { peer: id, is_linked: true });
         if let DialTarget::Seed(seed) = *target {
-            self.input(ControlInput::Seed { seed, event: SeedEvent::Linked(id) });
+            self.input(ControlInput::Seed { seed_index: seed, event: SeedEvent::Linked(id) });
         }
         bootstrap::send_topology(&self.worker, peer);
     }
 
-    fn unlinked(self: Rc<Self>, peer: NodeId, target: &DialTarget, is_lost: bool) {
+    fn link_closed(self: Rc<Self>, peer: NodeId, target: &DialTarget, is_lost: bool) {
         if is_lost {
             self.input(ControlInput::LinkChanged { peer, is_linked: false });
         }
         if let DialTarget::Seed(seed) = *target {
-            self.input(ControlInput::Seed { seed, event: SeedEvent::Lost });
+            self.input(ControlInput::Seed { seed_index: seed, event: SeedEvent::LinkClosed });
         }
     }
 
@@ -146,7 +146,7 @@ impl ControlPlane for ControlShell {
     fn topology_changed(self: Rc<Self>) {
         let node = self.worker.node();
         rejoin::start_if_expired(node);
-        if node.has_left() && !self.is_leaving.replace(true) {
+        if node.has_left() && !self.is_exit_scheduled.replace(true) {
             spawn_local(exit_after_decommission());
         }
         self.update_topology();
@@ -171,16 +171,16 @@ fn control_context(worker: &Worker) -> ControlContext {
     ControlContext {
         now: worker.now(),
         wall_us: wall_us(),
-        settings: settings(&node.config.load()),
+        settings: control_settings(&node.config.load()),
         incarnation: node.incarnation(),
-        clients: node.clients.load(Ordering::Relaxed) as u64,
+        client_count: node.client_count.load(Ordering::Relaxed) as u64,
         are_keys_tracked: node.are_keys_tracked(),
-        are_workers_linked: node.peers.are_links_uniform(),
-        is_stopping: node.stopping.load(Ordering::Acquire),
+        are_worker_links_uniform: node.peers.all_workers_have_same_peers(),
+        is_stopping: node.is_stopping.load(Ordering::Acquire),
     }
 }
 
-fn settings(config: &Config) -> ControlSettings {
+fn control_settings(config: &Config) -> ControlSettings {
     ControlSettings {
         gossip: GossipSettings {
             interval_ms: config.gossip_interval_ms,
@@ -199,7 +199,7 @@ fn settings(config: &Config) -> ControlSettings {
         data_limit: DataLimit {
             bytes: config.max_data as u64,
             policy: config.maxmemory_policy,
-            databases: config.databases,
+            client_databases: config.databases,
             access_tracking_bytes: config.access_tracking_bytes(),
         },
     }
@@ -231,19 +231,20 @@ impl ControlShell {
         let (node, context) = (self.worker.node(), control_context(&self.worker));
         // Refresh the status immediately after a repair request, so that the client that made the request
         // sees that the repair has started.
-        let is_repair_request = matches!(input, ControlInput::Repair | ControlInput::RepairEverywhere(_));
+        let is_repair_request =
+            matches!(input, ControlInput::RepairOwnSlots | ControlInput::RepairEverywhere(_));
         let mut effects = Vec::new();
         let mut core = self.core.borrow_mut();
         core.step(&context, input, &mut effects);
-        let has_events = effects.iter().any(|effect| matches!(effect, ControlEffect::Log(_)));
+        let has_log_events = effects.iter().any(|effect| matches!(effect, ControlEffect::Log(_)));
         if is_repair_request
-            || has_events
+            || has_log_events
             || self.status_refreshed_at.get().is_none_or(|at| at.elapsed() >= STATUS_REFRESH_INTERVAL)
         {
             self.status_refreshed_at.set(Some(Instant::now()));
             let status = core.status(context.now);
-            set_over_limit(node, status.eviction.is_over_limit);
-            node.control.store(Arc::new(status));
+            set_over_limit(node, status.eviction.must_reject_new_data);
+            node.control_status.store(Arc::new(status));
             node.store.set_hint_bytes_max(node.config.load().max_hint_bytes as u64);
         }
         drop(core);
@@ -257,15 +258,15 @@ impl ControlShell {
             ControlEffect::Send { to, bytes } => {
                 if let Ok(message) = Message::decode(&bytes) {
                     self.worker.step(|tick| {
-                        tick.shell.outboxes.send(to, &message, tick.node.clock.now());
+                        tick.shell.outboxes.send(to, &message, tick.node.clock.latest());
                     });
                 }
             }
             ControlEffect::Job(job) => {
                 spawn_local(Rc::clone(self).run_job(job));
             }
-            ControlEffect::Replay { target, hint } => node.on_worker(BACKGROUND_WORKER, move |worker| {
-                spawn_local(replay(Rc::clone(worker), target, hint));
+            ControlEffect::ReplayHint { target, hint } => node.on_worker(BACKGROUND_WORKER, move |worker| {
+                spawn_local(replay_hint(Rc::clone(worker), target, hint));
             }),
             ControlEffect::DeleteExpired { db, key } => node.on_worker(BACKGROUND_WORKER, move |worker| {
                 // On failure, the expiry sweeper's next pass finds the key again.
@@ -276,7 +277,7 @@ impl ControlShell {
             ControlEffect::Evict(victims) => node.on_worker(BACKGROUND_WORKER, move |worker| {
                 spawn_local(evict(Rc::clone(worker), victims));
             }),
-            ControlEffect::PeerLiveness { peer, down } => set_peer_liveness(node, peer, down),
+            ControlEffect::PeerLiveness { peer, down_cause: down } => set_peer_liveness(node, peer, down),
             ControlEffect::PeerDiskSpace { peer, has_free_space } => {
                 match has_free_space {
                     true => tracing::info!(peer = %peer, "the peer's disk has free space again"),
@@ -295,7 +296,7 @@ impl ControlShell {
             }
             ControlEffect::Dial { node, addr } => {
                 let address = addr.to_string();
-                if self.dialed.borrow_mut().insert((node, address.clone())) {
+                if self.dialed_nodes.borrow_mut().insert((node, address.clone())) {
                     spawn_local(maintain_link(
                         Rc::clone(&self.worker),
                         DialTarget::Discovered(node, address),
@@ -327,35 +328,35 @@ impl ControlShell {
     /// Runs `job` on a thread that may block on disk I/O.
     async fn run_job(self: Rc<Self>, job: StorageJob) {
         let node = Arc::clone(self.worker.node());
-        let (done, elapsed) = blocking(move || {
+        let (result, elapsed) = blocking(move || {
             let started = Instant::now();
             (job.run(&node.store), started.elapsed())
         })
         .await;
-        self.input(ControlInput::JobDone { result: done, elapsed });
+        self.input(ControlInput::JobDone { result, elapsed });
     }
 }
 
 /// *Replays* a hint for hinted handoff: sends the record of the hint's key to `target`, the node that missed
 /// a write, and reports the result to the control plane.
-async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
+async fn replay_hint(worker: Rc<Worker>, target: NodeId, hint: Hint) {
     if defer_to_anti_entropy(&worker.node().store, &hint).await {
         // Anti-entropy will deliver the key, so report the hint as delivered, with an empty record.
-        return worker.node().notify_control(ControlInput::Replayed {
+        return worker.node().notify_control(ControlInput::HintReplayed {
             target,
             hint,
             record: Some(Record::ABSENT),
         });
     }
-    let since = worker.node().store.first_missed(target.0, hint.key());
-    let pending = worker.execute(|core, shell, now, tag| {
-        core.replay(shell, now, tag, (target, since), hint.key());
+    let first_missed_at = worker.node().store.first_missed(target.0, hint.key());
+    let pending_outcome = worker.execute(|core, shell, now, tag| {
+        core.replay(shell, now, tag, (target, first_missed_at), hint.key());
     });
-    let record = match pending.await {
+    let record = match pending_outcome.await {
         Outcome::Replayed(record) => Some(record),
         _ => None,
     };
-    worker.node().notify_control(ControlInput::Replayed { target, hint, record });
+    worker.node().notify_control(ControlInput::HintReplayed { target, hint, record });
 }
 
 /// If the hint's key is a collection that does not fit in memory, marks its slot for repair and returns
@@ -366,9 +367,11 @@ async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint) -> bool {
         return false;
     }
     let (store, hint) = (Arc::clone(store), hint.clone());
-    let mark = [(hint.key().slot(), hint.missed)];
-    blocking(move || matches!(store.fits_memory(hint.key()), Ok(false)) && store.mark_slots(&mark).is_ok())
-        .await
+    let slot_marks = [(hint.key().slot(), hint.missed_hlc)];
+    blocking(move || {
+        matches!(store.fits_in_memory(hint.key()), Ok(false)) && store.mark_for_repair(&slot_marks).is_ok()
+    })
+    .await
 }
 
 /// Sets the node's flag that means "the data has reached `max-data`, and no more keys can be evicted", and
@@ -387,24 +390,24 @@ fn set_over_limit(node: &Node, is_over_limit: bool) {
 /// worker's clients noticeably.
 async fn evict(worker: Rc<Worker>, victims: Vec<EvictionSample>) {
     const BATCH_KEYS: usize = 512;
-    let mut keys = 0;
+    let mut evicted_keys = 0;
     for batch in victims.chunks(BATCH_KEYS) {
         let start_eviction =
             |victim| (victim, worker.execute(|core, shell, now, tag| core.evict(shell, now, tag, victim)));
-        for (victim, pending) in batch.iter().map(start_eviction).collect::<Vec<_>>() {
-            if let Outcome::Modified(RmwReply::Integer(1)) = pending.await {
-                worker.clients().evicted(&worker, victim.db, &victim.key);
-                keys += 1;
+        for (victim, pending_outcome) in batch.iter().map(start_eviction).collect::<Vec<_>>() {
+            if let Outcome::RmwDone(RmwReply::Integer(1)) = pending_outcome.await {
+                worker.clients().key_evicted(&worker, victim.db, &victim.key);
+                evicted_keys += 1;
             }
         }
     }
-    worker.node().notify_control(ControlInput::Evicted { keys });
+    worker.node().notify_control(ControlInput::Evicted { key_count: evicted_keys });
 }
 
 /// Tells every worker whether the failure detector considers `peer` up or down. `down_cause` is the reason
 /// why the peer is down, or `None` if it is up.
-fn set_peer_liveness(node: &Node, peer: NodeId, down: Option<DownCause>) {
-    match down {
+fn set_peer_liveness(node: &Node, peer: NodeId, down_cause: Option<DownCause>) {
+    match down_cause {
         Some(DownCause::Silence { phi }) => {
             tracing::warn!(peer = %peer, phi = format!("{phi:.1}"), "peer is suspected: its heartbeats have stopped");
         }
@@ -414,17 +417,17 @@ fn set_peer_liveness(node: &Node, peer: NodeId, down: Option<DownCause>) {
         }
         None => {}
     }
-    if node.peers.set_suspected(peer, down.is_some()) && down.is_none() {
+    if node.peers.set_suspected(peer, down_cause.is_some()) && down_cause.is_none() {
         tracing::info!(peer = %peer, "peer is no longer suspected");
     }
     node.on_every_worker(move |worker| {
         worker.step(|tick| {
-            match down {
+            match down_cause {
                 None => tick.core.clear_suspicion(peer),
                 Some(_) => tick.core.suspect(peer),
             }
             // A peer that announced its own shutdown or failure still replies to outstanding requests.
-            if let Some(DownCause::Silence { .. }) = down {
+            if let Some(DownCause::Silence { .. }) = down_cause {
                 tick.shell.outboxes.close(peer);
             }
         });
@@ -456,7 +459,7 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
         // separately, one at a time under `large_row_lock`, so once this task gets that lock, they are stored
         // too.
         spawn_local(async move {
-            worker.tick_ended().await;
+            worker.wait_for_tick_end().await;
             drop(worker.node().large_row_lock.lock().await);
             let _ = sender.send(is_fenced);
         });
@@ -475,13 +478,13 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
 async fn install_plan(node: Arc<Node>, plan: Plan) {
     let (epoch, owners) = (plan.epoch, plan.layout.owners.len());
     let step = plan.phase().map_or("done", TransitionPhase::name);
-    let install = blocking(move || {
+    let installation = blocking(move || {
         node.install_topology(|current| {
             let current = current?;
             (plan > current.plan).then(|| Topology { plan, ..current.clone() })
         })
     });
-    match install.await {
+    match installation.await {
         Ok(true) => tracing::info!(
             epoch,
             step,
@@ -495,13 +498,13 @@ async fn install_plan(node: Arc<Node>, plan: Plan) {
 
 /// Marks a member as expired in the topology: the cluster continues without its data.
 async fn expire_member(node: Arc<Node>, ExpiryVote { member, incarnation }: ExpiryVote) {
-    let install = blocking(move || {
+    let installation = blocking(move || {
         node.install_topology(|current| {
             let mut topology = current?.clone();
             topology.expire_member(member, incarnation).then_some(topology)
         })
     });
-    match install.await {
+    match installation.await {
         Ok(true) => tracing::warn!(
             %member,
             incarnation,
@@ -523,15 +526,15 @@ fn log_event(node: &Node, event: &ControlEvent) {
                 "a data file has a checksum mismatch: salvaging all readable data into a new store"
             );
         }
-        ControlEvent::Salvaged { lost: Ok(slots), has_replicas: true } => tracing::warn!(
+        ControlEvent::Salvaged { affected_slots: Ok(slots), has_replicas: true } => tracing::warn!(
             slots,
             "the corrupted files were replaced; other replicas serve the affected slots until anti-entropy has restored the lost rows"
         ),
-        ControlEvent::Salvaged { lost: Ok(slots), has_replicas: false } => tracing::error!(
+        ControlEvent::Salvaged { affected_slots: Ok(slots), has_replicas: false } => tracing::error!(
             slots,
             "the corrupted files were replaced; ROWS THAT COULD NOT BE READ ARE LOST, because they have no other replica"
         ),
-        ControlEvent::Salvaged { lost: Err(error), .. } => tracing::error!(
+        ControlEvent::Salvaged { affected_slots: Err(error), .. } => tracing::error!(
             %error,
             dir = %node.config.load().dir.display(),
             "cannot salvage the corrupted files, so they remain in use. If the disk is full, free some space. Otherwise stop this node, \
@@ -544,19 +547,19 @@ fn log_event(node: &Node, event: &ControlEvent) {
         ControlEvent::PaxosFailed(proposal) => {
             // An owner that has restarted with an empty disk cannot vote.
             let owners_with_empty_disks =
-                proposal.rejected.values().filter(|reason| **reason == PaxosRejection::NotAVoter).count();
+                proposal.rejections.values().filter(|reason| **reason == PaxosRejection::NotAVoter).count();
             tracing::warn!(
-                unresponsive_owners = proposal.unresponsive.len(),
+                unresponsive_owners = proposal.unresponsive_acceptors.len(),
                 owners_with_empty_disks,
                 "no majority of the owners is available to decide the next ring transition step: retrying. Start the unresponsive owners; \
                  if they are permanently lost or have restarted with empty disks, see `gyre topology recover`"
             );
         }
         ControlEvent::Clock(verdict) => clocks::log_verdict(*verdict),
-        ControlEvent::PeerClock { skew, is_skewed: is_excessive } => {
-            clocks::log_peer_skew(skew, *is_excessive);
+        ControlEvent::PeerClock { skew, is_skewed } => {
+            clocks::log_peer_skew(skew, *is_skewed);
         }
-        ControlEvent::HintsClosed(target) => {
+        ControlEvent::HintWindowExceeded(target) => {
             tracing::warn!(%target, "a node has been down for longer than hint-window: no more hints are stored for it");
         }
         ControlEvent::RepairSessionEnded { peer, stats, error } => {

@@ -28,13 +28,13 @@ use crate::error::StartupError;
 use crate::identity::{self, META_INCARNATION, META_NODE_ID};
 use crate::worker::node::{META_TOPOLOGY, Node};
 
-const FILE: &str = "rejoin";
+const REJOIN_FILE: &str = "rejoin";
 const HEADER: &[u8] = b"gyre rejoin 1\n";
 /// Name of the store's subdirectory in the data directory.
-pub const STORE: &str = "store";
+pub const STORE_DIR: &str = "store";
 
 /// The identity with which a node rejoins.
-pub struct Rejoin {
+pub struct RejoinIdentity {
     node: NodeId,
     incarnation: u64,
     /// An upper bound on the timestamps that the node has assigned.
@@ -46,15 +46,15 @@ pub struct Rejoin {
 pub fn start_if_expired(node: &Node) {
     let topology = node.topology.load_full();
     let Some(topology) = (*topology).as_ref() else { return };
-    if !node.is_expired() || node.rejoining.swap(true, Ordering::AcqRel) {
+    if !node.is_expired() || node.must_rejoin.swap(true, Ordering::AcqRel) {
         return;
     }
     tracing::error!(
         "THIS NODE WAS DOWN FOR LONGER THAN tombstone-grace: its peers may have purged tombstones that it missed, so they reject its \
          data. The data is moved to {}.expired-*, and the node rejoins with an empty store",
-        node.config.load().dir.join(STORE).display()
+        node.config.load().dir.join(STORE_DIR).display()
     );
-    if let Err(error) = Rejoin::of(node, topology).save(&node.config.load().dir) {
+    if let Err(error) = RejoinIdentity::for_expired_node(node, topology).save(&node.config.load().dir) {
         tracing::error!(%error, "cannot write the rejoin file: stopping");
     }
     // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.
@@ -66,36 +66,36 @@ pub fn start_if_expired(node: &Node) {
 ///
 /// # Errors
 /// [`StartupError`] if the directory cannot be modified, or the rejoin file is corrupt.
-pub fn prepare(dir: &Path) -> Result<Option<Rejoin>, StartupError> {
-    let bytes = match fs::read(dir.join(FILE)) {
+pub fn prepare(dir: &Path) -> Result<Option<RejoinIdentity>, StartupError> {
+    let bytes = match fs::read(dir.join(REJOIN_FILE)) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(directory_error(dir, error)),
     };
-    let rejoin = Rejoin::decode(&bytes).ok_or_else(|| StartupError::Identity {
+    let rejoin = RejoinIdentity::decode(&bytes).ok_or_else(|| StartupError::Identity {
         reason: format!(
-            "{} is corrupt; move it and the {STORE} directory away to start this node with an empty store",
-            dir.join(FILE).display()
+            "{} is corrupt; move it and the {STORE_DIR} directory away to start this node with an empty store",
+            dir.join(REJOIN_FILE).display()
         ),
     })?;
-    let old_store = dir.join(format!("{STORE}.expired-{}", rejoin.incarnation));
+    let old_store = dir.join(format!("{STORE_DIR}.expired-{}", rejoin.incarnation));
     // If `old_store` exists, an interrupted rejoin already moved the old store, and `store` is the new one.
-    if dir.join(STORE).exists() && !old_store.exists() {
-        fs::rename(dir.join(STORE), &old_store)
-            .and_then(|()| sync(dir))
+    if dir.join(STORE_DIR).exists() && !old_store.exists() {
+        fs::rename(dir.join(STORE_DIR), &old_store)
+            .and_then(|()| sync_dir(dir))
             .map_err(|error| directory_error(dir, error))?;
         tracing::warn!("this node's previous data was moved to {}", old_store.display());
     }
     Ok(Some(rejoin))
 }
 
-impl Rejoin {
-    fn of(node: &Node, topology: &Topology) -> Rejoin {
-        let known = topology.members.get(&node.id).map_or(0, |member| member.incarnation);
-        let incarnation = node.incarnation().max(known) + 1;
+impl RejoinIdentity {
+    fn for_expired_node(node: &Node, topology: &Topology) -> RejoinIdentity {
+        let incarnation_in_topology = topology.members.get(&node.id).map_or(0, |member| member.incarnation);
+        let incarnation = node.incarnation().max(incarnation_in_topology) + 1;
         let mut topology = topology.clone();
-        topology.rejoin_empty(node.id, incarnation);
-        Rejoin { node: node.id, incarnation, clock: node.clock.now(), topology }
+        topology.record_empty_rejoin(node.id, incarnation);
+        RejoinIdentity { node: node.id, incarnation, clock: node.clock.latest(), topology }
     }
 
     /// Initializes the empty `store` with this member's identity, and removes the rejoin file.
@@ -109,16 +109,18 @@ impl Rejoin {
         // The store is empty, so it serves no replica reads until anti-entropy has refilled it.
         store.mark_incomplete(&identity::shared_slots(&self.topology.plan.rings().joint, self.node))?;
         store.sync()?;
-        fs::remove_file(dir.join(FILE)).and_then(|()| sync(dir)).map_err(|error| directory_error(dir, error))
+        fs::remove_file(dir.join(REJOIN_FILE))
+            .and_then(|()| sync_dir(dir))
+            .map_err(|error| directory_error(dir, error))
     }
 
     fn save(&self, dir: &Path) -> io::Result<()> {
-        let temporary = dir.join(format!("{FILE}.new"));
-        let mut file = File::create(&temporary)?;
+        let temporary_path = dir.join(format!("{REJOIN_FILE}.new"));
+        let mut file = File::create(&temporary_path)?;
         file.write_all(&self.encode())?;
         file.sync_all()?;
-        fs::rename(&temporary, dir.join(FILE))?;
-        sync(dir)
+        fs::rename(&temporary_path, dir.join(REJOIN_FILE))?;
+        sync_dir(dir)
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -130,18 +132,18 @@ impl Rejoin {
         out
     }
 
-    fn decode(bytes: &[u8]) -> Option<Rejoin> {
+    fn decode(bytes: &[u8]) -> Option<RejoinIdentity> {
         let (node, rest) = bytes.strip_prefix(HEADER)?.split_first_chunk::<8>()?;
         let (incarnation, rest) = rest.split_first_chunk::<8>()?;
         let (clock, topology) = rest.split_first_chunk::<8>()?;
         let [node, incarnation, clock] = [node, incarnation, clock].map(|number| u64::from_le_bytes(*number));
         let topology = Topology::decode(topology).ok()?;
         let node = NodeId::new(node).filter(|_| incarnation > 0)?;
-        Some(Rejoin { node, incarnation, clock: Hlc(clock), topology })
+        Some(RejoinIdentity { node, incarnation, clock: Hlc(clock), topology })
     }
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
@@ -153,29 +155,32 @@ fn directory_error(dir: &Path, source: io::Error) -> StartupError {
 mod tests {
     use super::*;
 
-    fn rejoin() -> Rejoin {
+    fn rejoin() -> RejoinIdentity {
         let topology = Topology::bootstrap(7, "test", 3, []);
-        Rejoin { node: NodeId(5), incarnation: 9, clock: Hlc(77), topology }
+        RejoinIdentity { node: NodeId(5), incarnation: 9, clock: Hlc(77), topology }
     }
 
     #[test]
     fn a_rejoin_moves_the_old_store_aside_only_once_and_deletes_no_data() {
         let dir = tempfile::tempdir().unwrap();
         assert!(prepare(dir.path()).unwrap().is_none());
-        fs::create_dir(dir.path().join(STORE)).unwrap();
-        fs::write(dir.path().join(STORE).join("data"), "old").unwrap();
+        fs::create_dir(dir.path().join(STORE_DIR)).unwrap();
+        fs::write(dir.path().join(STORE_DIR).join("data"), "old").unwrap();
         rejoin().save(dir.path()).unwrap();
-        let read = prepare(dir.path()).unwrap().unwrap();
-        assert_eq!((read.node, read.incarnation, read.clock), (NodeId(5), 9, Hlc(77)));
+        let loaded_identity = prepare(dir.path()).unwrap().unwrap();
+        assert_eq!(
+            (loaded_identity.node, loaded_identity.incarnation, loaded_identity.clock),
+            (NodeId(5), 9, Hlc(77))
+        );
         let old_store = dir.path().join("store.expired-9");
         assert_eq!(fs::read(old_store.join("data")).unwrap(), b"old");
-        assert!(!dir.path().join(STORE).exists());
+        assert!(!dir.path().join(STORE_DIR).exists());
         // If `prepare` runs again after a crash during the rejoin, it does not move the new store.
-        fs::create_dir(dir.path().join(STORE)).unwrap();
+        fs::create_dir(dir.path().join(STORE_DIR)).unwrap();
         prepare(dir.path()).unwrap().unwrap();
-        assert!(dir.path().join(STORE).exists());
+        assert!(dir.path().join(STORE_DIR).exists());
         let store = Store::in_memory();
-        read.finish(&store, dir.path()).unwrap();
+        loaded_identity.finish(&store, dir.path()).unwrap();
         assert_eq!(store.meta_get(META_INCARNATION).unwrap(), Some(8_u64.to_be_bytes().to_vec()));
         assert!(prepare(dir.path()).unwrap().is_none());
     }
@@ -185,9 +190,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let bytes = rejoin().encode();
         for length in 0..bytes.len() {
-            assert!(Rejoin::decode(&bytes[..length]).is_none());
+            assert!(RejoinIdentity::decode(&bytes[..length]).is_none());
         }
-        fs::write(dir.path().join(FILE), &bytes[..20]).unwrap();
+        fs::write(dir.path().join(REJOIN_FILE), &bytes[..20]).unwrap();
         assert!(prepare(dir.path()).is_err());
     }
 }

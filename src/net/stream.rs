@@ -40,12 +40,12 @@ impl NetStream {
     pub fn split(self) -> (StreamReader, StreamWriter) {
         match self {
             NetStream::Plain(socket) => {
-                let (read, write) = socket.into_split();
-                (StreamReader::Plain(read), StreamWriter::Plain(write))
+                let (read_half, write_half) = socket.into_split();
+                (StreamReader::Plain(read_half), StreamWriter::Plain(write_half))
             }
             NetStream::Tls(tls) => {
                 let tls = Rc::new(RefCell::new(*tls));
-                (StreamReader::Tls(Rc::clone(&tls)), StreamWriter::Tls { tls, encrypted: Cell::new(0) })
+                (StreamReader::Tls(Rc::clone(&tls)), StreamWriter::Tls { tls, encrypted_bytes: Cell::new(0) })
             }
         }
     }
@@ -146,7 +146,7 @@ pub enum StreamWriter {
         tls: Rc<RefCell<TlsStream<TcpStream>>>,
         /// Number of leading bytes of the caller's buffer that are already encrypted but not yet fully
         /// flushed to the socket.
-        encrypted: Cell<usize>,
+        encrypted_bytes: Cell<usize>,
     },
 }
 
@@ -159,15 +159,15 @@ impl StreamWriter {
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             StreamWriter::Plain(socket) => socket.try_write(bytes),
-            StreamWriter::Tls { tls, encrypted } => {
+            StreamWriter::Tls { tls, encrypted_bytes } => {
                 let tls = &mut *tls.borrow_mut();
                 // No waker is needed: a caller that wants to wait uses `writable`.
                 let cx = &mut Context::from_waker(Waker::noop());
-                if encrypted.get() == 0 {
-                    encrypted.set(ready_or_would_block(Pin::new(&mut *tls).poll_write(cx, bytes))?);
+                if encrypted_bytes.get() == 0 {
+                    encrypted_bytes.set(ready_or_would_block(Pin::new(&mut *tls).poll_write(cx, bytes))?);
                 }
                 ready_or_would_block(Pin::new(tls).poll_flush(cx))?;
-                Ok(encrypted.take())
+                Ok(encrypted_bytes.take())
             }
         }
     }

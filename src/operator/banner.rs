@@ -25,16 +25,16 @@ pub fn log(node: &Node) {
         bootstrapped = node.is_bootstrapped(),
         "starting Gyre"
     );
-    let (available, total) = (memory::available(), config.total_cache_bytes());
+    let (available_bytes, total_bytes) = (memory::available_bytes(), config.cache_and_memtable_bytes());
     tracing::info!(
-        available_mb = available >> 20,
-        total_mb = total >> 20,
+        available_mb = available_bytes >> 20,
+        total_mb = total_bytes >> 20,
         row_cache_mb = config.row_cache_size >> 20,
         block_cache_mb = config.block_cache_size >> 20,
         memtable_mb = config.memtable_size >> 20,
         "memory for caches and memtables"
     );
-    if total > available {
+    if total_bytes > available_bytes {
         tracing::warn!(
             "caches and memtables may exceed the available memory: reduce the `memory` setting, or any \
              cache or memtable size that is set explicitly"
@@ -48,12 +48,12 @@ pub fn log(node: &Node) {
 /// Warnings about the node's security configuration.
 fn security_warnings(config: &Config) -> Vec<String> {
     let mut security_warnings = Vec::new();
-    let is_exposed = !config.bind.are_loopback() && config.requirepass.is_empty();
-    if is_exposed && config.protected_mode {
+    let is_exposed_without_password = !config.bind.are_loopback() && config.requirepass.is_empty();
+    if is_exposed_without_password && config.protected_mode {
         security_warnings
             .push("no password is set: clients from other machines are rejected (see protected-mode)".into());
     }
-    if is_exposed && !config.protected_mode {
+    if is_exposed_without_password && !config.protected_mode {
         security_warnings.push(format!(
             "no password is set and protected-mode is off: any client that can reach {} port {} can read and write all data",
             config.bind,
@@ -75,11 +75,12 @@ mod tests {
 
     #[test]
     fn warnings_report_a_missing_password_or_cluster_secret() {
-        let loopback = Config { bind: Addresses::parse("127.0.0.1 ::1").unwrap(), ..Config::default() };
-        assert!(security_warnings(&loopback).is_empty());
+        let loopback_config =
+            Config { bind: Addresses::parse("127.0.0.1 ::1").unwrap(), ..Config::default() };
+        assert!(security_warnings(&loopback_config).is_empty());
         assert!(security_warnings(&Config::default())[0].contains("rejected"));
-        let unprotected = Config { protected_mode: false, ..Config::default() };
-        assert!(security_warnings(&unprotected)[0].contains("any client"));
+        let unprotected_config = Config { protected_mode: false, ..Config::default() };
+        assert!(security_warnings(&unprotected_config)[0].contains("any client"));
         let with_password = Config { requirepass: SecretString::new("p"), ..Config::default() };
         assert!(security_warnings(&with_password).is_empty());
         let seeds = vec![Endpoint::new("localhost", 1)];

@@ -15,7 +15,7 @@ use crate::operator::{backup, dev, import, manual, status};
 
 /// Maximum number of nodes for `gyre dev`.
 const DEV_NODES_MAX: u16 = 64;
-const NEW_CLUSTER: &str = "new-cluster";
+const NEW_CLUSTER_FLAG: &str = "new-cluster";
 const NODE_HELP: &str = "The node's ID, a unique prefix of the ID, or its address";
 /// The environment variable for the password, as in redis-cli.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
@@ -29,22 +29,21 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
         match matches.subcommand() {
             Some(("server", matches)) => config(matches, std::env::vars_os())
                 .map_err(|error| error.to_string())
-                .and_then(|config| serve(config, matches.get_flag(NEW_CLUSTER))),
+                .and_then(|config| serve(config, matches.get_flag(NEW_CLUSTER_FLAG))),
             Some(("dev", matches)) => dev::run(&dev_options(matches)).map_err(|error| error.to_string()),
             Some(("status", matches)) => {
-                let (target, as_json) = (target(matches), matches.get_flag("json"));
+                let (node_client, as_json) = (node_client(matches), matches.get_flag("json"));
                 let result = if matches.get_flag("can-stop") {
-                    status::can_stop(&target)
+                    status::can_stop(&node_client)
                 } else {
-                    status::status(&target, as_json)
+                    status::status(&node_client, as_json)
                 };
                 result.map_err(|error| error.to_string())
             }
-            Some(("ring", matches)) => {
-                status::ring(&target(matches), matches.get_flag("json")).map_err(|error| error.to_string())
-            }
-            Some(("repair", matches)) => repair(matches).map_err(|error| error.to_string()),
-            Some(("topology", matches)) => topology(matches).map_err(|error| error.to_string()),
+            Some(("ring", matches)) => status::ring(&node_client(matches), matches.get_flag("json"))
+                .map_err(|error| error.to_string()),
+            Some(("repair", matches)) => run_repair(matches).map_err(|error| error.to_string()),
+            Some(("topology", matches)) => run_topology(matches).map_err(|error| error.to_string()),
             Some(("decommission", matches)) => {
                 change_topology(matches, &["LEAVE"]).map_err(|error| error.to_string())
             }
@@ -52,30 +51,31 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
                 let node = matches.get_one::<String>("node").map_or("", String::as_str);
                 change_topology(matches, &["LEAVE", node, "DEAD"]).map_err(|error| error.to_string())
             }
-            Some(("hints", matches)) => {
-                status::hints(&target(matches), matches.get_flag("json")).map_err(|error| error.to_string())
-            }
-            Some(("hot", matches)) => status::hot::hot(&target(matches), matches.get_flag("json"))
+            Some(("hints", matches)) => status::hints(&node_client(matches), matches.get_flag("json"))
                 .map_err(|error| error.to_string()),
-            Some(("top", matches)) => status::top::top(&target(matches), matches.get_flag("json"))
+            Some(("hot", matches)) => status::hot::hot(&node_client(matches), matches.get_flag("json"))
+                .map_err(|error| error.to_string()),
+            Some(("top", matches)) => status::top::top(&node_client(matches), matches.get_flag("json"))
                 .map_err(|error| error.to_string()),
             Some(("import", matches)) => {
                 let source = matches.get_one::<String>("source").map_or("", String::as_str);
-                let imported = import::import(&target(matches), source, matches.get_flag("keep"));
-                imported.map_err(|error| error.to_string())
+                let import_result = import::import(&node_client(matches), source, matches.get_flag("keep"));
+                import_result.map_err(|error| error.to_string())
             }
             Some((import::SUPERVISOR_COMMAND, _)) => import::supervise().map_err(|error| error.to_string()),
             Some(("export", matches)) => {
                 let file = matches.get_one::<PathBuf>("file").cloned().unwrap_or_default();
-                import::export(&target(matches), &file).map_err(|error| error.to_string())
+                import::export(&node_client(matches), &file).map_err(|error| error.to_string())
             }
             Some(("backup", matches)) => {
-                backup::take(&target(matches), &directory(matches)).map_err(|error| error.to_string())
+                backup::take(&node_client(matches), &directory(matches)).map_err(|error| error.to_string())
             }
-            Some(("restore", matches)) => {
-                backup::restore(&target(matches), &directory(matches), matches.get_flag("allow-resurrection"))
-                    .map_err(|error| error.to_string())
-            }
+            Some(("restore", matches)) => backup::restore(
+                &node_client(matches),
+                &directory(matches),
+                matches.get_flag("allow-resurrection"),
+            )
+            .map_err(|error| error.to_string()),
             Some(("manual", matches)) => {
                 manual::write(&command(), &directory(matches)).map_err(|error| error.to_string())
             }
@@ -112,16 +112,16 @@ fn config(
 
 fn dev_options(matches: &ArgMatches) -> dev::DevOptions {
     dev::DevOptions {
-        nodes: matches.get_one("nodes").copied().unwrap_or(3),
-        port: matches.get_one("port").copied().unwrap_or(6379),
+        node_count: matches.get_one("nodes").copied().unwrap_or(3),
+        first_port: matches.get_one("port").copied().unwrap_or(6379),
         dir: matches.get_one("dir").cloned().unwrap_or_else(|| PathBuf::from(".gyre/dev")),
-        has_tls: matches.get_flag("tls"),
+        requires_tls: matches.get_flag("tls"),
         server_flags: matches.get_many("flags").into_iter().flatten().cloned().collect(),
     }
 }
 
 /// A client for the node that `--host` and `--port` specify.
-fn target(matches: &ArgMatches) -> status::NodeClient {
+fn node_client(matches: &ArgMatches) -> status::NodeClient {
     let password = matches.get_one::<String>("password").cloned();
     status::NodeClient {
         host: matches.get_one("host").cloned().unwrap_or_else(|| "127.0.0.1".into()),
@@ -190,7 +190,7 @@ fn server_command() -> Command {
         let default = match (setting.default_rule(), (setting.read)(&defaults)) {
             (Some(rule), _) => format!(" [default: {rule}]"),
             (None, text) if text.is_empty() => String::new(),
-            (None, text) => format!(" [default: {}]", in_units(&text)),
+            (None, text) => format!(" [default: {}]", format_size(&text)),
         };
         let action = if setting.name == "seeds" { ArgAction::Append } else { ArgAction::Set };
         Arg::new(setting.name)
@@ -203,7 +203,7 @@ fn server_command() -> Command {
     Command::new("server")
         .about("Run one node")
         .arg(file)
-        .arg(Arg::new(NEW_CLUSTER).long(NEW_CLUSTER).action(ArgAction::SetTrue).help(
+        .arg(Arg::new(NEW_CLUSTER_FLAG).long(NEW_CLUSTER_FLAG).action(ArgAction::SetTrue).help(
             "Form a new cluster from the data in --dir, which is a copy of a node's data directory, for \
              example to test a backup",
         ))
@@ -217,7 +217,7 @@ fn server_command() -> Command {
 
 /// If `text` is a number of bytes that is a whole number of gigabytes or megabytes, rewrites it with the
 /// suffix `gb` or `mb`. Returns any other text unchanged.
-fn in_units(text: &str) -> String {
+fn format_size(text: &str) -> String {
     let in_unit =
         |unit: u64| text.parse::<u64>().ok().filter(|n| *n >= unit && n % unit == 0).map(|n| n / unit);
     match (in_unit(1 << 30), in_unit(1 << 20)) {
@@ -298,26 +298,26 @@ fn import_command() -> Command {
          of an RDB file, an append-only file or a Redis 7 appendonlydir directory",
     );
     let keep = Arg::new("keep").long("keep").action(ArgAction::SetTrue);
-    target_command("import", "Import all keys from a Redis server or file")
+    client_command("import", "Import all keys from a Redis server or file")
         .arg(source)
         .arg(keep.help("Keep existing keys instead of replacing them"))
 }
 
 fn export_command() -> Command {
     let file = Arg::new("file").value_name("FILE").required(true).value_parser(value_parser!(PathBuf));
-    target_command("export", "Export all keys to an RDB file that redis-server can load")
+    client_command("export", "Export all keys to an RDB file that redis-server can load")
         .arg(file.help("Output file, such as dump.rdb; an existing file is replaced"))
 }
 
 fn backup_command() -> Command {
-    target_command("backup", "Take an online backup of the cluster")
+    client_command("backup", "Take an online backup of the cluster")
         .arg(directory_argument("Backup directory on this machine; files that the previous backup already has are not downloaded again"))
 }
 
 fn restore_command() -> Command {
     let allow_resurrection =
         Arg::new("allow-resurrection").long("allow-resurrection").action(ArgAction::SetTrue);
-    target_command("restore", "Restore a backup into a cluster; changes made after the backup are kept")
+    client_command("restore", "Restore a backup into a cluster; changes made after the backup are kept")
         .arg(directory_argument("One backup, or a directory of backups (the newest one is restored)"))
         .arg(allow_resurrection.help("Proceed even if the backup is so old that deleted keys may reappear"))
 }
@@ -330,16 +330,16 @@ fn directory(matches: &ArgMatches) -> PathBuf {
     matches.get_one("directory").cloned().unwrap_or_default()
 }
 
-fn repair(matches: &ArgMatches) -> Result<(), CliError> {
+fn run_repair(matches: &ArgMatches) -> Result<(), CliError> {
     if let Some(("status", matches)) = matches.subcommand() {
-        return status::repair::status(&target(matches), matches.get_flag("json"));
+        return status::repair::status(&node_client(matches), matches.get_flag("json"));
     }
     let scope = match matches.get_one("slot") {
         Some(&slot) => RepairScope::Slot(slot),
         None if matches.get_flag("all") => RepairScope::All,
         None => RepairScope::Node,
     };
-    status::repair::run(&target(matches), scope, matches.get_flag("json"))
+    status::repair::run(&node_client(matches), scope, matches.get_flag("json"))
 }
 
 fn topology_command() -> Command {
@@ -372,12 +372,12 @@ fn topology_command() -> Command {
         )
 }
 
-fn topology(matches: &ArgMatches) -> Result<(), CliError> {
+fn run_topology(matches: &ArgMatches) -> Result<(), CliError> {
     match matches.subcommand() {
         Some(("cancel", matches)) => change_topology(matches, &["CANCEL"]),
         Some(("recover", matches)) => {
-            let lost = matches.get_many::<String>("without").into_iter().flatten().map(String::as_str);
-            change_topology(matches, &["RECOVER"].into_iter().chain(lost).collect::<Vec<_>>())
+            let lost_nodes = matches.get_many::<String>("without").into_iter().flatten().map(String::as_str);
+            change_topology(matches, &["RECOVER"].into_iter().chain(lost_nodes).collect::<Vec<_>>())
         }
         Some(("set", matches)) => {
             let parts: Vec<&str> =
@@ -392,16 +392,19 @@ fn topology(matches: &ArgMatches) -> Result<(), CliError> {
             }
             change_topology(matches, &args)
         }
-        _ => status::topology::show(&target(matches), output(matches)),
+        _ => status::topology::show(&node_client(matches), output_options(matches)),
     }
 }
 
 fn change_topology(matches: &ArgMatches, args: &[&str]) -> Result<(), CliError> {
-    status::topology::request_change(&target(matches), args, output(matches))
+    status::topology::request_change(&node_client(matches), args, output_options(matches))
 }
 
-fn output(matches: &ArgMatches) -> status::topology::OutputOptions {
-    status::topology::OutputOptions { as_json: matches.get_flag("json"), wait: matches.get_flag("wait") }
+fn output_options(matches: &ArgMatches) -> status::topology::OutputOptions {
+    status::topology::OutputOptions {
+        as_json: matches.get_flag("json"),
+        should_wait: matches.get_flag("wait"),
+    }
 }
 
 /// A subcommand that starts or shows a ring transition.
@@ -415,12 +418,12 @@ fn transition_command(name: &'static str, about: &'static str) -> Command {
 
 /// A subcommand that connects to a node, and can print its result as JSON.
 fn query_command(name: &'static str, about: &'static str) -> Command {
-    target_command(name, about)
+    client_command(name, about)
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print JSON"))
 }
 
 /// A subcommand that connects to a node.
-fn target_command(name: &'static str, about: &'static str) -> Command {
+fn client_command(name: &'static str, about: &'static str) -> Command {
     Command::new(name)
         .about(about)
         .disable_help_flag(false)
@@ -473,9 +476,9 @@ fn tls_arguments() -> [Arg; 5] {
 mod tests {
     use super::*;
 
-    fn server(arguments: &[&str]) -> Result<Config, String> {
-        let line = ["gyre", "server"].iter().chain(arguments);
-        let matches = command().try_get_matches_from(line).map_err(|error| error.to_string())?;
+    fn parse_server_arguments(arguments: &[&str]) -> Result<Config, String> {
+        let command_line = ["gyre", "server"].iter().chain(arguments);
+        let matches = command().try_get_matches_from(command_line).map_err(|error| error.to_string())?;
         let Some(("server", matches)) = matches.subcommand() else { panic!("not the server command") };
         config(matches, []).map_err(|error| error.to_string())
     }
@@ -487,7 +490,7 @@ mod tests {
 
     #[test]
     fn server_flags_are_parsed_into_the_configuration() {
-        let config = server(&[
+        let config = parse_server_arguments(&[
             "--port",
             "7000",
             "--seeds",
@@ -504,8 +507,8 @@ mod tests {
 
     #[test]
     fn errors_name_the_unknown_flag_or_bad_value() {
-        assert!(server(&["--prot", "1"]).unwrap_err().contains("--prot"));
-        let error = server(&["--port", "many"]).unwrap_err();
+        assert!(parse_server_arguments(&["--prot", "1"]).unwrap_err().contains("--prot"));
+        let error = parse_server_arguments(&["--port", "many"]).unwrap_err();
         assert!(error.contains("--port on the command line: 'many'"), "{error}");
     }
 
@@ -520,10 +523,10 @@ mod tests {
 
     #[test]
     fn gyre_dev_treats_the_arguments_after_a_double_dash_as_server_flags() {
-        let line = ["gyre", "dev", "--nodes", "5", "--", "--log-level", "debug"];
-        let matches = command().try_get_matches_from(line).unwrap();
+        let command_line = ["gyre", "dev", "--nodes", "5", "--", "--log-level", "debug"];
+        let matches = command().try_get_matches_from(command_line).unwrap();
         let options = dev_options(matches.subcommand_matches("dev").unwrap());
-        assert_eq!((options.nodes, options.port), (5, 6379));
+        assert_eq!((options.node_count, options.first_port), (5, 6379));
         assert_eq!(options.server_flags, ["--log-level", "debug"]);
         assert!(command().try_get_matches_from(["gyre", "dev", "--nodes", "0"]).is_err());
     }

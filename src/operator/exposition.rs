@@ -13,7 +13,7 @@ use gyre_storage::{HintCounts, StoreStats};
 use prometheus::core::Collector;
 use prometheus::proto::{Bucket, Histogram as HistogramProto, Metric, MetricType};
 
-use self::families::{MetricFamilies, float, with_labels};
+use self::families::{MetricFamilies, float, metric_with_labels};
 use crate::client::health::{Health, HealthState};
 use crate::client::metrics::{CommandStats, Metrics};
 
@@ -23,7 +23,7 @@ mod repair;
 mod store;
 mod tombstone_gc;
 
-pub use clock::ClockGauges;
+pub use clock::ClockMetrics;
 
 /// The exponents of the histogram buckets' upper bounds. The bounds are powers of two, in microseconds: 2^4
 /// (16 µs) to 2^24 (16.8 s).
@@ -32,10 +32,10 @@ const BOUND_EXPONENTS: std::ops::RangeInclusive<u32> = 4..=24;
 /// A snapshot of the node's state: all values for `/metrics` other than the client traffic and command
 /// statistics in [`Metrics`].
 #[derive(Clone, Debug, Default)]
-pub struct Gauges {
+pub struct MetricsSnapshot {
     /// Gyre's version.
     pub version: &'static str,
-    pub node: String,
+    pub node_id: String,
     /// Seconds since startup.
     pub uptime_seconds: u64,
     /// Open client connections.
@@ -55,44 +55,44 @@ pub struct Gauges {
     /// The node's health state.
     pub health: Health,
     /// Coordinator statistics, one entry per worker.
-    pub coordinators: Vec<Statistics>,
+    pub coordinator_statistics: Vec<Statistics>,
     /// Number of nodes that have tokens on the current ring.
     pub ring_members: u64,
     /// The current epoch of the ring.
     pub ring_epoch: u64,
     /// This node's streaming progress during a ring transition.
-    pub ring_progress: TransitionProgress,
+    pub streaming_progress: TransitionProgress,
     /// Whether the store is *poisoned*: a write or sync has failed, so the store rejects all further writes.
-    pub store_poisoned: bool,
-    pub clock: ClockGauges,
+    pub is_store_poisoned: bool,
+    pub clock: ClockMetrics,
     pub store: StoreStats,
-    pub hints: HintCounts,
+    pub hint_counts: HintCounts,
     /// The nodes for which this node holds hints.
     pub hint_targets: Vec<HintTargetStatus>,
     /// Statistics of the expiry sweeper.
-    pub expiry_sweep: SweepStatus,
-    pub eviction: EvictionStatus,
+    pub sweep_status: SweepStatus,
+    pub eviction_status: EvictionStatus,
     pub tombstone_gc: GcStatus,
     /// Age of the oldest GC watermark; `None` while some slot has no watermark yet.
     pub gc_watermark_age_seconds: Option<u64>,
     pub repair: RepairStatus,
     /// Seconds since the least recently repaired slot completed anti-entropy.
     pub repair_age_seconds: Option<u64>,
-    pub peers: Vec<PeerGauges>,
+    pub peer_metrics: Vec<PeerMetrics>,
 }
 
 /// This node's view of one peer.
 #[derive(Clone, Debug, Default)]
-pub struct PeerGauges {
-    pub node: String,
+pub struct PeerMetrics {
+    pub node_id: String,
     /// Whether every worker has a connection to the peer, and the failure detector does not suspect the peer.
-    pub up: bool,
+    pub is_up: bool,
     /// Bytes queued for the peer.
     pub queued_bytes: u64,
     /// Bytes sent to the peer since startup.
     pub sent_bytes: u64,
     /// Messages dropped because the peer's queue was full.
-    pub dropped: u64,
+    pub messages_dropped: u64,
     /// Number of times that the failure detector suspected the peer.
     pub suspicions: u64,
     /// The peer's suspicion level (phi) in the phi accrual failure detector, as of the last gossip round.
@@ -103,57 +103,58 @@ pub struct PeerGauges {
 }
 
 /// Renders a node's metrics in the Prometheus text format.
-pub fn render(metrics: &Metrics, gauges: &Gauges) -> String {
+pub fn render(metrics: &Metrics, snapshot: &MetricsSnapshot) -> String {
     let mut families = MetricFamilies::default();
-    node(&mut families, gauges);
-    clients(&mut families, metrics, gauges);
-    commands(&mut families, &metrics.commands_since_start());
-    coordinators(&mut families, &gauges.coordinators);
-    clock::add(&mut families, &gauges.clock);
-    peers(&mut families, &gauges.peers);
-    hints(&mut families, gauges);
-    repair::add(&mut families, &gauges.repair, gauges.repair_age_seconds);
-    expiry_sweep(&mut families, &gauges.expiry_sweep);
-    eviction(&mut families, &gauges.eviction);
-    tombstone_gc::add(&mut families, &gauges.tombstone_gc, gauges.gc_watermark_age_seconds);
-    store::add(&mut families, &gauges.store);
+    add_node_metrics(&mut families, snapshot);
+    add_client_metrics(&mut families, metrics, snapshot);
+    add_command_metrics(&mut families, &metrics.commands_since_start());
+    add_coordinator_metrics(&mut families, &snapshot.coordinator_statistics);
+    clock::add(&mut families, &snapshot.clock);
+    add_peer_metrics(&mut families, &snapshot.peer_metrics);
+    add_hint_metrics(&mut families, snapshot);
+    repair::add(&mut families, &snapshot.repair, snapshot.repair_age_seconds);
+    add_expiry_sweep_metrics(&mut families, &snapshot.sweep_status);
+    add_eviction_metrics(&mut families, &snapshot.eviction_status);
+    tombstone_gc::add(&mut families, &snapshot.tombstone_gc, snapshot.gc_watermark_age_seconds);
+    store::add(&mut families, &snapshot.store);
     families.0.extend(prometheus::process_collector::ProcessCollector::for_self().collect());
     families.text()
 }
 
 /// Adds the metrics of the node's identity and health, and of the ring.
-fn node(out: &mut MetricFamilies, gauges: &Gauges) {
-    let info = [("version", gauges.version), ("node", gauges.node.as_str())];
+fn add_node_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
+    let info = [("version", snapshot.version), ("node", snapshot.node_id.as_str())];
     out.gauges(
         "gyre_node_info",
         "Always 1; the labels give the node's ID and Gyre's version.",
         [(&info[..], 1)],
     );
-    out.gauge("gyre_uptime_seconds", "Seconds since the node started.", gauges.uptime_seconds);
+    out.gauge("gyre_uptime_seconds", "Seconds since the node started.", snapshot.uptime_seconds);
     out.gauge(
         "gyre_ring_bootstrapped",
         "1 once the cluster has bootstrapped (completed its initial formation).",
-        u64::from(gauges.is_bootstrapped),
+        u64::from(snapshot.is_bootstrapped),
     );
-    let (current, help) = (
-        gauges.health.state,
+    let (current_state, help) = (
+        snapshot.health.state,
         "1 for the node's current health state, 0 for the other states; /healthz explains the current state.",
     );
-    let states = HealthState::ALL.map(|state| ([("state", state.name())], u64::from(state == current)));
+    let states = HealthState::ALL.map(|state| ([("state", state.name())], u64::from(state == current_state)));
     out.gauges("gyre_health", help, states.iter().map(|(labels, value)| (&labels[..], *value)));
-    let without_quorum = gauges.health.coverage.assigned - gauges.health.coverage.majority;
+    let without_quorum = snapshot.health.coverage.assigned_slots - snapshot.health.coverage.majority_slots;
     out.gauge(
         "gyre_slots_without_quorum",
         "Slots without a live majority of their replicas.",
         without_quorum.into(),
     );
-    out.gauge("gyre_ring_members", "Nodes that have tokens on the ring.", gauges.ring_members);
+    out.gauge("gyre_ring_members", "Nodes that have tokens on the ring.", snapshot.ring_members);
     out.gauge(
         "gyre_ring_epoch",
         "Epoch of the ring, which increases with each step of a ring transition.",
-        gauges.ring_epoch,
+        snapshot.ring_epoch,
     );
-    let (percent, bytes) = (gauges.ring_progress.percent(), gauges.ring_progress.bytes);
+    let (percent, bytes) =
+        (snapshot.streaming_progress.percent(), snapshot.streaming_progress.bytes_received);
     out.gauge(
         "gyre_ring_streamed_percent",
         "Progress of the data streaming to this node in the current ring transition, in percent.",
@@ -164,7 +165,7 @@ fn node(out: &mut MetricFamilies, gauges: &Gauges) {
         "Bytes streamed to this node in the current ring transition.",
         bytes,
     );
-    let poisoned = u64::from(gauges.store_poisoned);
+    let poisoned = u64::from(snapshot.is_store_poisoned);
     out.gauge(
         "gyre_store_poisoned",
         "1 when the store rejects all writes because a write or sync to disk has failed.",
@@ -173,15 +174,15 @@ fn node(out: &mut MetricFamilies, gauges: &Gauges) {
 }
 
 /// Adds the metrics of client connections, pub/sub and client traffic.
-fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
+fn add_client_metrics(out: &mut MetricFamilies, metrics: &Metrics, snapshot: &MetricsSnapshot) {
     let totals = metrics.totals_since_start();
-    out.gauge("gyre_client_connections", "Open client connections.", gauges.connections);
+    out.gauge("gyre_client_connections", "Open client connections.", snapshot.connections);
     out.counter(
         "gyre_client_connections_accepted_total",
         "Client connections accepted.",
-        gauges.connections_accepted,
+        snapshot.connections_accepted,
     );
-    let rejected = gauges.connections_rejected;
+    let rejected = snapshot.connections_rejected;
     out.counter(
         "gyre_client_connections_rejected_total",
         "Client connections rejected because the maxclients limit was reached.",
@@ -190,9 +191,9 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
     out.counter(
         "gyre_client_output_limit_disconnects_total",
         "Client connections closed because they exceeded client-output-buffer-limit.",
-        gauges.connections_overflowed,
+        snapshot.connections_overflowed,
     );
-    let ByKind { channels, patterns, shards } = gauges.subscriptions;
+    let ByKind { channels, patterns, shard_channels: shards } = snapshot.subscriptions;
     let counts = [("channel", channels), ("pattern", patterns), ("shard", shards)];
     let counts = counts.map(|(kind, counts)| ([("kind", kind)], counts as u64));
     out.gauges(
@@ -203,7 +204,7 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
     out.counter(
         "gyre_pubsub_dropped_messages_total",
         "Pub/sub messages dropped because the queue to a peer or to a worker thread was full.",
-        gauges.messages_dropped,
+        snapshot.messages_dropped,
     );
     out.counter("gyre_client_received_bytes_total", "Bytes received from clients.", totals.bytes_in);
     out.counter("gyre_key_hits_total", "Reads of keys that existed.", totals.hits);
@@ -219,8 +220,8 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
 }
 
 /// Adds the metrics of each command that clients have sent at least once.
-fn commands(out: &mut MetricFamilies, commands: &[CommandStats]) {
-    let used_commands: Vec<_> = commands
+fn add_command_metrics(out: &mut MetricFamilies, command_stats: &[CommandStats]) {
+    let used_commands: Vec<_> = command_stats
         .iter()
         .filter(|command| command.calls + command.rejected > 0)
         .map(|command| ([("command", command.name)], command))
@@ -256,17 +257,17 @@ fn histogram(labels: &[(&str, &str)], command: &CommandStats) -> Metric {
     let buckets = BOUND_EXPONENTS.map(|exponent| {
         let mut bucket = Bucket::default();
         bucket.set_upper_bound(float(1 << exponent) / 1e6);
-        bucket.set_cumulative_count(command.latency.at_most_power_of_two(exponent));
+        bucket.set_cumulative_count(command.latency.count_up_to_power_of_two(exponent));
         bucket
     });
     proto.set_bucket(buckets.collect());
-    let mut metric = with_labels(labels);
+    let mut metric = metric_with_labels(labels);
     metric.set_histogram(proto);
     metric
 }
 
 /// Adds the coordinator statistics. Each worker has its own, so they are summed over all `workers`.
-fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
+fn add_coordinator_metrics(out: &mut MetricFamilies, workers: &[Statistics]) {
     let sum = |value: fn(&Statistics) -> u64| workers.iter().map(value).sum::<u64>();
     let mut outcomes = Vec::new();
     for class in OperationClass::ALL {
@@ -280,7 +281,7 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
                     outcome_counts.timed_out,
                     outcome_counts.overloaded,
                 ];
-                counts.iter_mut().zip(outcome_counts).for_each(|((_, count), added)| *count += added);
+                counts.iter_mut().zip(outcome_counts).for_each(|((_, count), increment)| *count += increment);
             }
             let labels = |outcome| {
                 [("operation", class.name()), ("consistency", level_name(level)), ("outcome", outcome)]
@@ -325,12 +326,12 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
         "Writes with a causal context that left their key with 25 or more siblings.",
         many_siblings,
     );
-    let merged = sum(|worker| worker.writes_that_dropped_siblings);
+    let writes_that_dropped_siblings = sum(|worker| worker.writes_that_dropped_siblings);
     out.counter(
         "gyre_sibling_limit_exceeded_total",
         "Writes with a causal context that dropped all siblings of their key except the newest, because \
          the siblings were too many or too large.",
-        merged,
+        writes_that_dropped_siblings,
     );
     let dropped = sum(|worker| worker.siblings_dropped);
     out.counter(
@@ -338,7 +339,7 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
         "Siblings dropped because the siblings of their key were too many or too large.",
         dropped,
     );
-    let forwarded = sum(|worker| worker.forwarded);
+    let forwarded = sum(|worker| worker.forwarded_rmws);
     out.counter(
         "gyre_rmw_forwarded_total",
         "Read-modify-writes that this node forwarded to the primary of their key.",
@@ -347,7 +348,7 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     out.counter(
         "gyre_replica_requests_total",
         "Requests from peers that this node served as a replica.",
-        sum(|worker| worker.served),
+        sum(|worker| worker.served_requests),
     );
     let fallback_writes = sum(|worker| worker.fallback_writes);
     out.counter(
@@ -355,7 +356,7 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
         "Rows written to fallback nodes in place of replicas that were down.",
         fallback_writes,
     );
-    let unresponsive = sum(|worker| worker.marked_unresponsive);
+    let unresponsive = sum(|worker| worker.times_marked_unresponsive);
     out.counter(
         "gyre_peers_unresponsive_total",
         "Times that a worker began to skip a peer because the connection to that peer had stalled.",
@@ -382,9 +383,9 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
 }
 
 /// Adds the metrics of hinted handoff.
-fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
+fn add_hint_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
     let HintCounts { bytes, stored, replayed, dropped, expired, handed_off: fallback_keys_deleted } =
-        gauges.hints;
+        snapshot.hint_counts;
     out.gauge("gyre_hint_bytes", "Approximate size of the stored hints.", bytes);
     let events = [("stored", stored), ("replayed", replayed), ("dropped", dropped), ("expired", expired)];
     let events = events.map(|(event, count)| ([("event", event)], count));
@@ -397,10 +398,11 @@ fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
     let help = "Keys that this node stored in its role as a fallback, and removed after hinted handoff.";
     out.counter("gyre_hint_keys_removed_total", help, fallback_keys_deleted);
     let targets: Vec<_> =
-        gauges.hint_targets.iter().map(|target| (target.target.to_string(), target)).collect();
-    let labeled: Vec<_> = targets.iter().map(|(node, target)| ([("peer", node.as_str())], *target)).collect();
+        snapshot.hint_targets.iter().map(|target| (target.target.to_string(), target)).collect();
+    let labeled_targets: Vec<_> =
+        targets.iter().map(|(node_id, target)| ([("peer", node_id.as_str())], *target)).collect();
     let series_of = |value: fn(&HintTargetStatus) -> u64| {
-        labeled.iter().map(move |(labels, target)| (&labels[..], value(target)))
+        labeled_targets.iter().map(move |(labels, target)| (&labels[..], value(target)))
     };
     out.gauges(
         "gyre_hint_keys",
@@ -410,7 +412,7 @@ fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
     out.gauges(
         "gyre_hint_oldest_age_seconds",
         "Age of the oldest hint for the peer.",
-        series_of(|target| target.oldest_ms / 1_000),
+        series_of(|target| target.oldest_age_ms / 1_000),
     );
     let rate = series_of(|target| target.rate);
     out.gauges(
@@ -421,22 +423,22 @@ fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
 }
 
 /// Adds the metrics of key eviction.
-fn eviction(out: &mut MetricFamilies, status: &EvictionStatus) {
+fn add_eviction_metrics(out: &mut MetricFamilies, status: &EvictionStatus) {
     out.counter(
         "gyre_evicted_keys_total",
         "Keys that this node has evicted. Each eviction deletes the key on all of its replicas.",
-        status.evicted,
+        status.evicted_keys,
     );
     out.gauge(
         "gyre_used_data_bytes",
         "Size of this node's keys and values; 0 unless max-data is set.",
-        status.bytes,
+        status.data_bytes,
     );
 }
 
 /// Adds the metrics of the expiry sweeper.
-fn expiry_sweep(out: &mut MetricFamilies, status: &SweepStatus) {
-    let SweepStatus { due, swept, bytes_freed, lag_ms } = *status;
+fn add_expiry_sweep_metrics(out: &mut MetricFamilies, status: &SweepStatus) {
+    let SweepStatus { entries_processed: due, rows_swept: swept, bytes_freed, lag_ms } = *status;
     out.counter(
         "gyre_expiry_sweep_due_entries_total",
         "Entries of the expiry index that the sweeper has processed because their expiry time had passed.",
@@ -462,14 +464,14 @@ fn level_name(level: Consistency) -> &'static str {
 }
 
 /// Adds the metrics that have one series for each peer.
-fn peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
-    let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node.as_str())], peer)).collect();
+fn add_peer_metrics(out: &mut MetricFamilies, peer_metrics: &[PeerMetrics]) {
+    let labels: Vec<_> = peer_metrics.iter().map(|peer| ([("peer", peer.node_id.as_str())], peer)).collect();
     let series_of =
-        |value: fn(&PeerGauges) -> u64| labels.iter().map(move |(labels, peer)| (&labels[..], value(peer)));
+        |value: fn(&PeerMetrics) -> u64| labels.iter().map(move |(labels, peer)| (&labels[..], value(peer)));
     out.gauges(
         "gyre_peer_up",
         "1 when this node considers the peer up.",
-        series_of(|peer| u64::from(peer.up)),
+        series_of(|peer| u64::from(peer.is_up)),
     );
     let phi = labels.iter().filter_map(|(labels, peer)| Some((&labels[..], peer.phi?)));
     out.float_gauges(
@@ -478,7 +480,7 @@ fn peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
          overdue. Above phi-threshold (default 8), the peer is marked as down.",
         phi,
     );
-    clock::add_peers(out, peers);
+    clock::add_peers(out, peer_metrics);
     let suspicions = series_of(|peer| peer.suspicions);
     out.counters(
         "gyre_peer_suspicions_total",
@@ -488,7 +490,7 @@ fn peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     let queued = series_of(|peer| peer.queued_bytes);
     out.gauges("gyre_peer_queued_bytes", "Bytes waiting to be sent to the peer.", queued);
     out.counters("gyre_peer_sent_bytes_total", "Bytes sent to the peer.", series_of(|peer| peer.sent_bytes));
-    let dropped = series_of(|peer| peer.dropped);
+    let dropped = series_of(|peer| peer.messages_dropped);
     out.counters(
         "gyre_peer_dropped_messages_total",
         "Messages to the peer that were dropped because the send queue was full.",
@@ -518,7 +520,7 @@ mod tests {
         worker.record(command("get"), 16);
         worker.record(command("get"), 17);
         worker.count_rejected(command("set"));
-        let text = render(&metrics, &Gauges::default());
+        let text = render(&metrics, &MetricsSnapshot::default());
         for line in [
             "# TYPE gyre_commands_total counter",
             "gyre_commands_total{command=\"get\"} 2",
@@ -536,16 +538,22 @@ mod tests {
 
     #[test]
     fn the_values_of_a_snapshot_appear_in_the_rendered_metrics() {
-        let mut gauges = Gauges { ring_members: 3, is_bootstrapped: true, ..Gauges::default() };
-        (gauges.ring_progress.units_done, gauges.ring_progress.units_total) = (1, 4);
-        gauges.expiry_sweep = SweepStatus { due: 9, swept: 8, bytes_freed: 7, lag_ms: 12_345 };
-        gauges.tombstone_gc = GcStatus { keys_purged: 21, rows_purged: 22, ..GcStatus::default() };
-        gauges.gc_watermark_age_seconds = Some(300_000);
-        gauges.repair.totals.rows_received = 5;
-        gauges.repair_age_seconds = Some(61);
-        gauges.peers.push(PeerGauges { node: "abc".into(), queued_bytes: 77, ..PeerGauges::default() });
-        gauges.store.engine.files_at_level = vec![4, 0];
-        let text = render(&Metrics::new(1), &gauges);
+        let mut snapshot =
+            MetricsSnapshot { ring_members: 3, is_bootstrapped: true, ..MetricsSnapshot::default() };
+        (snapshot.streaming_progress.units_done, snapshot.streaming_progress.units_total) = (1, 4);
+        snapshot.sweep_status =
+            SweepStatus { entries_processed: 9, rows_swept: 8, bytes_freed: 7, lag_ms: 12_345 };
+        snapshot.tombstone_gc = GcStatus { keys_purged: 21, rows_purged: 22, ..GcStatus::default() };
+        snapshot.gc_watermark_age_seconds = Some(300_000);
+        snapshot.repair.totals.rows_received = 5;
+        snapshot.repair_age_seconds = Some(61);
+        snapshot.peer_metrics.push(PeerMetrics {
+            node_id: "abc".into(),
+            queued_bytes: 77,
+            ..PeerMetrics::default()
+        });
+        snapshot.store.engine.files_at_level = vec![4, 0];
+        let text = render(&Metrics::new(1), &snapshot);
         for line in [
             "gyre_ring_bootstrapped 1",
             "gyre_health{state=\"ok\"} 1",
@@ -570,11 +578,11 @@ mod tests {
 
     #[test]
     fn every_metric_family_has_exactly_one_type_line() {
-        let text = render(&Metrics::new(2), &Gauges::default());
-        let mut seen = HashMap::new();
+        let text = render(&Metrics::new(2), &MetricsSnapshot::default());
+        let mut type_lines = HashMap::new();
         for line in text.lines().filter(|line| line.starts_with("# TYPE ")) {
-            *seen.entry(line.split(' ').nth(2).unwrap()).or_insert(0) += 1;
+            *type_lines.entry(line.split(' ').nth(2).unwrap()).or_insert(0) += 1;
         }
-        assert!(seen.len() > 30 && seen.values().all(|count| *count == 1), "{seen:?}");
+        assert!(type_lines.len() > 30 && type_lines.values().all(|count| *count == 1), "{type_lines:?}");
     }
 }

@@ -147,13 +147,13 @@ impl NodeClient {
 
     /// Converts `error` to a [`CliError`] that includes the node's address.
     pub fn error(&self, error: &redis::RedisError) -> CliError {
-        let reason = explain(&error.to_string());
+        let reason = explain_error(&error.to_string());
         CliError::Node { host: self.host.clone(), port: self.port, reason }
     }
 }
 
 /// Replaces a well-known error with a message that names its cause or remedy.
-fn explain(error: &str) -> String {
+fn explain_error(error: &str) -> String {
     let explanation = match error {
         error if error.contains("NOAUTH") => {
             "the node requires a password: use --password or set REDISCLI_AUTH"
@@ -322,10 +322,10 @@ fn tombstone_gc_text(status: &Json) -> String {
 
 /// A two-letter code in the style of Cassandra's `nodetool status`: up or down, then the node's state.
 fn state_code(node: &Json) -> String {
-    let up = if node.get("up").and_then(Json::as_bool) == Some(true) { 'U' } else { 'D' };
+    let liveness_letter = if node.get("up").and_then(Json::as_bool) == Some(true) { 'U' } else { 'D' };
     match field(node, "health").as_str() {
-        "failed" => return format!("{up}F"),
-        "full" => return format!("{up}R"),
+        "failed" => return format!("{liveness_letter}F"),
+        "full" => return format!("{liveness_letter}R"),
         _ => {}
     }
     let state = match field(node, "state").as_str() {
@@ -333,7 +333,7 @@ fn state_code(node: &Json) -> String {
         "joining" => 'J',
         _ => 'L',
     };
-    format!("{up}{state}")
+    format!("{liveness_letter}{state}")
 }
 
 fn one_decimal(node: &Json, name: &str) -> String {
@@ -366,8 +366,9 @@ fn ring_text(ring: &Json) -> String {
 }
 
 fn hints_text(hints: &Json) -> String {
-    let (node, bytes, max) = (field(hints, "node"), field(hints, "bytes"), field(hints, "max-bytes"));
-    let mut text = format!("Node     {node}\nSize     the hints use {bytes} bytes; the limit is {max}\n");
+    let (node, bytes, max_bytes) = (field(hints, "node"), field(hints, "bytes"), field(hints, "max-bytes"));
+    let mut text =
+        format!("Node     {node}\nSize     the hints use {bytes} bytes; the limit is {max_bytes}\n");
     let count = |name| field(hints, name);
     text += &format!(
         "Totals   since startup: {} hints stored, {} replayed, {} dropped, {} expired\n\
@@ -383,12 +384,12 @@ fn hints_text(hints: &Json) -> String {
         return text + "This node holds no hints.\n";
     }
     let header = ["", "ADDRESS", "KEYS", "BYTES", "OLDEST s", "KEYS/s", "REPLAYED", "FAILURES", "NODE"];
-    let rows = targets.iter().map(|target| {
-        let is_up = target.get("up").and_then(Json::as_bool) == Some(true);
+    let rows = targets.iter().map(|hint_target| {
+        let is_up = hint_target.get("up").and_then(Json::as_bool) == Some(true);
         let names =
             ["address", "keys", "bytes", "oldest-seconds", "keys-per-second", "replayed", "failures", "id"];
         let [address, keys, bytes, oldest, rate, replayed, failures, id] =
-            names.map(|name| field(target, name));
+            names.map(|name| field(hint_target, name));
         let code = if is_up { "U" } else { "D" }.to_string();
         [code, address, keys, bytes, oldest, rate, replayed, failures, id]
     });
@@ -428,11 +429,11 @@ mod tests {
 
     #[test]
     fn well_known_errors_are_explained_with_a_remedy() {
-        assert!(explain("\"NOAUTH\": HELLO must be called with …").contains("--password"));
-        assert!(explain("unexpected end of file").contains("peer port"));
-        assert!(explain("Resource temporarily unavailable (os error 11)").contains("in time"));
-        assert!(explain("received corrupt message of type InvalidContentType").contains("TLS"));
-        assert_eq!(explain("Connection refused"), "Connection refused");
+        assert!(explain_error("\"NOAUTH\": HELLO must be called with …").contains("--password"));
+        assert!(explain_error("unexpected end of file").contains("peer port"));
+        assert!(explain_error("Resource temporarily unavailable (os error 11)").contains("in time"));
+        assert!(explain_error("received corrupt message of type InvalidContentType").contains("TLS"));
+        assert_eq!(explain_error("Connection refused"), "Connection refused");
     }
 
     fn node(address: &str, up: bool, state: &str) -> Value {
@@ -504,13 +505,13 @@ mod tests {
             ("replayed", Value::Int(77)),
             ("failures", Value::Int(0)),
         ]);
-        let some = map(&[("bytes", Value::Int(900)), ("targets", Value::Array(vec![target]))]);
-        let text = hints_text(&json(&some));
+        let reply_with_hints = map(&[("bytes", Value::Int(900)), ("targets", Value::Array(vec![target]))]);
+        let text = hints_text(&json(&reply_with_hints));
         let cells: Vec<&str> =
             text.lines().find(|line| line.starts_with('U')).unwrap().split_whitespace().collect();
         assert_eq!(cells, ["U", "a:1", "12", "900", "61", "2000", "77", "0", "00ab"]);
-        let none = hints_text(&json(&map(&[("targets", Value::Array(Vec::new()))])));
-        assert!(none.contains("holds no hints"), "{none}");
+        let text_without_hints = hints_text(&json(&map(&[("targets", Value::Array(Vec::new()))])));
+        assert!(text_without_hints.contains("holds no hints"), "{text_without_hints}");
     }
 
     #[test]
@@ -521,9 +522,9 @@ mod tests {
 
     #[test]
     fn a_connection_error_includes_the_address() {
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = free.local_addr().unwrap().port();
-        drop(free);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        drop(listener);
         let target = NodeClient { host: "127.0.0.1".into(), port, user: None, password: None, tls: None };
         let error = target.query(&["GYRE", "STATUS"]).unwrap_err().to_string();
         assert!(error.starts_with(&format!("127.0.0.1:{port}: ")), "{error}");

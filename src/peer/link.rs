@@ -39,14 +39,14 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// A single message adds at most this many bytes to the computed queue size. A larger message is sent in
 /// chunks, so other messages do not have to wait for it. It should therefore not trigger backpressure by
 /// itself.
-const COUNTED_BYTES_MAX: usize = 4 << 20;
+const COUNTED_BYTES_PER_MESSAGE_MAX: usize = 4 << 20;
 
 /// The frame kind that carries a [`Message`].
 pub const MESSAGE_FRAME: u8 = 1;
 
 /// Chunks are added to the send buffer only while it holds fewer than this many bytes. That is enough to keep
 /// the socket busy, and little enough that a small message does not wait long behind the chunks.
-const CHUNKED_BYTES_AHEAD: usize = 512 << 10;
+const SEND_BUFFER_TARGET_BYTES: usize = 512 << 10;
 /// Maximum number of times that [`Link::send`] refills the send buffer and writes it to the socket, before it
 /// lets other tasks run.
 const REFILLS_MAX: usize = 8;
@@ -64,12 +64,12 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lowest rate at which a node is assumed to write a large value to its store.
-const STORED_BYTES_PER_SECOND: u64 = 20_000_000;
+const STORED_BYTES_PER_SECOND_MIN: u64 = 20_000_000;
 
 /// The extra time that a request gets for storing a value of `bytes` bytes. The store reports no progress
 /// while it writes one value, so without this extra time the request could time out.
 pub fn time_to_store(bytes: usize) -> Duration {
-    Duration::from_micros((bytes as u64).saturating_mul(1_000_000) / STORED_BYTES_PER_SECOND)
+    Duration::from_micros((bytes as u64).saturating_mul(1_000_000) / STORED_BYTES_PER_SECOND_MIN)
 }
 
 /// Sets the socket options of a peer connection, so that small messages can overtake large ones, and the
@@ -116,7 +116,7 @@ pub struct Link {
     sender: SocketSender,
     queue: RefCell<Queue>,
     /// Whether the link is on its worker's list of links to flush at the end of the event-loop iteration.
-    dirty: Cell<bool>,
+    is_dirty: Cell<bool>,
     stall_detector: Cell<StallDetector>,
     /// Whether the socket was full and has become writable since the last call of [`Link::should_ping`]. That
     /// counts as progress of the link.
@@ -128,35 +128,39 @@ pub struct Link {
 #[derive(Default)]
 struct Queue {
     /// The send buffer: encoded frames that are ready to be written to the socket.
-    frames: Vec<u8>,
-    writer: FrameWriter,
+    send_buffer: Vec<u8>,
+    frame_writer: FrameWriter,
     /// Scratch space in which the head of a new message is encoded.
     head: Vec<u8>,
     /// The large messages whose chunks are currently being sent.
-    chunking: Vec<ChunkedMessage<Bytes>>,
+    started_messages: Vec<ChunkedMessage<Bytes>>,
     /// The head and the tail of each large message of which no chunk has been sent yet.
-    waiting_large: VecDeque<(Vec<u8>, Bytes)>,
+    waiting_messages: VecDeque<(Vec<u8>, Bytes)>,
     /// The number of bytes that the messages in `started_messages` and `waiting_messages` add to the queue
     /// size.
-    large_bytes: usize,
+    large_message_bytes: usize,
     /// The timestamp that is sent with each chunk: that of the most recently queued large message.
-    clock: Hlc,
+    chunk_timestamp: Hlc,
 }
 
 impl Link {
     /// Creates a link to `peer` with an empty queue.
-    pub fn to(peer: &AuthenticatedPeer, write: StreamWriter, peers: &PeerTable) -> Rc<Link> {
-        Link::new(RemoteEnd::of(peer), write, peers.statistics(peer.identity.node))
+    pub fn to_peer(peer: &AuthenticatedPeer, stream_writer: StreamWriter, peers: &PeerTable) -> Rc<Link> {
+        Link::new(RemoteEnd::of(peer), stream_writer, peers.statistics(peer.identity.node))
     }
 
     /// Like [`Link::to_peer`], but takes the remote end and statistics directly.
-    pub fn new(remote_end: RemoteEnd, write: StreamWriter, statistics: Arc<LinkStatistics>) -> Rc<Link> {
-        let queue = Queue { writer: FrameWriter::new(FrameLimits::default()), ..Queue::default() };
+    pub fn new(
+        remote_end: RemoteEnd,
+        stream_writer: StreamWriter,
+        statistics: Arc<LinkStatistics>,
+    ) -> Rc<Link> {
+        let queue = Queue { frame_writer: FrameWriter::new(FrameLimits::default()), ..Queue::default() };
         Rc::new(Link {
             remote_end,
-            sender: SocketSender::new(write),
+            sender: SocketSender::new(stream_writer),
             queue: RefCell::new(queue),
-            dirty: Cell::new(false),
+            is_dirty: Cell::new(false),
             stall_detector: Cell::default(),
             has_become_writable: Cell::new(false),
             statistics,
@@ -166,27 +170,27 @@ impl Link {
     /// Queues `message` to be sent with `timestamp`, the current reading of the hybrid logical clock. Drops
     /// the message and returns `false` if the queue would exceed `QUEUE_BYTES_MAX`, the message exceeds the
     /// size limit, or the link is closed.
-    pub fn push(&self, message: &Message<'_>, clock: Hlc, buffers: &mut SharedBuffers) -> bool {
+    pub fn push(&self, message: &Message<'_>, timestamp: Hlc, buffers: &mut SharedBuffers) -> bool {
         if self.sender.is_closed() {
             return false;
         }
         let queue = &mut *self.queue.borrow_mut();
         queue.head.clear();
         message.encode_head(&mut queue.head);
-        let total = queue.head.len() + message.tail().len();
+        let total_bytes = queue.head.len() + message.tail().len();
         let queued_bytes = queue.bytes();
-        if queued_bytes > 0 && queued_bytes + total.min(COUNTED_BYTES_MAX) > QUEUE_BYTES_MAX
-            || !queue.writer.is_within_limit(total)
+        if queued_bytes > 0 && queued_bytes + total_bytes.min(COUNTED_BYTES_PER_MESSAGE_MAX) > QUEUE_BYTES_MAX
+            || !queue.frame_writer.is_within_limit(total_bytes)
         {
-            self.statistics.count_dropped();
+            self.statistics.count_dropped_message();
             return false;
         }
-        if FrameWriter::needs_chunks(total) {
+        if FrameWriter::needs_chunks(total_bytes) {
             queue.push_large(message, buffers);
-            queue.clock = clock;
+            queue.chunk_timestamp = timestamp;
         } else {
             let parts = [&queue.head[..], message.tail()];
-            FrameWriter::write_message(MESSAGE_FRAME, clock, &parts, &mut queue.frames);
+            FrameWriter::write_message(MESSAGE_FRAME, timestamp, &parts, &mut queue.send_buffer);
         }
         true
     }
@@ -194,26 +198,26 @@ impl Link {
     /// Whether the queue is so long that new requests must wait. If `for_large_request` is set, this checks
     /// the high-water mark for large requests. Otherwise it checks the higher mark that applies to all
     /// requests.
-    pub fn is_full(&self, for_large: bool) -> bool {
+    pub fn is_above_high_water(&self, for_large_request: bool) -> bool {
         self.queue.borrow().bytes()
-            >= if for_large { LARGE_REQUEST_HIGH_WATER_BYTES } else { QUEUE_HIGH_WATER_BYTES }
+            >= if for_large_request { LARGE_REQUEST_HIGH_WATER_BYTES } else { QUEUE_HIGH_WATER_BYTES }
     }
 
     /// Whether any large messages are queued. If so, a small message that is queued now may arrive before
     /// them.
     pub fn has_large_messages(&self) -> bool {
-        self.queue.borrow().large_bytes > 0
+        self.queue.borrow().large_message_bytes > 0
     }
 
     /// Sends the queued data without blocking. A background task sends any remainder.
     pub fn flush(self: &Rc<Self>) {
-        self.dirty.set(false);
+        self.is_dirty.set(false);
         if self.sender.is_blocked.get() || self.sender.is_closed() {
             return;
         }
         if !self.send() {
             self.sender.is_blocked.set(true);
-            tokio::task::spawn_local(send_rest(Rc::clone(self)));
+            tokio::task::spawn_local(send_remainder(Rc::clone(self)));
         }
     }
 
@@ -221,17 +225,17 @@ impl Link {
     fn send(&self) -> bool {
         let queue = &mut *self.queue.borrow_mut();
         for _ in 0..REFILLS_MAX {
-            queue.fill();
-            if queue.frames.is_empty() {
-                self.statistics.set_queued(0);
+            queue.fill_send_buffer();
+            if queue.send_buffer.is_empty() {
+                self.statistics.set_queued_bytes(0);
                 return true;
             }
-            let before = queue.frames.len();
-            match self.sender.send(&mut queue.frames) {
-                Ok(SendProgress::All) => self.statistics.add_sent(before),
+            let buffered_bytes = queue.send_buffer.len();
+            match self.sender.send(&mut queue.send_buffer) {
+                Ok(SendProgress::Complete) => self.statistics.add_sent_bytes(buffered_bytes),
                 Ok(SendProgress::Remaining(remaining)) => {
-                    self.statistics.add_sent(before.saturating_sub(remaining));
-                    self.statistics.set_queued(remaining + queue.large_bytes);
+                    self.statistics.add_sent_bytes(buffered_bytes.saturating_sub(remaining));
+                    self.statistics.set_queued_bytes(remaining + queue.large_message_bytes);
                     return false;
                 }
                 Err(_) => {
@@ -276,11 +280,13 @@ impl Link {
     /// peer should have stored its value. That time is the link's last progress plus [`time_to_store`].
     pub fn for_each_large_request(&self, visit: &mut impl FnMut(RequestId, MonoMicros)) {
         let (queue, progressed_at) = (self.queue.borrow(), self.stall_detector.get().last_progress_at());
-        let chunking = queue.chunking.iter().map(|message| (message.head(), message.total_bytes()));
-        let waiting = queue.waiting_large.iter().map(|(head, tail)| (&head[..], head.len() + tail.len()));
-        for (head, total) in chunking.chain(waiting) {
+        let started_messages =
+            queue.started_messages.iter().map(|message| (message.head(), message.total_bytes()));
+        let waiting_messages =
+            queue.waiting_messages.iter().map(|(head, tail)| (&head[..], head.len() + tail.len()));
+        for (head, total_bytes) in started_messages.chain(waiting_messages) {
             if let Some(request) = Message::large_request_id(head) {
-                visit(request, progressed_at + time_to_store(total));
+                visit(request, progressed_at + time_to_store(total_bytes));
             }
         }
     }
@@ -300,14 +306,14 @@ impl Link {
 
     /// Marks the link for flushing. Returns `false` if it was already marked.
     pub fn mark_dirty(&self) -> bool {
-        !self.dirty.replace(true)
+        !self.is_dirty.replace(true)
     }
 }
 
 impl Queue {
     /// The queue size, in bytes.
     fn bytes(&self) -> usize {
-        self.frames.len() + self.large_bytes
+        self.send_buffer.len() + self.large_message_bytes
     }
 
     /// Queues a large message whose head is already encoded in `self.head`.
@@ -318,23 +324,30 @@ impl Queue {
             }
             _ => buffers.share(message.tail()),
         };
-        self.large_bytes += counted_bytes(self.head.len() + tail.len());
-        self.waiting_large.push_back((std::mem::take(&mut self.head), tail));
+        self.large_message_bytes += counted_bytes(self.head.len() + tail.len());
+        self.waiting_messages.push_back((std::mem::take(&mut self.head), tail));
     }
 
     /// Appends chunks to the send buffer, taking them from the large messages in round-robin order, until the
     /// buffer holds [`SEND_BUFFER_TARGET_BYTES`] bytes or no chunk is left.
-    fn fill(&mut self) {
-        while self.frames.len() < CHUNKED_BYTES_AHEAD {
+    fn fill_send_buffer(&mut self) {
+        while self.send_buffer.len() < SEND_BUFFER_TARGET_BYTES {
             self.start_chunking();
-            if self.chunking.is_empty() {
+            if self.started_messages.is_empty() {
                 return;
             }
-            let Queue { chunking, writer, frames, clock, large_bytes, .. } = self;
-            chunking.retain_mut(|message| {
-                let is_last = writer.write_chunk(message, *clock, frames);
+            let Queue {
+                started_messages,
+                frame_writer,
+                send_buffer,
+                chunk_timestamp,
+                large_message_bytes,
+                ..
+            } = self;
+            started_messages.retain_mut(|message| {
+                let is_last = frame_writer.write_chunk(message, *chunk_timestamp, send_buffer);
                 if is_last {
-                    *large_bytes -= counted_bytes(message.total_bytes());
+                    *large_message_bytes -= counted_bytes(message.total_bytes());
                 }
                 !is_last
             });
@@ -347,21 +360,21 @@ impl Queue {
     fn start_chunking(&mut self) {
         let length = |(head, tail): &(Vec<u8>, Bytes)| head.len() + tail.len();
         while let Some(index) =
-            self.waiting_large.iter().position(|waiting| self.writer.can_begin(length(waiting)))
-            && let Some((head, tail)) = self.waiting_large.remove(index)
+            self.waiting_messages.iter().position(|message| self.frame_writer.can_begin(length(message)))
+            && let Some((head, tail)) = self.waiting_messages.remove(index)
         {
-            self.chunking.push(self.writer.begin(MESSAGE_FRAME, head, tail));
+            self.started_messages.push(self.frame_writer.begin(MESSAGE_FRAME, head, tail));
         }
     }
 }
 
 /// The number of bytes that a message of `total_bytes` bytes adds to the queue size.
-fn counted_bytes(total: usize) -> usize {
-    total.min(COUNTED_BYTES_MAX)
+fn counted_bytes(total_bytes: usize) -> usize {
+    total_bytes.min(COUNTED_BYTES_PER_MESSAGE_MAX)
 }
 
 /// The background task that sends the data which [`Link::flush`] could not send at once.
-async fn send_rest(link: Rc<Link>) {
+async fn send_remainder(link: Rc<Link>) {
     while !link.sender.is_closed() {
         if link.sender.writable().await.is_err() {
             link.close();

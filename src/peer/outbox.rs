@@ -16,7 +16,7 @@ use crate::peer::shared_buffers::SharedBuffers;
 
 /// Once a link has been stalled this long, its full queue no longer causes backpressure. Otherwise one
 /// unresponsive peer would block all requests.
-const STALL_MAX: Duration = Duration::from_millis(300);
+const BACKPRESSURE_STALL_MAX: Duration = Duration::from_millis(300);
 
 /// A worker's links, each of which has a send queue (an outbox).
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub struct Outboxes {
     /// Outbound and inbound links.
     by_id: Links<LinkId>,
     /// The links that have data to send at the next flush.
-    dirty: Vec<Rc<Link>>,
+    dirty_links: Vec<Rc<Link>>,
     /// The most recently assigned [`LinkId`].
     last_link_id: u64,
     /// The buffers that hold the large values being sent or stored in this event-loop iteration.
@@ -43,25 +43,25 @@ impl<K> Default for Links<K> {
 }
 
 impl<K: Ord + Copy> Links<K> {
-    fn index(&self, key: K) -> Result<usize, usize> {
+    fn search(&self, key: K) -> Result<usize, usize> {
         self.0.binary_search_by_key(&key, |&(key, _)| key)
     }
 
     fn get(&self, key: K) -> Option<&Rc<Link>> {
-        let index = self.index(key).ok()?;
+        let index = self.search(key).ok()?;
         self.0.get(index).map(|(_, link)| link)
     }
 
     /// Inserts `link` under `key`, and returns the link that it replaces.
     fn insert(&mut self, key: K, link: Rc<Link>) -> Option<Rc<Link>> {
         let replaced = self.remove(key);
-        let index = self.index(key).unwrap_or_else(|index| index);
+        let index = self.search(key).unwrap_or_else(|index| index);
         self.0.insert(index, (key, link));
         replaced
     }
 
     fn remove(&mut self, key: K) -> Option<Rc<Link>> {
-        let index = self.index(key).ok()?;
+        let index = self.search(key).ok()?;
         Some(self.0.remove(index).1)
     }
 
@@ -71,21 +71,23 @@ impl<K: Ord + Copy> Links<K> {
 }
 
 impl Links<NodeId> {
-    fn to_remote_end(&self, remote_end: RemoteEnd) -> Option<&Rc<Link>> {
+    fn get_by_remote_end(&self, remote_end: RemoteEnd) -> Option<&Rc<Link>> {
         self.get(remote_end.node).filter(|link| link.remote_end() == remote_end)
     }
 
     /// The link on which to reply to a request that arrived on `inbound`: the outbound link to the same
     /// remote worker if there is one, or else `inbound`.
     fn reply_link<'a>(&'a self, inbound: &'a Rc<Link>) -> &'a Rc<Link> {
-        self.to_remote_end(inbound.remote_end()).filter(|outbound| !outbound.is_closed()).unwrap_or(inbound)
+        self.get_by_remote_end(inbound.remote_end())
+            .filter(|outbound| !outbound.is_closed())
+            .unwrap_or(inbound)
     }
 }
 
 impl Outboxes {
     /// Registers an outbound link. If there was already an outbound link to the same node, closes that older
     /// link and returns `true`.
-    pub fn connect(&mut self, link: Rc<Link>) -> bool {
+    pub fn register_outbound(&mut self, link: Rc<Link>) -> bool {
         let replaced = self.by_node.insert(link.remote_end().node, link);
         if let Some(replaced) = &replaced {
             replaced.close();
@@ -95,13 +97,13 @@ impl Outboxes {
 
     /// Unregisters an outbound link, unless a newer link has replaced it. Returns whether `link` was still
     /// the registered link to its node.
-    pub fn disconnect(&mut self, link: &Rc<Link>) -> bool {
+    pub fn unregister_outbound(&mut self, link: &Rc<Link>) -> bool {
         let node = link.remote_end().node;
-        let is_in_use = self.by_node.get(node).is_some_and(|current| Rc::ptr_eq(current, link));
-        if is_in_use {
+        let is_registered = self.by_node.get(node).is_some_and(|current| Rc::ptr_eq(current, link));
+        if is_registered {
             self.by_node.remove(node);
         }
-        is_in_use
+        is_registered
     }
 
     /// Closes the outbound link to `node`. The task that reads from the link then unregisters the link and
@@ -142,9 +144,9 @@ impl Outboxes {
     }
 
     /// Queues `message` for `to`. Returns `false` if it was dropped.
-    pub fn send(&mut self, to: NodeId, message: &Message<'_>, clock: Hlc) -> bool {
+    pub fn send(&mut self, to: NodeId, message: &Message<'_>, timestamp: Hlc) -> bool {
         let Some(link) = self.by_node.get(to) else { return false };
-        push(link, message, clock, &mut self.shared_buffers, &mut self.dirty)
+        push(link, message, timestamp, &mut self.shared_buffers, &mut self.dirty_links)
     }
 
     /// Queues the reply to a request that arrived on `link`. Drops the reply if that link has closed.
@@ -152,28 +154,34 @@ impl Outboxes {
     /// The reply uses the outbound link to the requesting worker, if there is one. This worker's requests and
     /// replies to that worker then go out in one socket write, and arrive in one read. As a result, a link
     /// normally carries messages in only one direction, like a connection between Cassandra nodes.
-    pub fn respond(&mut self, link: LinkId, message: &Message<'_>, clock: Hlc) {
+    pub fn respond(&mut self, link: LinkId, message: &Message<'_>, timestamp: Hlc) {
         let Some(inbound) = self.by_id.get(link) else { return };
-        push(self.by_node.reply_link(inbound), message, clock, &mut self.shared_buffers, &mut self.dirty);
+        push(
+            self.by_node.reply_link(inbound),
+            message,
+            timestamp,
+            &mut self.shared_buffers,
+            &mut self.dirty_links,
+        );
     }
 
     /// Whether a large reply to a request that arrived on `link` can be queued now. That is the case if the
     /// link that would carry the reply has capacity in its send queue.
     pub fn has_reply_capacity(&self, link: LinkId) -> bool {
-        self.by_id.get(link).is_none_or(|inbound| !self.by_node.reply_link(inbound).is_full(true))
+        self.by_id.get(link).is_none_or(|inbound| !self.by_node.reply_link(inbound).is_above_high_water(true))
     }
 
     /// Whether replies to this worker's requests are expected on the link `inbound`. That is the case if this
     /// worker also has an outbound link to the remote worker of `inbound`. This worker then sends its
     /// requests to that remote worker, which replies on the link that it has dialed itself.
     pub fn expects_replies_on(&self, inbound: &Link) -> bool {
-        self.leads_to(inbound.remote_end())
+        self.has_outbound_link_to(inbound.remote_end())
     }
 
     /// Records that data arrived from `remote_end`, on a link of either direction. This counts as progress of
     /// the outbound link to `remote_end`. Returns whether there is such an outbound link.
     pub fn record_progress(&self, remote_end: RemoteEnd, now: MonoMicros) -> bool {
-        let link = self.by_node.to_remote_end(remote_end);
+        let link = self.by_node.get_by_remote_end(remote_end);
         link.inspect(|link| link.record_progress(now)).is_some()
     }
 
@@ -185,11 +193,17 @@ impl Outboxes {
     /// The time since which the link to `node` has made no progress although a reply was due
     /// ([`gyre_cluster::stall`]). `None` if the link is not stalled or does not exist. As a side effect,
     /// pings the peer if the link has made no progress for a while.
-    pub fn stalled_since(&mut self, node: NodeId, now: MonoMicros, clock: Hlc) -> Option<MonoMicros> {
+    pub fn stalled_since(&mut self, node: NodeId, now: MonoMicros, timestamp: Hlc) -> Option<MonoMicros> {
         let link = self.by_node.get(node)?;
         let since = link.stalled_since();
         if link.should_ping(now) {
-            push(link, &Message::Ping { nonce: now.0 }, clock, &mut self.shared_buffers, &mut self.dirty);
+            push(
+                link,
+                &Message::Ping { nonce: now.0 },
+                timestamp,
+                &mut self.shared_buffers,
+                &mut self.dirty_links,
+            );
         }
         since
     }
@@ -197,16 +211,19 @@ impl Outboxes {
     /// Whether the send queues have capacity for a new request: a large request if `for_large_request` is
     /// set, or else a small one. Ignores links that have been stalled for [`BACKPRESSURE_STALL_MAX`] or
     /// longer.
-    pub fn have_capacity(&self, now: MonoMicros, for_large: bool) -> bool {
+    pub fn have_capacity(&self, now: MonoMicros, for_large_request: bool) -> bool {
         let causes_backpressure =
-            |link: &Link| link.stalled_since().is_none_or(|since| now.since(since) < STALL_MAX);
-        !self.by_node.all().any(|link| link.is_full(for_large) && causes_backpressure(link))
+            |link: &Link| link.stalled_since().is_none_or(|since| now.since(since) < BACKPRESSURE_STALL_MAX);
+        !self
+            .by_node
+            .all()
+            .any(|link| link.is_above_high_water(for_large_request) && causes_backpressure(link))
     }
 
     /// Flushes every link that has data to send. Each link is flushed once, however many messages it has.
     pub fn flush(&mut self) {
         self.shared_buffers.clear();
-        for link in self.dirty.drain(..) {
+        for link in self.dirty_links.drain(..) {
             link.flush();
         }
     }
@@ -216,10 +233,10 @@ impl Outboxes {
     /// of the peer's requests that remain unanswered were never started. No `Closing` is sent on a link with
     /// queued large messages, because the `Closing` could overtake a large reply, and the peer would wrongly
     /// conclude that the request was never started.
-    pub fn close_all(&mut self, clock: Hlc, is_drained: bool) {
+    pub fn close_all(&mut self, timestamp: Hlc, is_drained: bool) {
         for link in self.by_id.all() {
             if is_drained && !link.has_large_messages() {
-                link.push(&Message::Closing, clock, &mut self.shared_buffers);
+                link.push(&Message::Closing, timestamp, &mut self.shared_buffers);
             }
             link.flush();
             link.close();
@@ -228,23 +245,23 @@ impl Outboxes {
 
     /// Whether there is an outbound link to `remote_end`, which means that this worker sends its requests
     /// there.
-    pub fn leads_to(&self, remote_end: RemoteEnd) -> bool {
-        self.by_node.to_remote_end(remote_end).is_some()
+    pub fn has_outbound_link_to(&self, remote_end: RemoteEnd) -> bool {
+        self.by_node.get_by_remote_end(remote_end).is_some()
     }
 }
 
 fn push(
     link: &Rc<Link>,
     message: &Message<'_>,
-    clock: Hlc,
+    timestamp: Hlc,
     shared_buffers: &mut SharedBuffers,
-    dirty: &mut Vec<Rc<Link>>,
+    dirty_links: &mut Vec<Rc<Link>>,
 ) -> bool {
-    let queued = link.push(message, clock, shared_buffers);
-    if queued && link.mark_dirty() {
-        dirty.push(Rc::clone(link));
+    let is_queued = link.push(message, timestamp, shared_buffers);
+    if is_queued && link.mark_dirty() {
+        dirty_links.push(Rc::clone(link));
     }
-    queued
+    is_queued
 }
 
 #[cfg(test)]
@@ -276,12 +293,12 @@ mod tests {
     /// Creates an inbound link from [`PEER`] and an outbound link to `outbound_end`. The outbound link is
     /// closed unless `is_open` is set. Returns whether the reply to a request on the inbound link uses the
     /// outbound link.
-    async fn replies_on_outbound_link(outbound: RemoteEnd, is_open: bool) -> bool {
+    async fn replies_on_outbound_link(outbound_end: RemoteEnd, is_open: bool) -> bool {
         let mut outboxes = Outboxes::default();
-        let (outbound_link, mut outbound_socket) = link_to(outbound).await;
-        let (accepted, mut inbound_socket) = link_to(PEER).await;
-        outboxes.connect(Rc::clone(&outbound_link));
-        let id = outboxes.assign_id(accepted);
+        let (outbound_link, mut outbound_socket) = link_to(outbound_end).await;
+        let (inbound_link, mut inbound_socket) = link_to(PEER).await;
+        outboxes.register_outbound(Rc::clone(&outbound_link));
+        let id = outboxes.assign_id(inbound_link);
         if !is_open {
             outbound_link.close();
         }
@@ -306,14 +323,14 @@ mod tests {
         let (inbound, _socket) = link_to(PEER).await;
         assert!(!outboxes.expects_replies_on(&inbound), "there is no outbound link");
         let (outbound, _socket) = link_to(RemoteEnd { worker: 2, ..PEER }).await;
-        outboxes.connect(outbound);
+        outboxes.register_outbound(outbound);
         assert!(!outboxes.expects_replies_on(&inbound), "the outbound link leads to another worker");
         let (outbound, _socket) = link_to(PEER).await;
-        outboxes.connect(outbound);
+        outboxes.register_outbound(outbound);
         assert!(outboxes.expects_replies_on(&inbound));
     }
 
-    fn write_message(value: &[u8]) -> Message<'_> {
+    fn apply_message(value: &[u8]) -> Message<'_> {
         let version = Version { hlc: Hlc(1), node: 1 };
         let (key, body) = (KeyRef::new(0, b"k"), Body::Value(value));
         let row = Row { key, cell: Cell::Register, version, expiry: None, body };
@@ -322,18 +339,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_small_message_overtakes_large_ones_and_a_full_queue_blocks_large_requests() {
-        LocalSet::new().run_until(overtake_large_messages()).await;
+        LocalSet::new().run_until(check_overtaking_and_backpressure()).await;
     }
 
-    async fn overtake_large_messages() {
+    async fn check_overtaking_and_backpressure() {
         let (mut outboxes, now, hlc) = (Outboxes::default(), MonoMicros(1), Hlc::default());
         let (outbound, mut remote) = link_to(PEER).await;
-        outboxes.connect(outbound);
+        outboxes.register_outbound(outbound);
         let value = vec![7; 100 << 20];
-        assert!(outboxes.send(PEER.node, &write_message(&value), hlc));
+        assert!(outboxes.send(PEER.node, &apply_message(&value), hlc));
         outboxes.flush();
         assert!(outboxes.have_capacity(now, true), "one large message of any size does not fill the queue");
-        assert!(outboxes.send(PEER.node, &write_message(&value), hlc));
+        assert!(outboxes.send(PEER.node, &apply_message(&value), hlc));
         assert!(!outboxes.have_capacity(now, true) && outboxes.have_capacity(now, false));
         assert!(outboxes.send(
             PEER.node,
@@ -351,7 +368,7 @@ mod tests {
             remote.read_buf(&mut buffer).await.unwrap();
             loop {
                 let step = reassembler.next(&buffer).unwrap();
-                let (consumed, length) = (step.consumed, step.message.map(|m| m.payload.len()));
+                let (consumed, length) = (step.consumed_bytes, step.message.map(|m| m.payload.len()));
                 bytes_read += consumed;
                 buffer.drain(..consumed);
                 let Some(length) = length else { break };

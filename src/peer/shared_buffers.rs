@@ -8,30 +8,30 @@ use bytes::Bytes;
 #[derive(Debug, Default)]
 pub struct SharedBuffers {
     /// The buffer of the client request or peer message that is being processed.
-    registered: Bytes,
+    registered_buffer: Bytes,
     /// The latest copy that [`SharedBuffers::share`] has made of bytes outside `registered_buffer`.
-    copied: Bytes,
+    latest_copy: Bytes,
 }
 
 impl SharedBuffers {
     /// Registers `buffer`, which holds the client request or peer message that is being processed, so that
     /// [`SharedBuffers::share`] can return slices of the buffer.
     pub fn register(&mut self, buffer: Bytes) {
-        self.registered = buffer;
+        self.registered_buffer = buffer;
     }
 
     /// Returns an owned handle to `bytes`. If `bytes` lies within the [registered
     /// buffer](SharedBuffers::register), the handle is a slice of that buffer. Otherwise it is a copy, and
     /// consecutive calls with the same bytes share one copy.
     pub fn share(&mut self, bytes: &[u8]) -> Bytes {
-        let (registered, part) = (self.registered.as_ptr_range(), bytes.as_ptr_range());
-        if registered.start <= part.start && part.end <= registered.end {
-            return self.registered.slice_ref(bytes);
+        let (registered_range, bytes_range) = (self.registered_buffer.as_ptr_range(), bytes.as_ptr_range());
+        if registered_range.start <= bytes_range.start && bytes_range.end <= registered_range.end {
+            return self.registered_buffer.slice_ref(bytes);
         }
-        if self.copied != bytes {
-            self.copied = Bytes::copy_from_slice(bytes);
+        if self.latest_copy != bytes {
+            self.latest_copy = Bytes::copy_from_slice(bytes);
         }
-        self.copied.clone()
+        self.latest_copy.clone()
     }
 
     /// Releases the buffers at the end of an event-loop iteration.

@@ -13,25 +13,25 @@ use parking_lot::RwLock;
 #[derive(Default)]
 pub struct LinkStatistics {
     sent_bytes: AtomicU64,
-    dropped: AtomicU64,
-    queued: AtomicUsize,
+    dropped_messages: AtomicU64,
+    queued_bytes: AtomicUsize,
 }
 
 impl LinkStatistics {
     /// Counts `bytes` written to the socket.
-    pub fn add_sent(&self, bytes: usize) {
+    pub fn add_sent_bytes(&self, bytes: usize) {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Counts a message that was dropped because the queue was full or the message was too large.
-    pub fn count_dropped(&self) {
-        self.dropped.fetch_add(1, Ordering::Relaxed);
+    pub fn count_dropped_message(&self) {
+        self.dropped_messages.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records the queue size of a link that has just written to its socket. This replaces the size that any
     /// other link to the peer has recorded.
-    pub fn set_queued(&self, bytes: usize) {
-        self.queued.store(bytes, Ordering::Relaxed);
+    pub fn set_queued_bytes(&self, bytes: usize) {
+        self.queued_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Bytes sent since the node started.
@@ -40,28 +40,28 @@ impl LinkStatistics {
     }
 
     /// Messages dropped since the node started.
-    pub fn dropped(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed)
+    pub fn dropped_messages(&self) -> u64 {
+        self.dropped_messages.load(Ordering::Relaxed)
     }
 
     /// The queue size, in bytes, of one link to the peer: the link that has most recently written to its
     /// socket.
-    pub fn queued(&self) -> usize {
-        self.queued.load(Ordering::Relaxed)
+    pub fn queued_bytes(&self) -> usize {
+        self.queued_bytes.load(Ordering::Relaxed)
     }
 }
 
 #[derive(Default)]
 struct Peer {
     /// Number of workers with an outbound link to the peer.
-    links: usize,
+    link_count: usize,
     /// The *instance ID* of the process at the other end of those links: a random number that each process
     /// picks when it starts.
     instance: u128,
     /// Number of inbound handshakes from the peer.
     inbound_handshakes: u64,
     /// The time at which this node sent the latest ping that the process with the ID `instance` has answered.
-    last_acked_ping: MonoMicros,
+    answered_ping_sent_at: MonoMicros,
     /// Whether the failure detector suspects the peer.
     is_suspected: bool,
     /// Number of times that the peer has become suspected.
@@ -70,39 +70,40 @@ struct Peer {
 }
 
 impl Peer {
-    fn is_up(&self, workers: usize) -> bool {
-        self.links >= workers && !self.is_suspected
+    fn is_up(&self, worker_count: usize) -> bool {
+        self.link_count >= worker_count && !self.is_suspected
     }
 }
 
 /// All peers that this process has ever been connected to.
 pub struct PeerTable {
     local_id: NodeId,
-    workers: usize,
+    worker_count: usize,
     peers: RwLock<BTreeMap<NodeId, Peer>>,
 }
 
 impl PeerTable {
     /// An empty table for the node `local_id`, which has `worker_count` workers.
-    pub fn new(local_id: NodeId, workers: usize) -> PeerTable {
-        PeerTable { local_id, workers, peers: RwLock::default() }
+    pub fn new(local_id: NodeId, worker_count: usize) -> PeerTable {
+        PeerTable { local_id, worker_count, peers: RwLock::default() }
     }
 
     /// Whether `node` is up: every worker has a link to it, and the failure detector does not suspect it. All
     /// links are required because each worker sends its clients' requests over its own link. The local node
     /// is always up.
     pub fn is_up(&self, node: NodeId) -> bool {
-        node == self.local_id || self.peers.read().get(&node).is_some_and(|peer| peer.is_up(self.workers))
+        node == self.local_id
+            || self.peers.read().get(&node).is_some_and(|peer| peer.is_up(self.worker_count))
     }
 
     /// Records whether the failure detector suspects `node`. Returns whether that is a change.
     pub fn set_suspected(&self, node: NodeId, is_suspected: bool) -> bool {
         let mut peers = self.peers.write();
         let peer = peers.entry(node).or_default();
-        let is_changed = peer.is_suspected != is_suspected;
-        peer.suspicions += u64::from(is_changed && is_suspected);
+        let has_changed = peer.is_suspected != is_suspected;
+        peer.suspicions += u64::from(has_changed && is_suspected);
         peer.is_suspected = is_suspected;
-        is_changed
+        has_changed
     }
 
     /// Number of times that `node` has become suspected since startup.
@@ -130,54 +131,60 @@ impl PeerTable {
     pub fn record_connected(&self, node: NodeId, instance: u128) -> bool {
         let mut peers = self.peers.write();
         let peer = peers.entry(node).or_default();
-        peer.links += 1;
+        peer.link_count += 1;
         if peer.instance != instance {
-            (peer.instance, peer.last_acked_ping) = (instance, MonoMicros::default());
+            (peer.instance, peer.answered_ping_sent_at) = (instance, MonoMicros::default());
         }
-        peer.links == 1
+        peer.link_count == 1
     }
 
     /// Records that a worker has lost its link to `node`. Returns whether that was the last link to the peer.
     pub fn record_disconnected(&self, node: NodeId) -> bool {
         let mut peers = self.peers.write();
         let Some(peer) = peers.get_mut(&node) else { return false };
-        peer.links = peer.links.saturating_sub(1);
-        peer.links == 0
+        peer.link_count = peer.link_count.saturating_sub(1);
+        peer.link_count == 0
     }
 
     /// Whether a worker has a link to a process of `node` whose instance ID is not `instance`. If so, two
     /// processes may be running with the same node ID.
     pub fn has_other_instance(&self, node: NodeId, instance: u128) -> bool {
-        self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.instance != instance)
+        self.peers.read().get(&node).is_some_and(|peer| peer.link_count > 0 && peer.instance != instance)
     }
 
     /// Records that the process of `node` whose instance ID is `instance` has answered the ping sent at
     /// `sent_at`.
     pub fn record_pong(&self, node: NodeId, instance: u128, sent_at: MonoMicros) {
         if let Some(peer) = self.peers.write().get_mut(&node).filter(|peer| peer.instance == instance) {
-            peer.last_acked_ping = peer.last_acked_ping.max(sent_at);
+            peer.answered_ping_sent_at = peer.answered_ping_sent_at.max(sent_at);
         }
     }
 
     /// Whether the process of `node` to which this node is connected has answered a ping sent after `since`.
     pub fn has_replied_since(&self, node: NodeId, since: MonoMicros) -> bool {
-        self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.last_acked_ping > since)
+        self.peers
+            .read()
+            .get(&node)
+            .is_some_and(|peer| peer.link_count > 0 && peer.answered_ping_sent_at > since)
     }
 
     /// Whether all of this node's workers have outbound links to the same set of peers.
-    pub fn are_links_uniform(&self) -> bool {
-        self.peers.read().values().all(|peer| peer.links == 0 || peer.links >= self.workers)
+    pub fn all_workers_have_same_peers(&self) -> bool {
+        self.peers.read().values().all(|peer| peer.link_count == 0 || peer.link_count >= self.worker_count)
     }
 
     /// Total number of outbound links.
-    pub fn links(&self) -> usize {
-        self.peers.read().values().map(|peer| peer.links).sum()
+    pub fn link_count(&self) -> usize {
+        self.peers.read().values().map(|peer| peer.link_count).sum()
     }
 
     /// Each peer's ID, whether it is up, and its traffic statistics.
-    pub fn all(&self) -> Vec<(NodeId, bool, Arc<LinkStatistics>)> {
+    pub fn snapshot(&self) -> Vec<(NodeId, bool, Arc<LinkStatistics>)> {
         let peers = self.peers.read();
-        peers.iter().map(|(&id, peer)| (id, peer.is_up(self.workers), Arc::clone(&peer.statistics))).collect()
+        peers
+            .iter()
+            .map(|(&id, peer)| (id, peer.is_up(self.worker_count), Arc::clone(&peer.statistics)))
+            .collect()
     }
 }
 
@@ -191,10 +198,10 @@ mod tests {
         let table = PeerTable::new(local_id, 2);
         assert!(table.is_up(local_id) && !table.is_up(peer));
         assert!(table.record_connected(peer, 7), "this is the first link to the peer");
-        assert!(!table.is_up(peer) && !table.are_links_uniform());
-        assert!(!table.record_connected(peer, 7) && table.are_links_uniform());
-        assert!(table.is_up(peer) && table.all()[0].1);
-        assert_eq!(table.links(), 2);
+        assert!(!table.is_up(peer) && !table.all_workers_have_same_peers());
+        assert!(!table.record_connected(peer, 7) && table.all_workers_have_same_peers());
+        assert!(table.is_up(peer) && table.snapshot()[0].1);
+        assert_eq!(table.link_count(), 2);
         assert!(!table.record_disconnected(peer));
         assert!(!table.is_up(peer));
         assert!(table.record_disconnected(peer), "this was the last link to the peer");
@@ -205,7 +212,7 @@ mod tests {
         let table = PeerTable::new(NodeId(1), 1);
         table.record_connected(NodeId(2), 7);
         assert!(table.set_suspected(NodeId(2), true) && !table.set_suspected(NodeId(2), true));
-        assert!(!table.is_up(NodeId(2)) && !table.all()[0].1);
+        assert!(!table.is_up(NodeId(2)) && !table.snapshot()[0].1);
         assert!(table.set_suspected(NodeId(2), false));
         assert!(table.is_up(NodeId(2)));
         assert_eq!(table.suspicions(NodeId(2)), 1);

@@ -7,7 +7,7 @@ use gyre_cluster::coordinator::Ticket;
 use tokio::sync::Notify;
 
 use crate::worker::Worker;
-use crate::worker::shell::record_reply_link;
+use crate::worker::shell::full_record_request_link;
 
 /// A request of at least this many bytes is *large*, and waits while the send queue to any peer exceeds a
 /// size limit. Smaller requests overtake the waiting large ones. A small request waits only when a queue
@@ -17,7 +17,7 @@ pub const LARGE_REQUEST_BYTES: usize = 16 << 10;
 /// Tasks that wait for send queue capacity.
 #[derive(Debug, Default)]
 pub struct BackpressureQueue {
-    tasks: Cell<usize>,
+    waiting_task_count: Cell<usize>,
     wakeup: Notify,
 }
 
@@ -40,30 +40,30 @@ impl Worker {
     /// Whether the reply to the read request `ticket` can be sent now. Returns `false` only if a peer has
     /// requested a full record, and the send queue that would carry the reply has no capacity.
     pub fn has_reply_capacity(&self, ticket: Ticket) -> bool {
-        record_reply_link(ticket)
+        full_record_request_link(ticket)
             .is_none_or(|link| self.state.borrow().shell.outboxes.has_reply_capacity(link))
     }
 
     /// Waits for the next call of [`Worker::resume_backpressured_requests`]. The caller must then check the
     /// queue capacity again.
     async fn wait_for_wakeup(&self) {
-        self.backpressure.tasks.set(self.backpressure.tasks.get() + 1);
+        self.backpressure.waiting_task_count.set(self.backpressure.waiting_task_count.get() + 1);
         // The worker's timer task calls `resume_backpressured_requests`, and runs more often while any task
         // waits for capacity. Wake the timer task now, because otherwise it would notice the new waiting task
         // only at the end of the next event-loop iteration.
         self.wake_timer();
         self.backpressure.wakeup.notified().await;
-        self.backpressure.tasks.set(self.backpressure.tasks.get() - 1);
+        self.backpressure.waiting_task_count.set(self.backpressure.waiting_task_count.get() - 1);
     }
 
     /// Whether any task or client is waiting for send queue capacity.
-    pub fn has_backpressured(&self) -> bool {
-        self.backpressure.tasks.get() > 0 || self.clients.are_backpressured()
+    pub fn has_backpressured_requests(&self) -> bool {
+        self.backpressure.waiting_task_count.get() > 0 || self.clients.are_backpressured()
     }
 
     /// Wakes the waiting tasks. If the send queues have capacity, also resumes the waiting clients.
-    pub fn resume_backpressured(&self) {
-        if !self.has_backpressured() {
+    pub fn resume_backpressured_requests(&self) {
+        if !self.has_backpressured_requests() {
             return;
         }
         // Wake the tasks unconditionally, because each task checks for itself whether its send queue has

@@ -35,7 +35,7 @@ pub struct ClientPermits(Arc<()>);
 
 impl ClientPermits {
     /// Returns a new permit, which counts toward the limit until it is dropped.
-    pub fn take(&self) -> ClientPermit {
+    pub fn acquire(&self) -> ClientPermit {
         ClientPermit { _guard: Arc::clone(&self.0) }
     }
 
@@ -62,7 +62,7 @@ pub trait Clients {
     /// Starts the background tasks that exist once per node: keyspace notifications for expired keys, and the
     /// refresh of ACL users. Only one worker runs these tasks, so on the other workers this method does
     /// nothing.
-    fn start(self: Rc<Self>, worker: &Rc<Worker>);
+    fn start_background_tasks(self: Rc<Self>, worker: &Rc<Worker>);
 
     /// Takes ownership of a new RESP connection.
     fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: DetachedStream, permit: ClientPermit);
@@ -85,7 +85,7 @@ pub trait Clients {
 
     /// Delivers the outcome of command `sequence` to the connection at index `connection_index`. For a write,
     /// `receipt` describes how far the write has been replicated.
-    fn complete(
+    fn deliver_outcome(
         &self,
         connection_index: u32,
         sequence: u32,
@@ -98,7 +98,7 @@ pub trait Clients {
     fn keys_changed(&self, worker: &Rc<Worker>, changes: &WriteNotifications);
 
     /// Publishes the keyspace notification for a key that this node evicted.
-    fn evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]);
+    fn key_evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]);
 
     /// Sends invalidation messages for client-side cache entries to this worker's clients, in order.
     /// `changed_by` is the ID of the client that changed the keys. If a client uses
@@ -124,7 +124,7 @@ pub trait Clients {
     fn redirect_broken(&self, worker: &Rc<Worker>, client: ClientId);
 
     /// Delivers pending pub/sub messages to this worker's subscribers.
-    fn deliver_published(self: Rc<Self>, worker: &Rc<Worker>);
+    fn deliver_pubsub_messages(self: Rc<Self>, worker: &Rc<Worker>);
 
     /// Sends this worker's pub/sub subscriptions to the newly connected `peer`.
     fn send_subscriptions(&self, tick: &mut Tick<'_>, peer: NodeId);
@@ -148,7 +148,7 @@ pub trait Clients {
 
     /// Runs `commands` as one transaction, and sends the reply to `origin`: the node or worker that has
     /// forwarded the commands on behalf of one of its clients.
-    fn run(self: Rc<Self>, worker: &Rc<Worker>, origin: RequestOrigin, commands: &[u8]);
+    fn run_transaction(self: Rc<Self>, worker: &Rc<Worker>, origin: RequestOrigin, commands: &[u8]);
 
     /// Removes the pub/sub subscriptions that a peer has announced on `link`, which has closed.
     fn link_closed(&self, worker: &Worker, link: LinkId);
@@ -158,7 +158,7 @@ pub trait Clients {
     fn resume(&self, tick: &mut Tick<'_>);
 
     /// Whether there are requests to [resume](Clients::resume).
-    fn may_resume(&self) -> bool;
+    fn has_resumable_requests(&self) -> bool;
 
     /// Whether any requests are held back by backpressure from the peer connections.
     fn are_backpressured(&self) -> bool;
@@ -170,14 +170,14 @@ pub trait Clients {
     fn flush(&self, worker: &Rc<Worker>);
 
     /// Closes connections that have exceeded a time limit, such as the limit on the time to authenticate.
-    fn close_overdue(&self, now: MonoMicros, config: &Config);
+    fn close_timed_out(&self, now: MonoMicros, config: &Config);
 
     /// Stops accepting new requests.
-    fn stop_accepting(&self);
+    fn stop_accepting_requests(&self);
 
     /// Whether any commands are in progress.
     fn are_busy(&self) -> bool;
 
     /// Closes all connections.
-    fn close(&self);
+    fn close_all(&self);
 }

@@ -16,12 +16,12 @@ pub trait ControlPlane {
     fn handle(self: Rc<Self>, input: ControlInput);
 
     /// Reports a new outbound link to `peer`, which this worker reached by dialing `target`.
-    fn linked(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget);
+    fn link_opened(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget);
 
     /// Reports that an outbound link to `peer` has closed. The link was opened by dialing `target`.
     /// `was_current_link` means that no newer link has replaced the closed one, so that this worker now has
     /// no link to `peer`.
-    fn unlinked(self: Rc<Self>, peer: NodeId, target: &DialTarget, is_lost: bool);
+    fn link_closed(self: Rc<Self>, peer: NodeId, target: &DialTarget, was_current_link: bool);
 
     /// Handles an encoded control plane message that arrived on `link`.
     fn receive(self: Rc<Self>, from: NodeId, link: LinkId, message: &[u8]);

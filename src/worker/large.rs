@@ -24,7 +24,7 @@ use gyre_storage::{
 
 use crate::peer::link::time_to_store;
 use crate::peer::shared_buffers::SharedBuffers;
-use crate::worker::tick::{blocking, reason};
+use crate::worker::tick::{blocking, failure_reason};
 use crate::worker::{Worker, maintenance};
 
 /// A value of at least this size counts as large. Smaller values are committed on the event loop, which can
@@ -42,7 +42,7 @@ pub struct LargeRow {
     expiry: Option<UnixMillis>,
     value: Bytes,
     /// The nodes for which to store a hint with the row.
-    hints: Vec<NodeId>,
+    hint_targets: Vec<NodeId>,
 }
 
 impl LargeRow {
@@ -59,7 +59,7 @@ impl LargeRow {
             version: row.version,
             expiry: row.expiry,
             value: buffers.share(value),
-            hints: Vec::new(),
+            hint_targets: Vec::new(),
         })
     }
 
@@ -69,7 +69,7 @@ impl LargeRow {
     pub fn try_add_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed_version: Version) -> bool {
         let is_same_row = (key.db, key.key, missed_version) == (self.db, &self.key[..], self.version);
         if is_same_row {
-            self.hints.push(target);
+            self.hint_targets.push(target);
         }
         is_same_row
     }
@@ -85,12 +85,12 @@ impl LargeRow {
             // batch. A row that is split over several batches is not written atomically. That is acceptable
             // because only a row sent by a repair can reach this branch: a client's write, which must be
             // atomic, is rejected if it exceeds this limit.
-            store.push_in_batches(&mut batch, row.patched_rows())?;
+            store.push_in_batches(&mut batch, row.element_rows())?;
         } else {
             batch.push_shared(&row, Arc::new(self.value.clone()));
         }
-        for target in &self.hints {
-            store.hint(&mut batch, target.0, key, version);
+        for target in &self.hint_targets {
+            store.add_hint(&mut batch, target.0, key, version);
         }
         store.commit_with_backpressure(&mut batch)
     }
@@ -102,7 +102,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Awaits `future`, and meanwhile calls `has_progress` every [`PROGRESS_INTERVAL`]. Each time that
 /// `has_progress` returns `true`, this function notifies the local or remote coordinator that is waiting for
 /// the request `ticket`. That coordinator then restarts the request's timeout.
-pub async fn with_progress<T>(
+pub async fn with_progress_reports<T>(
     worker: &Rc<Worker>,
     ticket: Ticket,
     mut has_progress: impl FnMut() -> bool,
@@ -128,7 +128,7 @@ pub async fn with_progress<T>(
 }
 
 /// Stores `row` after the large rows queued before it, and reports the result to the coordinator.
-pub async fn store(worker: Rc<Worker>, row: LargeRow) {
+pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
     let store = Arc::clone(&worker.node().store);
     let (ticket, hash, timestamp) = (row.ticket, KeyRef::new(row.db, &row.key).hash64(), row.version.hlc);
     let (node, mut previous_commits) = (Arc::clone(worker.node()), 0);
@@ -138,14 +138,16 @@ pub async fn store(worker: Rc<Worker>, row: LargeRow) {
     // first call only records the current number of commits.
     has_new_commits();
     let guard =
-        with_progress(&worker, ticket, &mut has_new_commits, worker.node().large_row_lock.lock()).await;
+        with_progress_reports(&worker, ticket, &mut has_new_commits, worker.node().large_row_lock.lock())
+            .await;
     if let Ticket::Op(request) = ticket {
         let store_time = time_to_store(row.value.len());
         worker.step(|tick| tick.core.extend_deadline(request, tick.now.mono + store_time));
     }
-    let touched = node.wait_queues.touched(std::iter::once(hash));
-    let result = with_progress(&worker, ticket, has_new_commits, blocking(move || row.commit(&store))).await;
-    node.wait_queues.committed(&node.store, worker.now().wall, touched);
+    let keys_with_waiters = node.wait_queues.keys_with_waiters(std::iter::once(hash));
+    let result =
+        with_progress_reports(&worker, ticket, has_new_commits, blocking(move || row.commit(&store))).await;
+    node.wait_queues.wake_after_commit(&node.store, worker.now().wall, keys_with_waiters);
     drop(guard);
     if let Err(error) = &result {
         maintenance::log_error(error, "commit");
@@ -156,8 +158,8 @@ pub async fn store(worker: Rc<Worker>, row: LargeRow) {
             tick.core.on_applied_superseded(tick.shell, tick.now, ticket);
         }
         result => {
-            let stored = result.map_err(|error| reason(&error));
-            tick.core.on_applied(tick.shell, tick.now, ticket, stored);
+            let store_result = result.map_err(|error| failure_reason(&error));
+            tick.core.on_applied(tick.shell, tick.now, ticket, store_result);
         }
     });
 }
@@ -175,7 +177,7 @@ pub async fn commit_log_entry(worker: Rc<Worker>, ticket: Ticket, mut batch: Bat
         maintenance::announce_state(worker.node());
     }
     worker.step(|tick| {
-        tick.core.on_applied(tick.shell, tick.now, ticket, result.map_err(|error| reason(&error)));
+        tick.core.on_applied(tick.shell, tick.now, ticket, result.map_err(|error| failure_reason(&error)));
     });
 }
 
@@ -190,13 +192,17 @@ mod tests {
         let store = Store::in_memory();
         let mut patch = Patch::default();
         for number in 0..9_u8 {
-            patch.put(ElementId::named(ElementKind::Set, &[number]), &[number; LARGE_VALUE_BYTES / 8], b"");
+            patch.put(
+                ElementId::from_name(ElementKind::Set, &[number]),
+                &[number; LARGE_VALUE_BYTES / 8],
+                b"",
+            );
         }
         let version = Version { hlc: Hlc(5), node: 1 };
         let (key, body) = (KeyRef::new(0, b"set"), Body::Value(&patch.into_bytes()));
         let row = Row { key, cell: Cell::Patch, version, expiry: None, body };
-        let large = LargeRow::of(Ticket::Ignored, &row, &mut SharedBuffers::default()).unwrap();
-        large.commit(&store).unwrap();
+        let large_row = LargeRow::of(Ticket::Ignored, &row, &mut SharedBuffers::default()).unwrap();
+        large_row.commit(&store).unwrap();
         let record = store.read(key).unwrap();
         assert_eq!(record.elements().map(|elements| elements.len(ElementKind::Set)), Some(9));
     }

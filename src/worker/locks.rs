@@ -40,8 +40,8 @@ impl NodeKeyLocks {
     pub fn lock(&self, key_hash: u64, waiter: LockWaiter, request: LockRequest) -> LockResult {
         let Some(stripe) = self.stripe(key_hash) else { return LockResult::Acquired };
         let mut stripe = stripe.lock();
-        if let Some((_, key)) = stripe.iter_mut().find(|(locked, _)| *locked == key_hash) {
-            return key.queue(request, waiter);
+        if let Some((_, locked_key)) = stripe.iter_mut().find(|(locked_hash, _)| *locked_hash == key_hash) {
+            return locked_key.try_enqueue(request, waiter);
         }
         stripe.push((key_hash, LockedKey::new(request)));
         LockResult::Acquired
@@ -51,13 +51,13 @@ impl NodeKeyLocks {
     /// waiter.
     pub fn unlock(&self, key_hash: u64) -> Option<LockWaiter> {
         let mut stripe = self.stripe(key_hash)?.lock();
-        let position = stripe.iter().position(|(locked, _)| *locked == key_hash)?;
-        let (_, key) = stripe.get_mut(position)?;
-        let next = key.release();
-        if next.is_none() {
+        let position = stripe.iter().position(|(locked_hash, _)| *locked_hash == key_hash)?;
+        let (_, locked_key) = stripe.get_mut(position)?;
+        let next_waiter = locked_key.release();
+        if next_waiter.is_none() {
             stripe.swap_remove(position);
         }
-        next
+        next_waiter
     }
 
     fn stripe(&self, key_hash: u64) -> Option<&Mutex<Stripe>> {
@@ -80,7 +80,7 @@ mod tests {
         LockWaiter { worker, op: OpId::default() }
     }
 
-    fn acquires(locks: &NodeKeyLocks, key: u64, worker: usize) -> bool {
+    fn acquires_at_once(locks: &NodeKeyLocks, key: u64, worker: usize) -> bool {
         locks.lock(key, waiter(worker), LockRequest { rank: Version::ZERO, wait_policy: WaitPolicy::Any })
             == LockResult::Acquired
     }
@@ -88,25 +88,25 @@ mod tests {
     #[test]
     fn waiters_get_the_lock_in_fifo_order() {
         let locks = NodeKeyLocks::default();
-        assert!(acquires(&locks, 7, 0));
-        assert!(!acquires(&locks, 7, 1) && !acquires(&locks, 7, 2));
+        assert!(acquires_at_once(&locks, 7, 0));
+        assert!(!acquires_at_once(&locks, 7, 1) && !acquires_at_once(&locks, 7, 2));
         assert_eq!(locks.unlock(7), Some(waiter(1)));
-        assert!(!acquires(&locks, 7, 3), "the lock was handed to the next waiter");
+        assert!(!acquires_at_once(&locks, 7, 3), "the lock was handed to the next waiter");
         assert_eq!(
             [locks.unlock(7), locks.unlock(7), locks.unlock(7)],
             [Some(waiter(2)), Some(waiter(3)), None]
         );
-        assert!(acquires(&locks, 7, 4), "the lock is free again");
+        assert!(acquires_at_once(&locks, 7, 4), "the lock is free again");
     }
 
     #[test]
     fn different_keys_in_the_same_stripe_are_locked_independently() {
         let locks = NodeKeyLocks::default();
         // All these keys are in stripe 0.
-        assert!((0..5).all(|key| acquires(&locks, key, 0)));
-        assert!(!acquires(&locks, 3, 1));
+        assert!((0..5).all(|key| acquires_at_once(&locks, key, 0)));
+        assert!(!acquires_at_once(&locks, 3, 1));
         assert_eq!([locks.unlock(0), locks.unlock(4), locks.unlock(1)], [None; 3]);
         assert_eq!(locks.unlock(3), Some(waiter(1)));
-        assert!(acquires(&locks, 0, 2) && !acquires(&locks, 2, 2));
+        assert!(acquires_at_once(&locks, 0, 2) && !acquires_at_once(&locks, 2, 2));
     }
 }

@@ -13,21 +13,21 @@ use gyre_storage::{DiskStats, FsyncPolicy, StorageError};
 use crate::worker::node::Node;
 
 /// Interval of the disk space check, and of write-ahead log syncs under `appendfsync everysec`.
-const INTERVAL: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The store state that was last announced.
 #[derive(Default)]
 pub struct AnnouncedStoreState {
     /// A [`StoreHealth`], cast to `u8`.
-    state: AtomicU8,
+    health: AtomicU8,
     /// Whether free disk space was low at the last check.
-    is_low: AtomicBool,
+    is_disk_space_low: AtomicBool,
 }
 
 /// Runs the maintenance loop of `node`'s store until `should_stop` is set.
-pub fn run(node: &Node, stop: &AtomicBool) {
-    while !stop.load(Ordering::Acquire) {
-        thread::park_timeout(INTERVAL);
+pub fn run(node: &Node, should_stop: &AtomicBool) {
+    while !should_stop.load(Ordering::Acquire) {
+        thread::park_timeout(MAINTENANCE_INTERVAL);
         let config = node.config.load();
         node.store.maintain(config.disk_reserve as u64);
         if config.appendfsync == FsyncPolicy::EverySecond {
@@ -35,13 +35,13 @@ pub fn run(node: &Node, stop: &AtomicBool) {
             let _ = node.store.sync();
         }
         announce_state(node);
-        let disk = node.store.disk();
-        if node.announced_store_state.is_low.swap(disk.is_low(), Ordering::AcqRel) != disk.is_low()
+        let disk = node.store.disk_stats();
+        if node.announced_store_state.is_disk_space_low.swap(disk.is_low(), Ordering::AcqRel) != disk.is_low()
             && !disk.is_full
         {
-            match warning(node) {
+            match disk_space_warning(node) {
                 Some(warning) => tracing::warn!("{warning}"),
-                None => tracing::info!(free = disk.free, "the disk has enough free space again"),
+                None => tracing::info!(free = disk.free_bytes, "the disk has enough free space again"),
             }
         }
     }
@@ -50,21 +50,21 @@ pub fn run(node: &Node, stop: &AtomicBool) {
 /// Announces the store's state if it has changed since the last announcement. If it has not changed, the call
 /// is cheap.
 pub fn announce_state(node: &Node) {
-    let state = StoreHealth::of(&node.store);
-    let announced = &node.announced_store_state.state;
-    if announced.load(Ordering::Acquire) == state as u8
-        || announced.swap(state as u8, Ordering::AcqRel) == state as u8
+    let health = StoreHealth::of(&node.store);
+    let announced_health = &node.announced_store_state.health;
+    if announced_health.load(Ordering::Acquire) == health as u8
+        || announced_health.swap(health as u8, Ordering::AcqRel) == health as u8
     {
         return;
     }
-    match (state, node.store.poisoned()) {
+    match (health, node.store.poison_error()) {
         (StoreHealth::Healthy, _) => {
             tracing::info!("the disk has free space again: this node accepts writes");
         }
         (_, Some(error)) => {
             tracing::error!(%error, "the store has failed: this node acknowledges no writes until it is restarted");
         }
-        _ => tracing::error!("{}", warning(node).unwrap_or_default()),
+        _ => tracing::error!("{}", disk_space_warning(node).unwrap_or_default()),
     }
     node.on_every_worker(|worker| {
         worker.step(|tick| tick.core.set_store_health(StoreHealth::of(&tick.node.store)));
@@ -73,9 +73,9 @@ pub fn announce_state(node: &Node) {
 }
 
 /// A warning for the operator if the disk is full or nearly full.
-pub fn warning(node: &Node) -> Option<String> {
-    let disk = node.store.disk();
-    let DiskStats { free, reserve, is_full, .. } = disk;
+pub fn disk_space_warning(node: &Node) -> Option<String> {
+    let disk = node.store.disk_stats();
+    let DiskStats { free_bytes: free, reserve_bytes: reserve, is_full, .. } = disk;
     let dir = node.config.load().dir.display().to_string();
     let message = match (is_full, disk.is_low()) {
         (true, _) => "the disk is full: this node rejects all writes except deletes until space is freed",

@@ -43,7 +43,7 @@ use crate::worker::control_plane::ControlPlane;
 use crate::worker::node::Node;
 use crate::worker::shell::WorkerShell;
 
-pub use shell::tag_of;
+pub use shell::command_tag;
 pub use start::start;
 
 /// The coordinator may handle a deadline up to this much too late. Allowing this delay lets one wakeup of the
@@ -62,7 +62,7 @@ pub struct Worker {
     /// Wakes the task that ends event-loop iterations.
     tick_wakeup: Notify,
     /// Whether the end of the current event-loop iteration has been scheduled.
-    is_tick_end_due: Cell<bool>,
+    is_tick_end_scheduled: Cell<bool>,
     /// Wakes the timer task if it would otherwise sleep past the next deadline. The *timer task* calls the
     /// coordinator when one of the coordinator's deadlines is due.
     timer_wakeup: Notify,
@@ -71,7 +71,7 @@ pub struct Worker {
     /// Average duration of a disk read in the latest batch of reads.
     read_latency: Cell<Duration>,
     /// The members for which this worker has spawned a task that keeps an outbound link open.
-    dialed: RefCell<HashSet<NodeId>>,
+    dialed_members: RefCell<HashSet<NodeId>>,
     control_plane: OnceCell<Rc<dyn ControlPlane>>,
     is_stop_requested: Cell<bool>,
 }
@@ -80,13 +80,13 @@ pub struct Worker {
 pub struct OutcomeFuture(oneshot::Receiver<(Outcome, Option<Receipt>)>);
 
 /// The outcome if the sender of an [`OutcomeFuture`] is dropped, which happens only when the worker stops.
-const STOPPED: Outcome = Outcome::Failed(Failure::Overloaded);
+const OUTCOME_IF_STOPPED: Outcome = Outcome::Failed(Failure::Overloaded);
 
 impl OutcomeFuture {
     /// Waits for the outcome of a write, and for its receipt, which describes how far the write has been
     /// replicated.
     pub async fn with_receipt(self) -> (Outcome, Option<Receipt>) {
-        self.0.await.unwrap_or((STOPPED, Some(Receipt::UNKNOWN)))
+        self.0.await.unwrap_or((OUTCOME_IF_STOPPED, Some(Receipt::UNKNOWN)))
     }
 }
 
@@ -94,7 +94,7 @@ impl Future for OutcomeFuture {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Outcome> {
-        Pin::new(&mut self.0).poll(cx).map(|result| result.map_or(STOPPED, |(outcome, _)| outcome))
+        Pin::new(&mut self.0).poll(cx).map(|result| result.map_or(OUTCOME_IF_STOPPED, |(outcome, _)| outcome))
     }
 }
 
@@ -127,11 +127,11 @@ impl Worker {
             clients,
             backpressure: BackpressureQueue::default(),
             tick_wakeup: Notify::new(),
-            is_tick_end_due: Cell::new(false),
+            is_tick_end_scheduled: Cell::new(false),
             timer_wakeup: Notify::new(),
             timer_deadline: Cell::new(MonoMicros(u64::MAX)),
             read_latency: Cell::new(Duration::MAX),
-            dialed: RefCell::default(),
+            dialed_members: RefCell::default(),
             control_plane: OnceCell::new(),
             is_stop_requested: Cell::new(false),
             node,
@@ -191,7 +191,7 @@ impl Worker {
     /// Schedules the end of the current event-loop iteration, at which outcomes are delivered, rows are
     /// committed and sockets are flushed.
     pub fn schedule_tick_end(&self) {
-        if !self.is_tick_end_due.replace(true) {
+        if !self.is_tick_end_scheduled.replace(true) {
             self.tick_wakeup.notify_one();
         }
     }
@@ -208,12 +208,12 @@ impl Worker {
         self: &Rc<Self>,
         start: impl FnOnce(&mut Coordinator, &mut WorkerShell, Now, Tag),
     ) -> OutcomeFuture {
-        let outcome = self.step(|tick| {
-            let (tag, outcome) = tick.shell.task_tag();
+        let receiver = self.step(|tick| {
+            let (tag, receiver) = tick.shell.task_tag();
             start(tick.core, tick.shell, tick.now, tag);
-            outcome
+            receiver
         });
-        OutcomeFuture(outcome)
+        OutcomeFuture(receiver)
     }
 
     /// Whether this worker has a link to `peer`.
@@ -222,17 +222,21 @@ impl Worker {
     }
 
     /// Number of operations in flight in this worker's coordinator.
-    pub fn operations(&self) -> usize {
-        self.state.borrow().core.in_flight()
+    pub fn operations_in_flight(&self) -> usize {
+        self.state.borrow().core.unfinished_operations()
     }
 
     /// The time at which the timer task should next run: soon if requests are held back by backpressure, or
     /// else at the coordinator's next deadline. Even without a deadline, the task runs every [`IDLE_TICK`],
     /// so that the coordinator can detect unresponsive peers.
     fn next_timer_deadline(&self, now: MonoMicros) -> MonoMicros {
-        let due = if self.has_backpressured() { Some(now) } else { self.state.borrow().core.next_deadline() };
-        let idle = now + IDLE_TICK;
-        due.map_or(idle, |due| due.clamp(now + TIMER_GRANULARITY, idle))
+        let deadline = if self.has_backpressured_requests() {
+            Some(now)
+        } else {
+            self.state.borrow().core.next_deadline()
+        };
+        let idle_deadline = now + IDLE_TICK;
+        deadline.map_or(idle_deadline, |deadline| deadline.clamp(now + TIMER_GRANULARITY, idle_deadline))
     }
 
     /// Wakes the timer task if it would otherwise sleep past the next deadline by more than

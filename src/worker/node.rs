@@ -76,19 +76,19 @@ pub struct Node {
     /// [`Node::install_topology`].
     pub topology: ArcSwap<Option<Topology>>,
     /// The status of background activities, published by the control plane.
-    pub control: ArcSwap<ControlStatus>,
+    pub control_status: ArcSwap<ControlStatus>,
     /// Peer connectivity and queue statistics.
     pub peers: PeerTable,
     /// The number of connected clients. Gossip publishes this number to the peers.
-    pub clients: AtomicUsize,
+    pub client_count: AtomicUsize,
     /// Whether the ACL users have been loaded since startup.
     pub are_users_loaded: AtomicBool,
     /// Whether the ACL denies anything to a client without credentials. True until the ACL users have been
     /// loaded.
-    pub restricts_anonymous: AtomicBool,
+    pub restricts_anonymous_clients: AtomicBool,
     /// Each connection that uses client-side caching (`CLIENT TRACKING`) holds a clone of this `Arc`, so the
     /// reference count shows whether there is any such connection.
-    pub trackers: Arc<()>,
+    pub tracking_clients: Arc<()>,
     /// Per-key locks for read-modify-writes.
     pub locks: NodeKeyLocks,
     /// Clients blocked on keys.
@@ -102,11 +102,11 @@ pub struct Node {
     /// Wall-clock time of startup.
     pub started_at: UnixMillis,
     /// Monotonic time of startup.
-    started: Instant,
+    start_instant: Instant,
     /// 40 hex digits that change with every start (`run_id` in `INFO`).
     pub run_id: String,
     /// Set on SIGTERM or SIGINT: the node accepts no new connections, and then stops.
-    pub stopping: AtomicBool,
+    pub is_stopping: AtomicBool,
     /// Set while the size of the data is at or above the `max-data` limit and no key can be evicted. This
     /// node then rejects client writes that add data, but still accepts rows from peers, including
     /// tombstones.
@@ -114,7 +114,7 @@ pub struct Node {
     /// The fatal error that is stopping the process, if any. The operator must fix its cause.
     pub fatal_error: OnceLock<String>,
     /// Set if the process must exit and restart with an empty store ([`crate::control::rejoin`]).
-    pub rejoining: AtomicBool,
+    pub must_rejoin: AtomicBool,
     /// The store's health as it was last logged and reported to the workers and peers.
     pub announced_store_state: AnnouncedStoreState,
     /// Serializes topology changes.
@@ -131,7 +131,7 @@ impl Node {
         let identity = LocalIdentity::load(&store, config.node_id)?;
         let id = identity.node;
         let topology = stored_topology(&store, &config)?;
-        if topology.as_ref().is_some_and(|topology| topology.state(id) == Some(MemberState::Left)) {
+        if topology.as_ref().is_some_and(|topology| topology.member_state(id) == Some(MemberState::Left)) {
             let message = "this node has left its cluster, and its data now belongs to other nodes: start it with an empty data directory";
             return Err(StartupError::Identity { reason: message.into() });
         }
@@ -149,9 +149,9 @@ impl Node {
         clock.set_trusted(false);
         clock.raise_to(store.clock_mark());
         // Use the local wall clock until it has been compared with the peers' clocks.
-        let (started, started_at_us) = (Instant::now(), wall_us());
+        let (start_instant, started_at_us) = (Instant::now(), wall_us());
         clock.set_offset(i64::try_from(started_at_us).unwrap_or(i64::MAX));
-        let started_at = clock.at(MonoMicros(0)).wall;
+        let started_at = clock.time_at(MonoMicros(0)).wall;
         if clock.ahead_ms(started_at) > config.max_clock_drift_ms {
             tracing::warn!(
                 ahead_ms = clock.ahead_ms(started_at),
@@ -180,12 +180,12 @@ impl Node {
             clock_rejections: AtomicU64::new(0),
             rings: ArcSwap::from_pointee(rings),
             topology: ArcSwap::from_pointee(topology),
-            control: ArcSwap::default(),
+            control_status: ArcSwap::default(),
             peers: PeerTable::new(id, mailboxes.len()),
-            clients: AtomicUsize::new(0),
+            client_count: AtomicUsize::new(0),
             are_users_loaded: AtomicBool::new(false),
-            restricts_anonymous: AtomicBool::new(true),
-            trackers: Arc::default(),
+            restricts_anonymous_clients: AtomicBool::new(true),
+            tracking_clients: Arc::default(),
             locks: NodeKeyLocks::default(),
             wait_queues: WaitQueues::default(),
             large_row_lock: tokio::sync::Mutex::default(),
@@ -194,12 +194,12 @@ impl Node {
             tls,
             mailboxes,
             started_at,
-            started,
+            start_instant,
             run_id: format!("{nonce:032x}{:08x}", std::process::id()),
-            stopping: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             is_over_max_data: AtomicBool::new(false),
             fatal_error: OnceLock::new(),
-            rejoining: AtomicBool::new(false),
+            must_rejoin: AtomicBool::new(false),
             announced_store_state: AnnouncedStoreState::default(),
             topology_lock: Mutex::new(()),
         })
@@ -207,7 +207,7 @@ impl Node {
 
     /// Whether any client uses client-side caching.
     pub fn are_keys_tracked(&self) -> bool {
-        Arc::strong_count(&self.trackers) > 1
+        Arc::strong_count(&self.tracking_clients) > 1
     }
 
     /// The current ring.
@@ -216,18 +216,18 @@ impl Node {
     }
 
     /// The epoch in which request routing last changed; 0 before the cluster has bootstrapped.
-    pub fn routed_since(&self) -> u64 {
-        (**self.topology.load()).as_ref().map_or(0, |topology| topology.plan.routed_since)
+    pub fn routing_epoch(&self) -> u64 {
+        (**self.topology.load()).as_ref().map_or(0, |topology| topology.plan.routing_epoch)
     }
 
     /// Time since startup.
     pub fn uptime(&self) -> Duration {
-        self.started.elapsed()
+        self.start_instant.elapsed()
     }
 
     /// The monotonic time and the corrected wall-clock time.
     pub fn now(&self) -> Now {
-        self.clock.at(MonoMicros(u64::try_from(self.uptime().as_micros()).unwrap_or(u64::MAX)))
+        self.clock.time_at(MonoMicros(u64::try_from(self.uptime().as_micros()).unwrap_or(u64::MAX)))
     }
 
     /// The incarnation number of this process, which increases at every start. It also increases at runtime
@@ -248,8 +248,8 @@ impl Node {
             // no longer count. Changing the *disk ID* in its member entry achieves that: an owner's votes
             // count only while this ID equals the one that the ring has recorded for the owner. An error from
             // `renew` can be ignored, because the entry was already valid when the node joined.
-            let member = Member { disk_id: self.incarnation(), ..self.member() };
-            topology.renew(&member).ok()?.any().then_some(topology)
+            let member = Member { disk_id: self.incarnation(), ..self.local_member() };
+            topology.update_member(&member).ok()?.any().then_some(topology)
         })
         .map(|_| ())
     }
@@ -272,20 +272,20 @@ impl Node {
 
     /// Whether requests currently skip `member` because some worker's link to it is stalled.
     pub fn is_unresponsive(&self, member: NodeId) -> bool {
-        self.statistics.iter().any(|worker| worker.lock().unresponsive.contains(&member))
+        self.statistics.iter().any(|statistics| statistics.lock().unresponsive_peers.contains(&member))
     }
 
     /// Whether the disk of `member` is full, so that it rejects all writes except deletes.
-    pub fn is_full(&self, member: NodeId) -> bool {
+    pub fn is_disk_full(&self, member: NodeId) -> bool {
         if member == self.id {
             self.store.is_full()
         } else {
-            self.gossip_matches(member, |state| state.store == StoreHealth::Full)
+            self.gossip_matches(member, |state| state.store_health == StoreHealth::Full)
         }
     }
 
     /// Whether `member` has slots for which it serves no replica reads until anti-entropy has completed.
-    pub fn is_incomplete(&self, member: NodeId) -> bool {
+    pub fn has_incomplete_slots(&self, member: NodeId) -> bool {
         if member == self.id {
             return self.store.corruption_stats().incomplete_slots > 0;
         }
@@ -295,13 +295,15 @@ impl Node {
     /// Whether the state that `peer` has published by gossip satisfies `predicate`. Returns `false` if no
     /// state has been received from `peer`.
     fn gossip_matches(&self, peer: NodeId, predicate: impl Fn(&NodeState) -> bool) -> bool {
-        self.control.load().peer(peer).and_then(|view| view.node_state.as_ref()).is_some_and(predicate)
+        self.control_status.load().peer(peer).and_then(|view| view.node_state.as_ref()).is_some_and(predicate)
     }
 
     /// Whether this node has permanently left the cluster.
     pub fn has_left(&self) -> bool {
         let topology = self.topology.load();
-        (**topology).as_ref().is_some_and(|topology| topology.state(self.id) == Some(MemberState::Left))
+        (**topology)
+            .as_ref()
+            .is_some_and(|topology| topology.member_state(self.id) == Some(MemberState::Left))
     }
 
     /// Whether this node is an expired member, and so must rejoin empty.
@@ -310,10 +312,10 @@ impl Node {
     }
 
     /// Builds this node's own entry in the topology's list of members.
-    pub fn member(&self) -> Member {
+    pub fn local_member(&self) -> Member {
         let config = self.config.load();
-        let host = |announced: &Option<String>, bound| {
-            announced.clone().unwrap_or_else(|| default_advertised_host(bound))
+        let host = |announced_host: &Option<String>, bind_ip| {
+            announced_host.clone().unwrap_or_else(|| default_advertised_host(bind_ip))
         };
         // In protected mode (Redis's `protected-mode`) without a password, the node rejects remote clients,
         // so advertise an address that local clients can use.
@@ -342,7 +344,7 @@ impl Node {
 
     /// A copy of [`Node::statistics`], one entry per worker.
     pub fn coordinator_statistics(&self) -> Vec<Statistics> {
-        self.statistics.iter().map(|worker| worker.lock().clone()).collect()
+        self.statistics.iter().map(|statistics| statistics.lock().clone()).collect()
     }
 
     /// Whether this node belongs to a bootstrapped cluster.
@@ -415,7 +417,7 @@ impl Node {
     }
 
     /// Number of workers that serve clients.
-    pub fn client_workers(&self) -> u16 {
+    pub fn client_worker_count(&self) -> u16 {
         u16::try_from(self.mailboxes.len()).unwrap_or(u16::MAX).saturating_sub(1)
     }
 
@@ -474,11 +476,11 @@ fn default_advertised_host(bind: IpAddr) -> String {
         return bind.to_string();
     }
     // No packet is sent: connecting a datagram socket only picks the local address of the default route.
-    let picked = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
+    let local_address = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
         socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
         socket.local_addr()
     });
-    picked.map_or_else(|_| Ipv4Addr::LOCALHOST.to_string(), |address| address.ip().to_string())
+    local_address.map_or_else(|_| Ipv4Addr::LOCALHOST.to_string(), |address| address.ip().to_string())
 }
 
 fn stored_topology(store: &Store, config: &Config) -> Result<Option<Topology>, StartupError> {
@@ -514,6 +516,6 @@ mod tests {
         store.meta_put(META_TOPOLOGY, &topology.encode()).unwrap();
         let node = Node::new(config, store, vec![mailbox().0]).unwrap();
         assert_eq!(node.store.flush_version(2), flush_version);
-        assert!(node.clock.now() >= flush_version.hlc);
+        assert!(node.clock.latest() >= flush_version.hlc);
     }
 }

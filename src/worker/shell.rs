@@ -33,18 +33,18 @@ const TASK_TAG_BIT: u64 = 1 << 63;
 
 /// The tag of a client command, which is identified by the index of its connection and by its sequence number
 /// on that connection.
-pub fn tag_of(index: u32, sequence: u32) -> Tag {
-    Tag(u64::from(index) << 32 | u64::from(sequence))
+pub fn command_tag(connection_index: u32, sequence: u32) -> Tag {
+    Tag(u64::from(connection_index) << 32 | u64::from(sequence))
 }
 
 /// The inverse of [`command_tag`]: the connection index and sequence number. `None` if `tag` belongs to a
 /// task.
-pub fn session_of(tag: Tag) -> Option<(u32, u32)> {
+pub fn decode_command_tag(tag: Tag) -> Option<(u32, u32)> {
     if tag.0 & TASK_TAG_BIT != 0 {
         return None;
     }
-    let index = u32::try_from(tag.0 >> 32).unwrap_or(u32::MAX);
-    Some((index, u32::try_from(tag.0 & u64::from(u32::MAX)).unwrap_or(u32::MAX)))
+    let connection_index = u32::try_from(tag.0 >> 32).unwrap_or(u32::MAX);
+    Some((connection_index, u32::try_from(tag.0 & u64::from(u32::MAX)).unwrap_or(u32::MAX)))
 }
 
 /// Number of read-modify-writes after which an event-loop iteration ends early. Each read-modify-write takes
@@ -78,7 +78,7 @@ impl LogLimiter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalReadResult {
     /// There has been no local read since the result was last reset.
-    Nothing,
+    NoRead,
     /// A record of this many bytes was found in memory.
     Bytes(usize),
     /// The read is deferred, because it needs disk I/O, because the record is large, or because the send
@@ -115,7 +115,7 @@ impl BatchEntry {
 /// The shell of one worker. It buffers the effects that the worker's coordinator produces, until the end of
 /// the event-loop iteration.
 pub struct WorkerShell {
-    worker: usize,
+    worker_index: usize,
     node: Arc<Node>,
     /// The rows of this event-loop iteration.
     pub batch: Batch,
@@ -125,7 +125,7 @@ pub struct WorkerShell {
     /// Outcomes to deliver to sessions. Each comes with the index of its connection and the sequence number
     /// of its command. The outcome of a write may also have a [`Receipt`], which describes how far the write
     /// has been replicated.
-    pub finished: Vec<((u32, u32), Outcome, Option<Receipt>)>,
+    pub pending_outcomes: Vec<((u32, u32), Outcome, Option<Receipt>)>,
     /// The operations of this worker that were waiting for a key lock and have now been granted it. Each is
     /// listed with the hash of its key.
     pub granted_locks: Vec<(OpId, u64)>,
@@ -136,9 +136,9 @@ pub struct WorkerShell {
     /// Reads that could not be served from memory.
     pub disk_reads: Vec<DiskRead>,
     /// Pending scans of local keys.
-    pub scans: Vec<(Ticket, ScanRange)>,
+    pub pending_scans: Vec<(Ticket, ScanRange)>,
     /// Slots whose local keys are to be counted.
-    pub counts: Vec<(Ticket, SlotSet)>,
+    pub pending_key_counts: Vec<(Ticket, SlotSet)>,
     /// Rows whose values are so large that they are stored separately from `batch`, on another thread.
     pub large_rows: Vec<LargeRow>,
     /// Large transaction log entries, each in its own batch.
@@ -155,18 +155,18 @@ pub struct WorkerShell {
 
 impl WorkerShell {
     /// Creates the shell for the coordinator of the worker with the index `worker_index`.
-    pub fn new(worker: usize, node: Arc<Node>) -> WorkerShell {
+    pub fn new(worker_index: usize, node: Arc<Node>) -> WorkerShell {
         WorkerShell {
-            worker,
+            worker_index,
             batch: node.store.batch().with_actor(node.actor.current()),
             batch_entries: Vec::new(),
-            finished: Vec::new(),
+            pending_outcomes: Vec::new(),
             granted_locks: Vec::new(),
             rmws_started: 0,
-            last_read: LocalReadResult::Nothing,
+            last_read: LocalReadResult::NoRead,
             disk_reads: Vec::new(),
-            scans: Vec::new(),
-            counts: Vec::new(),
+            pending_scans: Vec::new(),
+            pending_key_counts: Vec::new(),
             large_rows: Vec::new(),
             large_log_entries: Vec::new(),
             flush_versions: Vec::new(),
@@ -199,7 +199,7 @@ impl WorkerShell {
     /// Whether the iteration may end: all outcomes have been delivered, all operations that were granted a
     /// lock have been resumed, and all batch entries have been committed.
     pub fn is_idle(&self) -> bool {
-        self.finished.is_empty() && self.granted_locks.is_empty() && self.batch_entries.is_empty()
+        self.pending_outcomes.is_empty() && self.granted_locks.is_empty() && self.batch_entries.is_empty()
     }
 }
 
@@ -214,7 +214,7 @@ impl AsRef<[u8]> for SharedValue {
 }
 
 /// If `ticket` belongs to a peer's request for a full record, returns the link on which the request arrived.
-pub fn record_reply_link(ticket: Ticket) -> Option<LinkId> {
+pub fn full_record_request_link(ticket: Ticket) -> Option<LinkId> {
     match ticket {
         Ticket::Peer { link, reply_kind: PeerReplyKind::Found, .. } => Some(link),
         _ => None,
@@ -222,7 +222,7 @@ pub fn record_reply_link(ticket: Ticket) -> Option<LinkId> {
 }
 
 /// Whether the read for `ticket` needs only versions, not values.
-pub fn wants_versions(ticket: Ticket) -> bool {
+pub fn needs_only_versions(ticket: Ticket) -> bool {
     match ticket {
         Ticket::Versions(_) => true,
         Ticket::Peer { reply_kind, .. } => reply_kind == PeerReplyKind::DigestReply,
@@ -237,15 +237,15 @@ pub fn wants_versions(ticket: Ticket) -> bool {
 impl coordinator::Shell for WorkerShell {
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool {
         self.rmws_started += usize::from(matches!(message, Message::Rmw { .. }));
-        self.outboxes.send(to, message, self.node.clock.now())
+        self.outboxes.send(to, message, self.node.clock.latest())
     }
 
     fn stalled_since(&mut self, peer: NodeId, now: MonoMicros) -> Option<MonoMicros> {
-        self.outboxes.stalled_since(peer, now, self.node.clock.now())
+        self.outboxes.stalled_since(peer, now, self.node.clock.latest())
     }
 
     fn respond(&mut self, link: LinkId, message: &Message<'_>) {
-        self.outboxes.respond(link, message, self.node.clock.now());
+        self.outboxes.respond(link, message, self.node.clock.latest());
     }
 
     fn retain_value(&mut self, value: &[u8]) -> Bytes {
@@ -253,8 +253,8 @@ impl coordinator::Shell for WorkerShell {
         if is_large { self.outboxes.shared_buffers.share(value) } else { Bytes::copy_from_slice(value) }
     }
 
-    fn may_have_newer(&self, row: &Row<'_>) -> bool {
-        self.node.store.may_have_newer(row.key, row.version)
+    fn may_have_newer_row(&self, row: &Row<'_>) -> bool {
+        self.node.store.may_have_newer_row(row.key, row.version)
     }
 
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool {
@@ -270,32 +270,32 @@ impl coordinator::Shell for WorkerShell {
     }
 
     fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool {
-        self.node.store.is_failed_over(key_hash, requested_at)
+        self.node.store.may_have_failed_over(key_hash, requested_at)
     }
 
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
-        if let Some(large) = LargeRow::of(ticket, row, &mut self.outboxes.shared_buffers) {
-            return self.large_rows.push(large);
+        if let Some(large_row) = LargeRow::of(ticket, row, &mut self.outboxes.shared_buffers) {
+            return self.large_rows.push(large_row);
         }
         self.batch.push(row);
         self.batch_entries.push(BatchEntry::row(ticket, row));
     }
 
-    fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
-        if self.large_rows.last_mut().is_some_and(|row| row.try_add_hint(target, key, missed)) {
+    fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed_version: Version) {
+        if self.large_rows.last_mut().is_some_and(|row| row.try_add_hint(target, key, missed_version)) {
             return;
         }
-        self.node.store.hint(&mut self.batch, target.0, key, missed);
+        self.node.store.add_hint(&mut self.batch, target.0, key, missed_version);
         // The batch must be committed even if it has only this hint.
         self.batch_entries.push(BatchEntry::UNTRACKED);
     }
 
-    fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version) {
-        self.batch.record_dropped_hint(key, missed);
+    fn drop_hint(&mut self, key: KeyRef<'_>, missed_version: Version) {
+        self.batch.record_dropped_hint(key, missed_version);
         self.batch_entries.push(BatchEntry::UNTRACKED);
     }
 
-    fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
+    fn set_log_entry(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
         if value.is_some_and(|value| value.len() >= LARGE_VALUE_BYTES) {
             let mut batch = self.node.store.batch();
             batch.put_transaction_entry(key, value);
@@ -320,10 +320,10 @@ impl coordinator::Shell for WorkerShell {
     }
 
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
-        let read = if wants_versions(ticket) { Store::try_read_versions } else { Store::try_read };
+        let try_read = if needs_only_versions(ticket) { Store::try_read_versions } else { Store::try_read };
         let is_deferred =
-            record_reply_link(ticket).is_some_and(|link| !self.outboxes.has_reply_capacity(link));
-        match if is_deferred { Ok(None) } else { read(&self.node.store, key) } {
+            full_record_request_link(ticket).is_some_and(|link| !self.outboxes.has_reply_capacity(link));
+        match if is_deferred { Ok(None) } else { try_read(&self.node.store, key) } {
             Ok(Some(record)) => {
                 self.last_read = LocalReadResult::Bytes(record.assembled_bytes());
                 Some(record)
@@ -339,11 +339,11 @@ impl coordinator::Shell for WorkerShell {
     }
 
     fn scan(&mut self, ticket: Ticket, range: &ScanRange) {
-        self.scans.push((ticket, *range));
+        self.pending_scans.push((ticket, *range));
     }
 
     fn count(&mut self, ticket: Ticket, slots: &SlotSet) {
-        self.counts.push((ticket, slots.clone()));
+        self.pending_key_counts.push((ticket, slots.clone()));
     }
 
     fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version) {
@@ -351,7 +351,7 @@ impl coordinator::Shell for WorkerShell {
     }
 
     fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
-        self.node.locks.lock(key_hash, LockWaiter { worker: self.worker, op }, lock_request)
+        self.node.locks.lock(key_hash, LockWaiter { worker: self.worker_index, op }, lock_request)
     }
 
     fn lock_deferred(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
@@ -367,17 +367,19 @@ impl coordinator::Shell for WorkerShell {
 
     fn unlock(&mut self, key_hash: u64) {
         match self.node.locks.unlock(key_hash) {
-            Some(next) if next.worker == self.worker => self.granted_locks.push((next.op, key_hash)),
-            Some(next) => self.node.on_worker(next.worker, move |worker| {
-                worker.step(|tick| tick.core.on_locked(tick.shell, tick.now, next.op, key_hash));
+            Some(next_waiter) if next_waiter.worker == self.worker_index => {
+                self.granted_locks.push((next_waiter.op, key_hash));
+            }
+            Some(next_waiter) => self.node.on_worker(next_waiter.worker, move |worker| {
+                worker.step(|tick| tick.core.on_locked(tick.shell, tick.now, next_waiter.op, key_hash));
             }),
             None => {}
         }
     }
 
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
-        if let Some(command) = session_of(tag) {
-            return self.finished.push((command, outcome, receipt));
+        if let Some(command) = decode_command_tag(tag) {
+            return self.pending_outcomes.push((command, outcome, receipt));
         }
         // A task gets its outcome immediately, so that a read served from memory does not wait for the
         // iteration to end. If the task has stopped waiting, the outcome is dropped.
@@ -395,10 +397,10 @@ impl coordinator::Shell for WorkerShell {
         // Truncate the key: it is user data, and may be long.
         let name = String::from_utf8_lossy(key.key.get(..LOGGED_KEY_BYTES_MAX).unwrap_or(key.key));
         match alert {
-            SiblingAlert::Many { siblings } => {
+            SiblingAlert::Many { sibling_count: siblings } => {
                 tracing::warn!(key = %name, db = key.db, siblings, "a key has many siblings: its clients are not merging them");
             }
-            SiblingAlert::OnlyNewestKept { dropped } => {
+            SiblingAlert::OnlyNewestKept { dropped_count: dropped } => {
                 tracing::error!(key = %name, db = key.db, dropped, "too many siblings: only the newest was kept");
             }
         }

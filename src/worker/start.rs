@@ -32,7 +32,7 @@ pub fn start(
     index: usize,
     node: Arc<Node>,
     clients: Rc<dyn Clients>,
-    tasks: UnboundedReceiver<MailboxTask>,
+    mailbox_receiver: UnboundedReceiver<MailboxTask>,
     on_start: fn(&Rc<Worker>),
 ) -> std::io::Result<()> {
     let mut builder = runtime::Builder::new_current_thread();
@@ -42,8 +42,8 @@ pub fn start(
         builder.on_thread_start(lower_priority);
     }
     let runtime = builder.build()?;
-    let local = LocalSet::new();
-    local.block_on(&runtime, run(index, node, clients, tasks, on_start));
+    let local_set = LocalSet::new();
+    local_set.block_on(&runtime, run(index, node, clients, mailbox_receiver, on_start));
     runtime.shutdown_timeout(STOP_TIMEOUT);
     Ok(())
 }
@@ -61,7 +61,7 @@ async fn run(
     index: usize,
     node: Arc<Node>,
     clients: Rc<dyn Clients>,
-    mut tasks: UnboundedReceiver<MailboxTask>,
+    mut mailbox_receiver: UnboundedReceiver<MailboxTask>,
     on_start: fn(&Rc<Worker>),
 ) {
     let config = node.config.load_full();
@@ -69,18 +69,18 @@ async fn run(
     let stall_timeout = Duration::from_millis(config.stall_timeout_ms);
     let (writer_id, transactions) = (Arc::clone(&node.writer_id), Arc::clone(&node.transactions));
     let core_config = CoordinatorConfig {
-        timeout,
+        request_timeout: timeout,
         stall_timeout,
         actor: node.actor.clone(),
         writer_id,
-        liveness_changes: Arc::clone(&node.liveness_changes),
+        liveness_change_count: Arc::clone(&node.liveness_changes),
         transactions,
-        worker: u16::try_from(index).expect("the number of workers is limited"),
+        worker_index: u16::try_from(index).expect("the number of workers is limited"),
         ..CoordinatorConfig::new(node.id, node.actor.current())
     };
     let mut core =
         Coordinator::new(core_config, Arc::clone(&node.clock), Arc::clone(&node.rings.load().routing));
-    core.resume_at_epoch(node.routed_since());
+    core.resume_at_epoch(node.routing_epoch());
     // Recovering unfinished transactions requires sending requests to peers. The links of worker 0 carry only
     // control plane traffic, so worker 1 does the recovery.
     if index == 1 {
@@ -89,12 +89,12 @@ async fn run(
     let worker = Worker::new(index, node, core, clients);
     spawn_local(Rc::clone(&worker).run_tick_loop());
     spawn_local(run_timer(Rc::clone(&worker)));
-    spawn_local(close_overdue(Rc::clone(&worker)));
+    spawn_local(close_timed_out_connections(Rc::clone(&worker)));
     on_start(&worker);
-    worker.clients().start(&worker);
+    worker.clients().start_background_tasks(&worker);
     links::topology_changed(&worker);
     while !worker.is_stop_requested.get()
-        && let Some(task) = tasks.recv().await
+        && let Some(task) = mailbox_receiver.recv().await
     {
         task(&worker);
     }
@@ -103,7 +103,7 @@ async fn run(
     spawn_local({
         let worker = Rc::clone(&worker);
         async move {
-            while let Some(task) = tasks.recv().await {
+            while let Some(task) = mailbox_receiver.recv().await {
                 task(&worker);
             }
         }
@@ -121,7 +121,7 @@ async fn run_timer(worker: Rc<Worker>) {
         worker.timer_deadline.set(deadline);
         // If `timer_wakeup` ends the sleep before the deadline, the loop only computes the deadline again.
         if tokio::time::timeout(deadline.since(now), worker.timer_wakeup.notified()).await.is_err() {
-            worker.resume_backpressured();
+            worker.resume_backpressured_requests();
             worker.step(|tick| {
                 tick.shell.outboxes.for_each_large_request(|request, timeout_start| {
                     tick.core.extend_deadline(request, timeout_start);
@@ -133,20 +133,20 @@ async fn run_timer(worker: Rc<Worker>) {
 }
 
 /// Periodically closes the client connections that have exceeded a timeout.
-async fn close_overdue(worker: Rc<Worker>) {
+async fn close_timed_out_connections(worker: Rc<Worker>) {
     loop {
         tokio::time::sleep(TIMEOUT_CHECK_INTERVAL).await;
-        worker.clients.close_overdue(worker.now().mono, &worker.config());
+        worker.clients.close_timed_out(worker.now().mono, &worker.config());
     }
 }
 
 /// Waits a bounded time for commands in progress to finish, then closes all connections.
 async fn stop(worker: &Rc<Worker>) {
-    worker.clients.stop_accepting();
+    worker.clients.stop_accepting_requests();
     // `Worker::operations_in_flight` includes the operations that peers have forwarded to this node. These
     // must finish too, because clients of those peers are waiting for the results.
-    let is_busy = || worker.clients.are_busy() || worker.operations() > 0;
-    let drained = async {
+    let is_busy = || worker.clients.are_busy() || worker.operations_in_flight() > 0;
+    let wait_until_idle = async {
         loop {
             // One more event-loop iteration sends the last replies.
             worker.step(|_| ());
@@ -157,12 +157,12 @@ async fn stop(worker: &Rc<Worker>) {
             tokio::time::sleep(TIMER_GRANULARITY).await;
         }
     };
-    let is_drained = tokio::time::timeout(STOP_TIMEOUT, drained).await.is_ok();
+    let is_drained = tokio::time::timeout(STOP_TIMEOUT, wait_until_idle).await.is_ok();
     if !is_drained {
         tracing::warn!(worker = worker.index, "commands were still in progress when the node stopped");
     }
-    worker.clients.close();
-    worker.step(|tick| tick.shell.outboxes.close_all(tick.node.clock.now(), is_drained));
+    worker.clients.close_all();
+    worker.step(|tick| tick.shell.outboxes.close_all(tick.node.clock.latest(), is_drained));
 }
 
 impl Worker {
@@ -170,7 +170,7 @@ impl Worker {
     pub(super) fn topology_changed(self: &Rc<Self>) {
         self.step(|tick| {
             let ring = Arc::clone(&tick.node.rings.load().routing);
-            tick.core.set_ring(ring, tick.node.routed_since());
+            tick.core.set_ring(ring, tick.node.routing_epoch());
         });
         links::topology_changed(self);
         if let Some(plane) = self.control_plane() {

@@ -10,7 +10,7 @@ use gyre_cluster::message::{Reason, ScanRange};
 use gyre_cluster::topology::DatabaseRange;
 use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError};
 
-use crate::worker::shell::{BatchEntry, DiskRead, wants_versions};
+use crate::worker::shell::{BatchEntry, DiskRead, needs_only_versions};
 use crate::worker::start::DISK_THREADS_MAX;
 use crate::worker::{Tick, Worker, large, maintenance};
 
@@ -26,34 +26,34 @@ impl Worker {
         loop {
             self.tick_wakeup.notified().await;
             // The iteration may already have been ended early by `end_tick_at_rmw_limit`.
-            if self.is_tick_end_due.get() {
+            if self.is_tick_end_scheduled.get() {
                 self.end_tick();
             }
         }
     }
 
     /// Waits until the current iteration's rows are committed and its messages sent.
-    pub async fn tick_ended(&self) {
-        while self.is_tick_end_due.get() {
+    pub async fn wait_for_tick_end(&self) {
+        while self.is_tick_end_scheduled.get() {
             tokio::task::yield_now().await;
         }
     }
 
     /// Ends the current iteration early if it has started many read-modify-writes, so that peers can work on
     /// them while this worker reads the remaining input.
-    pub fn end_tick_if_full(self: &Rc<Self>) {
+    pub fn end_tick_at_rmw_limit(self: &Rc<Self>) {
         if self.state.borrow().shell.should_end_tick_early() {
             self.end_tick();
         }
     }
 
     fn end_tick(self: &Rc<Self>) {
-        self.is_tick_end_due.set(false);
+        self.is_tick_end_scheduled.set(false);
         for _ in 0..ROUNDS_MAX {
             self.within_tick(|tick| {
-                self.deliver(tick);
+                self.deliver_outcomes(tick);
                 self.clients.resume(tick);
-                grant_locks(tick);
+                resume_lock_holders(tick);
                 commit(tick);
             });
             if self.is_idle() {
@@ -81,24 +81,24 @@ impl Worker {
             // The control plane assigns no timestamps, and must not block on the disk.
             return;
         }
-        if let Err(error) = self.node.store.persist_clock(self.node.clock.now()) {
+        if let Err(error) = self.node.store.persist_clock(self.node.clock.latest()) {
             tracing::debug!(%error, "cannot persist the clock's upper bound");
         }
     }
 
     fn is_idle(&self) -> bool {
-        !self.clients.may_resume() && self.state.borrow().shell.is_idle()
+        !self.clients.has_resumable_requests() && self.state.borrow().shell.is_idle()
     }
 
     /// Delivers outcomes to their sessions.
-    fn deliver(&self, tick: &mut Tick<'_>) {
-        let mut finished = std::mem::take(&mut tick.shell.finished);
-        for ((index, sequence), outcome, receipt) in finished.drain(..) {
-            self.clients.complete(index, sequence, &outcome, receipt, tick);
+    fn deliver_outcomes(&self, tick: &mut Tick<'_>) {
+        let mut outcomes = std::mem::take(&mut tick.shell.pending_outcomes);
+        for ((connection_index, sequence), outcome, receipt) in outcomes.drain(..) {
+            self.clients.deliver_outcome(connection_index, sequence, &outcome, receipt, tick);
         }
         // Keep the vector's allocation for reuse, unless new outcomes have been added in the meantime.
-        if tick.shell.finished.is_empty() {
-            tick.shell.finished = finished;
+        if tick.shell.pending_outcomes.is_empty() {
+            tick.shell.pending_outcomes = outcomes;
         }
     }
 
@@ -109,16 +109,16 @@ impl Worker {
             let shell = &mut *shell;
             (
                 std::mem::take(&mut shell.disk_reads),
-                std::mem::take(&mut shell.scans),
-                std::mem::take(&mut shell.counts),
+                std::mem::take(&mut shell.pending_scans),
+                std::mem::take(&mut shell.pending_key_counts),
                 std::mem::take(&mut shell.large_rows),
                 std::mem::take(&mut shell.large_log_entries),
                 std::mem::take(&mut shell.flush_versions),
             )
         };
-        let (mut reads, deferred_reads) =
+        let (mut reads, backpressured_reads) =
             reads.into_iter().partition::<Vec<_>, _>(|read| self.has_reply_capacity(read.ticket));
-        for read in deferred_reads {
+        for read in backpressured_reads {
             tokio::task::spawn_local(read_after_backpressure(Rc::clone(self), read));
         }
         // Sorting makes the reads of one key adjacent, so that `read_from_disk` reads the record only once
@@ -136,13 +136,13 @@ impl Worker {
             tokio::task::spawn_local(read_from_disk(Rc::clone(self), reads));
         }
         for (ticket, range) in scans {
-            tokio::task::spawn_local(scan(Rc::clone(self), ticket, range));
+            tokio::task::spawn_local(scan_keys(Rc::clone(self), ticket, range));
         }
         for (ticket, slots) in counts {
-            tokio::task::spawn_local(count(Rc::clone(self), ticket, slots));
+            tokio::task::spawn_local(count_keys(Rc::clone(self), ticket, slots));
         }
         for row in large_rows {
-            tokio::task::spawn_local(large::store(Rc::clone(self), row));
+            tokio::task::spawn_local(large::store_row(Rc::clone(self), row));
         }
         for (ticket, batch) in large_log_entries {
             tokio::task::spawn_local(large::commit_log_entry(Rc::clone(self), ticket, batch));
@@ -156,15 +156,15 @@ impl Worker {
         self.clients.flush(self);
         let state = &mut *self.state.borrow_mut();
         state.shell.flush();
-        if let Some(published) = self.node.statistics.get(self.index) {
-            published.lock().clone_from(state.core.statistics());
+        if let Some(published_statistics) = self.node.statistics.get(self.index) {
+            published_statistics.lock().clone_from(state.core.statistics());
         }
     }
 }
 
 /// Resumes the operations that were granted a lock. Each operation reads its key next, so the row cache
 /// entries of several keys are prefetched together, which lets their CPU cache misses overlap.
-fn grant_locks(tick: &mut Tick<'_>) {
+fn resume_lock_holders(tick: &mut Tick<'_>) {
     for group in std::mem::take(&mut tick.shell.granted_locks).chunks(PREFETCH_KEYS_MAX) {
         tick.node.store.prefetch(group.iter().map(|(_, key_hash)| *key_hash));
         for &(op, key_hash) in group {
@@ -180,9 +180,9 @@ fn commit(tick: &mut Tick<'_>) {
     if tick.shell.batch_entries.is_empty() {
         return;
     }
-    let touched = tick.node.wait_queues.touched(tick.shell.batch.hashes());
+    let keys_with_waiters = tick.node.wait_queues.keys_with_waiters(tick.shell.batch.key_hashes());
     let result = tick.node.store.commit(&mut tick.shell.batch);
-    tick.node.wait_queues.committed(&tick.node.store, tick.now.wall, touched);
+    tick.node.wait_queues.wake_after_commit(&tick.node.store, tick.now.wall, keys_with_waiters);
     maintenance::announce_state(tick.node);
     let mut entries = std::mem::take(&mut tick.shell.batch_entries);
     let may_be_superseded = |(hash, hlc)| result.is_ok() && tick.node.store.may_have_newer_rmw(hash, hlc);
@@ -190,7 +190,12 @@ fn commit(tick: &mut Tick<'_>) {
         if ticket != Ticket::Ignored && register_row.is_some_and(may_be_superseded) {
             tick.core.on_applied_superseded(tick.shell, tick.now, ticket);
         } else {
-            tick.core.on_applied(tick.shell, tick.now, ticket, result.as_ref().copied().map_err(reason));
+            tick.core.on_applied(
+                tick.shell,
+                tick.now,
+                ticket,
+                result.as_ref().copied().map_err(failure_reason),
+            );
         }
     }
     if tick.shell.batch_entries.is_empty() {
@@ -212,19 +217,20 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
     let mut reads = reads.into_iter();
     while reads.len() > 0 {
         let store = Arc::clone(&worker.node().store);
-        let (found, elapsed, rest) = blocking(move || {
+        let (found, elapsed, remaining_reads) = blocking(move || {
             let (started, mut bytes) = (Instant::now(), 0);
             let mut found: Vec<(DiskRead, Option<Option<Record>>)> = Vec::with_capacity(reads.len());
             while let Some(read) = reads.as_slice().first() {
-                let is_same = |earlier: &DiskRead| {
-                    earlier.key.key() == read.key.key()
-                        && wants_versions(earlier.ticket) == wants_versions(read.ticket)
+                let is_same_read = |earlier_read: &DiskRead| {
+                    earlier_read.key.key() == read.key.key()
+                        && needs_only_versions(earlier_read.ticket) == needs_only_versions(read.ticket)
                 };
                 let record = match found.last() {
-                    Some((earlier, record)) if is_same(earlier) => record.clone(),
+                    Some((earlier_read, record)) if is_same_read(earlier_read) => record.clone(),
                     _ if bytes >= READ_BATCH_BYTES_MAX => break,
                     _ => {
-                        let record = store.read_unless_large(read.key.key(), !wants_versions(read.ticket));
+                        let record =
+                            store.read_unless_large(read.key.key(), !needs_only_versions(read.ticket));
                         let record = ok_or_log(record, "read from disk");
                         bytes += record.iter().flatten().map(Record::bytes).sum::<usize>();
                         record
@@ -235,14 +241,16 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
             (found, started.elapsed(), reads)
         })
         .await;
-        reads = rest;
+        reads = remaining_reads;
         worker.read_latency.set(elapsed / u32::try_from(found.len()).unwrap_or(u32::MAX).max(1));
         worker.step(|tick| {
             for (read, found) in found {
                 // `Some(None)` means that the key holds a large collection, which was not read. `None` means
                 // that the read failed.
                 match found {
-                    Some(None) => drop(tokio::task::spawn_local(read_large(Rc::clone(&worker), read))),
+                    Some(None) => {
+                        drop(tokio::task::spawn_local(read_large_collection(Rc::clone(&worker), read)));
+                    }
                     found => tick.core.on_local_record(tick.shell, tick.now, read.ticket, found.flatten()),
                 }
             }
@@ -254,19 +262,19 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
 /// to be loaded ([`Projection::WholeIfReady`]), the coordinator is told at once that the collection is large,
 /// and receives no record. The collection is still loaded for later reads, provided that it fits in the row
 /// cache.
-async fn read_large(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
+async fn read_large_collection(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
     let store = Arc::clone(&worker.node().store);
     if key.key().projection == Projection::WholeIfReady {
         worker.step(|tick| tick.core.on_large_collection(tick.shell, tick.now, ticket));
-        ok_or_log(blocking(move || store.warm(key.key())).await, "load a large collection");
+        ok_or_log(blocking(move || store.warm_cache(key.key())).await, "load a large collection");
         return;
     }
     let read = blocking(move || ok_or_log(store.read(key.key()), "read from disk"));
-    let found = large::with_progress(&worker, ticket, || true, read).await;
-    worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, ticket, found));
+    let record = large::with_progress_reports(&worker, ticket, || true, read).await;
+    worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, ticket, record));
 }
 
-async fn scan(worker: Rc<Worker>, ticket: Ticket, range: ScanRange) {
+async fn scan_keys(worker: Rc<Worker>, ticket: Ticket, range: ScanRange) {
     let store = Arc::clone(&worker.node().store);
     let now = worker.now().wall;
     let ScanRange { db, from, end, keys_max, bytes_max } = range;
@@ -275,7 +283,7 @@ async fn scan(worker: Rc<Worker>, ticket: Ticket, range: ScanRange) {
     worker.step(|tick| tick.core.on_scanned(tick.shell, tick.now, ticket, page));
 }
 
-async fn count(worker: Rc<Worker>, ticket: Ticket, slots: SlotSet) {
+async fn count_keys(worker: Rc<Worker>, ticket: Ticket, slots: SlotSet) {
     let store = Arc::clone(&worker.node().store);
     let now = worker.now().wall;
     let counts = ok_or_log(blocking(move || store.count_keys(&slots, now)).await, "count keys");
@@ -283,7 +291,7 @@ async fn count(worker: Rc<Worker>, ticket: Ticket, slots: SlotSet) {
 }
 
 /// Maps a storage error to the reason reported to the requester of a write.
-pub fn reason(error: &StorageError) -> Reason {
+pub fn failure_reason(error: &StorageError) -> Reason {
     match error {
         StorageError::Full { .. } => Reason::LOCAL_DISK_FULL,
         _ => Reason::Storage,
@@ -302,12 +310,12 @@ async fn set_flush_version(
     version: gyre_storage::Version,
 ) {
     let node = Arc::clone(worker.node());
-    let stored = blocking(move || node.raise_flush_versions(databases, version)).await;
-    let stored = stored.map_err(|error| {
+    let result = blocking(move || node.raise_flush_versions(databases, version)).await;
+    let result = result.map_err(|error| {
         maintenance::log_error(&error, "store the flush version");
-        reason(&error)
+        failure_reason(&error)
     });
-    worker.step(|tick| tick.core.on_applied(tick.shell, tick.now, ticket, stored));
+    worker.step(|tick| tick.core.on_applied(tick.shell, tick.now, ticket, result));
 }
 
 /// Runs `work` on a thread that may block on disk I/O.

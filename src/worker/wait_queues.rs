@@ -31,35 +31,35 @@ pub struct WaitCondition {
 impl WaitCondition {
     /// Whether `record` satisfies the condition.
     fn is_met_by(self, record: &Record, now: UnixMillis) -> bool {
-        record.kind(now) == Some(self.kind)
-            && self.last_seen_entry.is_none_or(|seen| seen != newest_entry(record))
+        record.collection_kind(now) == Some(self.kind)
+            && self.last_seen_entry.is_none_or(|last_seen_entry| last_seen_entry != newest_entry(record))
     }
 }
 
 /// The timestamp of the version of a stream's newest entry, which serves to identify that entry; 0 if the
 /// stream is empty.
 pub fn newest_entry(record: &Record) -> u64 {
-    let newest = record
-        .elements()
-        .and_then(|all| all.nth(ElementKind::StreamEntry, all.len(ElementKind::StreamEntry).checked_sub(1)?));
+    let newest = record.elements().and_then(|elements| {
+        elements.nth(ElementKind::StreamEntry, elements.len(ElementKind::StreamEntry).checked_sub(1)?)
+    });
     newest.map_or(0, |entry| entry.version.hlc.0)
 }
 
 /// A queue position: the time at which the client began to wait, and a unique sequence number.
 type QueuePosition = (Hlc, u64);
 
-struct BlockedClient {
+struct Waiter {
     db: u8,
     key: Vec<u8>,
     condition: WaitCondition,
     /// The channel that wakes the waiter. `None` once the waiter has been woken.
-    wake: Option<oneshot::Sender<()>>,
+    wake_sender: Option<oneshot::Sender<()>>,
 }
 
 /// The wait queue of one key.
 #[derive(Default)]
 struct WaitQueue {
-    waiters: BTreeMap<QueuePosition, BlockedClient>,
+    waiters: BTreeMap<QueuePosition, Waiter>,
     /// The position of the consumer that was woken last, if it is still queued, and the digest of the record
     /// for which it was woken. The digest is `None` if the record was not in memory.
     woken_consumer: Option<(QueuePosition, Option<u64>)>,
@@ -68,24 +68,24 @@ struct WaitQueue {
 /// All waiters on this node, by key hash.
 #[derive(Default)]
 pub struct WaitQueues {
-    keys: Mutex<HashMap<u64, WaitQueue>>,
+    by_key_hash: Mutex<HashMap<u64, WaitQueue>>,
     /// The number of waiters in all queues.
-    count: AtomicUsize,
+    waiter_count: AtomicUsize,
     /// The sequence number for the next waiter's [`QueuePosition`].
-    next: AtomicU64,
+    next_sequence: AtomicU64,
     /// Remote waiters (clients of other nodes), by ID. Dropping a sender cancels the waiter, which then
     /// leaves its queue.
     remote_waiters: Mutex<HashMap<u64, oneshot::Sender<()>>>,
 }
 
 /// The keys that an upcoming commit writes and on which clients are waiting.
-pub struct TouchedKeys {
+pub struct KeysWithWaiters {
     hashes: BTreeSet<u64>,
     /// The sequence number that the next waiter would have received when `hashes` was computed. A waiter with
     /// this number or a higher one joined later, so `hashes` may lack its key. If such a waiter checked its
     /// key before the commit, it would miss the new data. So [`WaitQueues::wake_after_commit`] also checks
     /// the queues of all such waiters.
-    next: u64,
+    next_sequence: u64,
 }
 
 impl WaitQueues {
@@ -97,15 +97,16 @@ impl WaitQueues {
         now: UnixMillis,
         key: KeyRef<'_>,
         condition: WaitCondition,
-        since: Hlc,
+        waiting_since: Hlc,
     ) -> WaitQueueEntry<'a> {
-        let (sender, woken) = oneshot::channel();
-        let (hash, position) = (key.hash64(), (since, self.next.fetch_add(1, Ordering::SeqCst)));
-        let blocked = BlockedClient { db: key.db, key: key.key.to_vec(), condition, wake: Some(sender) };
-        self.count.fetch_add(1, Ordering::SeqCst);
-        let mut keys = self.keys.lock();
-        let queue = keys.entry(hash).or_default();
-        queue.waiters.insert(position, blocked);
+        let (sender, wakeup) = oneshot::channel();
+        let (hash, position) =
+            (key.hash64(), (waiting_since, self.next_sequence.fetch_add(1, Ordering::SeqCst)));
+        let waiter = Waiter { db: key.db, key: key.key.to_vec(), condition, wake_sender: Some(sender) };
+        self.waiter_count.fetch_add(1, Ordering::SeqCst);
+        let mut queues = self.by_key_hash.lock();
+        let queue = queues.entry(hash).or_default();
+        queue.waiters.insert(position, waiter);
         // The data may have arrived since the client last tried its command. If the record is not in memory,
         // do not wake the waiter: the record may never be cached, so the waiter would be woken each time it
         // rejoined, and would retry forever.
@@ -115,7 +116,7 @@ impl WaitQueues {
         {
             queue.wake(store, now);
         }
-        WaitQueueEntry { queues: self, hash, position, store, now, woken }
+        WaitQueueEntry { queues: self, hash, position, store, now, wakeup }
     }
 
     /// Registers the remote waiter with the unique ID `waiter_id`. The returned receiver completes when the
@@ -133,30 +134,36 @@ impl WaitQueues {
 
     /// Given the `hashes` of the keys that a commit will write, returns those keys that have waiters. Call
     /// this before the commit, and pass the result to [`WaitQueues::wake_after_commit`] afterwards.
-    pub fn touched(&self, hashes: impl Iterator<Item = u64>) -> TouchedKeys {
-        let next = self.next.load(Ordering::SeqCst);
-        if self.count.load(Ordering::SeqCst) == 0 {
-            return TouchedKeys { hashes: BTreeSet::new(), next };
+    pub fn keys_with_waiters(&self, hashes: impl Iterator<Item = u64>) -> KeysWithWaiters {
+        let next_sequence = self.next_sequence.load(Ordering::SeqCst);
+        if self.waiter_count.load(Ordering::SeqCst) == 0 {
+            return KeysWithWaiters { hashes: BTreeSet::new(), next_sequence };
         }
-        let keys = self.keys.lock();
+        let queues = self.by_key_hash.lock();
         // Deduplicate: several rows of one key must wake only one waiter.
-        let hashes: BTreeSet<u64> = hashes.filter(|hash| keys.contains_key(hash)).collect();
-        TouchedKeys { hashes, next }
+        let hashes: BTreeSet<u64> = hashes.filter(|hash| queues.contains_key(hash)).collect();
+        KeysWithWaiters { hashes, next_sequence }
     }
 
     /// Wakes the waiters that the commit which has just finished may have unblocked.
-    pub fn committed(&self, store: &Store, now: UnixMillis, TouchedKeys { hashes, next }: TouchedKeys) {
-        if hashes.is_empty() && next == self.next.load(Ordering::SeqCst) {
+    pub fn wake_after_commit(
+        &self,
+        store: &Store,
+        now: UnixMillis,
+        KeysWithWaiters { hashes, next_sequence }: KeysWithWaiters,
+    ) {
+        if hashes.is_empty() && next_sequence == self.next_sequence.load(Ordering::SeqCst) {
             return;
         }
-        let mut keys = self.keys.lock();
+        let mut queues = self.by_key_hash.lock();
         for hash in hashes {
-            if let Some(queue) = keys.get_mut(&hash) {
+            if let Some(queue) = queues.get_mut(&hash) {
                 queue.wake(store, now);
             }
         }
-        let has_new_waiter = |queue: &WaitQueue| queue.waiters.keys().any(|(_, number)| *number >= next);
-        keys.values_mut().filter(|queue| has_new_waiter(queue)).for_each(|queue| queue.wake(store, now));
+        let has_new_waiter =
+            |queue: &WaitQueue| queue.waiters.keys().any(|(_, sequence)| *sequence >= next_sequence);
+        queues.values_mut().filter(|queue| has_new_waiter(queue)).for_each(|queue| queue.wake(store, now));
     }
 }
 
@@ -164,20 +171,20 @@ impl WaitQueue {
     /// Wakes the waiters whose condition is met, in queue order, and stops after the first consumer. Does
     /// nothing if a consumer was already woken for the same state of the record.
     fn wake(&mut self, store: &Store, now: UnixMillis) {
-        let Some(first) = self.waiters.values().next() else { return };
+        let Some(first_waiter) = self.waiters.values().next() else { return };
         // If the record is not in memory, the conditions cannot be checked here. They are then assumed to be
         // met, and each woken waiter checks the key by retrying its command.
-        let record = store.try_read(KeyRef::new(first.db, &first.key)).ok().flatten();
+        let record = store.try_read(KeyRef::new(first_waiter.db, &first_waiter.key)).ok().flatten();
         let digest = record.as_ref().map(Record::digest);
-        let is_empty = record.as_ref().is_some_and(|record| record.kind(now).is_none());
-        if is_empty || self.woken_consumer.is_some_and(|(_, seen)| seen == digest) {
+        let is_empty = record.as_ref().is_some_and(|record| record.collection_kind(now).is_none());
+        if is_empty || self.woken_consumer.is_some_and(|(_, previous_digest)| previous_digest == digest) {
             return;
         }
-        for (position, BlockedClient { condition, wake, .. }) in &mut self.waiters {
+        for (position, Waiter { condition, wake_sender, .. }) in &mut self.waiters {
             if record.as_ref().is_none_or(|record| condition.is_met_by(record, now))
-                && let Some(wake) = wake.take()
+                && let Some(wake_sender) = wake_sender.take()
             {
-                let _ = wake.send(());
+                let _ = wake_sender.send(());
                 if condition.last_seen_entry.is_none() {
                     self.woken_consumer = Some((*position, digest));
                     return;
@@ -195,23 +202,23 @@ pub struct WaitQueueEntry<'a> {
     store: &'a Store,
     now: UnixMillis,
     /// Completes when the waiter should retry its command.
-    pub woken: oneshot::Receiver<()>,
+    pub wakeup: oneshot::Receiver<()>,
 }
 
 impl Drop for WaitQueueEntry<'_> {
     fn drop(&mut self) {
-        let mut keys = self.queues.keys.lock();
-        if let Some(queue) = keys.get_mut(&self.hash) {
+        let mut queues = self.queues.by_key_hash.lock();
+        if let Some(queue) = queues.get_mut(&self.hash) {
             queue.waiters.remove(&self.position);
             if queue.woken_consumer.take_if(|(woken_consumer, _)| *woken_consumer == self.position).is_some()
             {
                 queue.wake(self.store, self.now);
             }
             if queue.waiters.is_empty() {
-                keys.remove(&self.hash);
+                queues.remove(&self.hash);
             }
         }
-        self.queues.count.fetch_sub(1, Ordering::SeqCst);
+        self.queues.waiter_count.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -231,30 +238,31 @@ mod tests {
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let mut batch = store.batch();
         batch.push(&Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) });
-        let touched = queues.touched(batch.hashes());
+        let keys_with_waiters = queues.keys_with_waiters(batch.key_hashes());
         store.commit(&mut batch).unwrap();
-        queues.committed(store, NOW, touched);
+        queues.wake_after_commit(store, NOW, keys_with_waiters);
     }
 
     fn is_woken(waiter: &WaitQueueEntry<'_>) -> bool {
-        !waiter.woken.is_empty()
+        !waiter.wakeup.is_empty()
     }
 
     #[test]
     fn the_longest_waiting_client_is_woken_first() {
         let (queues, store) = (WaitQueues::default(), Store::in_memory());
         let join = |condition, since| queues.join(&store, NOW, KeyRef::new(0, b"k"), condition, Hlc(since));
-        let (late, early) = (join(LIST, 9), join(LIST, 3));
-        let other = join(WaitCondition { kind: ElementKind::SortedSet, last_seen_entry: None }, 1);
+        let (late_waiter, early_waiter) = (join(LIST, 9), join(LIST, 3));
+        let sorted_set_waiter =
+            join(WaitCondition { kind: ElementKind::SortedSet, last_seen_entry: None }, 1);
         push(&queues, &store, 1, b"elsewhere", ElementKind::List);
-        assert!(!is_woken(&late) && !is_woken(&early) && !is_woken(&other));
+        assert!(!is_woken(&late_waiter) && !is_woken(&early_waiter) && !is_woken(&sorted_set_waiter));
         push(&queues, &store, 2, b"k", ElementKind::List);
-        assert!(!is_woken(&late) && is_woken(&early) && !is_woken(&other));
-        drop((early, late));
+        assert!(!is_woken(&late_waiter) && is_woken(&early_waiter) && !is_woken(&sorted_set_waiter));
+        drop((early_waiter, late_waiter));
         // The list is not empty, so a new waiter is woken at once.
         assert!(is_woken(&join(LIST, 10)));
-        drop(other);
-        assert!(queues.keys.lock().is_empty() && queues.count.load(Ordering::SeqCst) == 0);
+        drop(sorted_set_waiter);
+        assert!(queues.by_key_hash.lock().is_empty() && queues.waiter_count.load(Ordering::SeqCst) == 0);
     }
 
     #[test]
@@ -293,8 +301,8 @@ mod tests {
         let (queues, store, key) = (WaitQueues::default(), Store::in_memory(), KeyRef::new(0, b"k"));
         push(&queues, &store, 1, b"k", ElementKind::Stream);
         push(&queues, &store, 1, b"k", ElementKind::StreamEntry);
-        let seen = newest_entry(&store.read(key).unwrap());
-        let condition = WaitCondition { kind: ElementKind::Stream, last_seen_entry: Some(seen) };
+        let last_entry = newest_entry(&store.read(key).unwrap());
+        let condition = WaitCondition { kind: ElementKind::Stream, last_seen_entry: Some(last_entry) };
         let readers = [1, 2].map(|since| queues.join(&store, NOW, key, condition, Hlc(since)));
         assert!(readers.iter().all(|reader| !is_woken(reader)));
         // An element of the kind `Stream` holds metadata, such as consumer groups. It does not wake readers.

@@ -34,10 +34,10 @@ impl Random {
 
 fn key_name(number: u64) -> [u8; 16] {
     let mut key = *b"key:000000000000";
-    let mut rest = number;
+    let mut remaining = number;
     for digit in key[4..].iter_mut().rev() {
-        *digit = b"0123456789"[(rest % 10) as usize];
-        rest /= 10;
+        *digit = b"0123456789"[(remaining % 10) as usize];
+        remaining /= 10;
     }
     key
 }
@@ -57,36 +57,38 @@ fn main() {
     let store = Store::open(&options(dir.path())).expect("a store");
     if arguments.get(2).is_some_and(|mode| mode == "hot") {
         fill(&store, 100_000);
-        measure("compute a key's ring position", || key_positions(duration / 2));
-        measure("read 100,000 keys that are in the row cache", || hot_reads(&store, duration));
+        measure("compute a key's ring position", || compute_ring_positions(duration / 2));
+        measure("read 100,000 keys that are in the row cache", || read_cached_keys(&store, duration));
         return;
     }
     if arguments.get(2).is_some_and(|mode| mode == "commit") {
         measure("commit, 16 rows of 64 B (per row)", || {
-            on_threads(threads, |thread| commits(&store, thread, duration, ROWS_PER_BATCH))
+            on_threads(threads, |thread| commit_rows(&store, thread, duration, ROWS_PER_BATCH))
         });
         return;
     }
-    measure("add a row to a batch, without committing", || push_only(duration / 4));
+    measure("add a row to a batch, without committing", || push_without_commit(duration / 4));
     measure("commit, 16 rows of 64 B (per row)", || {
-        on_threads(threads, |thread| commits(&store, thread, duration, ROWS_PER_BATCH))
+        on_threads(threads, |thread| commit_rows(&store, thread, duration, ROWS_PER_BATCH))
     });
-    measure("commit, 1 row", || on_threads(threads, |thread| commits(&store, thread + 50, duration / 2, 1)));
+    measure("commit, 1 row", || {
+        on_threads(threads, |thread| commit_rows(&store, thread + 50, duration / 2, 1))
+    });
     println!("{:?}", store.stats());
-    measure("read random keys from the row cache or the engine", || reads(&store, duration / 2));
-    measure("read 100,000 keys that are in the row cache", || hot_reads(&store, duration / 2));
+    measure("read random keys from the row cache or the engine", || read_random_keys(&store, duration / 2));
+    measure("read 100,000 keys that are in the row cache", || read_cached_keys(&store, duration / 2));
     drop(store);
 
-    let cold = StoreOptions { row_cache_bytes: 0, ..options(dir.path()) };
-    let store = Store::open(&cold).expect("a store");
-    measure("read from the engine, with several level-0 files", || reads(&store, duration / 2));
-    measure("try_read (no disk I/O) from the engine", || try_reads(&store, duration / 2));
-    measure("read absent keys", || absent_reads(&store, duration / 4));
+    let uncached_options = StoreOptions { row_cache_bytes: 0, ..options(dir.path()) };
+    let store = Store::open(&uncached_options).expect("a store");
+    measure("read from the engine, with several level-0 files", || read_random_keys(&store, duration / 2));
+    measure("try_read (no disk I/O) from the engine", || try_read_random_keys(&store, duration / 2));
+    measure("read absent keys", || read_absent_keys(&store, duration / 4));
     measure("count_keys (per key)", || count_all(&store));
     measure("scan, pages of 1000 (per key)", || scan_all(&store, 1000, usize::MAX));
     measure("scan, pages of 10 (per key)", || scan_all(&store, 10, 300));
     measure("compact (per key)", || store.compact().map(|()| KEYS).expect("a compaction"));
-    measure("read from the engine, after compaction", || reads(&store, duration / 2));
+    measure("read from the engine, after compaction", || read_random_keys(&store, duration / 2));
     measure("count_keys, after compaction (per key)", || count_all(&store));
     println!("{:?}", store.stats());
     drop(store);
@@ -94,7 +96,9 @@ fn main() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = Store::open(&StoreOptions { row_cache_bytes: 0, ..options(dir.path()) }).expect("a store");
     fill(&store, 200_000);
-    measure("read from the engine, all keys in memtables", || memtable_reads(&store, duration / 2, 200_000));
+    measure("read from the engine, all keys in memtables", || {
+        read_from_memtables(&store, duration / 2, 200_000)
+    });
 }
 
 /// Runs `work`, which returns the number of operations that it performed, and prints the throughput and the
@@ -130,7 +134,7 @@ fn row<'a>(key: &'a [u8], value: &'a [u8], hlc: u64, node: u64) -> Row<'a> {
     }
 }
 
-fn push_only(duration: Duration) -> u64 {
+fn push_without_commit(duration: Duration) -> u64 {
     let mut batch = gyre_storage::Batch::default();
     let mut random = Random(7);
     let (started, mut rows) = (Instant::now(), 0);
@@ -145,17 +149,18 @@ fn push_only(duration: Duration) -> u64 {
 }
 
 /// Commits batches of `batch_rows` random rows for `duration`. Returns the number of rows.
-fn commits(store: &Store, thread: u64, duration: Duration, batch_rows: u64) -> u64 {
-    let mut random = Random(0x9e37_79b9 + thread);
+fn commit_rows(store: &Store, node_id: u64, duration: Duration, batch_rows: u64) -> u64 {
+    let mut random = Random(0x9e37_79b9 + node_id);
     let mut batch = store.batch();
     let (started, mut rows) = (Instant::now(), 0);
     // Timestamps start at the current time, so that each measurement writes newer versions than the previous
     // one. Each thread uses its own node ID, as if it were a separate coordinator.
-    let start = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| nanos(since) / 1_000_000) << 16;
+    let first_timestamp =
+        std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| nanos(since) / 1_000_000) << 16;
     while started.elapsed() < duration {
         for _ in 0..batch_rows {
             rows += 1;
-            batch.push(&row(&random.key(), &[b'x'; 64], start + rows, thread));
+            batch.push(&row(&random.key(), &[b'x'; 64], first_timestamp + rows, node_id));
         }
         store.commit(&mut batch).expect("a commit");
     }
@@ -184,25 +189,25 @@ fn repeat(duration: Duration, mut operation: impl FnMut()) -> u64 {
     operations
 }
 
-fn reads(store: &Store, duration: Duration) -> u64 {
+fn read_random_keys(store: &Store, duration: Duration) -> u64 {
     let mut random = Random(3);
     repeat(duration, || {
         std::hint::black_box(store.read(KeyRef::new(0, &random.key())).expect("a read"));
     })
 }
 
-fn try_reads(store: &Store, duration: Duration) -> u64 {
+fn try_read_random_keys(store: &Store, duration: Duration) -> u64 {
     let mut random = Random(5);
-    let mut missed = 0;
+    let mut misses = 0;
     let operations = repeat(duration, || {
-        let found = store.try_read(KeyRef::new(0, &random.key())).expect("a read");
-        missed += u64::from(found.is_none());
+        let record = store.try_read(KeyRef::new(0, &random.key())).expect("a read");
+        misses += u64::from(record.is_none());
     });
-    println!("  {missed} of {operations} reads would need disk I/O");
+    println!("  {misses} of {operations} reads would need disk I/O");
     operations
 }
 
-fn hot_reads(store: &Store, duration: Duration) -> u64 {
+fn read_cached_keys(store: &Store, duration: Duration) -> u64 {
     let mut random = Random(3);
     for number in 0..100_000 {
         store.read(KeyRef::new(0, &key_name(number))).expect("a read");
@@ -213,7 +218,7 @@ fn hot_reads(store: &Store, duration: Duration) -> u64 {
     })
 }
 
-fn key_positions(duration: Duration) -> u64 {
+fn compute_ring_positions(duration: Duration) -> u64 {
     let mut random = Random(3);
     repeat(duration, || {
         let key = key_name(random.next() % 100_000);
@@ -221,7 +226,7 @@ fn key_positions(duration: Duration) -> u64 {
     })
 }
 
-fn memtable_reads(store: &Store, duration: Duration, keys: u64) -> u64 {
+fn read_from_memtables(store: &Store, duration: Duration, keys: u64) -> u64 {
     let mut random = Random(3);
     repeat(duration, || {
         let key = key_name(random.next() % keys);
@@ -229,7 +234,7 @@ fn memtable_reads(store: &Store, duration: Duration, keys: u64) -> u64 {
     })
 }
 
-fn absent_reads(store: &Store, duration: Duration) -> u64 {
+fn read_absent_keys(store: &Store, duration: Duration) -> u64 {
     let mut random = Random(3);
     repeat(duration, || {
         let mut key = random.key();
@@ -260,7 +265,8 @@ fn scan_all(store: &Store, keys_max: usize, pages_max: usize) -> u64 {
 fn cpu_nanos() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    let ticks = |at: usize| fields.get(at).and_then(|field| field.parse::<u64>().ok()).unwrap_or_default();
+    let ticks =
+        |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok()).unwrap_or_default();
     (ticks(11) + ticks(12)) * 10_000_000
 }
 

@@ -10,12 +10,12 @@ use gyre_storage::{
 };
 
 /// Number of expiry index entries that one call of `Store::sweep` processes. The server uses the same number.
-const STEP_ENTRIES: usize = 64;
+const ENTRIES_PER_STEP: usize = 64;
 const VALUE_BYTES: usize = 256;
 /// The expiry time of the keys that are swept. The sweep runs with this as the current time.
-const SOON: UnixMillis = UnixMillis(1_000);
+const SWEEP_TIME: UnixMillis = UnixMillis(1_000);
 /// The expiry time of the keys that are not swept.
-const LATE: UnixMillis = UnixMillis(1_000_000);
+const LATER_EXPIRY: UnixMillis = UnixMillis(1_000_000);
 
 fn main() {
     // With `--test`, only check that the benchmark runs.
@@ -27,32 +27,35 @@ fn main() {
          expired keys | MB before the sweep, after it, after compaction |"
     );
     println!("|---|---|---|---|---|---|");
-    for (due, later) in [(10_000, 0), (10_000, 1_000_000), (100_000, 0), (100_000, 1_000_000), (1_000_000, 0)]
+    for (expired_keys, unexpired_keys) in
+        [(10_000, 0), (10_000, 1_000_000), (100_000, 0), (100_000, 1_000_000), (1_000_000, 0)]
     {
-        run_case(due, later);
+        run_case(expired_keys, unexpired_keys);
     }
 }
 
 /// Measures a sweep in a store that has `expired_keys` keys that have expired, and `unexpired_keys` keys that
 /// expire later.
-fn run_case(due: u64, later: u64) {
+fn run_case(expired_keys: u64, unexpired_keys: u64) {
     let dir = tempfile::tempdir().expect("a directory");
     let options = StoreOptions { fsync: FsyncPolicy::EverySecond, ..StoreOptions::new(dir.path()) };
     let store = Store::open(&options).expect("a store");
-    put(&store, b'l', later, LATE);
-    put(&store, b's', due, SOON);
+    put_keys(&store, b'l', unexpired_keys, LATER_EXPIRY);
+    put_keys(&store, b's', expired_keys, SWEEP_TIME);
     store.compact().expect("a compaction");
-    let before = store.stats().engine.table_bytes;
-    let (swept, elapsed) = sweep(&store);
-    assert_eq!(swept as u64, due, "every expired key is swept");
+    let bytes_before = store.stats().engine.table_bytes;
+    let (swept_keys, elapsed) = sweep(&store);
+    assert_eq!(swept_keys as u64, expired_keys, "every expired key is swept");
     let (_, second_sweep_time) = sweep(&store);
-    let after = store.stats().engine.table_bytes;
+    let bytes_after = store.stats().engine.table_bytes;
     store.compact().expect("a compaction");
-    let compacted = store.stats().engine.table_bytes;
-    let mb = [before, after, compacted].map(|bytes| format!("{:.1}", bytes as f64 / 1e6)).join(", ");
-    let micros_per_key = elapsed.as_secs_f64() * 1e6 / due as f64;
+    let bytes_after_compaction = store.stats().engine.table_bytes;
+    let mb = [bytes_before, bytes_after, bytes_after_compaction]
+        .map(|bytes| format!("{:.1}", bytes as f64 / 1e6))
+        .join(", ");
+    let micros_per_key = elapsed.as_secs_f64() * 1e6 / expired_keys as f64;
     println!(
-        "| {due} | {later} | {:.2} s | {micros_per_key:.1} µs | {} µs | {mb} |",
+        "| {expired_keys} | {unexpired_keys} | {:.2} s | {micros_per_key:.1} µs | {} µs | {mb} |",
         elapsed.as_secs_f64(),
         second_sweep_time.as_micros()
     );
@@ -60,16 +63,16 @@ fn run_case(due: u64, later: u64) {
 
 /// Sweeps all keys that have expired at [`SWEEP_TIME`]. Returns the number of swept keys and the time taken.
 fn sweep(store: &Store) -> (usize, Duration) {
-    let (started, mut swept, mut pass) = (Instant::now(), 0, Some(SweepPass::default()));
+    let (started, mut swept_keys, mut pass) = (Instant::now(), 0, Some(SweepPass::default()));
     while let Some(from) = pass {
-        let step = store.sweep(from, SOON, STEP_ENTRIES).expect("a step");
-        swept += step.swept;
+        let step = store.sweep(from, SWEEP_TIME, ENTRIES_PER_STEP).expect("a step");
+        swept_keys += step.rows_swept;
         pass = step.next;
     }
-    (swept, started.elapsed())
+    (swept_keys, started.elapsed())
 }
 
-fn put(store: &Store, key_prefix: u8, keys: u64, expiry: UnixMillis) {
+fn put_keys(store: &Store, key_prefix: u8, keys: u64, expiry: UnixMillis) {
     let mut batch = store.batch();
     let mut random = 88_172_645_463_325_252_u64;
     for number in 0..keys {

@@ -72,13 +72,13 @@ fn open(dir: &std::path::Path) -> Store {
 
 /// Writes a random value to each of `keys`. `timestamp_high` provides the upper 32 bits of the rows'
 /// timestamps, so a call with a higher number overwrites the values of earlier calls.
-fn put(store: &Store, keys: impl Iterator<Item = Vec<u8>>, hlc: u64) {
-    let (mut batch, mut random) = (store.batch(), Random(hlc + 7));
+fn put_keys(store: &Store, keys: impl Iterator<Item = Vec<u8>>, timestamp_high: u64) {
+    let (mut batch, mut random) = (store.batch(), Random(timestamp_high + 7));
     for (number, key) in keys.enumerate() {
         batch.push(&Row {
             key: KeyRef::new(0, &key),
             cell: Cell::Register,
-            version: Version { hlc: Hlc((hlc << 32) + number as u64 + 1), node: 1 },
+            version: Version { hlc: Hlc((timestamp_high << 32) + number as u64 + 1), node: 1 },
             expiry: None,
             body: Body::Value(&random.value()),
         });
@@ -96,23 +96,23 @@ fn timed<T>(label: &str, work: impl FnOnce() -> T) -> T {
     result
 }
 
-fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
+fn measure_tree(name: &str, key_of: fn(u64) -> Vec<u8>) {
     println!("{name}");
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = open(dir.path());
-    put(&store, (0..KEYS).map(key), 1);
+    put_keys(&store, (0..KEYS).map(key_of), 1);
     timed("initial build, before compaction", || store.refresh_tree(usize::MAX)).expect("hashing");
     store.compact().expect("a compaction");
-    let (tree, table_bytes) = (store.tree_stats(), store.stats().engine.table_bytes);
-    let user_bytes = KEYS * (key(0).len() + VALUE_BYTES) as u64;
-    let share = |whole: u64| 100.0 * tree.bytes as f64 / whole as f64;
+    let (stats, table_bytes) = (store.tree_stats(), store.stats().engine.table_bytes);
+    let user_bytes = KEYS * (key_of(0).len() + VALUE_BYTES) as u64;
+    let percent_of = |total_bytes: u64| 100.0 * stats.bytes as f64 / total_bytes as f64;
     println!(
         "  the trees have {} leaves and take {} bytes, which is {:.3} % of the {user_bytes} bytes of keys \
          and values, and {:.3} % of the {table_bytes} bytes of SST files",
-        tree.leaves,
-        tree.bytes,
-        share(user_bytes),
-        share(table_bytes)
+        stats.leaves,
+        stats.bytes,
+        percent_of(user_bytes),
+        percent_of(table_bytes)
     );
     // This flush version is too old to delete any row. Its only effect is that every non-empty slot must be
     // hashed again.
@@ -124,7 +124,7 @@ fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
     timed("digest of the whole ring, with no dirty segments", || store.range_digests(&[PrefixRange::ALL]))
         .expect("digests");
     let slots: Vec<Slot> = {
-        let mut slots: Vec<Slot> = (0..256).map(|number| slot_of(&key(number))).collect();
+        let mut slots: Vec<Slot> = (0..256).map(|number| slot_of(&key_of(number))).collect();
         slots.sort_unstable();
         slots.dedup();
         slots
@@ -133,23 +133,24 @@ fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
     timed(&format!("digests of {} segments, none of them dirty", segments.len()), || {
         store.range_digests(&segments).expect("digests")
     });
-    put(&store, (0..1_000).map(|number| key(number * 997 % KEYS)), 2);
-    let dirty = store.tree_stats();
-    timed(&format!("hash the {} segments that 1,000 SETs changed", dirty.dirty_segments), || {
-        store.refresh_tree(usize::MAX)
-    })
+    put_keys(&store, (0..1_000).map(|number| key_of(number * 997 % KEYS)), 2);
+    let stats_after_writes = store.tree_stats();
+    timed(
+        &format!("hash the {} segments that 1,000 SETs changed", stats_after_writes.dirty_segments),
+        || store.refresh_tree(usize::MAX),
+    )
     .expect("hashing");
-    println!("  ({} keys)", store.tree_stats().keys_hashed - dirty.keys_hashed);
+    println!("  ({} keys)", store.tree_stats().keys_hashed - stats_after_writes.keys_hashed);
     drop(store);
     timed("reopen the store, whose trees are already built", || drop(open(dir.path())));
 }
 
 fn segments_of(slot: Slot) -> impl Iterator<Item = PrefixRange> {
-    let whole = PrefixRange::of_slot(slot);
-    let width = (whole.end - whole.from) / 16;
+    let slot_range = PrefixRange::of_slot(slot);
+    let width = (slot_range.end - slot_range.from) / 16;
     (0..16).map(move |part| PrefixRange {
-        from: whole.from + part * width,
-        end: whole.from + (part + 1) * width,
+        from: slot_range.from + part * width,
+        end: slot_range.from + (part + 1) * width,
     })
 }
 
@@ -158,18 +159,18 @@ fn segments_of(slot: Slot) -> impl Iterator<Item = PrefixRange> {
 fn commits_during_hashing(duration: Duration) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = open(dir.path());
-    put(&store, (0..KEYS).map(spread_key), 1);
+    put_keys(&store, (0..KEYS).map(spread_key), 1);
     store.refresh_tree(usize::MAX).expect("hashing");
-    let mut hlc = 2;
+    let mut timestamp_high = 2;
     for round in 0..3 {
-        for (name, pace) in [
+        for (name, segments_per_second) in [
             ("disabled", Some(0)),
             ("once every 10 minutes", Some(SEGMENTS_PER_SECOND)),
             ("continuously", None),
         ] {
             let before = store.tree_stats();
-            let rows = commits(&store, duration, hlc, pace);
-            hlc += 1;
+            let rows = commit_rows(&store, duration, timestamp_high, segments_per_second);
+            timestamp_high += 1;
             let after = store.tree_stats();
             println!(
                 "round {round}, commits of {ROWS_PER_BATCH} rows, hashing {name:24} {:>8.1} k rows/s, {:>7} dirty marks, {:>9} keys hashed",
@@ -183,26 +184,31 @@ fn commits_during_hashing(duration: Duration) {
 
 /// Commits rows for `duration`, and returns the number of committed rows. Meanwhile, another thread hashes
 /// `segments_per_second` dirty segments per second, or as many as it can if that argument is `None`.
-fn commits(store: &Store, duration: Duration, hlc: u64, segments_per_second: Option<u64>) -> u64 {
+fn commit_rows(
+    store: &Store,
+    duration: Duration,
+    timestamp_high: u64,
+    segments_per_second: Option<u64>,
+) -> u64 {
     const STEPS_PER_SECOND: u64 = 10;
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) && segments_per_second != Some(0) {
-                let segments = segments_per_second.map_or(1_024, |pace| pace.div_ceil(STEPS_PER_SECOND));
+                let segments = segments_per_second.map_or(1_024, |rate| rate.div_ceil(STEPS_PER_SECOND));
                 store.refresh_tree(usize::try_from(segments).unwrap_or(1)).expect("hashing");
                 if segments_per_second.is_some() {
                     std::thread::sleep(Duration::from_millis(1_000 / STEPS_PER_SECOND));
                 }
             }
         });
-        let (mut random, mut rows, started) = (Random(hlc * 31), 0, Instant::now());
+        let (mut random, mut rows, started) = (Random(timestamp_high * 31), 0, Instant::now());
         let mut batch = store.batch();
         while started.elapsed() < duration {
             for _ in 0..ROWS_PER_BATCH {
                 rows += 1;
                 let key = spread_key(random.next() % KEYS);
-                let version = Version { hlc: Hlc((hlc << 32) + rows), node: 1 };
+                let version = Version { hlc: Hlc((timestamp_high << 32) + rows), node: 1 };
                 batch.push(&Row {
                     key: KeyRef::new(0, &key),
                     cell: Cell::Register,

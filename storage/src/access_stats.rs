@@ -38,7 +38,7 @@ pub struct AccessReport {
 pub struct AccessStats {
     buckets: OnceLock<Box<[Bucket]>>,
     /// The current time in seconds since the Unix epoch; 0 while recording is disabled.
-    second: AtomicU32,
+    current_second: AtomicU32,
     reports: Mutex<Vec<(Slot, AccessReport)>>,
 }
 
@@ -50,7 +50,7 @@ struct Bucket([AtomicU64; WAYS]);
 #[derive(Clone, Copy, Debug, Default)]
 struct AccessEntry {
     /// The time of the key's last read, in seconds since the Unix epoch.
-    second: u32,
+    last_read_second: u32,
     reads: u16,
     /// The low 16 bits of the key's hash, which distinguish the keys of a bucket.
     tag: [u8; 2],
@@ -59,25 +59,25 @@ struct AccessEntry {
 impl AccessStats {
     /// Enables recording. Reads are recorded with the time `now` until the next call. The first call
     /// allocates a table of `table_bytes` bytes, in which each key takes eight bytes.
-    pub fn enable(&self, now: UnixMillis, bytes: usize) {
-        let buckets = (bytes / size_of::<Bucket>()).max(1);
-        self.buckets.get_or_init(|| std::iter::repeat_with(Bucket::default).take(buckets).collect());
-        self.second.store(u32::try_from(now.0 / 1_000).unwrap_or(u32::MAX), Ordering::Relaxed);
+    pub fn enable(&self, now: UnixMillis, table_bytes: usize) {
+        let bucket_count = (table_bytes / size_of::<Bucket>()).max(1);
+        self.buckets.get_or_init(|| std::iter::repeat_with(Bucket::default).take(bucket_count).collect());
+        self.current_second.store(u32::try_from(now.0 / 1_000).unwrap_or(u32::MAX), Ordering::Relaxed);
     }
 
     /// Stops recording reads.
     pub fn disable(&self) {
-        self.second.store(0, Ordering::Relaxed);
+        self.current_second.store(0, Ordering::Relaxed);
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
-        self.second.load(Ordering::Relaxed) != 0
+        self.current_second.load(Ordering::Relaxed) != 0
     }
 
     /// Records a local read of a key in `slot`.
     pub(crate) fn record_read(&self, slot: Slot, hash: u64) {
         let Some((before, after)) = self.update(hash, |reads| reads.saturating_add(1)) else { return };
-        if before.second != after.second || after.reads.is_power_of_two() {
+        if before.last_read_second != after.last_read_second || after.reads.is_power_of_two() {
             let mut reports = self.reports.lock();
             if reports.len() < REPORTS_MAX {
                 reports.push((slot, AccessReport { hash, reads: after.reads }));
@@ -94,7 +94,7 @@ impl AccessStats {
     /// Records a read that another replica has reported. The key's read count becomes the greater of the
     /// local count and the reported count.
     pub fn apply_report(&self, AccessReport { hash, reads }: AccessReport) {
-        self.update(hash, |own| own.max(reads));
+        self.update(hash, |local_reads| local_reads.max(reads));
     }
 
     /// Returns the time of the key's last read, rounded up to the last millisecond of that second, and the
@@ -102,16 +102,20 @@ impl AccessStats {
     pub(crate) fn get(&self, hash: u64) -> (UnixMillis, u16) {
         let entry = self.find(hash).map(|(_, entry)| entry).unwrap_or_default();
         (
-            UnixMillis(u64::from(entry.second) * 1_000 + 999),
-            entry.reads_at(self.second.load(Ordering::Relaxed)),
+            UnixMillis(u64::from(entry.last_read_second) * 1_000 + 999),
+            entry.reads_at(self.current_second.load(Ordering::Relaxed)),
         )
     }
 
     /// Sets the key's last read to the current time, and applies `update_reads` to its read count. Returns
     /// the key's entry before and after the update.
     fn update(&self, hash: u64, update_reads: impl FnOnce(u16) -> u16) -> Option<(AccessEntry, AccessEntry)> {
-        let (second, (way, before)) = (self.second.load(Ordering::Relaxed), self.find(hash)?);
-        let after = AccessEntry { second, reads: update_reads(before.reads_at(second)), ..before };
+        let (current_second, (way, before)) = (self.current_second.load(Ordering::Relaxed), self.find(hash)?);
+        let after = AccessEntry {
+            last_read_second: current_second,
+            reads: update_reads(before.reads_at(current_second)),
+            ..before
+        };
         way.store(after.pack(), Ordering::Relaxed);
         Some((before, after))
     }
@@ -124,26 +128,34 @@ impl AccessStats {
         let tag = AccessEntry::unpack(hash).tag;
         let entries = || ways.iter().map(|way| (way, AccessEntry::unpack(way.load(Ordering::Relaxed))));
         entries().find(|(_, entry)| entry.tag == tag).or_else(|| {
-            let (oldest, _) = entries().min_by_key(|(_, entry)| (entry.second, entry.reads))?;
-            Some((oldest, AccessEntry { tag, ..AccessEntry::default() }))
+            let (oldest_way, _) = entries().min_by_key(|(_, entry)| (entry.last_read_second, entry.reads))?;
+            Some((oldest_way, AccessEntry { tag, ..AccessEntry::default() }))
         })
     }
 }
 
 impl AccessEntry {
     fn unpack(bits: u64) -> AccessEntry {
-        let [a, b, c, d, second @ ..] = bits.to_le_bytes();
-        AccessEntry { tag: [a, b], reads: u16::from_le_bytes([c, d]), second: u32::from_le_bytes(second) }
+        let [tag_0, tag_1, reads_0, reads_1, last_read_second @ ..] = bits.to_le_bytes();
+        AccessEntry {
+            tag: [tag_0, tag_1],
+            reads: u16::from_le_bytes([reads_0, reads_1]),
+            last_read_second: u32::from_le_bytes(last_read_second),
+        }
     }
 
     fn pack(self) -> u64 {
-        u64::from(self.second) << 32 | u64::from(self.reads) << 16 | u64::from(u16::from_le_bytes(self.tag))
+        u64::from(self.last_read_second) << 32
+            | u64::from(self.reads) << 16
+            | u64::from(u16::from_le_bytes(self.tag))
     }
 
     /// The read count at the time `current_second`, halved for every [`HALF_LIFE_SECONDS`] since the last
     /// read.
-    fn reads_at(self, second: u32) -> u16 {
-        self.reads.checked_shr(second.saturating_sub(self.second) / HALF_LIFE_SECONDS).unwrap_or(0)
+    fn reads_at(self, current_second: u32) -> u16 {
+        self.reads
+            .checked_shr(current_second.saturating_sub(self.last_read_second) / HALF_LIFE_SECONDS)
+            .unwrap_or(0)
     }
 }
 

@@ -43,7 +43,7 @@ const TAG_DELETE_FAMILY: u8 = 4;
 /// The offsets of a staged row within the batch's buffers, and the state that the row cache needs when the
 /// row is committed.
 #[derive(Clone, Copy, Debug)]
-struct RowOffsets {
+struct StagedRowInfo {
     hash: u64,
     /// Whether the row cache's Bloom filter already contained the key before this commit.
     may_exist: bool,
@@ -51,11 +51,11 @@ struct RowOffsets {
     /// Whether the offsets refer to `patches` instead of `data`.
     is_patch: bool,
     /// The offset in `data` of the first put that the row has added. (A patch adds one put per element.)
-    at: usize,
-    key_at: usize,
+    start: usize,
+    key_start: usize,
     key_end: usize,
-    value_at: usize,
-    end: usize,
+    value_start: usize,
+    value_end: usize,
 }
 
 /// A summary of a hint in the batch. The store uses it to update the statistics on hints that it keeps in
@@ -68,7 +68,7 @@ pub(crate) struct StagedHint {
     pub(crate) hash: u64,
     pub(crate) key_len: usize,
     /// The timestamp of the write that the node `target` missed.
-    pub(crate) missed: Hlc,
+    pub(crate) missed_timestamp: Hlc,
 }
 
 /// An encoded row of a batch.
@@ -91,21 +91,21 @@ pub struct Batch {
     /// The strings longer than [`PART_BYTES`]. Each is split into *parts*, which are stored as separate
     /// entries next to its row.
     long_strings: Vec<LongString>,
-    staged: Vec<RowOffsets>,
+    staged: Vec<StagedRowInfo>,
     /// The encoded [patches](crate::elements::Patch), each of which holds all element writes of one command.
     /// Only the row cache receives them in this form. The engine receives one row per element instead.
     patches: Vec<u8>,
     /// The position prefix (the top 32 bits of the key's ring position) of each deleted row.
-    deleted: Vec<u32>,
+    deleted_prefixes: Vec<u32>,
     hints: Vec<StagedHint>,
     /// Number of hints that were dropped because the limit on stored hints was reached.
     hints_dropped: u64,
     /// Slots marked for repair.
     repair_marks: Vec<Slot>,
     /// The number of operations in `data`.
-    count: u32,
+    operation_count: u32,
     /// The highest timestamp of any staged row.
-    newest: Hlc,
+    newest_timestamp: Hlc,
     /// See [`Batch::with_actor`].
     actor: Option<u64>,
     /// A reusable buffer for building row cache entries, so that a commit allocates memory only for the
@@ -120,12 +120,12 @@ impl Default for Batch {
             long_strings: Vec::new(),
             staged: Vec::new(),
             patches: Vec::new(),
-            deleted: Vec::new(),
+            deleted_prefixes: Vec::new(),
             hints: Vec::new(),
             hints_dropped: 0,
             repair_marks: Vec::new(),
-            count: 0,
-            newest: Hlc::ZERO,
+            operation_count: 0,
+            newest_timestamp: Hlc::ZERO,
             actor: None,
             scratch: Vec::new(),
         }
@@ -134,7 +134,7 @@ impl Default for Batch {
 
 impl Batch {
     /// The key hashes of the staged rows.
-    pub fn hashes(&self) -> impl Iterator<Item = u64> {
+    pub fn key_hashes(&self) -> impl Iterator<Item = u64> {
         self.staged.iter().map(|staged| staged.hash)
     }
 
@@ -143,24 +143,24 @@ impl Batch {
     /// same key, and the previous row is older, then the previous row may be removed from the batch.
     pub fn push(&mut self, row: &Row<'_>) {
         self.stage(row);
-        self.push_string(row, |string| Arc::new(string.to_vec()));
+        self.push_if_long_string(row, |string| Arc::new(string.to_vec()));
     }
 
     /// Like [`Batch::push`], but avoids copying a long value. `string` must hold the same bytes as the row's
     /// value, and the batch keeps `string` instead of making a copy.
     pub fn push_shared(&mut self, row: &Row<'_>, string: SharedString) {
         self.stage(row);
-        self.push_string(row, |_| string);
+        self.push_if_long_string(row, |_| string);
     }
 
     /// If the value of `row` is too long to store in the row itself, adds it to `long_strings`, so that it is
     /// stored in parts.
-    fn push_string(&mut self, row: &Row<'_>, share: impl FnOnce(&[u8]) -> SharedString) {
+    fn push_if_long_string(&mut self, row: &Row<'_>, to_shared: impl FnOnce(&[u8]) -> SharedString) {
         if let Body::Value(string) = row.body
             && is_in_parts(row, string)
         {
             let (db, key) = (row.key.db, row.key.key.to_vec());
-            self.long_strings.push(LongString { db, key, version: row.version, string: share(string) });
+            self.long_strings.push(LongString { db, key, version: row.version, string: to_shared(string) });
         }
     }
 
@@ -168,58 +168,60 @@ impl Batch {
     /// and `row` is newer. No reader could observe the older row, because both would be committed atomically.
     /// A hot key then costs only one row per event-loop iteration.
     fn drop_superseded(&mut self, row: &Row<'_>, hash: u64) {
-        let Some(last) = self.staged.last().filter(|last| last.hash == hash && row.cell == Cell::Register)
+        let Some(last_row) =
+            self.staged.last().filter(|last_row| last_row.hash == hash && row.cell == Cell::Register)
         else {
             return;
         };
         // Keep the older row if other entries may depend on it, such as an expiry index entry, a hint, or the
         // parts of a long string.
-        let is_standalone = !last.is_patch && last.end == self.data.len() && self.long_strings.is_empty();
+        let is_standalone =
+            !last_row.is_patch && last_row.value_end == self.data.len() && self.long_strings.is_empty();
         let is_older = |key: RowKey<'_>| {
             (key.db, key.key, key.cell) == (row.key.db, row.key.key, row.cell) && key.version < row.version
         };
-        let key = self.data.get(last.key_at..last.key_end).filter(|_| is_standalone);
+        let key = self.data.get(last_row.key_start..last_row.key_end).filter(|_| is_standalone);
         if key.is_some_and(|key| decode_row_key(key).is_ok_and(is_older)) {
-            self.data.truncate(last.at);
+            self.data.truncate(last_row.start);
             self.staged.pop();
-            self.count -= 1;
+            self.operation_count -= 1;
         }
     }
 
     fn stage(&mut self, row: &Row<'_>) {
         let hash = row.key.hash64();
         self.drop_superseded(row, hash);
-        let at = self.data.len();
+        let start = self.data.len();
         let is_patch = row.cell == Cell::Patch;
-        let [key_at, key_end, value_at, end] = if is_patch {
-            for element in row.patched_rows() {
+        let [key_start, key_end, value_start, value_end] = if is_patch {
+            for element in row.element_rows() {
                 self.put_row(&element);
                 self.put_expiry_entry(&element);
             }
-            put_entry(&mut self.patches, row)
+            encode_row(&mut self.patches, row)
         } else {
             self.put_row(row)
         };
         let (may_exist, ticket) = (false, WriteTicket::default());
-        self.staged.push(RowOffsets {
+        self.staged.push(StagedRowInfo {
             hash,
             may_exist,
             ticket,
             is_patch,
-            at,
-            key_at,
+            start,
+            key_start,
             key_end,
-            value_at,
-            end,
+            value_start,
+            value_end,
         });
-        self.newest = self.newest.max(row.version.hlc);
+        self.newest_timestamp = self.newest_timestamp.max(row.version.hlc);
         self.put_expiry_entry(row);
     }
 
     fn put_row(&mut self, row: &Row<'_>) -> [usize; 4] {
-        self.count += 1;
+        self.operation_count += 1;
         self.data.push(TAG_PUT);
-        put_entry(&mut self.data, row)
+        encode_row(&mut self.data, row)
     }
 
     /// Returns the buffer of the staged patches if `is_patch` is true, and otherwise the buffer of all other
@@ -231,44 +233,44 @@ impl Batch {
     /// For the expiry sweeper: overwrites a stored row with `swept_row`, which has the same version but no
     /// longer holds the expired values. Adds an expiry index entry if a later sweep is needed.
     /// [`Batch::staged`] does not return the row, because the expiry sweeper updates the cache itself.
-    pub(crate) fn put_swept(&mut self, swept: &Row<'_>) {
+    pub(crate) fn put_swept(&mut self, swept_row: &Row<'_>) {
         self.data.push(TAG_PUT);
-        put_varint(&mut self.data, row_key_bytes(swept));
-        put_row_key(&mut self.data, swept);
-        put_varint(&mut self.data, row_value_bytes(swept));
-        put_row_value(&mut self.data, swept);
-        self.count += 1;
-        self.put_expiry_entry(swept);
+        put_varint(&mut self.data, row_key_bytes(swept_row));
+        put_row_key(&mut self.data, swept_row);
+        put_varint(&mut self.data, row_value_bytes(swept_row));
+        put_row_value(&mut self.data, swept_row);
+        self.operation_count += 1;
+        self.put_expiry_entry(swept_row);
     }
 
     fn put_expiry_entry(&mut self, row: &Row<'_>) {
-        let Some(at) = row.due_at() else { return };
+        let Some(due_at) = row.due_at() else { return };
         self.begin_put(Family::Expiry, 8 + row_key_bytes(row));
-        put_expiry_key(&mut self.data, at, row);
+        put_expiry_key(&mut self.data, due_at, row);
         put_varint(&mut self.data, 0);
     }
 
     /// Adds a hint that node `target` missed the write of `key` at `missed_timestamp`. The new hint replaces
     /// any earlier hint for the same node and key. `sequence` is a number that distinguishes the new hint
     /// from the earlier ones.
-    pub(crate) fn put_hint(&mut self, target: u64, key: KeyRef<'_>, missed: Hlc, sequence: u64) {
+    pub(crate) fn put_hint(&mut self, target: u64, key: KeyRef<'_>, missed_timestamp: Hlc, sequence: u64) {
         self.begin_put(Family::Hints, hints::key_bytes(key));
         hints::put_key(&mut self.data, target, key);
         put_varint(&mut self.data, hints::VALUE_BYTES);
-        self.data.extend_from_slice(&Hint::value(missed, sequence));
-        self.hints.push(StagedHint { target, hash: key.hash64(), key_len: key.key.len(), missed });
+        self.data.extend_from_slice(&Hint::encode_value(missed_timestamp, sequence));
+        self.hints.push(StagedHint { target, hash: key.hash64(), key_len: key.key.len(), missed_timestamp });
     }
 
     /// Records that a hint for `key` was dropped, and marks the key's slot for repair.
-    pub fn record_dropped_hint(&mut self, key: KeyRef<'_>, missed: Version) {
-        self.mark_for_repair(key.slot(), missed.hlc);
+    pub fn record_dropped_hint(&mut self, key: KeyRef<'_>, missed_version: Version) {
+        self.mark_for_repair(key.slot(), missed_version.hlc);
         self.hints_dropped += 1;
     }
 
     /// Marks `slot` for repair: some node missed a write with a timestamp up to `missed_timestamp`, and no
     /// hint records which key was written.
-    pub(crate) fn mark_for_repair(&mut self, slot: Slot, missed: Hlc) {
-        self.put_meta(&hints::repair_mark_name(slot), &missed.0.to_be_bytes());
+    pub(crate) fn mark_for_repair(&mut self, slot: Slot, missed_timestamp: Hlc) {
+        self.put_meta(&hints::repair_mark_name(slot), &missed_timestamp.0.to_be_bytes());
         self.repair_marks.push(slot);
     }
 
@@ -281,20 +283,20 @@ impl Batch {
     /// Approximate number of bytes that a commit of this batch writes to the write-ahead log.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.data.len() + self.long_strings.iter().map(|long| long.bytes().len()).sum::<usize>()
+        self.data.len() + self.long_strings.iter().map(|long_string| long_string.bytes().len()).sum::<usize>()
     }
 
     /// Returns one encoded batch for each part of each long string. The parts are written before this batch,
     /// so that a reader that sees a string's row also sees all parts of the string. They are written one at a
     /// time, so that no single write blocks other writers for long.
-    pub(crate) fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.long_strings.iter().flat_map(LongString::parts)
+    pub(crate) fn part_batches(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.long_strings.iter().flat_map(LongString::part_batches)
     }
 
     /// Whether the batch contains no operations.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.count == 0
+        self.operation_count == 0
     }
 
     /// Empties the batch, but keeps up to `RETAINED_BYTES_MAX` bytes of each buffer allocated for reuse.
@@ -305,9 +307,9 @@ impl Batch {
         self.staged.clear();
         self.patches.clear();
         self.patches.shrink_to(RETAINED_BYTES_MAX);
-        self.staged.shrink_to(RETAINED_BYTES_MAX / size_of::<RowOffsets>());
-        self.deleted.clear();
-        self.deleted.shrink_to(RETAINED_BYTES_MAX / size_of::<u32>());
+        self.staged.shrink_to(RETAINED_BYTES_MAX / size_of::<StagedRowInfo>());
+        self.deleted_prefixes.clear();
+        self.deleted_prefixes.shrink_to(RETAINED_BYTES_MAX / size_of::<u32>());
         self.hints.clear();
         self.hints.shrink_to(RETAINED_BYTES_MAX / size_of::<StagedHint>());
         self.hints_dropped = 0;
@@ -315,8 +317,8 @@ impl Batch {
         self.repair_marks.shrink_to(RETAINED_BYTES_MAX / size_of::<Slot>());
         self.scratch.clear();
         self.scratch.shrink_to(RETAINED_BYTES_MAX);
-        self.count = 0;
-        self.newest = Hlc::ZERO;
+        self.operation_count = 0;
+        self.newest_timestamp = Hlc::ZERO;
     }
 
     /// Sets the entry `key` of the [transaction log](crate::Store::transaction_log) to `value`. Deletes the
@@ -348,7 +350,7 @@ impl Batch {
     /// Adds an operation that deletes `key` from the column family `family`.
     pub(crate) fn delete(&mut self, family: Family, key: &[u8]) {
         if family == Family::Rows {
-            self.deleted.extend(prefix_of(key));
+            self.deleted_prefixes.extend(prefix_of(key));
             self.data.push(TAG_DELETE);
         } else {
             self.data.push(TAG_DELETE_FAMILY);
@@ -356,7 +358,7 @@ impl Batch {
         }
         put_varint(&mut self.data, key.len());
         self.data.extend_from_slice(key);
-        self.count += 1;
+        self.operation_count += 1;
     }
 
     /// Adds an operation that sets `key` to `value` in the column family `family`.
@@ -369,11 +371,11 @@ impl Batch {
 
     /// The position prefix (the top 32 bits of the key's ring position) of each row that is put or deleted.
     pub(crate) fn prefixes(&self) -> impl Iterator<Item = u32> + '_ {
-        let put = self
+        let put_prefixes = self
             .staged
             .iter()
-            .filter_map(|staged| prefix_of(self.buffer_for(staged.is_patch).get(staged.key_at..)?));
-        put.chain(self.deleted.iter().copied())
+            .filter_map(|staged| prefix_of(self.buffer_for(staged.is_patch).get(staged.key_start..)?));
+        put_prefixes.chain(self.deleted_prefixes.iter().copied())
     }
 
     /// The hints in this batch.
@@ -392,14 +394,14 @@ impl Batch {
     }
 
     /// The highest timestamp of any staged row.
-    pub(crate) fn newest(&self) -> Hlc {
-        self.newest
+    pub(crate) fn newest_timestamp(&self) -> Hlc {
+        self.newest_timestamp
     }
 
     /// Fills in the header and returns the encoded batch.
     pub(crate) fn encoded(&mut self) -> &[u8] {
-        if let Some(count) = self.data.get_mut(8..HEADER_BYTES) {
-            count.copy_from_slice(&self.count.to_le_bytes());
+        if let Some(count_bytes) = self.data.get_mut(8..HEADER_BYTES) {
+            count_bytes.copy_from_slice(&self.operation_count.to_le_bytes());
         }
         &self.data
     }
@@ -415,7 +417,7 @@ impl Batch {
     }
 
     /// Reverts [`Batch::begin_in_cache`] when none of the rows was written.
-    pub(crate) fn abandon(&self, cache: &RowCache) {
+    pub(crate) fn abandon_in_cache(&self, cache: &RowCache) {
         self.staged.iter().for_each(|staged| cache.abandon(staged.hash));
     }
 
@@ -426,10 +428,10 @@ impl Batch {
         chunk_size: usize,
     ) -> (&mut Vec<u8>, impl Iterator<Item = impl Iterator<Item = StagedRow<'_>> + Clone>) {
         let (data, patches) = (&self.data, &self.patches);
-        let row = move |staged: &RowOffsets| {
+        let row = move |staged: &StagedRowInfo| {
             let data = if staged.is_patch { patches } else { data };
-            let key = data.get(staged.key_at..staged.key_end).unwrap_or_default();
-            let value = data.get(staged.value_at..staged.end).unwrap_or_default();
+            let key = data.get(staged.key_start..staged.key_end).unwrap_or_default();
+            let value = data.get(staged.value_start..staged.value_end).unwrap_or_default();
             StagedRow { hash: staged.hash, ticket: staged.ticket, key, value }
         };
         (&mut self.scratch, self.staged.chunks(chunk_size).map(move |rows| rows.iter().map(row)))
@@ -439,7 +441,7 @@ impl Batch {
         self.data.push(TAG_PUT_FAMILY);
         put_varint(&mut self.data, family as usize);
         put_varint(&mut self.data, key_len);
-        self.count += 1;
+        self.operation_count += 1;
     }
 }
 
@@ -461,7 +463,7 @@ impl LongString {
 
     /// Returns one encoded batch for each part of the string. Each batch is encoded only when the iterator
     /// reaches it.
-    fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
+    fn part_batches(&self) -> impl Iterator<Item = Vec<u8>> {
         let (key, body) = (KeyRef::new(self.db, &self.key), Body::Value(self.bytes()));
         let row = Row { key, cell: Cell::Register, version: self.version, expiry: None, body };
         (0..).zip(self.bytes().chunks(PART_BYTES)).map(move |(index, part)| encode_part(&row, index, part))
@@ -491,17 +493,17 @@ fn encode_part(row: &Row<'_>, index: u32, part: &[u8]) -> Vec<u8> {
 
 /// Appends the length-prefixed key and value of `row`. Returns the start and end offsets of the key and of
 /// the value.
-fn put_entry(out: &mut Vec<u8>, row: &Row<'_>) -> [usize; 4] {
+fn encode_row(out: &mut Vec<u8>, row: &Row<'_>) -> [usize; 4] {
     let (key_len, value_len) = (row_key_bytes(row), row_value_bytes(row));
     out.reserve(key_len + value_len + 16);
     put_varint(out, key_len);
-    let key_at = out.len();
+    let key_start = out.len();
     put_row_key(out, row);
     let key_end = out.len();
     put_varint(out, value_len);
-    let value_at = out.len();
+    let value_start = out.len();
     put_row_value(out, row);
-    [key_at, key_end, value_at, out.len()]
+    [key_start, key_end, value_start, out.len()]
 }
 
 /// The position prefix at the beginning of a row key.

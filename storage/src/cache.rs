@@ -85,11 +85,11 @@ pub(crate) struct RowCache {
     groups: Box<[Group]>,
     key_filter: KeyFilter,
     /// The number of lookups that returned [`Lookup::Absent`].
-    absent: AtomicU64,
+    absent_lookups: AtomicU64,
     /// Total bytes of elements in all stripes.
     elements_bytes: AtomicUsize,
     elements_bytes_max: usize,
-    loading: CurrentLoad,
+    current_load: CurrentLoad,
     /// Whether a large collection is being loaded.
     is_loading: AtomicBool,
 }
@@ -98,9 +98,9 @@ pub(crate) struct RowCache {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WriteTicket {
     /// Whether the Bloom filter has shown that the key had no earlier row.
-    is_first: bool,
+    is_new_key: bool,
     /// The group's `rows_started` counter, or `None` if another row of the group was in flight.
-    sole_writer_at: Option<u64>,
+    started_if_sole_writer: Option<u64>,
 }
 
 /// The result of a cache lookup.
@@ -118,7 +118,7 @@ pub(crate) enum Lookup {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissTicket {
     /// The group's `rows_started` counter, or `None` if a row of the group was in flight.
-    idle_at: Option<u64>,
+    started_if_idle: Option<u64>,
 }
 
 struct Stripe {
@@ -137,8 +137,8 @@ struct Stripe {
 #[expect(clippy::indexing_slicing, reason = "the indexes of a GroupLocation are always in range")]
 impl RowCache {
     /// Creates a cache of about `bytes_max` bytes for a store that has no version above `initial_mark`.
-    pub(crate) fn new(bytes_max: usize, mark: Version) -> RowCache {
-        let stripe = || {
+    pub(crate) fn new(bytes_max: usize, initial_mark: Version) -> RowCache {
+        let new_stripe = || {
             Mutex::new(Stripe {
                 table: HashTable::new(),
                 bytes: 0,
@@ -150,13 +150,15 @@ impl RowCache {
             })
         };
         RowCache {
-            stripes: std::iter::repeat_with(stripe).take(STRIPES).collect(),
-            groups: std::iter::repeat_with(|| Group::new(mark)).take(STRIPES * GROUPS_PER_STRIPE).collect(),
+            stripes: std::iter::repeat_with(new_stripe).take(STRIPES).collect(),
+            groups: std::iter::repeat_with(|| Group::new(initial_mark))
+                .take(STRIPES * GROUPS_PER_STRIPE)
+                .collect(),
             key_filter: KeyFilter::new(bytes_max / KEY_FILTER_DIVISOR),
-            absent: AtomicU64::default(),
+            absent_lookups: AtomicU64::default(),
             elements_bytes: AtomicUsize::default(),
             elements_bytes_max: bytes_max * ELEMENTS_BUDGET_FACTOR,
-            loading: CurrentLoad::default(),
+            current_load: CurrentLoad::default(),
             is_loading: AtomicBool::default(),
         }
     }
@@ -170,20 +172,20 @@ impl RowCache {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
         if let Some(entry) = stripe.table.find_mut(hash, |entry| entry.has_key(key)) {
-            entry.visited = true;
+            entry.is_visited = true;
             let record = entry.record();
             stripe.hits += 1;
             return Lookup::Hit(record);
         }
         if !self.key_filter.may_contain(hash) {
-            self.absent.fetch_add(1, Ordering::Relaxed);
+            self.absent_lookups.fetch_add(1, Ordering::Relaxed);
             return Lookup::Absent;
         }
         stripe.misses += 1;
         let group = &self.groups[location.group];
-        let started = group.started.load(Ordering::SeqCst);
+        let started = group.rows_started.load(Ordering::SeqCst);
         Lookup::Miss(MissTicket {
-            idle_at: (started == group.finished.load(Ordering::SeqCst)).then_some(started),
+            started_if_idle: (started == group.rows_finished.load(Ordering::SeqCst)).then_some(started),
         })
     }
 
@@ -202,14 +204,14 @@ impl RowCache {
             *entry = stripe.and_then(|stripe| stripe.table.find(hash, |entry| entry.hash == hash));
         }
         // Read from each entry so that the CPU loads it. The values that are read do not matter.
-        let byte = |bytes: &[u8], at| usize::from(bytes.get(at).copied().unwrap_or(0));
-        let prefetch = |Entry { bytes, collection, .. }: &Entry| {
+        let read_byte = |bytes: &[u8], index| usize::from(bytes.get(index).copied().unwrap_or(0));
+        let read_entry = |Entry { bytes, collection, .. }: &Entry| {
             let ref_counts = Arc::strong_count(bytes) ^ collection.as_ref().map_or(0, Arc::strong_count);
-            ref_counts ^ byte(bytes, bytes.len() / 2) ^ byte(bytes, bytes.len().wrapping_sub(1))
+            ref_counts ^ read_byte(bytes, bytes.len() / 2) ^ read_byte(bytes, bytes.len().wrapping_sub(1))
         };
         let checksum = entries.iter().zip(hashes).fold(0, |sum, (entry, hash)| {
             // A key without an entry will be looked up in the Bloom filter next.
-            sum ^ entry.map_or_else(|| usize::from(self.key_filter.has_bits(hash)), prefetch)
+            sum ^ entry.map_or_else(|| usize::from(self.key_filter.has_bits(hash)), read_entry)
         });
         std::hint::black_box(checksum);
     }
@@ -230,8 +232,8 @@ impl RowCache {
         if let Some(entry) = stripe.table.find(hash, |entry| entry.has_key(key)) {
             return entry.record();
         }
-        let started = self.groups[location.group].started.load(Ordering::SeqCst);
-        if ticket.idle_at != Some(started) || !stripe.fits(key, record.head().len()) {
+        let started = self.groups[location.group].rows_started.load(Ordering::SeqCst);
+        if ticket.started_if_idle != Some(started) || !stripe.is_cacheable(key, record.head().len()) {
             return record;
         }
         let mut bytes = Vec::with_capacity(1 + key.key.len() + record.head().len());
@@ -247,17 +249,17 @@ impl RowCache {
     /// [`RowCache::may_contain`].
     pub(crate) fn begin(&self, hash: u64, may_exist: bool) -> WriteTicket {
         let group = &self.groups[GroupLocation::of(hash).group];
-        let started = group.started.fetch_add(1, Ordering::SeqCst) + 1;
-        let is_sole_writer = group.finished.load(Ordering::SeqCst) + 1 == started;
-        let is_first = !may_exist && !self.key_filter.insert(hash) && self.key_filter.is_complete();
-        WriteTicket { is_first, sole_writer_at: is_sole_writer.then_some(started) }
+        let started = group.rows_started.fetch_add(1, Ordering::SeqCst) + 1;
+        let is_sole_writer = group.rows_finished.load(Ordering::SeqCst) + 1 == started;
+        let is_new_key = !may_exist && !self.key_filter.insert(hash) && self.key_filter.is_complete();
+        WriteTicket { is_new_key, started_if_sole_writer: is_sole_writer.then_some(started) }
     }
 
     /// Whether the Bloom filter contains `hash`. Call this for all rows of a batch before calling
     /// [`RowCache::begin`] for any of them, so that the memory loads overlap.
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
         // Also prefetch the counter that `begin` updates.
-        std::hint::black_box(self.groups[GroupLocation::of(hash).group].started.load(Ordering::Relaxed));
+        std::hint::black_box(self.groups[GroupLocation::of(hash).group].rows_started.load(Ordering::Relaxed));
         self.key_filter.has_bits(hash)
     }
 
@@ -276,18 +278,19 @@ impl RowCache {
         let group = &self.groups[location.group];
         let mut stripe = self.stripes[location.stripe].lock();
         self.forward_to_load(hash, row);
-        let finished = group.finished.fetch_add(1, Ordering::SeqCst) + 1;
+        let finished = group.rows_finished.fetch_add(1, Ordering::SeqCst) + 1;
         let is_above_mark = group.raise_mark(row.version);
-        let started = group.started.load(Ordering::SeqCst);
+        let started = group.rows_started.load(Ordering::SeqCst);
         let is_newest = is_above_mark && started == finished && row.cell == Cell::Register;
-        let is_complete_record = is_newest || ticket.is_first && ticket.sole_writer_at == Some(started);
+        let is_complete_record =
+            is_newest || ticket.is_new_key && ticket.started_if_sole_writer == Some(started);
         let merge = |stripe: &mut Stripe| stripe.merge(hash, row, is_complete_record, visibility, scratch);
         let transition = self.with_element_accounting(&mut stripe, merge);
         if self.is_loading.load(Ordering::Relaxed) {
             self.try_insert_loaded(&mut stripe, &location);
         }
         let transition = transition.unwrap_or_else(|| ExpiryTransition {
-            before: ticket.is_first.then_some(EffectiveExpiry::ABSENT),
+            before: ticket.is_new_key.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, visibility.flush_version(row.key.db)),
         });
         (transition.before != Some(transition.after)).then_some(transition)
@@ -306,12 +309,12 @@ impl RowCache {
         self.forward_to_load(hash, row);
         let group = &self.groups[location.group];
         group.raise_mark(row.version);
-        group.finished.fetch_add(1, Ordering::SeqCst);
+        group.rows_finished.fetch_add(1, Ordering::SeqCst);
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, row.key));
         // The previous expiry is reported as unknown, so the store will have to recount the keys of the slot.
         // That is cheap, because a store that is filled with such long values has few keys.
         Some(ExpiryTransition {
-            before: ticket.is_first.then_some(EffectiveExpiry::ABSENT),
+            before: ticket.is_new_key.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, flush_version),
         })
     }
@@ -319,7 +322,7 @@ impl RowCache {
     /// If a large collection is being loaded, passes the finished `row` to that load (see [`loading`]).
     fn forward_to_load(&self, hash: u64, row: &Row<'_>) {
         if self.is_loading.load(Ordering::Relaxed) {
-            self.loading.buffer_row(hash, row);
+            self.current_load.buffer_row(hash, row);
         }
     }
 
@@ -327,7 +330,7 @@ impl RowCache {
     pub(crate) fn abandon(&self, hash: u64) {
         let location = GroupLocation::of(hash);
         let _stripe = self.stripes[location.stripe].lock();
-        self.groups[location.group].finished.fetch_add(1, Ordering::SeqCst);
+        self.groups[location.group].rows_finished.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Adds `hash`, the hash of a key that exists in the engine, to the Bloom filter.
@@ -361,7 +364,7 @@ impl RowCache {
     pub(crate) fn begin_exclusive(&self, hash: u64) -> bool {
         let location = GroupLocation::of(hash);
         let _stripe = self.stripes[location.stripe].lock();
-        let Group { started, finished, .. } = &self.groups[location.group];
+        let Group { rows_started: started, rows_finished: finished, .. } = &self.groups[location.group];
         let finished = finished.load(Ordering::SeqCst);
         started.compare_exchange(finished, finished + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
@@ -369,26 +372,26 @@ impl RowCache {
     /// Ends a sweep that was registered as a row in flight. Applies `tombstone` to the key's entry, unless
     /// the entry has a newer register row. Returns `false` if the entry shows that the expired row is not the
     /// key's current register row, and `true` otherwise, including when the key has no entry.
-    pub(crate) fn sweep(&self, hash: u64, swept: &Row<'_>) -> bool {
+    pub(crate) fn finish_sweep(&self, hash: u64, tombstone: &Row<'_>) -> bool {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
         self.cancel_loading(hash);
-        self.groups[location.group].finished.fetch_add(1, Ordering::SeqCst);
-        self.with_element_accounting(&mut stripe, |stripe| stripe.sweep(hash, swept))
+        self.groups[location.group].rows_finished.fetch_add(1, Ordering::SeqCst);
+        self.with_element_accounting(&mut stripe, |stripe| stripe.apply_sweep(hash, tombstone))
     }
 
     /// Ends a deletion of rows of `key` that was registered as a row in flight, and removes the key's entry.
-    pub(crate) fn remove(&self, hash: u64, key: KeyRef<'_>) {
+    pub(crate) fn finish_deletion(&self, hash: u64, key: KeyRef<'_>) {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
         self.cancel_loading(hash);
-        self.groups[location.group].finished.fetch_add(1, Ordering::SeqCst);
+        self.groups[location.group].rows_finished.fetch_add(1, Ordering::SeqCst);
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, key));
     }
 
     /// The size in bytes up to which a collection is worth loading into the cache for later reads. It is less
     /// than the budget for elements, so that the collection can grow after it is loaded.
-    pub(crate) fn loaded_bytes_max(&self) -> usize {
+    pub(crate) fn loadable_bytes_max(&self) -> usize {
         self.elements_bytes_max / 4 * 3
     }
 
@@ -414,8 +417,8 @@ impl RowCache {
 
     /// Returns, in this order: the number of hits, the number of lookups of keys known to be absent, the
     /// number of misses, the number of entries, and the total size of the entries in bytes.
-    pub(crate) fn counts(&self) -> [u64; 5] {
-        let absent = self.absent.load(Ordering::Relaxed);
+    pub(crate) fn stats(&self) -> [u64; 5] {
+        let absent = self.absent_lookups.load(Ordering::Relaxed);
         self.stripes.iter().fold([0, absent, 0, 0, 0], |[hits, absent, misses, entries, bytes], stripe| {
             let stripe = stripe.lock();
             [
@@ -443,7 +446,7 @@ impl Stripe {
     ) -> Option<ExpiryTransition> {
         scratch.clear();
         let Some(entry) = self.table.find_mut(hash, |entry| entry.has_key(row.key)) else {
-            if is_complete_record && self.fits(row.key, row.bytes()) {
+            if is_complete_record && self.is_cacheable(row.key, row.bytes()) {
                 put_entry_key(scratch, row.key);
                 let mut builder = RecordBuilder::default();
                 builder.add(row);
@@ -454,26 +457,26 @@ impl Stripe {
             return None;
         };
         if matches!(row.cell, Cell::Patch | Cell::Element { .. }) {
-            let before = entry.elements_bytes();
+            let bytes_before = entry.elements_bytes();
             let transition = elements::merge(entry, row, visibility);
-            let after = entry.elements_bytes();
-            self.elements_bytes = self.elements_bytes - before + after;
+            let bytes_after = entry.elements_bytes();
+            self.elements_bytes = self.elements_bytes - bytes_before + bytes_after;
             // Evict a hash, set or sorted set that has just outgrown the cache's whole budget for elements,
             // even if it is used frequently. The elements of those types can be read from the engine
             // individually, by name. A command that needs all elements loads the collection again despite the
             // budget, and the collection then stays cached while it is in use.
             let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
-            if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_BUDGET_FACTOR))
+            if (bytes_before..bytes_after).contains(&(self.bytes_max * STRIPES * ELEMENTS_BUDGET_FACTOR))
                 && matches!(kind(), Some(ElementKind::Hash | ElementKind::Set | ElementKind::SortedSet))
             {
                 self.remove(hash, row.key);
             }
             return Some(transition);
         }
-        let before = entry.elements_bytes();
+        let bytes_before = entry.elements_bytes();
         let old_size = entry.size();
         let Some(transition) = merge_into(entry, row, visibility, scratch) else {
-            return Some(ExpiryTransition::NONE);
+            return Some(ExpiryTransition::UNCHANGED);
         };
         let new_size = scratch.len() + ENTRY_OVERHEAD_BYTES;
         if new_size > self.bytes_max / ENTRY_BUDGET_DIVISOR {
@@ -488,14 +491,14 @@ impl Stripe {
             // The register row supersedes all elements that are not newer than it.
             let remaining = collection.elements().newer_than(entry.record_base());
             entry.collection = (!remaining.is_empty()).then(|| Arc::new(Collection::from(remaining)));
-            self.elements_bytes = self.elements_bytes - before + entry.elements_bytes();
+            self.elements_bytes = self.elements_bytes - bytes_before + entry.elements_bytes();
         }
         self.bytes = self.bytes - old_size + new_size;
         self.evict();
         Some(transition)
     }
 
-    fn fits(&self, key: KeyRef<'_>, record_bytes: usize) -> bool {
+    fn is_cacheable(&self, key: KeyRef<'_>, record_bytes: usize) -> bool {
         1 + key.key.len() + record_bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max / ENTRY_BUDGET_DIVISOR
     }
 
@@ -508,11 +511,11 @@ impl Stripe {
         collection: Option<Arc<Collection>>,
     ) {
         let entry_bytes = bytes.len() + ENTRY_OVERHEAD_BYTES;
-        let Ok(start) = u32::try_from(1 + key.key.len()) else { return };
+        let Ok(record_offset) = u32::try_from(1 + key.key.len()) else { return };
         if let TableEntry::Vacant(vacant) =
             self.table.entry(hash, |entry| entry.has_key(key), |entry| entry.hash)
         {
-            let entry = Entry { hash, bytes: Arc::from(bytes), start, visited: false, collection };
+            let entry = Entry { hash, bytes: Arc::from(bytes), record_offset, is_visited: false, collection };
             self.elements_bytes += entry.elements_bytes();
             vacant.insert(entry);
             self.bytes += entry_bytes;
@@ -532,7 +535,7 @@ impl Stripe {
     fn evict_collections(&mut self) {
         let (mut bytes, mut elements_bytes) = (0, 0);
         self.table.retain(|entry| {
-            let is_retained = entry.collection.is_none() || std::mem::take(&mut entry.visited);
+            let is_retained = entry.collection.is_none() || std::mem::take(&mut entry.is_visited);
             if !is_retained {
                 (bytes, elements_bytes) = (bytes + entry.size(), elements_bytes + entry.elements_bytes());
             }
@@ -541,20 +544,22 @@ impl Stripe {
         (self.bytes, self.elements_bytes) = (self.bytes - bytes, self.elements_bytes - elements_bytes);
     }
 
-    fn sweep(&mut self, hash: u64, swept: &Row<'_>) -> bool {
-        let Some(entry) = self.table.find_mut(hash, |entry| entry.has_key(swept.key)) else { return true };
+    fn apply_sweep(&mut self, hash: u64, tombstone: &Row<'_>) -> bool {
+        let Some(entry) = self.table.find_mut(hash, |entry| entry.has_key(tombstone.key)) else {
+            return true;
+        };
         let record = entry.record();
-        if record.base() != swept.version {
+        if record.base() != tombstone.version {
             return false;
         }
         if !record.is_register_only() {
-            self.remove(hash, swept.key);
+            self.remove(hash, tombstone.key);
             return true;
         }
         let old_size = entry.size();
         let mut bytes = Vec::new();
-        put_entry_key(&mut bytes, swept.key);
-        encode_row(swept, &mut bytes);
+        put_entry_key(&mut bytes, tombstone.key);
+        encode_row(tombstone, &mut bytes);
         entry.bytes = Arc::from(bytes);
         self.bytes = self.bytes - old_size + entry.size();
         true
@@ -566,7 +571,7 @@ impl Stripe {
         while self.bytes > self.bytes_max {
             self.hand = if self.hand + 1 < self.table.num_buckets() { self.hand + 1 } else { 0 };
             match self.table.get_bucket_mut(self.hand) {
-                Some(entry) if entry.visited => entry.visited = false,
+                Some(entry) if entry.is_visited => entry.is_visited = false,
                 Some(entry) => {
                     self.bytes -= entry.size();
                     self.elements_bytes -= entry.elements_bytes();

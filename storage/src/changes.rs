@@ -28,7 +28,7 @@ pub struct KeyChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChanges {
     /// The position to pass to the next poll.
-    pub next: u64,
+    pub next_position: u64,
     /// `None` if the log no longer has all of the requested changes. The caller must then assume that any key
     /// may have changed.
     pub changes: Option<Vec<KeyChange>>,
@@ -48,9 +48,9 @@ struct Log {
     changes: VecDeque<KeyChange>,
     key_bytes: usize,
     /// Sequence number of the next change.
-    next: u64,
+    next_position: u64,
     /// Number of changes since the last poll.
-    unpolled: usize,
+    changes_since_poll: usize,
 }
 
 impl ChangeLog {
@@ -66,12 +66,12 @@ impl ChangeLog {
         for change in changes {
             log.key_bytes += change.key.len();
             log.changes.push_back(change);
-            (log.next, log.unpolled) = (log.next + 1, log.unpolled + 1);
+            (log.next_position, log.changes_since_poll) = (log.next_position + 1, log.changes_since_poll + 1);
         }
         while log.changes.len() > CHANGES_MAX || log.key_bytes > KEY_BYTES_MAX {
             log.key_bytes -= log.changes.pop_front().map_or(0, |oldest| oldest.key.len());
         }
-        if log.unpolled > CHANGES_MAX {
+        if log.changes_since_poll > CHANGES_MAX {
             self.is_polled.store(false, Ordering::SeqCst);
             log.invalidate();
         }
@@ -87,17 +87,18 @@ impl ChangeLog {
     }
 
     /// Polls the log: returns the changes at or after `position`.
-    pub(crate) fn since(&self, from: u64) -> KeyChanges {
+    pub(crate) fn since(&self, position: u64) -> KeyChanges {
         let log = &mut *self.log.lock();
-        log.unpolled = 0;
+        log.changes_since_poll = 0;
         self.is_polled.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
-        let first = log.next - log.changes.len() as u64;
-        let skipped = from.checked_sub(first).and_then(|skipped| usize::try_from(skipped).ok());
-        let retained = skipped.filter(|skipped| *skipped <= log.changes.len());
+        let first_position = log.next_position - log.changes.len() as u64;
+        let skip_count =
+            position.checked_sub(first_position).and_then(|skip_count| usize::try_from(skip_count).ok());
+        let valid_skip_count = skip_count.filter(|skip_count| *skip_count <= log.changes.len());
         KeyChanges {
-            next: log.next,
-            changes: retained.map(|skipped| log.changes.range(skipped..).cloned().collect()),
+            next_position: log.next_position,
+            changes: valid_skip_count.map(|skip_count| log.changes.range(skip_count..).cloned().collect()),
         }
     }
 }
@@ -108,7 +109,7 @@ impl Log {
         self.key_bytes = 0;
         // Skip a sequence number, so that every position returned earlier lies before the new start of the
         // log. A poll from such a position then reports that changes were lost.
-        self.next += 1;
+        self.next_position += 1;
     }
 }
 
@@ -125,33 +126,33 @@ mod tests {
         })
     }
 
-    fn polled_timestamps(log: &ChangeLog, from: u64) -> Option<Vec<u64>> {
-        log.since(from).changes.map(|changes| changes.iter().map(|change| change.version.hlc.0).collect())
+    fn polled_timestamps(log: &ChangeLog, position: u64) -> Option<Vec<u64>> {
+        log.since(position).changes.map(|changes| changes.iter().map(|change| change.version.hlc.0).collect())
     }
 
     #[test]
     fn a_poll_returns_the_changes_since_the_given_position() {
         let log = ChangeLog::default();
         log.add(changes(0..5));
-        let KeyChanges { next, .. } = log.since(0);
+        let KeyChanges { next_position, .. } = log.since(0);
         log.add(changes(5..8));
-        assert_eq!(polled_timestamps(&log, next), Some(vec![5, 6, 7]));
-        assert_eq!(polled_timestamps(&log, next + 2), Some(vec![7]));
+        assert_eq!(polled_timestamps(&log, next_position), Some(vec![5, 6, 7]));
+        assert_eq!(polled_timestamps(&log, next_position + 2), Some(vec![7]));
         assert_eq!(
-            (polled_timestamps(&log, next + 3), polled_timestamps(&log, next + 4)),
+            (polled_timestamps(&log, next_position + 3), polled_timestamps(&log, next_position + 4)),
             (Some(vec![]), None)
         );
         log.invalidate();
-        assert_eq!(polled_timestamps(&log, next + 3), None);
+        assert_eq!(polled_timestamps(&log, next_position + 3), None);
     }
 
     #[test]
     fn the_oldest_changes_are_dropped_when_the_keys_exceed_the_size_limit() {
         let log = ChangeLog::default();
-        let KeyChanges { next, .. } = log.since(0);
+        let KeyChanges { next_position, .. } = log.since(0);
         log.add(changes(0..3).map(|change| KeyChange { key: vec![0; KEY_BYTES_MAX / 2], ..change }));
         assert_eq!(
-            (polled_timestamps(&log, next), polled_timestamps(&log, next + 1)),
+            (polled_timestamps(&log, next_position), polled_timestamps(&log, next_position + 1)),
             (None, Some(vec![1, 2]))
         );
     }
@@ -159,15 +160,15 @@ mod tests {
     #[test]
     fn a_late_poll_reports_that_changes_were_lost() {
         let (log, limit) = (ChangeLog::default(), CHANGES_MAX as u64);
-        let KeyChanges { next, .. } = log.since(0);
+        let KeyChanges { next_position, .. } = log.since(0);
         log.add(changes(0..limit));
-        assert_eq!(polled_timestamps(&log, next).unwrap().len(), CHANGES_MAX);
+        assert_eq!(polled_timestamps(&log, next_position).unwrap().len(), CHANGES_MAX);
         log.add(changes(0..1));
-        assert_eq!(polled_timestamps(&log, next), None);
-        let KeyChanges { next, .. } = log.since(next);
+        assert_eq!(polled_timestamps(&log, next_position), None);
+        let KeyChanges { next_position, .. } = log.since(next_position);
         log.add(changes(0..limit + 1));
         log.add(changes(0..1));
         assert!(log.log.lock().changes.is_empty(), "recording stops when the log is no longer polled");
-        assert_eq!(polled_timestamps(&log, next + limit + 1), None);
+        assert_eq!(polled_timestamps(&log, next_position + limit + 1), None);
     }
 }

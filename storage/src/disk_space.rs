@@ -35,25 +35,25 @@ const CHECK_BYTES_MIN: u64 = 64 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskSpace {
     /// Size in bytes.
-    pub(crate) size: u64,
+    pub(crate) size_bytes: u64,
     /// Free bytes, minus those that the memtables will need.
-    pub(crate) free: u64,
+    pub(crate) free_bytes: u64,
 }
 
 impl DiskSpace {
     /// The value to report if the available space has no known limit.
-    pub(crate) const UNLIMITED: DiskSpace = DiskSpace { size: 0, free: u64::MAX };
+    pub(crate) const UNLIMITED: DiskSpace = DiskSpace { size_bytes: 0, free_bytes: u64::MAX };
 }
 
 /// The state of the disk at the most recent free space check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskStats {
     /// Size of the file system in bytes; 0 if unknown, in which case the disk never counts as full.
-    pub size: u64,
+    pub size_bytes: u64,
     /// Free bytes, minus those that the memtables will need.
-    pub free: u64,
+    pub free_bytes: u64,
     /// Rows are rejected while fewer bytes than this are free.
-    pub reserve: u64,
+    pub reserve_bytes: u64,
     /// Whether rows are being rejected.
     pub is_full: bool,
 }
@@ -62,34 +62,42 @@ impl DiskStats {
     /// Whether the disk is full or nearly full, which means that the free space is less than twice the
     /// reserve.
     pub fn is_low(&self) -> bool {
-        self.size > 0 && (self.is_full || self.free < self.reserve.saturating_mul(LOW_SPACE_FACTOR))
+        self.size_bytes > 0
+            && (self.is_full || self.free_bytes < self.reserve_bytes.saturating_mul(LOW_SPACE_FACTOR))
     }
 
     /// Whether there is enough free space to reopen the engine after it has failed for lack of space.
     pub(crate) fn has_space_to_reopen(&self) -> bool {
-        self.free > self.reserve / REOPEN_DIVISOR
+        self.free_bytes > self.reserve_bytes / REOPEN_DIVISOR
     }
 
     /// Computes the new state from the previous one (`self`) and the measurement `space`. If `reserve_bytes`
     /// is 0, the default reserve is used.
-    fn next(&self, space: DiskSpace, reserve: u64) -> DiskStats {
-        let DiskSpace { size, free } = space;
-        let reserve = if reserve == 0 { (size / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX) } else { reserve };
-        let required =
-            if self.is_full { reserve.saturating_add(reserve / HYSTERESIS_DIVISOR) } else { reserve };
-        DiskStats { size, free, reserve, is_full: free < required }
+    fn with_measurement(&self, space: DiskSpace, reserve_bytes: u64) -> DiskStats {
+        let DiskSpace { size_bytes, free_bytes } = space;
+        let reserve_bytes = if reserve_bytes == 0 {
+            (size_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX)
+        } else {
+            reserve_bytes
+        };
+        let required_bytes = if self.is_full {
+            reserve_bytes.saturating_add(reserve_bytes / HYSTERESIS_DIVISOR)
+        } else {
+            reserve_bytes
+        };
+        DiskStats { size_bytes, free_bytes, reserve_bytes, is_full: free_bytes < required_bytes }
     }
 }
 
 /// Tracks the free space on a store's disk.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceMonitor {
-    latest: Mutex<DiskStats>,
+    latest_stats: Mutex<DiskStats>,
     is_full: AtomicBool,
     /// Whether the engine ran out of space and has not written successfully since.
     is_out_of_space: AtomicBool,
     /// Bytes written since the store was opened.
-    written: AtomicU64,
+    bytes_written: AtomicU64,
     /// The value of `bytes_written` at which the next check is due.
     next_check_at: AtomicU64,
 }
@@ -97,31 +105,33 @@ pub(crate) struct SpaceMonitor {
 impl SpaceMonitor {
     /// Accounts for `bytes` that are about to be written. Returns whether a free space check is due.
     pub(crate) fn record_write(&self, bytes: usize) -> bool {
-        let written = self.written.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
-        written >= self.next_check_at.load(Ordering::Relaxed)
+        let bytes_written = self.bytes_written.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
+        bytes_written >= self.next_check_at.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn written(&self) -> u64 {
-        self.written.load(Ordering::Relaxed)
+    pub(crate) fn bytes_written(&self) -> u64 {
+        self.bytes_written.load(Ordering::Relaxed)
     }
 
     /// Records a measurement. If `reserve_bytes` is `Some(0)`, the default reserve is used. If it is `None`,
     /// the current reserve is kept.
-    pub(crate) fn update(&self, space: DiskSpace, reserve: Option<u64>) -> DiskStats {
-        let mut latest = self.latest.lock();
-        *latest = latest.next(space, reserve.unwrap_or(latest.reserve));
-        self.is_full.store(latest.is_full || self.is_out_of_space(), Ordering::Release);
-        let headroom = latest.free.saturating_sub(latest.reserve);
-        let next = self.written.load(Ordering::Relaxed) + (headroom / CHECK_DIVISOR).max(CHECK_BYTES_MIN);
-        self.next_check_at.store(next, Ordering::Relaxed);
-        *latest
+    pub(crate) fn update(&self, space: DiskSpace, reserve_bytes: Option<u64>) -> DiskStats {
+        let mut latest_stats = self.latest_stats.lock();
+        *latest_stats =
+            latest_stats.with_measurement(space, reserve_bytes.unwrap_or(latest_stats.reserve_bytes));
+        self.is_full.store(latest_stats.is_full || self.is_out_of_space(), Ordering::Release);
+        let headroom = latest_stats.free_bytes.saturating_sub(latest_stats.reserve_bytes);
+        let next_check_at =
+            self.bytes_written.load(Ordering::Relaxed) + (headroom / CHECK_DIVISOR).max(CHECK_BYTES_MIN);
+        self.next_check_at.store(next_check_at, Ordering::Relaxed);
+        *latest_stats
     }
 
     /// Records that the engine has run out of space (`true`), or that a write has succeeded again (`false`).
     pub(crate) fn set_out_of_space(&self, is_out_of_space: bool) {
-        let latest = self.latest.lock();
+        let latest_stats = self.latest_stats.lock();
         self.is_out_of_space.store(is_out_of_space, Ordering::Release);
-        self.is_full.store(latest.is_full || is_out_of_space, Ordering::Release);
+        self.is_full.store(latest_stats.is_full || is_out_of_space, Ordering::Release);
     }
 
     pub(crate) fn is_out_of_space(&self) -> bool {
@@ -133,7 +143,7 @@ impl SpaceMonitor {
     }
 
     pub(crate) fn stats(&self) -> DiskStats {
-        DiskStats { is_full: self.is_full(), ..*self.latest.lock() }
+        DiskStats { is_full: self.is_full(), ..*self.latest_stats.lock() }
     }
 }
 
@@ -143,14 +153,14 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn space(free: u64) -> DiskSpace {
-        DiskSpace { size: 1_000 * MIB, free: free * MIB }
+    fn space(free_mib: u64) -> DiskSpace {
+        DiskSpace { size_bytes: 1_000 * MIB, free_bytes: free_mib * MIB }
     }
 
     #[test]
     fn the_disk_counts_as_full_below_the_reserve_and_stays_full_until_free_space_is_well_above_the_reserve() {
         let monitor = SpaceMonitor::default();
-        let is_full = |free| monitor.update(space(free), Some(40 * MIB)).is_full;
+        let is_full = |free_mib| monitor.update(space(free_mib), Some(40 * MIB)).is_full;
         assert_eq!(
             [900, 41, 40, 39, 40, 49, 50, 41].map(is_full),
             [false, false, false, true, true, true, false, false]
@@ -171,24 +181,31 @@ mod tests {
 
     #[test]
     fn the_default_reserve_is_a_tenth_of_the_disk_up_to_a_limit() {
-        let reserve = |size| DiskStats::default().next(DiskSpace { size, free: size }, 0).reserve;
-        assert_eq!([100 * MIB, 10_240 * MIB, 1 << 50].map(reserve), [10 * MIB, 1_024 * MIB, 2_048 * MIB]);
+        let reserve_bytes = |size_bytes| {
+            DiskStats::default()
+                .with_measurement(DiskSpace { size_bytes, free_bytes: size_bytes }, 0)
+                .reserve_bytes
+        };
+        assert_eq!(
+            [100 * MIB, 10_240 * MIB, 1 << 50].map(reserve_bytes),
+            [10 * MIB, 1_024 * MIB, 2_048 * MIB]
+        );
     }
 
     #[test]
     fn free_space_is_rechecked_before_it_can_run_out() {
         let monitor = SpaceMonitor::default();
         assert!(monitor.record_write(1));
-        let mut free = 500 * MIB;
+        let mut free_bytes = 500 * MIB;
         let mut checks = 0;
         while !monitor.is_full() {
             // Each row is written to the write-ahead log and to an SST file.
-            free -= 2 * 10_000;
+            free_bytes -= 2 * 10_000;
             if monitor.record_write(10_000) {
-                monitor.update(DiskSpace { size: 1_000 * MIB, free }, Some(10 * MIB));
+                monitor.update(DiskSpace { size_bytes: 1_000 * MIB, free_bytes }, Some(10 * MIB));
                 checks += 1;
             }
         }
-        assert!(free > 9 * MIB && checks < 100, "{free} bytes are free after {checks} checks");
+        assert!(free_bytes > 9 * MIB && checks < 100, "{free_bytes} bytes are free after {checks} checks");
     }
 }

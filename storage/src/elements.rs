@@ -30,7 +30,7 @@ pub(crate) use bucket_digests::BucketDigestsBuilder;
 pub use bucket_digests::{BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX};
 pub use chunks::{CHUNK_BYTES, ChunkedString};
 use element::ScoredMember;
-pub use element::{Element, score_key};
+pub use element::{Element, encode_score};
 pub use id::{ElementId, ElementKind};
 pub(crate) use patch::take_content;
 pub use patch::{Patch, PatchedElement};
@@ -42,7 +42,7 @@ pub use watermarks::{LIST_MIDDLE, ListSide, outer_position};
 /// The expiry of a collection.
 #[derive(Clone, Copy, Debug)]
 struct StoredExpiry {
-    at: UnixMillis,
+    time: UnixMillis,
     /// `time` in the encoding that the expiry row uses.
     content: [u8; 8],
 }
@@ -61,7 +61,7 @@ pub struct Elements {
     /// score index is not built until the load ends.
     is_bulk_loading: bool,
     /// Number of live elements, by kind.
-    counts: [usize; ElementKind::COUNT],
+    live_counts: [usize; ElementKind::COUNT],
     /// The trim watermarks, sorted by ID.
     watermarks: Sequence<TrimWatermark>,
     /// The version and content of the *expiry row*, which sets or removes the key's expiry. That row
@@ -70,9 +70,9 @@ pub struct Elements {
     /// Sum of the hashes of the live elements.
     hash_sum: u64,
     /// The greatest version of any row.
-    newest: Version,
+    newest_version: Version,
     /// No row has a version below this one.
-    oldest: Version,
+    version_lower_bound: Version,
     /// Rows at or below this version are ignored, because the key's register or a flush version supersedes
     /// them.
     base: Version,
@@ -87,8 +87,8 @@ pub struct Elements {
 /// Two `Elements` values are equal if they have the same rows and omit the same kinds of elements.
 impl PartialEq for Elements {
     fn eq(&self, other: &Elements) -> bool {
-        let summaries_match = (self.hash_sum, self.newest, self.omitted_kinds)
-            == (other.hash_sum, other.newest, other.omitted_kinds);
+        let summaries_match = (self.hash_sum, self.newest_version, self.omitted_kinds)
+            == (other.hash_sum, other.newest_version, other.omitted_kinds);
         summaries_match && self.rows().eq(other.rows())
     }
 }
@@ -114,8 +114,8 @@ impl Elements {
         if id.kind == ElementKind::Metadata {
             return self.put_watermark(id, version, content);
         }
-        let new = content.and_then(|content| Element::from_row(id, version, content));
-        self.replace_if(id, version, new, |existing| existing < version)
+        let new_element = content.and_then(|content| Element::from_row(id, version, content));
+        self.replace_if(id, version, new_element, |existing_version| existing_version < version)
     }
 
     /// Merges `row`, which holds either a single element or a [`Patch`] (a list of changes to several
@@ -124,7 +124,7 @@ impl Elements {
         match (row.cell, row.body.bytes()) {
             (Cell::Element { id }, content) => drop(self.put(id, row.version, content)),
             (_, patch) => {
-                let patch = patch.and_then(|patch| Patch::read(patch, row.version));
+                let patch = patch.and_then(|patch| Patch::decode(patch, row.version));
                 for PatchedElement { id, version, content } in patch.unwrap_or_default() {
                     self.put(id, version, content);
                 }
@@ -145,10 +145,10 @@ impl Elements {
         &mut self,
         id: ElementId,
         version: Version,
-        new: Option<Element>,
+        new_element: Option<Element>,
         should_replace: impl Fn(Version) -> bool,
     ) -> bool {
-        if self.is_trimmed(id, version, new.as_ref().map(|new| &new.content[..])) {
+        if self.is_trimmed(id, version, new_element.as_ref().map(|new_element| &new_element.content[..])) {
             return false;
         }
         let live_version = self.live.get(&id).map(|element| element.version);
@@ -160,8 +160,8 @@ impl Elements {
         if tombstone_version.is_some() {
             self.remove_tombstone(id);
         }
-        match new {
-            Some(new) => self.insert_live(new),
+        match new_element {
+            Some(new_element) => self.insert_live(new_element),
             None => {
                 if live_version.is_some() {
                     self.remove_live(id);
@@ -173,10 +173,11 @@ impl Elements {
     }
 
     fn put_expiry(&mut self, version: Version, content: Option<&[u8]>) -> bool {
-        if self.expiry_override.is_some_and(|(existing, _)| existing >= version) {
+        if self.expiry_override.is_some_and(|(existing_version, _)| existing_version >= version) {
             return false;
         }
-        let decode = |content: [u8; 8]| StoredExpiry { at: UnixMillis(u64::from_be_bytes(content)), content };
+        let decode =
+            |content: [u8; 8]| StoredExpiry { time: UnixMillis(u64::from_be_bytes(content)), content };
         self.expiry_override =
             Some((version, content.and_then(|content| content.try_into().ok()).map(decode)));
         self.update_version_bounds(version);
@@ -184,8 +185,9 @@ impl Elements {
     }
 
     fn update_version_bounds(&mut self, version: Version) {
-        self.oldest = if self.is_empty() { version } else { self.oldest.min(version) };
-        self.newest = self.newest.max(version);
+        self.version_lower_bound =
+            if self.is_empty() { version } else { self.version_lower_bound.min(version) };
+        self.newest_version = self.newest_version.max(version);
     }
 
     /// The version of the tombstone at `id`.
@@ -206,9 +208,9 @@ impl Elements {
 
     /// Inserts `element`, replacing any live element with the same ID.
     fn insert_live(&mut self, element: Element) {
-        let previous = self.live.put(element.clone());
-        if let Some(previous) = previous {
-            self.subtract_from_totals(previous);
+        let replaced_element = self.live.put(element.clone());
+        if let Some(replaced_element) = replaced_element {
+            self.subtract_from_totals(replaced_element);
         }
         self.add_to_totals(element.id, element.version, &element.content);
         if element.id.kind != ElementKind::SortedSet {
@@ -223,28 +225,28 @@ impl Elements {
 
     /// Removes the live element at `id`, if any.
     fn remove_live(&mut self, id: ElementId) {
-        if let Some(previous) = self.live.remove(&id) {
-            self.subtract_from_totals(previous);
+        if let Some(removed_element) = self.live.remove(&id) {
+            self.subtract_from_totals(removed_element);
         }
     }
 
     /// Removes `removed_element` from the counts, the digest and the score index.
-    fn subtract_from_totals(&mut self, previous: Element) {
-        if let Some(count) = self.counts.get_mut(previous.id.kind as usize) {
+    fn subtract_from_totals(&mut self, removed_element: Element) {
+        if let Some(count) = self.live_counts.get_mut(removed_element.id.kind as usize) {
             *count -= 1;
         }
-        self.hash_sum = self.hash_sum.wrapping_sub(hash_element(previous.id, previous.version));
-        self.bytes -= ELEMENT_OVERHEAD_BYTES + previous.content.len();
-        if previous.id.kind == ElementKind::SortedSet
+        self.hash_sum = self.hash_sum.wrapping_sub(hash_element(removed_element.id, removed_element.version));
+        self.bytes -= ELEMENT_OVERHEAD_BYTES + removed_element.content.len();
+        if removed_element.id.kind == ElementKind::SortedSet
             && let Some(by_score) = self.by_score.get_mut()
         {
-            by_score.remove(&ScoredMember(previous));
+            by_score.remove(&ScoredMember(removed_element));
         }
     }
 
     /// Adds a new element to the counts and the digest.
     fn add_to_totals(&mut self, id: ElementId, version: Version, content: &[u8]) {
-        if let Some(count) = self.counts.get_mut(id.kind as usize) {
+        if let Some(count) = self.live_counts.get_mut(id.kind as usize) {
             *count += 1;
         }
         self.hash_sum = self.hash_sum.wrapping_add(hash_element(id, version));
@@ -262,7 +264,7 @@ impl Elements {
     /// Like [`Elements::newer_than`], but returns a reference to `self` instead of a copy in the common case
     /// that no row is at or below `base`.
     pub(crate) fn borrow_newer_than(&self, base: Version) -> Cow<'_, Elements> {
-        if base <= self.base || self.oldest > base {
+        if base <= self.base || self.version_lower_bound > base {
             Cow::Borrowed(self)
         } else {
             Cow::Owned(self.newer_than(base))
@@ -272,25 +274,25 @@ impl Elements {
     /// Returns a copy without the rows at or below `base`. The copy also ignores such rows in later merges.
     #[must_use]
     pub fn newer_than(&self, base: Version) -> Elements {
-        if base <= self.base || self.oldest > base {
+        if base <= self.base || self.version_lower_bound > base {
             return Elements { base: base.max(self.base), ..self.clone() };
         }
-        let mut newer = Elements { base, omitted_kinds: self.omitted_kinds, ..Elements::default() };
-        if self.newest <= base {
-            return newer;
+        let mut filtered = Elements { base, omitted_kinds: self.omitted_kinds, ..Elements::default() };
+        if self.newest_version <= base {
+            return filtered;
         }
-        newer.live = self.live.iter_from(0).filter(|element| element.version > base).cloned().collect();
+        filtered.live = self.live.iter_from(0).filter(|element| element.version > base).cloned().collect();
         for element in self.live.iter_from(0).filter(|element| element.version > base) {
-            newer.add_to_totals(element.id, element.version, &element.content);
+            filtered.add_to_totals(element.id, element.version, &element.content);
         }
-        newer.tombstones =
+        filtered.tombstones =
             self.tombstones.iter_from(0).filter(|(_, version)| *version > base).copied().collect();
-        newer.bytes += newer.tombstones.len() * (ELEMENT_OVERHEAD_BYTES / 2);
-        newer.watermarks =
+        filtered.bytes += filtered.tombstones.len() * (ELEMENT_OVERHEAD_BYTES / 2);
+        filtered.watermarks =
             self.watermarks.iter_from(0).filter(|watermark| watermark.version > base).cloned().collect();
-        newer.expiry_override = self.expiry_override.filter(|(version, _)| *version > base);
-        (newer.oldest, newer.newest) = (base, self.newest);
-        newer
+        filtered.expiry_override = self.expiry_override.filter(|(version, _)| *version > base);
+        (filtered.version_lower_bound, filtered.newest_version) = (base, self.newest_version);
+        filtered
     }
 
     /// Drops all rows at or below `base`, and ignores such rows in later merges.
@@ -305,14 +307,15 @@ impl Elements {
     /// the kinds of the live elements that it omits.
     #[must_use]
     pub fn projection(&self, ids: impl Iterator<Item = ElementId>) -> Elements {
-        let (mut projection, mut counts) = (Elements { base: self.base, ..Elements::default() }, self.counts);
+        let (mut projection, mut omitted_counts) =
+            (Elements { base: self.base, ..Elements::default() }, self.live_counts);
         for (id, version, content) in self.metadata_rows() {
             projection.put(id, version, content);
         }
         for id in ids.chain([ElementId::REWRITTEN]) {
             match self.get(id) {
                 Some(element) if projection.put(id, element.version, Some(&element.content)) => {
-                    if let Some(count) = counts.get_mut(id.kind as usize) {
+                    if let Some(count) = omitted_counts.get_mut(id.kind as usize) {
                         *count -= 1;
                     }
                 }
@@ -324,7 +327,7 @@ impl Elements {
                 }
             }
         }
-        let kinds = ElementKind::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0);
+        let kinds = ElementKind::ALL.into_iter().zip(omitted_counts).filter(|(_, count)| *count > 0);
         let kinds = kinds.fold(0, |kinds, (kind, _)| kinds | kind.bit());
         projection.add_omitted_kinds(self.omitted_kinds | kinds);
         projection
@@ -341,23 +344,23 @@ impl Elements {
     }
 
     /// Whether this is a projection that omits elements of `kind`.
-    pub fn has_omitted(&self, kind: ElementKind) -> bool {
+    pub fn omits_kind(&self, kind: ElementKind) -> bool {
         self.omitted_kinds & kind.bit() != 0
     }
 
     /// Whether the key has any live element of `kind`, even one that this projection omits.
     pub fn has_any(&self, kind: ElementKind) -> bool {
-        self.len(kind) > 0 || self.has_omitted(kind)
+        self.len(kind) > 0 || self.omits_kind(kind)
     }
 
     /// Whether there are no rows.
     pub fn is_empty(&self) -> bool {
-        self.newest == Version::ZERO && self.omitted_kinds == 0
+        self.newest_version == Version::ZERO && self.omitted_kinds == 0
     }
 
     /// The greatest version of any row.
-    pub fn newest(&self) -> Version {
-        self.newest
+    pub fn newest_version(&self) -> Version {
+        self.newest_version
     }
 
     /// A digest of the IDs and versions of the live elements and of the expiry row. If no element is live,
@@ -366,8 +369,12 @@ impl Elements {
     /// As long as any element is live, the digest need not include tombstones. A replica that has missed a
     /// deletion still has the deleted element, so its digest differs anyway.
     pub fn digest(&self) -> u64 {
-        if self.counts == [0; ElementKind::COUNT] && self.omitted_kinds == 0 {
-            return if self.is_empty() { 0 } else { mix(mix(1, self.newest.hlc.0), self.newest.node) };
+        if self.live_counts == [0; ElementKind::COUNT] && self.omitted_kinds == 0 {
+            return if self.is_empty() {
+                0
+            } else {
+                mix(mix(1, self.newest_version.hlc.0), self.newest_version.node)
+            };
         }
         let hash_sum = if self.omitted_kinds == 0 {
             self.hash_sum
@@ -395,7 +402,7 @@ impl Elements {
     /// The expiry that was set after the register row was written, if any. It applies whether the key holds a
     /// collection or a string. `Some(None)` means that the expiry was removed.
     pub(crate) fn expiry_override(&self) -> Option<Option<UnixMillis>> {
-        self.expiry_override.map(|(_, expiry)| expiry.map(|expiry| expiry.at))
+        self.expiry_override.map(|(_, expiry)| expiry.map(|expiry| expiry.time))
     }
 
     /// The IDs of the live elements.
@@ -405,13 +412,13 @@ impl Elements {
 
     /// The number of live elements of `kind`.
     pub fn len(&self, kind: ElementKind) -> usize {
-        self.counts.get(kind as usize).copied().unwrap_or_default()
+        self.live_counts.get(kind as usize).copied().unwrap_or_default()
     }
 
     /// The *rank* (zero-based index) in `live` at which the elements of `kind` start. It equals the number of
     /// live elements whose kind sorts before `kind`.
     fn start_rank(&self, kind: ElementKind) -> usize {
-        self.counts.iter().take(kind as usize).sum()
+        self.live_counts.iter().take(kind as usize).sum()
     }
 
     /// The live element at `id`.
@@ -432,8 +439,8 @@ impl Elements {
 
     /// The elements of `kind` in ID order, starting at `rank`.
     pub fn iter(&self, kind: ElementKind, rank: usize) -> impl Iterator<Item = &Element> + Clone {
-        let from = self.start_rank(kind).saturating_add(rank);
-        self.live.iter_from(from).take_while(move |element| element.id.kind == kind)
+        let first_rank = self.start_rank(kind).saturating_add(rank);
+        self.live.iter_from(first_rank).take_while(move |element| element.id.kind == kind)
     }
 
     /// The number of live elements that have the same kind as `id` and sort before it.

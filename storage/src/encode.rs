@@ -69,7 +69,7 @@ pub(crate) struct RowKey<'a> {
     pub(crate) cell: Cell,
     /// If this is a part key, the index of the part within its string. The string belongs to the register row
     /// with the same version. `None` if this is a row key.
-    pub(crate) part: Option<u32>,
+    pub(crate) part_index: Option<u32>,
     pub(crate) version: Version,
     /// The number of leading bytes that all row keys of the same Redis key share: the prefix, the database,
     /// the key length and the key.
@@ -83,7 +83,7 @@ pub(crate) struct RowValue<'a> {
     /// The row's content. For a string that is stored in parts, this is an empty string.
     pub(crate) body: Body<'a>,
     /// The string's length if it is stored in parts, otherwise 0.
-    pub(crate) parts_bytes: usize,
+    pub(crate) long_string_len: usize,
 }
 
 /// Appends the engine value that stores `part`, which is one part of a long string.
@@ -137,12 +137,12 @@ fn put_row_version(out: &mut Vec<u8>, version: Version) {
 
 /// How many bytes [`put_row_key`] appends.
 pub(crate) fn row_key_bytes(row: &Row<'_>) -> usize {
-    let cell = match row.cell {
+    let cell_bytes = match row.cell {
         Cell::Siblings { .. } | Cell::Counter { .. } => 9,
         Cell::Element { .. } => 18,
         Cell::Register | Cell::Patch => 1,
     };
-    PREFIX_BYTES + 1 + varint_bytes(row.key.key.len()) + row.key.key.len() + cell + VERSION_BYTES
+    PREFIX_BYTES + 1 + varint_bytes(row.key.key.len()) + row.key.key.len() + cell_bytes + VERSION_BYTES
 }
 
 /// Whether `string`, which is the value of `row`, is stored in parts.
@@ -162,9 +162,9 @@ pub(crate) fn put_row_value(out: &mut Vec<u8>, row: &Row<'_>) {
         Body::Siblings { .. } => BODY_SIBLINGS,
     };
     match row.expiry {
-        Some(at) => {
+        Some(expiry) => {
             out.push(kind | FLAG_EXPIRY);
-            out.extend_from_slice(&at.0.to_be_bytes());
+            out.extend_from_slice(&expiry.0.to_be_bytes());
         }
         None => out.push(kind),
     }
@@ -187,14 +187,14 @@ pub(crate) fn put_row_value(out: &mut Vec<u8>, row: &Row<'_>) {
 
 /// How many bytes [`put_row_value`] appends.
 pub(crate) fn row_value_bytes(row: &Row<'_>) -> usize {
-    let body = match row.body {
+    let body_bytes = match row.body {
         Body::Tombstone => 0,
         Body::Value(bytes) if is_in_parts(row, bytes) => 8,
         Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) => bytes.len(),
         Body::Counter { .. } => 24,
         Body::Siblings { set, .. } => VERSION_BYTES + set.len(),
     };
-    1 + if row.expiry.is_some() { 8 } else { 0 } + body
+    1 + if row.expiry.is_some() { 8 } else { 0 } + body_bytes
 }
 
 /// Decodes a row key.
@@ -213,75 +213,75 @@ pub(crate) fn assemble_row<'a>(key: KeyRef<'a>, decoded_key: &RowKey<'_>, value:
 }
 
 fn parse_row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
-    let (prefix, rest) = bytes.split_first_chunk::<4>()?;
-    let (&db, rest) = rest.split_first()?;
-    let (key_len, rest) = take_varint(rest)?;
-    let (key, rest) = rest.split_at_checked(key_len)?;
-    let shared_bytes = bytes.len() - rest.len();
-    let (&kind, rest) = rest.split_first()?;
-    let mut part = None;
-    let (cell, rest) = match kind {
-        KIND_REGISTER => (Cell::Register, rest),
-        KIND_PATCH => (Cell::Patch, rest),
+    let (prefix, remaining) = bytes.split_first_chunk::<4>()?;
+    let (&db, remaining) = remaining.split_first()?;
+    let (key_len, remaining) = take_varint(remaining)?;
+    let (key, remaining) = remaining.split_at_checked(key_len)?;
+    let shared_bytes = bytes.len() - remaining.len();
+    let (&kind, remaining) = remaining.split_first()?;
+    let mut part_index = None;
+    let (cell, remaining) = match kind {
+        KIND_REGISTER => (Cell::Register, remaining),
+        KIND_PATCH => (Cell::Patch, remaining),
         KIND_ELEMENT => {
-            let (&kind, rest) = rest.split_first()?;
-            let (raw, rest) = rest.split_first_chunk::<16>()?;
+            let (&kind, remaining) = remaining.split_first()?;
+            let (raw, remaining) = remaining.split_first_chunk::<16>()?;
             let id = ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*raw) };
-            (Cell::Element { id }, rest)
+            (Cell::Element { id }, remaining)
         }
         KIND_PART => {
-            let (index, rest) = rest.split_first_chunk::<4>()?;
-            part = Some(u32::from_be_bytes(*index));
-            (Cell::Register, rest)
+            let (index, remaining) = remaining.split_first_chunk::<4>()?;
+            part_index = Some(u32::from_be_bytes(*index));
+            (Cell::Register, remaining)
         }
         KIND_COUNTER | KIND_SIBLINGS => {
-            let (actor, rest) = rest.split_first_chunk::<8>()?;
+            let (actor, remaining) = remaining.split_first_chunk::<8>()?;
             let actor = u64::from_be_bytes(*actor);
-            (if kind == KIND_COUNTER { Cell::Counter { actor } } else { Cell::Siblings { actor } }, rest)
+            (if kind == KIND_COUNTER { Cell::Counter { actor } } else { Cell::Siblings { actor } }, remaining)
         }
         _ => return None,
     };
-    let (hlc, rest) = rest.split_first_chunk::<8>()?;
-    let node: &[u8; 8] = rest.try_into().ok()?;
+    let (hlc, remaining) = remaining.split_first_chunk::<8>()?;
+    let node: &[u8; 8] = remaining.try_into().ok()?;
     let version = Version { hlc: Hlc(!u64::from_be_bytes(*hlc)), node: !u64::from_be_bytes(*node) };
-    Some(RowKey { prefix: u32::from_be_bytes(*prefix), db, key, cell, part, version, shared_bytes })
+    Some(RowKey { prefix: u32::from_be_bytes(*prefix), db, key, cell, part_index, version, shared_bytes })
 }
 
 fn parse_row_value(bytes: &[u8]) -> Option<RowValue<'_>> {
-    let (&header, mut rest) = bytes.split_first()?;
+    let (&header, mut remaining) = bytes.split_first()?;
     if header & !(BODY_MASK | FLAG_EXPIRY) != 0 {
         return None;
     }
     let mut expiry = None;
     if header & FLAG_EXPIRY != 0 {
-        let (at, after) = rest.split_first_chunk::<8>()?;
-        expiry = Some(UnixMillis(u64::from_be_bytes(*at)));
-        rest = after;
+        let (expiry_bytes, after_expiry) = remaining.split_first_chunk::<8>()?;
+        expiry = Some(UnixMillis(u64::from_be_bytes(*expiry_bytes)));
+        remaining = after_expiry;
     }
-    let mut parts_bytes = 0;
+    let mut long_string_len = 0;
     let body = match header & BODY_MASK {
-        BODY_TOMBSTONE if rest.is_empty() => Body::Tombstone,
-        BODY_VALUE => Body::Value(rest),
+        BODY_TOMBSTONE if remaining.is_empty() => Body::Tombstone,
+        BODY_VALUE => Body::Value(remaining),
         BODY_IN_PARTS => {
-            let length: &[u8; 8] = rest.try_into().ok()?;
-            parts_bytes = usize::try_from(u64::from_be_bytes(*length)).ok()?;
+            let length: &[u8; 8] = remaining.try_into().ok()?;
+            long_string_len = usize::try_from(u64::from_be_bytes(*length)).ok()?;
             Body::Value(&[])
         }
         BODY_COUNTER => {
-            let (base, rest) = take_base(rest)?;
-            let sum: &[u8; 8] = rest.try_into().ok()?;
+            let (base, remaining) = take_base(remaining)?;
+            let sum: &[u8; 8] = remaining.try_into().ok()?;
             Body::Counter { base, sum: i64::from_be_bytes(*sum) }
         }
         BODY_SIBLINGS => {
-            let (base, set) = take_base(rest)?;
+            let (base, set) = take_base(remaining)?;
             // Validate the sibling set here, because the code that merges rows assumes that it is
             // well-formed.
             SiblingSet::decode(set).ok()?;
             Body::Siblings { base, set }
         }
-        kind => Body::string(rest, StringEncoding::from_code(kind.checked_sub(BODY_WITH_ENCODING)?)?),
+        kind => Body::string(remaining, StringEncoding::from_code(kind.checked_sub(BODY_WITH_ENCODING)?)?),
     };
-    Some(RowValue { expiry, body, parts_bytes })
+    Some(RowValue { expiry, body, long_string_len })
 }
 
 fn put_base(out: &mut Vec<u8>, base: Version) {
@@ -290,9 +290,9 @@ fn put_base(out: &mut Vec<u8>, base: Version) {
 }
 
 fn take_base(bytes: &[u8]) -> Option<(Version, &[u8])> {
-    let (hlc, rest) = bytes.split_first_chunk::<8>()?;
-    let (node, rest) = rest.split_first_chunk::<8>()?;
-    Some((Version { hlc: Hlc(u64::from_be_bytes(*hlc)), node: u64::from_be_bytes(*node) }, rest))
+    let (hlc, remaining) = bytes.split_first_chunk::<8>()?;
+    let (node, remaining) = remaining.split_first_chunk::<8>()?;
+    Some((Version { hlc: Hlc(u64::from_be_bytes(*hlc)), node: u64::from_be_bytes(*node) }, remaining))
 }
 
 /// Appends a length as a varint.
@@ -308,13 +308,13 @@ pub(crate) fn varint_bytes(value: usize) -> usize {
 /// Parses a varint that holds a length from the front of `bytes`. The length must fit in 32 bits. Returns the
 /// length and the remaining bytes.
 pub(crate) fn take_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
-    let (value, rest) = varint::take(bytes)?;
-    Some((usize::try_from(u32::try_from(value).ok()?).ok()?, rest))
+    let (value, remaining) = varint::take(bytes)?;
+    Some((usize::try_from(u32::try_from(value).ok()?).ok()?, remaining))
 }
 
 /// Appends the key of `row`'s entry in the expiry index, for the expiry time `expiry`.
-pub(crate) fn put_expiry_key(out: &mut Vec<u8>, at: UnixMillis, row: &Row<'_>) {
-    out.extend_from_slice(&at.0.to_be_bytes());
+pub(crate) fn put_expiry_key(out: &mut Vec<u8>, expiry: UnixMillis, row: &Row<'_>) {
+    out.extend_from_slice(&expiry.0.to_be_bytes());
     put_row_key(out, row);
 }
 
@@ -322,7 +322,7 @@ pub(crate) fn put_expiry_key(out: &mut Vec<u8>, at: UnixMillis, row: &Row<'_>) {
 pub(crate) fn decode_expiry_key(bytes: &[u8]) -> Result<(UnixMillis, RowKey<'_>), StorageError> {
     let decoded = bytes
         .split_first_chunk::<8>()
-        .and_then(|(at, key)| Some((UnixMillis(u64::from_be_bytes(*at)), parse_row_key(key)?)));
+        .and_then(|(expiry, key)| Some((UnixMillis(u64::from_be_bytes(*expiry)), parse_row_key(key)?)));
     decoded.ok_or_else(|| StorageError::corrupt("malformed key in the expiry index"))
 }
 

@@ -54,12 +54,12 @@ pub(crate) enum WalkResult {
     /// The walk reached its end, or the visitor stopped it.
     Done,
     /// The walk would have needed disk I/O ([`Tier::Memory`] only).
-    Incomplete,
+    NeedsDiskIo,
 }
 
 /// The visitor of a walk: receives one entry (key, value) and decides where to continue. The visitor must not
 /// call the engine, because such a call could deadlock.
-pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageError> + 'a;
+pub(crate) type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageError> + 'a;
 
 /// Writes a final batch to the salvaged copy, and replaces the corrupt database with that copy.
 pub(crate) type InstallCopy<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
@@ -92,7 +92,7 @@ pub(crate) trait Engine: Send + Sync {
         &self,
         key_prefix: &[u8],
         tier: Tier,
-        visit: &mut Visit<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Result<WalkResult, StorageError>;
 
     /// Walks the entries of `family` in order, from `start` to `end` (exclusive; unbounded if `None`).
@@ -101,7 +101,7 @@ pub(crate) trait Engine: Send + Sync {
         family: Family,
         start: &[u8],
         end: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Result<(), StorageError>;
 
     /// The value of one entry.
@@ -111,7 +111,7 @@ pub(crate) trait Engine: Send + Sync {
     fn sync(&self) -> Result<(), StorageError>;
 
     /// Disk size and free space; [`DiskSpace::UNLIMITED`] if unknown.
-    fn space(&self) -> DiskSpace;
+    fn disk_space(&self) -> DiskSpace;
 
     /// Resumes writes after they were stopped by a full disk. Call this method once space is available again.
     fn make_writable(&self) -> Result<(), StorageError> {
@@ -124,7 +124,7 @@ pub(crate) trait Engine: Send + Sync {
 
     /// Verifies that encoded batches and the engine use the same ID for each column family. Called before the
     /// first write.
-    fn check(&self) -> Result<(), StorageError> {
+    fn check_family_ids(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
@@ -140,13 +140,17 @@ pub(crate) trait Engine: Send + Sync {
     /// continue except during the final switch to the copy. If other replicas have the data
     /// (`has_other_replicas`), each range of ring positions that contains unreadable rows is left completely
     /// empty in the copy, because the rows that survive in such a range may be older than the lost ones.
-    fn salvage(&self, _has_replicas: bool, _finish: &mut FinishSalvage<'_>) -> Result<(), StorageError> {
+    fn salvage(
+        &self,
+        _has_other_replicas: bool,
+        _finish: &mut FinishSalvage<'_>,
+    ) -> Result<(), StorageError> {
         Ok(())
     }
 
     /// Creates a copy of the database in the new directory `target_dir`. The copy contains all earlier
     /// writes.
-    fn checkpoint(&self, _to: &Path) -> Result<(), StorageError> {
+    fn checkpoint(&self, _target_dir: &Path) -> Result<(), StorageError> {
         Err(StorageError::Failed { detail: "the in-memory engine does not support checkpoints".into() })
     }
 
@@ -174,7 +178,7 @@ pub(crate) fn walk(
     cursor: &mut impl Cursor,
     start: &[u8],
     is_in_range: impl Fn(&[u8]) -> bool,
-    visit: &mut Visit<'_>,
+    visit: &mut Visitor<'_>,
 ) -> Result<(), StorageError> {
     cursor.seek(start);
     let mut seek_key = Vec::new();

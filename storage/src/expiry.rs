@@ -47,7 +47,7 @@ pub(crate) fn due_entries(
         // Appending a zero byte gives the smallest key that is greater than `after`.
         start.push(0);
     }
-    let (mut entries, mut last) = (Vec::new(), after);
+    let (mut entries, mut last_index_key) = (Vec::new(), after);
     let end = now.0.checked_add(1).map(u64::to_be_bytes);
     engine.walk_range(Family::Expiry, &start, end.as_ref().map(|end| &end[..]), &mut |key, _| {
         if entries.len() >= limit {
@@ -61,11 +61,11 @@ pub(crate) fn due_entries(
             cell: row.cell,
             version: row.version,
         });
-        last.clear();
-        last.extend_from_slice(key);
+        last_index_key.clear();
+        last_index_key.extend_from_slice(key);
         Ok(Advance::Next)
     })?;
-    Ok((entries, last))
+    Ok((entries, last_index_key))
 }
 
 /// Appends to `out` the key under which `entry` is stored in the expiry index.

@@ -35,20 +35,20 @@ impl FlushVersions {
 
     /// For each database, the greater of its current flush version and its entry in `new_versions`. Returns
     /// `None` if no flush version would increase.
-    pub(crate) fn merged_with(&self, others: &[Version]) -> Option<Vec<Version>> {
+    pub(crate) fn merged_with(&self, new_versions: &[Version]) -> Option<Vec<Version>> {
         let mut merged = self.all().to_vec();
-        let databases = others.len().min(DATABASES_MAX);
-        if merged.len() < databases {
-            merged.resize(databases, Version::ZERO);
+        let database_count = new_versions.len().min(DATABASES_MAX);
+        if merged.len() < database_count {
+            merged.resize(database_count, Version::ZERO);
         }
-        let mut raised = false;
-        for (own, other) in merged.iter_mut().zip(others) {
-            if *other > *own {
-                *own = *other;
-                raised = true;
+        let mut has_increased = false;
+        for (current_version, new_version) in merged.iter_mut().zip(new_versions) {
+            if *new_version > *current_version {
+                *current_version = *new_version;
+                has_increased = true;
             }
         }
-        raised.then_some(merged)
+        has_increased.then_some(merged)
     }
 }
 

@@ -59,15 +59,15 @@ pub struct Hint {
     pub key: Vec<u8>,
     /// Timestamp of the missed row. If several rows were missed, this is the timestamp of the row whose hint
     /// was written last, which need not be the newest row.
-    pub missed: Hlc,
+    pub missed_hlc: Hlc,
     /// Sequence number that distinguishes this hint from earlier and later hints for the same key.
     pub sequence: u64,
 }
 
 impl Hint {
     /// Encodes a hint's value.
-    pub(crate) fn value(missed: Hlc, sequence: u64) -> [u8; VALUE_BYTES] {
-        (u128::from(missed.0) << 64 | u128::from(sequence)).to_be_bytes()
+    pub(crate) fn encode_value(missed_hlc: Hlc, sequence: u64) -> [u8; VALUE_BYTES] {
+        (u128::from(missed_hlc.0) << 64 | u128::from(sequence)).to_be_bytes()
     }
 
     /// The key with its ring position.
@@ -87,7 +87,7 @@ pub struct HintStats {
     pub bytes: u64,
     /// Lower bound on the timestamps of the missed rows. Each pass of [`crate::Store::expire_hints`] resets
     /// the bound to the exact minimum.
-    pub oldest: Hlc,
+    pub oldest_missed_hlc: Hlc,
     /// Lower bound on the sequence numbers of all future hints for this node.
     pub next_sequence: u64,
 }
@@ -115,11 +115,11 @@ pub struct HintCounts {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HintExpiryPass {
     /// Nodes that no longer own any slot. Their hints are removed regardless of age.
-    departed: BTreeSet<u64>,
+    departed_nodes: BTreeSet<u64>,
     /// The engine key of the last hint examined; initially empty.
-    after: Vec<u8>,
+    last_engine_key: Vec<u8>,
     /// For each target, the oldest [`Hint::missed_hlc`] among the hints that the pass has kept so far.
-    oldest: BTreeMap<u64, Hlc>,
+    oldest_by_target: BTreeMap<u64, Hlc>,
 }
 
 /// Appends the engine key of the hint for `target` and `key`.
@@ -144,10 +144,10 @@ fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Hint), StorageError> {
     let decoded = key.split_first_chunk::<8>().and_then(|(target, rest)| {
         let (_prefix, rest) = rest.split_first_chunk::<4>()?;
         let (&db, key) = rest.split_first()?;
-        let (missed, sequence) = value.split_first_chunk::<8>()?;
-        let (missed, sequence) =
-            (Hlc(u64::from_be_bytes(*missed)), u64::from_be_bytes(sequence.try_into().ok()?));
-        Some((u64::from_be_bytes(*target), Hint { db, key: key.to_vec(), missed, sequence }))
+        let (missed_hlc, sequence) = value.split_first_chunk::<8>()?;
+        let (missed_hlc, sequence) =
+            (Hlc(u64::from_be_bytes(*missed_hlc)), u64::from_be_bytes(sequence.try_into().ok()?));
+        Some((u64::from_be_bytes(*target), Hint { db, key: key.to_vec(), missed_hlc, sequence }))
     });
     decoded.ok_or_else(|| StorageError::corrupt("malformed hint"))
 }
@@ -212,16 +212,20 @@ struct TargetIndex {
     keys: HashMap<u64, Hlc>,
     bytes: u64,
     /// See [`HintStats::oldest_missed_hlc`].
-    oldest: Hlc,
+    oldest_missed_hlc: Hlc,
 }
 
 impl TargetIndex {
     /// Adds a hint. Returns the number of bytes added.
-    fn add(&mut self, hash: u64, key_len: usize, missed: Hlc) -> u64 {
-        self.oldest = if self.keys.is_empty() { missed } else { self.oldest.min(missed) };
-        let entry = self.keys.entry(hash).and_modify(|oldest| *oldest = missed.min(*oldest));
-        let Entry::Vacant(new) = entry else { return 0 };
-        new.insert(missed);
+    fn add(&mut self, hash: u64, key_len: usize, missed_hlc: Hlc) -> u64 {
+        self.oldest_missed_hlc =
+            if self.keys.is_empty() { missed_hlc } else { self.oldest_missed_hlc.min(missed_hlc) };
+        let entry = self
+            .keys
+            .entry(hash)
+            .and_modify(|oldest_missed_hlc| *oldest_missed_hlc = missed_hlc.min(*oldest_missed_hlc));
+        let Entry::Vacant(vacant_entry) = entry else { return 0 };
+        vacant_entry.insert(missed_hlc);
         let bytes = hint_bytes(key_len);
         self.bytes += bytes;
         bytes
@@ -253,10 +257,10 @@ pub(crate) struct HintIndex {
     /// The hints and repair marks committed since the current removal began.
     concurrent_commits: Mutex<Option<ConcurrentCommits>>,
     targets: Mutex<BTreeMap<u64, TargetIndex>>,
-    /// Targets for which no new hints are stored; see [`crate::Store::close_hints`].
-    closed: RwLock<BTreeSet<u64>>,
+    /// Targets for which no new hints are stored; see [`crate::Store::set_closed_to_hints`].
+    closed_targets: RwLock<BTreeSet<u64>>,
     /// The sequence number of the next hint.
-    sequence: AtomicU64,
+    next_sequence: AtomicU64,
     bytes: AtomicU64,
     bytes_max: AtomicU64,
     stored: AtomicU64,
@@ -274,18 +278,18 @@ impl HintIndex {
         engine.walk_range(Family::Hints, &[], None, &mut |key, value| {
             let (target, hint) = decode(key, value)?;
             let index = targets.entry(target).or_default();
-            bytes += index.add(hint.key().hash64(), hint.key.len(), hint.missed);
+            bytes += index.add(hint.key().hash64(), hint.key.len(), hint.missed_hlc);
             // The oldest missed write of this key is unknown: the disk holds only the last one recorded.
             index.keys.insert(hint.key().hash64(), Hlc::ZERO);
             newest_sequence = newest_sequence.max(hint.sequence);
             Ok(Advance::Next)
         })?;
         let (targets, bytes) = (Mutex::new(targets), AtomicU64::new(bytes));
-        let sequence = AtomicU64::new(newest_sequence.saturating_add(1));
+        let next_sequence = AtomicU64::new(newest_sequence.saturating_add(1));
         Ok(HintIndex {
             targets,
             bytes,
-            sequence,
+            next_sequence,
             bytes_max: AtomicU64::new(bytes_max),
             ..HintIndex::default()
         })
@@ -294,14 +298,25 @@ impl HintIndex {
     /// Adds a hint to `batch`. Marks the key's slot for repair instead if `target` is *closed* (it has been
     /// down so long that no new hints are stored for it), or if the size limit has been reached and `target`
     /// has no hint for this key yet. Returns whether a hint was added.
-    pub(crate) fn stage(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
+    pub(crate) fn stage(
+        &self,
+        batch: &mut Batch,
+        target: u64,
+        key: KeyRef<'_>,
+        missed_version: Version,
+    ) -> bool {
         let is_full = self.bytes.load(Ordering::Relaxed) >= self.bytes_max.load(Ordering::Relaxed);
-        let is_accepted =
-            !self.closed.read().contains(&target) && (!is_full || self.contains(target, key.hash64()));
+        let is_accepted = !self.closed_targets.read().contains(&target)
+            && (!is_full || self.contains(target, key.hash64()));
         if is_accepted {
-            batch.put_hint(target, key, missed.hlc, self.sequence.fetch_add(1, Ordering::Relaxed));
+            batch.put_hint(
+                target,
+                key,
+                missed_version.hlc,
+                self.next_sequence.fetch_add(1, Ordering::Relaxed),
+            );
         } else {
-            batch.record_dropped_hint(key, missed);
+            batch.record_dropped_hint(key, missed_version);
         }
         is_accepted
     }
@@ -318,7 +333,7 @@ impl HintIndex {
     }
 
     /// Whether any target has a hint for the key with `hash`.
-    pub(crate) fn has_any(&self, hash: u64) -> bool {
+    pub(crate) fn has_hint_for_any_target(&self, hash: u64) -> bool {
         self.targets.lock().values().any(|index| index.keys.contains_key(&hash))
     }
 
@@ -338,40 +353,40 @@ impl HintIndex {
 
     /// Records that `slots` are durably marked for repair.
     pub(crate) fn record_repair_marks(&self, slots: &[Slot]) {
-        if let Some(concurrent) = self.concurrent_commits.lock().as_mut() {
-            concurrent.marks.extend(slots);
+        if let Some(concurrent_commits) = self.concurrent_commits.lock().as_mut() {
+            concurrent_commits.marked_slots.extend(slots);
         }
     }
 
     /// Records the hints of a committed batch.
     pub(crate) fn record_stored(&self, hints: &[StagedHint]) {
-        if let Some(concurrent) = self.concurrent_commits.lock().as_mut() {
-            concurrent.hints.extend(hints.iter().map(|hint| hint.hash));
+        if let Some(concurrent_commits) = self.concurrent_commits.lock().as_mut() {
+            concurrent_commits.hinted_key_hashes.extend(hints.iter().map(|hint| hint.hash));
         }
         let mut targets = self.targets.lock();
         for hint in hints {
             let index = targets.entry(hint.target).or_default();
-            let bytes = index.add(hint.hash, hint.key_len, hint.missed);
+            let bytes = index.add(hint.hash, hint.key_len, hint.missed_timestamp);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         self.stored.fetch_add(hints.len() as u64, Ordering::Relaxed);
     }
 
     /// Counts hints that [`HintIndex::stage`] replaced with repair marks.
-    pub(crate) fn record_dropped(&self, hints: u64) {
-        self.dropped.fetch_add(hints, Ordering::Relaxed);
+    pub(crate) fn record_dropped(&self, count: u64) {
+        self.dropped.fetch_add(count, Ordering::Relaxed);
     }
 
     /// Records the removal of `hints`. They count as expired if `have_expired` is set, and as replayed
     /// otherwise.
-    pub(crate) fn record_removed(&self, hints: &[(u64, Hint)], is_expiry: bool) {
+    pub(crate) fn record_removed(&self, hints: &[(u64, Hint)], have_expired: bool) {
         let mut targets = self.targets.lock();
         for (target, hint) in hints {
             let Some(index) = targets.get_mut(target) else { continue };
             let bytes = index.remove(hint.key().hash64(), hint.key.len());
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
-        let counter = if is_expiry { &self.expired } else { &self.replayed };
+        let counter = if have_expired { &self.expired } else { &self.replayed };
         counter.fetch_add(hints.len() as u64, Ordering::Relaxed);
     }
 
@@ -383,23 +398,23 @@ impl HintIndex {
     /// Records, for each target, the oldest missed timestamp that an expiry pass over all hints has found.
     /// The pass may have overlooked hints that were added while it ran. That does no harm: such hints are for
     /// recent writes, so they are not the oldest.
-    pub(crate) fn record_oldest(&self, oldest: &BTreeMap<u64, Hlc>) {
+    pub(crate) fn record_oldest(&self, oldest_by_target: &BTreeMap<u64, Hlc>) {
         for (target, index) in self.targets.lock().iter_mut() {
-            if let Some(&seen) = oldest.get(target) {
-                index.oldest = seen;
+            if let Some(&oldest_in_pass) = oldest_by_target.get(target) {
+                index.oldest_missed_hlc = oldest_in_pass;
             }
         }
     }
 
     /// Statistics for each target that has hints, ordered by node ID.
     pub(crate) fn stats(&self) -> Vec<HintStats> {
-        let next_sequence = self.sequence.load(Ordering::Relaxed);
+        let next_sequence = self.next_sequence.load(Ordering::Relaxed);
         let targets = self.targets.lock();
-        let nonempty = targets.iter().filter(|(_, index)| !index.keys.is_empty());
-        nonempty
+        let targets_with_hints = targets.iter().filter(|(_, index)| !index.keys.is_empty());
+        targets_with_hints
             .map(|(&target, index)| {
                 let (keys, bytes) = (index.keys.len() as u64, index.bytes);
-                HintStats { target, keys, bytes, oldest: index.oldest, next_sequence }
+                HintStats { target, keys, bytes, oldest_missed_hlc: index.oldest_missed_hlc, next_sequence }
             })
             .collect()
     }
@@ -421,11 +436,11 @@ impl HintIndex {
     }
 
     pub(crate) fn set_closed(&self, target: u64, is_closed: bool) {
-        let mut closed = self.closed.write();
+        let mut closed_targets = self.closed_targets.write();
         if is_closed {
-            closed.insert(target);
+            closed_targets.insert(target);
         } else {
-            closed.remove(&target);
+            closed_targets.remove(&target);
         }
     }
 }
@@ -435,19 +450,19 @@ impl HintIndex {
 pub(crate) struct ConcurrentCommits {
     /// Hashes of the hinted keys. The set needs no size limit of its own, because each hash is also in the
     /// index, whose size is limited.
-    hints: HashSet<u64>,
-    marks: BTreeSet<Slot>,
+    hinted_key_hashes: HashSet<u64>,
+    marked_slots: BTreeSet<Slot>,
 }
 
 impl ConcurrentCommits {
     /// Whether the key with `hash` has a hint that the removal may not have seen.
     pub(crate) fn has_hint(&self, hash: u64) -> bool {
-        self.hints.contains(&hash)
+        self.hinted_key_hashes.contains(&hash)
     }
 
     /// Whether `slot` was marked for repair again after the removal began.
     pub(crate) fn has_mark(&self, slot: Slot) -> bool {
-        self.marks.contains(&slot)
+        self.marked_slots.contains(&slot)
     }
 }
 
@@ -465,8 +480,8 @@ impl Removal<'_> {
     /// wait for the disk.
     pub(crate) fn finish<T>(self, write: impl FnOnce(&ConcurrentCommits) -> T) -> T {
         let _exclusive = self.index.commit_lock.write();
-        let concurrent = mem::take(&mut *self.index.concurrent_commits.lock()).unwrap_or_default();
-        write(&concurrent)
+        let concurrent_commits = mem::take(&mut *self.index.concurrent_commits.lock()).unwrap_or_default();
+        write(&concurrent_commits)
     }
 }
 
@@ -482,7 +497,7 @@ pub(crate) fn next_hints_in_pass(
     pass: &mut HintExpiryPass,
     limit: usize,
 ) -> Result<Vec<(u64, Hint)>, StorageError> {
-    let mut start = pass.after.clone();
+    let mut start = pass.last_engine_key.clone();
     if !start.is_empty() {
         start.push(0);
     }
@@ -492,8 +507,8 @@ pub(crate) fn next_hints_in_pass(
             return Ok(Advance::Stop);
         }
         hints.push(decode(key, value)?);
-        pass.after.clear();
-        pass.after.extend_from_slice(key);
+        pass.last_engine_key.clear();
+        pass.last_engine_key.extend_from_slice(key);
         Ok(Advance::Next)
     })?;
     Ok(hints)
@@ -502,21 +517,21 @@ pub(crate) fn next_hints_in_pass(
 impl HintExpiryPass {
     /// A pass that also removes all hints for `departed_nodes`, which no longer own any slot.
     #[must_use]
-    pub fn with_departed(departed: BTreeSet<u64>) -> HintExpiryPass {
-        HintExpiryPass { departed, ..HintExpiryPass::default() }
+    pub fn with_departed(departed_nodes: BTreeSet<u64>) -> HintExpiryPass {
+        HintExpiryPass { departed_nodes, ..HintExpiryPass::default() }
     }
 
     pub(crate) fn has_departed(&self, target: u64) -> bool {
-        self.departed.contains(&target)
+        self.departed_nodes.contains(&target)
     }
 
     /// Records a hint that has not expired.
-    pub(crate) fn record_retained(&mut self, target: u64, missed: Hlc) {
-        let oldest = self.oldest.entry(target).or_insert(missed);
-        *oldest = missed.min(*oldest);
+    pub(crate) fn record_retained(&mut self, target: u64, missed_hlc: Hlc) {
+        let oldest_hlc = self.oldest_by_target.entry(target).or_insert(missed_hlc);
+        *oldest_hlc = missed_hlc.min(*oldest_hlc);
     }
 
-    pub(crate) fn oldest(&self) -> &BTreeMap<u64, Hlc> {
-        &self.oldest
+    pub(crate) fn oldest_by_target(&self) -> &BTreeMap<u64, Hlc> {
+        &self.oldest_by_target
     }
 }

@@ -52,13 +52,13 @@ impl Default for HyperLogLog {
 
 impl HyperLogLog {
     /// Parses a string in either encoding.
-    pub fn read(string: &[u8]) -> Result<HyperLogLog, HyperLogLogError> {
+    pub fn parse(string: &[u8]) -> Result<HyperLogLog, HyperLogLogError> {
         let (header, body) = string.split_first_chunk::<16>().ok_or(HyperLogLogError::WrongType)?;
         match header {
             [b'H', b'Y', b'L', b'L', 0, ..] if string.len() == DENSE_BYTES => {
                 Ok(HyperLogLog([HEADER, body].concat()))
             }
-            [b'H', b'Y', b'L', b'L', 1, ..] => read_sparse(body).ok_or(HyperLogLogError::Corrupt),
+            [b'H', b'Y', b'L', b'L', 1, ..] => decode_sparse(body).ok_or(HyperLogLogError::Corrupt),
             _ => Err(HyperLogLogError::WrongType),
         }
     }
@@ -70,17 +70,17 @@ impl HyperLogLog {
 
     /// Sets register `index` to the value `rank`, unless its value is already at least that high. Returns
     /// whether the register changed.
-    pub fn raise(&mut self, index: usize, rank: u8) -> bool {
+    pub fn raise_register(&mut self, index: usize, rank: u8) -> bool {
         let (byte, shift) = (HEADER.len() + index * 6 / 8, index * 6 % 8);
-        let Some([low, rest @ ..]) = self.0.get_mut(byte..) else { return false };
+        let Some([low_byte, rest @ ..]) = self.0.get_mut(byte..) else { return false };
         let (mut padding, rank) = (0, u16::from(rank & 63));
         // A register can span two bytes. The last register lies within the final byte, so `padding` replaces
         // the missing second byte.
-        let high = rest.first_mut().unwrap_or(&mut padding);
-        let word = u16::from_le_bytes([*low, *high]);
+        let high_byte = rest.first_mut().unwrap_or(&mut padding);
+        let word = u16::from_le_bytes([*low_byte, *high_byte]);
         let has_changed = word >> shift & 63 < rank;
         if has_changed {
-            [*low, *high] = (word & !(63 << shift) | rank << shift).to_le_bytes();
+            [*low_byte, *high_byte] = (word & !(63 << shift) | rank << shift).to_le_bytes();
         }
         has_changed
     }
@@ -89,7 +89,7 @@ impl HyperLogLog {
     pub fn merge(&mut self, other: &HyperLogLog) -> bool {
         (0..)
             .zip(other.registers())
-            .fold(false, |has_changed, (index, rank)| self.raise(index, rank) || has_changed)
+            .fold(false, |has_changed, (index, rank)| self.raise_register(index, rank) || has_changed)
     }
 
     /// All registers, in index order.
@@ -102,14 +102,14 @@ impl HyperLogLog {
     /// a string nor a sketch.
     pub(crate) fn merged_string(value: Option<&[u8]>, elements: &Elements) -> Option<Vec<u8>> {
         let mut cells =
-            elements.iter(ElementKind::Sketch, 0).filter_map(|cell| HyperLogLog::read(cell.value()).ok());
-        let first = match value {
-            Some(value) => HyperLogLog::read(value),
+            elements.iter(ElementKind::Sketch, 0).filter_map(|cell| HyperLogLog::parse(cell.value()).ok());
+        let first_sketch = match value {
+            Some(value) => HyperLogLog::parse(value),
             None => Ok(cells.next()?),
         };
         // If the string is not a HyperLogLog, return it and ignore the sketches. (Counter cells are likewise
         // ignored if the string is not an integer.)
-        let Ok(mut merged) = first else { return value.map(<[u8]>::to_vec) };
+        let Ok(mut merged) = first_sketch else { return value.map(<[u8]>::to_vec) };
         for cell in cells {
             merged.merge(&cell);
         }
@@ -126,7 +126,7 @@ impl ElementId {
 
 /// Decodes the sparse encoding. The bit patterns `00nnnnnn` and `01nnnnnn nnnnnnnn` stand for n + 1 registers
 /// of value 0, and `1vvvvvnn` stands for n + 1 registers of value v + 1.
-fn read_sparse(body: &[u8]) -> Option<HyperLogLog> {
+fn decode_sparse(body: &[u8]) -> Option<HyperLogLog> {
     let (mut decoded, mut index, mut bytes) = (HyperLogLog::default(), 0, body.iter().copied());
     while let Some(byte) = bytes.next() {
         let (rank, extra_registers) = match byte >> 6 {
@@ -140,7 +140,7 @@ fn read_sparse(body: &[u8]) -> Option<HyperLogLog> {
         }
         if rank > 0 {
             for index in index..end {
-                decoded.raise(index, rank);
+                decoded.raise_register(index, rank);
             }
         }
         index = end;

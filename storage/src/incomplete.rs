@@ -3,7 +3,7 @@
 //! After disk corruption, or after starting from a stale copy of its data, a node may lack rows whose writes
 //! it has acknowledged. Reads of an affected slot fail, so that coordinators use other replicas, until
 //! anti-entropy with every other replica has completed. The slot is
-//! [marked for repair](crate::Store::marked_slots), and becomes complete when that mark is removed.
+//! [marked for repair](crate::Store::repair_marks), and becomes complete when that mark is removed.
 //!
 //! ```text
 //! "storage.incomplete" = 2,048 bytes: one bit per slot, lowest first     in the meta family
@@ -35,13 +35,13 @@ pub(crate) struct IncompleteSlots {
 impl IncompleteSlots {
     /// Loads the set from `engine`.
     pub(crate) fn open(engine: &dyn Engine) -> Result<IncompleteSlots, StorageError> {
-        let incomplete = IncompleteSlots::default();
+        let incomplete_slots = IncompleteSlots::default();
         if let Some(bytes) = engine.get(Family::Meta, META_INCOMPLETE.as_bytes())? {
             let slots = SlotSet::from_bytes(&bytes);
-            incomplete
+            incomplete_slots
                 .install(slots.ok_or_else(|| StorageError::corrupt("malformed set of incomplete slots"))?);
         }
-        Ok(incomplete)
+        Ok(incomplete_slots)
     }
 
     /// Fails if any of `slots` is incomplete. Call this method after reading the slots' rows, not before. A
@@ -49,8 +49,8 @@ impl IncompleteSlots {
     /// rows. So a check after the read catches every read that has missed rows.
     pub(crate) fn check(&self, mut slots: impl Iterator<Item = Slot>) -> Result<(), StorageError> {
         if self.is_nonempty.load(Ordering::Acquire) {
-            let incomplete = self.slots.load();
-            if slots.any(|slot| incomplete.contains(slot)) {
+            let incomplete_slots = self.slots.load();
+            if slots.any(|slot| incomplete_slots.contains(slot)) {
                 return Err(StorageError::Incomplete);
             }
         }

@@ -60,11 +60,11 @@ pub struct KeyRef<'a> {
 impl<'a> KeyRef<'a> {
     /// Computes the ring position of `key` in database `db`.
     pub fn new(db: u8, key: &'a [u8]) -> KeyRef<'a> {
-        KeyRef::at(db, key, position(key))
+        KeyRef::at_position(db, key, position(key))
     }
 
     /// Creates a key whose position is already known.
-    pub const fn at(db: u8, key: &'a [u8], position: u64) -> KeyRef<'a> {
+    pub const fn at_position(db: u8, key: &'a [u8], position: u64) -> KeyRef<'a> {
         KeyRef { db, key, position, projection: Projection::Whole }
     }
 
@@ -96,10 +96,10 @@ impl<'a> KeyRef<'a> {
 /// The part of `key` that determines its slot: the content of the first `{…}` if it is not empty, otherwise
 /// the whole key.
 pub fn hash_tag(key: &[u8]) -> &[u8] {
-    let Some(open) = key.iter().position(|&b| b == b'{') else { return key };
-    let Some(rest) = key.get(open + 1..) else { return key };
+    let Some(open_brace) = key.iter().position(|&b| b == b'{') else { return key };
+    let Some(rest) = key.get(open_brace + 1..) else { return key };
     match rest.iter().position(|&b| b == b'}') {
-        Some(close) if close > 0 => rest.get(..close).unwrap_or(key),
+        Some(close_brace) if close_brace > 0 => rest.get(..close_brace).unwrap_or(key),
         _ => key,
     }
 }

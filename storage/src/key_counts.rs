@@ -34,7 +34,7 @@ pub struct KeyCount {
     /// Number of keys that have an expiry.
     pub expiring: u64,
     /// Sum of the remaining TTLs of the keys that have an expiry, in milliseconds.
-    pub ttl_ms: u64,
+    pub ttl_sum_ms: u64,
 }
 
 /// The change in a key's [`EffectiveExpiry`] (the time at which the key ceases to exist) that is caused by a
@@ -48,7 +48,7 @@ pub(crate) struct ExpiryTransition {
 
 impl ExpiryTransition {
     /// A transition that leaves the counts unchanged.
-    pub(crate) const NONE: ExpiryTransition =
+    pub(crate) const UNCHANGED: ExpiryTransition =
         ExpiryTransition { before: Some(EffectiveExpiry::ABSENT), after: EffectiveExpiry::ABSENT };
     /// A transition for a key that may have changed in any way.
     pub(crate) const UNKNOWN: ExpiryTransition =
@@ -86,7 +86,7 @@ struct SlotState {
     as_of: UnixMillis,
     /// The slot's change counter. The result of a recount is accepted only if this counter has not changed
     /// during the recount.
-    changes: u32,
+    change_counter: u32,
 }
 
 /// The key counts of all slots and databases.
@@ -101,7 +101,7 @@ struct Counts {
     /// A superset of the slots whose count is inexact or includes expiring keys.
     /// [`KeyCounts::slots_to_recount`] examines only these slots, and removes a slot from the set if it is
     /// exact and has no expiring keys.
-    candidates: SlotSet,
+    recount_candidates: SlotSet,
     /// The time at which the candidates were last examined. If the clock goes back, all slots are candidates
     /// again.
     examined_at: UnixMillis,
@@ -114,7 +114,7 @@ pub(crate) struct Recount(Vec<(Slot, u32)>);
 impl Recount {
     /// Removes `slot` and all later slots from the recount. Does nothing if `slot` is `None`.
     pub(crate) fn end_before(&mut self, slot: Option<Slot>) {
-        self.0.retain(|(at, _)| slot.is_none_or(|slot| *at < slot));
+        self.0.retain(|(entry_slot, _)| slot.is_none_or(|slot| *entry_slot < slot));
     }
 }
 
@@ -125,8 +125,8 @@ pub(crate) struct RecountResult(Vec<(Slot, u8, SlotCount)>);
 impl RecountResult {
     /// Counts a key. Keys must be added in slot order.
     pub(crate) fn add(&mut self, slot: Slot, db: u8, effective_expiry: EffectiveExpiry) {
-        let mut counts_of_slot = self.0.iter_mut().rev().take_while(|found| found.0 == slot);
-        if let Some((.., slot_count)) = counts_of_slot.find(|found| found.1 == db) {
+        let mut counts_of_slot = self.0.iter_mut().rev().take_while(|entry| entry.0 == slot);
+        if let Some((.., slot_count)) = counts_of_slot.find(|entry| entry.1 == db) {
             return slot_count.add(effective_expiry);
         }
         let mut slot_count = SlotCount::default();
@@ -172,11 +172,11 @@ impl SlotCount {
     fn live_at(&self, now: UnixMillis) -> KeyCount {
         let persistent = u64::try_from(self.persistent).unwrap_or(0);
         if self.expiring <= 0 || self.latest_expiry <= now.0 {
-            return KeyCount { keys: persistent, expiring: 0, ttl_ms: 0 };
+            return KeyCount { keys: persistent, expiring: 0, ttl_sum_ms: 0 };
         }
         let expiring = u64::from(self.expiring.unsigned_abs());
-        let ttl = self.expiry_sum.wrapping_sub(now.0.wrapping_mul(expiring)).cast_signed();
-        KeyCount { keys: persistent + expiring, expiring, ttl_ms: u64::try_from(ttl).unwrap_or(0) }
+        let ttl_sum = self.expiry_sum.wrapping_sub(now.0.wrapping_mul(expiring)).cast_signed();
+        KeyCount { keys: persistent + expiring, expiring, ttl_sum_ms: u64::try_from(ttl_sum).unwrap_or(0) }
     }
 }
 
@@ -184,7 +184,7 @@ impl std::ops::AddAssign for KeyCount {
     fn add_assign(&mut self, other: KeyCount) {
         self.keys += other.keys;
         self.expiring += other.expiring;
-        self.ttl_ms = self.ttl_ms.saturating_add(other.ttl_ms);
+        self.ttl_sum_ms = self.ttl_sum_ms.saturating_add(other.ttl_sum_ms);
     }
 }
 
@@ -192,12 +192,12 @@ impl KeyCounts {
     /// Creates the counts with every slot uncounted.
     pub(crate) fn new(flush_versions: Arc<Vec<Version>>) -> KeyCounts {
         let slots = vec![SlotState::default(); usize::from(SLOTS)].into_boxed_slice();
-        let (candidates, examined_at) = (SlotSet::all(), UnixMillis(0));
+        let (recount_candidates, examined_at) = (SlotSet::all(), UnixMillis(0));
         KeyCounts(Mutex::new(Counts {
             slots,
             databases: Vec::new(),
             flush_versions,
-            candidates,
+            recount_candidates,
             examined_at,
         }))
     }
@@ -213,7 +213,7 @@ impl KeyCounts {
     pub(crate) fn invalidate(&self) {
         let mut counts = self.0.lock();
         counts.slots.iter_mut().for_each(|slot| slot.record_change(Accuracy::Uncounted));
-        counts.candidates = SlotSet::all();
+        counts.recount_candidates = SlotSet::all();
     }
 
     /// Updates the counts for `transitions`. `flush_versions` must be the flush versions that were in effect
@@ -228,9 +228,9 @@ impl KeyCounts {
             return;
         }
         let mut counts = self.0.lock();
-        let has_flushed = !Arc::ptr_eq(&counts.flush_versions, flush_versions);
+        let have_flush_versions_changed = !Arc::ptr_eq(&counts.flush_versions, flush_versions);
         for &(slot, db, transition) in transitions {
-            let is_outdated = has_flushed
+            let is_outdated = have_flush_versions_changed
                 && counts.flush_versions.get(usize::from(db)) != flush_versions.get(usize::from(db));
             counts.apply(
                 slot,
@@ -244,14 +244,14 @@ impl KeyCounts {
     /// emptied. The caller must first wait until every commit that began under the old flush versions has
     /// called [`KeyCounts::apply`]. `newest_row_hlc` is the highest timestamp of any row in the store, and
     /// must be read after that wait.
-    pub(crate) fn apply_flush(&self, flush_versions: Arc<Vec<Version>>, newest: Hlc) {
+    pub(crate) fn apply_flush(&self, flush_versions: Arc<Vec<Version>>, newest_row_hlc: Hlc) {
         let mut counts = self.0.lock();
         let mut accuracy = Accuracy::Exact;
         for (db, flush_version) in flush_versions.iter().enumerate() {
             if counts.flush_versions.get(db).copied().unwrap_or_default() == *flush_version {
                 continue;
             }
-            let has_newer_rows = newest >= flush_version.hlc;
+            let has_newer_rows = newest_row_hlc >= flush_version.hlc;
             if has_newer_rows {
                 accuracy = Accuracy::Inexact;
             }
@@ -265,7 +265,7 @@ impl KeyCounts {
             }
         }
         counts.flush_versions = flush_versions;
-        counts.candidates = SlotSet::all();
+        counts.recount_candidates = SlotSet::all();
         // If no keys remain at all, previously inexact counts become exact as well.
         let is_empty = accuracy == Accuracy::Exact && counts.databases.iter().all(Vec::is_empty);
         for slot in &mut counts.slots {
@@ -281,16 +281,16 @@ impl KeyCounts {
         let mut counts = self.0.lock();
         let (mut uncounted, mut inexact) = (SlotSet::default(), SlotSet::default());
         if now < std::mem::replace(&mut counts.examined_at, now) {
-            counts.candidates = SlotSet::all();
+            counts.recount_candidates = SlotSet::all();
         }
-        let mut candidates = counts.candidates.clone();
-        candidates.intersect(slots);
-        for slot in candidates.iter() {
+        let mut recount_candidates = counts.recount_candidates.clone();
+        recount_candidates.intersect_with(slots);
+        for slot in recount_candidates.iter() {
             match counts.accuracy(slot, now) {
                 Accuracy::Uncounted => uncounted.insert(slot),
                 Accuracy::Inexact => inexact.insert(slot),
                 Accuracy::Exact if counts.has_expiring(slot) => {}
-                Accuracy::Exact => drop(counts.candidates.remove(slot)),
+                Accuracy::Exact => drop(counts.recount_candidates.remove(slot)),
             }
         }
         (uncounted, inexact)
@@ -299,8 +299,9 @@ impl KeyCounts {
     /// Begins a recount of the slots of `run`.
     pub(crate) fn begin_recount(&self, run: SlotRun) -> Recount {
         let counts = self.0.lock();
-        let changes = |slot| counts.slots.get(usize::from(slot)).map_or(0, |state| state.changes);
-        Recount(run.iter().map(|slot| (slot, changes(slot))).collect())
+        let change_counter =
+            |slot| counts.slots.get(usize::from(slot)).map_or(0, |state| state.change_counter);
+        Recount(run.iter().map(|slot| (slot, change_counter(slot))).collect())
     }
 
     /// Stores the result of a recount. `now` and `flush_versions` are the time and the flush versions that
@@ -318,12 +319,12 @@ impl KeyCounts {
         if !Arc::ptr_eq(&counts.flush_versions, flush_versions) {
             return;
         }
-        let mut found = slot_counts.0.iter().peekable();
-        for &(slot, changes) in &recount.0 {
-            let is_unchanged = counts.finish_recount(slot, changes, now);
-            while let Some((_, db, slot_count)) = found.next_if(|(at, ..)| *at == slot) {
-                if is_unchanged && let Some(stored) = counts.slot_count_mut(slot, *db) {
-                    *stored = *slot_count;
+        let mut results = slot_counts.0.iter().peekable();
+        for &(slot, change_counter) in &recount.0 {
+            let is_unchanged = counts.finish_recount(slot, change_counter, now);
+            while let Some((_, db, slot_count)) = results.next_if(|(entry_slot, ..)| *entry_slot == slot) {
+                if is_unchanged && let Some(stored_count) = counts.slot_count_mut(slot, *db) {
+                    *stored_count = *slot_count;
                 }
             }
         }
@@ -337,7 +338,7 @@ impl KeyCounts {
             counts.slots.get(usize::from(*slot)).is_some_and(|s| s.accuracy != Accuracy::Uncounted)
         };
         let counted_slots: Vec<Slot> = slots.iter().filter(is_counted).collect();
-        let scaled = |count: u64| match counted_slots.len() {
+        let extrapolate = |count: u64| match counted_slots.len() {
             0 => 0,
             counted_slots if counted_slots == slots.len() => count,
             counted_slots => u64::try_from(u128::from(count) * slots.len() as u128 / counted_slots as u128)
@@ -348,7 +349,11 @@ impl KeyCounts {
             for slot_count in counted_slots.iter().filter_map(|slot| slot_counts.get(usize::from(*slot))) {
                 sum += slot_count.live_at(now);
             }
-            KeyCount { keys: scaled(sum.keys), expiring: scaled(sum.expiring), ttl_ms: scaled(sum.ttl_ms) }
+            KeyCount {
+                keys: extrapolate(sum.keys),
+                expiring: extrapolate(sum.expiring),
+                ttl_sum_ms: extrapolate(sum.ttl_sum_ms),
+            }
         };
         counts.databases.iter().map(count_database).collect()
     }
@@ -371,7 +376,7 @@ impl KeyCounts {
 
 impl Counts {
     fn slot_count_mut(&mut self, slot: Slot, db: u8) -> Option<&mut SlotCount> {
-        self.candidates.insert(slot);
+        self.recount_candidates.insert(slot);
         let db = usize::from(db);
         if self.databases.len() <= db {
             self.databases.resize_with(db + 1, Vec::new);
@@ -392,12 +397,12 @@ impl Counts {
         // expiry. A deleted key is assumed to have existed without an expiry if the slot has any keys without
         // an expiry, and otherwise not to have existed.
         let has_persistent_keys = slot_count.persistent > 0;
-        let guess = if transition.after == EffectiveExpiry::ABSENT && has_persistent_keys {
+        let assumed_before = if transition.after == EffectiveExpiry::ABSENT && has_persistent_keys {
             EffectiveExpiry::NEVER
         } else {
             transition.after
         };
-        let before = transition.before.unwrap_or(guess);
+        let before = transition.before.unwrap_or(assumed_before);
         if before.is_live_at(as_of) {
             slot_count.remove(before);
         }
@@ -408,13 +413,14 @@ impl Counts {
 
     /// If the change counter of `slot` still equals `change_counter`, marks the slot as exact, resets its
     /// counts to zero and returns `true`. The caller then fills in the counts that the recount has found.
-    fn finish_recount(&mut self, slot: Slot, changes: u32, as_of: UnixMillis) -> bool {
-        let Some(state) = self.slots.get_mut(usize::from(slot)).filter(|state| state.changes == changes)
+    fn finish_recount(&mut self, slot: Slot, change_counter: u32, as_of: UnixMillis) -> bool {
+        let Some(state) =
+            self.slots.get_mut(usize::from(slot)).filter(|state| state.change_counter == change_counter)
         else {
             return false;
         };
         (state.accuracy, state.as_of) = (Accuracy::Exact, as_of);
-        self.candidates.insert(slot);
+        self.recount_candidates.insert(slot);
         let slot_counts =
             self.databases.iter_mut().filter_map(|slot_counts| slot_counts.get_mut(usize::from(slot)));
         slot_counts.for_each(|slot_count| *slot_count = SlotCount::default());
@@ -446,7 +452,7 @@ impl Counts {
 impl SlotState {
     /// Records a change, and lowers the slot's accuracy to at most `accuracy`.
     fn record_change(&mut self, accuracy: Accuracy) {
-        self.changes = self.changes.wrapping_add(1);
+        self.change_counter = self.change_counter.wrapping_add(1);
         self.accuracy = self.accuracy.min(accuracy);
     }
 }

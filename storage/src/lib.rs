@@ -41,7 +41,7 @@ pub use disk_space::DiskStats;
 pub use elements::{
     BucketDiff, BucketDigests, CHUNK_BYTES, ChunkedString, DIGEST_BUCKETS_MAX, Element, ElementId,
     ElementKind, Elements, LIST_MIDDLE, ListSide, ObservedWrites, Patch, PatchedElement, RANK_SHIFT,
-    SHARED_RANK, StreamTrim, WriteOrigin, outer_position, score_key,
+    SHARED_RANK, StreamTrim, WriteOrigin, encode_score, outer_position,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
@@ -56,7 +56,7 @@ pub use record::{
     CounterCell, LiveSibling, Record, RecordBuilder, Register, SiblingCell, SiblingState, ValueView,
     parse_integer,
 };
-pub use row::{ACTOR_ROTATION, Body, Cell, EMBSTR_BYTES_MAX, Row, StringEncoding, is_same_process};
+pub use row::{ACTOR_ROTATION_STEP, Body, Cell, EMBSTR_BYTES_MAX, Row, StringEncoding, is_same_process};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRun, SlotSet};
 pub use stats::{CorruptionStats, EngineStats, StoreStats};

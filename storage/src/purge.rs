@@ -33,7 +33,7 @@ use crate::family::Family;
 use crate::key::{SLOTS, Slot};
 use crate::version::Hlc;
 
-const PURGE_PREFIX: &str = "storage.purge.";
+const META_NAME_PREFIX: &str = "storage.purge.";
 
 /// A slot's GC watermark, with one timestamp for each of the three phases described in the
 /// [module documentation](self). The timestamps never decrease, and `purged <= counted <= hidden` always
@@ -51,7 +51,7 @@ pub struct GcWatermark {
 impl GcWatermark {
     /// Merges `self` with `other`. Each phase gets the greater of its two timestamps, capped at the timestamp
     /// of the preceding phase.
-    fn raised_to(self, other: GcWatermark) -> GcWatermark {
+    fn merge(self, other: GcWatermark) -> GcWatermark {
         let hidden = self.hidden.max(other.hidden);
         let counted = self.counted.max(other.counted).min(hidden);
         GcWatermark { hidden, counted, purged: self.purged.max(other.purged).min(counted) }
@@ -79,24 +79,24 @@ pub(crate) struct GcWatermarks(ArcSwap<Vec<GcWatermark>>);
 impl GcWatermarks {
     /// Loads the watermarks from `engine`.
     pub(crate) fn open(engine: &dyn Engine) -> Result<GcWatermarks, StorageError> {
-        let end = record_name(SLOTS);
-        let mut all = Vec::new();
+        let end = meta_name(SLOTS);
+        let mut watermarks = Vec::new();
         engine.walk_range(
             Family::Meta,
-            PURGE_PREFIX.as_bytes(),
+            META_NAME_PREFIX.as_bytes(),
             Some(end.as_bytes()),
-            &mut |record_name, value| {
-                let slot: Option<Slot> = record_name
-                    .get(PURGE_PREFIX.len()..)
+            &mut |name, value| {
+                let slot: Option<Slot> = name
+                    .get(META_NAME_PREFIX.len()..)
                     .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
                 let (Some(slot), Some(watermark)) = (slot, GcWatermark::decode(value)) else {
                     return Err(StorageError::corrupt("malformed GC watermark"));
                 };
-                set_watermark(&mut all, slot, watermark);
+                set_watermark(&mut watermarks, slot, watermark);
                 Ok(Advance::Next)
             },
         )?;
-        Ok(GcWatermarks(ArcSwap::from_pointee(all)))
+        Ok(GcWatermarks(ArcSwap::from_pointee(watermarks)))
     }
 
     pub(crate) fn for_slot(&self, slot: Slot) -> GcWatermark {
@@ -118,35 +118,35 @@ impl GcWatermarks {
     /// rehashed because their `hidden` timestamp advanced. Returns `None` if nothing advanced.
     pub(crate) fn merged_with(
         &self,
-        raised: &[(Slot, GcWatermark)],
+        new_watermarks: &[(Slot, GcWatermark)],
         batch: &mut Batch,
     ) -> Option<(Vec<GcWatermark>, Vec<Slot>)> {
-        let mut all = self.all().to_vec();
-        let mut newly_hidden = Vec::new();
-        for (slot, watermark) in raised.iter().filter(|(slot, _)| *slot < SLOTS) {
-            let current = all.get(usize::from(*slot)).copied().unwrap_or_default();
-            let updated = current.raised_to(*watermark);
+        let mut watermarks = self.all().to_vec();
+        let mut slots_to_rehash = Vec::new();
+        for (slot, watermark) in new_watermarks.iter().filter(|(slot, _)| *slot < SLOTS) {
+            let current = watermarks.get(usize::from(*slot)).copied().unwrap_or_default();
+            let updated = current.merge(*watermark);
             if updated != current {
-                set_watermark(&mut all, *slot, updated);
-                batch.put_meta(&record_name(*slot), &updated.encode());
+                set_watermark(&mut watermarks, *slot, updated);
+                batch.put_meta(&meta_name(*slot), &updated.encode());
             }
             if updated.hidden > current.hidden {
-                newly_hidden.push(*slot);
+                slots_to_rehash.push(*slot);
             }
         }
-        (!batch.is_empty()).then_some((all, newly_hidden))
+        (!batch.is_empty()).then_some((watermarks, slots_to_rehash))
     }
 }
 
-fn set_watermark(all: &mut Vec<GcWatermark>, slot: Slot, watermark: GcWatermark) {
-    if all.is_empty() {
-        all.resize(usize::from(SLOTS), GcWatermark::default());
+fn set_watermark(watermarks: &mut Vec<GcWatermark>, slot: Slot, watermark: GcWatermark) {
+    if watermarks.is_empty() {
+        watermarks.resize(usize::from(SLOTS), GcWatermark::default());
     }
-    if let Some(entry) = all.get_mut(usize::from(slot)) {
+    if let Some(entry) = watermarks.get_mut(usize::from(slot)) {
         *entry = watermark;
     }
 }
 
-fn record_name(slot: Slot) -> String {
-    format!("{PURGE_PREFIX}{slot:05}")
+fn meta_name(slot: Slot) -> String {
+    format!("{META_NAME_PREFIX}{slot:05}")
 }

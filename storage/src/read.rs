@@ -32,7 +32,7 @@ const CELL_KIND_MISMATCH: &str = "a row's value does not match its cell type";
 /// Which string values a read returns. A string that is not returned appears in the record as an empty
 /// string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Strings {
+pub(crate) enum IncludeStrings {
     /// No strings. As an exception, the string is returned if the key has counter cells, because the
     /// counter's value is the integer in that string plus the sum of the cells.
     None,
@@ -50,20 +50,20 @@ pub(crate) fn read_key(
     engine: &dyn Engine,
     key: KeyRef<'_>,
     tier: Tier,
-    strings: Strings,
+    strings: IncludeStrings,
     elements_max: usize,
     assembly_lock: &Mutex<()>,
 ) -> Result<Option<RecordAssembler>, StorageError> {
     // Most strings are short, so first read without the parts. If the string turns out to be long, read the
     // key again with its parts, bypassing the block cache.
-    if tier != Tier::DiskUncached && strings == Strings::All {
-        let first_pass = read_key(engine, key, tier, Strings::Short, elements_max, assembly_lock)?;
+    if tier != Tier::DiskUncached && strings == IncludeStrings::All {
+        let first_pass = read_key(engine, key, tier, IncludeStrings::Short, elements_max, assembly_lock)?;
         return match tier {
-            _ if !first_pass.as_ref().is_some_and(RecordAssembler::is_string_omitted) => Ok(first_pass),
+            _ if !first_pass.as_ref().is_some_and(RecordAssembler::is_long_string_omitted) => Ok(first_pass),
             Tier::Memory => Ok(None),
             _ => {
                 let _exclusive = first_pass
-                    .filter(|first_pass| first_pass.omitted_long_bytes >= EXCLUSIVE_READ_BYTES_MIN)
+                    .filter(|first_pass| first_pass.unread_parts_bytes >= EXCLUSIVE_READ_BYTES_MIN)
                     .map(|_| assembly_lock.lock());
                 read_key(engine, key, Tier::DiskUncached, strings, elements_max, assembly_lock)
             }
@@ -72,16 +72,16 @@ pub(crate) fn read_key(
     let mut key_prefix = Vec::with_capacity(key.key.len() + 10);
     put_key(&mut key_prefix, key);
     let (mut assembler, mut is_too_large) = (RecordAssembler::default(), false);
-    assembler.cells.elements_mut().begin_bulk_load();
-    let walk = engine.walk_key(&key_prefix, tier, &mut |row_key, row_value| {
+    assembler.builder.elements_mut().begin_bulk_load();
+    let walk_result = engine.walk_key(&key_prefix, tier, &mut |row_key, row_value| {
         let advance = assembler.add_row(&decode_row_key(row_key)?, &decode_row_value(row_value)?, strings)?;
-        is_too_large = assembler.elements > elements_max;
+        is_too_large = assembler.element_count > elements_max;
         Ok(if assembler.is_complete() || is_too_large { Advance::Stop } else { advance })
     })?;
-    if walk == WalkResult::Incomplete || is_too_large {
+    if walk_result == WalkResult::NeedsDiskIo || is_too_large {
         return Ok(None);
     }
-    assembler.check()?;
+    assembler.check_no_missing_parts()?;
     Ok(Some(assembler))
 }
 
@@ -90,19 +90,19 @@ pub(crate) fn read_key(
 /// is complete only after its parts, which follow the register row.
 #[derive(Default)]
 pub(crate) struct RecordAssembler {
-    cells: RecordBuilder<'static>,
+    builder: RecordBuilder<'static>,
     /// Number of sibling cells that the walk has visited.
-    sibling_cells: usize,
+    sibling_cell_count: usize,
     /// Number of elements that the walk has visited, including tombstones. Excludes the elements that a scan
     /// of a large collection [was told to omit](large::ElementAction).
-    elements: usize,
-    partial: Option<PartialString>,
-    complete: Option<Record>,
+    element_count: usize,
+    partial_string: Option<PartialString>,
+    complete_record: Option<Record>,
     /// The length of the string if it is stored in parts and the parts were not read; otherwise 0.
-    omitted_long_bytes: usize,
+    unread_parts_bytes: usize,
     /// The length of the string, short or long, if it was omitted because of [`IncludeStrings::None`];
     /// otherwise 0.
-    pub(crate) omitted_bytes: usize,
+    pub(crate) omitted_string_bytes: usize,
 }
 
 /// A record whose string is being assembled from parts.
@@ -111,9 +111,9 @@ struct PartialString {
     next_part: u32,
     /// The buffer for the encoded record, allocated at its final length. The first `filled_bytes` bytes have
     /// been written.
-    record: Arc<[u8]>,
-    filled: usize,
-    elements: Option<Arc<Collection>>,
+    buffer: Arc<[u8]>,
+    filled_bytes: usize,
+    collection: Option<Arc<Collection>>,
 }
 
 impl RecordAssembler {
@@ -122,45 +122,46 @@ impl RecordAssembler {
         &mut self,
         key: &RowKey<'_>,
         value: &RowValue<'_>,
-        strings: Strings,
+        strings: IncludeStrings,
     ) -> Result<Advance, StorageError> {
-        if key.part.is_some() {
+        if key.part_index.is_some() {
             return self.add_part(key, value);
         }
         match (key.cell, value.body) {
             _ if self.is_complete() => {}
             (Cell::Counter { actor }, Body::Counter { base, sum }) => {
-                self.cells.add_counter(CounterCell { actor, version: key.version, base, sum });
+                self.builder.add_counter(CounterCell { actor, version: key.version, base, sum });
             }
             (Cell::Siblings { actor }, Body::Siblings { base, set }) => {
-                self.sibling_cells += 1;
-                self.cells.add_siblings(actor, key.version, base, Cow::Owned(set.to_vec()));
+                self.sibling_cell_count += 1;
+                self.builder.add_sibling_cell(actor, key.version, base, Cow::Owned(set.to_vec()));
             }
             (Cell::Element { id }, body) => {
-                self.elements += 1;
-                self.cells.add_element(id, key.version, body.bytes());
+                self.element_count += 1;
+                self.builder.add_element(id, key.version, body.bytes());
             }
             (Cell::Register, body) => {
                 let register = Register::new(key.version, value.expiry, body);
                 let mut register = register.ok_or_else(|| StorageError::corrupt(CELL_KIND_MISMATCH))?;
                 // An in-place update such as `SETRANGE` copies a string into *chunks*, which are stored as
                 // elements. The value in the register row is then obsolete, and is not read.
-                let is_in_chunks = self.cells.is_rewritten_since(key.version);
-                if is_in_chunks || strings == Strings::None && !self.cells.has_counters() {
-                    let bytes = register.value.map_or(0, <[u8]>::len) + value.parts_bytes;
-                    self.omitted_bytes = if is_in_chunks { 0 } else { bytes };
+                let is_in_chunks = self.builder.is_rewritten_since(key.version);
+                if is_in_chunks || strings == IncludeStrings::None && !self.builder.has_counters() {
+                    let bytes = register.value.map_or(0, <[u8]>::len) + value.long_string_len;
+                    self.omitted_string_bytes = if is_in_chunks { 0 } else { bytes };
                     register.value = register.value.map(|_| &[][..]);
                 }
-                let mut builder: RecordBuilder<'_> = std::mem::take(&mut self.cells);
+                let mut builder: RecordBuilder<'_> = std::mem::take(&mut self.builder);
                 builder.add_register(register);
                 let record = builder.build();
-                if is_in_chunks || value.parts_bytes == 0 {
-                    self.complete = Some(record);
-                } else if strings == Strings::All {
-                    self.partial = Some(PartialString::begin(&record, key.version, value.parts_bytes)?);
+                if is_in_chunks || value.long_string_len == 0 {
+                    self.complete_record = Some(record);
+                } else if strings == IncludeStrings::All {
+                    self.partial_string =
+                        Some(PartialString::begin(&record, key.version, value.long_string_len)?);
                 } else {
-                    self.omitted_long_bytes = value.parts_bytes;
-                    self.complete = Some(record);
+                    self.unread_parts_bytes = value.long_string_len;
+                    self.complete_record = Some(record);
                 }
             }
             _ => return Err(StorageError::corrupt(CELL_KIND_MISMATCH)),
@@ -169,19 +170,18 @@ impl RecordAssembler {
     }
 
     fn add_part(&mut self, key: &RowKey<'_>, value: &RowValue<'_>) -> Result<Advance, StorageError> {
-        let Some(partial) = &mut self.partial else { return Ok(Advance::NextKey) };
-        if key.version > partial.version {
+        let Some(partial_string) = &mut self.partial_string else { return Ok(Advance::NextKey) };
+        if key.version > partial_string.version {
             // Parts are written before their register row. This part belongs to a newer row that has not been
             // committed yet.
             return Ok(Advance::Next);
         }
-        if key.version == partial.version && key.part == Some(partial.next_part) {
-            partial.fill(value.body)?;
-            if partial.filled == partial.record.len() {
-                self.complete = self
-                    .partial
-                    .take()
-                    .map(|partial| Record::from_bytes(partial.record).with_collection(partial.elements));
+        if key.version == partial_string.version && key.part_index == Some(partial_string.next_part) {
+            partial_string.append_part(value.body)?;
+            if partial_string.filled_bytes == partial_string.buffer.len() {
+                self.complete_record = self.partial_string.take().map(|partial_string| {
+                    Record::from_bytes(partial_string.buffer).with_collection(partial_string.collection)
+                });
             }
         }
         Ok(Advance::NextCell)
@@ -190,22 +190,22 @@ impl RecordAssembler {
     /// Whether the register row and its string have been read. The key's remaining entries are then older
     /// versions, which the record does not need.
     pub(crate) fn is_complete(&self) -> bool {
-        self.complete.is_some()
+        self.complete_record.is_some()
     }
 
     /// Whether the record's long string was omitted.
-    pub(crate) fn is_string_omitted(&self) -> bool {
-        self.omitted_long_bytes > 0
+    pub(crate) fn is_long_string_omitted(&self) -> bool {
+        self.unread_parts_bytes > 0
     }
 
     /// Number of sibling cells that the walk has visited. The record has fewer if some are superseded.
-    pub(crate) fn sibling_cells(&self) -> usize {
-        self.sibling_cells
+    pub(crate) fn sibling_cell_count(&self) -> usize {
+        self.sibling_cell_count
     }
 
     /// Number of elements that the walk has visited. The record has fewer if some are superseded.
-    pub(crate) fn elements(&self) -> usize {
-        self.elements
+    pub(crate) fn element_count(&self) -> usize {
+        self.element_count
     }
 
     /// Checks that no part of a long string is missing. Call it after the walk has visited the key's last
@@ -213,8 +213,8 @@ impl RecordAssembler {
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] if a part was missing.
-    pub(crate) fn check(&self) -> Result<(), StorageError> {
-        if self.partial.is_some() {
+    pub(crate) fn check_no_missing_parts(&self) -> Result<(), StorageError> {
+        if self.partial_string.is_some() {
             Err(StorageError::corrupt("a part of a long string is missing"))
         } else {
             Ok(())
@@ -222,7 +222,7 @@ impl RecordAssembler {
     }
 
     pub(crate) fn into_record(self) -> Record {
-        self.complete.unwrap_or_else(|| self.cells.build())
+        self.complete_record.unwrap_or_else(|| self.builder.build())
     }
 }
 
@@ -234,18 +234,18 @@ impl PartialString {
         if length > STRING_BYTES_MAX {
             return Err(StorageError::corrupt("a stored string exceeds the maximum length"));
         }
-        let mut partial = PartialString {
+        let mut partial_string = PartialString {
             version,
             next_part: 0,
-            record: std::iter::repeat_n(0, head.len() + length).collect(),
-            filled: 0,
-            elements: record.collection().cloned(),
+            buffer: std::iter::repeat_n(0, head.len() + length).collect(),
+            filled_bytes: 0,
+            collection: record.collection().cloned(),
         };
-        partial.append(head);
-        Ok(partial)
+        partial_string.append(head);
+        Ok(partial_string)
     }
 
-    fn fill(&mut self, part: Body<'_>) -> Result<(), StorageError> {
+    fn append_part(&mut self, part: Body<'_>) -> Result<(), StorageError> {
         let Body::Value(bytes) = part else {
             return Err(StorageError::corrupt("a part of a long string has the wrong value type"));
         };
@@ -259,10 +259,10 @@ impl PartialString {
 
     /// Appends `bytes` to the buffer. Returns `false` if they do not fit.
     fn append(&mut self, bytes: &[u8]) -> bool {
-        let end = self.filled + bytes.len();
+        let end = self.filled_bytes + bytes.len();
         // `Arc::get_mut` succeeds, because the buffer is not shared yet.
-        let target = Arc::get_mut(&mut self.record).and_then(|record| record.get_mut(self.filled..end));
-        self.filled = end;
+        let target = Arc::get_mut(&mut self.buffer).and_then(|buffer| buffer.get_mut(self.filled_bytes..end));
+        self.filled_bytes = end;
         target.map(|target| target.copy_from_slice(bytes)).is_some()
     }
 }

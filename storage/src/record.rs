@@ -41,13 +41,13 @@ use elements::{decode_elements, encode_elements};
 pub use siblings::{LiveSibling, SiblingCell, SiblingState};
 pub use view::{ValueView, parse_integer};
 
-const REGISTER: u8 = 1;
-const TOMBSTONE: u8 = 2;
-const EXPIRY: u8 = 4;
-const SIBLINGS: u8 = 8;
+const REGISTER_FLAG: u8 = 1;
+const TOMBSTONE_FLAG: u8 = 2;
+const EXPIRY_FLAG: u8 = 4;
+const SIBLINGS_FLAG: u8 = 8;
 /// The first byte of an encoded record with elements, whose format is described in `record/elements.rs`. This
 /// byte takes the place of the flags byte. The two cannot be confused, because no flag has the value 64.
-const ELEMENTS: u8 = 64;
+const ELEMENTS_MARKER: u8 = 64;
 /// The position of the two bits of the string encoding in the flags byte.
 const ENCODING_SHIFT: u32 = 4;
 /// Length of the flags byte plus the number of counter cells.
@@ -138,7 +138,7 @@ pub struct Register<'a> {
 
 impl<'a> Register<'a> {
     /// Converts `row` to a `Register`; `None` if it is not a register row.
-    pub(crate) fn of(row: &Row<'a>) -> Option<Register<'a>> {
+    pub(crate) fn from_row(row: &Row<'a>) -> Option<Register<'a>> {
         if row.cell == Cell::Register { Register::new(row.version, row.expiry, row.body) } else { None }
     }
 
@@ -156,7 +156,7 @@ impl<'a> Register<'a> {
     /// Whether the row has expired at `now`. A swept row always counts as expired, even if `now` is behind
     /// the clock of the node that swept it.
     pub fn is_expired(&self, now: UnixMillis) -> bool {
-        self.is_swept() || self.expiry.is_some_and(|at| at <= now)
+        self.is_swept() || self.expiry.is_some_and(|expiry| expiry <= now)
     }
 
     /// Whether this is a row that expired and whose value was freed.
@@ -243,13 +243,13 @@ impl Record {
 
     /// The record without the elements that are older than `since`.
     #[must_use]
-    pub fn elements_since(self, since: Hlc) -> Record {
+    pub fn retain_elements_since(self, since: Hlc) -> Record {
         let Some(elements) = self.elements() else { return self };
-        let mut retained = Elements::default();
+        let mut retained_elements = Elements::default();
         for (id, version, content) in elements.rows().filter(|(_, version, _)| version.hlc >= since) {
-            retained.put(id, version, content);
+            retained_elements.put(id, version, content);
         }
-        self.with_elements(retained)
+        self.with_elements(retained_elements)
     }
 
     /// Reduces the record to the elements that `projection` requests.
@@ -303,20 +303,20 @@ impl Record {
             return Ok(Record::ABSENT);
         }
         let flags = *bytes.first().ok_or(MalformedRecord)?;
-        if flags == ELEMENTS {
+        if flags == ELEMENTS_MARKER {
             return decode_elements(bytes).ok_or(MalformedRecord);
         }
         let encoding = StringEncoding::from_code(flags >> ENCODING_SHIFT).ok_or(MalformedRecord)?;
-        let has_valid_flags = flags & REGISTER != 0 || flags & (TOMBSTONE | EXPIRY) == 0;
+        let has_valid_flags = flags & REGISTER_FLAG != 0 || flags & (TOMBSTONE_FLAG | EXPIRY_FLAG) == 0;
         let record = Record::from_bytes(Arc::from(bytes));
-        if flags & SIBLINGS != 0 {
+        if flags & SIBLINGS_FLAG != 0 {
             record.check_siblings()?;
         }
         let Some(value_offset) = record.value_offset() else { return Err(MalformedRecord) };
-        let has_value = flags & (REGISTER | TOMBSTONE) == REGISTER;
-        let actors_ascend = record.counters().is_sorted_by(|a, b| a.actor < b.actor);
+        let has_value = flags & (REGISTER_FLAG | TOMBSTONE_FLAG) == REGISTER_FLAG;
+        let is_sorted_by_actor = record.counters().is_sorted_by(|a, b| a.actor < b.actor);
         let has_valid_length = bytes.len() == value_offset || (has_value && bytes.len() > value_offset);
-        if !has_valid_flags || !has_valid_length || !actors_ascend || encoding.is_some() && !has_value {
+        if !has_valid_flags || !has_valid_length || !is_sorted_by_actor || encoding.is_some() && !has_value {
             return Err(MalformedRecord);
         }
         Ok(record)
@@ -326,13 +326,13 @@ impl Record {
     pub fn register(&self) -> Option<Register<'_>> {
         let bytes = self.head();
         let flags = *bytes.first()?;
-        if flags & REGISTER == 0 {
+        if flags & REGISTER_FLAG == 0 {
             return None;
         }
         let version = version_at(bytes, HEADER_BYTES)?;
         let expiry =
-            if flags & EXPIRY != 0 { Some(UnixMillis(u64_at(bytes, HEADER_BYTES + 16)?)) } else { None };
-        let value = if flags & TOMBSTONE != 0 { None } else { bytes.get(self.value_offset()?..) };
+            if flags & EXPIRY_FLAG != 0 { Some(UnixMillis(u64_at(bytes, HEADER_BYTES + 16)?)) } else { None };
+        let value = if flags & TOMBSTONE_FLAG != 0 { None } else { bytes.get(self.value_offset()?..) };
         let encoding = StringEncoding::from_code(flags >> ENCODING_SHIFT).flatten();
         Some(Register { version, expiry, value, encoding })
     }
@@ -370,9 +370,12 @@ impl Record {
 
     /// The greatest version of any row in the record; [`Version::ZERO`] if the record has no rows.
     pub fn newest_version(&self) -> Version {
-        let base = self.elements().map_or(self.base(), |elements| elements.newest().max(self.base()));
+        let newest_register_or_element =
+            self.elements().map_or(self.base(), |elements| elements.newest_version().max(self.base()));
         let counters = self.counters().map(|cell| cell.version);
-        counters.chain(self.all_sibling_cells().map(|cell| cell.version)).fold(base, Version::max)
+        counters
+            .chain(self.all_sibling_cells().map(|cell| cell.version))
+            .fold(newest_register_or_element, Version::max)
     }
 
     /// A 64-bit digest of the newest version of each cell. If two replicas have the same digest for a key,
@@ -397,8 +400,8 @@ impl Record {
             0 => digest,
             // Make the digest differ from that of replicas that still have the value, so that repair restores
             // the value on this replica.
-            elements if self.is_swept_too_early() => mix(mix(digest, elements), 1),
-            elements => mix(digest, elements),
+            elements_digest if self.is_swept_too_early() => mix(mix(digest, elements_digest), 1),
+            elements_digest => mix(digest, elements_digest),
         }
     }
 
@@ -418,7 +421,7 @@ impl Record {
             return None;
         }
         let expiry = record.register().and_then(|register| register.expiry);
-        Some(mix(record.digest(), expiry.map_or(0, |at| at.0)))
+        Some(mix(record.digest(), expiry.map_or(0, |expiry| expiry.0)))
     }
 
     /// The union of two records of one key: the newest row of each cell. Commutative, associative and
@@ -433,7 +436,12 @@ impl Record {
         }
         if self.is_register_only() && other.is_register_only() {
             return match (self.register(), other.register()) {
-                (own, Some(theirs)) if own.is_none_or(|own| own.is_superseded_by(&theirs)) => other.clone(),
+                (own_register, Some(other_register))
+                    if own_register
+                        .is_none_or(|own_register| own_register.is_superseded_by(&other_register)) =>
+                {
+                    other.clone()
+                }
                 _ => self.clone(),
             };
         }
@@ -462,15 +470,15 @@ impl Record {
     /// Length of the encoded version and expiry of the register; 0 if the record has no register.
     fn register_bytes(&self) -> usize {
         match self.head().first() {
-            Some(flags) if flags & REGISTER != 0 => 16 + if flags & EXPIRY != 0 { 8 } else { 0 },
+            Some(flags) if flags & REGISTER_FLAG != 0 => 16 + if flags & EXPIRY_FLAG != 0 { 8 } else { 0 },
             _ => 0,
         }
     }
 
     /// The offset of the value; `None` if the record is shorter than its header claims.
     fn value_offset(&self) -> Option<usize> {
-        let at = self.siblings_offset() + self.sibling_bytes()?;
-        (at <= self.head().len()).then_some(at)
+        let offset = self.siblings_offset() + self.sibling_block_bytes()?;
+        (offset <= self.head().len()).then_some(offset)
     }
 
     /// The offset of the sibling cells, if there are any.
@@ -499,12 +507,12 @@ fn put_version(out: &mut Vec<u8>, version: Version) {
     out.extend_from_slice(&version.node.to_le_bytes());
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
+fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(bytes.get(offset..offset + 8)?.try_into().ok()?))
 }
 
-fn version_at(bytes: &[u8], at: usize) -> Option<Version> {
-    Some(Version { hlc: Hlc(u64_at(bytes, at)?), node: u64_at(bytes, at + 8)? })
+fn version_at(bytes: &[u8], offset: usize) -> Option<Version> {
+    Some(Version { hlc: Hlc(u64_at(bytes, offset)?), node: u64_at(bytes, offset + 8)? })
 }
 
 /// Mixes `word` into the hash `state`, and returns the new state. The function is derived from the finalizer

@@ -8,11 +8,11 @@ use crate::version::{UnixMillis, Version};
 /// A process can switch to a new actor ID without restarting, so that its later writes start new cells and no
 /// longer depend on its old ones. This is called *rotating* the ID, and is done by adding this constant to
 /// the current ID. The lower 48 bits stay the same, and identify the process.
-pub const ACTOR_ROTATION: u64 = 1 << 48;
+pub const ACTOR_ROTATION_STEP: u64 = 1 << 48;
 
 /// Whether two actor IDs belong to one process: they differ by a multiple of [`ACTOR_ROTATION_STEP`].
-pub fn is_same_process(actor: u64, other: u64) -> bool {
-    actor % ACTOR_ROTATION == other % ACTOR_ROTATION
+pub fn is_same_process(actor: u64, other_actor: u64) -> bool {
+    actor % ACTOR_ROTATION_STEP == other_actor % ACTOR_ROTATION_STEP
 }
 
 /// Which cell of a key a row belongs to. A read takes the newest row of each cell.
@@ -50,7 +50,7 @@ pub const EMBSTR_BYTES_MAX: usize = 44;
 pub enum StringEncoding {
     /// The string is the result of `INCRBYFLOAT`. Redis reports such a string as `embstr` rather than `int`,
     /// even if it is an integer.
-    Text = 1,
+    Embstr = 1,
     /// The string was modified in place, for example by `APPEND`. Redis reports such a string as `raw`, even
     /// if it is short enough for `embstr`.
     Raw = 2,
@@ -64,7 +64,7 @@ impl StringEncoding {
 
     /// Decodes a string encoding: `Some(None)` for code 0, and `None` for an invalid code.
     pub fn from_code(code: u8) -> Option<Option<StringEncoding>> {
-        [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)].get(usize::from(code)).copied()
+        [None, Some(StringEncoding::Embstr), Some(StringEncoding::Raw)].get(usize::from(code)).copied()
     }
 }
 
@@ -129,9 +129,9 @@ pub struct Row<'a> {
 
 impl<'a> Row<'a> {
     /// Expands a [`Cell::Patch`] into its element rows. Empty for other rows.
-    pub fn patched_rows(self) -> impl ExactSizeIterator<Item = Row<'a>> {
+    pub fn element_rows(self) -> impl ExactSizeIterator<Item = Row<'a>> {
         let patch = self.body.bytes().filter(|_| self.cell == Cell::Patch);
-        let elements = patch.and_then(|patch| Patch::read(patch, self.version)).unwrap_or_default();
+        let elements = patch.and_then(|patch| Patch::decode(patch, self.version)).unwrap_or_default();
         elements.into_iter().map(move |PatchedElement { id, version, content }| {
             let (cell, body) = (Cell::Element { id }, content.map_or(Body::Tombstone, Body::Value));
             Row { cell, version, body, ..self }
@@ -145,7 +145,7 @@ impl<'a> Row<'a> {
         // parsed.
         match repeated_name_bytes(self.key.key, 1) {
             0 => 0,
-            _ => repeated_name_bytes(self.key.key, self.patched_rows().len()),
+            _ => repeated_name_bytes(self.key.key, self.element_rows().len()),
         }
     }
 
@@ -155,11 +155,11 @@ impl<'a> Row<'a> {
     pub(crate) fn due_at(&self) -> Option<UnixMillis> {
         match self.body {
             // This row holds a collection's expiry.
-            Body::Value(at) if self.cell == Cell::Element { id: ElementId::EXPIRY } => {
-                at.try_into().ok().map(|at| UnixMillis(u64::from_be_bytes(at)))
+            Body::Value(expiry_bytes) if self.cell == Cell::Element { id: ElementId::EXPIRY } => {
+                expiry_bytes.try_into().ok().map(|expiry_bytes| UnixMillis(u64::from_be_bytes(expiry_bytes)))
             }
             Body::Value(_) | Body::ValueWithEncoding(..) => self.expiry,
-            Body::Siblings { set, .. } => SiblingSet::decode(set).ok()?.due_at(),
+            Body::Siblings { set, .. } => SiblingSet::decode(set).ok()?.earliest_unswept_expiry(),
             Body::Tombstone | Body::Counter { .. } => None,
         }
     }

@@ -13,7 +13,7 @@ use crate::family::Family;
 use crate::flush_version::FlushVersions;
 use crate::key::{KeyRef, Projection, Slot};
 use crate::read::large::LargeKeyReader;
-use crate::read::{RecordAssembler, Strings};
+use crate::read::{IncludeStrings, RecordAssembler};
 use crate::record::Record;
 use crate::row::Cell;
 use crate::version::{Hlc, UnixMillis, Version};
@@ -54,13 +54,13 @@ pub struct KeysPage {
 
 /// Limits on a page. Once a limit is reached, the page ends after the last key with the current prefix.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct PageLimits {
     /// Maximum number of live keys.
     pub(crate) keys: usize,
     /// Maximum total size of the [`LiveKey`] entries, including their names.
     pub(crate) bytes: usize,
     /// Maximum number of keys scanned, live or not.
-    pub(crate) scanned: usize,
+    pub(crate) keys_scanned: usize,
 }
 
 /// The range to scan, and the data to read for each key.
@@ -90,7 +90,7 @@ pub(crate) enum Detail<'a> {
     /// The effective expiry, and one element tombstone that is no newer than the given timestamp, if the key
     /// has such a tombstone. This tells tombstone GC whether the key has something to remove. Rows that
     /// `FLUSHDB` has deleted are not filtered out.
-    Tombstone(&'a Visibility, Hlc),
+    ElementTombstone(&'a Visibility, Hlc),
     /// Only the effective expiry. This is fast even for a large collection, because the scan skips most of
     /// the elements.
     Expiry(&'a Visibility),
@@ -102,9 +102,9 @@ impl Detail<'_> {
     fn elements_max(self) -> usize {
         match self {
             Detail::Values | Detail::Versions => usize::MAX,
-            Detail::Digest(visibility) | Detail::Tombstone(visibility, _) | Detail::Expiry(visibility) => {
-                visibility.large_collection_threshold
-            }
+            Detail::Digest(visibility)
+            | Detail::ElementTombstone(visibility, _)
+            | Detail::Expiry(visibility) => visibility.large_collection_threshold,
         }
     }
 
@@ -112,11 +112,10 @@ impl Detail<'_> {
         let open = |flush_version| LargeKeyReader::open(engine, key, flush_version);
         match self {
             Detail::Values | Detail::Versions => unreachable!("these detail levels have no element limit"),
-            Detail::Digest(visibility) => open(visibility.flush_version(key.db))?.summary(|_, _| false),
-            Detail::Tombstone(_, until) => {
-                open(Version::ZERO)?.summary(|version, content| content.is_none() && version.hlc <= until)
-            }
-            Detail::Expiry(visibility) => open(visibility.flush_version(key.db))?.projection(&[]),
+            Detail::Digest(visibility) => open(visibility.flush_version(key.db))?.read_summary(|_, _| false),
+            Detail::ElementTombstone(_, hlc_max) => open(Version::ZERO)?
+                .read_summary(|version, content| content.is_none() && version.hlc <= hlc_max),
+            Detail::Expiry(visibility) => open(visibility.flush_version(key.db))?.read_projection(&[]),
         }
     }
 }
@@ -155,13 +154,13 @@ pub(crate) fn live_keys(
     engine: &dyn Engine,
     visibility: &Visibility,
     spec: ScanSpec<'_>,
-    limits: Limits,
+    limits: PageLimits,
     now: UnixMillis,
     page: &mut KeysPage,
-) -> Result<Limits, StorageError> {
-    let (mut scanned, mut bytes) = (0, 0);
+) -> Result<PageLimits, StorageError> {
+    let (mut keys_scanned, mut bytes) = (0, 0);
     page.next = for_each_key(engine, spec, &|_, _| true, &mut |scanned_key| {
-        scanned = scanned_key.keys_scanned;
+        keys_scanned = scanned_key.keys_scanned;
         if let Some((db, name, record)) = scanned_key.entry {
             let (record, flush_version) =
                 (visibility.apply_gc_watermark(scanned_key.slot, record), visibility.flush_version(db));
@@ -171,13 +170,14 @@ pub(crate) fn live_keys(
                 let record = record.apply_flush_version(flush_version).project(Projection::NO_ELEMENTS);
                 let (name, digest) = (name.to_vec(), record.digest());
                 let expiry = effective_expiry.expires_at().map(UnixMillis);
-                page.keys.push(LiveKey { name, digest, expiry, kind: record.kind(now) });
+                page.keys.push(LiveKey { name, digest, expiry, kind: record.collection_kind(now) });
             }
         }
-        page.keys.len() < limits.keys && bytes < limits.bytes && scanned < limits.scanned
+        page.keys.len() < limits.keys && bytes < limits.bytes && keys_scanned < limits.keys_scanned
     })?;
-    let (bytes, scanned) = (limits.bytes.saturating_sub(bytes), limits.scanned.saturating_sub(scanned));
-    Ok(Limits { bytes, scanned, ..limits })
+    let (bytes, keys_scanned) =
+        (limits.bytes.saturating_sub(bytes), limits.keys_scanned.saturating_sub(keys_scanned));
+    Ok(PageLimits { bytes, keys_scanned, ..limits })
 }
 
 /// A key visited by [`for_each_key`]. It includes a record only if the key is in the requested database and
@@ -188,11 +188,11 @@ pub(crate) struct ScannedKey<'a> {
     /// scans do not need the hash.
     pub(crate) entry: Option<(u8, &'a [u8], Record)>,
     /// Number of the key's sibling cells on disk, including superseded ones that are not in its record.
-    pub(crate) sibling_cells: usize,
+    pub(crate) sibling_cell_count: usize,
     /// Number of the key's elements on disk, including superseded ones that are not in its record.
-    pub(crate) elements: usize,
+    pub(crate) element_count: usize,
     /// Length of the string that was omitted from the record.
-    pub(crate) omitted_bytes: usize,
+    pub(crate) omitted_string_bytes: usize,
     /// Whether the key is a large collection, so that its record has only the requested [`Detail`].
     pub(crate) is_large: bool,
     /// Number of keys scanned so far, including those that were filtered out.
@@ -215,8 +215,15 @@ pub(crate) fn for_each_key(
         return Ok(None);
     }
     let end_key = u32::try_from(end).ok().map(u32::to_be_bytes);
-    let mut walker =
-        Walker { spec, is_wanted, visit, current: None, keys_scanned: 0, should_stop: false, next: None };
+    let mut walker = Walker {
+        spec,
+        is_wanted,
+        visit,
+        current: None,
+        keys_scanned: 0,
+        should_stop: false,
+        next_prefix: None,
+    };
     let mut start = Some(from.to_be_bytes().to_vec());
     while let Some(from) = start {
         let end = end_key.as_ref().map(|end| &end[..]);
@@ -224,7 +231,7 @@ pub(crate) fn for_each_key(
         start = walker.read_large(engine)?;
     }
     walker.leave_key()?;
-    Ok(walker.next)
+    Ok(walker.next_prefix)
 }
 
 /// The state of [`for_each_key`] during its *walk*, the iteration over the rows in the storage engine.
@@ -237,15 +244,15 @@ struct Walker<'a> {
     /// Set once `visit` has returned `false`. The walk then stops at the next position prefix.
     should_stop: bool,
     /// The position prefix at which the next page begins.
-    next: Option<u64>,
+    next_prefix: Option<u64>,
 }
 
 /// The key whose rows are being scanned.
 struct CurrentKey {
     /// The bytes with which all row keys of this key begin: position prefix, database, key length and key
     /// name.
-    key_prefix: Vec<u8>,
-    prefix: u32,
+    row_key_prefix: Vec<u8>,
+    position_prefix: u32,
     db: u8,
     /// The offset of the key name in `row_key_prefix`.
     name_offset: usize,
@@ -259,25 +266,29 @@ impl Walker<'_> {
         let decoded_key = decode_row_key(row_key)?;
         if !self.current.as_ref().is_some_and(|current| current.owns_row(row_key)) {
             self.leave_key()?;
-            let prefix_changes =
-                self.current.as_ref().is_some_and(|current| current.prefix != decoded_key.prefix);
-            if self.should_stop && prefix_changes {
-                self.next = Some(u64::from(decoded_key.prefix));
+            let has_new_prefix =
+                self.current.as_ref().is_some_and(|current| current.position_prefix != decoded_key.prefix);
+            if self.should_stop && has_new_prefix {
+                self.next_prefix = Some(u64::from(decoded_key.prefix));
                 return Ok(Advance::Stop);
             }
             self.enter_key(&decoded_key, row_key);
         }
-        let strings = if matches!(self.spec.detail, Detail::Values) { Strings::All } else { Strings::None };
+        let strings = if matches!(self.spec.detail, Detail::Values) {
+            IncludeStrings::All
+        } else {
+            IncludeStrings::None
+        };
         match self.current.as_mut().and_then(|current| current.assembler.as_mut()) {
             Some(assembler) => {
                 let advance = assembler.add_row(&decoded_key, &decode_row_value(row_value)?, strings)?;
-                Ok(if assembler.elements() > self.spec.detail.elements_max() {
+                Ok(if assembler.element_count() > self.spec.detail.elements_max() {
                     Advance::Stop
                 } else {
                     advance
                 })
             }
-            None if decoded_key.part.is_some() || matches!(decoded_key.cell, Cell::Element { .. }) => {
+            None if decoded_key.part_index.is_some() || matches!(decoded_key.cell, Cell::Element { .. }) => {
                 Ok(Advance::NextKey)
             }
             None => Ok(Advance::NextCell),
@@ -288,26 +299,28 @@ impl Walker<'_> {
     /// key at which the walk resumes.
     fn read_large(&mut self, engine: &dyn Engine) -> Result<Option<Vec<u8>>, StorageError> {
         let detail = self.spec.detail;
-        let is_over_limit = |assembler: &RecordAssembler| assembler.elements() > detail.elements_max();
-        let is_unread = |current: &&mut CurrentKey| {
+        let is_over_limit = |assembler: &RecordAssembler| assembler.element_count() > detail.elements_max();
+        let needs_separate_read = |current: &&mut CurrentKey| {
             !current.is_large && current.assembler.as_ref().is_some_and(is_over_limit)
         };
-        let Some(current) = self.current.as_mut().filter(is_unread) else { return Ok(None) };
-        let key = KeyRef::new(current.db, current.key_prefix.get(current.name_offset..).unwrap_or_default());
+        let Some(current) = self.current.as_mut().filter(needs_separate_read) else { return Ok(None) };
+        let key =
+            KeyRef::new(current.db, current.row_key_prefix.get(current.name_offset..).unwrap_or_default());
         (current.assembler, current.is_large) = (Some(detail.read_large(engine, key)?), true);
         // `0xff` is greater than every cell kind, so the walk resumes after all rows of this key.
-        Ok(Some([&current.key_prefix[..], &[0xff]].concat()))
+        Ok(Some([&current.row_key_prefix[..], &[0xff]].concat()))
     }
 
     fn enter_key(&mut self, decoded_key: &RowKey<'_>, row_key: &[u8]) {
-        let mut key_prefix = self.current.take().map(|current| current.key_prefix).unwrap_or_default();
-        key_prefix.clear();
-        key_prefix.extend_from_slice(row_key.get(..decoded_key.shared_bytes).unwrap_or_default());
+        let mut row_key_prefix =
+            self.current.take().map(|current| current.row_key_prefix).unwrap_or_default();
+        row_key_prefix.clear();
+        row_key_prefix.extend_from_slice(row_key.get(..decoded_key.shared_bytes).unwrap_or_default());
         let is_wanted = self.spec.db.is_none_or(|db| db == decoded_key.db)
             && (self.is_wanted)(decoded_key.db, decoded_key.key);
         self.current = Some(CurrentKey {
-            key_prefix,
-            prefix: decoded_key.prefix,
+            row_key_prefix,
+            position_prefix: decoded_key.prefix,
             db: decoded_key.db,
             name_offset: decoded_key.shared_bytes - decoded_key.key.len(),
             assembler: is_wanted.then(RecordAssembler::default),
@@ -319,20 +332,21 @@ impl Walker<'_> {
     /// key's rows.
     fn leave_key(&mut self) -> Result<(), StorageError> {
         let Some(current) = self.current.as_mut() else { return Ok(()) };
-        current.assembler.as_ref().map_or(Ok(()), RecordAssembler::check)?;
+        current.assembler.as_ref().map_or(Ok(()), RecordAssembler::check_no_missing_parts)?;
         self.keys_scanned += 1;
-        let key = current.key_prefix.get(current.name_offset..).unwrap_or_default();
-        let sibling_cells = current.assembler.as_ref().map_or(0, RecordAssembler::sibling_cells);
-        let elements = current.assembler.as_ref().map_or(0, RecordAssembler::elements);
-        let omitted_bytes = current.assembler.as_ref().map_or(0, |found| found.omitted_bytes);
-        let found = current.assembler.take().map(|found| (current.db, key, found.into_record()));
-        let slot = KeyRef::at(current.db, key, u64::from(current.prefix) << 32).slot();
+        let key = current.row_key_prefix.get(current.name_offset..).unwrap_or_default();
+        let sibling_cell_count = current.assembler.as_ref().map_or(0, RecordAssembler::sibling_cell_count);
+        let element_count = current.assembler.as_ref().map_or(0, RecordAssembler::element_count);
+        let omitted_string_bytes =
+            current.assembler.as_ref().map_or(0, |key_data| key_data.omitted_string_bytes);
+        let key_data = current.assembler.take().map(|key_data| (current.db, key, key_data.into_record()));
+        let slot = KeyRef::at_position(current.db, key, u64::from(current.position_prefix) << 32).slot();
         if !(self.visit)(ScannedKey {
             slot,
-            entry: found,
-            sibling_cells,
-            elements,
-            omitted_bytes,
+            entry: key_data,
+            sibling_cell_count,
+            element_count,
+            omitted_string_bytes,
             is_large: current.is_large,
             keys_scanned: self.keys_scanned,
         }) {
@@ -346,6 +360,6 @@ impl CurrentKey {
     /// Whether `row_key` is one of this key's rows. Keys are length-prefixed, so no other key's rows begin
     /// with the same bytes.
     fn owns_row(&self, row_key: &[u8]) -> bool {
-        row_key.starts_with(&self.key_prefix)
+        row_key.starts_with(&self.row_key_prefix)
     }
 }

@@ -39,7 +39,7 @@ pub const PLAIN: u64 = 0;
 pub const ACTORS_MAX: usize = 1_024;
 
 /// Maximum number of siblings in an encoded set. The commands that write siblings enforce a much lower limit.
-pub const SIBLINGS_ENCODED_MAX: usize = 1_024;
+pub const ENCODED_SIBLINGS_MAX: usize = 1_024;
 
 /// The error for corrupt or malicious input when a version vector or sibling set is decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -78,7 +78,7 @@ pub struct Sibling<'a> {
 /// A key's version vector and its siblings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiblingSet<'a> {
-    seen: VersionVector,
+    version_vector: VersionVector,
     /// Sorted by actor ID and then by event number. The version vector covers the dot of every sibling.
     siblings: Vec<Sibling<'a>>,
 }
@@ -91,7 +91,7 @@ impl<'a> Sibling<'a> {
 
     /// Whether the value is visible at `now`.
     pub fn is_live(&self, now: UnixMillis) -> bool {
-        !self.is_swept && self.expiry.is_none_or(|at| at > now)
+        !self.is_swept && self.expiry.is_none_or(|expiry| expiry > now)
     }
 }
 
@@ -112,17 +112,17 @@ impl VersionVector {
     }
 
     /// The last event of `actor` that has been seen; 0 if there is none.
-    pub fn of(&self, actor: u64) -> u64 {
+    pub fn last_event_of(&self, actor: u64) -> u64 {
         self.0
             .binary_search_by_key(&actor, |entry| entry.0)
             .ok()
-            .and_then(|at| self.0.get(at))
+            .and_then(|index| self.0.get(index))
             .map_or(0, |e| e.1)
     }
 
     /// Whether the vector covers `dot`, that is, whether that write has been seen.
     pub fn covers(&self, dot: Dot) -> bool {
-        dot.event <= self.of(dot.actor)
+        dot.event <= self.last_event_of(dot.actor)
     }
 
     /// Whether this vector covers every event that `other` covers.
@@ -131,7 +131,7 @@ impl VersionVector {
     }
 
     /// The greatest event number of any actor; 0 if the vector is empty.
-    pub fn newest(&self) -> u64 {
+    pub fn newest_event(&self) -> u64 {
         self.0.iter().map(|entry| entry.1).max().unwrap_or(0)
     }
 
@@ -141,12 +141,12 @@ impl VersionVector {
             return;
         }
         match self.0.binary_search_by_key(&dot.actor, |entry| entry.0) {
-            Ok(at) => {
-                if let Some(entry) = self.0.get_mut(at) {
+            Ok(index) => {
+                if let Some(entry) = self.0.get_mut(index) {
                     entry.1 = entry.1.max(dot.event);
                 }
             }
-            Err(at) => self.0.insert(at, (dot.actor, dot.event)),
+            Err(index) => self.0.insert(index, (dot.actor, dot.event)),
         }
     }
 
@@ -164,8 +164,8 @@ impl VersionVector {
 
 impl<'a> SiblingSet<'a> {
     /// The set's version vector.
-    pub fn seen(&self) -> &VersionVector {
-        &self.seen
+    pub fn version_vector(&self) -> &VersionVector {
+        &self.version_vector
     }
 
     /// The siblings, sorted by actor ID and then by event number.
@@ -174,8 +174,9 @@ impl<'a> SiblingSet<'a> {
     }
 
     fn find(&self, dot: Dot) -> Option<&Sibling<'a>> {
-        let at = self.siblings.binary_search_by_key(&sort_key(dot), |sibling| sort_key(sibling.dot)).ok()?;
-        self.siblings.get(at)
+        let index =
+            self.siblings.binary_search_by_key(&sort_key(dot), |sibling| sort_key(sibling.dot)).ok()?;
+        self.siblings.get(index)
     }
 
     fn contains(&self, dot: Dot) -> bool {
@@ -186,40 +187,41 @@ impl<'a> SiblingSet<'a> {
     /// set's version vector does not cover its dot. Commutative, associative and idempotent. If only one of
     /// the sets has swept a sibling, the result has the sibling's value.
     pub fn join(&self, other: &SiblingSet<'a>) -> SiblingSet<'a> {
-        let surviving = |sibling: &Sibling<'a>| match other.find(sibling.dot) {
-            Some(theirs) if sibling.is_swept => Some(*theirs),
+        let keep_unless_replaced = |sibling: &Sibling<'a>| match other.find(sibling.dot) {
+            Some(other_copy) if sibling.is_swept => Some(*other_copy),
             Some(_) => Some(*sibling),
-            None => Some(*sibling).filter(|sibling| !other.seen.covers(sibling.dot)),
+            None => Some(*sibling).filter(|sibling| !other.version_vector.covers(sibling.dot)),
         };
-        let mut siblings: Vec<Sibling<'a>> = self.siblings.iter().filter_map(surviving).collect();
-        let added = other.siblings.iter().filter(|sibling| !self.seen.covers(sibling.dot));
-        siblings.extend(added);
+        let mut siblings: Vec<Sibling<'a>> = self.siblings.iter().filter_map(keep_unless_replaced).collect();
+        let added_siblings = other.siblings.iter().filter(|sibling| !self.version_vector.covers(sibling.dot));
+        siblings.extend(added_siblings);
         siblings.sort_unstable_by_key(|sibling| sort_key(sibling.dot));
-        let mut seen = self.seen.clone();
-        seen.join(&other.seen);
-        SiblingSet { seen, siblings }
+        let mut version_vector = self.version_vector.clone();
+        version_vector.join(&other.version_vector);
+        SiblingSet { version_vector, siblings }
     }
 
     /// Whether this set already reflects every write in `other`, so that joining `other` into it would
     /// neither add nor remove a sibling, nor advance its vector.
     pub fn descends_from(&self, other: &SiblingSet<'_>) -> bool {
-        let has_replaced =
-            |sibling: &Sibling<'_>| other.seen.covers(sibling.dot) && !other.contains(sibling.dot);
-        self.seen.descends_from(&other.seen) && !self.siblings.iter().any(has_replaced)
+        let is_replaced_in_other =
+            |sibling: &Sibling<'_>| other.version_vector.covers(sibling.dot) && !other.contains(sibling.dot);
+        self.version_vector.descends_from(&other.version_vector)
+            && !self.siblings.iter().any(is_replaced_in_other)
     }
 
     /// Drops the values that `context` covers, and joins `context` into the vector. Returns the number of
     /// values dropped.
     pub fn discard(&mut self, context: &VersionVector) -> usize {
-        let before = self.siblings.len();
+        let count_before = self.siblings.len();
         self.siblings.retain(|sibling| !context.covers(sibling.dot));
-        self.seen.join(context);
-        before - self.siblings.len()
+        self.version_vector.join(context);
+        count_before - self.siblings.len()
     }
 
     /// Advances the vector to cover `dot`, without adding a value.
     pub fn observe(&mut self, dot: Dot) {
-        self.seen.observe(dot);
+        self.version_vector.observe(dot);
     }
 
     /// Drops the values that do not satisfy `keep`, as if they had been replaced.
@@ -231,17 +233,17 @@ impl<'a> SiblingSet<'a> {
     /// version vector is unchanged, so sweeping affects neither the causal history nor any digest. Returns
     /// the number of bytes freed, or `None` if there was no expired value to free.
     pub(crate) fn sweep(&mut self, now: UnixMillis) -> Option<usize> {
-        let mut freed = None;
+        let mut freed_bytes = None;
         let is_due = |sibling: &&mut Sibling<'a>| !sibling.is_swept && !sibling.is_live(now);
         for sibling in self.siblings.iter_mut().filter(is_due) {
-            freed = Some(freed.unwrap_or(0) + sibling.value.len());
+            freed_bytes = Some(freed_bytes.unwrap_or(0) + sibling.value.len());
             (sibling.value, sibling.is_swept) = (&[], true);
         }
-        freed
+        freed_bytes
     }
 
     /// The earliest expiry among the unswept values, if any.
-    pub(crate) fn due_at(&self) -> Option<UnixMillis> {
+    pub(crate) fn earliest_unswept_expiry(&self) -> Option<UnixMillis> {
         self.siblings.iter().filter(|sibling| !sibling.is_swept).filter_map(|sibling| sibling.expiry).min()
     }
 
@@ -252,10 +254,10 @@ impl<'a> SiblingSet<'a> {
 
     /// Adds `sibling`, whose dot must not be covered by the set's version vector yet.
     pub fn put(&mut self, sibling: Sibling<'a>) {
-        debug_assert!(!self.seen.covers(sibling.dot), "a dot must identify exactly one write");
-        self.seen.observe(sibling.dot);
-        let at = self.siblings.partition_point(|other| sort_key(other.dot) < sort_key(sibling.dot));
-        self.siblings.insert(at, sibling);
+        debug_assert!(!self.version_vector.covers(sibling.dot), "a dot must identify exactly one write");
+        self.version_vector.observe(sibling.dot);
+        let index = self.siblings.partition_point(|other| sort_key(other.dot) < sort_key(sibling.dot));
+        self.siblings.insert(index, sibling);
     }
 
     /// Removes from the version vector every actor, other than `actor`, that has no sibling in the set. This
@@ -265,7 +267,9 @@ impl<'a> SiblingSet<'a> {
     /// longer show that the value has been seen.
     pub fn prune_other_actors(&mut self, actor: u64) {
         let siblings = &self.siblings;
-        self.seen.retain(|seen| seen == actor || siblings.iter().any(|sibling| sibling.dot.actor == seen));
+        self.version_vector.retain(|vector_actor| {
+            vector_actor == actor || siblings.iter().any(|sibling| sibling.dot.actor == vector_actor)
+        });
     }
 }
 

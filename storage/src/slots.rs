@@ -66,7 +66,7 @@ impl SlotSet {
         SlotSet(Box::new([u64::MAX; WORDS]))
     }
 
-    pub fn of(runs: &[SlotRun]) -> SlotSet {
+    pub fn from_runs(runs: &[SlotRun]) -> SlotSet {
         let mut set = SlotSet::default();
         runs.iter().flat_map(|run| run.iter()).for_each(|slot| set.insert(slot));
         set
@@ -79,7 +79,7 @@ impl SlotSet {
             return None;
         }
         let mut set = SlotSet::default();
-        set.0.iter_mut().zip(words).for_each(|(own, word)| *own = u64::from_le_bytes(*word));
+        set.0.iter_mut().zip(words).for_each(|(own_word, word)| *own_word = u64::from_le_bytes(*word));
         Some(set)
     }
 
@@ -133,7 +133,7 @@ impl SlotSet {
     }
 
     /// In-place intersection with `other`.
-    pub fn intersect(&mut self, other: &SlotSet) {
+    pub fn intersect_with(&mut self, other: &SlotSet) {
         self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word &= other);
     }
 
@@ -157,12 +157,12 @@ impl SlotSet {
     /// and the first slot that is not in the set if `is_member` is `false`.
     #[inline]
     fn find(&self, first: Slot, is_member: bool) -> Option<Slot> {
-        let flip = if is_member { 0 } else { u64::MAX };
+        let xor_mask = if is_member { 0 } else { u64::MAX };
         let mut index = usize::from(first) / 64;
-        let mut word = (self.0.get(index)? ^ flip) & (u64::MAX << (first % 64));
+        let mut word = (self.0.get(index)? ^ xor_mask) & (u64::MAX << (first % 64));
         while word == 0 {
             index += 1;
-            word = self.0.get(index)? ^ flip;
+            word = self.0.get(index)? ^ xor_mask;
         }
         Slot::try_from(index * 64 + word.trailing_zeros() as usize).ok()
     }
@@ -197,7 +197,7 @@ mod tests {
             let mut set = SlotSet::default();
             slots.iter().for_each(|&slot| set.insert(slot));
             prop_assert_eq!(set.iter().collect::<Vec<_>>(), slots.iter().copied().collect::<Vec<_>>());
-            prop_assert!(SlotSet::of(&set.runs()) == set);
+            prop_assert!(SlotSet::from_runs(&set.runs()) == set);
             prop_assert!(set.runs().windows(2).all(|pair| pair[0].last + 1 < pair[1].first));
             prop_assert!(set.iter_from(1_000).eq(slots.range(1_000..).copied()));
             prop_assert_eq!(set.len(), slots.len());
@@ -213,9 +213,9 @@ mod tests {
             assert_eq!(SlotRun::overlapping(run.prefixes()), Some(run));
         }
         assert_eq!(SlotSet::all().runs(), [SlotRun { first: 0, last: SLOTS - 1 }]);
-        let all = SlotRun { first: 0, last: SLOTS - 1 }.prefixes();
-        assert_eq!((all.from, all.end), (0, crate::scan::PREFIX_END));
+        let whole_ring = SlotRun { first: 0, last: SLOTS - 1 }.prefixes();
+        assert_eq!((whole_ring.from, whole_ring.end), (0, crate::scan::PREFIX_END));
         assert_eq!(SlotRun::overlapping(PrefixRange { from: 5, end: 5 }), None);
-        assert_eq!(SlotRun::overlapping(PrefixRange { from: 5, end: all.end + 1 }), None);
+        assert_eq!(SlotRun::overlapping(PrefixRange { from: 5, end: whole_ring.end + 1 }), None);
     }
 }

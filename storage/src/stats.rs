@@ -23,7 +23,7 @@ pub struct EngineStats {
     /// The throttled write rate in bytes per second; 0 if writes are not throttled.
     pub delayed_write_rate: u64,
     /// Whether the engine has stopped accepting writes until compaction catches up.
-    pub write_stopped: bool,
+    pub is_write_stopped: bool,
     /// Number of errors in memtable flushes and compactions.
     pub background_errors: u64,
 }

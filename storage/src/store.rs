@@ -27,9 +27,9 @@ use crate::key_counts::KeyCounts;
 use crate::options::{FsyncPolicy, StoreOptions};
 use crate::purge::GcWatermarks;
 use crate::read::miss_backoff::MissBackoff;
-use crate::read::{self, Strings};
+use crate::read::{self, IncludeStrings};
 use crate::record::Record;
-use crate::scan::{self, Detail, KeysPage, Limits, ScanPage, ScanSpec};
+use crate::scan::{self, Detail, KeysPage, PageLimits, ScanPage, ScanSpec};
 use crate::slots::SlotRun;
 use crate::stats::StoreStats;
 use crate::timestamp_bounds::TimestampBounds;
@@ -73,7 +73,7 @@ pub struct Store {
     gc_watermarks: GcWatermarks,
     fsync: FsyncPolicy,
     /// The error that made the store reject all writes, if there was one.
-    poison: OnceLock<String>,
+    poison_reason: OnceLock<String>,
     /// A persisted upper bound on the timestamps of all rows. It is raised before a newer row is written.
     clock_mark: AtomicU64,
     /// Serializes updates of the flush versions, GC watermarks and clock mark. Commits may need this lock, so
@@ -84,7 +84,7 @@ pub struct Store {
     keys_in_filter: AtomicUsize,
     /// The highest timestamp of any row. After a restart, it starts at `clock_mark`, which may be higher.
     newest: AtomicU64,
-    bounds: TimestampBounds,
+    timestamp_bounds: TimestampBounds,
     changes: ChangeLog,
     /// Rows of this node's own counter and sibling cells that a full disk rejected. They are written later.
     rejected_rows: Mutex<Batch>,
@@ -92,7 +92,7 @@ pub struct Store {
     pending_meta: Mutex<BTreeMap<String, Vec<u8>>>,
     hints: HintIndex,
     tree: MerkleTrees,
-    incomplete: IncompleteSlots,
+    incomplete_slots: IncompleteSlots,
     space: SpaceMonitor,
     access_stats: AccessStats,
     /// Held while a salvaged copy replaces the database, so that no Merkle tree or key count mixes data from
@@ -145,7 +145,7 @@ impl Store {
         flush_versions: FlushVersions,
         options: &StoreOptions,
     ) -> Result<Store, StorageError> {
-        format::check(engine.as_ref())?;
+        format::check_or_initialize(engine.as_ref())?;
         if let Some(bytes) = engine.get(Family::Meta, META_FLUSH_VERSIONS.as_bytes())? {
             flush_versions.install(flush_version::decode(&bytes)?);
         }
@@ -155,32 +155,32 @@ impl Store {
             )),
             None => Hlc::ZERO,
         };
-        let mark =
+        let version_bound =
             if clock_mark == Hlc::ZERO { Version::ZERO } else { Version { hlc: clock_mark, node: u64::MAX } };
         let hints = HintIndex::open(engine.as_ref(), options.hint_bytes_max)?;
         let tree = MerkleTrees::open(engine.as_ref())?;
-        let incomplete = IncompleteSlots::open(engine.as_ref())?;
+        let incomplete_slots = IncompleteSlots::open(engine.as_ref())?;
         let gc_watermarks = GcWatermarks::open(engine.as_ref())?;
         let key_counts = KeyCounts::new(flush_versions.all());
         let store = Store {
             engine,
             hints,
             tree,
-            incomplete,
+            incomplete_slots,
             space: SpaceMonitor::default(),
             access_stats: AccessStats::default(),
             salvage_lock: RwLock::default(),
-            cache: RowCache::new(options.row_cache_bytes, mark),
+            cache: RowCache::new(options.row_cache_bytes, version_bound),
             flush_versions,
             gc_watermarks,
             fsync: options.fsync,
-            poison: OnceLock::new(),
+            poison_reason: OnceLock::new(),
             clock_mark: AtomicU64::new(clock_mark.0),
             meta_lock: Mutex::new(()),
             key_counts,
             keys_in_filter: AtomicUsize::default(),
             newest: AtomicU64::new(clock_mark.0),
-            bounds: TimestampBounds::new(clock_mark),
+            timestamp_bounds: TimestampBounds::new(clock_mark),
             changes: ChangeLog::default(),
             rejected_rows: Mutex::default(),
             pending_meta: Mutex::default(),
@@ -208,19 +208,19 @@ impl Store {
     /// Reads `key` from memory only: row cache, memtables and block cache. Returns `None` if disk I/O is
     /// needed.
     pub fn try_read(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
-        self.read_tier(key, Tier::Memory, Strings::All)
+        self.read_tier(key, Tier::Memory, IncludeStrings::All)
     }
 
     /// Like [`Store::try_read`], but omits a long string's value. For callers that need only the versions.
     pub fn try_read_versions(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
-        self.read_tier(key, Tier::Memory, Strings::Short)
+        self.read_tier(key, Tier::Memory, IncludeStrings::Short)
     }
 
     /// Whether `key` may have a string or a tombstone at least as new as `version`. Uses only in-memory
     /// bounds, and may miss a row whose commit is in progress. After a restart, this is true for every
     /// version up to the [clock mark](Store::clock_mark) at startup.
-    pub fn may_have_newer(&self, key: KeyRef<'_>, version: Version) -> bool {
-        self.bounds.latest_write(key.hash64()) >= version.hlc
+    pub fn may_have_newer_row(&self, key: KeyRef<'_>, version: Version) -> bool {
+        self.timestamp_bounds.latest_write(key.hash64()) >= version.hlc
     }
 
     /// Registers a read-modify-write (RMW) of `key` with `version`. Call it before the RMW reads the key.
@@ -228,32 +228,32 @@ impl Store {
     /// `version` is newer than every RMW of the key with an [unknown outcome](Store::record_unknown_outcome).
     pub fn begin_rmw(&self, key: KeyRef<'_>, version: Version) -> bool {
         let hash = key.hash64();
-        self.bounds.begin_rmw(hash, version.hlc);
-        self.bounds.unknown_outcomes(hash) < version.hlc
+        self.timestamp_bounds.begin_rmw(hash, version.hlc);
+        self.timestamp_bounds.unknown_outcomes(hash) < version.hlc
     }
 
     /// Records that an RMW of `key` with `version` has an unknown outcome: it was abandoned, but other nodes
     /// may have stored its row. A later RMW that has not seen that row must get a newer version.
     pub fn record_unknown_outcome(&self, key: KeyRef<'_>, version: Version) {
-        self.bounds.record_unknown_outcome(key.hash64(), version.hlc);
+        self.timestamp_bounds.record_unknown_outcome(key.hash64(), version.hlc);
     }
 
     /// Whether the key with `hash` may have an RMW at least as new as `hlc`, the timestamp of a row that was
     /// just committed. Such an RMW may have read the key before that row was visible.
     pub fn may_have_newer_rmw(&self, hash: u64, hlc: Hlc) -> bool {
-        self.bounds.latest_rmw(hash) >= hlc
+        self.timestamp_bounds.latest_rmw(hash) >= hlc
     }
 
     /// Records a primary failover for the key with `hash`: a new primary has taken over the RMWs that were
     /// requested up to `requested_at`.
     pub fn record_failover(&self, hash: u64, requested_at: Hlc) {
-        self.bounds.record_failover(hash, requested_at);
+        self.timestamp_bounds.record_failover(hash, requested_at);
     }
 
     /// Whether another node may have [taken over](Store::record_failover) an RMW requested at `requested_at`.
     /// After a restart, this is true for every request that was made before the restart.
-    pub fn is_failed_over(&self, hash: u64, requested_at: Hlc) -> bool {
-        self.bounds.failed_over_until(hash) >= requested_at
+    pub fn may_have_failed_over(&self, hash: u64, requested_at: Hlc) -> bool {
+        self.timestamp_bounds.failed_over_until(hash) >= requested_at
     }
 
     /// Polls the *change log*, an in-memory list of recently changed keys, for the entries from sequence
@@ -294,7 +294,7 @@ impl Store {
         key: KeyRef<'_>,
         with_string: bool,
     ) -> Result<Option<Record>, StorageError> {
-        self.read_tier(key, Tier::Disk, if with_string { Strings::All } else { Strings::Short })
+        self.read_tier(key, Tier::Disk, if with_string { IncludeStrings::All } else { IncludeStrings::Short })
     }
 
     /// Like [`Store::read`], but omits a long string's value. For callers that need only the versions.
@@ -304,14 +304,14 @@ impl Store {
 
     /// Hides the rows of `record` that the GC watermark or the flush version of `key` makes invisible.
     fn apply_visibility(&self, key: KeyRef<'_>, record: Record) -> Record {
-        self.apply_flush_version(key.db, self.hide_dead(key, record)).detached()
+        self.apply_flush_version(key.db, self.hide_if_dead(key, record)).detach_from_cache()
     }
 
     fn read_tier(
         &self,
         key: KeyRef<'_>,
         tier: Tier,
-        strings: Strings,
+        strings: IncludeStrings,
     ) -> Result<Option<Record>, StorageError> {
         let lookup = self.cache.get(key);
         // Record only client reads in the statistics for eviction. Background tasks never use `Tier::Memory`.
@@ -321,21 +321,21 @@ impl Store {
         let record = match (lookup, key.projection) {
             (Lookup::Hit(record), projection) => record.project(projection),
             (Lookup::Absent, _) => {
-                self.incomplete.check(iter::once(key.slot()))?;
+                self.incomplete_slots.check(iter::once(key.slot()))?;
                 Record::ABSENT
             }
             (Lookup::Miss(_), Projection::Elements(_)) if tier == Tier::Memory => return Ok(None),
             (Lookup::Miss(_), Projection::Elements(ids)) => {
                 let flush_version = self.flush_versions.for_db(key.db);
-                let found = self.open_large(key)?.projection(ids)?;
-                if found.is_string_omitted() {
+                let assembler = self.open_large_key_reader(key)?.read_projection(ids)?;
+                if assembler.is_long_string_omitted() {
                     // The projection omits the key's long string, but a repair may need that string.
                     return Ok(Some(
                         self.read(key.with_projection(Projection::Whole))?.project(key.projection),
                     ));
                 }
-                self.incomplete.check(iter::once(key.slot()))?;
-                found.into_record().without_flushed_elements(flush_version)
+                self.incomplete_slots.check(iter::once(key.slot()))?;
+                assembler.into_record().without_flushed_elements(flush_version)
             }
             (Lookup::Miss(_), _) if self.large_keys.lock().contains_key(&key.hash64()) => return Ok(None),
             (Lookup::Miss(ticket), _) => {
@@ -349,17 +349,18 @@ impl Store {
                         &self.assembly_lock,
                     )
                 };
-                let found = if tier == Tier::Memory { self.miss_backoff.attempt(read) } else { read() };
-                let Some(found) = found? else {
+                let assembler = if tier == Tier::Memory { self.miss_backoff.attempt(read) } else { read() };
+                let Some(assembler) = assembler? else {
                     if tier == Tier::Disk {
                         self.record_large_key(key, None);
                     }
                     return Ok(None);
                 };
-                self.incomplete.check(iter::once(key.slot()))?;
-                let is_string_omitted = found.is_string_omitted();
-                let record = found.into_record().without_flushed_elements(self.flush_versions.for_db(key.db));
-                if is_string_omitted { record } else { self.cache.fill(key, ticket, record) }
+                self.incomplete_slots.check(iter::once(key.slot()))?;
+                let is_long_string_omitted = assembler.is_long_string_omitted();
+                let record =
+                    assembler.into_record().without_flushed_elements(self.flush_versions.for_db(key.db));
+                if is_long_string_omitted { record } else { self.cache.fill(key, ticket, record) }
             }
         };
         Ok(Some(self.apply_visibility(key, record)))
@@ -368,7 +369,7 @@ impl Store {
     /// Fails if the prefixes `from..end` overlap an incomplete slot. Call it after reading that range.
     fn check_complete(&self, from: u64, end: u64) -> Result<(), StorageError> {
         let run = SlotRun::overlapping(PrefixRange { from, end });
-        self.incomplete.check(run.into_iter().flat_map(SlotRun::iter))
+        self.incomplete_slots.check(run.into_iter().flat_map(SlotRun::iter))
     }
 
     fn apply_flush_version(&self, db: u8, record: Record) -> Record {
@@ -392,9 +393,9 @@ impl Store {
         bytes_max: usize,
         with_values: bool,
     ) -> Result<ScanPage, StorageError> {
-        let range =
+        let spec =
             ScanSpec { db, from, end, detail: if with_values { Detail::Values } else { Detail::Versions } };
-        let page = scan::page(self.engine.as_ref(), &self.flush_versions, range, keys_max, bytes_max)?;
+        let page = scan::page(self.engine.as_ref(), &self.flush_versions, spec, keys_max, bytes_max)?;
         self.check_complete(from, page.next.unwrap_or(end))?;
         Ok(page)
     }
@@ -414,27 +415,27 @@ impl Store {
         now: UnixMillis,
     ) -> Result<KeysPage, StorageError> {
         let mut page = KeysPage::default();
-        let mut limits = Limits { keys: keys_max, bytes: bytes_max, scanned: SCANNED_KEYS_MAX };
+        let mut limits = PageLimits { keys: keys_max, bytes: bytes_max, keys_scanned: SCANNED_KEYS_MAX };
         let (visibility, mut remaining) =
             (self.visibility(), SlotRun::overlapping(PrefixRange { from, end }));
         while let Some(run) =
             remaining.and_then(|remaining| self.key_counts.first_live_run(db, remaining, now))
         {
-            let PrefixRange { from: first, end: last } = run.prefixes();
-            let range = ScanSpec {
+            let PrefixRange { from: run_start, end: run_end } = run.prefixes();
+            let spec = ScanSpec {
                 db: Some(db),
-                from: from.max(first),
-                end: end.min(last),
+                from: from.max(run_start),
+                end: end.min(run_end),
                 detail: Detail::Expiry(&visibility),
             };
             let engine = self.engine.as_ref();
-            limits = scan::live_keys(engine, &visibility, range, limits, now, &mut page)?;
+            limits = scan::live_keys(engine, &visibility, spec, limits, now, &mut page)?;
             if page.next.is_some() {
                 break;
             }
-            remaining = SlotRun::overlapping(PrefixRange { from: last, end });
-            if page.keys.len() >= limits.keys || limits.bytes == 0 || limits.scanned == 0 {
-                page.next = remaining.map(|_| last);
+            remaining = SlotRun::overlapping(PrefixRange { from: run_end, end });
+            if page.keys.len() >= limits.keys || limits.bytes == 0 || limits.keys_scanned == 0 {
+                page.next = remaining.map(|_| run_end);
                 break;
             }
         }
@@ -445,20 +446,20 @@ impl Store {
     /// Up to `limit` entries of the expiry index that are due at `now`, earliest first: those that
     /// [`Store::sweep`] would process. Each entry identifies a row and its expiry time. A newer row may have
     /// superseded that row.
-    pub fn expired(&self, now: UnixMillis, limit: usize) -> Result<Vec<DueEntry>, StorageError> {
+    pub fn due_entries(&self, now: UnixMillis, limit: usize) -> Result<Vec<DueEntry>, StorageError> {
         Ok(expiry::due_entries(self.engine.as_ref(), Vec::new(), now, limit)?.0)
     }
 
     /// Like [`Store::due_entries`], but starts after `cursor`. Also returns a new cursor if more may be due.
-    pub fn expired_after(
+    pub fn due_entries_after(
         &self,
         cursor: ExpiryCursor,
         now: UnixMillis,
         limit: usize,
     ) -> Result<(Vec<DueEntry>, Option<ExpiryCursor>), StorageError> {
-        let (due, last) = expiry::due_entries(self.engine.as_ref(), cursor.0, now, limit)?;
-        let next = (due.len() == limit).then_some(ExpiryCursor(last));
-        Ok((due, next))
+        let (entries, last_index_key) = expiry::due_entries(self.engine.as_ref(), cursor.0, now, limit)?;
+        let next = (entries.len() == limit).then_some(ExpiryCursor(last_index_key));
+        Ok((entries, next))
     }
 
     /// The flush version of database `db`; [`Version::ZERO`] if it was never flushed.
@@ -510,16 +511,16 @@ impl Store {
     /// [full](Store::is_full). If `reserve` is 0, a tenth of the disk is reserved, but at most 2 GiB.
     pub fn maintain(&self, reserve: u64) {
         self.engine.release_idle();
-        let disk = self.space.update(self.engine.space(), Some(reserve));
+        let disk_stats = self.space.update(self.engine.disk_space(), Some(reserve));
         // Resume writes even if less than `reserve` is free, because deleting keys requires writes.
         let has_rejected_writes = self.space.is_out_of_space() || self.has_rejected_rows();
-        if has_rejected_writes && disk.has_space_to_reopen() && self.resume_writes().is_ok() {
+        if has_rejected_writes && disk_stats.has_space_to_reopen() && self.resume_writes().is_ok() {
             self.space.set_out_of_space(false);
         }
     }
 
     /// The state of the disk at the last check.
-    pub fn disk(&self) -> DiskStats {
+    pub fn disk_stats(&self) -> DiskStats {
         self.space.stats()
     }
 
@@ -530,13 +531,13 @@ impl Store {
     }
 
     /// If an I/O error has made the store reject all writes, returns the error with which it rejects them.
-    pub fn poisoned(&self) -> Option<StorageError> {
-        self.poison.get().map(|reason| StorageError::Poisoned { reason: reason.clone() })
+    pub fn poison_error(&self) -> Option<StorageError> {
+        self.poison_reason.get().map(|reason| StorageError::Poisoned { reason: reason.clone() })
     }
 
     /// The store's statistics.
     pub fn stats(&self) -> StoreStats {
-        let [cache_hits, cache_absent, cache_misses, cache_entries, cache_bytes] = self.cache.counts();
+        let [cache_hits, cache_absent, cache_misses, cache_entries, cache_bytes] = self.cache.stats();
         StoreStats {
             commits: self.commits(),
             rows_committed: self.rows_committed.load(Ordering::Relaxed),
@@ -563,7 +564,7 @@ impl Store {
     }
 
     fn check_poison(&self) -> Result<(), StorageError> {
-        self.poisoned().map_or(Ok(()), Err)
+        self.poison_error().map_or(Ok(()), Err)
     }
 
     /// Handles a failed write or sync. If the disk was full, nothing was written and the caller may retry.
@@ -573,7 +574,7 @@ impl Store {
             self.space.set_out_of_space(true);
             return error.clone();
         }
-        let reason = self.poison.get_or_init(|| error.to_string()).clone();
+        let reason = self.poison_reason.get_or_init(|| error.to_string()).clone();
         StorageError::Poisoned { reason }
     }
 }
@@ -582,7 +583,7 @@ impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Store")
             .field("fsync", &self.fsync)
-            .field("poison", &self.poison)
+            .field("poison", &self.poison_reason)
             .finish_non_exhaustive()
     }
 }

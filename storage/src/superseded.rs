@@ -31,7 +31,7 @@ pub(crate) struct SupersededFilter {
     /// The storage key of the previous row, without its version. All rows of a cell share these bytes.
     cell_prefix: Vec<u8>,
     /// The version of the current key's newest register row.
-    register: Option<Version>,
+    register_version: Option<Version>,
     /// The most recent key for which this compaction has seen trim watermarks.
     watermarks_key: Vec<u8>,
     /// The trim watermarks of `watermarks_key`.
@@ -47,7 +47,8 @@ impl SupersededFilter {
     /// Whether the row or part with this key and value may be dropped. An entry whose key cannot be decoded
     /// is kept.
     pub(crate) fn should_drop(&mut self, row_key: &[u8], value: &[u8]) -> bool {
-        let Ok(RowKey { db, cell, part, version, shared_bytes: key_bytes, .. }) = decode_row_key(row_key)
+        let Ok(RowKey { db, cell, part_index: part, version, shared_bytes: key_bytes, .. }) =
+            decode_row_key(row_key)
         else {
             return false;
         };
@@ -55,8 +56,8 @@ impl SupersededFilter {
         let is_flushed = flush_version != Version::ZERO && version <= flush_version;
         if part.is_some() {
             let is_same_key =
-                row_key.get(..key_bytes).is_some_and(|shared| self.cell_prefix.starts_with(shared));
-            return is_flushed || is_same_key && self.register.is_some_and(|newest| version < newest);
+                row_key.get(..key_bytes).is_some_and(|key_prefix| self.cell_prefix.starts_with(key_prefix));
+            return is_flushed || is_same_key && self.register_version.is_some_and(|newest| version < newest);
         }
         let cell_prefix = row_key.get(..row_key.len().saturating_sub(VERSION_BYTES)).unwrap_or_default();
         if cell_prefix == self.cell_prefix {
@@ -64,7 +65,7 @@ impl SupersededFilter {
         }
         self.cell_prefix.clear();
         self.cell_prefix.extend_from_slice(cell_prefix);
-        self.register = (cell == Cell::Register).then_some(version);
+        self.register_version = (cell == Cell::Register).then_some(version);
         is_flushed || self.is_trimmed(cell, version, row_key.get(..key_bytes).unwrap_or_default(), value)
     }
 
@@ -106,13 +107,13 @@ mod tests {
         Row { key: KeyRef::new(db, key), cell, version, expiry: None, body: Body::Tombstone }
     }
 
-    fn key(db: u8, key: &[u8], cell: Cell, hlc: u64) -> Vec<u8> {
+    fn encoded_row_key(db: u8, key: &[u8], cell: Cell, hlc: u64) -> Vec<u8> {
         let mut out = Vec::new();
         put_row_key(&mut out, &row(db, key, cell, hlc));
         out
     }
 
-    fn part(db: u8, key: &[u8], index: u32, hlc: u64) -> Vec<u8> {
+    fn encoded_part_key(db: u8, key: &[u8], index: u32, hlc: u64) -> Vec<u8> {
         let mut out = Vec::new();
         put_part_key(&mut out, &row(db, key, Cell::Register, hlc), index);
         out
@@ -122,40 +123,41 @@ mod tests {
     fn only_the_newest_row_of_each_cell_is_kept() {
         let mut filter = SupersededFilter::new(Arc::default());
         let actor = |actor| Cell::Counter { actor };
-        assert!(!filter.should_drop(&key(0, b"k", actor(1), 9), b""));
-        assert!(filter.should_drop(&key(0, b"k", actor(1), 8), b""));
-        assert!(!filter.should_drop(&key(0, b"k", actor(2), 7), b""));
-        assert!(!filter.should_drop(&key(0, b"k", Cell::Register, 6), b""));
-        assert!(filter.should_drop(&key(0, b"k", Cell::Register, 5), b""));
-        assert!(!filter.should_drop(&key(1, b"k", Cell::Register, 4), b""));
-        assert!(!filter.should_drop(&key(1, b"kk", Cell::Register, 3), b""));
+        assert!(!filter.should_drop(&encoded_row_key(0, b"k", actor(1), 9), b""));
+        assert!(filter.should_drop(&encoded_row_key(0, b"k", actor(1), 8), b""));
+        assert!(!filter.should_drop(&encoded_row_key(0, b"k", actor(2), 7), b""));
+        assert!(!filter.should_drop(&encoded_row_key(0, b"k", Cell::Register, 6), b""));
+        assert!(filter.should_drop(&encoded_row_key(0, b"k", Cell::Register, 5), b""));
+        assert!(!filter.should_drop(&encoded_row_key(1, b"k", Cell::Register, 4), b""));
+        assert!(!filter.should_drop(&encoded_row_key(1, b"kk", Cell::Register, 3), b""));
     }
 
     #[test]
     fn rows_up_to_the_flush_version_are_dropped() {
         let flush_version = Version { hlc: Hlc(5), node: 3 };
         let mut filter = SupersededFilter::new(Arc::new(vec![Version::ZERO, flush_version]));
-        assert!(!filter.should_drop(&key(0, b"a", Cell::Register, 4), b""));
-        assert!(!filter.should_drop(&key(1, b"a", Cell::Register, 6), b""));
-        assert!(filter.should_drop(&key(1, b"b", Cell::Register, 5), b""));
-        assert!(!filter.should_drop(&key(2, b"b", Cell::Register, 5), b""));
+        assert!(!filter.should_drop(&encoded_row_key(0, b"a", Cell::Register, 4), b""));
+        assert!(!filter.should_drop(&encoded_row_key(1, b"a", Cell::Register, 6), b""));
+        assert!(filter.should_drop(&encoded_row_key(1, b"b", Cell::Register, 5), b""));
+        assert!(!filter.should_drop(&encoded_row_key(2, b"b", Cell::Register, 5), b""));
     }
 
     #[test]
     fn a_part_is_dropped_only_if_a_newer_register_row_or_a_flush_supersedes_it() {
         let mut filter = SupersededFilter::new(Arc::default());
-        assert!(!filter.should_drop(&key(0, b"k", Cell::Register, 5), b""));
+        assert!(!filter.should_drop(&encoded_row_key(0, b"k", Cell::Register, 5), b""));
         // Parts of a row that is not written yet, of the current row, and of an older row.
         for index in 0..2 {
-            assert!(!filter.should_drop(&part(0, b"k", index, 6), b""));
-            assert!(!filter.should_drop(&part(0, b"k", index, 5), b""));
-            assert!(filter.should_drop(&part(0, b"k", index, 4), b""));
+            assert!(!filter.should_drop(&encoded_part_key(0, b"k", index, 6), b""));
+            assert!(!filter.should_drop(&encoded_part_key(0, b"k", index, 5), b""));
+            assert!(filter.should_drop(&encoded_part_key(0, b"k", index, 4), b""));
         }
         // The register row that this part belongs to is in another file.
-        assert!(!filter.should_drop(&part(0, b"kk", 0, 3), b""));
+        assert!(!filter.should_drop(&encoded_part_key(0, b"kk", 0, 3), b""));
         let mut filter = SupersededFilter::new(Arc::new(vec![Version { hlc: Hlc(5), node: 3 }]));
         assert!(
-            filter.should_drop(&part(0, b"k", 0, 5), b"") && !filter.should_drop(&part(0, b"k", 0, 6), b"")
+            filter.should_drop(&encoded_part_key(0, b"k", 0, 5), b"")
+                && !filter.should_drop(&encoded_part_key(0, b"k", 0, 6), b"")
         );
     }
 
@@ -164,17 +166,20 @@ mod tests {
         let element = |key: &'static [u8], position: u64, actor: u64, hlc| {
             let id =
                 ElementId { kind: ElementKind::List, raw: u128::from(position) << 64 | u128::from(actor) };
-            self::key(0, key, Cell::Element { id }, hlc)
+            self::encoded_row_key(0, key, Cell::Element { id }, hlc)
         };
-        let watermark = |filter: &mut SupersededFilter, up_to: u64, hlc| {
+        let should_drop_watermark = |filter: &mut SupersededFilter, up_to: u64, hlc| {
             let id = ElementId { kind: ElementKind::Metadata, raw: 2 << 64 | 7 };
             let (content, mut value) = (up_to.to_be_bytes(), Vec::new());
             let row = Row { body: Body::Value(&content), ..row(0, b"k", Cell::Element { id }, hlc) };
             put_row_value(&mut value, &row);
-            filter.should_drop(&key(0, b"k", Cell::Element { id }, hlc), &value)
+            filter.should_drop(&encoded_row_key(0, b"k", Cell::Element { id }, hlc), &value)
         };
         let (mut filter, middle) = (SupersededFilter::new(Arc::default()), LIST_MIDDLE);
-        assert!(!watermark(&mut filter, middle + 5, 9) && watermark(&mut filter, middle + 4, 8));
+        assert!(
+            !should_drop_watermark(&mut filter, middle + 5, 9)
+                && should_drop_watermark(&mut filter, middle + 4, 8)
+        );
         assert!(filter.should_drop(&element(b"k", middle + 4, 7, 3), b""));
         assert!(
             !filter.should_drop(&element(b"k", middle + 4, 8, 3), b""),
@@ -191,23 +196,23 @@ mod tests {
             kind: ElementKind::StreamEntry,
             raw: ms << 64 | rank << RANK_SHIFT,
         };
-        let element = |id, hlc| key(0, b"k", Cell::Element { id }, hlc);
-        let (watermark, retained) =
+        let element = |id, hlc| encoded_row_key(0, b"k", Cell::Element { id }, hlc);
+        let (watermark_id, retained) =
             (ElementId { kind: ElementKind::Metadata, raw: 3 << 64 }, vec![entry(4, 0)]);
         let trim = StreamTrim {
-            watermark_id: watermark,
+            watermark_id,
             up_to: entry(5, 0).raw,
-            remaining: 0,
-            retained,
-            observed: [].into(),
+            rows_to_rescan: 0,
+            retained_ids: retained,
+            observed_writes: [].into(),
         };
         let (content, mut value) = (trim.content(), Vec::new());
         put_row_value(
             &mut value,
-            &Row { body: Body::Value(&content), ..row(0, b"k", Cell::Element { id: watermark }, 9) },
+            &Row { body: Body::Value(&content), ..row(0, b"k", Cell::Element { id: watermark_id }, 9) },
         );
         let mut filter = SupersededFilter::new(Arc::default());
-        assert!(!filter.should_drop(&element(watermark, 9), &value));
+        assert!(!filter.should_drop(&element(watermark_id, 9), &value));
         assert!(
             filter.should_drop(&element(entry(3, 0), 3), b"")
                 && filter.should_drop(&element(entry(5, 0), 9), b"")

@@ -25,7 +25,7 @@ const RARE_BUCKETS: usize = 1 << u8::BITS;
 #[derive(Debug)]
 pub(crate) struct TimestampBounds {
     /// The store-wide upper bound on timestamps at startup. No bound is lower than this.
-    initial: Hlc,
+    initial_bound: Hlc,
     buckets: Box<[Bucket]>,
     failovers: RareEvents,
     unknown_outcomes: RareEvents,
@@ -46,7 +46,7 @@ impl RareEvents {
         }
     }
 
-    fn newest(&self, hash: u64) -> Hlc {
+    fn upper_bound(&self, hash: u64) -> Hlc {
         Hlc(self.bucket(hash).map_or(0, |bucket| bucket.load(Ordering::Acquire)))
     }
 
@@ -64,9 +64,9 @@ struct Bucket {
 
 impl TimestampBounds {
     /// Creates the bounds for a store that has no row newer than `initial_bound`.
-    pub(crate) fn new(initial: Hlc) -> TimestampBounds {
+    pub(crate) fn new(initial_bound: Hlc) -> TimestampBounds {
         TimestampBounds {
-            initial,
+            initial_bound,
             buckets: std::iter::repeat_with(Bucket::default).take(1 << BUCKET_INDEX_BITS).collect(),
             failovers: RareEvents::new(),
             unknown_outcomes: RareEvents::new(),
@@ -84,7 +84,7 @@ impl TimestampBounds {
 
     /// Upper bound on the timestamps of string writes to the key with `hash`.
     pub(crate) fn latest_write(&self, hash: u64) -> Hlc {
-        self.read(hash, |bucket| &bucket.latest_write)
+        self.read_bound(hash, |bucket| &bucket.latest_write)
     }
 
     /// Records that an RMW with timestamp `hlc` begins on the key with `hash`. If a row of the key is
@@ -100,7 +100,7 @@ impl TimestampBounds {
 
     /// Upper bound on the timestamps of RMWs of the key with `hash`.
     pub(crate) fn latest_rmw(&self, hash: u64) -> Hlc {
-        self.read(hash, |bucket| &bucket.latest_rmw)
+        self.read_bound(hash, |bucket| &bucket.latest_rmw)
     }
 
     /// Records a primary failover: another node executes the RMWs of the key with `hash` that were requested
@@ -111,7 +111,7 @@ impl TimestampBounds {
 
     /// Upper bound on the request times of the key's RMWs that another node has taken over.
     pub(crate) fn failed_over_until(&self, hash: u64) -> Hlc {
-        self.initial.max(self.failovers.newest(hash))
+        self.initial_bound.max(self.failovers.upper_bound(hash))
     }
 
     /// Records an RMW with an unknown outcome: its row has the timestamp `hlc`, and other replicas may have
@@ -122,12 +122,12 @@ impl TimestampBounds {
 
     /// Upper bound on the timestamps of the key's RMWs with an unknown outcome.
     pub(crate) fn unknown_outcomes(&self, hash: u64) -> Hlc {
-        self.initial.max(self.unknown_outcomes.newest(hash))
+        self.initial_bound.max(self.unknown_outcomes.upper_bound(hash))
     }
 
-    fn read(&self, hash: u64, field: impl Fn(&Bucket) -> &AtomicU64) -> Hlc {
+    fn read_bound(&self, hash: u64, field: impl Fn(&Bucket) -> &AtomicU64) -> Hlc {
         let bound = self.bucket(hash).map_or(Hlc::ZERO, |bucket| Hlc(field(bucket).load(Ordering::Acquire)));
-        self.initial.max(bound)
+        self.initial_bound.max(bound)
     }
 
     fn bucket(&self, hash: u64) -> Option<&Bucket> {

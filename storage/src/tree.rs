@@ -49,7 +49,7 @@ pub(crate) mod leaves;
 pub(crate) mod marks;
 
 /// The format version of the trees. If the stored version differs, they are rebuilt.
-const VERSION: u8 = 1;
+const TREE_FORMAT_VERSION: u8 = 1;
 const META_TREE: &str = "storage.tree";
 /// A position prefix consists of the slot number followed by this many bits.
 const SLOT_SHIFT: u32 = 18;
@@ -84,10 +84,10 @@ impl PrefixRange {
         let slots =
             if self.is_empty() { 0..0 } else { self.from >> SLOT_SHIFT..((end - 1) >> SLOT_SHIFT) + 1 };
         slots.filter_map(move |slot| {
-            let first = slot << SLOT_SHIFT;
-            let from = u32::try_from(self.from.max(first) - first).ok()?;
-            let until = u32::try_from(end.min(first + (1 << SLOT_SHIFT)) - first).ok()?;
-            Some((Slot::try_from(slot).ok()?, from, until))
+            let first_prefix = slot << SLOT_SHIFT;
+            let from = u32::try_from(self.from.max(first_prefix) - first_prefix).ok()?;
+            let overlap_end = u32::try_from(end.min(first_prefix + (1 << SLOT_SHIFT)) - first_prefix).ok()?;
+            Some((Slot::try_from(slot).ok()?, from, overlap_end))
         })
     }
 }
@@ -109,8 +109,8 @@ impl AddAssign for RangeDigest {
 }
 
 impl Sum for RangeDigest {
-    fn sum<I: Iterator<Item = RangeDigest>>(sums: I) -> RangeDigest {
-        sums.fold(RangeDigest::default(), |mut total, sum| {
+    fn sum<I: Iterator<Item = RangeDigest>>(digests: I) -> RangeDigest {
+        digests.fold(RangeDigest::default(), |mut total, sum| {
             total += sum;
             total
         })
@@ -125,9 +125,9 @@ pub struct KeyState {
     /// [`Record::state_digest`](crate::Record::state_digest) of the key's record.
     pub digest: u64,
     /// The greatest version in the key's record.
-    pub newest: Version,
+    pub newest_version: Version,
     /// Whether the key has a value, even an expired one. False for a deleted key.
-    pub is_live: bool,
+    pub has_value: bool,
     /// Whether the key's elements are so numerous or so long that anti-entropy should send only the elements
     /// that differ, instead of the whole record.
     pub is_large: bool,
@@ -177,7 +177,7 @@ pub(crate) struct MerkleTrees {
     roots: Mutex<Box<[Root]>>,
     /// The stale slots. The lock is held while their metadata record is written. A slot is added to this set
     /// before its segments are marked dirty in memory.
-    pub(crate) stale: Mutex<SlotSet>,
+    pub(crate) stale_slots: Mutex<SlotSet>,
     /// Held while hashing.
     pub(crate) hashing_lock: Mutex<()>,
     /// The slot at which [`Store::refresh_tree`](crate::Store::refresh_tree) continues.
@@ -188,19 +188,19 @@ pub(crate) struct MerkleTrees {
 }
 
 /// Adds the metadata record of the stale slots to `batch`.
-pub(crate) fn put_stale(stale: &SlotSet, batch: &mut Batch) {
-    let mut out = vec![VERSION];
-    if !stale.is_empty() {
-        out.extend_from_slice(&stale.to_bytes());
+pub(crate) fn put_stale_slots(stale_slots: &SlotSet, batch: &mut Batch) {
+    let mut out = vec![TREE_FORMAT_VERSION];
+    if !stale_slots.is_empty() {
+        out.extend_from_slice(&stale_slots.to_bytes());
     }
     batch.put_meta(META_TREE, &out);
 }
 
 /// Decodes the metadata record of the stale slots. If it is missing or unusable, every slot is stale.
-fn decode_stale(bytes: Option<&[u8]>) -> SlotSet {
+fn decode_stale_slots(bytes: Option<&[u8]>) -> SlotSet {
     match bytes {
-        Some([VERSION]) => SlotSet::default(),
-        Some([VERSION, bits @ ..]) => SlotSet::from_bytes(bits).unwrap_or_else(SlotSet::all),
+        Some([TREE_FORMAT_VERSION]) => SlotSet::default(),
+        Some([TREE_FORMAT_VERSION, bits @ ..]) => SlotSet::from_bytes(bits).unwrap_or_else(SlotSet::all),
         _ => SlotSet::all(),
     }
 }
@@ -209,42 +209,44 @@ impl MerkleTrees {
     /// Loads the trees from `engine`. Reads each slot's root, but not its leaves. If the roots or the dirty
     /// marks are unreadable, all slots are stale.
     pub(crate) fn open(engine: &dyn Engine) -> Result<MerkleTrees, StorageError> {
-        let stored = decode_stale(engine.get(Family::Meta, META_TREE.as_bytes())?.as_deref());
-        let mut stale = stored.clone();
+        let stored = decode_stale_slots(engine.get(Family::Meta, META_TREE.as_bytes())?.as_deref());
+        let mut stale_slots = stored.clone();
         let mut roots = vec![Root::default(); usize::from(SLOTS)].into_boxed_slice();
         let result = engine.walk_range(Family::Tree, &[], Some(ROOTS_END), &mut |key, value| {
             let Some(slot) = slot_of_root(key) else { return Ok(Advance::Next) };
             match (roots.get_mut(usize::from(slot)), Root::decode(value)) {
                 (Some(root), Some(stored)) => *root = stored,
-                _ => stale.insert(slot),
+                _ => stale_slots.insert(slot),
             }
             Ok(Advance::Next)
         });
-        let mut marked: Vec<(Slot, SegmentMask)> = Vec::new();
+        let mut marked_segments: Vec<(Slot, SegmentMask)> = Vec::new();
         let mut newest_generation = 0;
         let result = result.and_then(|()| {
             engine.walk_range(Family::Dirty, &[], None, &mut |key, _| {
                 let (segment, generation) = decode_mark(key)?;
-                marked.push(slot_and_bit(segment));
+                marked_segments.push(slot_and_bit(segment));
                 newest_generation = newest_generation.max(generation);
                 Ok(Advance::Next)
             })
         });
         match result {
-            Err(StorageError::Corrupt { .. }) => stale = SlotSet::all(),
+            Err(StorageError::Corrupt { .. }) => stale_slots = SlotSet::all(),
             result => result?,
         }
-        if stale != stored {
+        if stale_slots != stored {
             let mut batch = Batch::default();
-            put_stale(&stale, &mut batch);
+            put_stale_slots(&stale_slots, &mut batch);
             engine.write(batch.encoded(), false)?;
         }
         let marks = DirtyMarks::new(newest_generation + 1);
-        marks.set(marked.into_iter().chain(stale.iter().map(|slot| (slot, SegmentMask::MAX))));
+        marks.set_dirty(
+            marked_segments.into_iter().chain(stale_slots.iter().map(|slot| (slot, SegmentMask::MAX))),
+        );
         Ok(MerkleTrees {
             marks,
             roots: Mutex::new(roots),
-            stale: Mutex::new(stale),
+            stale_slots: Mutex::new(stale_slots),
             hashing_lock: Mutex::default(),
             next_slot: AtomicU32::default(),
             marks_written: AtomicU64::default(),
@@ -255,14 +257,14 @@ impl MerkleTrees {
 
     /// Initializes the trees of a new data directory, which has no rows: adds an empty set of stale slots to
     /// `batch`.
-    pub(crate) fn put_empty(batch: &mut Batch) {
-        put_stale(&SlotSet::default(), batch);
+    pub(crate) fn put_initial_metadata(batch: &mut Batch) {
+        put_stale_slots(&SlotSet::default(), batch);
     }
 
     /// Begins a commit of `batch`. Adds a dirty mark for each segment that the batch changes, unless an
     /// earlier commit has already marked that segment.
-    pub(crate) fn begin(&self, batch: &mut Batch) -> PendingMarks<'_> {
-        let guard = self.marks.enter();
+    pub(crate) fn begin_commit(&self, batch: &mut Batch) -> PendingMarks<'_> {
+        let guard = self.marks.register_commit();
         let mut new_segments: Vec<u32> =
             batch.prefixes().map(segment_of).filter(|segment| !guard.is_marked(*segment)).collect();
         if !new_segments.is_empty() {
@@ -279,20 +281,21 @@ impl MerkleTrees {
     /// Waits for all commits in flight, and then returns `true`. It waits by ending the current
     /// [generation](marks) of commits, which requires `hashing_lock`. If another thread holds that lock and
     /// `wait_for_lock` is false, returns `false` without waiting.
-    pub(crate) fn await_commits(&self, blocking: bool) -> bool {
-        let exclusive = if blocking { Some(self.hashing_lock.lock()) } else { self.hashing_lock.try_lock() };
-        exclusive.map(|_exclusive| self.marks.take(&[])).is_some()
+    pub(crate) fn await_commits(&self, wait_for_lock: bool) -> bool {
+        let hashing_guard =
+            if wait_for_lock { Some(self.hashing_lock.lock()) } else { self.hashing_lock.try_lock() };
+        hashing_guard.map(|_hashing_guard| self.marks.advance_generation(&[])).is_some()
     }
 
     pub(crate) fn root(&self, slot: Slot) -> Root {
         self.roots.lock().get(usize::from(slot)).copied().unwrap_or_default()
     }
 
-    pub(crate) fn set_roots(&self, updated: impl IntoIterator<Item = (Slot, Root)>) {
+    pub(crate) fn set_roots(&self, new_roots: impl IntoIterator<Item = (Slot, Root)>) {
         let mut roots = self.roots.lock();
-        for (slot, root) in updated {
-            if let Some(own) = roots.get_mut(usize::from(slot)) {
-                *own = root;
+        for (slot, root) in new_roots {
+            if let Some(stored_root) = roots.get_mut(usize::from(slot)) {
+                *stored_root = root;
             }
         }
     }
@@ -311,17 +314,17 @@ impl MerkleTrees {
         mut batch: Batch,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let guard = self.marks.enter();
-        let mut stale = self.stale.lock();
-        let mut updated = stale.clone();
+        let guard = self.marks.register_commit();
+        let mut stale_slots = self.stale_slots.lock();
+        let mut new_stale_slots = stale_slots.clone();
         for slot in slots {
-            updated.insert(*slot);
+            new_stale_slots.insert(*slot);
         }
-        put_stale(&updated, &mut batch);
+        put_stale_slots(&new_stale_slots, &mut batch);
         write(&mut batch)?;
-        *stale = updated;
+        *stale_slots = new_stale_slots;
         for slot in slots {
-            guard.set(*slot, SegmentMask::MAX);
+            guard.set_dirty(*slot, SegmentMask::MAX);
         }
         Ok(())
     }
@@ -334,8 +337,8 @@ impl MerkleTrees {
     pub(crate) fn stats(&self) -> TreeStats {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let mut stats = TreeStats {
-            dirty_segments: self.marks.count(),
-            stale_slots: self.stale.lock().len() as u64,
+            dirty_segments: self.marks.dirty_segment_count(),
+            stale_slots: self.stale_slots.lock().len() as u64,
             marks_written: load(&self.marks_written),
             segments_hashed: load(&self.segments_hashed),
             keys_hashed: load(&self.keys_hashed),
@@ -362,7 +365,7 @@ impl<'a> PendingMarks<'a> {
     pub(crate) fn confirm_written(self) -> CommitGuard<'a> {
         for segment in &self.new_segments {
             let (slot, bit) = slot_and_bit(*segment);
-            self.guard.set(slot, bit);
+            self.guard.set_dirty(slot, bit);
         }
         self.guard
     }

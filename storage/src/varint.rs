@@ -21,23 +21,23 @@ pub const fn length(value: u64) -> usize {
 #[inline]
 pub fn take(bytes: &[u8]) -> Option<(u64, &[u8])> {
     match bytes {
-        [byte @ ..0x80, rest @ ..] => Some((u64::from(*byte), rest)),
-        _ => take_long(bytes),
+        [byte @ ..0x80, remaining @ ..] => Some((u64::from(*byte), remaining)),
+        _ => take_multibyte(bytes),
     }
 }
 
-fn take_long(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (mut value, mut rest) = (0u64, bytes);
+fn take_multibyte(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (mut value, mut remaining) = (0u64, bytes);
     for shift in (0..u64::BITS).step_by(7) {
-        let (&byte, after) = rest.split_first()?;
-        rest = after;
+        let (&byte, tail) = remaining.split_first()?;
+        remaining = tail;
         let bits = u64::from(byte & 0x7f);
         if bits << shift >> shift != bits || (byte == 0 && shift > 0) {
             return None;
         }
         value |= bits << shift;
         if byte & 0x80 == 0 {
-            return Some((value, rest));
+            return Some((value, remaining));
         }
     }
     None
@@ -65,9 +65,9 @@ mod tests {
         assert_eq!(take(&[0]), Some((0, &[][..])));
         assert_eq!(take(&[0x80, 0]), None, "a superfluous byte");
         assert_eq!(take(&[0x80]), None, "truncated");
-        let greatest = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
-        assert_eq!(take(&greatest), Some((u64::MAX, &[][..])));
-        let mut too_large = greatest;
+        let encoded_max = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
+        assert_eq!(take(&encoded_max), Some((u64::MAX, &[][..])));
+        let mut too_large = encoded_max;
         too_large[9] = 2;
         assert_eq!(take(&too_large), None);
         too_large[9] = 0x81;

@@ -17,13 +17,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use common::{commit, recomputed, set};
+use common::{commit, copy_with_fresh_trees, set};
 use gyre_storage::tree::PrefixRange;
 use gyre_storage::{KeyRef, Row, StorageError, Store, StoreOptions, UnixMillis, ValueView};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
-const KEYS: u64 = 4_000;
+const KEY_COUNT: u64 = 4_000;
 
 fn open(dir: &Path) -> Store {
     try_open(dir).unwrap()
@@ -45,12 +45,14 @@ fn key(number: u64) -> Vec<u8> {
 
 fn value(number: u64, round: u64) -> Vec<u8> {
     // Incompressible, so that each block holds few rows.
-    (0..60).map(|at| (number * 31 + round * 7 + at * at * 13) as u8 ^ (number >> (at % 13)) as u8).collect()
+    (0..60)
+        .map(|index| (number * 31 + round * 7 + index * index * 13) as u8 ^ (number >> (index % 13)) as u8)
+        .collect()
 }
 
 /// Writes the keys with the given `numbers`. A test may overwrite its keys several times, in *rounds* 1, 2
 /// and so on. `round` serves as the timestamp of the rows, and also determines their values.
-fn put(store: &Store, numbers: impl Iterator<Item = u64>, round: u64) {
+fn write_keys(store: &Store, numbers: impl Iterator<Item = u64>, round: u64) {
     let rows: Vec<(Vec<u8>, Vec<u8>)> = numbers.map(|number| (key(number), value(number, round))).collect();
     for rows in rows.chunks(100) {
         let rows: Vec<Row<'_>> = rows.iter().map(|(key, value)| set(key, round, value)).collect();
@@ -74,15 +76,15 @@ fn has_rows(table: &Path) -> bool {
 }
 
 /// Flips one bit in every block of the SST file `table`.
-fn destroy(table: &Path) {
+fn corrupt_every_block(table: &Path) {
     (0..table.metadata().unwrap().len() / 4_000).for_each(|block| flip_bit(table, block * 4_000));
 }
 
-fn flip_bit(file: &Path, at: u64) {
-    let opened = OpenOptions::new().read(true).write(true).open(file).unwrap();
+fn flip_bit(file: &Path, offset: u64) {
+    let handle = OpenOptions::new().read(true).write(true).open(file).unwrap();
     let mut byte = [0];
-    opened.read_exact_at(&mut byte, at).unwrap();
-    opened.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
+    handle.read_exact_at(&mut byte, offset).unwrap();
+    handle.write_all_at(&[byte[0] ^ 0x10], offset).unwrap();
 }
 
 /// Reads every key. The result for each key is the round of writes (see [`write_keys`]) that its value comes
@@ -96,30 +98,33 @@ fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, StorageError>> {
         }
         Ok(round)
     };
-    (0..KEYS).map(|number| (number, read(number))).collect()
+    (0..KEY_COUNT).map(|number| (number, read(number))).collect()
 }
 
-fn unreadable_keys(all: &BTreeMap<u64, Result<Option<u64>, StorageError>>) -> Vec<u64> {
-    all.iter().filter(|(_, found)| found.is_err()).map(|(number, _)| *number).collect()
+fn unreadable_keys(results: &BTreeMap<u64, Result<Option<u64>, StorageError>>) -> Vec<u64> {
+    results.iter().filter(|(_, result)| result.is_err()).map(|(number, _)| *number).collect()
 }
 
 /// Simulates anti-entropy: stores all rows again, and clears the *repair marks*, which record that a slot
 /// needs anti-entropy.
 fn repair(store: &Store, newest_round: impl Fn(u64) -> u64) {
-    for number in 0..KEYS {
+    for number in 0..KEY_COUNT {
         let (key, value) = (key(number), value(number, newest_round(number)));
         commit(store, &[set(&key, newest_round(number), &value)]);
     }
-    store.clear_marks(&store.marked_slots().unwrap()).unwrap();
+    store.clear_repair_marks(&store.repair_marks().unwrap()).unwrap();
 }
 
 fn check_repaired(store: &Store, newest_round: impl Fn(u64) -> u64) {
-    for (number, found) in read_all(store) {
-        assert_eq!(found, Ok(Some(newest_round(number))));
+    for (number, result) in read_all(store) {
+        assert_eq!(result, Ok(Some(newest_round(number))));
     }
     assert_eq!(store.corruption_stats().incomplete_slots, 0);
     let slots: Vec<PrefixRange> = (0..gyre_storage::SLOTS).map(PrefixRange::of_slot).collect();
-    assert_eq!(store.range_digests(&slots).unwrap(), recomputed(store).range_digests(&slots).unwrap());
+    assert_eq!(
+        store.range_digests(&slots).unwrap(),
+        copy_with_fresh_trees(store).range_digests(&slots).unwrap()
+    );
 }
 
 /// The level of RocksDB's LSM tree that holds a test's rows: level 0, or the last level after a compaction.
@@ -131,7 +136,7 @@ enum Level {
 
 fn populated_store(dir: &Path, level: Level) -> Store {
     let store = open(dir);
-    put(&store, 0..KEYS, 1);
+    write_keys(&store, 0..KEY_COUNT, 1);
     store.refresh_tree(usize::MAX).unwrap();
     if level == Level::Last {
         store.compact().unwrap();
@@ -179,30 +184,30 @@ fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
         let store = populated_store(dir.path(), level);
         let table = tables(dir.path()).remove(0);
         flip_bit(&table, table.metadata().unwrap().len() / 3);
-        let before = read_all(&store);
-        let unreadable = unreadable_keys(&before);
+        let results_before = read_all(&store);
+        let unreadable = unreadable_keys(&results_before);
         assert!((1..400).contains(&unreadable.len()), "{} keys", unreadable.len());
         assert!(
             store.corruption_stats().needs_salvage
                 && store.corruption_stats().errors as usize >= unreadable.len()
         );
 
-        let lost = store.salvage(true).unwrap();
+        let lost_slots = store.salvage(true).unwrap();
         let corruption = store.corruption_stats();
         assert_eq!((corruption.needs_salvage, corruption.salvages), (false, 1));
-        assert_eq!(corruption.incomplete_slots as usize, lost.len());
-        assert_eq!(store.marked_slots().unwrap().len(), lost.len());
-        let after = read_all(&store);
-        for (number, found) in &after {
-            assert!(matches!(found, Ok(Some(1)) | Err(StorageError::Incomplete)), "{number}: {found:?}");
+        assert_eq!(corruption.incomplete_slots as usize, lost_slots.len());
+        assert_eq!(store.repair_marks().unwrap().len(), lost_slots.len());
+        let results_after = read_all(&store);
+        for (number, result) in &results_after {
+            assert!(matches!(result, Ok(Some(1)) | Err(StorageError::Incomplete)), "{number}: {result:?}");
             assert!(
-                before[number].is_err() <= found.is_err(),
+                results_before[number].is_err() <= result.is_err(),
                 "key {number} was lost, but its read succeeds"
             );
         }
         // Whole slots become incomplete, so the other keys in the first and last slot of the corrupt range
         // are now unreadable too.
-        assert!(unreadable_keys(&after).len() <= unreadable.len() + 10);
+        assert!(unreadable_keys(&results_after).len() <= unreadable.len() + 10);
         assert!(store.scan(Some(0), 0, 1 << 32, 10_000, 1 << 30, false).is_err());
         assert!(
             store.read_for_repair(KeyRef::new(0, &key(unreadable[0]))).is_ok(),
@@ -213,7 +218,7 @@ fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
         let store = open(dir.path());
         assert_eq!(
             unreadable_keys(&read_all(&store)),
-            unreadable_keys(&after),
+            unreadable_keys(&results_after),
             "the same reads fail after a restart"
         );
         repair(&store, |_| 1);
@@ -232,16 +237,16 @@ fn a_compaction_that_hits_corruption_does_not_stop_writes() {
         let table = tables(dir.path()).remove(0);
         flip_bit(&table, table.metadata().unwrap().len() / 2);
         store.compact().unwrap();
-        put(&store, 0..100, 2);
-        assert!(store.corruption_stats().needs_salvage && store.poisoned().is_none());
+        write_keys(&store, 0..100, 2);
+        assert!(store.corruption_stats().needs_salvage && store.poison_error().is_none());
         store.salvage(true).unwrap();
-        put(&store, 100..200, 2);
+        write_keys(&store, 100..200, 2);
         let newest_round = |number| if number < 200 { 2 } else { 1 };
-        for (number, found) in read_all(&store) {
-            assert!(found.is_err() || found == Ok(Some(newest_round(number))), "{number}: {found:?}");
+        for (number, result) in read_all(&store) {
+            assert!(result.is_err() || result == Ok(Some(newest_round(number))), "{number}: {result:?}");
         }
         store.compact().unwrap();
-        put(&store, 0..1, 2);
+        write_keys(&store, 0..1, 2);
         assert!(!store.corruption_stats().needs_salvage, "compactions succeed again after the salvage");
         repair(&store, newest_round);
         check_repaired(&store, newest_round);
@@ -255,12 +260,12 @@ fn writes_during_salvage_are_preserved() {
     let table = tables(dir.path()).remove(0);
     flip_bit(&table, table.metadata().unwrap().len() / 2);
     let is_salvaged = AtomicBool::new(false);
-    let last = std::thread::scope(|scope| {
+    let last_round = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut round = 1;
             while !is_salvaged.load(Ordering::Acquire) {
                 round += 1;
-                put(&store, 0..KEYS, round);
+                write_keys(&store, 0..KEY_COUNT, round);
             }
             round
         });
@@ -270,42 +275,44 @@ fn writes_during_salvage_are_preserved() {
         is_salvaged.store(true, Ordering::Release);
         writer.join().unwrap()
     });
-    assert!(last > 2, "no write overlapped the salvage");
-    store.clear_marks(&store.marked_slots().unwrap()).unwrap();
-    check_repaired(&store, |_| last);
+    assert!(last_round > 2, "no write overlapped the salvage");
+    store.clear_repair_marks(&store.repair_marks().unwrap()).unwrap();
+    check_repaired(&store, |_| last_round);
     drop(store);
-    check_repaired(&open(dir.path()), |_| last);
+    check_repaired(&open(dir.path()), |_| last_round);
 }
 
 /// Half of the keys are overwritten, and the file that holds their new rows is then lost entirely. The older
 /// rows survive in another file.
 #[test]
 fn older_rows_become_readable_after_salvage_only_if_there_are_no_other_replicas() {
-    for has_replicas in [false, true] {
+    for has_other_replicas in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let store = populated_store(dir.path(), Level::Last);
         let last_level_table = tables(dir.path()).remove(0);
-        put(&store, 0..KEYS / 2, 2);
+        write_keys(&store, 0..KEY_COUNT / 2, 2);
         drop(store);
         let store = open(dir.path());
         let level0_table = tables(dir.path())
             .into_iter()
             .find(|table| has_rows(table) && *table != last_level_table)
             .unwrap();
-        destroy(&level0_table);
+        corrupt_every_block(&level0_table);
         // Reads of the keys that were not overwritten skip the destroyed file because of its Bloom filter,
         // except for a few false positives.
-        assert!((KEYS / 2..KEYS * 6 / 10).contains(&(unreadable_keys(&read_all(&store)).len() as u64)));
-        let lost = store.salvage(has_replicas).unwrap();
-        assert!(lost.len() > 10_000);
-        let after = read_all(&store);
-        if has_replicas {
+        assert!(
+            (KEY_COUNT / 2..KEY_COUNT * 6 / 10).contains(&(unreadable_keys(&read_all(&store)).len() as u64))
+        );
+        let lost_slots = store.salvage(has_other_replicas).unwrap();
+        assert!(lost_slots.len() > 10_000);
+        let results_after = read_all(&store);
+        if has_other_replicas {
             assert!(
-                unreadable_keys(&after).len() as u64 > KEYS * 9 / 10,
+                unreadable_keys(&results_after).len() as u64 > KEY_COUNT * 9 / 10,
                 "the surviving rows may be stale, so their reads must fail"
             );
         } else {
-            assert!(after.values().all(|found| *found == Ok(Some(1))));
+            assert!(results_after.values().all(|result| *result == Ok(Some(1))));
         }
         repair(&store, |_| 2);
         check_repaired(&store, |_| 2);
@@ -333,31 +340,34 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
     }
     drop(open(dir.path()));
     let newest_round = |number| if number < 2_000 { 2 } else { 1 };
-    let (mut salvaged, mut reported) = (0, 0);
+    let (mut salvaged_files, mut reported_files) = (0, 0);
     for table in tables(dir.path()) {
         let copy = copy_dir(dir.path());
-        let corrupted = copy.path().join(table.file_name().unwrap());
-        flip_bit(&corrupted, corrupted.metadata().unwrap().len() / 3);
-        let path = corrupted.display().to_string();
-        let result = try_open(copy.path()).and_then(|store| {
+        let corrupted_file = copy.path().join(table.file_name().unwrap());
+        flip_bit(&corrupted_file, corrupted_file.metadata().unwrap().len() / 3);
+        let path = corrupted_file.display().to_string();
+        let open_result = try_open(copy.path()).and_then(|store| {
             let affects_rows = !unreadable_keys(&read_all(&store)).is_empty();
-            let _ = (store.expired(expiry, 10_000), store.range_digests(&[PrefixRange::ALL]));
+            let _ = (store.due_entries(expiry, 10_000), store.range_digests(&[PrefixRange::ALL]));
             if affects_rows || !store.corruption_stats().needs_salvage {
                 return Ok(());
             }
-            let lost = store.salvage(true)?;
-            assert!(lost.is_empty());
-            assert_eq!(store.expired(expiry, 10_000).unwrap().len(), 2_000);
+            let lost_slots = store.salvage(true)?;
+            assert!(lost_slots.is_empty());
+            assert_eq!(store.due_entries(expiry, 10_000).unwrap().len(), 2_000);
             check_repaired(&store, newest_round);
-            salvaged += 1;
+            salvaged_files += 1;
             Ok(())
         });
-        if let Err(error) = result {
-            assert!(error.to_string().contains(&path) && corrupted.exists(), "{error}");
-            reported += 1;
+        if let Err(error) = open_result {
+            assert!(error.to_string().contains(&path) && corrupted_file.exists(), "{error}");
+            reported_files += 1;
         }
     }
-    assert!(salvaged > 0 && reported > 0, "{salvaged} files salvaged, {reported} files reported as corrupt");
+    assert!(
+        salvaged_files > 0 && reported_files > 0,
+        "{salvaged_files} files salvaged, {reported_files} files reported as corrupt"
+    );
 }
 
 /// An SST file holds RocksDB's deletion markers for rows that are in older files. Corruption of that file
@@ -366,29 +376,29 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
 fn losing_a_file_of_deletions_does_not_resurrect_rows() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path(), Level::Last);
-    let before = tables(dir.path());
-    for number in (0..KEYS).step_by(3) {
+    let old_files = tables(dir.path());
+    for number in (0..KEY_COUNT).step_by(3) {
         let name = key(number);
         let name = KeyRef::new(0, &name);
         assert!(store.delete_fallback_rows(name, &store.read(name).unwrap()).unwrap());
     }
-    put(&store, (0..KEYS).filter(|number| number % 3 == 1), 2);
+    write_keys(&store, (0..KEY_COUNT).filter(|number| number % 3 == 1), 2);
     drop(store);
     let store = open(dir.path());
-    let table = tables(dir.path()).into_iter().find(|table| !before.contains(table)).unwrap();
+    let table = tables(dir.path()).into_iter().find(|table| !old_files.contains(table)).unwrap();
     flip_bit(&table, table.metadata().unwrap().len() / 3);
     assert!(!unreadable_keys(&read_all(&store)).is_empty());
     store.salvage(true).unwrap();
-    let after = read_all(&store);
-    assert!((1..400).contains(&unreadable_keys(&after).len()));
-    for (number, found) in after {
+    let results_after = read_all(&store);
+    assert!((1..400).contains(&unreadable_keys(&results_after).len()));
+    for (number, result) in results_after {
         let expected = [None, Some(2), Some(1)][(number % 3) as usize];
-        assert!(found.is_err() || found == Ok(expected), "{number}: {found:?}");
+        assert!(result.is_err() || result == Ok(expected), "{number}: {result:?}");
     }
     // Once the repair marks are cleared, the slots serve reads again, and none of the deleted rows has
     // returned.
-    store.clear_marks(&store.marked_slots().unwrap()).unwrap();
-    assert!(read_all(&store).iter().all(|(number, found)| number % 3 > 0 || *found == Ok(None)));
+    store.clear_repair_marks(&store.repair_marks().unwrap()).unwrap();
+    assert!(read_all(&store).iter().all(|(number, result)| number % 3 > 0 || *result == Ok(None)));
 }
 
 proptest! {
@@ -398,18 +408,18 @@ proptest! {
     /// error. Salvage keeps everything that was readable, and repair restores the rest.
     #[test]
     fn salvage_loses_no_readable_row_and_reads_are_never_stale(
-        rounds in prop::collection::vec((0..3u8, 0..KEYS, 1..KEYS), 2..5),
+        rounds in prop::collection::vec((0..3u8, 0..KEY_COUNT, 1..KEY_COUNT), 2..5),
         flips in prop::collection::vec((any::<prop::sample::Index>(), 0.0..1.0f64), 1..4),
         is_compacted in any::<bool>(),
     ) {
         let dir = tempfile::tempdir().unwrap();
-        let mut newest_round = vec![1; KEYS as usize];
+        let mut newest_round = vec![1; KEY_COUNT as usize];
         let mut store = open(dir.path());
-        put(&store, 0..KEYS, 1);
+        write_keys(&store, 0..KEY_COUNT, 1);
         for (round, (action, first, count)) in (2..).zip(rounds) {
-            let numbers = (first..first + count).map(|number| number % KEYS);
+            let numbers = (first..first + count).map(|number| number % KEY_COUNT);
             numbers.clone().for_each(|number| newest_round[number as usize] = round);
-            put(&store, numbers, round);
+            write_keys(&store, numbers, round);
             match action {
                 0 => store.compact().unwrap(),
                 1 => {
@@ -434,9 +444,9 @@ proptest! {
         let before = read_all(&store);
         prop_assert!(unreadable_keys(&before).is_empty() || store.corruption_stats().needs_salvage);
         store.salvage(true).unwrap();
-        let after = read_all(&store);
-        for (number, found) in before.iter().chain(&after) {
-            prop_assert!(found.is_err() || *found == Ok(Some(newest_round(*number))), "{}: {:?}", number, found);
+        let results_after = read_all(&store);
+        for (number, result) in before.iter().chain(&results_after) {
+            prop_assert!(result.is_err() || *result == Ok(Some(newest_round(*number))), "{}: {:?}", number, result);
         }
         repair(&store, newest_round);
         check_repaired(&store, newest_round);
@@ -450,13 +460,16 @@ fn a_wrong_record_length_in_the_manifest_is_corruption_but_a_truncated_last_reco
     let dir = TempDir::new().unwrap();
     drop(populated_store(dir.path(), Level::Last));
     let path = dir.path().join(std::fs::read_to_string(dir.path().join("CURRENT")).unwrap().trim());
-    let (manifest, mut at) = (std::fs::read(&path).unwrap(), 0);
-    while at < manifest.len() {
-        flip_bit(&path, at as u64 + 5);
-        assert!(matches!(try_open(dir.path()), Err(StorageError::Corrupt { .. })), "the record at offset {at}");
-        flip_bit(&path, at as u64 + 5);
-        at += 7 + usize::from(u16::from_le_bytes([manifest[at + 4], manifest[at + 5]]));
+    let (manifest, mut offset) = (std::fs::read(&path).unwrap(), 0);
+    while offset < manifest.len() {
+        flip_bit(&path, offset as u64 + 5);
+        assert!(
+            matches!(try_open(dir.path()), Err(StorageError::Corrupt { .. })),
+            "the record at offset {offset}"
+        );
+        flip_bit(&path, offset as u64 + 5);
+        offset += 7 + usize::from(u16::from_le_bytes([manifest[offset + 4], manifest[offset + 5]]));
     }
     std::fs::write(&path, [&manifest[..], &manifest[..10]].concat()).unwrap();
-    assert!(read_all(&open(dir.path())).values().all(|found| *found == Ok(Some(1))));
+    assert!(read_all(&open(dir.path())).values().all(|result| *result == Ok(Some(1))));
 }

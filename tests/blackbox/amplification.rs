@@ -18,10 +18,10 @@ const MIB: usize = 1 << 20;
 /// The most memory that a node may use in these tests. A test node's memory budget is 640 MiB. Without the
 /// server's limits, each of the abusive requests below would take several gigabytes.
 const PEAK_BYTES_MAX: u64 = 1 << 30;
-const KEY_TOO_LONG: &str = "ERR key name is too long";
+const KEY_TOO_LONG_ERROR: &str = "ERR key name is too long";
 /// Each element of a collection is stored with its own copy of the key name. This error rejects a write in
 /// which those copies would be too large in total.
-const KEY_TIMES_ELEMENTS_ERROR: &str = "ERR key name length times number of elements";
+const KEY_NAME_COPIES_ERROR: &str = "ERR key name length times number of elements";
 
 /// `head`, followed by `times` copies of `tail`, all separated by spaces.
 fn repeated(head: &str, tail: &str, times: usize) -> String {
@@ -44,7 +44,7 @@ fn assert_fails(reply: &Reply, prefix: &str) {
 
 #[track_caller]
 fn assert_memory_bounded(node: &Node) {
-    assert!(node.memory_peak() < PEAK_BYTES_MAX, "peak of {} MiB", node.memory_peak() >> 20);
+    assert!(node.peak_memory_bytes() < PEAK_BYTES_MAX, "peak of {} MiB", node.peak_memory_bytes() >> 20);
 }
 
 /// Runs `commands` in a transaction, and returns the reply to `EXEC`.
@@ -62,37 +62,37 @@ fn an_overlong_key_name_is_rejected_without_side_effects() {
     let cluster = Cluster::start(3);
     // Each of these key names is one byte too long: the limit is 64 KiB for the name of a string, and 1 KiB
     // for the name of a collection.
-    let (string, collection) = ("s".repeat((64 << 10) + 1), "c".repeat(1025));
+    let (string_key, collection_key) = ("s".repeat((64 << 10) + 1), "c".repeat(1025));
     for mut client in cluster.clients() {
-        client.pipeline(&["SADD set a".into(), "SET string v".into(), format!("SET {collection} old")]);
+        client.pipeline(&["SADD set a".into(), "SET string v".into(), format!("SET {collection_key} old")]);
         let dump = gyre_rdb::dump(&Value::Set(vec![b"a".to_vec()]));
         assert_fails(
-            &client.call(&[b"RESTORE", collection.as_bytes(), b"0", &dump, b"REPLACE"]),
-            KEY_TOO_LONG,
+            &client.call(&[b"RESTORE", collection_key.as_bytes(), b"0", &dump, b"REPLACE"]),
+            KEY_TOO_LONG_ERROR,
         );
         for line in [
-            format!("SET {string} v"),
-            format!("SET {string} v NX"),
-            format!("INCR {string}"),
-            format!("PFADD {string} a"),
-            format!("MSET string new {string} v"),
-            format!("RENAME string {string}"),
-            format!("HSET {collection}2 f v"),
-            format!("XADD {collection}2 * f v"),
-            format!("SMOVE set {collection}2 a"),
-            format!("RENAME set {collection}"),
-            format!("SUNIONSTORE {collection} set"),
+            format!("SET {string_key} v"),
+            format!("SET {string_key} v NX"),
+            format!("INCR {string_key}"),
+            format!("PFADD {string_key} a"),
+            format!("MSET string new {string_key} v"),
+            format!("RENAME string {string_key}"),
+            format!("HSET {collection_key}2 f v"),
+            format!("XADD {collection_key}2 * f v"),
+            format!("SMOVE set {collection_key}2 a"),
+            format!("RENAME set {collection_key}"),
+            format!("SUNIONSTORE {collection_key} set"),
         ] {
-            assert_fails(&client.run(&line), KEY_TOO_LONG);
-            assert_fails(&transaction(&mut client, ["SET string new".into(), line]), KEY_TOO_LONG);
+            assert_fails(&client.run(&line), KEY_TOO_LONG_ERROR);
+            assert_fails(&transaction(&mut client, ["SET string new".into(), line]), KEY_TOO_LONG_ERROR);
         }
         let script = "redis.call('set', 'string', 'new') redis.pcall('sadd', string.rep('x', 1025), 'a')";
-        assert_fails(&eval(&mut client, script), KEY_TOO_LONG);
+        assert_fails(&eval(&mut client, script), KEY_TOO_LONG_ERROR);
         assert_eq!(client.run("GET string"), Reply::bulk("v"));
         assert_eq!(client.run("SCARD set"), Reply::Integer(1));
-        assert_eq!(client.run(&format!("GET {collection}")), Reply::bulk("old"));
-        assert_eq!(client.run(&format!("SET {} v", &string[1..])), Reply::ok());
-        assert_eq!(client.run(&format!("HMSET {} f v", &collection[1..])), Reply::ok());
+        assert_eq!(client.run(&format!("GET {collection_key}")), Reply::bulk("old"));
+        assert_eq!(client.run(&format!("SET {} v", &string_key[1..])), Reply::ok());
+        assert_eq!(client.run(&format!("HMSET {} f v", &collection_key[1..])), Reply::ok());
     }
 }
 
@@ -100,13 +100,10 @@ fn an_overlong_key_name_is_rejected_without_side_effects() {
 fn key_name_length_times_element_count_is_limited_per_write() {
     let cluster = Cluster::start(1);
     let (mut client, key) = (cluster.client(0), "k".repeat(1024));
-    assert_fails(
-        &client.run(&format!("SADD {key}{}", number_arguments(0..80_000))),
-        KEY_TIMES_ELEMENTS_ERROR,
-    );
+    assert_fails(&client.run(&format!("SADD {key}{}", number_arguments(0..80_000))), KEY_NAME_COPIES_ERROR);
     let halves = [0..40_000, 40_000..80_000].map(|half| format!("SADD {key}{}", number_arguments(half)));
-    assert_fails(&transaction(&mut client, halves), KEY_TIMES_ELEMENTS_ERROR);
-    assert_fails(&client.run(&format!("SETRANGE {key} 500000000 x")), KEY_TIMES_ELEMENTS_ERROR);
+    assert_fails(&transaction(&mut client, halves), KEY_NAME_COPIES_ERROR);
+    assert_fails(&client.run(&format!("SETRANGE {key} 500000000 x")), KEY_NAME_COPIES_ERROR);
     assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
 }
 
@@ -134,11 +131,11 @@ fn a_replica_catches_up_even_if_it_missed_more_elements_than_fit_in_one_write() 
 #[test]
 fn a_large_rpush_that_is_committed_on_a_background_thread_wakes_a_blocked_client() {
     let cluster = Cluster::start(1);
-    let (mut blocked, mut client, key) = (cluster.client(0), cluster.client(0), "k".repeat(1024));
-    blocked.send_raw(&encode(&[b"BLPOP", key.as_bytes(), b"0"])).unwrap();
+    let (mut blocked_client, mut client, key) = (cluster.client(0), cluster.client(0), "k".repeat(1024));
+    blocked_client.send_raw(&encode(&[b"BLPOP", key.as_bytes(), b"0"])).unwrap();
     eventually_equals("the client blocks", &"1".to_string(), || client.info("clients", "blocked_clients"));
     assert_eq!(client.run(&format!("RPUSH {key}{}", number_arguments(0..1_000))), Reply::Integer(1_000));
-    assert_eq!(blocked.receive().unwrap(), Reply::Array(vec![Reply::bulk(&key), Reply::bulk("0")]));
+    assert_eq!(blocked_client.receive().unwrap(), Reply::Array(vec![Reply::bulk(&key), Reply::bulk("0")]));
 }
 
 #[test]
@@ -184,9 +181,9 @@ fn commands_with_repeated_or_very_long_arguments_use_bounded_memory() {
     assert_eq!(client.run(&repeated("PFMERGE merged", "sketch", 200_000)), Reply::ok());
     // The XOR of an odd number of copies is the string itself, in which each byte has five set bits. The XOR
     // of an even number of copies has no set bits.
-    for (times, bits) in [(5_001, 5 * MIB), (5_000, 0)] {
+    for (times, expected_set_bits) in [(5_001, 5 * MIB), (5_000, 0)] {
         assert_eq!(client.run(&repeated("BITOP XOR result", "string", times)), integer_reply(MIB));
-        assert_eq!(client.run("BITCOUNT result"), integer_reply(bits));
+        assert_eq!(client.run("BITCOUNT result"), integer_reply(expected_set_bits));
     }
     assert_eq!(client.run("EXISTS sorted"), Reply::Integer(0));
     assert_memory_bounded(&cluster.nodes[0]);
@@ -203,7 +200,7 @@ fn bitfield_accesses_only_the_chunks_that_contain_its_fields() {
     assert_eq!(reply, Reply::Array([0, 0, 0, 258, 0].map(Reply::Integer).into()));
     assert_eq!(client.run("GETRANGE k 4095 4096"), Reply::bulk("\x01\x02"));
     assert_eq!(client.run("GETRANGE k -1 -1"), Reply::bulk("\t"));
-    assert!(cluster.nodes[0].memory_peak() < 400 << 20);
+    assert!(cluster.nodes[0].peak_memory_bytes() < 400 << 20);
 }
 
 #[test]
@@ -271,26 +268,26 @@ fn a_transaction_or_script_that_exceeds_the_budget_fails_as_a_whole() {
 #[test]
 fn a_script_that_exceeds_a_limit_does_not_affect_the_other_scripts_in_its_group_commit() {
     let cluster = Cluster::start(1);
-    let long = "k".repeat(2_000);
+    let overlong_key = "k".repeat(2_000);
     let mut clients: Vec<Client> = (0..16).map(|_| cluster.client(0)).collect();
     // The Lua `for` loop runs long enough for the script to be suspended. Meanwhile the other scripts arrive
     // and wait for the same key, so that several of them are committed together.
     let script =
         "redis.call('incr', KEYS[1]) for i = 1, 300000 do end return redis.call('hset', ARGV[1], 'f', 'v')";
     for (index, client) in clients.iter_mut().enumerate() {
-        let key = if index % 2 == 0 { format!("hash{index}") } else { long.clone() };
+        let key = if index % 2 == 0 { format!("hash{index}") } else { overlong_key.clone() };
         client.send_raw(&encode(&[b"EVAL", script.as_bytes(), b"1", b"counter", key.as_bytes()])).unwrap();
     }
     for pair in clients.chunks_mut(2) {
         assert_eq!(pair[0].receive().unwrap(), Reply::Integer(1));
-        assert_fails(&pair[1].receive().unwrap(), KEY_TOO_LONG);
+        assert_fails(&pair[1].receive().unwrap(), KEY_TOO_LONG_ERROR);
     }
     assert_eq!(cluster.client(0).run("GET counter"), Reply::bulk("8"));
 }
 
 #[test]
 fn unread_replies_and_uploads_share_one_budget() {
-    let http_port = ports::free();
+    let http_port = ports::find_free();
     let cluster = Cluster::start_with(1, &["--http-port", &http_port.to_string()]);
     let mut client = cluster.client(0);
     client.pipeline(&[format!("SETRANGE large {} x", 500 * MIB), format!("SETRANGE medium {} x", 130 * MIB)]);
@@ -298,9 +295,9 @@ fn unread_replies_and_uploads_share_one_budget() {
     for key in ["large", "medium"] {
         let mut slow_reader = TcpStream::connect(cluster.nodes[0].address()).unwrap();
         slow_reader.write_all(format!("GET {key}\r\n").repeat(1_000).as_bytes()).unwrap();
-        let mut first = [0];
-        slow_reader.read_exact(&mut first).unwrap();
-        assert_eq!(&first, b"$");
+        let mut first_byte = [0];
+        slow_reader.read_exact(&mut first_byte).unwrap();
+        assert_eq!(&first_byte, b"$");
         slow_readers.push(slow_reader);
     }
     // Neither slow reader has read its first reply to the end. These two replies occupy 630 MiB of the 640
@@ -332,7 +329,7 @@ fn unread_replies_and_uploads_share_one_budget() {
 
 #[test]
 fn many_clients_that_read_one_large_value_share_the_budget() {
-    let (dir, http_port) = (tempfile::tempdir().unwrap(), ports::free());
+    let (dir, http_port) = (tempfile::tempdir().unwrap(), ports::find_free());
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--http-port", &http_port.to_string()]);
     let mut client = node.client_when_ready();
@@ -348,7 +345,11 @@ fn many_clients_that_read_one_large_value_share_the_budget() {
         readers.iter_mut().for_each(|reader| reader.read_exact(&mut [0]).unwrap());
         // Allow 50% more memory than in the other tests, because the allocator rounds sizes up and keeps
         // freed memory for a while.
-        assert!(node.memory_peak() < PEAK_BYTES_MAX * 3 / 2, "{request}: {} MiB", node.memory_peak() >> 20);
+        assert!(
+            node.peak_memory_bytes() < PEAK_BYTES_MAX * 3 / 2,
+            "{request}: {} MiB",
+            node.peak_memory_bytes() >> 20
+        );
     }
 }
 
@@ -367,18 +368,19 @@ fn a_long_transaction_does_not_block_other_clients() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--workers", "1"]);
-    let (mut busy, mut other) = (node.client_when_ready(), node.client());
-    busy.run(&format!("SADD set{}", number_arguments(0..20_000)));
-    let slow = std::iter::repeat_n("SINTERCARD 2 set set".to_string(), 200);
-    let (first, last) = ("CLIENT SETNAME running".to_string(), "CLIENT SETNAME done".to_string());
+    let (mut busy_client, mut observer) = (node.client_when_ready(), node.client());
+    busy_client.run(&format!("SADD set{}", number_arguments(0..20_000)));
+    let slow_commands = std::iter::repeat_n("SINTERCARD 2 set set".to_string(), 200);
+    let (set_name_running, set_name_done) =
+        ("CLIENT SETNAME running".to_string(), "CLIENT SETNAME done".to_string());
     std::thread::scope(|scope| {
         scope.spawn(|| {
             transaction(
-                &mut busy,
-                [first, "CLIENT TRACKING OFF".into()]
+                &mut busy_client,
+                [set_name_running, "CLIENT TRACKING OFF".into()]
                     .into_iter()
-                    .chain(slow)
-                    .chain([last, "CLIENT TRACKING OFF".into()]),
+                    .chain(slow_commands)
+                    .chain([set_name_done, "CLIENT TRACKING OFF".into()]),
             )
         });
         // `CLIENT LIST` reads each connection's name from a copy of that connection's settings. The
@@ -386,7 +388,7 @@ fn a_long_transaction_does_not_block_other_clients() {
         // middle of a transaction. `observer` can therefore see the name `running` while the transaction
         // runs.
         eventually("CLIENT LIST shows the running transaction", || {
-            other.run("CLIENT LIST").text().contains("name=running").then_some(()).ok_or(())
+            observer.run("CLIENT LIST").text().contains("name=running").then_some(()).ok_or(())
         });
     });
 }
@@ -405,10 +407,10 @@ fn send_and_reset(node: &Node, requests: &[u8]) {
 /// Starts an endless script that holds the lock of the key `hot`. Dropping the returned client ends the
 /// script.
 fn lock_hot_key(node: &Node) -> Client {
-    let mut holder = node.client();
+    let mut lock_holder = node.client();
     let script = b"redis.call('incr', 'hot') while true do end";
-    holder.send_raw(&encode(&[b"EVAL", script, b"1", b"hot"])).unwrap();
-    holder
+    lock_holder.send_raw(&encode(&[b"EVAL", script, b"1", b"hot"])).unwrap();
+    lock_holder
 }
 
 #[test]
@@ -416,12 +418,12 @@ fn disconnected_clients_count_toward_maxclients_until_their_commands_end() {
     let cluster = Cluster::start(1);
     let (node, mut admin) = (&cluster.nodes[0], cluster.nodes[0].client());
     assert_eq!(admin.run("CONFIG SET maxclients 20"), Reply::ok());
-    let holder = lock_hot_key(node);
-    let exec = [encode(&[b"MULTI"]), encode(&[b"INCR", b"hot"]), encode(&[b"EXEC"])].concat();
-    (0..200).for_each(|_| send_and_reset(node, &exec));
-    let rejected: usize = admin.info("stats", "rejected_connections").parse().unwrap();
-    assert!(rejected >= 150, "only {rejected} connections were rejected");
-    drop(holder);
+    let lock_holder = lock_hot_key(node);
+    let transaction_requests = [encode(&[b"MULTI"]), encode(&[b"INCR", b"hot"]), encode(&[b"EXEC"])].concat();
+    (0..200).for_each(|_| send_and_reset(node, &transaction_requests));
+    let rejected_count: usize = admin.info("stats", "rejected_connections").parse().unwrap();
+    assert!(rejected_count >= 150, "only {rejected_count} connections were rejected");
+    drop(lock_holder);
     eventually_equals("a new client is admitted", &Some(integer_reply(1)), || {
         node.client().try_run("EXISTS hot").ok()
     });
@@ -431,7 +433,7 @@ fn disconnected_clients_count_toward_maxclients_until_their_commands_end() {
 fn scripts_that_wait_for_a_key_count_against_the_budget() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let _holder = lock_hot_key(node);
+    let _lock_holder = lock_hot_key(node);
     let mut arguments: Vec<&[u8]> = vec![b"EVAL", b"return redis.call('incr', 'hot')", b"1", b"hot"];
     arguments.resize(1_000_000, b"");
     let request = encode(&arguments);
@@ -454,13 +456,13 @@ fn failed_logins_do_not_restart_the_login_timeout() {
     let cluster = Cluster::start(1);
     let mut admin = cluster.nodes[0].client();
     assert_eq!(admin.run("CONFIG SET requirepass secret"), Reply::ok());
-    let mut stranger = cluster.nodes[0].client();
+    let mut unauthenticated_client = cluster.nodes[0].client();
     // The node closes an unauthenticated connection once its idle time exceeds the login timeout. A failed
     // login must therefore not reset the idle time, or a client could stay connected forever without logging
     // in.
     eventually("the connection counts as idle", || {
-        assert_fails(&stranger.run("AUTH wrong"), "WRONGPASS");
-        stranger.run("RESET");
+        assert_fails(&unauthenticated_client.run("AUTH wrong"), "WRONGPASS");
+        unauthenticated_client.run("RESET");
         let list = admin.run("CLIENT LIST").text();
         if list.lines().any(|line| !line.contains(" idle=0 ")) { Ok(()) } else { Err(list) }
     });
@@ -485,17 +487,19 @@ fn a_channel_name_that_is_too_costly_to_match_against_the_patterns_is_rejected_o
     for number in 0..200 {
         subscriber.run(&format!("PSUBSCRIBE *{}b{number}", "a".repeat(500)));
     }
-    let (long, matching) = ("a".repeat(MIB), format!("{}b7", "a".repeat(500)));
+    let (overlong_key, matching) = ("a".repeat(MIB), format!("{}b7", "a".repeat(500)));
     for mut publisher in [cluster.client(0), cluster.client(1)] {
-        assert_fails(&publisher.run(&format!("PUBLISH {long} m")), "ERR channel name is too long");
-        assert_eq!(publisher.run(&format!("SPUBLISH {long} m")), integer_reply(0));
+        assert_fails(&publisher.run(&format!("PUBLISH {overlong_key} m")), "ERR channel name is too long");
+        assert_eq!(publisher.run(&format!("SPUBLISH {overlong_key} m")), integer_reply(0));
         assert_eq!(publisher.run(&format!("PUBLISH {matching} m")), integer_reply(1));
     }
     drop(subscriber);
     for mut publisher in [cluster.client(0), cluster.client(1)] {
-        eventually("the patterns no longer count", || match publisher.run(&format!("PUBLISH {long} m")) {
-            reply if reply == integer_reply(0) => Ok(()),
-            reply => Err(format!("{reply:?}")),
+        eventually("the patterns no longer count", || {
+            match publisher.run(&format!("PUBLISH {overlong_key} m")) {
+                reply if reply == integer_reply(0) => Ok(()),
+                reply => Err(format!("{reply:?}")),
+            }
         });
     }
 }

@@ -8,10 +8,10 @@ use std::net::{TcpListener, TcpStream};
 use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
 
-const NOAUTH: &str = "NOAUTH Authentication required.";
+const NOAUTH_ERROR: &str = "NOAUTH Authentication required.";
 
 /// Writes the key `secret`, creates the user `admin` with the password `p`, and disables the user `default`.
-fn lock_down(client: &mut Client) {
+fn write_secret_and_require_login(client: &mut Client) {
     assert_eq!(client.run("SET secret 42"), Reply::ok());
     assert_eq!(client.run("ACL SETUSER admin on >p ~* &* +@all"), Reply::ok());
     assert_eq!(client.run("ACL SETUSER default off"), Reply::ok());
@@ -25,17 +25,17 @@ fn assert_unauthenticated_commands_fail(client: &mut Client) {
         let replies = lines.map(|line| client.run(line));
         assert!(replies.iter().all(|reply| !reply.error().is_empty()), "{replies:?}");
         // `replies[5]` is the reply to `GET secret`.
-        if replies[5].error() == NOAUTH { Ok(()) } else { Err(replies.to_vec()) }
+        if replies[5].error() == NOAUTH_ERROR { Ok(()) } else { Err(replies.to_vec()) }
     });
 }
 
 #[test]
 fn a_client_that_connects_to_a_joining_node_is_not_logged_in() {
     let mut cluster = Cluster::start(1);
-    lock_down(&mut cluster.client(0));
+    write_secret_and_require_login(&mut cluster.client(0));
     cluster.nodes[0].freeze();
     cluster.add(&[]);
-    let mut early_client = cluster.nodes[1].client_before_ready();
+    let mut early_client = cluster.nodes[1].client_when_listening();
     for line in ["PING", "CONFIG GET dir", "AUTH default x", "SUBSCRIBE news", "RESET"] {
         assert!(
             early_client.run(line).error().starts_with("UNAVAILABLE the cluster has not formed"),
@@ -57,19 +57,19 @@ fn acl_users_survive_the_loss_of_all_replicas_that_store_them() {
     // The ACL users are stored in an internal key named `users`. Find the only replica of that key.
     let ring = admin.run("GYRE RING KEY users");
     let id = ring.field("replicas").unwrap().clone().array()[0].field("id").unwrap().clone().text();
-    let lost_node = (0..3).find(|index| cluster.client(*index).status("node") == id).unwrap();
-    lock_down(&mut admin);
-    cluster.nodes[lost_node].kill();
-    cluster.nodes[lost_node].lose_disk();
+    let lost_node_index = (0..3).find(|index| cluster.client(*index).status("node") == id).unwrap();
+    write_secret_and_require_login(&mut admin);
+    cluster.nodes[lost_node_index].kill();
+    cluster.nodes[lost_node_index].lose_disk();
     let seeds = seeds(&cluster.nodes);
-    cluster.nodes[lost_node].start(&[&flags[..], &["--seeds", &seeds, "--node-id", &id]].concat());
-    assert_unauthenticated_commands_fail(&mut cluster.nodes[lost_node].client_before_ready());
+    cluster.nodes[lost_node_index].start(&[&flags[..], &["--seeds", &seeds, "--node-id", &id]].concat());
+    assert_unauthenticated_commands_fail(&mut cluster.nodes[lost_node_index].client_when_listening());
     eventually("the ACL is restored to its replicas", || {
         let is_restored = |node: &Node| node.log().contains("restored them from this node's copy");
         cluster.nodes.iter().any(is_restored).then_some(()).ok_or(())
     });
     for mut client in cluster.clients() {
-        assert_eq!(client.run("GET secret").error(), NOAUTH);
+        assert_eq!(client.run("GET secret").error(), NOAUTH_ERROR);
         assert_eq!(client.run("AUTH admin p"), Reply::ok());
     }
 }
@@ -83,9 +83,9 @@ fn without_a_cluster_secret_peers_authenticate_with_the_requirepass_password() {
     nodes[0].client_when_ready();
     nodes[1].start(&["--seeds", &seed]);
     nodes[1].wait_for_log("the peer does not know our cluster secret");
-    assert!(nodes[1].client_before_ready().run("GET k").error().starts_with("UNAVAILABLE"));
+    assert!(nodes[1].client_when_listening().run("GET k").error().starts_with("UNAVAILABLE"));
     nodes[2].start(&["--seeds", &seed, "--requirepass", "p"]);
-    assert_eq!(nodes[2].client_when_ready().run("GET k").error(), NOAUTH);
+    assert_eq!(nodes[2].client_when_ready().run("GET k").error(), NOAUTH_ERROR);
 }
 
 /// Relays one connection to `port` through a socket that belongs to another Unix user. Returns the address on
@@ -95,12 +95,12 @@ fn relay_as_other_user(port: u16) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
-        let (accepted, upstream) =
+        let (downstream, upstream) =
             (listener.accept().unwrap().0, TcpStream::connect(("127.0.0.1", port)).unwrap());
         std::os::unix::fs::fchown(&upstream, Some(OTHER_UID), None).unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(|| io::copy(&mut &accepted, &mut &upstream));
-            let _ = io::copy(&mut &upstream, &mut &accepted);
+            scope.spawn(|| io::copy(&mut &downstream, &mut &upstream));
+            let _ = io::copy(&mut &upstream, &mut &downstream);
         });
     });
     address
@@ -113,12 +113,12 @@ fn without_a_cluster_secret_or_requirepass_a_peer_that_runs_as_another_unix_user
         return;
     }
     let cluster = Cluster::start(1);
-    lock_down(&mut cluster.client(0));
+    write_secret_and_require_login(&mut cluster.client(0));
     // `new_node` waits for a seed that does not exist, so it never loads the ACL users.
     let dir = tempfile::tempdir().unwrap();
     let mut new_node = Node::new(dir.path(), "new");
-    new_node.start(&["--seeds", &format!("127.0.0.1:{}", ports::free())]);
-    new_node.client_before_ready();
+    new_node.start(&["--seeds", &format!("127.0.0.1:{}", ports::find_free())]);
+    new_node.client_when_listening();
     for (index, node) in [&cluster.nodes[0], &new_node].into_iter().enumerate() {
         let mut outsider = Node::new(dir.path(), &format!("stranger{index}"));
         outsider.start(&["--seeds", &relay_as_other_user(node.peer_port)]);

@@ -12,7 +12,8 @@ use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals};
 
 const KEYS: usize = 1_500;
-const FUNCTION: &[u8] = b"#!lua name=library\nredis.register_function('answer', function() return 42 end)";
+const FUNCTION_LIBRARY: &[u8] =
+    b"#!lua name=library\nredis.register_function('answer', function() return 42 end)";
 
 /// Runs `gyre ARGS DIR` against the first node. Returns the command's output: in `Ok` if the command
 /// succeeds, and in `Err` if it fails.
@@ -43,7 +44,7 @@ fn run(client: &mut Client, lines: &str) -> Vec<Reply> {
 }
 
 /// Formats each number below `count` with `format_item`, and joins the results with `separator`.
-fn numbered(count: usize, format_item: impl Fn(usize) -> String, separator: &str) -> String {
+fn join_numbered(count: usize, format_item: impl Fn(usize) -> String, separator: &str) -> String {
     (0..count).map(format_item).collect::<Vec<_>>().join(separator)
 }
 
@@ -56,12 +57,12 @@ fn sst_files(dir: &Path) -> Vec<PathBuf> {
 
 /// Writes keys of every type. The hash, the list and the stream are so large that `gyre restore` sends each
 /// of them in several requests.
-fn fill(client: &mut Client) {
+fn write_sample_data(client: &mut Client) {
     run(client, "SET flushed 1; FLUSHALL");
-    run(client, &numbered(KEYS, |n| format!("SET key:{n} {n}"), ";"));
-    run(client, &format!("HSET hash {}", numbered(5_000, |n| format!("field:{n} {n:040}"), " ")));
-    run(client, &format!("RPUSH list {}", numbered(500, |n| format!("{n:01000}"), " ")));
-    run(client, &numbered(100, |n| format!("XADD stream 1-{} n {n:04000}", n + 1), ";"));
+    run(client, &join_numbered(KEYS, |n| format!("SET key:{n} {n}"), ";"));
+    run(client, &format!("HSET hash {}", join_numbered(5_000, |n| format!("field:{n} {n:040}"), " ")));
+    run(client, &format!("RPUSH list {}", join_numbered(500, |n| format!("{n:01000}"), " ")));
+    run(client, &join_numbered(100, |n| format!("XADD stream 1-{} n {n:04000}", n + 1), ";"));
     run(
         client,
         "LPOP list 3; EXPIRE hash 9000; XTRIM stream MAXLEN 90; XGROUP CREATE stream g 0;
@@ -71,52 +72,54 @@ fn fill(client: &mut Client) {
     for value in [b"a", b"b"] {
         assert_eq!(client.call(&[b"VC.SET", b"siblings", b"", value]).error(), "");
     }
-    assert_eq!(client.call(&[b"FUNCTION", b"LOAD", FUNCTION]).error(), "");
+    assert_eq!(client.call(&[b"FUNCTION", b"LOAD", FUNCTION_LIBRARY]).error(), "");
 }
 
 /// Reads the data that [`write_sample_data`] writes, and returns the replies.
-fn contents(client: &mut Client) -> Vec<Reply> {
-    let mut all = run(
+fn read_sample_data(client: &mut Client) -> Vec<Reply> {
+    let mut replies = run(
         client,
         "DBSIZE; GET flushed; HGETALL hash; PEXPIRETIME hash; LRANGE list 0 -1; XRANGE stream - +; XPENDING stream g;
          SMEMBERS set; ZRANGE zset 0 -1 WITHSCORES; PFCOUNT sketch; GET counter; PEXPIRETIME expires; GET long;
          FCALL answer 0; SELECT 3; GET elsewhere; SELECT 0",
     );
-    all.extend(client.run("VC.GET siblings").array().pop());
-    all.extend(run(client, &numbered(KEYS, |n| format!("GET key:{n}"), ";")));
-    all
+    replies.extend(client.run("VC.GET siblings").array().pop());
+    replies.extend(run(client, &join_numbered(KEYS, |n| format!("GET key:{n}"), ";")));
+    replies
 }
 
 #[test]
 fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_another_size() {
     let (old_cluster, dir) = (Cluster::start(4), tempfile::tempdir().unwrap());
     let mut client = old_cluster.client(1);
-    fill(&mut client);
-    let script = client.call(&[b"SCRIPT", b"LOAD", b"return 7"]).text();
-    let first = back_up(&old_cluster, dir.path());
+    write_sample_data(&mut client);
+    let script_sha = client.call(&[b"SCRIPT", b"LOAD", b"return 7"]).text();
+    let first_backup = back_up(&old_cluster, dir.path());
     run(&mut client, "DEL key:1; SET key:2 new; HDEL hash field:7; INCR counter; INCR busy");
     run(&mut client, "ACL SETUSER app on >secret ~* +@all");
-    let expected = contents(&mut client);
-    let (last_count, is_done) = (AtomicI64::new(0), AtomicBool::new(false));
-    let acknowledged = thread::scope(|scope| {
+    let expected = read_sample_data(&mut client);
+    let (last_count, is_backup_done) = (AtomicI64::new(0), AtomicBool::new(false));
+    let count_before_backup = thread::scope(|scope| {
         scope.spawn(|| {
-            for _ in (0..100_000).take_while(|_| !is_done.load(Ordering::SeqCst)) {
+            for _ in (0..100_000).take_while(|_| !is_backup_done.load(Ordering::SeqCst)) {
                 last_count.store(client.run("INCR busy").integer(), Ordering::SeqCst);
             }
         });
         eventually_equals("the counter is being incremented", &true, || {
             last_count.load(Ordering::SeqCst) > 10
         });
-        let acknowledged = last_count.load(Ordering::SeqCst);
+        let count_before_backup = last_count.load(Ordering::SeqCst);
         back_up(&old_cluster, dir.path());
-        is_done.store(true, Ordering::SeqCst);
-        acknowledged
+        is_backup_done.store(true, Ordering::SeqCst);
+        count_before_backup
     });
     drop(old_cluster);
-    let largest =
-        sst_files(&first).into_iter().map(|path| fs::metadata(path).unwrap()).max_by_key(|file| file.len());
-    assert_eq!(largest.unwrap().nlink(), 2, "both backups must share the unchanged file");
-    fs::remove_dir_all(first).unwrap();
+    let largest_file = sst_files(&first_backup)
+        .into_iter()
+        .map(|path| fs::metadata(path).unwrap())
+        .max_by_key(|file| file.len());
+    assert_eq!(largest_file.unwrap().nlink(), 2, "both backups must share the unchanged file");
+    fs::remove_dir_all(first_backup).unwrap();
 
     let new_cluster = Cluster::start(2);
     let mut client = new_cluster.client(1);
@@ -127,14 +130,16 @@ fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_anothe
             run_gyre(&new_cluster, "restore", dir.path()).unwrap().contains("deletes nothing"),
             had_keys
         );
-        let first_difference =
-            contents(&mut client).iter().zip(&expected).position(|(actual, wanted)| actual != wanted);
+        let first_difference = read_sample_data(&mut client)
+            .iter()
+            .zip(&expected)
+            .position(|(actual, expected_reply)| actual != expected_reply);
         assert_eq!(first_difference, None);
     }
-    assert!(client.run("INCR busy").integer() > acknowledged);
+    assert!(client.run("INCR busy").integer() > count_before_backup);
     assert_eq!(client.run("INCR counter"), Reply::Integer(7));
     assert_eq!(run(&mut client, "RPUSH list last; LINDEX list -1")[1], Reply::bulk("last"));
-    assert_eq!(client.run(&format!("EVALSHA {script} 0")), Reply::Integer(7));
+    assert_eq!(client.run(&format!("EVALSHA {script_sha} 0")), Reply::Integer(7));
     eventually_equals("the users are restored", &Reply::ok(), || client.run("AUTH app secret"));
 }
 
@@ -142,7 +147,7 @@ fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_anothe
 fn a_restore_does_not_undo_later_deletions_or_updates() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     let mut client = cluster.client(0);
-    fill(&mut client);
+    write_sample_data(&mut client);
     run(&mut client, "ACL SETUSER app on >secret");
     back_up(&cluster, dir.path());
     run(
@@ -150,10 +155,13 @@ fn a_restore_does_not_undo_later_deletions_or_updates() {
         "DEL key:1 set; SET key:2 new; HDEL hash field:7; LPOP list 9; RPOP list; XTRIM stream MAXLEN 5; XACK stream g 1-11;
          ZREM zset a; INCR counter; PERSIST expires; ACL DELUSER app; SELECT 3; FLUSHDB; SELECT 0",
     );
-    let expected = contents(&mut client);
+    let expected = read_sample_data(&mut client);
     assert!(run_gyre(&cluster, "restore", dir.path()).unwrap().contains("flushed after the backup"));
     assert_eq!(
-        contents(&mut client).iter().zip(&expected).position(|(actual, wanted)| actual != wanted),
+        read_sample_data(&mut client)
+            .iter()
+            .zip(&expected)
+            .position(|(actual, expected_reply)| actual != expected_reply),
         None
     );
     assert_eq!(run(&mut client, "ACL LOAD; ACL USERS")[1], Reply::Array(vec![Reply::bulk("default")]));
@@ -201,7 +209,7 @@ fn a_backup_can_be_taken_with_one_replica_down_and_restored_into_a_cluster_that_
 fn keys_that_lost_all_replicas_can_be_restored_into_the_same_cluster() {
     let mut cluster = Cluster::start_with(3, &["--replication-factor", "2"]);
     let (dir, mut client) = (tempfile::tempdir().unwrap(), cluster.client(0));
-    run(&mut client, &numbered(100, |n| format!("SET key:{n} {n}"), ";"));
+    run(&mut client, &join_numbered(100, |n| format!("SET key:{n} {n}"), ";"));
     back_up(&cluster, dir.path());
     let (seeds, ids) = (seeds(&cluster.nodes), [1, 2].map(|index| cluster.client(index).status("node")));
     cluster.nodes[1..].iter_mut().for_each(Node::kill);
@@ -210,19 +218,21 @@ fn keys_that_lost_all_replicas_can_be_restored_into_the_same_cluster() {
         node.start(&["--seeds", &seeds, "--node-id", id, "--replication-factor", "2"]);
     }
     cluster.wait_until_ready();
-    let exists = format!("EXISTS {}", numbered(100, |n| format!("key:{n}"), " "));
-    eventually_equals("some keys are lost", &true, || matches!(client.run(&exists), Reply::Integer(..100)));
+    let exists_command = format!("EXISTS {}", join_numbered(100, |n| format!("key:{n}"), " "));
+    eventually_equals("some keys are lost", &true, || {
+        matches!(client.run(&exists_command), Reply::Integer(..100))
+    });
     run_gyre(&cluster, "restore", dir.path()).unwrap();
-    eventually_equals("all keys are restored", &Reply::Integer(100), || client.run(&exists));
+    eventually_equals("all keys are restored", &Reply::Integer(100), || client.run(&exists_command));
 }
 
 #[test]
 fn corruption_in_a_backup_is_detected() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     assert_rejected(run_gyre(&cluster, "restore", dir.path()), "no backup");
-    fill(&mut cluster.client(0));
-    let all = sst_files(&back_up(&cluster, dir.path()));
-    let sst_file = all.iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
+    write_sample_data(&mut cluster.client(0));
+    let files = sst_files(&back_up(&cluster, dir.path()));
+    let sst_file = files.iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
     let mut bytes = fs::read(sst_file).unwrap();
     bytes[100] ^= 1;
     fs::write(sst_file, &bytes).unwrap();
@@ -245,12 +255,12 @@ fn corruption_that_resembles_a_truncated_rocksdb_manifest_is_detected() {
     // RocksDB's `MANIFEST` file is a log of records. A record's header consists of a 4-byte checksum, a
     // 2-byte length and a 1-byte type. Corrupt the length of the last record, so that the record seems to
     // extend past the end of the file.
-    let next_record = |offset: &usize| {
+    let next_record_offset = |offset: &usize| {
         let end = offset + 7 + usize::from(u16::from_le_bytes([bytes[offset + 4], bytes[offset + 5]]));
         (end < bytes.len()).then_some(end)
     };
-    let last = std::iter::successors(Some(0), next_record).last().unwrap();
-    bytes[last + 5] ^= 0x20;
+    let last_record_offset = std::iter::successors(Some(0), next_record_offset).last().unwrap();
+    bytes[last_record_offset + 5] ^= 0x20;
     fs::write(&manifest, bytes).unwrap();
     assert_rejected(run_gyre(&cluster, "restore", dir.path()), "the checksum does not match");
 }
@@ -266,13 +276,13 @@ fn a_url_is_rejected_as_a_backup_directory() {
 fn a_checkpoint_is_private_to_its_connection_and_is_deleted_on_disconnect() {
     let mut cluster = Cluster::start(1);
     let checkpoints = cluster.nodes[0].store_dir().with_file_name("checkpoints");
-    let (mut client, mut other) = (cluster.client(0), cluster.client(0));
+    let (mut client, mut other_client) = (cluster.client(0), cluster.client(0));
     run(&mut client, "GYRE BACKUP");
     assert!(client.run("GYRE BACKUP CURRENT 0").text().starts_with("MANIFEST"));
     for name in ["../../store/CURRENT", "/etc/passwd", "..", "."] {
         assert_eq!(client.run(&format!("GYRE BACKUP {name} 0")).error(), "ERR invalid checkpoint file name");
     }
-    assert_ne!(other.run("GYRE BACKUP CURRENT 0").error(), "");
+    assert_ne!(other_client.run("GYRE BACKUP CURRENT 0").error(), "");
     // `GYRE RESTORE` takes a key, a database number and an encoded record. It must reject a record that is
     // malformed, or whose version is in the future.
     let future_record = Record::from_register(Version { hlc: Hlc(u64::MAX), node: 1 }, None, Some(b"v"));
@@ -283,14 +293,14 @@ fn a_checkpoint_is_private_to_its_connection_and_is_deleted_on_disconnect() {
     eventually_equals("the checkpoint is deleted after the disconnect", &0, || {
         fs::read_dir(&checkpoints).unwrap().count()
     });
-    run(&mut other, "GYRE BACKUP; ACL SETUSER app on nopass ~u* +@all");
-    run(&mut other, "ACL SETUSER backup on >secret %R~* +gyre|status +gyre|ring +gyre|backup");
+    run(&mut other_client, "GYRE BACKUP; ACL SETUSER app on nopass ~u* +@all");
+    run(&mut other_client, "ACL SETUSER backup on >secret %R~* +gyre|status +gyre|ring +gyre|backup");
     run_gyre(&cluster, "backup --user backup --password secret", tempfile::tempdir().unwrap().path())
         .unwrap();
-    run(&mut other, "AUTH app any");
-    assert!(other.run("GYRE BACKUP").error().starts_with("NOPERM"));
+    run(&mut other_client, "AUTH app any");
+    assert!(other_client.run("GYRE BACKUP").error().starts_with("NOPERM"));
     // The key `users` in the internal database 254 stores the ACL users.
-    assert!(other.run("GYRE RESTORE users 254 rows").error().contains("with all permissions"));
+    assert!(other_client.run("GYRE RESTORE users 254 rows").error().contains("with all permissions"));
     cluster.nodes[0].kill();
     cluster.nodes[0].restart();
     cluster.wait_until_ready();

@@ -8,19 +8,19 @@ use crate::support::{Cluster, Node, Reply, eventually_equals, eventually_within,
 #[test]
 fn nodes_started_with_the_same_seeds_form_one_cluster() {
     let cluster = Cluster::start(3);
-    let ids = |index: usize| {
-        let lines = cluster.client(index).run("CLUSTER NODES").text();
-        let mut ids: Vec<String> =
-            lines.lines().map(|line| line.split(' ').next().unwrap().to_string()).collect();
-        ids.sort();
-        ids
+    let member_ids = |index: usize| {
+        let node_list = cluster.client(index).run("CLUSTER NODES").text();
+        let mut member_ids: Vec<String> =
+            node_list.lines().map(|line| line.split(' ').next().unwrap().to_string()).collect();
+        member_ids.sort();
+        member_ids
     };
-    assert_eq!(ids(0).len(), 3);
-    assert!(ids(0).iter().all(|id| id.len() == 40), "{:?}", ids(0));
-    assert_eq!((ids(1), ids(2)), (ids(0), ids(0)));
+    assert_eq!(member_ids(0).len(), 3);
+    assert!(member_ids(0).iter().all(|id| id.len() == 40), "{:?}", member_ids(0));
+    assert_eq!((member_ids(1), member_ids(2)), (member_ids(0), member_ids(0)));
     // All nodes have the same ring.
-    let ranges = |index: usize| cluster.client(index).run("CLUSTER SLOTS");
-    assert_eq!((ranges(1), ranges(2)), (ranges(0), ranges(0)));
+    let slot_ranges = |index: usize| cluster.client(index).run("CLUSTER SLOTS");
+    assert_eq!((slot_ranges(1), slot_ranges(2)), (slot_ranges(0), slot_ranges(0)));
 }
 
 #[test]
@@ -75,12 +75,12 @@ fn a_fresh_node_waits_for_seeds_that_it_cannot_reach() {
     let mut nodes = [Node::new(dir.path(), "early"), Node::new(dir.path(), "late")];
     let seeds = seeds(&nodes);
     nodes[0].start(&["--seeds", &seeds]);
-    let mut client = nodes[0].client_before_ready();
+    let mut client = nodes[0].client_when_listening();
     nodes[0].wait_for_log("waiting for the cluster to bootstrap");
     nodes[0].wait_for_log("cannot connect to a peer yet");
     assert!(nodes[0].cluster_info().unwrap_err().starts_with("UNAVAILABLE "));
-    let rejected = client.run("SET k v");
-    assert!(rejected.error().starts_with("UNAVAILABLE "), "{rejected:?}");
+    let reply = client.run("SET k v");
+    assert!(reply.error().starts_with("UNAVAILABLE "), "{reply:?}");
 
     nodes[1].start(&["--seeds", &seeds]);
     for node in &nodes {
@@ -96,17 +96,17 @@ fn a_joining_node_serves_requests_immediately_and_is_assigned_slots() {
     let cluster = Cluster::start(3);
     cluster.client(0).run("SET k v");
     let dir = tempfile::tempdir().unwrap();
-    let mut late = Node::new(dir.path(), "late");
-    late.start(&["--seeds", &seeds(&cluster.nodes)]);
-    let mut client = late.client_when_ready();
-    eventually_equals("the node joins", &Ok(("ok".to_string(), 4)), || late.cluster_info());
+    let mut joining_node = Node::new(dir.path(), "late");
+    joining_node.start(&["--seeds", &seeds(&cluster.nodes)]);
+    let mut client = joining_node.client_when_ready();
+    eventually_equals("the node joins", &Ok(("ok".to_string(), 4)), || joining_node.cluster_info());
     eventually_equals("the new node serves reads", &Reply::bulk("v"), || client.run("GET k"));
     assert_eq!(client.run("SET k w"), Reply::ok());
     assert_eq!(cluster.client(1).run("GET k"), Reply::bulk("w"));
     let own_id = client.run("CLUSTER MYID").text();
     let mut has_slots = || {
-        let lines = client.run("CLUSTER NODES").text();
-        let line = lines.lines().find(|line| line.starts_with(&own_id)).unwrap();
+        let node_list = client.run("CLUSTER NODES").text();
+        let line = node_list.lines().find(|line| line.starts_with(&own_id)).unwrap();
         // The slot ranges of a node, if it has any, follow the word "connected".
         !line.ends_with("connected")
     };
@@ -133,17 +133,17 @@ fn a_data_directory_with_another_cluster_name_is_rejected() {
 #[test]
 fn the_startup_error_names_a_port_that_is_already_in_use() {
     let dir = tempfile::tempdir().unwrap();
-    let mut first = Node::new(dir.path(), "first");
-    first.start(&[]);
-    first.client_when_ready();
+    let mut first_node = Node::new(dir.path(), "first");
+    first_node.start(&[]);
+    first_node.client_when_ready();
     let output = node::gyre()
-        .args(["server", "--bind", "127.0.0.1", "--port", &first.port.to_string(), "--dir"])
+        .args(["server", "--bind", "127.0.0.1", "--port", &first_node.port.to_string(), "--dir"])
         .arg(dir.path().join("second"))
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success());
-    assert!(text.contains(&format!("127.0.0.1:{}", first.port)) && text.contains("`port`"), "{text}");
+    assert!(text.contains(&format!("127.0.0.1:{}", first_node.port)) && text.contains("`port`"), "{text}");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_node_that_lost_its_disk_rejoins_empty_with_its_old_id_and_a_higher_incarnat
     }
     assert_eq!(cluster.client(1).run("INCRBY counter 5"), Reply::Integer(5));
     let id = cluster.client(2).status("node");
-    let before: i64 = cluster.client(2).status("incarnation").parse().unwrap();
+    let old_incarnation: i64 = cluster.client(2).status("incarnation").parse().unwrap();
     cluster.nodes[2].kill();
     assert_eq!(client.run("INCRBY counter 5"), Reply::Integer(10));
     cluster.nodes[2].lose_disk();
@@ -164,12 +164,12 @@ fn a_node_that_lost_its_disk_rejoins_empty_with_its_old_id_and_a_higher_incarnat
     cluster.wait_until_ready();
     let log = cluster.nodes[2].log();
     assert!(log.contains("its data directory is empty"), "the log must report the data loss: {log}");
-    let mut restarted = cluster.client(2);
-    assert_eq!(restarted.status("node"), id);
-    let after: i64 = restarted.status("incarnation").parse().unwrap();
-    assert!(after > before, "incarnation {after} must exceed {before}");
-    for (count, client) in (11..).zip(&mut cluster.clients()) {
-        assert_eq!(client.run("INCRBY counter 1"), Reply::Integer(count));
+    let mut restarted_client = cluster.client(2);
+    assert_eq!(restarted_client.status("node"), id);
+    let new_incarnation: i64 = restarted_client.status("incarnation").parse().unwrap();
+    assert!(new_incarnation > old_incarnation, "incarnation {new_incarnation} must exceed {old_incarnation}");
+    for (expected_count, client) in (11..).zip(&mut cluster.clients()) {
+        assert_eq!(client.run("INCRBY counter 1"), Reply::Integer(expected_count));
         for key in 0..200 {
             assert_eq!(client.run(&format!("GET key:{key}")), Reply::bulk("value"), "key {key}");
         }
@@ -178,7 +178,7 @@ fn a_node_that_lost_its_disk_rejoins_empty_with_its_old_id_and_a_higher_incarnat
     assert!(cluster.nodes[2].terminate().success());
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
-    assert!(cluster.client(2).status("incarnation").parse::<i64>().unwrap() > after);
+    assert!(cluster.client(2).status("incarnation").parse::<i64>().unwrap() > new_incarnation);
 }
 
 #[test]
@@ -186,10 +186,10 @@ fn a_second_process_cannot_take_the_id_of_a_live_node() {
     let cluster = Cluster::start(3);
     let id = cluster.client(2).status("node");
     let dir = tempfile::tempdir().unwrap();
-    let mut second = Node::new(dir.path(), "second");
-    second.start(&["--seeds", &seeds(&cluster.nodes), "--node-id", &id]);
-    second.wait_for_exit();
-    let log = second.log();
+    let mut duplicate_node = Node::new(dir.path(), "second");
+    duplicate_node.start(&["--seeds", &seeds(&cluster.nodes), "--node-id", &id]);
+    duplicate_node.wait_for_exit();
+    let log = duplicate_node.log();
     assert!(log.contains("another process"), "{log}");
     assert_eq!(cluster.client(0).run("SET k v"), Reply::ok());
     assert_eq!(cluster.nodes[0].down_count(), 0);

@@ -79,8 +79,8 @@ fn clones_of_a_whole_cluster_do_not_affect_the_original() {
 
 #[test]
 fn a_clone_of_a_running_node_is_rejected() {
-    for count in [1, 3] {
-        let mut cluster = Cluster::start(count);
+    for node_count in [1, 3] {
+        let mut cluster = Cluster::start(node_count);
         write_keys(&mut cluster.client(0), "original");
         let (_dir, mut clones) = clones(&cluster.nodes[..1]);
         clones[0].start(&["--seeds", &seeds(&cluster.nodes)]);
@@ -124,7 +124,7 @@ fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_re
     write_keys(&mut cluster.client(0), "old");
     assert_eq!(cluster.client(2).run("INCRBY counter 5"), Reply::Integer(5));
     cluster.nodes[2].terminate();
-    let (_dir, backup) = clones(&cluster.nodes[2..]);
+    let (_dir, stale_copies) = clones(&cluster.nodes[2..]);
     // Each restart raises the incarnation number of node 2, so the number in the copy of its data directory
     // falls far behind.
     for _ in 0..4 {
@@ -134,16 +134,16 @@ fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_re
     }
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
-    let before = incarnation(&mut cluster.client(2));
+    let old_incarnation = incarnation(&mut cluster.client(2));
     write_keys(&mut cluster.client(2), "new");
     assert_eq!(cluster.client(2).run("INCRBY counter 5"), Reply::Integer(10));
     cluster.nodes[2].terminate();
 
-    cluster.nodes[2].restore(&backup[0]);
+    cluster.nodes[2].restore(&stale_copies[0]);
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
     let mut client = cluster.client(2);
-    assert!(incarnation(&mut client) > before);
+    assert!(incarnation(&mut client) > old_incarnation);
     client.run("CONSISTENCY ONE");
     assert_eq!(mismatches(&mut client, "new"), []);
     client.run("CONSISTENCY QUORUM");
@@ -186,40 +186,42 @@ fn a_restarted_node_is_never_mistaken_for_a_clone() {
 #[test]
 fn a_clone_can_become_a_separate_cluster_that_survives_a_restart() {
     let cluster = Cluster::start(3);
-    let mut original = cluster.client(0);
-    write_keys(&mut original, "original");
-    assert_eq!(original.run("SELECT 1"), Reply::ok());
-    assert_eq!(original.run("SET flushed v"), Reply::ok());
-    assert_eq!(original.run("FLUSHDB"), Reply::ok());
-    assert_eq!(original.run("SELECT 0"), Reply::ok());
+    let mut original_client = cluster.client(0);
+    write_keys(&mut original_client, "original");
+    assert_eq!(original_client.run("SELECT 1"), Reply::ok());
+    assert_eq!(original_client.run("SET flushed v"), Reply::ok());
+    assert_eq!(original_client.run("FLUSHDB"), Reply::ok());
+    assert_eq!(original_client.run("SELECT 0"), Reply::ok());
     let (_dir, mut clones) = clones(&cluster.nodes[..1]);
     clones[0].start(&["--new-cluster"]);
-    let mut clone = clones[0].client_when_ready();
-    eventually_equals("the clone returns all keys", &Vec::new(), || mismatches(&mut clone, "original"));
-    assert_eq!(clone.run("SELECT 1"), Reply::ok());
-    assert_eq!(clone.run("GET flushed"), Reply::Null);
-    assert_eq!(clone.run("SELECT 0"), Reply::ok());
-    for name in ["cluster-id", "node"] {
-        assert_ne!(clone.status(name), original.status(name));
+    let mut clone_client = clones[0].client_when_ready();
+    eventually_equals("the clone returns all keys", &Vec::new(), || {
+        mismatches(&mut clone_client, "original")
+    });
+    assert_eq!(clone_client.run("SELECT 1"), Reply::ok());
+    assert_eq!(clone_client.run("GET flushed"), Reply::Null);
+    assert_eq!(clone_client.run("SELECT 0"), Reply::ok());
+    for status_field in ["cluster-id", "node"] {
+        assert_ne!(clone_client.status(status_field), original_client.status(status_field));
     }
-    write_keys(&mut clone, "updated");
-    let node = clone.status("node");
+    write_keys(&mut clone_client, "updated");
+    let node_id = clone_client.status("node");
     clones[0].terminate();
     clones[0].restart();
-    let mut clone = clones[0].client_when_ready();
+    let mut clone_client = clones[0].client_when_ready();
     eventually_equals("the restarted clone returns all keys", &Vec::new(), || {
-        mismatches(&mut clone, "updated")
+        mismatches(&mut clone_client, "updated")
     });
-    assert_eq!(clone.status("node"), node, "a restart must not create another cluster");
-    assert_eq!(clone.run("FLUSHALL"), Reply::ok());
-    assert_eq!(mismatches(&mut original, "original"), []);
+    assert_eq!(clone_client.status("node"), node_id, "a restart must not create another cluster");
+    assert_eq!(clone_client.run("FLUSHALL"), Reply::ok());
+    assert_eq!(mismatches(&mut original_client, "original"), []);
 }
 
 #[test]
 fn clones_of_all_nodes_form_a_new_cluster_with_all_keys() {
     let mut cluster = Cluster::start(5);
-    let mut original = cluster.client(0);
-    write_keys(&mut original, "original");
+    let mut original_client = cluster.client(0);
+    write_keys(&mut original_client, "original");
     for node in &mut cluster.nodes {
         node.terminate();
     }
@@ -233,13 +235,13 @@ fn clones_of_all_nodes_form_a_new_cluster_with_all_keys() {
     }
     for clone in &mut clones {
         let mut client = clone.client_when_ready();
-        let formed = Ok(("ok".to_string(), 5));
-        eventually_equals("the clones form a cluster", &formed, || clone.cluster_info());
+        let expected_info = Ok(("ok".to_string(), 5));
+        eventually_equals("the clones form a cluster", &expected_info, || clone.cluster_info());
         // The clones have new node IDs, so the ring may assign a key to other replicas than before. Such a
         // key is readable only after it has been transferred to its new replicas.
         eventually("all keys are readable", || match mismatches(&mut client, "original").len() {
             0 => Ok(()),
-            missing => Err(missing),
+            missing_count => Err(missing_count),
         });
     }
     cluster.wait_until_ready();

@@ -71,18 +71,18 @@ fn a_large_collection_can_be_read_through_a_non_replica() {
         assert_eq!(client.run("HEXISTS hash none").integer(), 0);
         assert_eq!(texts(client.run("HRANDFIELD hash 3")).len(), 3);
         assert!(matches!(client.run("ZCARD hash"), Reply::Error(text) if text.starts_with("WRONGTYPE")));
-        let (mut cursor, mut found) = ("0".to_string(), 0);
+        let (mut cursor, mut matched_fields) = ("0".to_string(), 0);
         loop {
             let page = client.run(&format!("HSCAN hash {cursor} MATCH *99 COUNT 2000"));
             let Reply::Array(parts) = page else { panic!("{page:?}") };
-            let [next, fields] = &parts[..] else { panic!("expected a cursor and a page") };
-            cursor = next.clone().text();
-            found += texts(fields.clone()).len() / 2;
+            let [next_cursor, fields] = &parts[..] else { panic!("expected a cursor and a page") };
+            cursor = next_cursor.clone().text();
+            matched_fields += texts(fields.clone()).len() / 2;
             if cursor == "0" {
                 break;
             }
         }
-        assert_eq!(found, 50);
+        assert_eq!(matched_fields, 50);
     }
 }
 
@@ -92,33 +92,33 @@ fn a_large_collection_can_be_read_through_a_non_replica() {
 fn large_writes_to_a_collection_keep_its_replicas_identical() {
     const ELEMENT_COUNT: usize = 10_000;
     let mut cluster = Cluster::start(3);
-    let [first, second, _] = &mut cluster.clients()[..] else { panic!("expected three nodes") };
-    let long = "x".repeat(300_000);
-    first.run("HSET hash short 1");
-    assert_eq!(first.run(&format!("HSET hash long {long}")), Reply::Integer(1));
+    let [first_client, second_client, _] = &mut cluster.clients()[..] else { panic!("expected three nodes") };
+    let long_value = "x".repeat(300_000);
+    first_client.run("HSET hash short 1");
+    assert_eq!(first_client.run(&format!("HSET hash long {long_value}")), Reply::Integer(1));
     let members: Vec<String> = (0..ELEMENT_COUNT).map(|number| format!("member-{number}")).collect();
-    assert_eq!(second.run(&format!("RPUSH list {}", members.join(" "))).integer(), 10_000);
-    second.run("RENAME list feed");
-    first.run("LTRIM feed 0 99");
-    assert_eq!(first.run(&format!("SADD set {}", members.join(" "))).integer(), 10_000);
+    assert_eq!(second_client.run(&format!("RPUSH list {}", members.join(" "))).integer(), 10_000);
+    second_client.run("RENAME list feed");
+    first_client.run("LTRIM feed 0 99");
+    assert_eq!(first_client.run(&format!("SADD set {}", members.join(" "))).integer(), 10_000);
     let check = |client: &mut Client| {
-        assert_eq!(client.run("HGET hash long"), Reply::bulk(&long));
+        assert_eq!(client.run("HGET hash long"), Reply::bulk(&long_value));
         assert_eq!(client.run("HLEN hash"), Reply::Integer(2));
         assert_eq!(client.run("LLEN feed"), Reply::Integer(100));
         assert_eq!(client.run("SCARD set"), Reply::Integer(10_000));
     };
     cluster.clients().iter_mut().for_each(check);
     cluster.nodes[2].kill();
-    second.run(&format!("HSET hash long {long} other {long}"));
-    second.run("HDEL hash other");
+    second_client.run(&format!("HSET hash long {long_value} other {long_value}"));
+    second_client.run("HDEL hash other");
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
     cluster.nodes[1].kill();
-    let mut restarted = cluster.client(2);
+    let mut restarted_client = cluster.client(2);
     eventually_equals("the restarted node returns the up-to-date hash", &Reply::Integer(2), || {
-        restarted.run("HLEN hash")
+        restarted_client.run("HLEN hash")
     });
-    check(&mut restarted);
+    check(&mut restarted_client);
 }
 
 #[test]
@@ -127,21 +127,23 @@ fn concurrent_pops_through_all_nodes_return_each_element_once() {
     let cluster = Cluster::start(3);
     let elements: Vec<String> = (0..ELEMENTS).map(|number| number.to_string()).collect();
     cluster.client(0).run(&format!("RPUSH queue {}", elements.join(" ")));
-    let pop = |client: &mut Client| {
-        let next = || match client.run("LPOP queue") {
+    let pop_until_empty = |client: &mut Client| {
+        let pop_next = || match client.run("LPOP queue") {
             Reply::Null => None,
             element => Some(element.text()),
         };
-        std::iter::from_fn(next).collect::<Vec<String>>()
+        std::iter::from_fn(pop_next).collect::<Vec<String>>()
     };
-    let popped: Vec<Vec<String>> = thread::scope(|scope| {
+    let popped_by_client: Vec<Vec<String>> = thread::scope(|scope| {
         let clients = cluster.clients().into_iter().chain(cluster.clients());
-        let threads: Vec<_> = clients.map(|mut client| scope.spawn(move || pop(&mut client))).collect();
+        let threads: Vec<_> =
+            clients.map(|mut client| scope.spawn(move || pop_until_empty(&mut client))).collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    let mut all: Vec<usize> = popped.iter().flatten().map(|element| element.parse().unwrap()).collect();
-    all.sort_unstable();
-    assert_eq!(all, (0..ELEMENTS).collect::<Vec<usize>>());
+    let mut popped_numbers: Vec<usize> =
+        popped_by_client.iter().flatten().map(|element| element.parse().unwrap()).collect();
+    popped_numbers.sort_unstable();
+    assert_eq!(popped_numbers, (0..ELEMENTS).collect::<Vec<usize>>());
     for client in &mut cluster.clients() {
         assert_eq!(client.run("EXISTS queue"), Reply::Integer(0));
     }
@@ -153,9 +155,9 @@ fn srandmember_samples_independently_on_each_call() {
     let mut client = cluster.client(0);
     let members: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
     client.run(&format!("SADD set {}", members.join(" ")));
-    let sampled = client.pipeline(&vec!["SRANDMEMBER set".to_string(); 100]);
-    let sampled: BTreeSet<String> = sampled.into_iter().map(Reply::text).collect();
-    assert!(sampled.len() > 50, "{sampled:?}");
+    let samples = client.pipeline(&vec!["SRANDMEMBER set".to_string(); 100]);
+    let samples: BTreeSet<String> = samples.into_iter().map(Reply::text).collect();
+    assert!(samples.len() > 50, "{samples:?}");
 }
 
 #[test]
@@ -168,16 +170,16 @@ fn a_restarted_node_receives_every_element_that_it_missed() {
     client.run("SREM set goes");
     client.run("SADD set comes");
     cluster.nodes[2].restart();
-    let mut restarted = cluster.nodes[2].client_when_ready();
+    let mut restarted_client = cluster.nodes[2].client_when_ready();
     eventually_equals("the restarted node serves requests", &Reply::ok(), || {
-        restarted.run("CONSISTENCY ONE")
+        restarted_client.run("CONSISTENCY ONE")
     });
     let members = |client: &mut Client| match client.run("SMEMBERS set") {
         members @ Reply::Array(_) => texts(members).into_iter().collect::<BTreeSet<String>>(),
         _ => BTreeSet::new(),
     };
     eventually_equals("hinted handoff has run", &["comes", "stays"].map(String::from).into(), || {
-        members(&mut restarted)
+        members(&mut restarted_client)
     });
 }
 
@@ -196,7 +198,7 @@ fn a_large_collection_is_usable_immediately_after_a_restart() {
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.restart());
     cluster.wait_until_ready();
-    let [mut client, mut other] = [1, 2].map(|node| cluster.client(node));
+    let [mut client, mut other_client] = [1, 2].map(|node| cluster.client(node));
     eventually_equals("the restarted node serves requests", &Reply::bulk("5977"), || {
         client.run("ZSCORE board member:5977")
     });
@@ -213,8 +215,8 @@ fn a_large_collection_is_usable_immediately_after_a_restart() {
         client.run("SADD board x").error(),
         "WRONGTYPE Operation against a key holding the wrong kind of value"
     );
-    assert!(other.run("TTL board").integer() > 99_000);
-    assert_eq!(other.run("DEL board"), Reply::Integer(1));
+    assert!(other_client.run("TTL board").integer() > 99_000);
+    assert_eq!(other_client.run("DEL board"), Reply::Integer(1));
     assert_eq!(client.run("ZCARD board"), Reply::Integer(0));
 }
 
@@ -231,8 +233,8 @@ fn a_pipelined_read_of_an_uncached_large_collection_is_answered_in_order_from_th
     cluster.wait_until_ready();
     let mut client = cluster.client(0);
     client.send_raw(b"SISMEMBER set member:7\r\nSCARD set\r\nSELECT 1\r\nSCARD set\r\n").unwrap();
-    let [member, count, _, other] = [(); 4].map(|()| client.receive().unwrap());
-    assert_eq!([member, count, other], [1, 6_000, 0].map(Reply::Integer));
+    let [is_member, count, _, count_in_db_1] = [(); 4].map(|()| client.receive().unwrap());
+    assert_eq!([is_member, count, count_in_db_1], [1, 6_000, 0].map(Reply::Integer));
 }
 
 #[test]
@@ -256,11 +258,11 @@ fn a_stale_replica_neither_resurrects_an_emptied_large_set_nor_blocks_writes_to_
     keys.clone().for_each(|key| assert_eq!(client.run(&format!("SREM {key}{members}")).integer(), 2_000));
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
-    let mut restarted = cluster.client(2);
+    let mut restarted_client = cluster.client(2);
     for key in keys {
         if key % 2 == 0 {
-            assert_eq!(restarted.run(&format!("EXISTS {key}")), Reply::Integer(0), "{key}");
+            assert_eq!(restarted_client.run(&format!("EXISTS {key}")), Reply::Integer(0), "{key}");
         }
-        assert_eq!(restarted.run(&format!("SADD {key} new")), Reply::Integer(1), "{key}");
+        assert_eq!(restarted_client.run(&format!("SADD {key} new")), Reply::Integer(1), "{key}");
     }
 }

@@ -9,45 +9,48 @@ use crate::support::{Client, Cluster, Reply};
 
 #[test]
 fn concurrent_increments_through_all_nodes_are_each_applied_once() {
-    const PER_CLIENT: usize = 150;
+    const COMMANDS_PER_CLIENT: usize = 150;
     let cluster = Cluster::start(3);
     let replies: Vec<i64> = thread::scope(|scope| {
         let increment_repeatedly = |client: &mut Client| -> Vec<i64> {
-            (0..PER_CLIENT).map(|_| client.run("INCR hits").integer()).collect()
+            (0..COMMANDS_PER_CLIENT).map(|_| client.run("INCR hits").integer()).collect()
         };
         let clients = cluster.clients().into_iter().chain(cluster.clients());
         let threads: Vec<_> =
             clients.map(|mut client| scope.spawn(move || increment_repeatedly(&mut client))).collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    let expected = 6 * PER_CLIENT;
+    let expected = 6 * COMMANDS_PER_CLIENT;
     for client in &mut cluster.clients() {
         assert_eq!(client.run("GET hits"), Reply::bulk(&expected.to_string()));
     }
     // As long as no node joins, leaves or fails, no two `INCR` commands return the same value, so the values
     // can serve as IDs.
-    let distinct: BTreeSet<i64> = replies.iter().copied().collect();
-    assert_eq!((distinct.len(), distinct.last().copied()), (expected, i64::try_from(expected).ok()));
+    let distinct_replies: BTreeSet<i64> = replies.iter().copied().collect();
+    assert_eq!(
+        (distinct_replies.len(), distinct_replies.last().copied()),
+        (expected, i64::try_from(expected).ok())
+    );
 }
 
 #[test]
 fn no_acknowledged_increment_is_lost_when_a_node_dies() {
-    const PER_CLIENT: usize = 200;
+    const COMMANDS_PER_CLIENT: usize = 200;
     let mut cluster = Cluster::start(3);
     // `indeterminate_sum` is the sum of the increments that timed out, and so may or may not have been
     // applied.
-    let (acknowledged, indeterminate) = (AtomicI64::new(0), AtomicI64::new(0));
+    let (acknowledged_sum, indeterminate_sum) = (AtomicI64::new(0), AtomicI64::new(0));
     let clients = [cluster.client(0), cluster.client(1), cluster.client(0), cluster.client(1)];
     let victim = &mut cluster.nodes[2];
     thread::scope(|scope| {
         for mut client in clients {
-            let (acknowledged, indeterminate) = (&acknowledged, &indeterminate);
+            let (acknowledged_sum, indeterminate_sum) = (&acknowledged_sum, &indeterminate_sum);
             scope.spawn(move || {
-                for _ in 0..PER_CLIENT {
+                for _ in 0..COMMANDS_PER_CLIENT {
                     match client.run("INCRBY hits 3") {
-                        Reply::Integer(_) => acknowledged.fetch_add(3, Ordering::Relaxed),
+                        Reply::Integer(_) => acknowledged_sum.fetch_add(3, Ordering::Relaxed),
                         reply if reply.error().starts_with("TIMEOUT") => {
-                            indeterminate.fetch_add(3, Ordering::Relaxed)
+                            indeterminate_sum.fetch_add(3, Ordering::Relaxed)
                         }
                         reply if reply.error().starts_with("UNAVAILABLE") => 0,
                         other => panic!("{other:?}"),
@@ -57,16 +60,17 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
         }
         // Kill the node after 100 increments rather than after a fixed time, so that the clients are still
         // running even on a fast machine.
-        while acknowledged.load(Ordering::Relaxed) < 3 * 100 {
+        while acknowledged_sum.load(Ordering::Relaxed) < 3 * 100 {
             thread::yield_now();
         }
         victim.kill();
     });
-    let (acknowledged, indeterminate) = (acknowledged.into_inner(), indeterminate.into_inner());
+    let (acknowledged_sum, indeterminate_sum) =
+        (acknowledged_sum.into_inner(), indeterminate_sum.into_inner());
     let value: i64 = cluster.client(1).run("GET hits").text().parse().unwrap();
     assert!(
-        (acknowledged..=acknowledged + indeterminate).contains(&value),
-        "counter: {value}, acknowledged sum: {acknowledged}, indeterminate sum: {indeterminate}"
+        (acknowledged_sum..=acknowledged_sum + indeterminate_sum).contains(&value),
+        "counter: {value}, acknowledged sum: {acknowledged_sum}, indeterminate sum: {indeterminate_sum}"
     );
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
@@ -79,15 +83,16 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
 fn exactly_one_concurrent_set_nx_succeeds() {
     const KEYS: usize = 40;
     let cluster = Cluster::start(3);
-    let winners: Vec<Vec<usize>> = thread::scope(|scope| {
+    let keys_by_client: Vec<Vec<usize>> = thread::scope(|scope| {
         let clients = cluster.clients().into_iter().chain(cluster.clients());
         let threads: Vec<_> = clients
             .enumerate()
-            .map(|(number, mut client)| {
+            .map(|(client_number, mut client)| {
                 scope.spawn(move || {
-                    let wins =
-                        |key: &usize| client.run(&format!("SET lock:{key} {number} NX")) == Reply::ok();
-                    (0..KEYS).filter(wins).collect()
+                    let try_acquire = |key: &usize| {
+                        client.run(&format!("SET lock:{key} {client_number} NX")) == Reply::ok()
+                    };
+                    (0..KEYS).filter(try_acquire).collect()
                 })
             })
             .collect();
@@ -95,20 +100,21 @@ fn exactly_one_concurrent_set_nx_succeeds() {
     });
     let mut client = cluster.client(0);
     for key in 0..KEYS {
-        let won: Vec<usize> = (0..6).filter(|number| winners[*number].contains(&key)).collect();
-        assert_eq!(won.len(), 1, "lock:{key} was acquired by the clients {won:?}");
-        assert_eq!(client.run(&format!("GET lock:{key}")), Reply::bulk(&won[0].to_string()));
+        let winning_clients: Vec<usize> =
+            (0..6).filter(|client_number| keys_by_client[*client_number].contains(&key)).collect();
+        assert_eq!(winning_clients.len(), 1, "lock:{key} was acquired by the clients {winning_clients:?}");
+        assert_eq!(client.run(&format!("GET lock:{key}")), Reply::bulk(&winning_clients[0].to_string()));
     }
 }
 
 #[test]
 fn concurrent_appends_through_all_nodes_are_all_applied() {
-    const PER_CLIENT: usize = 40;
+    const COMMANDS_PER_CLIENT: usize = 40;
     let cluster = Cluster::start(3);
     thread::scope(|scope| {
         for (letter, mut client) in ["a", "b", "c"].into_iter().zip(cluster.clients()) {
             scope.spawn(move || {
-                for _ in 0..PER_CLIENT {
+                for _ in 0..COMMANDS_PER_CLIENT {
                     client.run(&format!("APPEND log {letter}")).integer();
                 }
             });
@@ -116,7 +122,7 @@ fn concurrent_appends_through_all_nodes_are_all_applied() {
     });
     let log = cluster.client(2).run("GET log").text();
     for letter in ["a", "b", "c"] {
-        assert_eq!(log.matches(letter).count(), PER_CLIENT, "{log}");
+        assert_eq!(log.matches(letter).count(), COMMANDS_PER_CLIENT, "{log}");
     }
 }
 
@@ -165,10 +171,10 @@ fn a_write_through_any_node_replaces_an_earlier_acknowledged_write() {
     let cluster = Cluster::start(5);
     let mut clients = cluster.clients();
     for round in 0..4_000 {
-        let (first, second) = (round % 5, (round + 1 + round / 5 % 4) % 5);
+        let (first_node, second_node) = (round % 5, (round + 1 + round / 5 % 4) % 5);
         let key = round % 300;
-        assert_eq!(clients[first].run(&format!("SET later:{key} {round}")), Reply::ok());
-        assert_eq!(clients[second].run(&format!("SET later:{key} last")), Reply::ok());
-        assert_eq!(clients[first].run(&format!("GET later:{key}")), Reply::bulk("last"), "{round}");
+        assert_eq!(clients[first_node].run(&format!("SET later:{key} {round}")), Reply::ok());
+        assert_eq!(clients[second_node].run(&format!("SET later:{key} last")), Reply::ok());
+        assert_eq!(clients[first_node].run(&format!("GET later:{key}")), Reply::bulk("last"), "{round}");
     }
 }

@@ -6,14 +6,14 @@ use crate::support::{Node, Reply, eventually_equals};
 
 /// Kills a node under load, restarts it, and checks that it still has every acknowledged write.
 /// `fsync_policy` is the value of the `appendfsync` setting.
-fn assert_survives_kill_under_load(fsync: &str) {
+fn assert_survives_kill_under_load(fsync_policy: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
-    node.start(&["--appendfsync", fsync]);
+    node.start(&["--appendfsync", fsync_policy]);
     let mut client = node.client_when_ready();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET ready v"));
     let mut clients: Vec<_> = (0..3).map(|_| node.client()).collect();
-    let acknowledged: Vec<usize> = thread::scope(|scope| {
+    let acknowledged_counts: Vec<usize> = thread::scope(|scope| {
         let threads: Vec<_> = clients
             .iter_mut()
             .enumerate()
@@ -27,18 +27,18 @@ fn assert_survives_kill_under_load(fsync: &str) {
                 })
             })
             .collect();
-        let mut watcher = client;
+        let mut observer = client;
         eventually_equals("the clients have written some keys", &true, || {
-            watcher.run("DBSIZE").integer() > 200
+            observer.run("DBSIZE").integer() > 200
         });
         node.kill();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    assert!(acknowledged.iter().sum::<usize>() > 100, "{acknowledged:?}");
+    assert!(acknowledged_counts.iter().sum::<usize>() > 100, "{acknowledged_counts:?}");
     node.restart();
     let mut client = node.client_when_ready();
     eventually_equals("the restarted node serves requests", &Reply::bulk("v"), || client.run("GET ready"));
-    for (writer, count) in acknowledged.into_iter().enumerate() {
+    for (writer, count) in acknowledged_counts.into_iter().enumerate() {
         let lines: Vec<String> = (0..count).map(|key| format!("GET w{writer}:{key}")).collect();
         for (key, reply) in client.pipeline(&lines).into_iter().enumerate() {
             assert_eq!(reply, Reply::bulk(&format!("value:{key}")), "w{writer}:{key} ({count} keys written)");

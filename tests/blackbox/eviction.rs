@@ -25,7 +25,7 @@ fn info_number(client: &mut Client, section: &str, name: &str) -> i64 {
     client.info(section, name).parse().unwrap()
 }
 
-fn set_everywhere(clients: &mut [Client], setting: &str) {
+fn config_set_on_each_node(clients: &mut [Client], setting: &str) {
     for client in clients {
         assert_eq!(client.run(&format!("CONFIG SET {setting}")), Reply::ok());
     }
@@ -37,7 +37,7 @@ fn lfu_eviction_keeps_keys_that_are_read_through_any_node_and_evicts_other_keys_
     let mut clients = cluster.clients();
     // With an `allkeys-` eviction policy, the grace period of tombstones defaults to one hour.
     assert_eq!(clients[0].status("tombstone-grace-seconds"), "3600");
-    let script = clients[0].run("SCRIPT LOAD return(1)").text();
+    let script_sha = clients[0].run("SCRIPT LOAD return(1)").text();
     clients[0].run("CONSISTENCY ALL");
     run_for_each_key(&mut clients[0], 0..1_000, |key, value| format!("SET k:{key} {value}"));
     run_for_each_key(&mut clients[0], 1_000..2_000, |key, value| format!("HSET k:{key} field {value}"));
@@ -49,29 +49,29 @@ fn lfu_eviction_keeps_keys_that_are_read_through_any_node_and_evicts_other_keys_
     // size of its data. So the test changes `max-data`, and waits for the log line that the next measurement
     // causes. Nothing is evicted yet, because the policy `volatile-lfu` evicts only keys with a TTL.
     clients[0].run("CONSISTENCY ONE");
-    for (limit, line) in [("500kb", "max-data is reached"), ("1gb", "below max-data again")] {
+    for (limit, log_line) in [("500kb", "max-data is reached"), ("1gb", "below max-data again")] {
         (0..32).for_each(|_| assert_eq!(count_existing(&mut clients[0], 0..100), 100));
-        set_everywhere(&mut clients, &format!("max-data {limit} maxmemory-policy volatile-lfu"));
-        cluster.nodes[..2].iter().for_each(|node| node.wait_for_log(line));
+        config_set_on_each_node(&mut clients, &format!("max-data {limit} maxmemory-policy volatile-lfu"));
+        cluster.nodes[..2].iter().for_each(|node| node.wait_for_log(log_line));
     }
     assert!(info_number(&mut clients[0], "memory", "used_data") > 2_000_000);
-    set_everywhere(&mut clients, "max-data 500kb maxmemory-policy allkeys-lfu");
+    config_set_on_each_node(&mut clients, "max-data 500kb maxmemory-policy allkeys-lfu");
     eventually_equals("enough keys are evicted", &true, || clients[1].run("DBSIZE").integer() < 500);
-    set_everywhere(&mut clients, "max-data 0");
+    config_set_on_each_node(&mut clients, "max-data 0");
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
-    let mut restarted = cluster.client(2);
-    restarted.run("CONSISTENCY ALL");
-    let remaining = count_existing(&mut restarted, 0..2_000);
-    assert!((150..500).contains(&remaining), "{remaining}");
+    let mut restarted_client = cluster.client(2);
+    restarted_client.run("CONSISTENCY ALL");
+    let remaining_count = count_existing(&mut restarted_client, 0..2_000);
+    assert!((150..500).contains(&remaining_count), "{remaining_count}");
     eventually_equals("each evicted key is counted once", &2_000, || {
-        let evicted: i64 =
+        let evicted_count: i64 =
             clients.iter_mut().map(|client| info_number(client, "stats", "evicted_keys")).sum();
-        evicted + count_existing(&mut restarted, 0..2_000)
+        evicted_count + count_existing(&mut restarted_client, 0..2_000)
     });
-    assert_eq!(count_existing(&mut restarted, 0..100), 100);
+    assert_eq!(count_existing(&mut restarted_client, 0..100), 100);
     // Scripts are never evicted.
-    assert_eq!(restarted.run(&format!("EVALSHA {script} 0")), Reply::Integer(1));
+    assert_eq!(restarted_client.run(&format!("EVALSHA {script_sha} 0")), Reply::Integer(1));
 }
 
 #[test]
@@ -102,10 +102,10 @@ fn a_full_node_with_no_evictable_keys_rejects_writes_until_keys_are_deleted() {
 #[test]
 fn deletions_reach_a_node_that_is_full() {
     let cluster = Cluster::start(3);
-    let (mut client, mut full) = (cluster.client(0), cluster.client(2));
+    let (mut client, mut full_node_client) = (cluster.client(0), cluster.client(2));
     run_for_each_key(&mut client, 0..200, |key, value| format!("SET k:{key} {value}"));
-    full.run("CONFIG SET max-data 20kb");
+    full_node_client.run("CONFIG SET max-data 20kb");
     cluster.nodes[2].wait_for_log("max-data is reached");
     run_for_each_key(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
-    eventually_equals("writes are accepted again", &Reply::ok(), || full.run("SET more value"));
+    eventually_equals("writes are accepted again", &Reply::ok(), || full_node_client.run("SET more value"));
 }

@@ -46,15 +46,15 @@ fn every_replica_sweeps_each_expired_key_exactly_once() {
     let mut clients = cluster.clients();
     let lines: Vec<String> = (0..KEYS).map(|key| format!("SET e:{key} value PX 1500")).collect();
     assert!(clients[0].pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
-    let long_lived: Vec<String> = (0..50).map(|key| format!("SET s:{key} value PX 3600000")).collect();
-    clients[1].pipeline(&long_lived);
+    let long_ttl_lines: Vec<String> = (0..50).map(|key| format!("SET s:{key} value PX 3600000")).collect();
+    clients[1].pipeline(&long_ttl_lines);
     // The key `e:0` is overwritten before it expires. The sweeper only removes the key's entry from the index
     // of expiry times, and does not count the key as expired.
     clients[2].run("SET e:0 again");
     eventually("every node has swept the expired keys", || {
-        let swept: Vec<u64> = clients.iter_mut().map(expired_key_count).collect();
+        let swept_counts: Vec<u64> = clients.iter_mut().map(expired_key_count).collect();
         let expected = vec![KEYS as u64 - 1; 3];
-        if swept == expected { Ok(()) } else { Err(format!("{swept:?}")) }
+        if swept_counts == expected { Ok(()) } else { Err(format!("{swept_counts:?}")) }
     });
     for client in &mut clients {
         assert_eq!(client.run("DBSIZE"), Reply::Integer(51));
@@ -64,9 +64,9 @@ fn every_replica_sweeps_each_expired_key_exactly_once() {
         assert_eq!(client.run("GET s:49"), Reply::bulk("value"));
     }
     let replicas = clients[0].run("GYRE REPLICAS e:1");
-    let expired = format!("{:?}", Reply::bulk("expired"));
+    let expired_state = format!("{:?}", Reply::bulk("expired"));
     assert_eq!(
-        format!("{replicas:?}").matches(&expired).count(),
+        format!("{replicas:?}").matches(&expired_state).count(),
         3,
         "all three replicas must report the key as expired"
     );
@@ -84,8 +84,10 @@ fn every_replica_sweeps_each_expired_key_exactly_once() {
     eventually_equals("the key has expired", &Reply::Null, || clients[0].run("GET late"));
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
-    let mut restarted = cluster.client(2);
-    eventually_equals("the restarted node has swept the key", &1, || expired_key_count(&mut restarted));
-    assert_eq!(restarted.run("GET late"), Reply::Null);
-    assert_eq!(restarted.run("GET e:3"), Reply::bulk("tail"));
+    let mut restarted_client = cluster.client(2);
+    eventually_equals("the restarted node has swept the key", &1, || {
+        expired_key_count(&mut restarted_client)
+    });
+    assert_eq!(restarted_client.run("GET late"), Reply::Null);
+    assert_eq!(restarted_client.run("GET e:3"), Reply::bulk("tail"));
 }

@@ -16,11 +16,11 @@ fn health_state(client: &mut Client) -> String {
 #[test]
 fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
     let dir = tempfile::tempdir().unwrap();
-    let http_port = ports::free();
+    let http_port = ports::find_free();
     let mut nodes: Vec<Node> = (0..3).map(|index| Node::new(dir.path(), &format!("node{index}"))).collect();
-    let (seeds, port) = (seeds(&nodes), http_port.to_string());
+    let (seeds, http_port_text) = (seeds(&nodes), http_port.to_string());
     for (index, node) in nodes.iter_mut().enumerate() {
-        let flags = ["--seeds", &seeds, "--http-port", &port];
+        let flags = ["--seeds", &seeds, "--http-port", &http_port_text];
         node.start(if index == 0 { &flags } else { &flags[..2] });
     }
     let mut client = nodes[0].client_when_ready();
@@ -34,16 +34,19 @@ fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
     eventually_equals("one node is marked down", &1, || nodes[0].down_count());
     let output = nodes[0].run_cli(&["status", "--can-stop"]);
     let text = String::from_utf8(output.stderr).unwrap();
-    let down = format!("down: {}", nodes[2].address());
-    assert!(!output.status.success() && text.contains("need all") && text.contains(&down), "{text}");
+    let down_text = format!("down: {}", nodes[2].address());
+    assert!(!output.status.success() && text.contains("need all") && text.contains(&down_text), "{text}");
     assert_eq!(health_state(&mut client), "ok");
     assert!(http_get(http_port, "/healthz").unwrap().0.contains(" 200 "));
 
     nodes[1].kill();
     eventually_equals("two nodes are marked down", &2, || nodes[0].down_count());
     assert_eq!(health_state(&mut client), "unavailable");
-    let (line, body) = http_get(http_port, "/healthz").unwrap();
-    assert!(line.contains(" 503 ") && body.starts_with("unavailable: 16384 of 16384 slots"), "{line} {body}");
+    let (status_line, body) = http_get(http_port, "/healthz").unwrap();
+    assert!(
+        status_line.contains(" 503 ") && body.starts_with("unavailable: 16384 of 16384 slots"),
+        "{status_line} {body}"
+    );
     let text = String::from_utf8(nodes[0].run_cli(&["status"]).stdout).unwrap();
     assert!(text.contains(&format!("State    {}", body.trim())), "{text}");
     let metrics = http_get(http_port, "/metrics").unwrap().1;
@@ -79,13 +82,13 @@ fn the_health_state_changes_as_soon_as_a_node_rejects_requests_because_its_peers
 #[test]
 fn a_node_waiting_for_a_seed_reports_which_seed_it_cannot_reach_and_why() {
     let dir = tempfile::tempdir().unwrap();
-    let other = Cluster::start(1);
-    let (unused_port, client_port) = (ports::free(), other.nodes[0].port);
+    let other_cluster = Cluster::start(1);
+    let (unused_port, client_port) = (ports::find_free(), other_cluster.nodes[0].port);
     for (seed, reason) in [(unused_port, "refused"), (client_port, "that is a port for clients")] {
         let seed = format!("127.0.0.1:{seed}");
         let mut node = Node::new(dir.path(), &seed);
         node.start(&["--seeds", &seed]);
-        let mut client = node.client_before_ready();
+        let mut client = node.client_when_listening();
         eventually("the error names the seed and the reason", || {
             let error = client.run("SET k v").error().to_string();
             let is_explained =
@@ -108,9 +111,9 @@ fn an_operator_is_warned_before_the_disk_is_full() {
     // The node rejects writes once the free disk space falls below `disk-reserve`, and warns once it falls
     // below twice that amount. A reserve of three quarters of the free space therefore causes only the
     // warning.
-    let (http_port, reserve) = (ports::free(), disk.f_bavail * disk.f_frsize / 4 * 3);
+    let (http_port, reserve_bytes) = (ports::find_free(), disk.f_bavail * disk.f_frsize / 4 * 3);
     let mut node = Node::new(dir.path(), "node");
-    node.start(&["--http-port", &http_port.to_string(), "--disk-reserve", &reserve.to_string()]);
+    node.start(&["--http-port", &http_port.to_string(), "--disk-reserve", &reserve_bytes.to_string()]);
     let mut client = node.client_when_ready();
     node.wait_for_log(WARNING);
     let text = String::from_utf8(node.run_cli(&["status"]).stdout).unwrap();

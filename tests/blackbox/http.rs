@@ -44,13 +44,13 @@ fn send(port: u16, method: &str, path: &str, headers: &[&str], body: &[u8]) -> H
     let _ = stream.write_all(body);
     let mut response = Vec::new();
     stream.read_to_end(&mut response).unwrap();
-    let end = response
+    let head_end = response
         .windows(4)
         .position(|window| window == b"\r\n\r\n")
         .expect("a response has a header section");
-    let head = String::from_utf8(response[..end].to_vec()).unwrap();
+    let head = String::from_utf8(response[..head_end].to_vec()).unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    HttpResponse { status, head, body: response[end + 4..].to_vec() }
+    HttpResponse { status, head, body: response[head_end + 4..].to_vec() }
 }
 
 fn get(port: u16, path: &str) -> HttpResponse {
@@ -59,10 +59,10 @@ fn get(port: u16, path: &str) -> HttpResponse {
 
 /// Starts nodes and waits until they are ready. Returns the nodes, their HTTP ports, and the directory that
 /// holds their data.
-fn start(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
+fn start_nodes(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> = (0..count).map(|index| Node::new(dir.path(), &index.to_string())).collect();
-    let (seeds, http_ports) = (seeds(&nodes), (0..count).map(|_| ports::free()).collect::<Vec<u16>>());
+    let (seeds, http_ports) = (seeds(&nodes), (0..count).map(|_| ports::find_free()).collect::<Vec<u16>>());
     for (node, port) in nodes.iter_mut().zip(&http_ports) {
         node.start(&[flags, &["--seeds", &seeds, "--http-port", &port.to_string()]].concat());
     }
@@ -77,26 +77,29 @@ fn start(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
 
 #[test]
 fn any_node_serves_any_key() {
-    let (nodes, http_ports, _dir) = start(3, &[]);
-    let (first, second) = (http_ports[0], http_ports[1]);
+    let (nodes, http_ports, _dir) = start_nodes(3, &[]);
+    let (first_port, second_port) = (http_ports[0], http_ports[1]);
     let value: Vec<u8> = (0..=255).cycle().take(300_000).collect();
-    let written = send(first, "PUT", "/kv/a%2Fb%00%ff?consistency=all", &[], &value);
-    assert_eq!(written.status, 204, "{written:?}");
-    let read = get(second, "/kv/a%2Fb%00%ff?mode=strict");
-    assert_eq!((read.status, read.body == value), (200, true), "{}", read.head);
-    assert_eq!(read.header("etag"), written.header("etag"));
+    let put_response = send(first_port, "PUT", "/kv/a%2Fb%00%ff?consistency=all", &[], &value);
+    assert_eq!(put_response.status, 204, "{put_response:?}");
+    let get_response = get(second_port, "/kv/a%2Fb%00%ff?mode=strict");
+    assert_eq!((get_response.status, get_response.body == value), (200, true), "{}", get_response.head);
+    assert_eq!(get_response.header("etag"), put_response.header("etag"));
     assert_eq!(nodes[2].client().call(&[b"GET", b"a/b\0\xff"]), Reply::Bulk(value));
 
-    let if_none_match = format!("If-None-Match: {}", read.header("etag").unwrap());
-    assert_eq!(send(second, "GET", "/kv/a/b%00%FF", &[&if_none_match], b"").status, 304);
-    assert_eq!(send(second, "DELETE", "/kv/a/b%00%ff", &[], b"").status, 204);
-    let deleted = get(first, "/kv/a%2Fb%00%ff");
-    assert_eq!((deleted.status, deleted.header("content-type")), (404, Some("application/problem+json")));
+    let if_none_match = format!("If-None-Match: {}", get_response.header("etag").unwrap());
+    assert_eq!(send(second_port, "GET", "/kv/a/b%00%FF", &[&if_none_match], b"").status, 304);
+    assert_eq!(send(second_port, "DELETE", "/kv/a/b%00%ff", &[], b"").status, 204);
+    let response_after_delete = get(first_port, "/kv/a%2Fb%00%ff");
+    assert_eq!(
+        (response_after_delete.status, response_after_delete.header("content-type")),
+        (404, Some("application/problem+json"))
+    );
 }
 
 #[test]
 fn conditional_writes_check_the_etag() {
-    let (_nodes, http_ports, _dir) = start(1, &[]);
+    let (_nodes, http_ports, _dir) = start_nodes(1, &[]);
     let port = http_ports[0];
     let put = |header: &str, value: &[u8]| send(port, "PUT", "/kv/k", &[header], value).status;
     assert_eq!(
@@ -111,30 +114,30 @@ fn conditional_writes_check_the_etag() {
         send(port, "PUT", "/kv/k", &["Content-Type: application/x-www-form-urlencoded"], b"a=b").status,
         415
     );
-    let expiring = send(port, "PUT", "/kv/brief?ttl=1000", &[], b"v");
-    assert_eq!((expiring.status, get(port, "/kv/brief").header("expires").is_some()), (204, true));
+    let ttl_response = send(port, "PUT", "/kv/brief?ttl=1000", &[], b"v");
+    assert_eq!((ttl_response.status, get(port, "/kv/brief").header("expires").is_some()), (204, true));
 }
 
 #[test]
 fn concurrent_writes_are_returned_as_siblings() {
-    let (_nodes, http_ports, _dir) = start(1, &[]);
+    let (_nodes, http_ports, _dir) = start_nodes(1, &[]);
     let port = http_ports[0];
     // The header `Gyre-Context` carries the causal context. A write with an empty context replaces no
     // sibling.
     for value in ["tea", "milk"] {
         assert_eq!(send(port, "PUT", "/kv/cart", &["Gyre-Context:"], value.as_bytes()).status, 204);
     }
-    let both = get(port, "/kv/cart");
-    assert_eq!(both.status, 300, "{both:?}");
-    assert!(both.text().contains("\r\n\r\ntea\r\n--") && both.text().contains("\r\n\r\nmilk\r\n--"));
-    let context = format!("Gyre-Context: {}", both.header("gyre-context").unwrap());
+    let response = get(port, "/kv/cart");
+    assert_eq!(response.status, 300, "{response:?}");
+    assert!(response.text().contains("\r\n\r\ntea\r\n--") && response.text().contains("\r\n\r\nmilk\r\n--"));
+    let context = format!("Gyre-Context: {}", response.header("gyre-context").unwrap());
     assert_eq!(send(port, "PUT", "/kv/cart", &[&context], b"tea, milk").status, 204);
     assert_eq!(get(port, "/kv/cart").text(), "tea, milk");
 }
 
 #[test]
 fn a_response_is_sent_while_the_next_request_is_incomplete() {
-    let (_nodes, http_ports, _dir) = start(1, &[]);
+    let (_nodes, http_ports, _dir) = start_nodes(1, &[]);
     let mut stream = TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
     // The body is followed by the extra CRLF that some clients send, and by the start of the next request.
     stream
@@ -146,14 +149,17 @@ fn a_response_is_sent_while_the_next_request_is_incomplete() {
     // A client that has half-closed the connection still receives its response.
     stream.write_all(b"TP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
-    let mut rest = String::new();
-    stream.read_to_string(&mut rest).unwrap();
-    assert!(rest.contains("HTTP/1.1 200 OK") && rest.ends_with("\r\n\r\nv"), "{rest}");
+    let mut remaining_output = String::new();
+    stream.read_to_string(&mut remaining_output).unwrap();
+    assert!(
+        remaining_output.contains("HTTP/1.1 200 OK") && remaining_output.ends_with("\r\n\r\nv"),
+        "{remaining_output}"
+    );
 }
 
 #[test]
 fn a_disconnected_client_does_not_delay_shutdown() {
-    let (mut nodes, http_ports, _dir) = start(3, &["--request-timeout-ms", "5000"]);
+    let (mut nodes, http_ports, _dir) = start_nodes(3, &["--request-timeout-ms", "5000"]);
     nodes[1].freeze();
     nodes[2].freeze();
     // Each client sends a write, which has to wait for the frozen nodes, and then disconnects.
@@ -169,15 +175,15 @@ fn a_disconnected_client_does_not_delay_shutdown() {
 
 #[test]
 fn cross_origin_browser_requests_are_rejected() {
-    let (_nodes, http_ports, _dir) = start(1, &[]);
+    let (_nodes, http_ports, _dir) = start_nodes(1, &[]);
     let status_with = |header| send(http_ports[0], "GET", "/kv", &[header], b"").status;
-    let sites = ["Sec-Fetch-Site: cross-site", "Sec-Fetch-Site: same-site", "Sec-Fetch-Site: none"];
-    assert_eq!(sites.map(status_with), [403, 403, 200]);
+    let site_headers = ["Sec-Fetch-Site: cross-site", "Sec-Fetch-Site: same-site", "Sec-Fetch-Site: none"];
+    assert_eq!(site_headers.map(status_with), [403, 403, 200]);
 }
 
 #[test]
 fn pagination_returns_every_key_once() {
-    let (nodes, http_ports, _dir) = start(1, &[]);
+    let (nodes, http_ports, _dir) = start_nodes(1, &[]);
     let (port, mut client) = (http_ports[0], nodes[0].client());
     for key in 0..500 {
         assert_eq!(client.run(&format!("SET {}:{key} v", ["a", "b"][key % 2])), Reply::ok());
@@ -198,26 +204,27 @@ fn pagination_returns_every_key_once() {
 
 #[test]
 fn access_to_keys_requires_the_password_and_fails_with_503_without_a_quorum() {
-    let (mut nodes, http_ports, _dir) = start(3, &["--requirepass", "secret", "--stall-timeout-ms", "800"]);
+    let (mut nodes, http_ports, _dir) =
+        start_nodes(3, &["--requirepass", "secret", "--stall-timeout-ms", "800"]);
     let port = http_ports[0];
     assert_eq!((get(port, "/kv/k").status, get(port, "/healthz").status), (401, 200));
     let authorization = "Authorization: Bearer secret";
     assert_eq!(send(port, "PUT", "/kv/k", &[authorization], b"v").status, 204);
     nodes[1].kill();
     nodes[2].kill();
-    let rejected = eventually("both peers are considered down", || {
+    let rejection = eventually("both peers are considered down", || {
         match send(port, "GET", "/kv/k?mode=strict", &[authorization], b"") {
             response if response.status == 503 => Ok(response),
             response => Err(response),
         }
     });
-    assert!(rejected.text().contains("UNAVAILABLE needed 2 alive 1"), "{rejected:?}");
+    assert!(rejection.text().contains("UNAVAILABLE needed 2 alive 1"), "{rejection:?}");
     assert_eq!(send(port, "GET", "/kv/k?consistency=one", &[authorization], b"").text(), "v");
 }
 
 #[test]
 fn the_web_ui_shows_the_cluster_overview_only_to_authorized_users() {
-    let (nodes, http_ports, _dir) = start(1, &["--requirepass", "secret"]);
+    let (nodes, http_ports, _dir) = start_nodes(1, &["--requirepass", "secret"]);
     let page = get(http_ports[0], "/");
     assert!(page.header("content-security-policy").unwrap().starts_with("default-src 'none'"));
     let mut admin = nodes[0].client();
@@ -235,7 +242,7 @@ fn the_web_ui_shows_the_cluster_overview_only_to_authorized_users() {
 
 #[test]
 fn a_decommissioned_node_is_not_reported_as_a_down_peer() {
-    let (nodes, http_ports, _dir) = start(2, &["--replication-factor", "1"]);
+    let (nodes, http_ports, _dir) = start_nodes(2, &["--replication-factor", "1"]);
     let has_peer_metric = || get(http_ports[0], "/metrics").text().contains("gyre_peer_up{");
     assert!(has_peer_metric());
     assert_eq!(nodes[1].client().run("GYRE TOPOLOGY LEAVE"), Reply::ok());
@@ -244,33 +251,34 @@ fn a_decommissioned_node_is_not_reported_as_a_down_peer() {
 
 #[test]
 fn the_dashboard_and_alerts_use_only_exported_metrics() {
-    let (nodes, http_ports, _dir) = start(2, &[]);
+    let (nodes, http_ports, _dir) = start_nodes(2, &[]);
     nodes[0].client().run("PING");
-    let files = concat!(include_str!("../../contrib/grafana.json"), include_str!("../../contrib/alerts.yml"));
-    let tokens = files.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let dashboard_and_alerts =
+        concat!(include_str!("../../contrib/grafana.json"), include_str!("../../contrib/alerts.yml"));
+    let tokens = dashboard_and_alerts.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let used_metrics: Vec<_> =
         tokens.filter(|token| token.starts_with("gyre_") || token.starts_with("process_")).collect();
     assert!(used_metrics.len() > 20);
     eventually("all metrics are exported", || {
         let metrics = get(http_ports[0], "/metrics");
-        let exported: Vec<_> =
+        let exported_metrics: Vec<_> =
             metrics.text().lines().filter_map(|line| line.split([' ', '{']).next()).collect();
-        used_metrics.iter().find(|name| !exported.contains(name)).map_or(Ok(()), Err)
+        used_metrics.iter().find(|name| !exported_metrics.contains(name)).map_or(Ok(()), Err)
     });
 }
 
 #[test]
 fn query_parameters_need_the_permissions_of_the_equivalent_redis_commands() {
-    let (nodes, http_ports, _dir) = start(1, &[]);
+    let (nodes, http_ports, _dir) = start_nodes(1, &[]);
     let mut admin = nodes[0].client();
     admin.run("ACL SETUSER a on >b ~k +get +set +del +scan +select|1");
     let authorization = "Authorization: Basic YTpi";
     let status = |method: &str, path: &str| send(http_ports[0], method, path, &[authorization], b"").status;
-    for (method, path, allowed) in
+    for (method, path, success_status) in
         [("PUT", "/kv/k", 204), ("GET", "/kv/k", 200), ("GET", "/kv", 200), ("DELETE", "/kv/k", 204)]
     {
         for (query, expected) in
-            [("", allowed), ("?db=1", allowed), ("?db=2", 403), ("?consistency=one", 403)]
+            [("", success_status), ("?db=1", success_status), ("?db=2", 403), ("?consistency=one", 403)]
         {
             assert_eq!(status(method, &format!("{path}{query}")), expected, "{method} {path}{query}");
         }
@@ -285,7 +293,7 @@ fn query_parameters_need_the_permissions_of_the_equivalent_redis_commands() {
 
 #[test]
 fn an_upload_is_authorized_again_when_its_body_has_arrived() {
-    let (nodes, http_ports, _dir) = start(1, &[]);
+    let (nodes, http_ports, _dir) = start_nodes(1, &[]);
     let mut admin = nodes[0].client();
     admin.run("ACL SETUSER a on >b ~* &* +@all");
     let mut stream = TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
@@ -303,7 +311,7 @@ fn an_upload_is_authorized_again_when_its_body_has_arrived() {
 
 #[test]
 fn failed_logins_appear_in_the_acl_log_and_error_codes_from_scripts_stay_out_of_the_metrics() {
-    let (nodes, http_ports, _dir) = start(1, &[]);
+    let (nodes, http_ports, _dir) = start_nodes(1, &[]);
     let mut admin = nodes[0].client();
     assert_eq!(send(http_ports[0], "GET", "/kv/k", &["Authorization: Basic YTpi"], b"").status, 401);
     let entry = admin.run("ACL LOG").array().remove(0);
@@ -320,7 +328,7 @@ fn failed_logins_appear_in_the_acl_log_and_error_codes_from_scripts_stay_out_of_
 
 #[test]
 fn the_connection_limit_holds_when_many_connections_arrive_at_once() {
-    let (nodes, http_ports, _dir) = start(1, &["--maxclients", "40"]);
+    let (nodes, http_ports, _dir) = start_nodes(1, &["--maxclients", "40"]);
     nodes[0].freeze_and_wait();
     let connect = |_| TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
     let streams: Vec<TcpStream> = (0..100).map(connect).collect();
@@ -329,29 +337,29 @@ fn the_connection_limit_holds_when_many_connections_arrive_at_once() {
         stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n").is_ok()
             && stream.read(&mut [0; 1]).is_ok_and(|bytes| bytes == 1)
     };
-    let served = streams.iter().filter(is_served).count();
+    let served_count = streams.iter().filter(is_served).count();
     // The limit on HTTP connections is a quarter of `maxclients`.
-    assert!((1..=10).contains(&served), "{served} connections were served");
+    assert!((1..=10).contains(&served_count), "{served_count} connections were served");
 }
 
 #[test]
 fn unread_key_listings_count_against_the_memory_budget() {
-    let (nodes, ports, _dir) = start(1, &[]);
+    let (nodes, http_ports, _dir) = start_nodes(1, &[]);
     let script = "for i = 1, 100 do redis.call('set', string.rep('-', 60000) .. i, 1) end";
     assert_eq!(nodes[0].client().call(&[b"EVAL", script.as_bytes(), b"0"]), Reply::Null);
     // Each response lists 6 MB of key names, which take 18 MB once they are percent-encoded. So 60 unread
     // responses would exceed the memory budget of 640 MiB.
     let request = |_| {
-        let mut stream = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
+        let mut stream = TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
         stream.write_all(b"GET /kv?limit=1000 HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
         stream
     };
     let mut streams: Vec<TcpStream> = (0..60).map(request).collect();
-    let status = |stream: &mut TcpStream| {
+    let status_line = |stream: &mut TcpStream| {
         let mut line = [0; 12];
         stream.read_exact(&mut line).unwrap();
         line
     };
-    let rejected = streams.iter_mut().map(status).filter(|line| line == b"HTTP/1.1 503").count();
-    assert!(rejected >= 20, "only {rejected} requests were rejected");
+    let rejected_count = streams.iter_mut().map(status_line).filter(|line| line == b"HTTP/1.1 503").count();
+    assert!(rejected_count >= 20, "only {rejected_count} requests were rejected");
 }

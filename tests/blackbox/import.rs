@@ -14,9 +14,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::{Client, Cluster, Reply, client::encode, eventually_equals, node::gyre};
 
 /// The path of a dump written by `redis-server`; see `rdb/testdata/make.py`.
-const DUMP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rdb/testdata/redis-7.2.rdb");
+const DUMP_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rdb/testdata/redis-7.2.rdb");
 /// The number of keys that the dump has in database 0. The dump has one more key, in database 3.
-const DUMP_KEYS: i64 = 20;
+const DUMP_KEYS_IN_DB_0: i64 = 20;
 
 /// Asserts that the command has succeeded, and returns its standard output.
 fn expect_success(output: &Output) -> String {
@@ -52,8 +52,8 @@ fn assert_dump_contents(client: &mut Client) {
 fn keys_are_imported_from_and_exported_to_a_dump_file() {
     let cluster = Cluster::start(3);
     let (node, mut client) = (&cluster.nodes[0], cluster.client(1));
-    let text = expect_success(&node.run_cli(&["import", DUMP]));
-    assert!(text.starts_with(&format!("{} keys", DUMP_KEYS + 1)), "{text}");
+    let text = expect_success(&node.run_cli(&["import", DUMP_PATH]));
+    assert!(text.starts_with(&format!("{} keys", DUMP_KEYS_IN_DB_0 + 1)), "{text}");
     assert_dump_contents(&mut client);
     assert_eq!(client.run("PEXPIRETIME expires"), Reply::Integer(4_102_444_800_000));
     let dir = tempfile::tempdir().unwrap();
@@ -68,16 +68,16 @@ fn keys_are_imported_from_and_exported_to_a_dump_file() {
     // Existing keys are replaced, unless `--keep` is given.
     client.run("SET string mine");
     client.run("DEL empty");
-    let text = expect_success(&node.run_cli(&["import", DUMP, "--keep"]));
-    assert!(text.starts_with(&format!("1 keys; {DUMP_KEYS} more already existed")), "{text}");
+    let text = expect_success(&node.run_cli(&["import", DUMP_PATH, "--keep"]));
+    assert!(text.starts_with(&format!("1 keys; {DUMP_KEYS_IN_DB_0} more already existed")), "{text}");
     assert_eq!(client.run("GET string"), Reply::bulk("mine"));
-    expect_success(&node.run_cli(&["import", DUMP]));
+    expect_success(&node.run_cli(&["import", DUMP_PATH]));
     assert_eq!(client.run("GET string"), Reply::bulk("text"));
     // The source of an import can also be a running Redis or Gyre server. Here it is a Gyre node.
-    let other = Cluster::start(1);
+    let other_cluster = Cluster::start(1);
     let url = format!("redis://{}", node.address());
-    expect_success(&other.nodes[0].run_cli(&["import", &url]));
-    assert_dump_contents(&mut other.client(0));
+    expect_success(&other_cluster.nodes[0].run_cli(&["import", &url]));
+    assert_dump_contents(&mut other_cluster.client(0));
 }
 
 fn encode_commands(lines: &[impl AsRef<str>]) -> Vec<u8> {
@@ -117,7 +117,7 @@ fn keys_of_a_dump_expire_only_after_the_log_has_been_replayed() {
     let cluster = Cluster::start(1);
     let mut rdb_file = RdbWriter::new(Vec::new()).unwrap();
     for key in ["counted", "persisted"] {
-        rdb_file.entry(0, key.as_bytes(), Some(5), &dump(&Value::String(b"1".to_vec()))).unwrap();
+        rdb_file.add_entry(0, key.as_bytes(), Some(5), &dump(&Value::String(b"1".to_vec()))).unwrap();
     }
     let content =
         [rdb_file.finish().unwrap(), encode_commands(&["INCR counted", "PERSIST persisted"])].concat();
@@ -186,12 +186,12 @@ fn an_interrupted_import_of_a_log_is_reported_and_writes_no_key_to_the_cluster()
         command
             .args(["import", "/dev/stdin", "--port", &node.port.to_string()])
             .env("TMPDIR", temp_dir.path());
-        let mut import =
+        let mut importer =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut input = import.stdin.take().unwrap();
+        let mut input = importer.stdin.take().unwrap();
         input.write_all(&encode_commands(&lines)).unwrap();
-        kill_process(Pid::from_child(&import), signal).unwrap();
-        let text = expect_failure(&import.wait_with_output().unwrap());
+        kill_process(Pid::from_child(&importer), signal).unwrap();
+        let text = expect_failure(&importer.wait_with_output().unwrap());
         assert!(text.contains("If no summary follows, keys are missing"), "{text}");
         assert_eq!(text.contains("The import is unfinished"), signal != Signal::KILL, "{text}");
         assert_eq!(cluster.client(0).run("KEYS *").array(), []);
@@ -204,14 +204,14 @@ fn an_interrupted_import_of_a_log_is_reported_and_writes_no_key_to_the_cluster()
 #[test]
 fn no_key_is_imported_from_a_corrupted_dump_that_is_read_from_a_pipe() {
     let cluster = Cluster::start(1);
-    let mut corrupted = fs::read(DUMP).unwrap();
-    *corrupted.last_mut().unwrap() ^= 1;
+    let mut corrupted_dump = fs::read(DUMP_PATH).unwrap();
+    *corrupted_dump.last_mut().unwrap() ^= 1;
     let mut command = gyre();
     command.args(["import", "/dev/stdin", "--port", &cluster.nodes[0].port.to_string()]);
-    let mut import =
+    let mut importer =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    import.stdin.take().unwrap().write_all(&corrupted).unwrap();
-    assert!(expect_failure(&import.wait_with_output().unwrap()).contains("the checksum does not match"));
+    importer.stdin.take().unwrap().write_all(&corrupted_dump).unwrap();
+    assert!(expect_failure(&importer.wait_with_output().unwrap()).contains("the checksum does not match"));
     assert_eq!(cluster.client(0).run("KEYS *").array(), []);
 }
 
@@ -241,15 +241,15 @@ fn the_commands_of_an_append_only_file_are_run_in_order() {
     let (node, mut client) = (&cluster.nodes[0], cluster.client(0));
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name);
-    fs::copy(DUMP, path_of("a.1.base.rdb")).unwrap();
+    fs::copy(DUMP_PATH, path_of("a.1.base.rdb")).unwrap();
     write_aof(
         &path_of("a.1.incr.aof"),
         &["SELECT 0", "RPUSH list:short more", "SET short 1 PXAT 5", "INCR short"],
     );
-    let set_late = "SET late 1 PXAT 4102444800000";
+    let set_with_expiry = "SET late 1 PXAT 4102444800000";
     write_aof(
         &path_of("a.2.incr.aof"),
-        &["SELECT 3", set_late, "INCR late", "RENAME late later", "INCR elsewhere"],
+        &["SELECT 3", set_with_expiry, "INCR late", "RENAME late later", "INCR elsewhere"],
     );
     let manifest =
         "file a.1.base.rdb seq 1 type b\nfile a.1.incr.aof seq 1 type i\nfile a.2.incr.aof seq 2 type i\n";
@@ -275,8 +275,8 @@ fn only_the_last_file_of_a_log_may_be_truncated_and_no_key_is_imported_from_an_i
     let path_of = |name: &str| dir.path().join(name);
     let import = |name: &str| node.run_cli(&["import", path_of(name).to_str().unwrap()]);
     write_aof(&path_of("cut"), &["SET k 1 PXAT 4102444800000", "MULTI", "DEL k", "EXEC"]);
-    let complete = fs::read(path_of("cut")).unwrap();
-    fs::write(path_of("cut"), &complete[..complete.len() - 3]).unwrap();
+    let complete_log = fs::read(path_of("cut")).unwrap();
+    fs::write(path_of("cut"), &complete_log[..complete_log.len() - 3]).unwrap();
     write_aof(&path_of("swaps"), &["SET k 1", "SWAPDB 0 1"]);
     write_aof(&path_of("next"), &["SET next 1"]);
     fs::write(path_of("a.manifest"), "file cut seq 1 type i\nfile next seq 2 type i\n").unwrap();
@@ -310,10 +310,10 @@ fn import_errors_state_their_cause() {
     assert!(expect_failure(&node.run_cli(&["import", path])).contains("No such file"));
     fs::write(&file, "SQLite format 3").unwrap();
     assert!(expect_failure(&node.run_cli(&["import", path])).contains("expected a RESP command"));
-    let mut corrupted = fs::read(DUMP).unwrap();
-    let end = corrupted.len() - 1;
-    corrupted[end] ^= 1;
-    fs::write(&file, corrupted).unwrap();
+    let mut corrupted_dump = fs::read(DUMP_PATH).unwrap();
+    let last_index = corrupted_dump.len() - 1;
+    corrupted_dump[last_index] ^= 1;
+    fs::write(&file, corrupted_dump).unwrap();
     assert!(expect_failure(&node.run_cli(&["import", path])).contains("the checksum does not match"));
     assert_eq!(
         cluster.client(0).run("DBSIZE"),
@@ -321,14 +321,14 @@ fn import_errors_state_their_cause() {
         "no key may be imported, because any value may be the corrupted one"
     );
     assert!(expect_failure(&node.run_cli(&["import", "127.0.0.1:1"])).contains("redis://HOST:PORT"));
-    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("redis://{}", unresponsive.local_addr().unwrap());
+    let unresponsive_server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}", unresponsive_server.local_addr().unwrap());
     assert!(expect_failure(&node.run_cli(&["import", &url])).contains("the server timed out"));
-    let import_args = ["import", DUMP];
-    let mut two_databases = Cluster::start_with(1, &["--databases", "2"]);
-    two_databases.wait_until_ready();
+    let import_args = ["import", DUMP_PATH];
+    let mut two_database_cluster = Cluster::start_with(1, &["--databases", "2"]);
+    two_database_cluster.wait_until_ready();
     assert!(
-        expect_failure(&two_databases.nodes[0].run_cli(&import_args))
+        expect_failure(&two_database_cluster.nodes[0].run_cli(&import_args))
             .contains("elsewhere: database 3: DB index is out of range")
     );
     assert!(expect_failure(&node.run_cli(&["import", "redis://127.0.0.1:1"])).contains("127.0.0.1:1: "));
@@ -338,6 +338,6 @@ fn import_errors_state_their_cause() {
 #[test]
 fn keys_of_a_nonexistent_database_are_not_imported_into_another_database() {
     let cluster = Cluster::start_with(1, &["--databases", "2"]);
-    expect_failure(&cluster.nodes[0].run_cli(&["import", DUMP]));
+    expect_failure(&cluster.nodes[0].run_cli(&["import", DUMP_PATH]));
     assert_eq!(cluster.client(0).run("EXISTS elsewhere string"), Reply::Integer(1));
 }

@@ -19,7 +19,7 @@ const BASELINE_BYTES_MAX: usize = 450 * MEGABYTE;
 const COPIES_MAX: usize = 6;
 /// These flags set the request timeout to its production default, which is about as long as Redis clients
 /// typically wait for a reply. Test nodes otherwise have a longer timeout.
-const FLAGS: &[&str] = &["--request-timeout-ms", "5000"];
+const TIMEOUT_FLAGS: &[&str] = &["--request-timeout-ms", "5000"];
 
 /// Each of these tests saturates the CPU and the disk, so concurrent tests would distort each other's
 /// measurements.
@@ -30,21 +30,21 @@ fn run_exclusively() -> MutexGuard<'static, ()> {
 }
 
 /// Incompressible, non-repeating bytes.
-fn random_bytes(seed: u64, bytes: usize) -> Vec<u8> {
+fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed | 1;
-    let mut out = Vec::with_capacity(bytes + 8);
-    while out.len() < bytes {
+    let mut out = Vec::with_capacity(length + 8);
+    while out.len() < length {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         out.extend_from_slice(&state.rotate_left(29).wrapping_mul(state).to_le_bytes());
     }
-    out.truncate(bytes);
+    out.truncate(length);
     out
 }
 
 #[test]
 fn many_concurrent_writes_of_one_megabyte_each_all_succeed() {
     let _guard = run_exclusively();
-    let cluster = Cluster::start_with(3, FLAGS);
+    let cluster = Cluster::start_with(3, TIMEOUT_FLAGS);
     let value = random_bytes(1, MEGABYTE);
     let mut client = cluster.client(0);
     // First, one `MSET` writes 70 keys.
@@ -53,11 +53,11 @@ fn many_concurrent_writes_of_one_megabyte_each_all_succeed() {
     assert_eq!(client.call(&[&b"MSET"[..]].into_iter().chain(pairs).collect::<Vec<_>>()), Reply::ok());
 
     // Next, a pipeline writes one key 100 times.
-    let set = encode(&[b"SET", b"p", &value]);
+    let set_request = encode(&[b"SET", b"p", &value]);
     let connection = cluster.client(1);
     let replies = thread::scope(|scope| {
         let (mut sender, mut reader) = connection.split();
-        scope.spawn(move || (0..100).for_each(|_| sender.send_raw(&set).unwrap()));
+        scope.spawn(move || (0..100).for_each(|_| sender.send_raw(&set_request).unwrap()));
         (0..100).map(|_| reader.receive().unwrap()).collect::<Vec<_>>()
     });
     assert!(replies.iter().all(|reply| *reply == Reply::ok()), "{replies:?}");
@@ -80,17 +80,17 @@ fn many_concurrent_writes_of_one_megabyte_each_all_succeed() {
 #[test]
 fn a_value_of_hundreds_of_megabytes_is_stored_and_read_by_every_node_in_bounded_memory() {
     let _guard = run_exclusively();
-    let cluster = Cluster::start_with(3, FLAGS);
+    let cluster = Cluster::start_with(3, TIMEOUT_FLAGS);
     for megabytes in [200, 400] {
         let value = random_bytes(megabytes as u64, megabytes * MEGABYTE);
         let key = format!("v{megabytes}");
         assert_eq!(cluster.client(0).call(&[b"SET", key.as_bytes(), &value]), Reply::ok());
         for (index, node) in cluster.nodes.iter().enumerate() {
-            let read = node.client().call(&[b"GET", key.as_bytes()]);
-            assert!(read == Reply::Bulk(value.clone()), "node {index}, {megabytes} MB");
+            let reply = node.client().call(&[b"GET", key.as_bytes()]);
+            assert!(reply == Reply::Bulk(value.clone()), "node {index}, {megabytes} MB");
         }
         for (index, node) in cluster.nodes.iter().enumerate() {
-            let peak = node.memory_peak() as usize;
+            let peak = node.peak_memory_bytes() as usize;
             eprintln!("node {index}: peak of {} MB for a value of {megabytes} MB", peak / MEGABYTE);
             assert!(
                 peak <= COPIES_MAX * value.len() + BASELINE_BYTES_MAX,
@@ -103,23 +103,23 @@ fn a_value_of_hundreds_of_megabytes_is_stored_and_read_by_every_node_in_bounded_
 #[test]
 fn short_commands_are_not_blocked_while_a_large_value_is_written() {
     let _guard = run_exclusively();
-    let cluster = Cluster::start_with(3, FLAGS);
+    let cluster = Cluster::start_with(3, TIMEOUT_FLAGS);
     let value = random_bytes(1, 200 * MEGABYTE);
-    let slowest = thread::scope(|scope| {
-        let large = scope.spawn(|| cluster.client(0).call(&[b"SET", b"large", &value]));
-        let mut slowest = Duration::ZERO;
+    let max_latency = thread::scope(|scope| {
+        let large_write = scope.spawn(|| cluster.client(0).call(&[b"SET", b"large", &value]));
+        let mut max_latency = Duration::ZERO;
         let mut client = cluster.client(0);
         for key in 0.. {
             let started = Instant::now();
             assert_eq!(client.run(&format!("SET k{key} v")), Reply::ok());
             assert_eq!(client.run(&format!("GET k{key}")), Reply::bulk("v"));
-            slowest = slowest.max(started.elapsed());
-            if large.is_finished() {
+            max_latency = max_latency.max(started.elapsed());
+            if large_write.is_finished() {
                 break;
             }
         }
-        assert_eq!(large.join().unwrap(), Reply::ok());
-        slowest
+        assert_eq!(large_write.join().unwrap(), Reply::ok());
+        max_latency
     });
-    assert!(slowest < Duration::from_secs(1), "{slowest:?}");
+    assert!(max_latency < Duration::from_secs(1), "{max_latency:?}");
 }

@@ -4,7 +4,7 @@ use crate::support::{Client, Node, Reply};
 
 /// The default value of the `memory` setting in a container with 512 MB of memory. The setting limits the
 /// total size of the caches and memtables.
-const MEMORY: &str = "192mb";
+const MEMORY_SETTING: &str = "192mb";
 /// The most resident memory that the node may use: the container's 512 MB, minus the memory that the kernel
 /// needs on behalf of the process.
 const RESIDENT_BYTES_MAX: u64 = 448 << 20;
@@ -17,10 +17,11 @@ fn value(key: u64) -> String {
 }
 
 /// Writes `key_count` keys, numbered from zero.
-fn set_all(client: &mut Client, keys: u64) {
-    for first in (0..keys).step_by(KEYS_PER_PIPELINE as usize) {
-        let lines: Vec<String> =
-            (first..first + KEYS_PER_PIPELINE).map(|key| format!("SET key:{key} {}", value(key))).collect();
+fn write_keys(client: &mut Client, key_count: u64) {
+    for first_key in (0..key_count).step_by(KEYS_PER_PIPELINE as usize) {
+        let lines: Vec<String> = (first_key..first_key + KEYS_PER_PIPELINE)
+            .map(|key| format!("SET key:{key} {}", value(key)))
+            .collect();
         assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
     }
 }
@@ -28,8 +29,8 @@ fn set_all(client: &mut Client, keys: u64) {
 /// Checks the values that [`write_keys`] has written. `keys` is the number of written keys, of which one in
 /// every `step` is read. Each pipeline reads keys that are spread over the whole data set.
 fn assert_values(client: &mut Client, keys: u64, step: u64) {
-    for first in (0..keys / KEYS_PER_PIPELINE).step_by(step as usize) {
-        let keys = (first..keys).step_by((keys / KEYS_PER_PIPELINE) as usize);
+    for first_key in (0..keys / KEYS_PER_PIPELINE).step_by(step as usize) {
+        let keys = (first_key..keys).step_by((keys / KEYS_PER_PIPELINE) as usize);
         let lines: Vec<String> = keys.clone().map(|key| format!("GET key:{key}")).collect();
         for (key, reply) in keys.zip(client.pipeline(&lines)) {
             assert_eq!(reply, Reply::bulk(&value(key)), "key:{key}");
@@ -43,7 +44,7 @@ fn pipelined_reads_of_uncached_keys_are_answered_in_order() {
     let mut node = Node::new(dir.path(), "small");
     node.start(&["--row-cache-size", "0", "--block-cache-size", "1mb", "--memtable-size", "1mb"]);
     let mut client = node.client_when_ready();
-    set_all(&mut client, 20_000);
+    write_keys(&mut client, 20_000);
     assert_values(&mut client, 20_000, 1);
     assert_eq!(client.info("memory", "used_memory_row_cache"), "0");
 }
@@ -52,9 +53,9 @@ fn pipelined_reads_of_uncached_keys_are_answered_in_order() {
 fn a_node_fits_in_a_small_container_regardless_of_data_size() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "container");
-    node.start(&["--memory", MEMORY]);
+    node.start(&["--memory", MEMORY_SETTING]);
     let mut client = node.client_when_ready();
-    set_all(&mut client, KEYS);
+    write_keys(&mut client, KEYS);
     assert_values(&mut client, KEYS, 4);
     let peak: u64 = client.info("memory", "used_memory_peak").parse().unwrap();
     assert!(peak < RESIDENT_BYTES_MAX, "peak of {} MB", peak >> 20);

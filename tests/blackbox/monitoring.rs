@@ -4,7 +4,7 @@ use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
 /// Starts three nodes that record every command in the slow log. Their stall timeout is long, so that they do
 /// not consider each other unresponsive on a busy machine.
-fn start() -> Cluster {
+fn start_cluster() -> Cluster {
     let cluster = Cluster::start_with(3, &["--slowlog-log-slower-than", "0", "--stall-timeout-ms", "10000"]);
     // Wait until no node is marked as down.
     cluster.wait_until_marked_down(&[]);
@@ -14,7 +14,7 @@ fn start() -> Cluster {
 /// The *overview* is the summary of the whole cluster that `gyre top` prints.
 #[test]
 fn the_overview_shows_the_activity_of_other_nodes_and_lists_down_nodes() {
-    let mut cluster = start();
+    let mut cluster = start_cluster();
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
     let mut client = cluster.client(1);
@@ -37,7 +37,7 @@ fn the_overview_shows_the_activity_of_other_nodes_and_lists_down_nodes() {
 
 #[test]
 fn the_gyre_all_command_runs_a_permitted_command_on_every_node() {
-    let mut cluster = start();
+    let mut cluster = start_cluster();
     cluster.client(1).run("STRLEN slow");
     cluster.nodes[2].kill();
     let mut client = cluster.client(0);
@@ -46,8 +46,10 @@ fn the_gyre_all_command_runs_a_permitted_command_on_every_node() {
         &[Reply::Integer(0), Reply::Integer(1), Reply::Null],
         || {
             client.run("SLOWLOG RESET");
-            let all = client.run("GYRE ALL SLOWLOG LEN");
-            [0, 1, 2].map(|index| all.field(&cluster.nodes[index].address().to_string()).unwrap().clone())
+            let replies_by_node = client.run("GYRE ALL SLOWLOG LEN");
+            [0, 1, 2].map(|index| {
+                replies_by_node.field(&cluster.nodes[index].address().to_string()).unwrap().clone()
+            })
         },
     );
     assert!(client.run("GYRE ALL CONFIG RESETSTAT").error().starts_with("ERR GYRE ALL takes"));
@@ -66,7 +68,7 @@ fn next_command(monitor: &mut Client) -> String {
 
 #[test]
 fn monitor_shows_each_command_from_every_node_once_with_passwords_redacted() {
-    let cluster = start();
+    let cluster = start_cluster();
     let mut monitor = cluster.client(0);
     assert_eq!([monitor.run("MONITOR"), monitor.run("MONITOR")], [Reply::ok(), Reply::ok()]);
     for mut client in cluster.clients() {
@@ -77,22 +79,26 @@ fn monitor_shows_each_command_from_every_node_once_with_passwords_redacted() {
         assert_eq!([(); 3].map(|()| next_command(&mut monitor)), ["SET k v", "GET k", "AUTH (redacted)"]);
     }
     // In `CLIENT LIST`, the flag `O` marks a client that is running `MONITOR`.
-    let is_listed = || cluster.client(0).run("CLIENT LIST").text().contains("flags=O");
-    assert!(is_listed());
+    let is_monitor_listed = || cluster.client(0).run("CLIENT LIST").text().contains("flags=O");
+    assert!(is_monitor_listed());
     assert_eq!(monitor.run("RESET"), Reply::Simple("RESET".into()));
-    assert!(!is_listed());
+    assert!(!is_monitor_listed());
 }
 
 #[test]
 fn client_list_shows_buffers_and_queued_commands() {
     let cluster = Cluster::start(1);
-    let [mut observer, mut mid_request, mut slow_reader] = [(); 3].map(|()| cluster.client(0));
-    mid_request.send_raw(b"MULTI\r\nPING\r\nGET unended").unwrap();
+    let [mut observer, mut mid_request_client, mut slow_reader] = [(); 3].map(|()| cluster.client(0));
+    mid_request_client.send_raw(b"MULTI\r\nPING\r\nGET unended").unwrap();
     assert_eq!(slow_reader.call(&[b"SET", b"long", &vec![b'x'; 1 << 20]]), Reply::ok());
     slow_reader.send_raw(&b"GET long\r\n".repeat(100)).unwrap();
     eventually("both clients are listed", || {
         let list = observer.run("CLIENT LIST").text();
-        let is_behind = |line: &str| line.contains(" events=rw ") && !line.contains(" omem=0 ");
-        if list.contains(" multi=1 qbuf=11 ") && list.lines().any(is_behind) { Ok(()) } else { Err(list) }
+        let has_unsent_replies = |line: &str| line.contains(" events=rw ") && !line.contains(" omem=0 ");
+        if list.contains(" multi=1 qbuf=11 ") && list.lines().any(has_unsent_replies) {
+            Ok(())
+        } else {
+            Err(list)
+        }
     });
 }

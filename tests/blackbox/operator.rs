@@ -56,7 +56,7 @@ fn an_unusable_directory_is_named_in_the_error() {
     for (data, expected_path) in
         [(file.join("data"), file.join("data")), (conflicting_dir.clone(), conflicting_dir.join("store"))]
     {
-        let ports = [ports::free(), ports::free()].map(|port| port.to_string());
+        let ports = [ports::find_free(), ports::find_free()].map(|port| port.to_string());
         let mut command = node::gyre();
         command.args(["server", "--port", &ports[0], "--peer-port", &ports[1], "--dir"]).arg(data);
         let output = command.output().unwrap();
@@ -73,9 +73,9 @@ fn settings_come_from_the_file_and_flags_and_can_be_changed_at_run_time() {
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--config", file.to_str().unwrap(), "--timeout", "33"]);
     let mut client = node.client_when_ready();
-    let mut get = |name: &str| client.run(&format!("CONFIG GET {name}")).array().pop().unwrap().text();
+    let mut config_get = |name: &str| client.run(&format!("CONFIG GET {name}")).array().pop().unwrap().text();
     assert_eq!(
-        (get("slowlog-max-len"), get("timeout"), get("appendonly")),
+        (config_get("slowlog-max-len"), config_get("timeout"), config_get("appendonly")),
         ("11".into(), "33".into(), "yes".into())
     );
     assert_eq!(client.run("CONFIG SET slowlog-max-len 44"), Reply::ok());
@@ -96,7 +96,7 @@ fn a_node_listens_on_every_address_it_is_given() {
         assert_eq!(Client::try_connect((host, node.port)).unwrap().run("PING"), Reply::Simple("PONG".into()));
     }
     let text =
-        startup_error("", &["--bind", "127.0.0.1 192.0.2.1", "--port", &ports::free().to_string()], &[]);
+        startup_error("", &["--bind", "127.0.0.1 192.0.2.1", "--port", &ports::find_free().to_string()], &[]);
     assert!(text.contains("192.0.2.1") && text.contains("`port`"), "{text}");
 }
 
@@ -117,10 +117,10 @@ fn an_idle_worker_thread_rarely_wakes_up() {
         assert_eq!(client.run("INCR n").error(), "");
     }
     let wakeups = || cluster.nodes[0].context_switches("gyre-worker-1");
-    let (started, before) = (Instant::now(), wakeups());
+    let (started, wakeups_before) = (Instant::now(), wakeups());
     thread::sleep(Duration::from_secs(2));
-    let per_second = (wakeups() - before) / started.elapsed().as_secs();
-    assert!(per_second < 50, "the worker wakes up {per_second} times per second");
+    let wakeups_per_second = (wakeups() - wakeups_before) / started.elapsed().as_secs();
+    assert!(wakeups_per_second < 50, "the worker wakes up {wakeups_per_second} times per second");
 }
 
 #[test]
@@ -140,10 +140,10 @@ fn clients_cannot_use_up_the_file_descriptors_that_the_store_needs() {
         "`maxclients` must be reduced to fit the limit on open files"
     );
     node.wait_for_log("maxclients has been reduced from 10000 to 141");
-    let rejected = client.run("CONFIG SET maxclients 142");
-    assert!(rejected.error().ends_with("try with 141"), "{rejected:?}");
+    let reply = client.run("CONFIG SET maxclients 142");
+    assert!(reply.error().ends_with("try with 141"), "{reply:?}");
 
-    let idle: Vec<Client> = (0..600).map(|_| node.client()).collect();
+    let idle_clients: Vec<Client> = (0..600).map(|_| node.client()).collect();
     let rejection = node.client().read_until_close().unwrap();
     assert_eq!(rejection, b"-ERR max number of clients reached\r\n");
     // Force the store to write SST files and open them for reading.
@@ -154,7 +154,7 @@ fn clients_cannot_use_up_the_file_descriptors_that_the_store_needs() {
         }
     }
     assert_eq!(client.run("STRLEN 7"), Reply::Integer(1 << 20));
-    drop(idle);
+    drop(idle_clients);
     eventually_equals("new clients are accepted again", &Reply::ok(), || {
         node.client().try_run("AUTH p").unwrap_or(Reply::Null)
     });
@@ -177,9 +177,9 @@ pub(crate) fn http_get(port: u16, path: &str) -> Result<(String, String), String
 #[test]
 fn a_client_that_is_running_the_wait_command_counts_as_blocked() {
     let cluster = Cluster::start(1);
-    let (mut waiting, mut client) = (cluster.client(0), cluster.client(0));
-    assert_eq!(waiting.run("SET k v"), Reply::ok());
-    waiting.send_raw(b"WAIT 7 2000\r\n").unwrap();
+    let (mut waiting_client, mut client) = (cluster.client(0), cluster.client(0));
+    assert_eq!(waiting_client.run("SET k v"), Reply::ok());
+    waiting_client.send_raw(b"WAIT 7 2000\r\n").unwrap();
     let wait_for_blocked_clients = |client: &mut Client, count: u32| {
         eventually("blocked_clients is updated", || {
             let info = client.run("INFO clients").text();
@@ -187,14 +187,14 @@ fn a_client_that_is_running_the_wait_command_counts_as_blocked() {
         });
     };
     wait_for_blocked_clients(&mut client, 1);
-    assert_eq!(waiting.receive().unwrap(), Reply::Integer(1));
+    assert_eq!(waiting_client.receive().unwrap(), Reply::Integer(1));
     wait_for_blocked_clients(&mut client, 0);
 }
 
 #[test]
 fn health_and_metrics_are_served_over_http() {
     let dir = tempfile::tempdir().unwrap();
-    let http_port = ports::free();
+    let http_port = ports::find_free();
     let http_port_text = http_port.to_string();
     let mut nodes = [Node::new(dir.path(), "early"), Node::new(dir.path(), "late")];
     let seeds = crate::support::cluster::seeds(&nodes);
@@ -216,7 +216,7 @@ fn health_and_metrics_are_served_over_http() {
     assert!(status.contains(" 200 "), "{status}");
     for line in ["gyre_ring_bootstrapped 1", "gyre_ring_members 2", "gyre_commands_total{command=\"get\"} 1"]
     {
-        assert!(body.lines().any(|exported| exported == line), "no {line} in\n{body}");
+        assert!(body.lines().any(|exported_line| exported_line == line), "no {line} in\n{body}");
     }
 }
 
@@ -229,13 +229,13 @@ fn hot_keys_are_reported() {
         clients[round % 3].run("GET viral");
         clients[round % 3].run(&format!("SET once:{round} v"));
     }
-    let keys = cluster.nodes[1].run_cli_json(&["hot"]);
-    let hottest = &keys[0];
-    assert_eq!((&hottest["key"], &hottest["db"]), (&"viral".into(), &0.into()), "{keys}");
-    let number = |name: &str| hottest[name].as_u64().unwrap();
+    let hot_keys = cluster.nodes[1].run_cli_json(&["hot"]);
+    let hottest_key = &hot_keys[0];
+    assert_eq!((&hottest_key["key"], &hottest_key["db"]), (&"viral".into(), &0.into()), "{hot_keys}");
+    let number = |name: &str| hottest_key[name].as_u64().unwrap();
     let (reads, writes) = (number("reads-per-second"), number("writes-per-second"));
     // Each read or write of the key transfers its 12-byte value.
-    assert!(reads > 0 && number("bytes-per-second") == (reads + writes) * 12, "{keys}");
+    assert!(reads > 0 && number("bytes-per-second") == (reads + writes) * 12, "{hot_keys}");
 }
 
 #[test]
@@ -258,11 +258,11 @@ fn gyre_status_and_gyre_ring_describe_the_cluster() {
 
     cluster.nodes[2].kill();
     // `gyre status` marks a node with `DN` if it is down, and with `UN` if it is up.
-    let down = format!("DN  127.0.0.1:{}", cluster.nodes[2].port);
+    let down_prefix = format!("DN  127.0.0.1:{}", cluster.nodes[2].port);
     let output_of = |command| String::from_utf8(cluster.nodes[1].run_cli(&[command]).stdout).unwrap();
     eventually("the dead node is shown", || {
         let text = output_of("status");
-        if text.lines().any(|line| line.starts_with(&down)) { Ok(()) } else { Err(text) }
+        if text.lines().any(|line| line.starts_with(&down_prefix)) { Ok(()) } else { Err(text) }
     });
     assert!(output_of("ring").contains("PRIMARY"));
 }
@@ -275,7 +275,7 @@ fn gyre_replicas_reports_the_state_of_each_replica() {
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
     client.run("SET k second EX 1000");
-    let dead = Reply::bulk(&cluster.nodes[2].address().to_string());
+    let dead_address = Reply::bulk(&cluster.nodes[2].address().to_string());
     let report = client.run("GYRE REPLICAS k");
     assert_eq!(report.field("agree"), Some(&Reply::Integer(0)));
     let replicas = report.field("replicas").unwrap().clone().array();
@@ -288,7 +288,7 @@ fn gyre_replicas_reports_the_state_of_each_replica() {
         "the two live replicas must report the same version, and the dead replica no version: {report:?}"
     );
     for replica in &replicas {
-        let (state, bytes) = match replica.field("address") == Some(&dead) {
+        let (state, bytes) = match replica.field("address") == Some(&dead_address) {
             true => (Reply::bulk("unresponsive"), Reply::Null),
             false => (Reply::bulk("live"), Reply::Integer(6)),
         };
@@ -339,7 +339,7 @@ impl DevCluster {
 #[test]
 fn gyre_dev_runs_a_cluster_until_it_is_interrupted_and_keeps_its_data() {
     let dir = tempfile::tempdir().unwrap();
-    let first_port = ports::free_range(3);
+    let first_port = ports::find_free_range(3);
     let (mut dev, _) = DevCluster::start(dir.path(), first_port, &[]);
     assert_eq!(Client::connect(first_port).run("SET k v"), Reply::ok());
     assert_eq!(Client::connect(first_port + 2).run("GET k"), Reply::bulk("v"));
@@ -355,7 +355,7 @@ fn gyre_dev_runs_a_cluster_until_it_is_interrupted_and_keeps_its_data() {
 #[test]
 fn gyre_dev_with_tls_prints_working_connection_flags() {
     let dir = tempfile::tempdir().unwrap();
-    let first_port = ports::free_range(3);
+    let first_port = ports::find_free_range(3);
     let (_dev, instructions) = DevCluster::start(dir.path(), first_port, &["--tls"]);
     let line = instructions.lines().last().unwrap();
     let args = line.split("gyre status ").nth(1).unwrap().split("  ").next().unwrap();

@@ -100,7 +100,7 @@ fn the_whole_cluster_keeps_its_data_when_all_nodes_restart() {
     write_keys(&mut cluster.client(0), "kept");
     cluster.client(1).run("SET timed v EX 1000");
     assert_eq!(cluster.client(2).run("INCRBY counter 7"), Reply::Integer(7));
-    let identity = cluster.client(0).run("CLUSTER MYID");
+    let node_id = cluster.client(0).run("CLUSTER MYID");
     for node in &mut cluster.nodes {
         node.kill();
     }
@@ -108,7 +108,7 @@ fn the_whole_cluster_keeps_its_data_when_all_nodes_restart() {
         node.restart();
     }
     cluster.wait_until_ready();
-    assert_eq!(cluster.client(0).run("CLUSTER MYID"), identity);
+    assert_eq!(cluster.client(0).run("CLUSTER MYID"), node_id);
     for client in &mut cluster.clients() {
         assert_values(client, "kept");
         let ttl = client.run("TTL timed").integer();
@@ -137,9 +137,9 @@ fn flushall_also_takes_effect_on_a_node_that_was_down() {
     // level ONE, which the node serves from that store.
     client.run("CONSISTENCY ONE");
     eventually("the node's local keys are flushed", || {
-        let remaining: Vec<usize> =
+        let remaining_keys: Vec<usize> =
             (0..KEYS).filter(|key| client.run(&format!("GET key:{key}")) != Reply::Null).collect();
-        if remaining.is_empty() { Ok(()) } else { Err(remaining) }
+        if remaining_keys.is_empty() { Ok(()) } else { Err(remaining_keys) }
     });
 }
 

@@ -11,7 +11,7 @@ use crate::support::{Client, Cluster, Reply};
 /// a pipeline.
 const PEAK_BYTES_MAX: u64 = 600 << 20;
 
-fn command(line: &str) -> Vec<u8> {
+fn encode_line(line: &str) -> Vec<u8> {
     encode(&line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>())
 }
 
@@ -22,7 +22,7 @@ fn a_client_may_send_a_whole_pipeline_before_it_reads_any_reply() {
     let value = Reply::Bulk(vec![b'v'; 1_000]);
     client.call(&[b"SET", b"v", &[b'v'; 1_000]]);
     for (line, count, reply) in [("GET v", 150_000, value), ("SET other x", 1_100_000, Reply::ok())] {
-        client.send_raw(&command(line).repeat(count)).unwrap();
+        client.send_raw(&encode_line(line).repeat(count)).unwrap();
         for index in 0..count {
             assert!(client.receive().unwrap() == reply, "reply {index} to {line}");
         }
@@ -37,9 +37,9 @@ fn large_replies_are_produced_only_as_fast_as_the_client_reads() {
     assert_eq!(client.call(&[b"SET", b"m", &value]), Reply::ok());
     // The first 300 replies are tiny. If the server concluded that the later replies will be small too, it
     // would start all the large reads at once and exceed `PEAK_BYTES_MAX`.
-    client.send_raw(&command("GET none").repeat(300)).unwrap();
-    client.send_raw(&command("GET m").repeat(200)).unwrap();
-    client.send_raw(&command("GETRANGE m 0 -1").repeat(50)).unwrap();
+    client.send_raw(&encode_line("GET none").repeat(300)).unwrap();
+    client.send_raw(&encode_line("GET m").repeat(200)).unwrap();
+    client.send_raw(&encode_line("GETRANGE m 0 -1").repeat(50)).unwrap();
     for _ in 0..300 {
         assert_eq!(client.receive().unwrap(), Reply::Null);
     }
@@ -47,7 +47,7 @@ fn large_replies_are_produced_only_as_fast_as_the_client_reads() {
     for index in 0..250 {
         assert!(client.receive().unwrap() == value, "reply {index}");
     }
-    let peak = cluster.nodes[0].memory_peak();
+    let peak = cluster.nodes[0].peak_memory_bytes();
     assert!(peak < PEAK_BYTES_MAX, "peak memory use of {peak} bytes for replies of 2.5 GB in total");
 }
 
@@ -57,15 +57,15 @@ fn replies_queued_behind_a_slow_command_use_bounded_memory() {
     let mut client = cluster.client(0);
     client.run("SET k v");
     // This `WAIT` asks for more replicas than exist, so it blocks until its timeout of one second.
-    client.send_raw(&command("WAIT 7 1000")).unwrap();
-    client.send_raw(&command("COMMAND DOCS").repeat(4_000)).unwrap();
+    client.send_raw(&encode_line("WAIT 7 1000")).unwrap();
+    client.send_raw(&encode_line("COMMAND DOCS").repeat(4_000)).unwrap();
     assert_eq!(client.receive().unwrap(), Reply::Integer(1));
-    let first = client.receive().unwrap();
-    assert!(!first.clone().array().is_empty());
+    let first_reply = client.receive().unwrap();
+    assert!(!first_reply.clone().array().is_empty());
     for _ in 1..4_000 {
-        assert!(client.receive().unwrap() == first);
+        assert!(client.receive().unwrap() == first_reply);
     }
-    let peak = cluster.nodes[0].memory_peak();
+    let peak = cluster.nodes[0].peak_memory_bytes();
     assert!(peak < PEAK_BYTES_MAX, "peak memory use of {peak} bytes");
 }
 
@@ -73,22 +73,22 @@ fn replies_queued_behind_a_slow_command_use_bounded_memory() {
 fn a_node_accepts_only_a_limited_amount_of_input_from_a_client_that_reads_no_replies() {
     const MIB: usize = 1 << 20;
     let cluster = Cluster::start_with(1, &["--client-query-buffer-limit", "1mb"]);
-    let mut other = cluster.client(0);
-    assert_eq!(other.call(&[b"SET", b"m", &vec![b'v'; 10 * MIB]]), Reply::ok());
+    let mut observer = cluster.client(0);
+    assert_eq!(observer.call(&[b"SET", b"m", &vec![b'v'; 10 * MIB]]), Reply::ok());
     let input_bytes = |client: &mut Client| {
         let stats = client.run("INFO stats").text();
         let bytes = stats.lines().find_map(|line| line.strip_prefix("total_net_input_bytes:"));
         bytes.unwrap().parse::<usize>().unwrap()
     };
-    let before = input_bytes(&mut other);
+    let input_bytes_before = input_bytes(&mut observer);
     let mut client =
         Client::connect_with_timeout(cluster.nodes[0].address(), Duration::from_secs(2)).unwrap();
     // Both the requests and the replies are too large to fit in the kernel's socket buffers.
-    client.send_raw(&command("GET m").repeat(10)).unwrap();
-    let set = encode(&[b"SET", b"k", &vec![b'v'; 100_000]]);
-    let error = client.send_raw(&set.repeat(1_000)).unwrap_err();
+    client.send_raw(&encode_line("GET m").repeat(10)).unwrap();
+    let set_request = encode(&[b"SET", b"k", &vec![b'v'; 100_000]]);
+    let error = client.send_raw(&set_request.repeat(1_000)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::WouldBlock);
-    let bytes = input_bytes(&mut other) - before;
+    let bytes = input_bytes(&mut observer) - input_bytes_before;
     assert!((MIB..4 * MIB).contains(&bytes), "the node has read {bytes} bytes");
 }
 
@@ -97,13 +97,13 @@ fn a_half_closed_connection_receives_all_replies_before_eof() {
     let cluster = Cluster::start(1);
     let mut writer = cluster.client(0);
     writer.call(&[b"SET", b"v", &[b'v'; 1_000]]);
-    for (lines, count, reply_bytes) in
+    for (request, count, reply_bytes) in
         [("PING\r\n", 2, 7), ("PING\r\n", 100_000, 7), ("GET v\r\n", 50_000, 1_009)]
     {
         let mut client = cluster.client(0);
-        client.send_raw(lines.repeat(count).as_bytes()).unwrap();
+        client.send_raw(request.repeat(count).as_bytes()).unwrap();
         client.finish_sending();
-        assert_eq!(client.read_until_close().unwrap().len(), count * reply_bytes, "{count} × {lines}");
+        assert_eq!(client.read_until_close().unwrap().len(), count * reply_bytes, "{count} × {request}");
     }
     // An incomplete request gets no reply.
     let mut client = cluster.client(0);

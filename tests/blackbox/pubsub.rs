@@ -7,7 +7,7 @@ use crate::support::client::encode;
 use crate::support::cluster::Cluster;
 use crate::support::{Client, Reply, eventually_equals};
 
-fn bulks(parts: &[&str]) -> Vec<Reply> {
+fn bulk_strings(parts: &[&str]) -> Vec<Reply> {
     parts.iter().map(|part| Reply::bulk(part)).collect()
 }
 
@@ -51,16 +51,16 @@ fn a_message_reaches_subscribers_on_every_node() {
         assert_eq!(publisher.run(&format!("PUBLISH news {text}")), Reply::Integer(6));
         assert_eq!(publisher.run(&format!("SPUBLISH news {text}")), Reply::Integer(3));
         for subscriber in &mut subscribers {
-            assert_eq!(next_message(subscriber), bulks(&["message", "news", &text]));
-            assert_eq!(next_message(subscriber), bulks(&["pmessage", "n?ws", "news", &text]));
-            assert_eq!(next_message(subscriber), bulks(&["smessage", "news", &text]));
+            assert_eq!(next_message(subscriber), bulk_strings(&["message", "news", &text]));
+            assert_eq!(next_message(subscriber), bulk_strings(&["pmessage", "n?ws", "news", &text]));
+            assert_eq!(next_message(subscriber), bulk_strings(&["smessage", "news", &text]));
         }
         assert_eq!(publisher.run("PUBLISH empty x"), Reply::Integer(0));
         let counts = [Reply::bulk("news"), Reply::Integer(3), Reply::bulk("empty"), Reply::Integer(0)];
         assert_eq!(publisher.run("PUBSUB NUMSUB news empty"), Reply::Array(counts.to_vec()));
-        assert_eq!(publisher.run("PUBSUB CHANNELS"), Reply::Array(bulks(&["news", "other"])));
-        assert_eq!(publisher.run("PUBSUB CHANNELS o*"), Reply::Array(bulks(&["other"])));
-        assert_eq!(publisher.run("PUBSUB SHARDCHANNELS"), Reply::Array(bulks(&["news"])));
+        assert_eq!(publisher.run("PUBSUB CHANNELS"), Reply::Array(bulk_strings(&["news", "other"])));
+        assert_eq!(publisher.run("PUBSUB CHANNELS o*"), Reply::Array(bulk_strings(&["other"])));
+        assert_eq!(publisher.run("PUBSUB SHARDCHANNELS"), Reply::Array(bulk_strings(&["news"])));
         assert_eq!(publisher.run("PUBSUB NUMPAT"), Reply::Integer(1));
     }
     assert_eq!(update_subscriptions(&mut subscribers[0], "UNSUBSCRIBE news", 1), 2);
@@ -79,23 +79,23 @@ fn a_message_reaches_subscribers_on_every_node() {
 /// node.
 #[test]
 fn messages_from_one_connection_to_one_channel_arrive_in_order_across_nodes() {
-    let mut rounds = HashMap::new();
+    let mut next_round_by_channel = HashMap::new();
     publish_in_order("1", |channel, round| {
-        let next_round: &mut i32 = rounds.entry(channel.to_string()).or_default();
+        let next_round: &mut i32 = next_round_by_channel.entry(channel.to_string()).or_default();
         assert_eq!(*next_round, round, "{channel}");
         *next_round += 1;
     });
-    assert!(rounds.len() == 12 && rounds.values().all(|round| *round == 40));
+    assert!(next_round_by_channel.len() == 12 && next_round_by_channel.values().all(|round| *round == 40));
 }
 
 #[test]
 fn messages_from_one_connection_arrive_in_order_across_channels_if_every_node_is_a_replica() {
-    let mut received = 0;
+    let mut received_count = 0;
     publish_in_order("3", |channel, round| {
-        assert_eq!((channel, round), (&*format!("channel-{}", received % 12), received / 12));
-        received += 1;
+        assert_eq!((channel, round), (&*format!("channel-{}", received_count % 12), received_count / 12));
+        received_count += 1;
     });
-    assert_eq!(received, 480);
+    assert_eq!(received_count, 480);
 }
 
 /// Publishes a mix of long and short messages through one node, in 40 rounds. Each round sends one message to
@@ -106,15 +106,15 @@ fn publish_in_order(replication_factor: &str, mut on_message: impl FnMut(&str, i
     let (mut subscriber, publisher) = (cluster.client(0), cluster.client(2));
     let channels: Vec<String> = (0..12).map(|number| format!("channel-{number}")).collect();
     update_subscriptions(&mut subscriber, &format!("SUBSCRIBE {}", channels.join(" ")), channels.len());
-    let (mut sender, mut replies) = publisher.split();
-    let long = "x".repeat(1 << 20);
+    let (mut sender, mut reply_reader) = publisher.split();
+    let padding = "x".repeat(1 << 20);
     let sender_thread = std::thread::spawn({
         let channels = channels.clone();
         move || {
             for (round, channel) in
                 (0..40).flat_map(|round| channels.iter().map(move |channel| (round, channel)))
             {
-                let text = if round == 3 { format!("{round}{long}") } else { round.to_string() };
+                let text = if round == 3 { format!("{round}{padding}") } else { round.to_string() };
                 sender.send_raw(&encode(&[b"PUBLISH", channel.as_bytes(), text.as_bytes()])).unwrap();
             }
         }
@@ -125,7 +125,7 @@ fn publish_in_order(replication_factor: &str, mut on_message: impl FnMut(&str, i
         let round = text.trim_end_matches('x').parse().unwrap();
         assert_eq!(text.len() > 1 << 20, round == 3);
         on_message(&channel, round);
-        assert_eq!(replies.receive().unwrap(), Reply::Integer(1));
+        assert_eq!(reply_reader.receive().unwrap(), Reply::Integer(1));
     }
     sender_thread.join().unwrap();
     for mut client in cluster.clients() {
@@ -145,24 +145,26 @@ fn messages_are_delivered_while_a_node_is_down_and_after_it_restarts() {
     cluster.nodes[1].kill();
     let mut publisher = cluster.client(2);
     publisher.run("PUBLISH news alive");
-    assert_eq!(next_message(&mut subscriber), bulks(&["message", "news", "alive"]));
+    assert_eq!(next_message(&mut subscriber), bulk_strings(&["message", "news", "alive"]));
     eventually_equals("the crashed node's subscriber is not counted", &Reply::Integer(1), || {
         publisher.run("PUBLISH news x")
     });
     cluster.nodes[1].restart();
-    let mut restarted = cluster.nodes[1].client_when_ready();
+    let mut restarted_client = cluster.nodes[1].client_when_ready();
     cluster.wait_until_ready();
     // The restart has erased the node's knowledge of its peers' subscriptions, but no subscriber misses a
     // message: the node sends every message to a peer until that peer has announced its subscriptions again.
-    restarted.run("PUBLISH news back");
-    restarted.run("PUBLISH other-news back");
-    let mut received = Vec::new();
-    while received.last() != Some(&Reply::bulk("other-news")) {
-        received = next_message(&mut subscriber);
-        received.truncate(3);
+    restarted_client.run("PUBLISH news back");
+    restarted_client.run("PUBLISH other-news back");
+    let mut last_message = Vec::new();
+    while last_message.last() != Some(&Reply::bulk("other-news")) {
+        last_message = next_message(&mut subscriber);
+        last_message.truncate(3);
     }
-    assert_eq!(received, bulks(&["pmessage", "other*", "other-news"]));
-    eventually_equals("the subscriber is counted", &Reply::Integer(1), || restarted.run("PUBLISH news x"));
+    assert_eq!(last_message, bulk_strings(&["pmessage", "other*", "other-news"]));
+    eventually_equals("the subscriber is counted", &Reply::Integer(1), || {
+        restarted_client.run("PUBLISH news x")
+    });
 }
 
 /// Channels are placed on the ring like keys. The joining node therefore becomes the replica of some
@@ -178,18 +180,21 @@ fn no_message_is_missed_while_a_node_joins() {
     while rounds_after_join < 50 {
         for channel in &channels {
             publisher.run(&format!("PUBLISH {channel} {round}"));
-            assert_eq!(next_message(&mut subscriber), bulks(&["message", channel, &round.to_string()]));
+            assert_eq!(
+                next_message(&mut subscriber),
+                bulk_strings(&["message", channel, &round.to_string()])
+            );
         }
         round += 1;
         let has_joined = cluster.nodes.iter().all(|node| node.cluster_info() == Ok(("ok".into(), 3)));
         rounds_after_join += i32::from(has_joined);
         assert!(round < 100_000, "the node never joined");
     }
-    let mut joined = cluster.client(2);
+    let mut new_node_client = cluster.client(2);
     for channel in &channels {
         eventually_equals("the subscriber is counted", &Reply::Integer(1), || {
-            let count = joined.run(&format!("PUBLISH {channel} x"));
-            assert_eq!(next_message(&mut subscriber), bulks(&["message", channel, "x"]));
+            let count = new_node_client.run(&format!("PUBLISH {channel} x"));
+            assert_eq!(next_message(&mut subscriber), bulk_strings(&["message", channel, "x"]));
             count
         });
     }
@@ -207,7 +212,7 @@ fn a_channel_works_while_its_only_replica_is_down() {
     cluster.wait_until_marked_down(&[1]);
     for channel in &channels {
         publisher.run(&format!("PUBLISH {channel} x"));
-        assert_eq!(next_message(&mut subscriber), bulks(&["message", channel, "x"]));
+        assert_eq!(next_message(&mut subscriber), bulk_strings(&["message", channel, "x"]));
     }
     assert_eq!(update_subscriptions(&mut subscriber, "SUBSCRIBE more", 1), 13);
 }
@@ -230,7 +235,7 @@ fn a_frozen_node_does_not_block_publishers() {
     for _ in 0..50 {
         assert_eq!(
             next_message(&mut clients[1]),
-            bulks(&["message", "news", "x"]),
+            bulk_strings(&["message", "news", "x"]),
             "messages for the frozen node must be delivered after it resumes"
         );
     }
@@ -239,7 +244,7 @@ fn a_frozen_node_does_not_block_publishers() {
 #[test]
 fn a_subscribed_client_can_run_ordinary_commands_in_resp3_but_not_in_resp2() {
     let cluster = Cluster::start(1);
-    let (mut client, mut other) = (cluster.client(0), cluster.client(0));
+    let (mut client, mut other_client) = (cluster.client(0), cluster.client(0));
     // In a single pipeline, each command sees the subscription state left by the previous ones.
     client.send_raw(b"PING\r\nSUBSCRIBE a b\r\nPING\r\nPING x\r\nGET k\r\nCLIENT ID\r\nUNSUBSCRIBE\r\nPING\r\nGET k\r\n").unwrap();
     let mut receive = || client.receive().unwrap();
@@ -250,7 +255,10 @@ fn a_subscribed_client_can_run_ordinary_commands_in_resp3_but_not_in_resp2() {
         [receive(), receive()],
         [confirmation("subscribe", "a", 1), confirmation("subscribe", "b", 2)]
     );
-    assert_eq!([receive(), receive()], [bulks(&["pong", ""]), bulks(&["pong", "x"])].map(Reply::Array));
+    assert_eq!(
+        [receive(), receive()],
+        [bulk_strings(&["pong", ""]), bulk_strings(&["pong", "x"])].map(Reply::Array)
+    );
     for name in ["get", "client|id"] {
         let expected = format!(
             "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
@@ -264,43 +272,46 @@ fn a_subscribed_client_can_run_ordinary_commands_in_resp3_but_not_in_resp2() {
     assert_eq!([receive(), receive()], [Reply::Simple("PONG".into()), Reply::Null]);
 
     update_subscriptions(&mut client, "SUBSCRIBE a", 1);
-    let listed = other.run("CLIENT LIST TYPE pubsub").text();
-    assert!(listed.contains(" flags=P ") && listed.contains(" sub=1 psub=0 ssub=0 "), "{listed}");
-    assert_eq!(other.info("stats", "pubsub_channels"), "1");
+    let client_list = other_client.run("CLIENT LIST TYPE pubsub").text();
+    assert!(
+        client_list.contains(" flags=P ") && client_list.contains(" sub=1 psub=0 ssub=0 "),
+        "{client_list}"
+    );
+    assert_eq!(other_client.info("stats", "pubsub_channels"), "1");
     assert_eq!(client.run("RESET"), Reply::Simple("RESET".into()));
-    assert_eq!(other.run("PUBLISH a x"), Reply::Integer(0));
+    assert_eq!(other_client.run("PUBLISH a x"), Reply::Integer(0));
     assert_eq!(client.run("GET k"), Reply::Null);
     // RESP3 distinguishes push messages from replies, so all commands remain allowed.
     client.run("HELLO 3");
     update_subscriptions(&mut client, "SUBSCRIBE a", 1);
     assert_eq!(client.run("SET k v"), Reply::ok());
     client.send_raw(b"PUBLISH a x\r\n").unwrap();
-    let mut got = [client.receive().unwrap(), client.receive().unwrap()];
-    got.sort();
-    assert_eq!(got, [Reply::Integer(1), Reply::Push(bulks(&["message", "a", "x"]))]);
+    let mut reply_and_message = [client.receive().unwrap(), client.receive().unwrap()];
+    reply_and_message.sort();
+    assert_eq!(reply_and_message, [Reply::Integer(1), Reply::Push(bulk_strings(&["message", "a", "x"]))]);
 }
 
 #[test]
 fn a_slow_subscriber_is_disconnected_and_other_subscribers_miss_no_message() {
     let limit = "pubsub 4mb 0 0";
     let cluster = Cluster::start_with(2, &["--client-output-buffer-limit", limit]);
-    let (mut slow, mut fast) = (cluster.client(0), cluster.client(0));
-    update_subscriptions(&mut slow, "SUBSCRIBE news", 1);
-    update_subscriptions(&mut fast, "SUBSCRIBE news", 1);
+    let (mut slow_subscriber, mut fast_subscriber) = (cluster.client(0), cluster.client(0));
+    update_subscriptions(&mut slow_subscriber, "SUBSCRIBE news", 1);
+    update_subscriptions(&mut fast_subscriber, "SUBSCRIBE news", 1);
     let mut publisher = cluster.client(1);
     let text = "x".repeat(100_000);
     for _ in 0..600 {
         publisher.run(&format!("PUBLISH news {text}"));
-        assert_eq!(next_message(&mut fast)[2], Reply::bulk(&text));
+        assert_eq!(next_message(&mut fast_subscriber)[2], Reply::bulk(&text));
     }
     eventually_equals("the slow subscriber is disconnected", &Reply::Integer(1), || {
         let count = publisher.run("PUBLISH news x");
-        next_message(&mut fast);
+        next_message(&mut fast_subscriber);
         count
     });
     cluster.nodes[0].wait_for_log("client-output-buffer-limit");
-    let remaining = slow.read_until_close().unwrap_or_default();
-    assert!(remaining.len() < 600 * text.len(), "the slow subscriber must not receive every message");
+    let unread_bytes = slow_subscriber.read_until_close().unwrap_or_default();
+    assert!(unread_bytes.len() < 600 * text.len(), "the slow subscriber must not receive every message");
 }
 
 #[test]
@@ -315,11 +326,11 @@ fn channel_names_and_messages_are_binary_safe() {
             .for_each(|name| assert_eq!(next_message(&mut subscriber)[1], Reply::Bulk(name.to_vec())));
     }
     for name in names {
-        let Reply::Integer(receivers) = publisher.call(&[b"PUBLISH", name, name]) else { panic!() };
-        for _ in 0..receivers {
+        let Reply::Integer(receiver_count) = publisher.call(&[b"PUBLISH", name, name]) else { panic!() };
+        for _ in 0..receiver_count {
             assert_eq!(next_message(&mut subscriber).last(), Some(&Reply::Bulk(name.to_vec())));
         }
-        assert!(receivers >= 2, "{name:?}: the channel and the pattern * must both match");
+        assert!(receiver_count >= 2, "{name:?}: the channel and the pattern * must both match");
         assert_eq!(publisher.call(&[b"SPUBLISH", name, b""]), Reply::Integer(1));
         assert_eq!(
             next_message(&mut subscriber),
@@ -352,7 +363,7 @@ fn keyspace_notifications_from_every_node_arrive_once() {
             {
                 assert_eq!(
                     next_message(&mut subscriber)[2..],
-                    bulks(&[&channel, message]),
+                    bulk_strings(&[&channel, message]),
                     "{event} of {key}"
                 );
             }
@@ -387,7 +398,7 @@ fn every_expired_key_causes_a_notification_even_if_the_expiry_sweeper_rarely_run
     update_subscriptions(&mut subscriber, "SUBSCRIBE __keyevent@0__:expired", 1);
     let lines: Vec<String> = (0..KEYS).map(|key| format!("SET {key} v PX 1000")).collect();
     lines.chunks(500).for_each(|chunk| drop(client.pipeline(chunk)));
-    let notified: BTreeSet<String> =
+    let notified_keys: BTreeSet<String> =
         (0..KEYS).map(|_| next_message(&mut subscriber).remove(2).text()).collect();
-    assert_eq!(notified.len(), KEYS);
+    assert_eq!(notified_keys.len(), KEYS);
 }

@@ -16,7 +16,7 @@ fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
     let cluster = Cluster::start_with(3, &["--repair-interval", "0"]);
     let mut client = cluster.client(0);
     assert_eq!(client.run("MSET a 1 b 2 c 3"), Reply::ok());
-    let before = eventually("the node knows its peers", || {
+    let status_before = eventually("the node knows its peers", || {
         let status = repair(&cluster, 1, &["status"]);
         if status["peers"].as_array().is_some_and(|peers| peers.len() == 2) {
             Ok(status)
@@ -24,22 +24,29 @@ fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
             Err(status)
         }
     });
-    assert_eq!((before["interval-seconds"].as_u64(), before["completed"].as_u64()), (Some(0), Some(0)));
-    let peers = before["peers"].as_array().unwrap();
-    assert!(peers.iter().all(|peer| peer["slots"] == 16_384 && peer["state"] == "idle"), "{before:#}");
+    assert_eq!(
+        (status_before["interval-seconds"].as_u64(), status_before["completed"].as_u64()),
+        (Some(0), Some(0))
+    );
+    let peers = status_before["peers"].as_array().unwrap();
+    assert!(peers.iter().all(|peer| peer["slots"] == 16_384 && peer["state"] == "idle"), "{status_before:#}");
 
-    let after = repair(&cluster, 1, &["--all"]);
-    let peers = after["peers"].as_array().unwrap();
-    assert!(peers.iter().all(|peer| peer["oldest-unverified-seconds"].as_u64() < Some(60)), "{after:#}");
-    let completed = |status: &Value| status["completed"].as_u64().unwrap();
-    let sessions: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
+    let status_after = repair(&cluster, 1, &["--all"]);
+    let peers = status_after["peers"].as_array().unwrap();
+    assert!(
+        peers.iter().all(|peer| peer["oldest-unverified-seconds"].as_u64() < Some(60)),
+        "{status_after:#}"
+    );
+    let completed_sessions = |status: &Value| status["completed"].as_u64().unwrap();
+    let sessions: u64 = (0..3).map(|index| completed_sessions(&repair(&cluster, index, &["status"]))).sum();
     assert!(sessions >= 3, "three pairs of nodes completed only {sessions} sessions");
 
     // First repair one slot on all of its replicas, which takes one session for each of the three pairs of
     // replicas. Then repair all slots of node 0, which takes one session with each of its two peers.
     repair(&cluster, 0, &["--slot", "77"]);
     repair(&cluster, 0, &[]);
-    let sessions_afterward: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
+    let sessions_afterward: u64 =
+        (0..3).map(|index| completed_sessions(&repair(&cluster, index, &["status"]))).sum();
     assert!(sessions_afterward >= sessions + 3 + 2, "{sessions} rose to {sessions_afterward}");
     let text = String::from_utf8(cluster.nodes[0].run_cli(&["repair", "status"]).stdout).unwrap();
     assert!(text.contains("on request only") && text.contains("16384"), "{text}");

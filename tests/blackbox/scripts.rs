@@ -27,12 +27,12 @@ fn evalsha_works_on_every_node_after_an_eval_on_one_node() {
     for round in 0..10 {
         let script = format!("return {round}");
         let evalsha = |key: usize| format!("EVALSHA {} 1 key:{key}", sha1hex(script.as_bytes()));
-        let first = &mut clients[round % 5];
-        first.run("MULTI");
-        eval(first, &script, &format!("key:{round}"));
-        first.run(&evalsha(round + 1));
+        let first_client = &mut clients[round % 5];
+        first_client.run("MULTI");
+        eval(first_client, &script, &format!("key:{round}"));
+        first_client.run(&evalsha(round + 1));
         let expected = Reply::Integer(round.try_into().unwrap());
-        assert_eq!(first.run("EXEC").array(), [expected.clone(), expected.clone()]);
+        assert_eq!(first_client.run("EXEC").array(), [expected.clone(), expected.clone()]);
         for (index, client) in clients.iter_mut().enumerate() {
             assert_eq!(client.run(&evalsha(index)), expected);
         }
@@ -45,8 +45,8 @@ fn evalsha_works_on_every_node_after_an_eval_on_one_node() {
 fn a_script_sent_with_eval_stays_cached_after_the_node_that_ran_it_is_killed() {
     let mut cluster = Cluster::start(3);
     assert_eq!(cluster.client(0).call(&[b"EVAL", b"return 1", b"0"]), Reply::Integer(1));
-    let cached = || cluster.client(1).info("memory", "number_of_cached_scripts");
-    eventually_equals("another node has cached the script", &"1".to_string(), cached);
+    let cached_script_count = || cluster.client(1).info("memory", "number_of_cached_scripts");
+    eventually_equals("another node has cached the script", &"1".to_string(), cached_script_count);
     cluster.nodes[0].kill();
     assert!(is_cached(&mut cluster.client(2), "return 1"));
 }
@@ -97,13 +97,13 @@ fn an_endless_script_is_visible_on_every_node_and_ends_when_its_client_disconnec
 #[test]
 fn an_endless_script_ends_when_it_times_out_or_when_its_acl_user_is_deleted() {
     let cluster = Cluster::start(1);
-    let (mut admin, mut app) = (cluster.client(0), cluster.client(0));
+    let (mut admin, mut app_client) = (cluster.client(0), cluster.client(0));
     admin.run("ACL SETUSER app on >p ~* &* +@all");
-    app.run("AUTH app p");
-    app.send_raw(&encode(&[b"EVAL", b"while true do end", b"0"])).unwrap();
+    app_client.run("AUTH app p");
+    app_client.send_raw(&encode(&[b"EVAL", b"while true do end", b"0"])).unwrap();
     eventually("the script is running", || running_script(&mut admin).ok_or(()));
     assert_eq!(admin.run("ACL DELUSER app"), Reply::Integer(1));
-    assert!(app.receive().unwrap().error().contains("its user was deleted"));
+    assert!(app_client.receive().unwrap().error().contains("its user was deleted"));
 
     assert_eq!(admin.run("CONFIG SET script-timeout-ms 100"), Reply::ok());
     for script in [ENDLESS_SCRIPT, "while true do redis.pcall('SET', KEYS[1], 'partial') end"] {

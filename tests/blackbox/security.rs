@@ -15,17 +15,17 @@ fn commands_require_the_password() {
     for line in ["GET k", "SET k v", "PING", "CLUSTER INFO", "CONFIG GET requirepass", "FLUSHALL"] {
         assert_eq!(client.run(line), expected_error, "{line}");
     }
-    let wrong = client.run("AUTH sesame");
-    assert!(wrong.error().starts_with("WRONGPASS "), "{wrong:?}");
+    let wrong_password_reply = client.run("AUTH sesame");
+    assert!(wrong_password_reply.error().starts_with("WRONGPASS "), "{wrong_password_reply:?}");
     assert_eq!(client.run("GET k"), expected_error);
     assert_eq!(client.call(&[b"AUTH", b"open sesame"]), Reply::ok());
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k v"));
     assert_eq!(client.run("GET k"), Reply::bulk("v"));
     // A new connection starts unauthenticated, and `HELLO` can authenticate it just as `AUTH` can.
-    let mut other = node.client();
-    assert_eq!(other.run("GET k"), expected_error);
-    other.call(&[b"HELLO", b"2", b"AUTH", b"default", b"open sesame"]).array();
-    assert_eq!(other.run("GET k"), Reply::bulk("v"));
+    let mut other_client = node.client();
+    assert_eq!(other_client.run("GET k"), expected_error);
+    other_client.call(&[b"HELLO", b"2", b"AUTH", b"default", b"open sesame"]).array();
+    assert_eq!(other_client.run("GET k"), Reply::bulk("v"));
 }
 
 /// A non-loopback address of this machine, if it has one.
@@ -46,16 +46,16 @@ fn protected_mode_rejects_remote_clients_with_an_explanation() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--bind", "0.0.0.0"]);
-    let mut local = node.client_when_ready();
-    let remote = SocketAddr::new(address, node.port);
-    let reply = Client::try_connect(remote).unwrap().read_until_close().unwrap();
+    let mut local_client = node.client_when_ready();
+    let external_address = SocketAddr::new(address, node.port);
+    let reply = Client::try_connect(external_address).unwrap().read_until_close().unwrap();
     let reply = String::from_utf8(reply).unwrap();
     assert!(
         reply.starts_with("-DENIED Gyre is running in protected mode") && reply.ends_with("\r\n"),
         "{reply}"
     );
-    assert_eq!(local.run("CONFIG SET protected-mode no"), Reply::ok());
-    assert_eq!(Client::try_connect(remote).unwrap().run("PING"), Reply::Simple("PONG".into()));
+    assert_eq!(local_client.run("CONFIG SET protected-mode no"), Reply::ok());
+    assert_eq!(Client::try_connect(external_address).unwrap().run("PING"), Reply::Simple("PONG".into()));
 }
 
 #[test]
@@ -82,11 +82,11 @@ fn assert_cannot_join(cluster: &mut Cluster, flags: &[&str], reason: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut outsider = Node::new(dir.path(), "stranger");
     outsider.start(&[&["--seeds", &seeds(&cluster.nodes)], flags].concat());
-    let mut client = outsider.client_before_ready();
+    let mut client = outsider.client_when_listening();
     outsider.wait_for_log(reason);
     assert!(outsider.cluster_info().unwrap_err().contains("has not formed"));
-    let rejected = client.run("GET k");
-    assert!(rejected.error().starts_with("UNAVAILABLE"), "{rejected:?}");
+    let reply = client.run("GET k");
+    assert!(reply.error().starts_with("UNAVAILABLE"), "{reply:?}");
     cluster.wait_until_ready();
 }
 

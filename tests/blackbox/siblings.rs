@@ -9,14 +9,14 @@ use crate::support::cart::{CartCluster, NetworkEvent, Side, run_cart_example};
 use crate::support::{Client, Cluster, Reply};
 
 /// Returns the causal context and the sibling values of a key.
-fn get(client: &mut Client, key: &str) -> (String, Vec<String>) {
+fn vc_get(client: &mut Client, key: &str) -> (String, Vec<String>) {
     let [context, values] = <[Reply; 2]>::try_from(client.run(&format!("VC.GET {key}")).array())
         .expect("the reply has a context and values");
     (context.text(), values.array().into_iter().map(Reply::text).collect())
 }
 
 /// Runs `VC.SET` and returns its reply.
-fn set(client: &mut Client, key: &str, context: &str, value: &str) -> Reply {
+fn vc_set(client: &mut Client, key: &str, context: &str, value: &str) -> Reply {
     client.call(&[b"VC.SET", key.as_bytes(), context.as_bytes(), value.as_bytes()])
 }
 
@@ -43,20 +43,20 @@ fn writes_with_a_context_are_rejected_in_transactions_and_scripts() {
 fn siblings_coexist_until_a_write_has_a_context_that_covers_them() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
-    assert_eq!(get(&mut clients[0], "k"), (String::new(), vec![]));
-    assert_eq!(set(&mut clients[0], "k", "", "a"), Reply::ok());
-    assert_eq!(set(&mut clients[1], "k", "", "b"), Reply::ok());
-    let (context, values) = get(&mut clients[2], "k");
+    assert_eq!(vc_get(&mut clients[0], "k"), (String::new(), vec![]));
+    assert_eq!(vc_set(&mut clients[0], "k", "", "a"), Reply::ok());
+    assert_eq!(vc_set(&mut clients[1], "k", "", "b"), Reply::ok());
+    let (context, values) = vc_get(&mut clients[2], "k");
     assert_eq!(values, ["b", "a"]);
-    assert_eq!(set(&mut clients[2], "k", "", "c"), Reply::ok());
-    assert_eq!(set(&mut clients[0], "k", &context, "ab"), Reply::ok());
-    assert_eq!(get(&mut clients[1], "k").1, ["ab", "c"]);
-    assert_eq!(set(&mut clients[0], "k", &context, "again"), Reply::ok());
-    let (context, values) = get(&mut clients[1], "k");
+    assert_eq!(vc_set(&mut clients[2], "k", "", "c"), Reply::ok());
+    assert_eq!(vc_set(&mut clients[0], "k", &context, "ab"), Reply::ok());
+    assert_eq!(vc_get(&mut clients[1], "k").1, ["ab", "c"]);
+    assert_eq!(vc_set(&mut clients[0], "k", &context, "again"), Reply::ok());
+    let (context, values) = vc_get(&mut clients[1], "k");
     assert_eq!(values, ["again", "ab", "c"], "a reused context must not cover later writes");
     assert_eq!(clients[0].run(&format!("VC.DEL k {context}")), Reply::Integer(3));
     assert_eq!(clients[0].run(&format!("VC.DEL k {context}")), Reply::Integer(0));
-    assert_eq!(get(&mut clients[2], "k").1, Vec::<String>::new());
+    assert_eq!(vc_get(&mut clients[2], "k").1, Vec::<String>::new());
     assert_eq!(clients[1].run("EXISTS k"), Reply::Integer(0));
 }
 
@@ -71,7 +71,7 @@ fn siblings_expire_independently() {
     crate::support::eventually_equals(
         "the sibling with the short TTL expires",
         &vec!["later".to_string()],
-        || get(&mut cluster.client(1), "k").1,
+        || vc_get(&mut cluster.client(1), "k").1,
     );
     for (arguments, text) in [
         (&["VC.SET", "k", "", "v", "EX", "0"][..], "ERR invalid expire time in 'vc.set' command"),
@@ -89,27 +89,27 @@ fn siblings_expire_independently() {
 fn a_context_that_is_invalid_or_belongs_to_another_key_is_rejected_with_a_specific_error() {
     let cluster = Cluster::start(3);
     let client = &mut cluster.client(0);
-    set(client, "k", "", "v");
-    let (context, _) = get(client, "k");
-    let corrupted_error =
+    vc_set(client, "k", "", "v");
+    let (context, _) = vc_get(client, "k");
+    let invalid_context_error =
         "BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster";
-    let foreign_error = "BADCONTEXT the context belongs to another key or database";
-    let last = if context.ends_with('A') { "Q" } else { "A" };
-    let tampered = format!("{}{last}", &context[..context.len() - 1]);
-    for context in ["x", "not a context", &context[..20], &tampered, &"A".repeat(100_000)] {
-        assert_eq!(error_of(client, &["VC.SET", "k", context, "v"]), corrupted_error, "{context:?}");
-        assert_eq!(error_of(client, &["VC.DEL", "k", context]), corrupted_error, "{context:?}");
+    let other_key_error = "BADCONTEXT the context belongs to another key or database";
+    let wrong_last_char = if context.ends_with('A') { "Q" } else { "A" };
+    let tampered_context = format!("{}{wrong_last_char}", &context[..context.len() - 1]);
+    for context in ["x", "not a context", &context[..20], &tampered_context, &"A".repeat(100_000)] {
+        assert_eq!(error_of(client, &["VC.SET", "k", context, "v"]), invalid_context_error, "{context:?}");
+        assert_eq!(error_of(client, &["VC.DEL", "k", context]), invalid_context_error, "{context:?}");
     }
-    assert_eq!(error_of(client, &["VC.SET", "other", &context, "v"]), foreign_error);
+    assert_eq!(error_of(client, &["VC.SET", "other", &context, "v"]), other_key_error);
     client.run("SELECT 1");
-    assert_eq!(error_of(client, &["VC.SET", "k", &context, "v"]), foreign_error);
-    let elsewhere = Cluster::start(1);
-    let outsider = &mut elsewhere.client(0);
-    assert_eq!(error_of(outsider, &["VC.SET", "k", &context, "v"]), corrupted_error);
-    let long = vec![b'x'; (8 << 20) + 1];
-    let reply = outsider.call(&[b"VC.SET", b"k", b"", &long]);
+    assert_eq!(error_of(client, &["VC.SET", "k", &context, "v"]), other_key_error);
+    let other_cluster = Cluster::start(1);
+    let other_cluster_client = &mut other_cluster.client(0);
+    assert_eq!(error_of(other_cluster_client, &["VC.SET", "k", &context, "v"]), invalid_context_error);
+    let oversized_value = vec![b'x'; (8 << 20) + 1];
+    let reply = other_cluster_client.call(&[b"VC.SET", b"k", b"", &oversized_value]);
     assert_eq!(reply.error(), "ERR value exceeds the maximum size of a sibling (8 MiB)");
-    assert_eq!(get(client, "k").1, Vec::<String>::new(), "database 1 has no such key");
+    assert_eq!(vc_get(client, "k").1, Vec::<String>::new(), "database 1 has no such key");
 }
 
 #[test]
@@ -117,13 +117,13 @@ fn plain_commands_read_the_newest_sibling_and_replace_all_siblings() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     let client = &mut clients[0];
-    let fill = |client: &mut Client| {
+    let reset_to_two_siblings = |client: &mut Client| {
         client.run("DEL k");
-        set(client, "k", "", "10");
-        set(client, "k", "", "20");
-        assert_eq!(get(client, "k").1, ["20", "10"]);
+        vc_set(client, "k", "", "10");
+        vc_set(client, "k", "", "20");
+        assert_eq!(vc_get(client, "k").1, ["20", "10"]);
     };
-    fill(client);
+    reset_to_two_siblings(client);
     for (command, reply) in [
         ("GET k", Reply::bulk("20")),
         ("STRLEN k", Reply::Integer(2)),
@@ -137,8 +137,8 @@ fn plain_commands_read_the_newest_sibling_and_replace_all_siblings() {
     ] {
         assert_eq!(client.run(command), reply, "{command}");
     }
-    assert_eq!(get(client, "k").1, ["20", "10"], "reads must not change the siblings");
-    for (command, reply, remaining) in [
+    assert_eq!(vc_get(client, "k").1, ["20", "10"], "reads must not change the siblings");
+    for (command, reply, remaining_value) in [
         ("SET k plain", Reply::ok(), Some("plain")),
         ("DEL k", Reply::Integer(1), None),
         ("GETDEL k", Reply::bulk("20"), None),
@@ -147,21 +147,21 @@ fn plain_commands_read_the_newest_sibling_and_replace_all_siblings() {
         ("EXPIRE k 100", Reply::Integer(1), Some("20")),
         ("GETSET k new", Reply::bulk("20"), Some("new")),
     ] {
-        fill(client);
-        let (context, _) = get(client, "k");
+        reset_to_two_siblings(client);
+        let (context, _) = vc_get(client, "k");
         assert_eq!(client.run(command), reply, "{command}");
-        assert_eq!(get(client, "k").1, remaining.into_iter().collect::<Vec<_>>(), "{command}");
-        set(client, "k", &context, "late");
-        let values = get(client, "k").1;
-        let expected: Vec<&str> = ["late"].into_iter().chain(remaining).collect();
+        assert_eq!(vc_get(client, "k").1, remaining_value.into_iter().collect::<Vec<_>>(), "{command}");
+        vc_set(client, "k", &context, "late");
+        let values = vc_get(client, "k").1;
+        let expected: Vec<&str> = ["late"].into_iter().chain(remaining_value).collect();
         assert_eq!(values, expected, "after {command} the old context must not cover the new value");
     }
-    fill(client);
+    reset_to_two_siblings(client);
     assert_eq!(client.run("RENAME k moved"), Reply::ok());
-    assert_eq!((get(client, "k").1.len(), client.run("GET moved")), (0, Reply::bulk("20")));
-    fill(client);
+    assert_eq!((vc_get(client, "k").1.len(), client.run("GET moved")), (0, Reply::bulk("20")));
+    reset_to_two_siblings(client);
     client.run("FLUSHDB");
-    assert_eq!(get(client, "k").1.len(), 0);
+    assert_eq!(vc_get(client, "k").1.len(), 0);
 }
 
 #[test]
@@ -169,18 +169,18 @@ fn vc_set_keeps_a_plain_value_as_a_sibling_unless_the_context_covers_that_value(
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     clients[0].run("SET k plain");
-    let (context, values) = get(&mut clients[1], "k");
+    let (context, values) = vc_get(&mut clients[1], "k");
     assert_eq!(values, ["plain"]);
-    set(&mut clients[2], "k", "", "blind");
-    assert_eq!(get(&mut clients[0], "k").1, ["blind", "plain"]);
-    set(&mut clients[1], "k", &context, "seen");
-    assert_eq!(get(&mut clients[0], "k").1, ["seen", "blind"]);
+    vc_set(&mut clients[2], "k", "", "blind");
+    assert_eq!(vc_get(&mut clients[0], "k").1, ["blind", "plain"]);
+    vc_set(&mut clients[1], "k", &context, "seen");
+    assert_eq!(vc_get(&mut clients[0], "k").1, ["seen", "blind"]);
     clients[0].run("INCRBY n 5");
-    let (context, values) = get(&mut clients[1], "n");
+    let (context, values) = vc_get(&mut clients[1], "n");
     assert_eq!(values, ["5"], "a counter is returned as its sum");
-    set(&mut clients[1], "n", &context, "7");
+    vc_set(&mut clients[1], "n", &context, "7");
     assert_eq!(
-        (get(&mut clients[2], "n").1, clients[0].run("INCR n")),
+        (vc_get(&mut clients[2], "n").1, clients[0].run("INCR n")),
         (vec!["7".into()], Reply::Integer(8))
     );
 }
@@ -189,7 +189,7 @@ fn vc_set_keeps_a_plain_value_as_a_sibling_unless_the_context_covers_that_value(
 fn vc_get_has_the_same_reply_in_resp2_and_resp3_and_the_command_table_lists_the_vc_commands() {
     let cluster = Cluster::start(1);
     let client = &mut cluster.client(0);
-    set(client, "k", "", "v");
+    vc_set(client, "k", "", "v");
     let resp2_reply = client.run("VC.GET k");
     client.send_raw(b"HELLO 3\r\n").unwrap();
     // Skip the reply to `HELLO`, which is a map, by reading everything up to the reply to `PING`.
@@ -216,22 +216,22 @@ struct EmulatedPartition {
     cluster: Cluster,
     is_partitioned: bool,
     /// The side whose nodes are running.
-    side: Side,
+    running_side: Side,
 }
 
 impl EmulatedPartition {
     fn switch_to(&mut self, side: Side) {
-        let (up, down): (&[usize], &[usize]) = match side {
+        let (up_nodes, down_nodes): (&[usize], &[usize]) = match side {
             Side::Any => (&[0, 1, 2], &[]),
             Side::Left => (&[0], &[1, 2]),
             Side::Right => (&[1, 2], &[0]),
         };
-        for node in down {
+        for node in down_nodes {
             if self.cluster.nodes[*node].is_running() {
                 self.cluster.nodes[*node].kill();
             }
         }
-        for node in up {
+        for node in up_nodes {
             if !self.cluster.nodes[*node].is_running() {
                 self.cluster.nodes[*node].restart();
                 self.cluster.nodes[*node].client_when_ready();
@@ -239,15 +239,15 @@ impl EmulatedPartition {
         }
         match side {
             Side::Any => self.cluster.wait_until_ready(),
-            _ => self.cluster.wait_until_marked_down(down),
+            _ => self.cluster.wait_until_marked_down(down_nodes),
         }
-        self.side = side;
+        self.running_side = side;
     }
 }
 
 impl CartCluster for EmulatedPartition {
     fn client(&mut self, side: Side) -> Client {
-        if self.is_partitioned && side != self.side {
+        if self.is_partitioned && side != self.running_side {
             self.switch_to(side);
         }
         let mut client = self.cluster.client(if side == Side::Right { 1 } else { 0 });
@@ -269,15 +269,15 @@ impl CartCluster for EmulatedPartition {
 #[test]
 fn the_documented_shopping_cart_example_loses_no_item() {
     let cluster = Cluster::start(3);
-    run_cart_example(&mut EmulatedPartition { cluster, is_partitioned: false, side: Side::Any });
+    run_cart_example(&mut EmulatedPartition { cluster, is_partitioned: false, running_side: Side::Any });
 }
 
 #[test]
 fn siblings_survive_a_restart_of_all_nodes_and_old_contexts_remain_valid() {
     let mut cluster = Cluster::start(3);
-    set(&mut cluster.client(0), "k", "", "a");
-    set(&mut cluster.client(1), "k", "", "b");
-    let before = get(&mut cluster.client(2), "k");
+    vc_set(&mut cluster.client(0), "k", "", "a");
+    vc_set(&mut cluster.client(1), "k", "", "b");
+    let state_before = vc_get(&mut cluster.client(2), "k");
     for node in &mut cluster.nodes {
         node.kill();
     }
@@ -286,13 +286,13 @@ fn siblings_survive_a_restart_of_all_nodes_and_old_contexts_remain_valid() {
     }
     cluster.wait_until_ready();
     let client = &mut cluster.client(1);
-    assert_eq!(get(client, "k"), before);
-    assert_eq!(set(client, "k", &before.0, "merged"), Reply::ok());
-    assert_eq!(get(client, "k").1, ["merged"]);
+    assert_eq!(vc_get(client, "k"), state_before);
+    assert_eq!(vc_set(client, "k", &state_before.0, "merged"), Reply::ok());
+    assert_eq!(vc_get(client, "k").1, ["merged"]);
     for count in 0..30 {
-        set(client, "many", "", &count.to_string());
+        vc_set(client, "many", "", &count.to_string());
     }
-    assert_eq!(get(client, "many").1.len(), 30);
+    assert_eq!(vc_get(client, "many").1.len(), 30);
     let replicas = client.run("GYRE REPLICAS many");
     assert_eq!(replicas.field("agree"), Some(&Reply::Integer(1)));
 }

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::support::certificates::{
-    CertificateAuthority, CertificateFiles, TlsClient, certificates, path_text,
+    CertificateAuthority, CertificateFiles, TlsClient, path_text, read_certificates,
 };
 use crate::support::cluster::seeds;
 use crate::support::{Client, Node, Reply, eventually, eventually_equals, node, ports};
@@ -29,8 +29,8 @@ impl TlsNode {
         let dir = tempfile::tempdir().unwrap();
         let authority = CertificateAuthority::new(dir.path().join("ca"));
         let node_identity = authority.issue("node");
-        let (mut node, port) = (Node::new(dir.path(), "node"), ports::free());
-        let (certificates, tls_port) = (authority.flags(&node_identity), port.to_string());
+        let (mut node, port) = (Node::new(dir.path(), "node"), ports::find_free());
+        let (certificates, tls_port) = (authority.tls_flags(&node_identity), port.to_string());
         let certificates: Vec<&str> = certificates.iter().map(String::as_str).collect();
         node.start(&[&certificates, flags, &["--tls-port", &tls_port]].concat());
         let server = TlsNode { node, port, authority, node_identity, _dir: dir };
@@ -49,25 +49,29 @@ impl TlsNode {
 #[test]
 fn tls_auth_clients_determines_whether_clients_need_a_certificate() {
     let server = TlsNode::start(&["--tls-auth-clients", "yes"]);
-    let other = CertificateAuthority::new(server.authority.file().with_file_name("other"));
-    let (foreign, expired) = (other.issue("foreign"), server.authority.issue_until("expired", 2020));
+    let other_authority =
+        CertificateAuthority::new(server.authority.certificate_path().with_file_name("other"));
+    let (foreign_identity, expired_identity) =
+        (other_authority.issue("foreign"), server.authority.issue_until("expired", 2020));
     let pong = Ok("+PONG".to_string());
     assert!(server.ping(None).is_err_and(|error| error.contains("CertificateRequired")));
     server.node.wait_for_log("peer sent no certificates");
     assert_eq!(server.ping(Some(&server.authority.issue("client"))), pong);
-    let set = |value: &str| {
+    let set_auth_mode = |value: &str| {
         let mut client =
             TlsClient::connect(server.port, &server.authority, Some(&server.node_identity)).unwrap();
         assert_eq!(client.request(&format!("CONFIG SET tls-auth-clients {value}")).unwrap(), "+OK");
     };
     for mode in ["yes", "optional"] {
-        set(mode);
-        assert!(server.ping(Some(&expired)).is_err_and(|error| error.contains("CertificateExpired")));
-        assert!(server.ping(Some(&foreign)).is_err_and(|error| error.contains("fatal alert")));
+        set_auth_mode(mode);
+        assert!(
+            server.ping(Some(&expired_identity)).is_err_and(|error| error.contains("CertificateExpired"))
+        );
+        assert!(server.ping(Some(&foreign_identity)).is_err_and(|error| error.contains("fatal alert")));
     }
     assert_eq!(server.ping(None), pong, "a client certificate is optional");
-    set("no");
-    assert_eq!(server.ping(Some(&foreign)), pong, "the server requests no client certificate");
+    set_auth_mode("no");
+    assert_eq!(server.ping(Some(&foreign_identity)), pong, "the server requests no client certificate");
 }
 
 #[test]
@@ -78,9 +82,9 @@ fn an_unfinished_handshake_times_out_and_blocks_no_other_client() {
     // Each client sends only the first bytes of a TLS `ClientHello` message.
     stalled_clients.iter_mut().for_each(|client| client.write_all(&[22, 3, 1, 2, 0, 1]).unwrap());
     assert_eq!(server.ping(None).unwrap(), "+PONG");
-    let mut plain = Client::connect(server.port);
-    plain.send_raw(b"*1\r\n$4\r\nPING\r\n").unwrap();
-    let alert = plain.read_until_close().unwrap();
+    let mut plaintext_client = Client::connect(server.port);
+    plaintext_client.send_raw(b"*1\r\n$4\r\nPING\r\n").unwrap();
+    let alert = plaintext_client.read_until_close().unwrap();
     assert!(alert.first() == Some(&21), "expected a TLS alert, got {alert:?}");
     server.node.wait_for_log("the other side does not use TLS");
     for mut client in stalled_clients {
@@ -97,8 +101,10 @@ fn large_values_and_pipelines_work_over_tls() {
     let server = TlsNode::start(&["--tls-auth-clients", "no"]);
     let connect = || TlsClient::connect(server.port, &server.authority, None).unwrap();
     let value = "0123456789abcdef".repeat(1 << 20);
-    let set = format!("*3\r\n$3\r\nSET\r\n$4\r\nlong\r\n${}\r\n{value}", value.len());
-    eventually_equals("the value is written", &"+OK".to_string(), || connect().request(&set).unwrap());
+    let set_command = format!("*3\r\n$3\r\nSET\r\n$4\r\nlong\r\n${}\r\n{value}", value.len());
+    eventually_equals("the value is written", &"+OK".to_string(), || {
+        connect().request(&set_command).unwrap()
+    });
     // The replies are too large to fit in the TLS and socket buffers, and the client reads them only after
     // sending all requests.
     let response = connect().request_until_close(&format!("{}QUIT\r\n", "GET long\r\n".repeat(5))).unwrap();
@@ -109,13 +115,13 @@ fn large_values_and_pipelines_work_over_tls() {
 #[test]
 fn certificates_can_be_renewed_under_load() {
     let server = TlsNode::start(&["--tls-auth-clients", "yes"]);
-    let client = server.authority.issue("client");
-    let connect = || TlsClient::connect(server.port, &server.authority, Some(&client)).unwrap();
+    let client_identity = server.authority.issue("client");
+    let connect = || TlsClient::connect(server.port, &server.authority, Some(&client_identity)).unwrap();
     let (is_done, reply_count) = (AtomicBool::new(false), AtomicU64::new(0));
     let wait_for_certificate = |identity: &CertificateFiles| {
-        let new = certificates(&identity.cert).remove(0);
+        let expected_certificate = read_certificates(&identity.cert).remove(0);
         eventually("the server presents the new certificate", || {
-            if connect().server_certificate() == new { Ok(()) } else { Err(()) }
+            if connect().server_certificate() == expected_certificate { Ok(()) } else { Err(()) }
         });
     };
     thread::scope(|scope| {
@@ -128,31 +134,31 @@ fn certificates_can_be_renewed_under_load() {
                 reply_count.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let first = connect().server_certificate();
+        let original_certificate = connect().server_certificate();
         let renewed = server.authority.issue("node");
-        assert_ne!(first, certificates(&renewed.cert)[0]);
+        assert_ne!(original_certificate, read_certificates(&renewed.cert)[0]);
         wait_for_certificate(&renewed);
         server.node.wait_for_log("reloaded the TLS certificates");
         // The server ignores an invalid certificate file, and keeps using the previous certificate.
-        let good = fs::read(&renewed.cert).unwrap();
+        let valid_pem = fs::read(&renewed.cert).unwrap();
         fs::write(&renewed.cert, "no certificate").unwrap();
         server.node.wait_for_log("cannot load the changed TLS certificates: the previous ones remain in use");
-        let before = reply_count.load(Ordering::Relaxed);
+        let replies_before = reply_count.load(Ordering::Relaxed);
         eventually("clients are served", || {
-            if reply_count.load(Ordering::Relaxed) > before + 10 { Ok(()) } else { Err(()) }
+            if reply_count.load(Ordering::Relaxed) > replies_before + 10 { Ok(()) } else { Err(()) }
         });
-        fs::write(&renewed.cert, good).unwrap();
+        fs::write(&renewed.cert, valid_pem).unwrap();
         // A `CONFIG SET` that names a new certificate but not the matching private key is rejected and
         // changes nothing. A `CONFIG SET` that names both files replaces the certificate and the key
         // atomically.
-        let other = server.authority.issue("other");
-        let (cert, key) = (path_text(&other.cert), path_text(&other.key));
+        let replacement = server.authority.issue("other");
+        let (cert, key) = (path_text(&replacement.cert), path_text(&replacement.key));
         let error = connect().request(&format!("CONFIG SET tls-cert-file {cert}")).unwrap();
         assert!(error.starts_with("-ERR CONFIG SET failed"), "{error}");
-        assert_eq!(connect().server_certificate(), certificates(&renewed.cert)[0]);
-        let both = format!("CONFIG SET tls-cert-file {cert} tls-key-file {key}");
-        assert_eq!(connect().request(&both).unwrap(), "+OK");
-        assert_eq!(connect().server_certificate(), certificates(&other.cert)[0]);
+        assert_eq!(connect().server_certificate(), read_certificates(&renewed.cert)[0]);
+        let set_both_files = format!("CONFIG SET tls-cert-file {cert} tls-key-file {key}");
+        assert_eq!(connect().request(&set_both_files).unwrap(), "+OK");
+        assert_eq!(connect().server_certificate(), read_certificates(&replacement.cert)[0]);
         is_done.store(true, Ordering::Relaxed);
     });
 }
@@ -167,27 +173,28 @@ fn peer_links_require_a_certificate_from_the_ca() {
     for (index, node) in nodes.iter_mut().enumerate() {
         // Each node gets a TLS port in addition to its plaintext port. The clients of this test use the
         // plaintext port.
-        let (node_identity, tls_port) = (authority.issue(&format!("node{index}")), ports::free().to_string());
-        let certificates = authority.flags(&node_identity);
+        let (node_identity, tls_port) =
+            (authority.issue(&format!("node{index}")), ports::find_free().to_string());
+        let certificates = authority.tls_flags(&node_identity);
         let certificates: Vec<&str> = certificates.iter().map(String::as_str).collect();
         node.start(&[&certificates, &flags[..], &["--tls-port", &tls_port]].concat());
     }
-    let formed = ("ok".to_string(), 3);
+    let expected_info = ("ok".to_string(), 3);
     for node in &mut nodes {
         node.client_when_ready();
-        eventually_equals("the cluster forms", &Ok(formed.clone()), || node.cluster_info());
+        eventually_equals("the cluster forms", &Ok(expected_info.clone()), || node.cluster_info());
     }
     let mut client = nodes[0].client();
     let value = "v".repeat(3 << 20);
     eventually_equals("the value is written", &Reply::ok(), || client.run(&format!("SET long {value}")));
     assert!(nodes.iter().all(|node| node.client().run("GET long") == Reply::bulk(&value)));
 
-    let other = CertificateAuthority::new(dir.path().join("other"));
-    let expired = authority.issue_until("expired", 2020);
+    let other_authority = CertificateAuthority::new(dir.path().join("other"));
+    let expired_identity = authority.issue_until("expired", 2020);
     let outsiders: [(&str, Vec<String>, &str); 3] = [
         ("plain", Vec::new(), "cannot connect to a peer yet"),
-        ("foreign", other.flags(&other.issue("foreign")), "invalid peer certificate"),
-        ("expired", authority.flags(&expired), "CertificateExpired"),
+        ("foreign", other_authority.tls_flags(&other_authority.issue("foreign")), "invalid peer certificate"),
+        ("expired", authority.tls_flags(&expired_identity), "CertificateExpired"),
     ];
     for (name, certificates, reason) in outsiders {
         let mut outsider = Node::new(dir.path(), name);
@@ -197,17 +204,17 @@ fn peer_links_require_a_certificate_from_the_ca() {
         }
         flags.extend(certificates.iter().map(String::as_str));
         outsider.start(&flags);
-        let mut client = outsider.client_before_ready();
+        let mut client = outsider.client_when_listening();
         outsider.wait_for_log(reason);
-        let rejected = client.run("GET long");
-        assert!(rejected.error().starts_with("UNAVAILABLE"), "{name}: {rejected:?}");
-        assert_eq!(nodes[0].cluster_info(), Ok(formed.clone()), "{name}");
+        let reply = client.run("GET long");
+        assert!(reply.error().starts_with("UNAVAILABLE"), "{name}: {reply:?}");
+        assert_eq!(nodes[0].cluster_info(), Ok(expected_info.clone()), "{name}");
     }
 }
 
 #[test]
 fn http_is_served_over_tls() {
-    let http_port = ports::free();
+    let http_port = ports::find_free();
     let server =
         TlsNode::start(&["--tls-auth-clients", "optional", "--tls-http-port", &http_port.to_string()]);
     let request = |request_line: &str| {
@@ -228,9 +235,9 @@ fn http_is_served_over_tls() {
 fn missing_or_mismatched_tls_files_prevent_startup() {
     let dir = tempfile::tempdir().unwrap();
     let authority = CertificateAuthority::new(dir.path().join("ca"));
-    let (one, other) = (authority.issue("one"), authority.issue("other"));
+    let (identity, other_identity) = (authority.issue("one"), authority.issue("other"));
     let startup_error = |flags: &[String]| {
-        let ports = [ports::free(), ports::free(), ports::free()].map(|port| port.to_string());
+        let ports = [ports::find_free(), ports::find_free(), ports::find_free()].map(|port| port.to_string());
         let mut command = node::gyre();
         command.args(["server", "--port", &ports[0], "--peer-port", &ports[1], "--tls-port", &ports[2]]);
         command.args(["--http-port", "0", "--dir"]).arg(dir.path().join("data")).args(flags);
@@ -239,12 +246,12 @@ fn missing_or_mismatched_tls_files_prevent_startup() {
         String::from_utf8(output.stderr).unwrap()
     };
     assert!(startup_error(&[]).contains("TLS needs tls-cert-file"));
-    let without_ca = &authority.flags(&one)[..4];
+    let without_ca = &authority.tls_flags(&identity)[..4];
     assert!(startup_error(without_ca).contains("TLS needs tls-ca-cert-file, unless tls-auth-clients is no"));
-    let mismatched = CertificateFiles { cert: one.cert.clone(), key: other.key };
-    let text = startup_error(&authority.flags(&mismatched));
+    let mismatched = CertificateFiles { cert: identity.cert.clone(), key: other_identity.key };
+    let text = startup_error(&authority.tls_flags(&mismatched));
     assert!(text.contains("tls-cert-file and tls-key-file: "), "{text}");
-    let missing = CertificateFiles { cert: dir.path().join("none.crt"), key: one.key };
-    let text = startup_error(&authority.flags(&missing));
+    let missing = CertificateFiles { cert: dir.path().join("none.crt"), key: identity.key };
+    let text = startup_error(&authority.tls_flags(&missing));
     assert!(text.contains("tls-cert-file ") && text.contains("none.crt"), "{text}");
 }

@@ -30,7 +30,7 @@ const FLAGS: &[&str] = &[
     "--hint-window",
     "5",
 ];
-const GRACE: Duration = Duration::from_secs(10);
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a test waits for tombstones to be purged. This is long enough even on a busy machine.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -44,14 +44,14 @@ fn purged_key_count(cluster: &Cluster, index: usize) -> u64 {
 }
 
 /// Waits until each of `nodes` has purged exactly `expected_count` keys since it started.
-fn wait_until_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
+fn wait_until_purged(cluster: &Cluster, nodes: &[usize], expected_count: u64) {
     let deadline = Instant::now() + PURGE_TIMEOUT;
     for &index in nodes {
-        while purged_key_count(cluster, index) < keys {
+        while purged_key_count(cluster, index) < expected_count {
             assert!(Instant::now() < deadline, "node {index}: {:#}", status(cluster, index));
             std::thread::sleep(Duration::from_millis(200));
         }
-        assert_eq!(purged_key_count(cluster, index), keys, "node {index} purged too many keys");
+        assert_eq!(purged_key_count(cluster, index), expected_count, "node {index} purged too many keys");
     }
 }
 
@@ -89,7 +89,7 @@ fn assert_absent(cluster: &Cluster, key_numbers: std::ops::Range<usize>) {
         client.run("CONSISTENCY READ ONE");
         let lines: Vec<String> = key_numbers.clone().map(|key| format!("GET d:{key}")).collect();
         // A node that has just restarted forwards reads to its peers, and may not be connected to them yet.
-        let output = eventually("every read succeeds", || {
+        let values = eventually("every read succeeds", || {
             let replies = client.pipeline(&lines);
             if replies.iter().any(|reply| matches!(reply, Reply::Error(_))) {
                 Err(replies)
@@ -97,8 +97,8 @@ fn assert_absent(cluster: &Cluster, key_numbers: std::ops::Range<usize>) {
                 Ok(replies)
             }
         });
-        let output: Vec<Reply> = output.into_iter().filter(|reply| *reply != Reply::Null).collect();
-        assert_eq!(output, []);
+        let values: Vec<Reply> = values.into_iter().filter(|reply| *reply != Reply::Null).collect();
+        assert_eq!(values, []);
     }
     let mut client = cluster.client(0);
     for key in key_numbers.step_by(37) {
@@ -111,17 +111,17 @@ fn deleted_and_expired_keys_are_purged_from_every_disk_and_can_be_written_again(
     let cluster = Cluster::start_with(3, FLAGS);
     let mut client = cluster.client(0);
     set_all(&mut client, 0..300);
-    let counters: Vec<String> = (0..20).map(|key| format!("INCRBY c:{key} 5")).collect();
-    client.pipeline(&counters);
-    let expiring: Vec<String> = (0..40).map(|key| format!("SET e:{key} value PX 300")).collect();
-    client.pipeline(&expiring);
+    let increments: Vec<String> = (0..20).map(|key| format!("INCRBY c:{key} 5")).collect();
+    client.pipeline(&increments);
+    let expiring_writes: Vec<String> = (0..40).map(|key| format!("SET e:{key} value PX 300")).collect();
+    client.pipeline(&expiring_writes);
     delete_all(&mut client, 0..200);
     client.pipeline(&(0..10).map(|key| format!("DEL c:{key}")).collect::<Vec<_>>());
     assert_eq!(status(&cluster, 0)["gc-watermark-age-seconds"], Value::Null, "there is no GC watermark yet");
     wait_until_purged(&cluster, &[0, 1, 2], 200 + 10 + 40);
     assert_absent(&cluster, 0..200);
-    let gc_watermark_seconds = status(&cluster, 1)["gc-watermark-age-seconds"].as_u64().unwrap();
-    assert!(gc_watermark_seconds >= GRACE.as_secs(), "{gc_watermark_seconds}");
+    let watermark_age_seconds = status(&cluster, 1)["gc-watermark-age-seconds"].as_u64().unwrap();
+    assert!(watermark_age_seconds >= GRACE_PERIOD.as_secs(), "{watermark_age_seconds}");
     assert_eq!(replicas_in_state(&mut client, "d:7", "absent"), 3);
     assert_eq!(replicas_in_state(&mut client, "d:299", "live"), 3);
     // Live keys are unaffected, and purged keys behave like new keys.
@@ -143,25 +143,25 @@ fn nodes_that_are_down_block_tombstone_gc_and_resurrect_no_key_when_they_return(
     set_all(&mut client, 0..400);
     // Wait for a full anti-entropy pass, so that only the two down nodes can block tombstone GC later.
     wait_for_gc_watermark(&cluster);
-    for down in [2, 3] {
-        cluster.nodes[down].kill();
+    for down_node in [2, 3] {
+        cluster.nodes[down_node].kill();
     }
     cluster.wait_until_marked_down(&[2, 3]);
     delete_all(&mut client, 0..300);
-    std::thread::sleep(GRACE * 4);
-    for up in [0, 1] {
-        let output = status(&cluster, up);
+    std::thread::sleep(GRACE_PERIOD * 4);
+    for live_node in [0, 1] {
+        let output = status(&cluster, live_node);
         assert_eq!(output["purged-keys"], 0, "{output:#}");
         let blocked_by = output["gc-blocked-by"].as_array().unwrap();
-        for down in [2, 3] {
+        for down_node in [2, 3] {
             assert!(
-                blocked_by.contains(&Value::from(cluster.nodes[down].address().to_string())),
+                blocked_by.contains(&Value::from(cluster.nodes[down_node].address().to_string())),
                 "{output:#}"
             );
         }
     }
-    for down in [2, 3] {
-        cluster.nodes[down].restart();
+    for down_node in [2, 3] {
+        cluster.nodes[down_node].restart();
     }
     cluster.wait_until_ready();
     let deadline = Instant::now() + PURGE_TIMEOUT;
@@ -187,41 +187,41 @@ fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
     delete_all(&mut client, 0..300);
     // The other two nodes mark node 2 as an expired member, and purge the tombstones without waiting for it.
     wait_until_purged(&cluster, &[0, 1], 300);
-    let expired_members = |cluster: &Cluster| {
+    let expired_member_count = |cluster: &Cluster| {
         let nodes = status(cluster, 0)["nodes"].as_array().unwrap().clone();
         nodes.iter().filter(|node| node["expired"] == true).count()
     };
-    assert_eq!(expired_members(&cluster), 1);
+    assert_eq!(expired_member_count(&cluster), 1);
     // The disk of node 2 still holds the values of all the deleted keys, and none of their tombstones.
     cluster.nodes[2].restart();
     cluster.nodes[2].wait_for_log("DOWN FOR LONGER THAN tombstone-grace");
     cluster.wait_until_ready();
     cluster.nodes[0].wait_for_log("must rejoin empty");
-    let quarantined = std::fs::read_dir(cluster.nodes[2].store_dir().parent().unwrap()).unwrap();
-    let quarantined = quarantined
+    let old_stores = std::fs::read_dir(cluster.nodes[2].store_dir().parent().unwrap()).unwrap();
+    let old_stores = old_stores
         .filter(|entry| entry.as_ref().unwrap().file_name().to_string_lossy().starts_with("store.expired-"));
-    assert_eq!(quarantined.count(), 1, "the old store must be moved aside");
+    assert_eq!(old_stores.count(), 1, "the old store must be moved aside");
     assert!(status(&cluster, 2)["incarnation"].as_u64().unwrap() > incarnation + 1);
     // Anti-entropy restores the live keys.
-    let mut restarted = cluster.client(2);
+    let mut restarted_client = cluster.client(2);
     eventually("all three replicas have the key d:399", || {
-        match replicas_in_state(&mut restarted, "d:399", "live") {
+        match replicas_in_state(&mut restarted_client, "d:399", "live") {
             3 => Ok(()),
-            live => Err(live),
+            live_replicas => Err(live_replicas),
         }
     });
-    eventually("the node is no longer an expired member", || match expired_members(&cluster) {
+    eventually("the node is no longer an expired member", || match expired_member_count(&cluster) {
         0 => Ok(()),
-        expired_members => Err(expired_members),
+        expired_member_count => Err(expired_member_count),
     });
     assert_absent(&cluster, 0..300);
-    eventually("all live keys are counted", || match restarted.run("DBSIZE") {
+    eventually("all live keys are counted", || match restarted_client.run("DBSIZE") {
         Reply::Integer(100) => Ok(()),
         other => Err(other),
     });
     assert_absent(&cluster, 0..300);
     // The node takes part in tombstone GC again: all three nodes purge new tombstones.
-    delete_all(&mut restarted, 300..350);
+    delete_all(&mut restarted_client, 300..350);
     wait_until_purged(&cluster, &[2], 50);
     wait_until_purged(&cluster, &[0, 1], 350);
     assert_absent(&cluster, 0..350);
@@ -235,15 +235,15 @@ fn a_cluster_shut_down_for_longer_than_the_grace_period_keeps_its_data() {
     for node in &mut cluster.nodes {
         node.terminate();
     }
-    std::thread::sleep(GRACE * 2);
+    std::thread::sleep(GRACE_PERIOD * 2);
     cluster.nodes[0].restart();
     cluster.nodes[1].restart();
     // The last node starts later than the others, but by less than the grace period, so it must not become an
     // expired member.
-    std::thread::sleep(GRACE / 2);
+    std::thread::sleep(GRACE_PERIOD / 2);
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
-    std::thread::sleep(GRACE + GRACE / 2);
+    std::thread::sleep(GRACE_PERIOD + GRACE_PERIOD / 2);
     for index in 0..3 {
         assert_eq!(cluster.client(index).run("DBSIZE"), Reply::Integer(100));
         assert!(!cluster.nodes[index].log().contains("DOWN FOR LONGER"));

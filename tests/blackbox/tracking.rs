@@ -27,7 +27,7 @@ impl TrackingClient {
         let (mut reply, mut invalidated) = (None, Vec::new());
         loop {
             match self.0.receive().unwrap() {
-                Reply::Push(items) => invalidated.extend(keys(items)),
+                Reply::Push(items) => invalidated.extend(invalidated_keys(items)),
                 other if other == Reply::bulk("end") => return (reply.unwrap(), invalidated),
                 other => reply = Some(other),
             }
@@ -39,12 +39,12 @@ impl TrackingClient {
         let started = Instant::now();
         let Reply::Push(items) = self.0.receive().unwrap() else { panic!("expected a push message") };
         assert!(started.elapsed() < STALENESS_MAX, "the invalidation took {:?}", started.elapsed());
-        keys(items)
+        invalidated_keys(items)
     }
 }
 
 /// The key names in an invalidation message. An invalidation of all keys is returned as the single name `*`.
-fn keys(items: Vec<Reply>) -> Vec<String> {
+fn invalidated_keys(items: Vec<Reply>) -> Vec<String> {
     let [kind, names] = items.try_into().unwrap();
     assert_eq!(kind, Reply::bulk("invalidate"));
     match names {
@@ -60,9 +60,10 @@ fn a_write_through_any_node_invalidates_a_tracked_key_once() {
     clients[1].run("MSET a 1 b 1 c 1 n 1");
     assert_eq!(reader.run("GET missing"), (Reply::Null, vec![]));
     assert_eq!(reader.run("MGET a b").1, [""; 0]);
-    for (line, keys) in [("SET a 2", &["a"][..]), ("SET missing 1", &["missing"]), ("DEL b", &["b"])] {
+    for (line, expected_keys) in [("SET a 2", &["a"][..]), ("SET missing 1", &["missing"]), ("DEL b", &["b"])]
+    {
         clients[2].run(line);
-        assert_eq!(reader.next_invalidation(), keys, "{line}");
+        assert_eq!(reader.next_invalidation(), expected_keys, "{line}");
     }
     clients[1].run("SET a 3");
     assert_eq!(
@@ -137,12 +138,12 @@ fn keys_read_by_transactions_and_scripts_are_tracked() {
 #[test]
 fn a_reply_that_is_already_stale_is_followed_by_its_invalidation() {
     let cluster = Cluster::start(1);
-    for begin in ["CLIENT TRACKING ON\r\nMULTI", "MULTI\r\nCLIENT TRACKING ON"] {
+    for first_commands in ["CLIENT TRACKING ON\r\nMULTI", "MULTI\r\nCLIENT TRACKING ON"] {
         let mut reader = TrackingClient(cluster.client(0));
         reader.0.run("HELLO 3");
-        reader.0.send_raw(format!("{begin}\r\nGET k\r\nSET k 1\r\nEXEC\r\n").as_bytes()).unwrap();
+        reader.0.send_raw(format!("{first_commands}\r\nGET k\r\nSET k 1\r\nEXEC\r\n").as_bytes()).unwrap();
         while !matches!(reader.0.receive().unwrap(), Reply::Array(_)) {}
-        assert_eq!(reader.next_invalidation(), ["k"], "{begin}");
+        assert_eq!(reader.next_invalidation(), ["k"], "{first_commands}");
     }
 }
 
@@ -213,9 +214,9 @@ fn optin_optout_and_noloop_select_the_tracked_keys() {
 fn entries_beyond_the_tracking_table_limit_are_invalidated() {
     let cluster = Cluster::start_with(1, &["--tracking-table-max-keys", "100"]);
     let mut reader = TrackingClient::connect(&cluster, 0, "");
-    let invalidated: usize = (0..1_000).map(|key| reader.run(&format!("GET key:{key}")).1.len()).sum();
+    let invalidated_count: usize = (0..1_000).map(|key| reader.run(&format!("GET key:{key}")).1.len()).sum();
     std::thread::sleep(Duration::from_millis(100));
-    assert_eq!(invalidated + reader.run("PING").1.len(), 900);
+    assert_eq!(invalidated_count + reader.run("PING").1.len(), 900);
     assert_eq!(cluster.client(0).info("stats", "tracking_total_items"), "100");
 }
 
@@ -253,16 +254,17 @@ fn invalidations_can_be_redirected_to_another_connection() {
 #[test]
 fn a_resp3_redirect_needs_no_subscription_and_the_client_is_told_when_the_target_disconnects() {
     let cluster = Cluster::start(2);
-    let (mut reader, mut other, mut writer) = (cluster.client(0), cluster.client(0), cluster.client(1));
-    other.run("HELLO 3");
-    let id = other.run("CLIENT ID").integer();
+    let (mut reader, mut redirect_target, mut writer) =
+        (cluster.client(0), cluster.client(0), cluster.client(1));
+    redirect_target.run("HELLO 3");
+    let id = redirect_target.run("CLIENT ID").integer();
     reader.run("HELLO 3");
     assert_eq!(reader.run(&format!("CLIENT TRACKING ON REDIRECT {id}")), Reply::ok());
     reader.run("GET k");
     writer.run("SET k v");
-    assert_eq!(keys(next_push(&mut other)), ["k"]);
+    assert_eq!(invalidated_keys(next_push(&mut redirect_target)), ["k"]);
     reader.run("GET k");
-    drop(other);
+    drop(redirect_target);
     eventually_equals("the redirect target has disconnected", &false, || {
         cluster.client(0).run("CLIENT LIST").text().contains(&format!("id={id} "))
     });

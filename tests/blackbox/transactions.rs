@@ -10,9 +10,9 @@ fn call(client: &mut Client, args: &[&str]) -> Reply {
 }
 
 /// Reads all accounts in one transaction, and returns the sum of their balances.
-fn total_balance(client: &mut Client, accounts: usize) -> i64 {
+fn total_balance(client: &mut Client, account_count: usize) -> i64 {
     client.run("MULTI");
-    (0..accounts).for_each(|account| drop(client.run(&format!("GET account{account}"))));
+    (0..account_count).for_each(|account| drop(client.run(&format!("GET account{account}"))));
     let Reply::Array(values) = client.run("EXEC") else { panic!("expected an array") };
     values.into_iter().map(|value| value.text().parse::<i64>().unwrap()).sum()
 }
@@ -111,7 +111,7 @@ fn a_script_needs_few_peer_requests_however_many_commands_it_calls() {
     let cluster = Cluster::start(3);
     let script = "for i = 1, 20 do redis.call('INCR', KEYS[1] .. 'id') redis.call('LPUSH', KEYS[1] .. 'wait', i) \
                   redis.call('RPOPLPUSH', KEYS[1] .. 'wait', KEYS[1] .. 'active') end return redis.call('DEL', KEYS[1] .. 'active')";
-    let costs = cluster.clients().into_iter().map(|mut client| {
+    let request_counts = cluster.clients().into_iter().map(|mut client| {
         let run = |client: &mut Client| {
             assert_eq!(call(client, &["EVAL", script, "1", "queue:"]), Reply::Integer(1));
         };
@@ -122,18 +122,18 @@ fn a_script_needs_few_peer_requests_however_many_commands_it_calls() {
     });
     // For each script, the primary sends three messages to each of the two other replicas: prepare, commit
     // and unlock. If the client's node is not the primary, forwarding the script takes a seventh message.
-    let min_cost = costs.min().unwrap();
-    assert!(min_cost <= 7 * RUNS, "{min_cost} messages for {RUNS} scripts");
+    let fewest_requests = request_counts.min().unwrap();
+    assert!(fewest_requests <= 7 * RUNS, "{fewest_requests} messages for {RUNS} scripts");
 }
 
 #[test]
 fn watch_prevents_lost_updates_across_nodes() {
-    const PER_CLIENT: i64 = 30;
+    const INCREMENTS_PER_CLIENT: i64 = 30;
     let cluster = Cluster::start(3);
     let increments: i64 = thread::scope(|scope| {
         let increment_repeatedly = |client: &mut Client| {
             let mut increments = 0;
-            while increments < PER_CLIENT {
+            while increments < INCREMENTS_PER_CLIENT {
                 client.run("WATCH count");
                 let current = client.run("GET count");
                 let current = if current == Reply::Null { 0 } else { current.text().parse::<i64>().unwrap() };
@@ -158,11 +158,11 @@ fn watch_prevents_lost_updates_across_nodes() {
 
 #[test]
 fn each_pushed_element_goes_to_exactly_one_blocked_client_in_the_cluster() {
-    const PER_CLIENT: usize = 40;
+    const POPS_PER_CLIENT: usize = 40;
     let cluster = Cluster::start(3);
     let elements: Vec<String> = thread::scope(|scope| {
         let pop_repeatedly = |client: &mut Client| -> Vec<String> {
-            (0..PER_CLIENT)
+            (0..POPS_PER_CLIENT)
                 .map(|_| {
                     let reply = client.run("BLPOP none queue 30");
                     let Reply::Array(popped) = reply else { panic!("not woken: {reply:?}") };
@@ -177,31 +177,31 @@ fn each_pushed_element_goes_to_exactly_one_blocked_client_in_the_cluster() {
             .map(|mut client| scope.spawn(move || pop_repeatedly(&mut client)))
             .collect();
         let mut producers = cluster.clients();
-        for element in 0..3 * PER_CLIENT {
+        for element in 0..3 * POPS_PER_CLIENT {
             assert!(producers[element % 3].run(&format!("RPUSH queue {element}")).integer() > 0);
         }
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    assert_eq!(elements.iter().collect::<BTreeSet<_>>().len(), 3 * PER_CLIENT);
+    assert_eq!(elements.iter().collect::<BTreeSet<_>>().len(), 3 * POPS_PER_CLIENT);
     assert_eq!(cluster.client(0).run("LLEN queue"), Reply::Integer(0));
 }
 
 #[test]
 fn blmove_keeps_waiting_while_a_required_replica_is_down() {
     let mut cluster = Cluster::start(3);
-    let (mut waiter, mut other) = (cluster.client(0), cluster.client(0));
+    let (mut waiter, mut producer) = (cluster.client(0), cluster.client(0));
     waiter.run("CONSISTENCY ALL");
     thread::scope(|scope| {
-        let moved = scope.spawn(move || waiter.run("BLMOVE from to LEFT RIGHT 60"));
+        let blmove_thread = scope.spawn(move || waiter.run("BLMOVE from to LEFT RIGHT 60"));
         eventually("the client blocks", || {
-            let info = other.run("INFO clients").text();
+            let info = producer.run("INFO clients").text();
             if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
         });
         assert!(cluster.nodes[1].terminate().success());
         cluster.wait_until_marked_down(&[1]);
-        assert_eq!(other.run("RPUSH from x"), Reply::Integer(1));
+        assert_eq!(producer.run("RPUSH from x"), Reply::Integer(1));
         cluster.nodes[1].restart();
-        assert_eq!(moved.join().unwrap(), Reply::bulk("x"));
+        assert_eq!(blmove_thread.join().unwrap(), Reply::bulk("x"));
     });
 }
 
@@ -210,17 +210,17 @@ fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any_node() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     let sha = call(&mut clients[0], &["SCRIPT", "LOAD", "return redis.call('INCR', KEYS[1])"]).text();
-    for (before, client) in clients.iter_mut().enumerate() {
+    for (earlier_calls, client) in clients.iter_mut().enumerate() {
         let reply = call(client, &["EVALSHA", &sha, "1", "n"]);
-        assert_eq!(reply, Reply::Integer(i64::try_from(before).unwrap() + 1));
+        assert_eq!(reply, Reply::Integer(i64::try_from(earlier_calls).unwrap() + 1));
     }
     let library = "#!lua name=l\nredis.register_function('next', function(keys) return redis.call('INCR', keys[1]) end)";
     assert_eq!(call(&mut clients[1], &["FUNCTION", "LOAD", library]), Reply::bulk("l"));
     assert_eq!(clients[2].run("FCALL next 1 n"), Reply::Integer(4));
     thread::scope(|scope| {
-        let mut busy = cluster.client(0);
-        let busy = scope.spawn(move || {
-            call(&mut busy, &["EVAL", "redis.call('SET','x','1') while true do end", "1", "x"])
+        let mut busy_script = cluster.client(0);
+        let busy_script = scope.spawn(move || {
+            call(&mut busy_script, &["EVAL", "redis.call('SET','x','1') while true do end", "1", "x"])
         });
         // Other clients are served while the script runs.
         eventually("the script is killed", || {
@@ -230,7 +230,7 @@ fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any_node() {
                 _ => Ok(()),
             }
         });
-        assert!(busy.join().unwrap().error().contains("killed"));
+        assert!(busy_script.join().unwrap().error().contains("killed"));
     });
     assert_eq!(clients[2].run("GET x"), Reply::Null, "the killed script's write must be discarded");
 }
@@ -246,22 +246,24 @@ fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
     let mut waiters = [0; 3].map(|node| cluster.client(node));
     let (rounds, mut out_of_order) = (1_500, 0);
     for round in 0..rounds {
-        let (one, other) = (format!("a{{{round}}}"), format!("b{{{round}}}"));
+        let (key_a, key_b) = (format!("a{{{round}}}"), format!("b{{{round}}}"));
         for (count, waiter) in (1..).zip(&mut waiters) {
-            waiter.send_raw(format!("BLPOP {one} {other} 30\r\n").as_bytes()).unwrap();
-            let blocked = format!("blocked_clients:{count}\r");
-            assert!((0..100_000).any(|_| producer.run("INFO clients").text().contains(&blocked)));
+            waiter.send_raw(format!("BLPOP {key_a} {key_b} 30\r\n").as_bytes()).unwrap();
+            let info_line = format!("blocked_clients:{count}\r");
+            assert!((0..100_000).any(|_| producer.run("INFO clients").text().contains(&info_line)));
         }
         // Blocked clients wait in a queue on the key's primary. The `RPUSHX` is only a barrier: it pushes
         // nothing, because the list does not exist. It reaches the primary after the clients' requests to
         // join the queue, so once it has returned, all three clients are queued.
-        assert_eq!(producer.run(&format!("RPUSHX {one} 0")), Reply::Integer(0));
-        for command in ["MULTI", &format!("RPUSH {one} 1 2"), &format!("RPUSH {other} 3"), "EXEC"] {
+        assert_eq!(producer.run(&format!("RPUSHX {key_a} 0")), Reply::Integer(0));
+        for command in ["MULTI", &format!("RPUSH {key_a} 1 2"), &format!("RPUSH {key_b} 3"), "EXEC"] {
             producer.run(command);
         }
-        let popped = [(&one, "1"), (&one, "2"), (&other, "3")];
-        let popped = popped.map(|(key, element)| Reply::Array(vec![Reply::bulk(key), Reply::bulk(element)]));
-        out_of_order += usize::from(waiters.each_mut().map(|waiter| waiter.receive().unwrap()) != popped);
+        let expected_replies = [(&key_a, "1"), (&key_a, "2"), (&key_b, "3")];
+        let expected_replies =
+            expected_replies.map(|(key, element)| Reply::Array(vec![Reply::bulk(key), Reply::bulk(element)]));
+        out_of_order +=
+            usize::from(waiters.each_mut().map(|waiter| waiter.receive().unwrap()) != expected_replies);
     }
     // Besides waiting to be woken, each blocked client retries its command once a second. On a busy machine,
     // such a retry may coincide with the push and take an element ahead of a client that has waited longer.
@@ -271,30 +273,30 @@ fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
 #[test]
 fn a_disconnected_blocked_client_pops_nothing_and_its_pipeline_is_dropped() {
     let cluster = Cluster::start(1);
-    let (mut waiter, mut other) = (cluster.client(0), cluster.client(0));
+    let (mut waiter, mut producer) = (cluster.client(0), cluster.client(0));
     waiter.send_raw(b"BLPOP queue 1e19\r\nRPUSH queue unexpected\r\n").unwrap();
     let mut wait_for_blocked_clients = |count: usize| {
         eventually("blocked_clients has the expected value", || {
-            let info = other.run("INFO clients").text();
+            let info = producer.run("INFO clients").text();
             if info.contains(&format!("blocked_clients:{count}")) { Ok(()) } else { Err(info) }
         });
     };
     wait_for_blocked_clients(1);
     drop(waiter);
     wait_for_blocked_clients(0);
-    assert_eq!(other.run("RPUSH queue job"), Reply::Integer(1));
-    assert_eq!(other.run("LPOP queue"), Reply::bulk("job"));
+    assert_eq!(producer.run("RPUSH queue job"), Reply::Integer(1));
+    assert_eq!(producer.run("LPOP queue"), Reply::bulk("job"));
 }
 
 #[test]
 fn watch_detects_a_push_even_if_the_element_is_popped_again() {
     let cluster = Cluster::start(3);
-    let (mut watcher, mut other) = (cluster.client(0), cluster.client(1));
-    other.run("RPUSH old first");
+    let (mut watcher, mut writer) = (cluster.client(0), cluster.client(1));
+    writer.run("RPUSH old first");
     for key in ["new", "old"] {
         watcher.run(&format!("WATCH {key}"));
-        other.run(&format!("RPUSH {key} x"));
-        other.run(&format!("RPOP {key}"));
+        writer.run(&format!("RPUSH {key} x"));
+        writer.run(&format!("RPOP {key}"));
         watcher.run("MULTI");
         watcher.run(&format!("RPUSH {key} y"));
         assert_eq!(watcher.run("EXEC"), Reply::Null, "{key}");
@@ -344,8 +346,8 @@ fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
     let mut cluster = Cluster::start_with(3, &["--repair-interval", "0", "--hint-replay-rate", "1"]);
     assert!(cluster.nodes[2].terminate().success());
     cluster.wait_until_marked_down(&[2]);
-    let missed: Vec<String> = (0..300).map(|key| format!("SET key:{key} 0")).collect();
-    assert!(cluster.client(0).pipeline(&missed).iter().all(|reply| *reply == Reply::ok()));
+    let missed_writes: Vec<String> = (0..300).map(|key| format!("SET key:{key} 0")).collect();
+    assert!(cluster.client(0).pipeline(&missed_writes).iter().all(|reply| *reply == Reply::ok()));
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
     let mut clients = cluster.clients();

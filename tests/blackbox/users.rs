@@ -3,10 +3,10 @@
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
-const DENIED: &str = "NOPERM No permissions to access a key";
+const KEY_DENIED_ERROR: &str = "NOPERM No permissions to access a key";
 
 /// Opens a connection to each node, and logs in on each as the user `app` with `password`.
-fn logged_in(cluster: &Cluster, password: &str) -> Vec<Client> {
+fn log_in_on_all_nodes(cluster: &Cluster, password: &str) -> Vec<Client> {
     let mut clients = cluster.clients();
     for client in &mut clients {
         assert_eq!(client.run(&format!("AUTH app {password}")), Reply::ok());
@@ -19,14 +19,14 @@ fn acl_rules_set_on_one_node_apply_on_all_nodes() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     assert_eq!(admin.run("ACL SETUSER app on >p ~app:* +@all -@dangerous"), Reply::ok());
-    for client in &mut logged_in(&cluster, "p") {
+    for client in &mut log_in_on_all_nodes(&cluster, "p") {
         assert_eq!(client.run("SET app:1 v"), Reply::ok());
-        assert_eq!(client.run("GET other").error(), DENIED);
-        let rejected = client.run("ACL LIST");
-        assert_eq!(rejected.error(), "NOPERM User app has no permissions to run the 'acl|list' command");
+        assert_eq!(client.run("GET other").error(), KEY_DENIED_ERROR);
+        let rejection = client.run("ACL LIST");
+        assert_eq!(rejection.error(), "NOPERM User app has no permissions to run the 'acl|list' command");
     }
     assert_eq!(cluster.client(2).run("ACL SETUSER app ~other"), Reply::ok());
-    for client in &mut logged_in(&cluster, "p") {
+    for client in &mut log_in_on_all_nodes(&cluster, "p") {
         assert_eq!(client.run("GET other"), Reply::Null);
     }
     assert!(cluster.client(1).run("AUTH app q").error().starts_with("WRONGPASS"));
@@ -40,13 +40,13 @@ fn acl_rules_apply_to_transactions_and_scripts_whichever_node_runs_them() {
     // A script runs on the primary of its first key. The test uses twelve different keys, so that the scripts
     // run on different nodes.
     for key in 0..12 {
-        for client in &mut logged_in(&cluster, "p") {
+        for client in &mut log_in_on_all_nodes(&cluster, "p") {
             let script = format!("return redis.call('SET', KEYS[1], 'v') and redis.call('GET', 'x{key}')");
             let own_key = format!("app:{key}");
-            let rejected = client.call(&[b"EVAL", script.as_bytes(), b"1", own_key.as_bytes()]);
+            let rejection = client.call(&[b"EVAL", script.as_bytes(), b"1", own_key.as_bytes()]);
             assert!(
-                rejected.error().starts_with("ERR ACL failure in script: No permissions to access a key"),
-                "{rejected:?}"
+                rejection.error().starts_with("ERR ACL failure in script: No permissions to access a key"),
+                "{rejection:?}"
             );
             let check_script = format!(
                 "return {{redis.acl_check_cmd('GET', '{own_key}'), redis.acl_check_cmd('GET', 'x')}}"
@@ -54,12 +54,12 @@ fn acl_rules_apply_to_transactions_and_scripts_whichever_node_runs_them() {
             let permissions = client.call(&[b"EVAL", check_script.as_bytes(), b"1", own_key.as_bytes()]);
             assert_eq!(permissions, Reply::Array(vec![Reply::Integer(1), Reply::Null]));
             client.run("MULTI");
-            assert_eq!(client.run(&format!("GET x{key}")).error(), DENIED);
+            assert_eq!(client.run(&format!("GET x{key}")).error(), KEY_DENIED_ERROR);
             assert!(client.run("EXEC").error().starts_with("EXECABORT"));
         }
     }
     // `EXEC` authorizes the queued commands again.
-    let mut client = logged_in(&cluster, "p").remove(1);
+    let mut client = log_in_on_all_nodes(&cluster, "p").remove(1);
     client.run("MULTI");
     client.run("SET app:1 a");
     client.run("SET app:2 b");
@@ -74,8 +74,8 @@ fn a_deleted_user_is_disconnected_from_all_nodes() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* &news +@all");
-    let mut clients = logged_in(&cluster, "p");
-    let mut subscriber = logged_in(&cluster, "p").remove(2);
+    let mut clients = log_in_on_all_nodes(&cluster, "p");
+    let mut subscriber = log_in_on_all_nodes(&cluster, "p").remove(2);
     subscriber.run("SUBSCRIBE news");
     assert_eq!(admin.run("ACL SETUSER app resetchannels"), Reply::ok());
     assert!(subscriber.try_run("PING").is_err());
@@ -93,7 +93,7 @@ fn an_isolated_node_enforces_the_acl_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* &* +@all");
-    let mut app = logged_in(&cluster, "p").remove(0);
+    let mut app = log_in_on_all_nodes(&cluster, "p").remove(0);
     assert_eq!(admin.run("ACL SETUSER default off"), Reply::ok());
     assert_eq!(app.run("FLUSHALL"), Reply::ok());
     drop((admin, app));
@@ -122,17 +122,17 @@ fn a_blocked_command_is_authorized_again_when_it_wakes() {
     admin.run("ACL SETUSER app on >p ~* &* +@all");
     admin.run("XGROUP CREATE s g $ MKSTREAM");
     let commands = ["BLPOP q 0", "BLMOVE q other LEFT LEFT 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"];
-    let mut blocked = logged_in(&cluster, "p");
-    for (index, (client, command)) in blocked.iter_mut().zip(commands).enumerate() {
+    let mut blocked_clients = log_in_on_all_nodes(&cluster, "p");
+    for (index, (client, command)) in blocked_clients.iter_mut().zip(commands).enumerate() {
         client.send_raw(format!("{command}\r\n").as_bytes()).unwrap();
-        let count = || cluster.client(index).info("clients", "blocked_clients");
-        eventually_equals("the client blocks", &"1".to_string(), count);
+        let blocked_count = || cluster.client(index).info("clients", "blocked_clients");
+        eventually_equals("the client blocks", &"1".to_string(), blocked_count);
     }
     assert_eq!(admin.run("ACL SETUSER app resetkeys ~other"), Reply::ok());
     admin.run("RPUSH q job");
     admin.run("XADD s * f v");
-    for client in &mut blocked {
-        assert_eq!(client.receive().unwrap().error(), DENIED);
+    for client in &mut blocked_clients {
+        assert_eq!(client.receive().unwrap().error(), KEY_DENIED_ERROR);
     }
     assert_eq!(admin.run("LLEN q"), Reply::Integer(1));
 }
@@ -143,7 +143,7 @@ fn revoking_permissions_stops_running_scripts_and_disconnects_monitors() {
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* &* +@all");
     let (mut script_client, mut monitor) =
-        (logged_in(&cluster, "p").remove(0), logged_in(&cluster, "p").remove(0));
+        (log_in_on_all_nodes(&cluster, "p").remove(0), log_in_on_all_nodes(&cluster, "p").remove(0));
     assert_eq!(monitor.run("MONITOR"), Reply::ok());
     script_client.send_raw(b"EVAL \"while true do redis.call('GET', 'k') end\" 0\r\n").unwrap();
     let is_idle =
@@ -168,7 +168,7 @@ fn broadcast_tracking_sends_invalidations_only_for_keys_that_the_user_may_read()
     let cluster = Cluster::start(1);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~app:* %W~inbox +get +client +select|1");
-    let mut app = logged_in(&cluster, "p").remove(0);
+    let mut app = log_in_on_all_nodes(&cluster, "p").remove(0);
     app.run("HELLO 3");
     assert_eq!(app.run("CLIENT TRACKING ON BCAST"), Reply::ok());
     for line in ["SET secret v", "SET inbox v", "SELECT 2", "SET app:2 v", "SELECT 1", "SET app:1 v"] {
@@ -183,16 +183,16 @@ fn a_connection_closes_when_it_loses_access_to_its_database_or_channel() {
     let cluster = Cluster::start(1);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* +@all");
-    let [mut allowed, mut blocked] = [1, 2].map(|db| {
-        let mut client = logged_in(&cluster, "p").remove(0);
+    let [mut allowed_client, mut blocked_client] = [1, 2].map(|db| {
+        let mut client = log_in_on_all_nodes(&cluster, "p").remove(0);
         assert_eq!(client.run(&format!("SELECT {db}")), Reply::ok());
         client
     });
-    blocked.send_raw(b"BLPOP q 0\r\n").unwrap();
+    blocked_client.send_raw(b"BLPOP q 0\r\n").unwrap();
     eventually_equals("the client blocks", &"1".to_string(), || admin.info("clients", "blocked_clients"));
     assert_eq!(admin.run("ACL SETUSER app -select +select|1"), Reply::ok());
-    assert!(blocked.receive().is_err());
-    assert_eq!(allowed.run("GET k"), Reply::Null);
+    assert!(blocked_client.receive().is_err());
+    assert_eq!(allowed_client.run("GET k"), Reply::Null);
 
     admin.run("HELLO 3");
     admin.run("SUBSCRIBE news");

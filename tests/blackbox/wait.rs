@@ -29,15 +29,15 @@ const WRITES: &[&[&str]] = &[
 /// consecutive spaces stand for an empty argument.
 fn write(client: &mut Client, requests: &[&str], key: &str) {
     let lines: Vec<String> = requests.iter().map(|request| request.replace('@', key)).collect();
-    let encoded = |line: &String| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
-    client.send_raw(&lines.iter().flat_map(encoded).collect::<Vec<u8>>()).unwrap();
+    let encode_line = |line: &String| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    client.send_raw(&lines.iter().flat_map(encode_line).collect::<Vec<u8>>()).unwrap();
     let replies: Vec<Reply> = lines.iter().map(|_| client.receive().unwrap()).collect();
     assert!(!replies.iter().any(|reply| matches!(reply, Reply::Error(_))), "{lines:?}: {replies:?}");
 }
 
 #[track_caller]
-fn assert_wait_count(client: &mut Client, wait: &str, count: i64, last_write: &str) {
-    assert_eq!(client.run(wait), Reply::Integer(count), "{wait} after {last_write}");
+fn assert_wait_count(client: &mut Client, wait_command: &str, expected_count: i64, last_write: &str) {
+    assert_eq!(client.run(wait_command), Reply::Integer(expected_count), "{wait_command} after {last_write}");
 }
 
 /// The indices of the nodes that are replicas of `key`, the primary first.
@@ -52,7 +52,7 @@ fn replica_nodes(cluster: &Cluster, client: &mut Client, key: &str) -> Vec<usize
 
 /// Finds a hash tag whose replicas satisfy `predicate`. The predicate receives the indices of the replicas,
 /// as returned by [`replica_nodes`].
-fn tag_with(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> String {
+fn find_hash_tag(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> String {
     let mut client = cluster.client(0);
     (0..)
         .map(|number| format!("{{{number}}}"))
@@ -85,9 +85,9 @@ fn wait_counts_a_frozen_replica_only_after_it_has_resumed() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "60000", "--stall-timeout-ms", "50000"]);
     // `primary` is the primary of the keys, `forwarder` is a replica that forwards commands to the primary,
     // and `frozen` is the replica that is stopped with SIGSTOP. Each node takes each role once.
-    for (primary, other, frozen) in [(0, 1, 2), (1, 2, 0), (2, 0, 1)] {
-        let tag = tag_with(&cluster, |replica_nodes| replica_nodes[0] == primary);
-        let mut cases = cases(&cluster, &[primary, other], &tag);
+    for (primary, forwarder, frozen) in [(0, 1, 2), (1, 2, 0), (2, 0, 1)] {
+        let tag = find_hash_tag(&cluster, |replica_nodes| replica_nodes[0] == primary);
+        let mut cases = cases(&cluster, &[primary, forwarder], &tag);
         cluster.nodes[frozen].freeze_and_wait();
         for (client, key, requests) in &mut cases {
             write(client, requests, key);
@@ -126,7 +126,7 @@ fn wait_counts_all_replicas_after_many_contended_writes() {
 #[test]
 fn writes_at_level_one_reach_the_two_replicas_that_are_up() {
     let mut cluster = Cluster::start(3);
-    let cases = cases(&cluster, &[0, 1], &tag_with(&cluster, |replica_nodes| replica_nodes[0] == 0));
+    let cases = cases(&cluster, &[0, 1], &find_hash_tag(&cluster, |replica_nodes| replica_nodes[0] == 0));
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
     for (mut client, key, requests) in cases {
@@ -141,9 +141,10 @@ fn writes_at_level_one_reach_the_two_replicas_that_are_up() {
 fn wait_ignores_non_replicas_and_counts_a_fallback() {
     let mut cluster = Cluster::start(5);
     let unaffected_tag =
-        tag_with(&cluster, |replica_nodes| !replica_nodes.contains(&4) && !replica_nodes.contains(&0));
+        find_hash_tag(&cluster, |replica_nodes| !replica_nodes.contains(&4) && !replica_nodes.contains(&0));
     let unaffected_cases = cases(&cluster, &[0], &unaffected_tag);
-    let affected_cases = cases(&cluster, &[0], &tag_with(&cluster, |replica_nodes| replica_nodes[2] == 4));
+    let affected_cases =
+        cases(&cluster, &[0], &find_hash_tag(&cluster, |replica_nodes| replica_nodes[2] == 4));
     let check = |cases: Vec<(Client, String, &[&str])>| {
         for (mut client, key, requests) in cases {
             write(&mut client, requests, &key);
@@ -160,17 +161,17 @@ fn wait_ignores_non_replicas_and_counts_a_fallback() {
 #[test]
 fn wait_is_not_delayed_by_a_frozen_primary_and_returns_zero_after_a_write_to_it_times_out() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "3000", "--stall-timeout-ms", "2500"]);
-    let key = tag_with(&cluster, |replica_nodes| replica_nodes[0] == 2);
-    let [mut earlier, mut increment, mut transaction] = [0, 0, 1].map(|node| cluster.client(node));
-    write(&mut earlier, &["INCR @"], &key);
+    let key = find_hash_tag(&cluster, |replica_nodes| replica_nodes[0] == 2);
+    let [mut earlier_writer, mut incr_client, mut mset_client] = [0, 0, 1].map(|node| cluster.client(node));
+    write(&mut earlier_writer, &["INCR @"], &key);
     cluster.nodes[2].freeze_and_wait();
-    increment.send_raw(format!("INCR {key}\r\n").as_bytes()).unwrap();
-    transaction.send_raw(format!("MSET {key}a v {key}b v\r\n").as_bytes()).unwrap();
+    incr_client.send_raw(format!("INCR {key}\r\n").as_bytes()).unwrap();
+    mset_client.send_raw(format!("MSET {key}a v {key}b v\r\n").as_bytes()).unwrap();
     let started = Instant::now();
-    assert!(earlier.run("WAIT 2 0").integer() >= 2);
-    assert!(earlier.run("WAIT 3 50").integer() >= 2);
+    assert!(earlier_writer.run("WAIT 2 0").integer() >= 2);
+    assert!(earlier_writer.run("WAIT 3 50").integer() >= 2);
     assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
-    for client in [&mut increment, &mut transaction] {
+    for client in [&mut incr_client, &mut mset_client] {
         assert!(client.receive().unwrap().error().starts_with("TIMEOUT"));
         assert_wait_count(client, "WAIT 1 10", 0, "a timeout");
     }

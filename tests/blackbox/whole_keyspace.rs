@@ -9,17 +9,17 @@ const KEYS: usize = 1500;
 
 /// Runs a full SCAN with `options`, and counts how many times each key appears in the replies.
 fn scan(client: &mut Client, options: &str) -> BTreeMap<String, usize> {
-    let mut seen = BTreeMap::new();
+    let mut occurrences = BTreeMap::new();
     let mut cursor = "0".to_string();
     for _ in 0..10 * KEYS {
         let mut page = client.run(&format!("SCAN {cursor} {options}")).array();
         let keys = page.pop().unwrap().array();
         cursor = page.pop().unwrap().text();
         for key in keys {
-            *seen.entry(key.text()).or_default() += 1;
+            *occurrences.entry(key.text()).or_default() += 1;
         }
         if cursor == "0" {
-            return seen;
+            return occurrences;
         }
     }
     panic!("SCAN did not terminate");
@@ -48,10 +48,10 @@ fn scan_on_any_node_returns_every_key_once_even_while_a_node_is_down() {
 #[test]
 fn a_single_scan_call_skips_all_deleted_expired_and_flushed_keys_even_after_a_restart() {
     let mut cluster = Cluster::start(3);
-    let empty = Reply::Array(vec![Reply::bulk("0"), Reply::Array(Vec::new())]);
+    let empty_page = Reply::Array(vec![Reply::bulk("0"), Reply::Array(Vec::new())]);
     let check = |cluster: &Cluster, cause: &str| {
         for client in &mut cluster.clients() {
-            eventually_equals(&format!("after {cause}, SCAN is empty"), &empty, || client.run("SCAN 0"));
+            eventually_equals(&format!("after {cause}, SCAN is empty"), &empty_page, || client.run("SCAN 0"));
             assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
             assert_eq!(client.run("RANDOMKEY"), Reply::Null);
         }
@@ -79,9 +79,9 @@ fn info_reports_keys_per_database_and_keyspace_hits() {
     let mut clients = cluster.clients();
     assert_eq!(clients[0].run("SET a 1"), Reply::ok());
     let keyspace = |client: &mut Client| client.run("INFO keyspace").text();
-    let one = "# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\n".to_string();
+    let expected_keyspace = "# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\n".to_string();
     for client in &mut clients {
-        eventually_equals("each node counts the key", &one, || keyspace(client));
+        eventually_equals("each node counts the key", &expected_keyspace, || keyspace(client));
     }
     clients[0].run("SELECT 3");
     clients[0].run("SET b 1 EX 100");
@@ -101,19 +101,19 @@ fn scan_returns_all_unchanged_keys_while_other_keys_are_added_and_deleted() {
     let (mut scanner, mut writer) = (cluster.client(0), cluster.client(1));
     let lines: Vec<String> = (0..300).map(|key| format!("SET stable:{key} v")).collect();
     writer.pipeline(&lines);
-    let mut seen = BTreeSet::new();
+    let mut scanned_keys = BTreeSet::new();
     let mut cursor = "0".to_string();
     for round in 0..1000 {
         writer.run(&format!("SET churn:{round} v"));
         writer.run(&format!("DEL churn:{}", round / 2));
         let mut page = scanner.run(&format!("SCAN {cursor} COUNT 10 MATCH stable:*")).array();
-        seen.extend(page.pop().unwrap().array().into_iter().map(Reply::text));
+        scanned_keys.extend(page.pop().unwrap().array().into_iter().map(Reply::text));
         cursor = page.pop().unwrap().text();
         if cursor == "0" {
             break;
         }
     }
-    assert_eq!((cursor.as_str(), seen.len()), ("0", 300));
+    assert_eq!((cursor.as_str(), scanned_keys.len()), ("0", 300));
 }
 
 #[test]

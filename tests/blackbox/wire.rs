@@ -77,7 +77,7 @@ fn a_command_may_have_more_than_a_million_arguments() {
 fn strings_are_limited_by_the_proto_max_bulk_len_of_the_node_that_receives_the_command() {
     const LONG_VALUE_BYTES: usize = (512 << 20) + 1;
     let cluster = Cluster::start(3);
-    let (mut client, mut other) = (cluster.client(0), cluster.client(1));
+    let (mut client, mut other_node_client) = (cluster.client(0), cluster.client(1));
     let expected_error = Reply::Error("ERR string exceeds maximum allowed size (proto-max-bulk-len)".into());
     assert_eq!(client.run("CONFIG SET proto-max-bulk-len 1mb"), Reply::ok());
     // Only node 0 has the lower limit. Each node is the primary of some of these keys, so the loop shows that
@@ -86,10 +86,10 @@ fn strings_are_limited_by_the_proto_max_bulk_len_of_the_node_that_receives_the_c
         assert_eq!(client.run(&format!("SETRANGE k{key} 1048575 x")), Reply::Integer(1 << 20));
         assert_eq!(client.run(&format!("APPEND k{key} x")), expected_error);
         assert_eq!(client.run(&format!("SETRANGE k{key} 1048576 x")), expected_error);
-        assert_eq!(other.run(&format!("APPEND k{key} x")), Reply::Integer((1 << 20) + 1));
+        assert_eq!(other_node_client.run(&format!("APPEND k{key} x")), Reply::Integer((1 << 20) + 1));
     }
-    let single = Cluster::start(1);
-    let mut client = single.client(0);
+    let single_node = Cluster::start(1);
+    let mut client = single_node.client(0);
     assert_eq!(client.run("CONFIG SET proto-max-bulk-len 1gb"), Reply::ok());
     assert_eq!(client.call(&[b"SET", b"long", &vec![b'v'; LONG_VALUE_BYTES]]), Reply::ok());
     assert_eq!(client.run("STRLEN long"), Reply::Integer(i64::try_from(LONG_VALUE_BYTES).unwrap()));
@@ -114,8 +114,8 @@ fn values_of_64_mib_are_replicated() {
         (0..64_u32 << 20).map(|index| (index.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     assert_eq!(writer.call(&[b"SET", b"large", &value]), Reply::ok());
     assert_eq!(writer.run("STRLEN large"), Reply::Integer(64 << 20));
-    let read = reader.call(&[b"GET", b"large"]);
-    assert!(read == Reply::Bulk(value), "the value differs");
+    let reply = reader.call(&[b"GET", b"large"]);
+    assert!(reply == Reply::Bulk(value), "the value differs");
     assert_eq!(reader.run("SET small v"), Reply::ok());
     assert_eq!(reader.run("DEL large"), Reply::Integer(1));
     eventually_equals("no node is marked down", &0, || cluster.nodes[0].down_count());

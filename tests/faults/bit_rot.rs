@@ -38,13 +38,13 @@ fn largest_sst_file(dir: &Path) -> PathBuf {
 }
 
 /// Flips one bit at each of the given positions, which are percentages of the file's length.
-fn flip_bits(file: &Path, percentages: &[u64]) {
-    let opened = OpenOptions::new().read(true).write(true).open(file).unwrap();
-    let length = opened.metadata().unwrap().len();
+fn flip_bits(path: &Path, percentages: &[u64]) {
+    let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
+    let length = file.metadata().unwrap().len();
     for percent in percentages {
         let (offset, mut byte) = (length * percent / 100, [0]);
-        opened.read_exact_at(&mut byte, offset).unwrap();
-        opened.write_all_at(&[byte[0] ^ 1], offset).unwrap();
+        file.read_exact_at(&mut byte, offset).unwrap();
+        file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
     }
 }
 
@@ -86,8 +86,12 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
     eventually("every key is equal on all replicas", || {
         let marked_slots =
             reader.run("GYRE REPAIR STATUS").field("marked-slots").cloned().map(Reply::integer);
-        let differing = diverged_keys(&mut reader, &keys).len();
-        if marked_slots == Some(0) && differing == 0 { Ok(()) } else { Err((marked_slots, differing)) }
+        let diverged_count = diverged_keys(&mut reader, &keys).len();
+        if marked_slots == Some(0) && diverged_count == 0 {
+            Ok(())
+        } else {
+            Err((marked_slots, diverged_count))
+        }
     });
     let elapsed = started.elapsed();
     assert_eq!(reader.run("CONSISTENCY ALL"), Reply::ok());
@@ -122,17 +126,17 @@ fn a_single_node_salvages_readable_rows_and_logs_the_data_loss() {
     // client request.
     node.wait_for_log("ROWS THAT COULD NOT BE READ ARE LOST");
     let mut client = node.client_when_ready();
-    let mut remaining = 0;
+    let mut surviving_keys = 0;
     for n in 0..KEYS {
         match client.run(&format!("GET {}", key(n))) {
             Reply::Null => {}
             reply => {
                 assert_eq!(reply, Reply::bulk(&value(n)));
-                remaining += 1;
+                surviving_keys += 1;
             }
         }
     }
-    assert!((KEYS * 9 / 10..KEYS).contains(&remaining), "{remaining} keys survived");
+    assert!((KEYS * 9 / 10..KEYS).contains(&surviving_keys), "{surviving_keys} keys survived");
     write_all_keys(&mut client);
     assert_eq!(client.run("DBSIZE"), Reply::Integer(i64::try_from(KEYS).unwrap()));
 }
@@ -171,7 +175,7 @@ fn a_node_too_corrupted_to_start_prints_recovery_instructions() {
     cluster.wait_until_ready();
     assert_eq!(client.run("GYRE REPAIR ALL"), Reply::ok());
     eventually("every key is equal on all replicas", || {
-        let differing = diverged_keys(&mut client, &keys).len();
-        if differing == 0 { Ok(()) } else { Err(differing) }
+        let diverged_count = diverged_keys(&mut client, &keys).len();
+        if diverged_count == 0 { Ok(()) } else { Err(diverged_count) }
     });
 }

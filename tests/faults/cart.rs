@@ -12,7 +12,7 @@ const LEFT: &[usize] = &[0, 1];
 const RIGHT: &[usize] = &[2, 3, 4];
 /// The number of keys that `wait_until_serving` tries on each node. Each key is tried on a new connection, so
 /// that the requests reach all of the node's workers.
-const PROBES: usize = 20;
+const PROBE_KEYS: usize = 20;
 
 struct PartitionedCluster<'a> {
     network: &'a Network,
@@ -32,10 +32,10 @@ impl CartCluster for PartitionedCluster<'_> {
         match event {
             NetworkEvent::Partition => {
                 self.network.cut(LEFT, RIGHT);
-                for (side, others) in [(LEFT, RIGHT), (RIGHT, LEFT)] {
+                for (side, other_side) in [(LEFT, RIGHT), (RIGHT, LEFT)] {
                     for node in side {
                         let node = &self.cluster.nodes[*node];
-                        eventually_equals("the other side is marked down", &others.len(), || {
+                        eventually_equals("the other side is marked down", &other_side.len(), || {
                             node.down_count()
                         });
                     }
@@ -56,13 +56,13 @@ impl PartitionedCluster<'_> {
     /// time out, which would fail the test, because the cart example, unlike a real client, does not retry.
     fn wait_until_serving(&self) {
         for node in &self.cluster.nodes {
-            eventually_equals("both sides serve requests", &PROBES, || {
+            eventually_equals("both sides serve requests", &PROBE_KEYS, || {
                 let is_served = |probe: &usize| {
                     let mut client = node.client();
                     client.run(&format!("VC.GET probe:{probe}")).error().is_empty()
                         && client.run(&format!("INCR probe:{probe}")).error().is_empty()
                 };
-                (0..PROBES).filter(is_served).count()
+                (0..PROBE_KEYS).filter(is_served).count()
             });
         }
     }

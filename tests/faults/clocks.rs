@@ -22,8 +22,8 @@ const LIBRARY_SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/
 /// A wall clock that the test controls.
 pub(crate) struct FakeClock {
     library: PathBuf,
-    path: PathBuf,
-    file: File,
+    offset_path: PathBuf,
+    offset_file: File,
 }
 
 impl FakeClock {
@@ -32,12 +32,12 @@ impl FakeClock {
     /// built.
     pub(crate) fn new(dir: &Path) -> Option<FakeClock> {
         let library = dir.join("fake_clock.so");
-        let built = Command::new("cc")
+        let compiler_result = Command::new("cc")
             .args(["-O1", "-shared", "-fPIC", "-o"])
             .arg(&library)
             .arg(LIBRARY_SOURCE)
             .output();
-        let problem = match &built {
+        let problem = match &compiler_result {
             Ok(output) if output.status.success() => None,
             Ok(output) => Some(String::from_utf8_lossy(&output.stderr).into_owned()),
             Err(error) => Some(error.to_string()),
@@ -51,9 +51,9 @@ impl FakeClock {
             );
             return None;
         }
-        let path = dir.join("clock");
-        let file = File::create(&path).unwrap();
-        let clock = FakeClock { library, path, file };
+        let offset_path = dir.join("clock");
+        let offset_file = File::create(&offset_path).unwrap();
+        let clock = FakeClock { library, offset_path, offset_file };
         clock.set_offset_seconds(0);
         Some(clock)
     }
@@ -65,13 +65,13 @@ impl FakeClock {
 
     /// Immediately sets the clock `ahead_ms` ahead of the system clock.
     pub(crate) fn set_offset_ms(&self, ahead_ms: i64) {
-        self.file.write_all_at(&ahead_ms.to_ne_bytes(), 0).unwrap();
+        self.offset_file.write_all_at(&ahead_ms.to_ne_bytes(), 0).unwrap();
     }
 
     /// Makes `node` use this clock from its next start on.
     pub(crate) fn install_in(&self, node: &mut Node) {
         node.set_environment("LD_PRELOAD", self.library.to_str().unwrap());
-        node.set_environment("FAKE_CLOCK", self.path.to_str().unwrap());
+        node.set_environment("FAKE_CLOCK", self.offset_path.to_str().unwrap());
     }
 }
 
@@ -132,21 +132,21 @@ fn a_wrong_clock_is_reported_by_the_node_and_its_peers_and_does_not_make_keys_ex
     let cluster = cluster(&clock);
     clock.set_offset_seconds(3_600);
     wait_for_clock_state(&cluster, "outvoted");
-    let (mut skewed, mut correct) = (cluster.client(SKEWED_NODE), cluster.client(0));
-    let warnings = skewed.status("warnings");
+    let (mut skewed_client, mut correct_client) = (cluster.client(SKEWED_NODE), cluster.client(0));
+    let warnings = skewed_client.status("warnings");
     assert!(warnings.contains("ahead of those of most members"), "{warnings}");
     eventually("a peer reports the wrong clock", || {
-        let warnings = correct.status("warnings");
+        let warnings = correct_client.status("warnings");
         if warnings.contains("the wall clock of node") { Ok(()) } else { Err(warnings) }
     });
     cluster.nodes[SKEWED_NODE].wait_for_log("ms ahead of those of most members");
     cluster.nodes[0].wait_for_log("a peer's wall clock is");
-    assert_eq!(correct.status("clock"), "agreed");
+    assert_eq!(correct_client.status("clock"), "agreed");
     // Write one key through the node with the wrong clock and another through a node with a correct clock,
     // each with a TTL of one minute. Both nodes must find both keys, and report the correct TTL.
-    assert_eq!(correct.run("SET from-correct v EX 60"), Reply::ok());
-    assert_eq!(skewed.run("SET from-skewed v EX 60"), Reply::ok());
-    for client in [&mut skewed, &mut correct] {
+    assert_eq!(correct_client.run("SET from-correct v EX 60"), Reply::ok());
+    assert_eq!(skewed_client.run("SET from-skewed v EX 60"), Reply::ok());
+    for client in [&mut skewed_client, &mut correct_client] {
         for key in ["from-correct", "from-skewed"] {
             assert_eq!(client.run(&format!("GET {key}")), Reply::bulk("v"), "{key}");
             let Reply::Integer(ttl) = client.run(&format!("TTL {key}")) else {
@@ -191,8 +191,11 @@ fn the_idle_timeout_is_unaffected_by_clock_jumps() {
         assert_eq!(client.run("PING"), Reply::Simple("PONG".into()));
         clock.set_offset_seconds(ahead_seconds);
         assert_eq!(client.read_until_close().unwrap(), b"");
-        let idle = started.elapsed();
-        assert!((TIMEOUT..2 * TIMEOUT).contains(&idle), "closed after {idle:?}, offset {ahead_seconds} s");
+        let idle_time = started.elapsed();
+        assert!(
+            (TIMEOUT..2 * TIMEOUT).contains(&idle_time),
+            "closed after {idle_time:?}, offset {ahead_seconds} s"
+        );
     }
 }
 

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals};
 
 /// The start of the error with which a node rejects a write because its disk is full.
-const MISCONF: &str = "MISCONF the disk is full";
+const DISK_FULL_ERROR: &str = "MISCONF the disk is full";
 const VALUE_BYTES: usize = 100_000;
 /// The flags of a node with a small disk. A node rejects writes once less than `disk-reserve` is free, and
 /// compaction must still fit into that reserve. The flags therefore select small memtables, which RocksDB
@@ -43,11 +43,12 @@ impl SmallDisk {
 
     /// Writes a filler file until at most `free_mebibytes` MiB of the disk are free, and returns the file's
     /// path. `file_number` makes the file's name unique.
-    fn fill(&self, mebibytes: u64, number: usize) -> PathBuf {
-        let path = self.0.join(format!("filler{number}"));
+    fn fill(&self, free_mebibytes: u64, file_number: usize) -> PathBuf {
+        let path = self.0.join(format!("filler{file_number}"));
         let mut file = File::create(&path).unwrap();
-        while self.free_bytes() > mebibytes << 20 && file.write(&[1; 4096]).is_ok_and(|written| written > 0) {
-        }
+        while self.free_bytes() > free_mebibytes << 20
+            && file.write(&[1; 4096]).is_ok_and(|written| written > 0)
+        {}
         path
     }
 
@@ -93,7 +94,7 @@ fn set(client: &mut Client, number: usize) -> Reply {
 /// Asserts that `line` is rejected because the disk is full.
 fn assert_rejected(client: &mut Client, line: &str) {
     let reply = client.run(line);
-    assert!(matches!(&reply, Reply::Error(error) if error.starts_with(MISCONF)), "{line}: {reply:?}");
+    assert!(matches!(&reply, Reply::Error(error) if error.starts_with(DISK_FULL_ERROR)), "{line}: {reply:?}");
 }
 
 /// Writes numbered keys, starting with number `first`, until a write is rejected. Returns the number of the
@@ -102,7 +103,7 @@ fn write_until_full(client: &mut Client, first: usize) -> usize {
     for number in first..first + 100_000 {
         let reply = set(client, number);
         if reply != Reply::ok() {
-            assert!(reply.error().starts_with(MISCONF), "{reply:?}");
+            assert!(reply.error().starts_with(DISK_FULL_ERROR), "{reply:?}");
             return number;
         }
     }
@@ -214,15 +215,15 @@ fn writes_succeed_on_the_other_replicas_while_one_node_has_a_full_disk() {
         nodes.iter().filter(|node| node.field("health") == Some(&Reply::bulk("full"))).count()
     };
     // Write more than twice the disk's capacity, through all nodes. No client sees an error.
-    let keys = 1_500;
-    for number in 0..keys {
+    let key_count = 1_500;
+    for number in 0..key_count {
         assert_eq!(set(&mut clients[number % 3], number), Reply::ok(), "{number}");
         assert_eq!(clients[(number + 1) % 3].run("INCR counter"), integer_reply(number + 1));
     }
     for client in &mut clients {
         eventually_equals("the full disk is reported", &1, || count_full_nodes(client));
-        assert_values(client, (0..keys).step_by(7));
-        assert_eq!(client.run("DBSIZE"), integer_reply(keys + 1));
+        assert_values(client, (0..key_count).step_by(7));
+        assert_eq!(client.run("DBSIZE"), integer_reply(key_count + 1));
     }
     disk.enlarge(1_000);
     eventually_equals("the disk has free space", &0, || count_full_nodes(&mut clients[0]));
@@ -238,5 +239,5 @@ fn writes_succeed_on_the_other_replicas_while_one_node_has_a_full_disk() {
     cluster.nodes[1].kill();
     cluster.wait_until_marked_down(&[0, 1]);
     assert_eq!(clients[2].run("CONSISTENCY ONE"), Reply::ok());
-    assert_values(&mut clients[2], 0..keys);
+    assert_values(&mut clients[2], 0..key_count);
 }

@@ -22,7 +22,7 @@ fn key(number: usize) -> String {
 }
 
 /// Runs the commands in `lines` through node 0, and asserts that all of them succeed.
-fn send(cluster: &Cluster, lines: impl Iterator<Item = String>) {
+fn run_commands(cluster: &Cluster, lines: impl Iterator<Item = String>) {
     let mut client = cluster.client(0);
     let lines: Vec<String> = lines.collect();
     for chunk in lines.chunks(KEYS_PER_PIPELINE) {
@@ -78,14 +78,14 @@ fn wait_for_anti_entropy(cluster: &Cluster) -> Duration {
 #[test]
 fn anti_entropy_alone_repairs_a_node_that_missed_110_000_writes() {
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-rate", REPAIR_RATE]);
-    send(&cluster, (0..KEYS).map(|n| format!("SET {} before-{n}", key(n))));
+    run_commands(&cluster, (0..KEYS).map(|n| format!("SET {} before-{n}", key(n))));
     // Let in-flight writes arrive. No replica has missed a write yet.
     wait_for_anti_entropy(&cluster);
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
-    let updated = (0..UPDATED_KEYS).map(|n| format!("SET {} after-{n}", key(n * 17 % KEYS)));
-    let deleted = (0..DELETED_KEYS).map(|n| format!("DEL {}", key((UPDATED_KEYS + n) * 17 % KEYS)));
-    send(&cluster, updated.chain(deleted));
+    let updates = (0..UPDATED_KEYS).map(|n| format!("SET {} after-{n}", key(n * 17 % KEYS)));
+    let deletions = (0..DELETED_KEYS).map(|n| format!("DEL {}", key((UPDATED_KEYS + n) * 17 % KEYS)));
+    run_commands(&cluster, updates.chain(deletions));
     for node in [0, 1] {
         assert_eq!(integer_field(&cluster.client(node).run("GYRE HINTS"), "stored"), 0, "hints are disabled");
     }
@@ -97,15 +97,21 @@ fn anti_entropy_alone_repairs_a_node_that_missed_110_000_writes() {
     let (bytes, rows) = (after.0 - before.0, after.1 - before.1);
     // Inspect each replica directly, which does not trigger read repair.
     let keys: Vec<String> = (0..KEYS).map(key).collect();
-    let differing = diverged_keys(&mut cluster.client(1), &keys);
-    assert!(differing.is_empty(), "{} keys differ, such as {}", differing.len(), differing[0]);
-    let mut restarted = cluster.client(2);
-    assert_eq!(restarted.run("CONSISTENCY ONE"), Reply::ok());
+    let differing_keys = diverged_keys(&mut cluster.client(1), &keys);
+    assert!(differing_keys.is_empty(), "{} keys differ, such as {}", differing_keys.len(), differing_keys[0]);
+    let mut restarted_client = cluster.client(2);
+    assert_eq!(restarted_client.run("CONSISTENCY ONE"), Reply::ok());
     for n in (0..UPDATED_KEYS).step_by(97) {
-        assert_eq!(restarted.run(&format!("GET {}", key(n * 17 % KEYS))), Reply::bulk(&format!("after-{n}")));
+        assert_eq!(
+            restarted_client.run(&format!("GET {}", key(n * 17 % KEYS))),
+            Reply::bulk(&format!("after-{n}"))
+        );
     }
     for n in (0..DELETED_KEYS).step_by(31) {
-        assert_eq!(restarted.run(&format!("GET {}", key((UPDATED_KEYS + n) * 17 % KEYS))), Reply::Null);
+        assert_eq!(
+            restarted_client.run(&format!("GET {}", key((UPDATED_KEYS + n) * 17 % KEYS))),
+            Reply::Null
+        );
     }
     // Write to standard error directly, so that the measurements are shown even if the test passes.
     let _ = writeln!(

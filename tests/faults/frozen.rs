@@ -20,9 +20,14 @@ const OPERATIONS_PER_STEP: u64 = 60;
 #[test]
 fn a_frozen_node_delays_clients_of_other_nodes_by_at_most_about_a_second() {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
-    let others = [addresses(&cluster)[0], addresses(&cluster)[2]];
-    let group =
-        |kind| ClientGroup { side: "", level: Level::SloppyQuorum, kind, nodes: others.to_vec(), clients: 4 };
+    let other_nodes = [addresses(&cluster)[0], addresses(&cluster)[2]];
+    let group = |kind| ClientGroup {
+        side: "",
+        level: Level::SloppyQuorum,
+        kind,
+        nodes: other_nodes.to_vec(),
+        client_count: 4,
+    };
     let groups = [LoadKind::Registers, LoadKind::Counters, LoadKind::ReadModifyWrites].map(group);
     let mut failure_free_period = Instant::now()..Instant::now();
     let groups = load::run(&groups, |progress| {

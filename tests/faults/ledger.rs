@@ -14,9 +14,9 @@ const UNAVAILABLE_GAP_MIN: Duration = Duration::from_millis(100);
 pub(crate) struct Register {
     pub(crate) key: String,
     /// The newest acknowledged value; 0 until a write has been acknowledged.
-    pub(crate) acknowledged: u64,
+    pub(crate) last_acknowledged: u64,
     /// The newest value that was sent, regardless of the outcome.
-    pub(crate) attempted: u64,
+    pub(crate) last_attempted: u64,
     /// Whether the client has stopped writing this key, which it does after a write got no reply. A frozen
     /// node may execute that write whenever it resumes, and so overwrite later writes. If the client kept
     /// writing, the test could not tell such an overwrite from a lost write.
@@ -25,12 +25,12 @@ pub(crate) struct Register {
 
 impl Register {
     pub(crate) fn new(key: String) -> Register {
-        Register { key, acknowledged: 0, attempted: 0, is_retired: false }
+        Register { key, last_acknowledged: 0, last_attempted: 0, is_retired: false }
     }
 
     /// Whether a read may return `value`: the newest acknowledged write, or one sent later.
     pub(crate) fn allows(&self, value: u64) -> bool {
-        (self.acknowledged..=self.attempted).contains(&value)
+        (self.last_acknowledged..=self.last_attempted).contains(&value)
     }
 }
 
@@ -79,20 +79,20 @@ pub(crate) struct Ledger {
     pub(crate) acknowledged: u64,
     pub(crate) failures: Failures,
     /// The number of operations that the client gave up on, because every attempt failed, on every node.
-    pub(crate) abandoned: u64,
+    pub(crate) abandoned_operations: u64,
     /// The number of reads that returned an older value than the client's own last acknowledged write to that
     /// key.
     pub(crate) stale_reads: u64,
     /// Descriptions of the replies that were invalid for their command, and that no fault can explain.
     pub(crate) unexpected_replies: Vec<String>,
     /// The time at which each successful operation ended.
-    pub(crate) succeeded_at: Vec<Instant>,
+    pub(crate) success_times: Vec<Instant>,
     /// The highest latency of an operation, including retries on other nodes.
     pub(crate) latency_max: Duration,
     /// The highest latency of a single attempt, whether it succeeded or failed.
-    pub(crate) longest_attempt: Duration,
+    pub(crate) attempt_latency_max: Duration,
     /// The time of each failed attempt.
-    pub(crate) failed_at: Vec<Instant>,
+    pub(crate) failure_times: Vec<Instant>,
 }
 
 /// The ledger of all clients of one group.
@@ -110,20 +110,20 @@ impl Ledger {
             counters: BTreeMap::new(),
             acknowledged: 0,
             failures: Failures::default(),
-            abandoned: 0,
+            abandoned_operations: 0,
             stale_reads: 0,
             unexpected_replies: Vec::new(),
-            succeeded_at: Vec::new(),
+            success_times: Vec::new(),
             latency_max: Duration::ZERO,
-            longest_attempt: Duration::ZERO,
-            failed_at: Vec::new(),
+            attempt_latency_max: Duration::ZERO,
+            failure_times: Vec::new(),
         }
     }
 
     pub(crate) fn record_success(&mut self, started: Instant) {
         let now = Instant::now();
         self.acknowledged += 1;
-        self.succeeded_at.push(now);
+        self.success_times.push(now);
         self.latency_max = self.latency_max.max(now - started);
     }
 
@@ -137,20 +137,20 @@ impl Ledger {
         self.failures.unavailable += other.failures.unavailable;
         self.failures.timeout += other.failures.timeout;
         self.failures.connection += other.failures.connection;
-        self.abandoned += other.abandoned;
+        self.abandoned_operations += other.abandoned_operations;
         self.stale_reads += other.stale_reads;
         self.unexpected_replies.extend(other.unexpected_replies);
-        self.succeeded_at.extend(other.succeeded_at);
+        self.success_times.extend(other.success_times);
         self.latency_max = self.latency_max.max(other.latency_max);
-        self.longest_attempt = self.longest_attempt.max(other.longest_attempt);
-        self.failed_at.extend(other.failed_at);
+        self.attempt_latency_max = self.attempt_latency_max.max(other.attempt_latency_max);
+        self.failure_times.extend(other.failure_times);
     }
 }
 
 impl GroupLedger {
     /// The lengths of the gaps in which no operation of the group succeeded, in chronological order.
     pub(crate) fn unavailable_periods(&self) -> Vec<Duration> {
-        let mut times = self.ledger.succeeded_at.clone();
+        let mut times = self.ledger.success_times.clone();
         times.push(self.started);
         times.push(self.ended);
         times.sort_unstable();
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_register_allows_the_newest_acknowledged_value_and_later_ones_only() {
-        let register = Register { acknowledged: 3, attempted: 5, ..Register::new("r".into()) };
+        let register = Register { last_acknowledged: 3, last_attempted: 5, ..Register::new("r".into()) };
         assert_eq!((0..8).filter(|value| register.allows(*value)).collect::<Vec<_>>(), [3, 4, 5]);
     }
 
@@ -173,7 +173,7 @@ mod tests {
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
         let mut ledger = Ledger::new();
-        ledger.succeeded_at = vec![at(350), at(300), at(900)];
+        ledger.success_times = vec![at(350), at(300), at(900)];
         let group = ClientGroup::for_levels(&[Level::One], &[]).remove(0);
         let group = GroupLedger { group, ledger, started, ended: at(1_000) };
         assert_eq!(group.unavailable_periods(), [300, 550, 100].map(Duration::from_millis));

@@ -61,13 +61,13 @@ fn dropping_outbound_packets_of_a_node_loses_no_acknowledged_write() {
 
 /// Runs three nodes under load, and applies `condition` to all links between them until every group of
 /// clients has completed `operation_count` operations.
-fn run_degraded(scenario: &str, condition: LinkCondition, operations: u64) {
+fn run_degraded(scenario: &str, condition: LinkCondition, operation_count: u64) {
     let Some(network) = Network::start(3) else { return };
     let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);
     let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
-        network.set_all(condition);
-        progress.wait_for(operations);
+        network.set_condition_on_all_links(condition);
+        progress.wait_for(operation_count);
         network.heal();
         progress.wait_for(OPERATIONS_PER_STEP);
     });

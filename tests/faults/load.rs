@@ -77,15 +77,20 @@ pub(crate) struct ClientGroup {
     pub(crate) kind: LoadKind,
     /// The nodes that the clients use. Their first connections are spread round-robin over these nodes.
     pub(crate) nodes: Vec<SocketAddr>,
-    pub(crate) clients: usize,
+    pub(crate) client_count: usize,
 }
 
 impl ClientGroup {
     /// Creates two groups for each of `levels`: one that writes and reads registers, and one that increments
     /// counters. Each group has one client per node.
     pub(crate) fn for_levels(levels: &[Level], nodes: &[SocketAddr]) -> Vec<ClientGroup> {
-        let group =
-            |level, kind| ClientGroup { side: "", level, kind, clients: nodes.len(), nodes: nodes.to_vec() };
+        let group = |level, kind| ClientGroup {
+            side: "",
+            level,
+            kind,
+            client_count: nodes.len(),
+            nodes: nodes.to_vec(),
+        };
         levels
             .iter()
             .flat_map(|level| [group(*level, LoadKind::Registers), group(*level, LoadKind::Counters)])
@@ -113,7 +118,7 @@ impl ClientGroup {
 pub(crate) struct Progress {
     /// The number of acknowledged operations of each group.
     acknowledged: Vec<AtomicU64>,
-    stop: AtomicBool,
+    should_stop: AtomicBool,
 }
 
 impl Progress {
@@ -122,8 +127,9 @@ impl Progress {
         let current = || self.acknowledged.iter().map(|group| group.load(Ordering::Relaxed));
         let before: Vec<u64> = current().collect();
         eventually(&format!("every group completes {count} more operations"), || {
-            let more: Vec<u64> = current().zip(&before).map(|(current, before)| current - before).collect();
-            if more.iter().all(|more| *more >= count) { Ok(()) } else { Err(more) }
+            let completed: Vec<u64> =
+                current().zip(&before).map(|(current, before)| current - before).collect();
+            if completed.iter().all(|completed| *completed >= count) { Ok(()) } else { Err(completed) }
         });
     }
 }
@@ -133,7 +139,7 @@ struct StopOnDrop<'a>(&'a Progress);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.stop.store(true, Ordering::Relaxed);
+        self.0.should_stop.store(true, Ordering::Relaxed);
     }
 }
 
@@ -141,19 +147,20 @@ impl Drop for StopOnDrop<'_> {
 pub(crate) fn run(groups: &[ClientGroup], inject_faults: impl FnOnce(&Progress)) -> Vec<GroupLedger> {
     let progress = Progress {
         acknowledged: groups.iter().map(|_| AtomicU64::new(0)).collect(),
-        stop: AtomicBool::new(false),
+        should_stop: AtomicBool::new(false),
     };
     let started = Instant::now();
     let ledgers = thread::scope(|scope| {
-        let stop = StopOnDrop(&progress);
+        let stop_guard = StopOnDrop(&progress);
         let clients = groups.iter().enumerate().flat_map(|(index, group)| {
             let progress = &progress;
-            (0..group.clients).map(move |client_index| LoadClient::new(index, group, client_index, progress))
+            (0..group.client_count)
+                .map(move |client_index| LoadClient::new(index, group, client_index, progress))
         });
         let threads: Vec<_> =
             clients.map(|client| scope.spawn(move || (client.group_index, client.run()))).collect();
         inject_faults(&progress);
-        drop(stop);
+        drop(stop_guard);
         threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
     });
     let ended = Instant::now();
@@ -167,9 +174,9 @@ pub(crate) fn run(groups: &[ClientGroup], inject_faults: impl FnOnce(&Progress))
 }
 
 /// How one attempt ended.
-enum Attempt {
+enum AttemptOutcome {
     /// The node replied with something other than `-UNAVAILABLE` or `-TIMEOUT`.
-    Done(Reply),
+    Replied(Reply),
     /// The coordinator replied `-UNAVAILABLE`, which means that it sent nothing to any replica.
     Rejected,
     /// The coordinator timed out. The write may have taken effect, but its version was assigned before the
@@ -177,9 +184,7 @@ enum Attempt {
     TimedOut,
     /// The connection failed or no reply arrived. If the request was sent, its outcome is unknown, and a
     /// frozen node may still execute it.
-    NoReply {
-        sent: bool,
-    },
+    NoReply { was_sent: bool },
 }
 
 struct LoadClient<'a> {
@@ -228,7 +233,7 @@ impl<'a> LoadClient<'a> {
     /// Runs operations until the stop flag is set.
     fn run(mut self) -> Ledger {
         let mut step = 0;
-        while !self.progress.stop.load(Ordering::Relaxed) {
+        while !self.progress.should_stop.load(Ordering::Relaxed) {
             match self.group.kind {
                 // Each register is written twice, then read.
                 LoadKind::Registers if step % 3 < 2 => self.write(step / 3 % REGISTERS),
@@ -243,41 +248,46 @@ impl<'a> LoadClient<'a> {
         self.ledger
     }
 
-    fn write(&mut self, position: usize) {
-        let (key, value) = (self.registers[position].key.clone(), self.registers[position].attempted + 1);
+    fn write(&mut self, register_index: usize) {
+        let (key, value) =
+            (self.registers[register_index].key.clone(), self.registers[register_index].last_attempted + 1);
         let line = format!("SET {key} {value}");
-        let is_done = self.run_with_retries(&line, |client, attempt| {
-            let register = &mut client.registers[position];
-            match attempt {
-                Attempt::Done(reply) if *reply == Reply::ok() => {
-                    (register.acknowledged, register.attempted) = (value, value);
+        let has_succeeded = self.run_with_retries(&line, |client, outcome| {
+            let register = &mut client.registers[register_index];
+            match outcome {
+                AttemptOutcome::Replied(reply) if *reply == Reply::ok() => {
+                    (register.last_acknowledged, register.last_attempted) = (value, value);
                 }
-                Attempt::Done(_) => return false,
-                Attempt::Rejected | Attempt::NoReply { sent: false } => {}
-                Attempt::TimedOut => register.attempted = value,
-                Attempt::NoReply { sent: true } => (register.attempted, register.is_retired) = (value, true),
+                AttemptOutcome::Replied(_) => return false,
+                AttemptOutcome::Rejected | AttemptOutcome::NoReply { was_sent: false } => {}
+                AttemptOutcome::TimedOut => register.last_attempted = value,
+                AttemptOutcome::NoReply { was_sent: true } => {
+                    (register.last_attempted, register.is_retired) = (value, true)
+                }
             }
             true
         });
-        if !is_done || self.registers[position].is_retired {
-            let fresh = self.new_register();
-            let retired = std::mem::replace(&mut self.registers[position], fresh);
+        if !has_succeeded || self.registers[register_index].is_retired {
+            let replacement = self.new_register();
+            let retired = std::mem::replace(&mut self.registers[register_index], replacement);
             self.ledger.registers.push(retired);
         }
     }
 
     fn increment(&mut self, counter_index: usize) {
         let key = format!("{}:{counter_index}", self.group.counter_key_prefix());
-        self.run_with_retries(&format!("INCR {key}"), |client, attempt| {
+        self.run_with_retries(&format!("INCR {key}"), |client, outcome| {
             let counter: &mut Counter = client.ledger.counters.entry(key.clone()).or_default();
-            match attempt {
-                Attempt::Done(Reply::Integer(_)) => {
+            match outcome {
+                AttemptOutcome::Replied(Reply::Integer(_)) => {
                     counter.acknowledged += 1;
                     counter.attempted += 1;
                 }
-                Attempt::Done(_) => return false,
-                Attempt::Rejected | Attempt::NoReply { sent: false } => {}
-                Attempt::TimedOut | Attempt::NoReply { sent: true } => counter.attempted += 1,
+                AttemptOutcome::Replied(_) => return false,
+                AttemptOutcome::Rejected | AttemptOutcome::NoReply { was_sent: false } => {}
+                AttemptOutcome::TimedOut | AttemptOutcome::NoReply { was_sent: true } => {
+                    counter.attempted += 1
+                }
             }
             true
         });
@@ -290,20 +300,22 @@ impl<'a> LoadClient<'a> {
             1 => format!("APPEND {key} w"),
             _ => format!("DEL {key}"),
         };
-        self.run_with_retries(&line, |_, attempt| match attempt {
-            Attempt::Done(reply) => matches!(reply, Reply::Simple(_) | Reply::Null | Reply::Integer(_)),
+        self.run_with_retries(&line, |_, outcome| match outcome {
+            AttemptOutcome::Replied(reply) => {
+                matches!(reply, Reply::Simple(_) | Reply::Null | Reply::Integer(_))
+            }
             _ => true,
         });
     }
 
     /// Reads one of the client's own registers. No other client writes the register, so this client knows
     /// which values the read may return.
-    fn read(&mut self, position: usize) {
-        let line = format!("GET {}", self.registers[position].key);
-        self.run_with_retries(&line, |client, attempt| {
-            let Attempt::Done(reply) = attempt else { return true };
+    fn read(&mut self, register_index: usize) {
+        let line = format!("GET {}", self.registers[register_index].key);
+        self.run_with_retries(&line, |client, outcome| {
+            let AttemptOutcome::Replied(reply) = outcome else { return true };
             let Some(value) = parse_number(reply) else { return false };
-            if !client.registers[position].allows(value) {
+            if !client.registers[register_index].allows(value) {
                 client.ledger.stale_reads += 1;
             }
             true
@@ -316,35 +328,35 @@ impl<'a> LoadClient<'a> {
     fn run_with_retries(
         &mut self,
         line: &str,
-        mut on_attempt: impl FnMut(&mut Self, &Attempt) -> bool,
+        mut on_attempt: impl FnMut(&mut Self, &AttemptOutcome) -> bool,
     ) -> bool {
         let started = Instant::now();
         while started.elapsed() < OPERATION_TIME_MAX {
             let sent_at = Instant::now();
-            let attempt = self.attempt(line);
-            self.ledger.longest_attempt = self.ledger.longest_attempt.max(sent_at.elapsed());
-            if !on_attempt(self, &attempt) {
-                self.ledger.unexpected_replies.push(format!("{line}: {}", describe(&attempt)));
+            let outcome = self.attempt(line);
+            self.ledger.attempt_latency_max = self.ledger.attempt_latency_max.max(sent_at.elapsed());
+            if !on_attempt(self, &outcome) {
+                self.ledger.unexpected_replies.push(format!("{line}: {}", describe(&outcome)));
                 return false;
             }
-            match attempt {
-                Attempt::Done(_) => {
+            match outcome {
+                AttemptOutcome::Replied(_) => {
                     self.ledger.record_success(started);
                     self.progress.acknowledged[self.group_index].fetch_add(1, Ordering::Relaxed);
                     return true;
                 }
-                Attempt::Rejected => self.ledger.failures.unavailable += 1,
-                Attempt::TimedOut => self.ledger.failures.timeout += 1,
-                Attempt::NoReply { .. } => {
+                AttemptOutcome::Rejected => self.ledger.failures.unavailable += 1,
+                AttemptOutcome::TimedOut => self.ledger.failures.timeout += 1,
+                AttemptOutcome::NoReply { .. } => {
                     self.ledger.failures.connection += 1;
                     self.connection = None;
                 }
             }
-            self.ledger.failed_at.push(Instant::now());
+            self.ledger.failure_times.push(Instant::now());
             self.fail_over();
             thread::sleep(RETRY_DELAY);
         }
-        self.ledger.abandoned += 1;
+        self.ledger.abandoned_operations += 1;
         false
     }
 
@@ -356,16 +368,18 @@ impl<'a> LoadClient<'a> {
         }
     }
 
-    fn attempt(&mut self, line: &str) -> Attempt {
+    fn attempt(&mut self, line: &str) -> AttemptOutcome {
         if self.connection.is_none() {
             self.connection = self.connect();
         }
-        let Some(connection) = self.connection.as_mut() else { return Attempt::NoReply { sent: false } };
+        let Some(connection) = self.connection.as_mut() else {
+            return AttemptOutcome::NoReply { was_sent: false };
+        };
         match connection.try_run(line) {
-            Ok(Reply::Error(text)) if text.starts_with("UNAVAILABLE ") => Attempt::Rejected,
-            Ok(Reply::Error(text)) if text.starts_with("TIMEOUT ") => Attempt::TimedOut,
-            Ok(reply) => Attempt::Done(reply),
-            Err(_) => Attempt::NoReply { sent: true },
+            Ok(Reply::Error(text)) if text.starts_with("UNAVAILABLE ") => AttemptOutcome::Rejected,
+            Ok(Reply::Error(text)) if text.starts_with("TIMEOUT ") => AttemptOutcome::TimedOut,
+            Ok(reply) => AttemptOutcome::Replied(reply),
+            Err(_) => AttemptOutcome::NoReply { was_sent: true },
         }
     }
 
@@ -389,11 +403,11 @@ pub(crate) fn parse_number(reply: &Reply) -> Option<u64> {
     }
 }
 
-fn describe(attempt: &Attempt) -> String {
-    match attempt {
-        Attempt::Done(reply) => format!("{reply:?}"),
-        Attempt::Rejected => "rejected".into(),
-        Attempt::TimedOut => "timed out".into(),
-        Attempt::NoReply { .. } => "no reply".into(),
+fn describe(outcome: &AttemptOutcome) -> String {
+    match outcome {
+        AttemptOutcome::Replied(reply) => format!("{reply:?}"),
+        AttemptOutcome::Rejected => "rejected".into(),
+        AttemptOutcome::TimedOut => "timed out".into(),
+        AttemptOutcome::NoReply { .. } => "no reply".into(),
     }
 }

@@ -33,9 +33,9 @@ pub(crate) struct Network {
 impl Network {
     /// Creates a network for `node_count` nodes. Prints a warning and returns `None` if the system does not
     /// allow the namespaces or their devices to be created.
-    pub(crate) fn start(nodes: usize) -> Option<Network> {
+    pub(crate) fn start(node_count: usize) -> Option<Network> {
         remove_leftovers();
-        match Network::try_start(nodes) {
+        match Network::try_start(node_count) {
             Ok(network) => Some(network),
             Err(reason) => {
                 let name = std::thread::current().name().unwrap_or_default().to_string();
@@ -50,19 +50,19 @@ impl Network {
         }
     }
 
-    fn try_start(nodes: usize) -> Result<Network, String> {
-        static NEXT: AtomicU8 = AtomicU8::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let process = std::process::id();
+    fn try_start(node_count: usize) -> Result<Network, String> {
+        static NEXT_NETWORK_NUMBER: AtomicU8 = AtomicU8::new(0);
+        let network_number = NEXT_NETWORK_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let process_id = std::process::id();
         // Derive the subnet from the process ID, so that two concurrent test runs are unlikely to use the
         // same one.
-        let subnet = (process as u8).wrapping_mul(17).wrapping_add(number);
-        let name = |host: usize| format!("{NAME_PREFIX}{process}-{number}-{host}");
+        let subnet = (process_id as u8).wrapping_mul(17).wrapping_add(network_number);
+        let name = |host: usize| format!("{NAME_PREFIX}{process_id}-{network_number}-{host}");
         let device =
             |name: &str| tun_device(name).map_err(|error| format!("cannot create a TUN device: {error}"));
         let mut guard = NamespaceGuard::default();
         let mut devices = Vec::new();
-        for host in 0..nodes {
+        for host in 0..node_count {
             let name = &name(host);
             guard.create(name)?;
             devices.push(device(name)?);
@@ -72,15 +72,15 @@ impl Network {
             ip(&["-n", name, "link", "set", name, "up"])?;
             ip(&["-n", name, "link", "set", "lo", "up"])?;
         }
-        let own_device = name(nodes);
+        let own_device = name(node_count);
         devices.push(device(&own_device)?);
         let own_address = format!("{}/24", address(subnet, CLIENT_HOST_BYTE));
         ip(&["address", "add", &own_address, "dev", &own_device])?;
         ip(&["link", "set", &own_device, "up"])?;
-        let switch = Switch::start(devices, move |[.., third, last]| match last {
-            _ if third != subnet => None,
-            CLIENT_HOST_BYTE => Some(nodes),
-            last => usize::from(last).checked_sub(1).filter(|host| *host < nodes),
+        let switch = Switch::start(devices, move |[.., third_byte, last_byte]| match last_byte {
+            _ if third_byte != subnet => None,
+            CLIENT_HOST_BYTE => Some(node_count),
+            last_byte => usize::from(last_byte).checked_sub(1).filter(|host| *host < node_count),
         });
         Ok(Network { subnet, namespaces: std::mem::take(&mut guard.0), own_device, switch })
     }
@@ -107,25 +107,25 @@ impl Network {
     }
 
     /// Drops all packets, in both directions, between the nodes in `side_a` and the nodes in `side_b`.
-    pub(crate) fn cut(&self, one: &[usize], other: &[usize]) {
-        self.cut_one_way(one, other);
-        self.cut_one_way(other, one);
+    pub(crate) fn cut(&self, side_a: &[usize], side_b: &[usize]) {
+        self.cut_one_way(side_a, side_b);
+        self.cut_one_way(side_b, side_a);
     }
 
     /// Drops all packets from the nodes in `from` to the nodes in `to`.
     pub(crate) fn cut_one_way(&self, from: &[usize], to: &[usize]) {
-        self.set_condition(from, to, LinkCondition { cut: true, ..LinkCondition::default() });
+        self.set_condition(from, to, LinkCondition { is_cut: true, ..LinkCondition::default() });
     }
 
     /// Applies `condition` between every pair of nodes.
-    pub(crate) fn set_all(&self, condition: LinkCondition) {
+    pub(crate) fn set_condition_on_all_links(&self, condition: LinkCondition) {
         let nodes: Vec<usize> = (0..self.namespaces.len()).collect();
         self.set_condition(&nodes, &nodes, condition);
     }
 
     /// Removes all network faults.
     pub(crate) fn heal(&self) {
-        self.set_all(LinkCondition::default());
+        self.set_condition_on_all_links(LinkCondition::default());
     }
 }
 
@@ -192,10 +192,10 @@ fn remove_leftovers() {
     let Ok(list) = ip(&["netns", "list"]) else { return };
     let names = list.lines().filter_map(|line| line.split_whitespace().next());
     for name in names {
-        let process = name.strip_prefix(NAME_PREFIX).and_then(|rest| rest.split('-').next());
+        let process_id = name.strip_prefix(NAME_PREFIX).and_then(|rest| rest.split('-').next());
         let is_test_namespace =
-            process.is_some_and(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit()));
-        if is_test_namespace && process.is_some_and(|id| fs::metadata(format!("/proc/{id}")).is_err()) {
+            process_id.is_some_and(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit()));
+        if is_test_namespace && process_id.is_some_and(|id| fs::metadata(format!("/proc/{id}")).is_err()) {
             log_cleanup_error(&ip(&["netns", "delete", name]));
         }
     }

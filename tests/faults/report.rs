@@ -31,7 +31,7 @@ impl Report {
     pub(crate) fn assert_all_succeeded(&self) {
         for (group, _) in &self.groups {
             let name = group.group.name();
-            assert_eq!(group.ledger.abandoned, 0, "{name}: an operation failed on every node");
+            assert_eq!(group.ledger.abandoned_operations, 0, "{name}: an operation failed on every node");
         }
     }
 
@@ -40,10 +40,14 @@ impl Report {
     pub(crate) fn assert_low_latency(&self, failure_free_period: &Range<Instant>) {
         for (group, _) in &self.groups {
             let (name, ledger) = (group.group.name(), &group.ledger);
-            let longest = ledger.longest_attempt;
+            let longest = ledger.attempt_latency_max;
             assert!(longest < REPLY_TIME_MAX, "{name}: a reply took {longest:?}");
-            let failed = ledger.failed_at.iter().filter(|at| failure_free_period.contains(*at)).count();
-            assert_eq!(failed, 0, "{name}: operations failed after the fault should have been detected");
+            let failed_attempts =
+                ledger.failure_times.iter().filter(|at| failure_free_period.contains(*at)).count();
+            assert_eq!(
+                failed_attempts, 0,
+                "{name}: operations failed after the fault should have been detected"
+            );
         }
     }
 
@@ -51,7 +55,12 @@ impl Report {
     /// verification could trigger read repair.
     pub(crate) fn assert_no_stale_replicas(&self) {
         for (group, verdict) in &self.groups {
-            assert_eq!(verdict.diverged, 0, "{}: hints left some replicas stale", group.group.name());
+            assert_eq!(
+                verdict.diverged_key_count,
+                0,
+                "{}: hints left some replicas stale",
+                group.group.name()
+            );
         }
     }
 }
@@ -75,7 +84,7 @@ pub(crate) fn verify_and_report(scenario: &str, cluster: &mut Cluster, groups: V
     let _ = writeln!(io::stderr(), "\n{HEADER}\n{}\n", rows.join("\n"));
     for (group, verdict) in &groups {
         let (name, ledger) = (group.group.name(), &group.ledger);
-        assert!(verdict.lost.is_empty(), "{name}: lost writes: {:#?}", verdict.lost);
+        assert!(verdict.lost_writes.is_empty(), "{name}: lost writes: {:#?}", verdict.lost_writes);
         assert!(ledger.unexpected_replies.is_empty(), "{name}: {:#?}", ledger.unexpected_replies);
         // Only STRICT QUORUM rules out stale reads. They are allowed at ONE, and also at SLOPPY QUORUM, where
         // the two sides of a network partition can each form a quorum.
@@ -102,10 +111,10 @@ fn table_row(scenario: &str, group: &GroupLedger, verdict: &Verdict) -> String {
         failures.unavailable.to_string(),
         failures.timeout.to_string(),
         failures.connection.to_string(),
-        ledger.abandoned.to_string(),
-        verdict.keys.to_string(),
-        verdict.diverged.to_string(),
-        verdict.lost.len().to_string(),
+        ledger.abandoned_operations.to_string(),
+        verdict.verified_key_count.to_string(),
+        verdict.diverged_key_count.to_string(),
+        verdict.lost_writes.len().to_string(),
         periods(&group.unavailable_periods()),
         ledger.latency_max.as_millis().to_string(),
     ];

@@ -23,12 +23,12 @@ const LOAD_DURATION: Duration = Duration::from_secs(40);
 /// Starts `node_count` nodes, of which every second one has a clock that is ahead. Each of the
 /// `attempt_count` attempts sets a key through one node and immediately overwrites it through another.
 /// Returns how often the second SET failed to replace the first.
-fn count_lost_writes(nodes: usize, attempts: usize) -> usize {
+fn count_lost_writes(node_count: usize, attempt_count: usize) -> usize {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return 0 };
     clock.set_offset_ms(SKEW_MS);
-    let cluster = Cluster::start_with_builder(nodes, PRODUCTION_TIMEOUTS, |index, dir, name| {
+    let cluster = Cluster::start_with_builder(node_count, PRODUCTION_TIMEOUTS, |index, dir, name| {
         let mut node = Node::new(dir, name);
         if index % 2 == 1 {
             clock.install_in(&mut node);
@@ -36,7 +36,8 @@ fn count_lost_writes(nodes: usize, attempts: usize) -> usize {
         node
     });
     let is_lost = |clients: &mut [Client], thread: usize, number: usize| {
-        let (first, second) = (number % nodes, (number + 1 + number / nodes % (nodes - 1)) % nodes);
+        let (first, second) =
+            (number % node_count, (number + 1 + number / node_count % (node_count - 1)) % node_count);
         let key = format!("k:{thread}:{}", number % 500);
         assert_eq!(clients[first].run(&format!("SET {key} earlier")), Reply::ok());
         assert_eq!(clients[second].run(&format!("SET {key} later")), Reply::ok());
@@ -46,7 +47,7 @@ fn count_lost_writes(nodes: usize, attempts: usize) -> usize {
         let threads = [0; THREADS].iter().enumerate().map(|(thread, _)| {
             let mut clients = cluster.clients();
             scope.spawn(move || {
-                (0..attempts / THREADS).filter(|&number| is_lost(&mut clients, thread, number)).count()
+                (0..attempt_count / THREADS).filter(|&number| is_lost(&mut clients, thread, number)).count()
             })
         });
         threads.collect::<Vec<_>>().into_iter().map(|thread| thread.join().unwrap()).sum()
@@ -61,8 +62,8 @@ fn a_later_write_replaces_an_earlier_one_despite_clock_skew() {
 #[test]
 #[ignore = "takes minutes"]
 fn a_later_write_replaces_an_earlier_one_in_each_of_100_000_attempts() {
-    for nodes in [3, 5] {
-        assert_eq!(count_lost_writes(nodes, 100_000), 0, "{nodes} nodes");
+    for node_count in [3, 5] {
+        assert_eq!(count_lost_writes(node_count, 100_000), 0, "{node_count} nodes");
     }
 }
 
@@ -74,15 +75,15 @@ struct Lock {
     times_acquired: AtomicU64,
     /// The number of commands that failed or got no reply.
     failed_commands: AtomicU64,
-    is_done: AtomicBool,
+    should_stop: AtomicBool,
 }
 
 impl Lock {
     /// Repeatedly acquires and releases the lock. Connects to the next node whenever a command fails.
-    fn contend(&self, addresses: &[std::net::SocketAddr], client: u64) {
+    fn contend(&self, addresses: &[std::net::SocketAddr], client_id: u64) {
         let mut connection = None;
-        for iteration in client as usize.. {
-            if self.is_done.load(Ordering::SeqCst) {
+        for iteration in client_id as usize.. {
+            if self.should_stop.load(Ordering::SeqCst) {
                 return;
             }
             let address = addresses[iteration % addresses.len()];
@@ -90,14 +91,14 @@ impl Lock {
                 thread::sleep(Duration::from_millis(20));
                 continue;
             };
-            connection = self.acquire_and_release(open_connection, client);
+            connection = self.acquire_and_release(open_connection, client_id);
         }
     }
 
     /// Tries once to acquire the lock, and releases it if that succeeds. Returns the connection, or `None` if
     /// it is no longer usable.
-    fn acquire_and_release(&self, mut connection: Client, client: u64) -> Option<Client> {
-        match connection.try_run(&format!("SET lock {client} NX PX {LOCK_TTL_MS}")) {
+    fn acquire_and_release(&self, mut connection: Client, client_id: u64) -> Option<Client> {
+        match connection.try_run(&format!("SET lock {client_id} NX PX {LOCK_TTL_MS}")) {
             Ok(Reply::Null) => {
                 thread::sleep(Duration::from_millis(2));
                 return Some(connection);
@@ -109,10 +110,10 @@ impl Lock {
             }
             Ok(other) => panic!("{other:?}"),
         }
-        let previous_holder = self.holder.swap(client, Ordering::SeqCst);
+        let previous_holder = self.holder.swap(client_id, Ordering::SeqCst);
         assert_eq!(
             previous_holder, 0,
-            "client {client} acquired the lock while client {previous_holder} held it"
+            "client {client_id} acquired the lock while client {previous_holder} held it"
         );
         self.times_acquired.fetch_add(1, Ordering::SeqCst);
         thread::sleep(Duration::from_millis(1));
@@ -122,7 +123,7 @@ impl Lock {
         match connection.try_run("DEL lock") {
             Ok(Reply::Integer(1)) => Some(connection),
             Ok(Reply::Integer(deleted)) => {
-                panic!("client {client} held the lock, but its DEL deleted {deleted} keys")
+                panic!("client {client_id} held the lock, but its DEL deleted {deleted} keys")
             }
             _ => {
                 self.failed_commands.fetch_add(1, Ordering::SeqCst);
@@ -143,19 +144,19 @@ fn a_lock_has_at_most_one_holder_while_nodes_are_killed_and_frozen() {
     let addresses: Vec<_> = cluster.nodes.iter().map(Node::address).collect();
     let lock = Lock::default();
     thread::scope(|scope| {
-        for client in 1..=CLIENTS as u64 {
+        for client_id in 1..=CLIENTS as u64 {
             let (lock, addresses) = (&lock, &addresses);
             scope.spawn(move || {
-                let run_client = std::panic::AssertUnwindSafe(|| lock.contend(addresses, client));
+                let run_client = std::panic::AssertUnwindSafe(|| lock.contend(addresses, client_id));
                 if let Err(payload) = std::panic::catch_unwind(run_client) {
-                    lock.is_done.store(true, Ordering::SeqCst);
+                    lock.should_stop.store(true, Ordering::SeqCst);
                     std::panic::resume_unwind(payload);
                 }
             });
         }
         let started = Instant::now();
         for round in 0.. {
-            if lock.is_done.load(Ordering::SeqCst) || started.elapsed() > LOAD_DURATION {
+            if lock.should_stop.load(Ordering::SeqCst) || started.elapsed() > LOAD_DURATION {
                 break;
             }
             let node = &mut cluster.nodes[round % 5];
@@ -170,7 +171,7 @@ fn a_lock_has_at_most_one_holder_while_nodes_are_killed_and_frozen() {
             }
             thread::sleep(Duration::from_secs(2));
         }
-        lock.is_done.store(true, Ordering::SeqCst);
+        lock.should_stop.store(true, Ordering::SeqCst);
     });
     let (acquired, failures) = (lock.times_acquired.into_inner(), lock.failed_commands.into_inner());
     eprintln!("the lock was acquired {acquired} times; {failures} commands failed or got no reply");

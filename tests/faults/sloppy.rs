@@ -20,7 +20,7 @@ const OPERATIONS_DURING_PARTITION: u64 = 300;
 const PARTITION_TIME_MIN: Duration = Duration::from_secs(8);
 /// For this long after it has started, a node rejects read-modify-writes that would need fallbacks to reach a
 /// quorum. See `docs/consistency.md`.
-const STARTUP_TIME: Duration = Duration::from_secs(3);
+const WARM_UP_TIME: Duration = Duration::from_secs(3);
 
 #[test]
 fn every_operation_succeeds_during_a_rolling_restart_if_clients_retry_on_another_node() {
@@ -43,7 +43,7 @@ fn both_sides_of_a_partition_serve_requests_and_deliver_their_hints_after_it_hea
     const SIDES: [(&str, &[usize]); 2] = [("two-node side", &[0, 1]), ("three-node side", &[2, 3, 4])];
     let Some(network) = Network::start(5) else { return };
     let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);
-    thread::sleep(STARTUP_TIME);
+    thread::sleep(WARM_UP_TIME);
     let groups = SIDES.iter().flat_map(|(side, nodes)| {
         let nodes: Vec<SocketAddr> = nodes.iter().map(|node| cluster.nodes[*node].address()).collect();
         ClientGroup::for_levels(&[Level::SloppyQuorum], &nodes).into_iter().map(|group| group.with_side(side))

@@ -24,24 +24,24 @@ enum Fault {
     Isolate,
     DropInbound,
     DropOutbound,
-    Lossy,
+    PacketLoss,
 }
 
 const FAULTS: [Fault; 6] =
-    [Fault::Kill, Fault::Freeze, Fault::Isolate, Fault::DropInbound, Fault::DropOutbound, Fault::Lossy];
+    [Fault::Kill, Fault::Freeze, Fault::Isolate, Fault::DropInbound, Fault::DropOutbound, Fault::PacketLoss];
 
 fn inject(fault: Fault, node: usize, cluster: &mut Cluster, network: &Network) {
-    let others: Vec<usize> = (0..NODES).filter(|other| *other != node).collect();
+    let other_nodes: Vec<usize> = (0..NODES).filter(|other| *other != node).collect();
     match fault {
         Fault::Kill => cluster.nodes[node].kill(),
         Fault::Freeze => cluster.nodes[node].freeze(),
-        Fault::Isolate => network.cut(&[node], &others),
-        Fault::DropInbound => network.cut_one_way(&others, &[node]),
-        Fault::DropOutbound => network.cut_one_way(&[node], &others),
-        Fault::Lossy => {
+        Fault::Isolate => network.cut(&[node], &other_nodes),
+        Fault::DropInbound => network.cut_one_way(&other_nodes, &[node]),
+        Fault::DropOutbound => network.cut_one_way(&[node], &other_nodes),
+        Fault::PacketLoss => {
             let lossy = LinkCondition { loss_per_mille: 200, ..LinkCondition::default() };
-            network.set_condition(&[node], &others, lossy);
-            network.set_condition(&others, &[node], lossy);
+            network.set_condition(&[node], &other_nodes, lossy);
+            network.set_condition(&other_nodes, &[node], lossy);
         }
     }
 }
@@ -52,7 +52,7 @@ fn revert(fault: Fault, node: usize, cluster: &mut Cluster) {
     match fault {
         Fault::Kill => cluster.nodes[node].restart(),
         Fault::Freeze => cluster.nodes[node].thaw(),
-        Fault::Isolate | Fault::DropInbound | Fault::DropOutbound | Fault::Lossy => {}
+        Fault::Isolate | Fault::DropInbound | Fault::DropOutbound | Fault::PacketLoss => {}
     }
 }
 

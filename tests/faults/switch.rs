@@ -27,7 +27,7 @@ const SEED: u64 = 7;
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct LinkCondition {
     /// Whether all packets are dropped.
-    pub(crate) cut: bool,
+    pub(crate) is_cut: bool,
     /// The number of packets that are dropped, out of every thousand.
     pub(crate) loss_per_mille: u64,
     /// The latency added to each packet.
@@ -36,7 +36,7 @@ pub(crate) struct LinkCondition {
 
 /// A delayed packet in flight.
 struct DelayedPacket {
-    due: Instant,
+    due_at: Instant,
     /// The arrival sequence number, which orders packets that are due at the same time.
     sequence: u64,
     to: usize,
@@ -47,10 +47,10 @@ struct SwitchState {
     devices: Vec<File>,
     /// The condition of each link, indexed by the sending host and then by the receiving host.
     conditions: Mutex<Vec<Vec<LinkCondition>>>,
-    delayed: Mutex<BinaryHeap<DelayedPacket>>,
+    delayed_packets: Mutex<BinaryHeap<DelayedPacket>>,
     delayed_packet_added: Condvar,
-    packets_seen: AtomicU64,
-    stopping: AtomicBool,
+    next_sequence: AtomicU64,
+    is_stopping: AtomicBool,
 }
 
 /// A running switch. A host's number is the index of its device in the list passed to [`Switch::start`].
@@ -65,16 +65,16 @@ impl Switch {
         devices: Vec<File>,
         host_of: impl Fn([u8; 4]) -> Option<usize> + Clone + Send + 'static,
     ) -> Switch {
-        let hosts = devices.len();
+        let host_count = devices.len();
         let shared = Arc::new(SwitchState {
             devices,
-            conditions: Mutex::new(vec![vec![LinkCondition::default(); hosts]; hosts]),
-            delayed: Mutex::default(),
+            conditions: Mutex::new(vec![vec![LinkCondition::default(); host_count]; host_count]),
+            delayed_packets: Mutex::default(),
             delayed_packet_added: Condvar::new(),
-            packets_seen: AtomicU64::new(0),
-            stopping: AtomicBool::new(false),
+            next_sequence: AtomicU64::new(0),
+            is_stopping: AtomicBool::new(false),
         });
-        let mut threads: Vec<_> = (0..hosts)
+        let mut threads: Vec<_> = (0..host_count)
             .map(|host| {
                 let (shared, host_of) = (Arc::clone(&shared), host_of.clone());
                 thread::spawn(move || shared.forward_from(host, host_of))
@@ -93,7 +93,7 @@ impl Switch {
     /// Stops the switch. The caller must have deleted the devices, because the forwarding threads exit only
     /// when reading from their device fails.
     pub(crate) fn stop(&mut self) {
-        self.shared.stopping.store(true, Ordering::Relaxed);
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
         self.shared.delayed_packet_added.notify_all();
         for thread in self.threads.drain(..) {
             // A thread that panicked has already printed its message.
@@ -116,17 +116,17 @@ impl SwitchState {
 
     fn forward(&self, from: usize, to: usize, packet: &[u8]) {
         let condition = self.conditions.lock().unwrap()[from][to];
-        let sequence = self.packets_seen.fetch_add(1, Ordering::Relaxed);
-        if condition.cut || splitmix64(SEED ^ sequence) % 1_000 < condition.loss_per_mille {
+        let sequence = self.next_sequence.fetch_add(1, Ordering::Relaxed);
+        if condition.is_cut || splitmix64(SEED ^ sequence) % 1_000 < condition.loss_per_mille {
             return;
         }
         if condition.delay.is_zero() {
             return self.deliver(to, packet);
         }
-        let mut delayed = self.delayed.lock().unwrap();
-        if delayed.len() < DELAYED_PACKETS_MAX {
-            let due = Instant::now() + condition.delay;
-            delayed.push(DelayedPacket { due, sequence, to, packet: packet.to_vec() });
+        let mut delayed_packets = self.delayed_packets.lock().unwrap();
+        if delayed_packets.len() < DELAYED_PACKETS_MAX {
+            let due_at = Instant::now() + condition.delay;
+            delayed_packets.push(DelayedPacket { due_at, sequence, to, packet: packet.to_vec() });
             self.delayed_packet_added.notify_one();
         }
     }
@@ -138,22 +138,22 @@ impl SwitchState {
 
     /// Delivers delayed packets when they are due.
     fn deliver_delayed(&self) {
-        let mut delayed = self.delayed.lock().unwrap();
-        while !self.stopping.load(Ordering::Relaxed) {
+        let mut delayed_packets = self.delayed_packets.lock().unwrap();
+        while !self.is_stopping.load(Ordering::Relaxed) {
             let now = Instant::now();
-            let Some(first) = delayed.peek() else {
-                delayed = self.delayed_packet_added.wait(delayed).unwrap();
+            let Some(first) = delayed_packets.peek() else {
+                delayed_packets = self.delayed_packet_added.wait(delayed_packets).unwrap();
                 continue;
             };
-            if first.due > now {
-                let wait = first.due - now;
-                delayed = self.delayed_packet_added.wait_timeout(delayed, wait).unwrap().0;
+            if first.due_at > now {
+                let wait = first.due_at - now;
+                delayed_packets = self.delayed_packet_added.wait_timeout(delayed_packets, wait).unwrap().0;
                 continue;
             }
-            if let Some(due) = delayed.pop() {
-                drop(delayed);
-                self.deliver(due.to, &due.packet);
-                delayed = self.delayed.lock().unwrap();
+            if let Some(due_packet) = delayed_packets.pop() {
+                drop(delayed_packets);
+                self.deliver(due_packet.to, &due_packet.packet);
+                delayed_packets = self.delayed_packets.lock().unwrap();
             }
         }
     }
@@ -162,7 +162,7 @@ impl SwitchState {
 // `BinaryHeap` is a max-heap, so the packet that is due first must compare greatest.
 impl Ord for DelayedPacket {
     fn cmp(&self, other: &DelayedPacket) -> std::cmp::Ordering {
-        (other.due, other.sequence).cmp(&(self.due, self.sequence))
+        (other.due_at, other.sequence).cmp(&(self.due_at, self.sequence))
     }
 }
 
@@ -174,7 +174,7 @@ impl PartialOrd for DelayedPacket {
 
 impl PartialEq for DelayedPacket {
     fn eq(&self, other: &DelayedPacket) -> bool {
-        (self.due, self.sequence) == (other.due, other.sequence)
+        (self.due_at, self.sequence) == (other.due_at, other.sequence)
     }
 }
 
@@ -207,14 +207,14 @@ pub(crate) fn tun_device(name: &str) -> io::Result<File> {
     struct InterfaceRequest {
         name: [u8; 16],
         flags: i16,
-        rest: [u8; 22],
+        padding: [u8; 22],
     }
     /// `_IOW('T', 202, int)`, as defined in linux/if_tun.h.
     const TUNSETIFF: ioctl::Opcode = 0x4004_54ca;
     /// `IFF_TUN | IFF_NO_PI`, as defined in linux/if_tun.h: a TUN device that adds no header to packets.
     const TUN_WITHOUT_HEADER: i16 = 0x0001 | 0x1000;
 
-    let mut request = InterfaceRequest { name: [0; 16], flags: TUN_WITHOUT_HEADER, rest: [0; 22] };
+    let mut request = InterfaceRequest { name: [0; 16], flags: TUN_WITHOUT_HEADER, padding: [0; 22] };
     // The last byte stays zero, to terminate the C string.
     request.name[..15].iter_mut().zip(name.bytes()).for_each(|(to, from)| *to = from);
     let file = File::options().read(true).write(true).open("/dev/net/tun")?;
@@ -234,7 +234,7 @@ mod tests {
     fn delayed_packets_are_delivered_in_order_of_their_due_time() {
         let now = Instant::now();
         let packet = |ms, sequence| DelayedPacket {
-            due: now + Duration::from_millis(ms),
+            due_at: now + Duration::from_millis(ms),
             sequence,
             to: 0,
             packet: Vec::new(),

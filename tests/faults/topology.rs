@@ -41,8 +41,8 @@ fn proposer(cluster: &Cluster) -> usize {
     let nodes = cluster.client(0).run("GYRE TOPOLOGY").field("nodes").cloned().map(Reply::array).unwrap();
     let text = |node: &Reply, field| node.field(field).cloned().map(Reply::text).unwrap();
     let owners = nodes.iter().filter(|node| text(node, "state") == "active");
-    let lowest = owners.min_by_key(|node| text(node, "id")).expect("the ring has an owner");
-    let address = text(lowest, "address");
+    let lowest_id_owner = owners.min_by_key(|node| text(node, "id")).expect("the ring has an owner");
+    let address = text(lowest_id_owner, "address");
     cluster
         .nodes
         .iter()
@@ -59,10 +59,10 @@ fn wait_for_step(cluster: &Cluster, index: usize, expected: &str) {
 }
 
 /// Waits until node `index` reports `owner_count` ring owners and no pending transition.
-fn wait_for_owners(cluster: &Cluster, index: usize, owners: usize) {
+fn wait_for_owners(cluster: &Cluster, index: usize, owner_count: usize) {
     eventually_within(TRANSITION_TIMEOUT, "the ring has the expected owners", || {
         match ring_state(cluster, index) {
-            (step, count) if step == "none" && count == owners => Ok(()),
+            (step, count) if step == "none" && count == owner_count => Ok(()),
             other => Err(other),
         }
     });
@@ -72,14 +72,19 @@ fn wait_for_owners(cluster: &Cluster, index: usize, owners: usize) {
 fn groups_connected_to(cluster: &Cluster, index: usize) -> Vec<ClientGroup> {
     let groups =
         ClientGroup::for_levels(&[Level::One, Level::StrictQuorum], &[cluster.nodes[index].address()]);
-    groups.into_iter().map(|group| ClientGroup { clients: CLIENTS, ..group }).collect()
+    groups.into_iter().map(|group| ClientGroup { client_count: CLIENTS, ..group }).collect()
 }
 
 fn assert_no_failure(report: &Report) {
     for (group, _) in &report.groups {
         let failures = &group.ledger.failures;
-        let failed = failures.unavailable + failures.timeout + failures.connection;
-        assert_eq!(failed, 0, "{}: operations failed although no fault was injected", group.group.name());
+        let failed_attempts = failures.unavailable + failures.timeout + failures.connection;
+        assert_eq!(
+            failed_attempts,
+            0,
+            "{}: operations failed although no fault was injected",
+            group.group.name()
+        );
     }
 }
 
@@ -95,13 +100,13 @@ fn no_operation_fails_while_scaling_from_three_to_six_nodes_and_back() {
         progress.wait_for(OPERATIONS_PER_STEP);
         // Remove nodes 1 to 3, so that node 0 is the only one of the three original nodes that remains.
         let started = Instant::now();
-        for leaving in 1..4 {
-            assert_eq!(cluster.client(leaving).run("GYRE TOPOLOGY LEAVE"), Reply::ok());
+        for leaving_node in 1..4 {
+            assert_eq!(cluster.client(leaving_node).run("GYRE TOPOLOGY LEAVE"), Reply::ok());
         }
         wait_for_owners(&cluster, 0, 3);
         eprintln!("three nodes left in {:.0?}", started.elapsed());
-        for mut removed in cluster.nodes.drain(1..4) {
-            assert!(removed.wait_for_exit().success(), "a node that has left must exit successfully");
+        for mut removed_node in cluster.nodes.drain(1..4) {
+            assert!(removed_node.wait_for_exit().success(), "a node that has left must exit successfully");
         }
         progress.wait_for(OPERATIONS_PER_STEP);
     });
@@ -159,15 +164,15 @@ fn an_operator_can_recover_the_ring_after_a_majority_of_the_nodes_lose_their_dis
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let mut client = cluster.client(0);
     (0..500).for_each(|key| assert_eq!(client.run(&format!("SET k:{key} v")), Reply::ok()));
-    let (lost_nodes, seeds) = ([1, 2], seeds(&cluster.nodes));
-    let ids = lost_nodes.map(|node| cluster.client(node).status("node"));
-    lost_nodes.iter().for_each(|&node| cluster.nodes[node].kill());
-    for (node, id) in lost_nodes.into_iter().zip(&ids) {
+    let (wiped_nodes, seeds) = ([1, 2], seeds(&cluster.nodes));
+    let ids = wiped_nodes.map(|node| cluster.client(node).status("node"));
+    wiped_nodes.iter().for_each(|&node| cluster.nodes[node].kill());
+    for (node, id) in wiped_nodes.into_iter().zip(&ids) {
         cluster.nodes[node].lose_disk();
         cluster.nodes[node].start(&[&["--seeds", &seeds, "--node-id", id], PRODUCTION_TIMEOUTS].concat());
     }
     cluster.wait_until_ready();
-    let addresses = lost_nodes.map(|node| cluster.nodes[node].address().to_string());
+    let addresses = wiped_nodes.map(|node| cluster.nodes[node].address().to_string());
     let recover_args =
         [&["topology", "recover", "--without"], &addresses.each_ref().map(String::as_str)[..]].concat();
     let output = cluster.nodes[0].run_cli(&recover_args);
@@ -196,8 +201,8 @@ fn a_node_frozen_during_a_ring_transition_serves_no_stale_read() {
         write(&cluster, "old");
         let mut readers: Vec<Client> = (0..8).map(|_| cluster.client(FROZEN_NODE)).collect();
         cluster.nodes[FROZEN_NODE].freeze();
-        let remove = format!("GYRE TOPOLOGY LEAVE {} DEAD", cluster.nodes[FROZEN_NODE].address());
-        let try_remove = || match cluster.client(0).run(&remove) {
+        let remove_command = format!("GYRE TOPOLOGY LEAVE {} DEAD", cluster.nodes[FROZEN_NODE].address());
+        let try_remove = || match cluster.client(0).run(&remove_command) {
             reply if reply == Reply::ok() => Ok(()),
             other => Err(other),
         };
@@ -240,13 +245,13 @@ fn a_rack_outage_does_not_trigger_rebalancing() {
     let mut cluster = Cluster::start_with_builder(6, &flags, node_in_rack);
     let groups = load::run(&groups_connected_to(&cluster, 0), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
-        let before = cluster.client(0).run("GYRE TOPOLOGY").field("epoch").cloned();
+        let epoch_before = cluster.client(0).run("GYRE TOPOLOGY").field("epoch").cloned();
         let rack_nodes = [2, 5];
         rack_nodes.iter().for_each(|&node| cluster.nodes[node].kill());
         cluster.wait_until_marked_down(&rack_nodes);
         thread::sleep(Duration::from_secs(25));
         assert_eq!(ring_state(&cluster, 0), ("none".into(), 6), "a rack outage must not remove nodes");
-        assert_eq!(cluster.client(0).run("GYRE TOPOLOGY").field("epoch").cloned(), before);
+        assert_eq!(cluster.client(0).run("GYRE TOPOLOGY").field("epoch").cloned(), epoch_before);
         rack_nodes.iter().for_each(|&node| cluster.nodes[node].restart());
         cluster.wait_until_ready();
         progress.wait_for(OPERATIONS_PER_STEP);

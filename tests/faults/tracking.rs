@@ -26,9 +26,9 @@ fn an_isolated_node_invalidates_the_caches_of_its_clients() {
     assert_eq!(reader.run("GET k"), Reply::bulk("old"));
     network.cut(&[0], &[1, 2]);
     assert_eq!(writer.run("SET k new"), Reply::ok());
-    let changed = Instant::now();
+    let written_at = Instant::now();
     assert_eq!(reader.receive().unwrap(), invalidation(Reply::Array(vec![Reply::bulk("k")])));
-    assert!(changed.elapsed() < STALENESS_MAX, "the invalidation took {:?}", changed.elapsed());
+    assert!(written_at.elapsed() < STALENESS_MAX, "the invalidation took {:?}", written_at.elapsed());
     network.heal();
     // Until the node has reconnected to its peers, it sends an invalidation right after the reply to every
     // read, so that the client does not cache the value.

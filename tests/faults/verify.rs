@@ -13,12 +13,12 @@ const KEYS_PER_PIPELINE: usize = 100;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Verdict {
     /// The number of keys that were verified.
-    pub(crate) keys: usize,
+    pub(crate) verified_key_count: usize,
     /// The number of keys whose replicas still diverged after the cluster had recovered, before any read
     /// repair.
-    pub(crate) diverged: usize,
+    pub(crate) diverged_key_count: usize,
     /// Descriptions of the writes that were missing from a replica or a read.
-    pub(crate) lost: Vec<String>,
+    pub(crate) lost_writes: Vec<String>,
 }
 
 /// Verifies every write of `group`, after the cluster has recovered.
@@ -42,8 +42,8 @@ pub(crate) fn verify(
     let expected = ExpectedRanges::from_ledger(&group.ledger, counters);
     let keys: Vec<String> = expected.0.keys().cloned().collect();
     let mut clients = cluster.clients();
-    let mut verdict = Verdict { keys: keys.len(), ..Verdict::default() };
-    verdict.diverged = diverged_keys(&mut clients[0], &keys).len();
+    let mut verdict = Verdict { verified_key_count: keys.len(), ..Verdict::default() };
+    verdict.diverged_key_count = diverged_keys(&mut clients[0], &keys).len();
     if group.group.level != Level::One {
         read_all(&mut clients[0], "QUORUM", &expected, &mut verdict);
     }
@@ -82,7 +82,7 @@ impl ExpectedRanges {
         let registers = ledger
             .registers
             .iter()
-            .map(|register| (register.key.clone(), (register.acknowledged, register.attempted)));
+            .map(|register| (register.key.clone(), (register.last_acknowledged, register.last_attempted)));
         let counters = ledger.counters.keys().map(|key| {
             let sum = counters.get(key).copied().unwrap_or_default();
             (key.clone(), (sum.acknowledged, sum.attempted))
@@ -94,8 +94,12 @@ impl ExpectedRanges {
 /// The keys for which some replica differs from the others or does not reply.
 pub(crate) fn diverged_keys(client: &mut Client, keys: &[String]) -> Vec<String> {
     let replies = pipeline_with_retries(client, keys.iter().map(|key| format!("GYRE REPLICAS {key}")));
-    let disagree = |reply: &Reply| reply.field("agree") != Some(&Reply::Integer(1));
-    keys.iter().zip(replies).filter(|(_, reply)| disagree(reply)).map(|(key, _)| key.clone()).collect()
+    let replicas_disagree = |reply: &Reply| reply.field("agree") != Some(&Reply::Integer(1));
+    keys.iter()
+        .zip(replies)
+        .filter(|(_, reply)| replicas_disagree(reply))
+        .map(|(key, _)| key.clone())
+        .collect()
 }
 
 /// Reads every key at `level` and records unexpected values in `verdict`.
@@ -104,7 +108,7 @@ fn read_all(client: &mut Client, level: &str, expected: &ExpectedRanges, verdict
     let replies = pipeline_with_retries(client, expected.0.keys().map(|key| format!("GET {key}")));
     for ((key, (min, max)), reply) in expected.0.iter().zip(replies) {
         if parse_number(&reply).is_none_or(|value| !(min..=max).contains(&&value)) {
-            verdict.lost.push(format!("{key} read at {level} is {reply:?}, expected {min} to {max}"));
+            verdict.lost_writes.push(format!("{key} read at {level} is {reply:?}, expected {min} to {max}"));
         }
     }
 }
@@ -135,18 +139,19 @@ mod tests {
         let groups = ClientGroup::for_levels(&[Level::StrictQuorum], &addresses(&cluster));
         let groups = load::run(&groups, |progress| progress.wait_for(20));
         let mut client = cluster.client(1);
-        let written = groups[0].ledger.registers.iter().find(|register| register.acknowledged > 0).unwrap();
-        assert_eq!(client.run(&format!("DEL {}", written.key)), Reply::Integer(1));
+        let written_register =
+            groups[0].ledger.registers.iter().find(|register| register.last_acknowledged > 0).unwrap();
+        assert_eq!(client.run(&format!("DEL {}", written_register.key)), Reply::Integer(1));
         let counter = groups[1].ledger.counters.keys().next().unwrap();
         client.run(&format!("INCR {counter}"));
 
         let counters = all_counters(&groups);
-        for (group, key) in groups.iter().zip([&written.key, counter]) {
-            let lost = verify(&cluster, group, &counters).lost;
+        for (group, key) in groups.iter().zip([&written_register.key, counter]) {
+            let lost_writes = verify(&cluster, group, &counters).lost_writes;
             // The wrong value is reported five times: by one read at QUORUM, one at ALL, and one at QUORUM
             // through each node.
-            assert_eq!(lost.len(), 5, "{lost:?}");
-            assert!(lost.iter().all(|line| line.starts_with(&format!("{key} "))), "{lost:?}");
+            assert_eq!(lost_writes.len(), 5, "{lost_writes:?}");
+            assert!(lost_writes.iter().all(|line| line.starts_with(&format!("{key} "))), "{lost_writes:?}");
         }
     }
 }

@@ -44,7 +44,7 @@ pub(crate) fn run_cart_example(cluster: &mut impl CartCluster) {
     // The real causal context for each placeholder that the example uses, such as `C1`.
     let mut contexts: HashMap<String, String> = HashMap::new();
     let mut commands_run = 0;
-    for step in steps() {
+    for step in parse_steps() {
         let (side, command) = match step.line {
             Line::NetworkEvent(event) => {
                 cluster.apply_event(event);
@@ -52,12 +52,12 @@ pub(crate) fn run_cart_example(cluster: &mut impl CartCluster) {
             }
             Line::Command(side, command) => (side, command),
         };
-        let args: Vec<String> =
+        let resolved_command: Vec<String> =
             command.iter().map(|arg| contexts.get(arg).cloned().unwrap_or_else(|| arg.clone())).collect();
-        let arguments: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
+        let arguments: Vec<&[u8]> = resolved_command.iter().map(String::as_bytes).collect();
         wait_for_clock_to_advance();
         let reply = cluster.client(side).call(&arguments);
-        check_reply(&command.join(" "), reply, &step.reply, &mut contexts);
+        check_reply(&command.join(" "), reply, &step.expected_reply, &mut contexts);
         commands_run += 1;
     }
     assert!(commands_run > 8, "the example was not found in docs/siblings.md");
@@ -80,32 +80,33 @@ enum Line {
 /// A command with the lines of its expected reply, or a network event.
 struct Step {
     line: Line,
-    reply: Vec<String>,
+    expected_reply: Vec<String>,
 }
 
 /// Parses the example, which is the first `text` code block of the document.
-fn steps() -> Vec<Step> {
+fn parse_steps() -> Vec<Step> {
     let block = DOCUMENT
         .split("```text\n")
         .nth(1)
-        .and_then(|rest| rest.split("```").next())
+        .and_then(|from_block_start| from_block_start.split("```").next())
         .expect("the document has a `text` code block");
     let mut steps: Vec<Step> = Vec::new();
     for line in block.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        let args = |text: &str| text.split_whitespace().map(|arg| arg.replace("\"\"", "")).collect();
-        let command = |side, text: &str| Line::Command(side, args(text));
-        let parsed = match line.split_once('>') {
+        let split_arguments =
+            |text: &str| text.split_whitespace().map(|arg| arg.replace("\"\"", "")).collect();
+        let command = |side, text: &str| Line::Command(side, split_arguments(text));
+        let parsed_line = match line.split_once('>') {
             Some(("client", text)) => command(Side::Any, text),
             Some(("left", text)) => command(Side::Left, text),
             Some(("right", text)) => command(Side::Right, text),
             _ if line == "(the network breaks)" => Line::NetworkEvent(NetworkEvent::Partition),
             _ if line == "(the network heals)" => Line::NetworkEvent(NetworkEvent::Heal),
             _ => {
-                steps.last_mut().expect("a reply follows a command").reply.push(line.to_string());
+                steps.last_mut().expect("a reply follows a command").expected_reply.push(line.to_string());
                 continue;
             }
         };
-        steps.push(Step { line: parsed, reply: Vec::new() });
+        steps.push(Step { line: parsed_line, expected_reply: Vec::new() });
     }
     steps
 }
@@ -113,7 +114,7 @@ fn steps() -> Vec<Step> {
 /// Compares `reply` with the `expected` lines of the example. If the first line names a placeholder, as in
 /// `context C1`, saves the causal context of the reply in `contexts` under that placeholder.
 fn check_reply(command: &str, reply: Reply, expected: &[String], contexts: &mut HashMap<String, String>) {
-    let Some(name) = expected.first().and_then(|line| line.strip_prefix("context ")) else {
+    let Some(placeholder) = expected.first().and_then(|line| line.strip_prefix("context ")) else {
         let text = match reply {
             Reply::Integer(number) => number.to_string(),
             other => other.text(),
@@ -126,5 +127,5 @@ fn check_reply(command: &str, reply: Reply, expected: &[String], contexts: &mut 
     let values: Vec<String> = values.array().into_iter().map(Reply::text).collect();
     let as_set = |values: &[String]| values.iter().cloned().collect::<BTreeSet<String>>();
     assert_eq!(as_set(&values), as_set(&expected[1..]), "{command}");
-    contexts.insert(name.to_string(), context.text());
+    contexts.insert(placeholder.to_string(), context.text());
 }

@@ -42,7 +42,7 @@ impl CertificateAuthority {
     }
 
     /// The path of the CA's own certificate.
-    pub(crate) fn file(&self) -> PathBuf {
+    pub(crate) fn certificate_path(&self) -> PathBuf {
         self.dir.join("ca.crt")
     }
 
@@ -68,8 +68,8 @@ impl CertificateAuthority {
     }
 
     /// The command-line flags that make a node present the certificate `identity` and trust this CA.
-    pub(crate) fn flags(&self, identity: &CertificateFiles) -> Vec<String> {
-        let files = [("cert", &identity.cert), ("key", &identity.key), ("ca-cert", &self.file())];
+    pub(crate) fn tls_flags(&self, identity: &CertificateFiles) -> Vec<String> {
+        let files = [("cert", &identity.cert), ("key", &identity.key), ("ca-cert", &self.certificate_path())];
         let flag = |(name, file): (&str, &PathBuf)| [format!("--tls-{name}-file"), path_text(file)];
         files.into_iter().flat_map(flag).collect()
     }
@@ -81,7 +81,7 @@ pub(crate) fn path_text(path: &Path) -> String {
 }
 
 /// The certificates in a PEM file.
-pub(crate) fn certificates(path: &Path) -> Vec<CertificateDer<'static>> {
+pub(crate) fn read_certificates(path: &Path) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_file_iter(path).unwrap().map(Result::unwrap).collect()
 }
 
@@ -99,7 +99,7 @@ impl TlsClient {
         identity: Option<&CertificateFiles>,
     ) -> io::Result<TlsClient> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates(&authority.file()));
+        roots.add_parsable_certificates(read_certificates(&authority.certificate_path()));
         #[expect(deprecated, reason = "the test must use the same crypto provider as the server")]
         let provider = ring::default_provider();
         let builder = ClientConfig::builder_with_provider(Arc::new(provider));
@@ -107,7 +107,7 @@ impl TlsClient {
         let config = match identity {
             None => builder.with_no_client_auth(),
             Some(CertificateFiles { cert, key }) => builder
-                .with_client_auth_cert(certificates(cert), PrivateKeyDer::from_pem_file(key).unwrap())
+                .with_client_auth_cert(read_certificates(cert), PrivateKeyDer::from_pem_file(key).unwrap())
                 .unwrap(),
         };
         let name = ServerName::try_from("localhost").unwrap();

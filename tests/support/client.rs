@@ -201,8 +201,8 @@ impl Client {
     fn receive_bytes(&mut self, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length + 2];
         self.stream.read_exact(&mut bytes)?;
-        let end = bytes.split_off(length);
-        if end == b"\r\n" {
+        let terminator = bytes.split_off(length);
+        if terminator == b"\r\n" {
             Ok(bytes)
         } else {
             Err(io::Error::other("a bulk string lacks its CRLF terminator"))

@@ -58,10 +58,10 @@ impl Cluster {
         let count = self.nodes.len();
         for node in &mut self.nodes {
             node.client_when_ready();
-            let formed = ("ok".to_string(), count);
+            let expected_info = ("ok".to_string(), count);
             eventually(&format!("the node at {} belongs to a cluster of {count}", node.address()), || {
                 match node.cluster_info() {
-                    Ok(info) if info == formed => Ok(()),
+                    Ok(info) if info == expected_info => Ok(()),
                     other => Err(other),
                 }
             });

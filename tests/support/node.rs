@@ -32,8 +32,8 @@ impl Node {
     /// Creates a node that will listen on the loopback address, without starting it. Its data directory is
     /// the subdirectory `name` of `dir`.
     pub(crate) fn new(dir: &Path, name: &str) -> Node {
-        let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), ports::free());
-        Node::with_address(address, ports::free(), None, dir.join(name))
+        let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), ports::find_free());
+        Node::with_address(address, ports::find_free(), None, dir.join(name))
     }
 
     /// Creates a node that will run in the network namespace `namespace`, without starting it. The node uses
@@ -147,7 +147,7 @@ impl Node {
     /// Assigns new ports for the next start.
     pub(crate) fn reassign_ports(&mut self) {
         assert!(self.child.is_none(), "the node must be stopped");
-        (self.port, self.peer_port) = (ports::free(), ports::free());
+        (self.port, self.peer_port) = (ports::find_free(), ports::find_free());
     }
 
     /// The directory of the node's store.
@@ -170,12 +170,12 @@ impl Node {
     /// signal, so a worker may still reply to a request just after that method has returned.
     pub(crate) fn freeze_and_wait(&self) {
         self.freeze();
-        let tasks = format!("/proc/{}/task", self.child.as_ref().unwrap().id());
+        let threads_dir = format!("/proc/{}/task", self.child.as_ref().unwrap().id());
         super::eventually_equals("all threads have stopped", &true, || {
-            let mut states = fs::read_dir(&tasks)
+            let mut thread_statuses = fs::read_dir(&threads_dir)
                 .unwrap()
                 .filter_map(|task| fs::read_to_string(task.ok()?.path().join("status")).ok());
-            states.all(|status| status.contains("State:\tT"))
+            thread_statuses.all(|status| status.contains("State:\tT"))
         });
     }
 
@@ -202,7 +202,7 @@ impl Node {
     }
 
     /// The peak resident memory so far, in bytes.
-    pub(crate) fn memory_peak(&self) -> u64 {
+    pub(crate) fn peak_memory_bytes(&self) -> u64 {
         let id = self.child.as_ref().expect("the node is running").id();
         let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
@@ -239,7 +239,7 @@ impl Node {
 
     /// Waits until the node has loaded the ACL users and serves clients, and returns a connection.
     pub(crate) fn client_when_ready(&mut self) -> Client {
-        let mut client = self.client_before_ready();
+        let mut client = self.client_when_listening();
         eventually("the node serves clients", || match client.run("PING") {
             Reply::Error(error) if error.starts_with("UNAVAILABLE") => Err(error),
             _ => Ok(()),
@@ -249,7 +249,7 @@ impl Node {
 
     /// Waits until the node accepts connections, and returns a connection. Commands may still fail with
     /// `UNAVAILABLE`.
-    pub(crate) fn client_before_ready(&mut self) -> Client {
+    pub(crate) fn client_when_listening(&mut self) -> Client {
         let address = self.address();
         eventually(&format!("{address} accepts connections"), || {
             assert!(self.is_running(), "the server has exited:\n{}", self.log_tail());
@@ -282,8 +282,8 @@ impl Node {
             let mut pairs = text.lines().filter_map(|line| line.split_once(':'));
             pairs.find(|(field, _)| *field == name).map(|(_, value)| value.trim().to_string())
         };
-        let known = field("cluster_known_nodes").and_then(|number| number.parse().ok());
-        Ok((field("cluster_state").unwrap(), known.unwrap()))
+        let known_nodes = field("cluster_known_nodes").and_then(|number| number.parse().ok());
+        Ok((field("cluster_state").unwrap(), known_nodes.unwrap()))
     }
 
     /// The number of members that `CLUSTER NODES` reports as down.
@@ -316,9 +316,9 @@ impl Node {
         if let Some((soft, hard)) = self.open_files_limits {
             wrapper.extend(["prlimit".into(), format!("--nofile={soft}:{hard}")]);
         }
-        let Some((first, rest)) = wrapper.split_first() else { return program };
-        let mut command = Command::new(first);
-        command.args(rest).arg(program.get_program());
+        let Some((wrapper_program, wrapper_arguments)) = wrapper.split_first() else { return program };
+        let mut command = Command::new(wrapper_program);
+        command.args(wrapper_arguments).arg(program.get_program());
         for (name, _) in program.get_envs() {
             command.env_remove(name);
         }

@@ -25,15 +25,15 @@ pub fn handle_fresh_node(
 ) -> (TopologyChanges, Option<BootstrapMessage>) {
     match message {
         BootstrapMessage::Status(_) | BootstrapMessage::Propose { .. } => {
-            let response = if topology.members.contains_key(&from) {
+            let reply = if topology.members.contains_key(&from) {
                 BootstrapMessage::Topology(Box::new(topology.clone()))
             } else {
-                BootstrapMessage::Formed { cluster_id: topology.cluster_id }
+                BootstrapMessage::ClusterExists { cluster_id: topology.cluster_id }
             };
-            (TopologyChanges::default(), Some(response))
+            (TopologyChanges::default(), Some(reply))
         }
-        BootstrapMessage::Admit { member } if member.id == from => match topology.admit(member) {
-            Ok(changed) => (changed, Some(BootstrapMessage::Topology(Box::new(topology.clone())))),
+        BootstrapMessage::RequestAdmission { member } if member.id == from => match topology.admit(member) {
+            Ok(changes) => (changes, Some(BootstrapMessage::Topology(Box::new(topology.clone())))),
             Err(error) => (TopologyChanges::default(), Some(BootstrapMessage::Rejected(error.into()))),
         },
         _ => (TopologyChanges::default(), None),

@@ -19,11 +19,11 @@ pub struct BootstrapOptions {
     /// unchanged before one of them, the *proposer*, asks the others to form the cluster with it.
     pub settle_ms: u64,
     /// Random bits from which the cluster ID is derived if this node is the proposer.
-    pub random: u128,
+    pub random_bits: u128,
     /// Whether the store holds data from a previous cluster. A node with such data may take part in forming a
     /// new cluster, but never joins an existing one. The existing cluster might have deleted some of the keys
     /// that the node holds, and those keys would reappear if the node joined.
-    pub has_data: bool,
+    pub has_previous_cluster_data: bool,
 }
 
 /// A promise not to form any other cluster, which a node gives to the proposer of a cluster. The node keeps
@@ -55,7 +55,7 @@ impl Promise {
         }
         let promise =
             Promise { ballot: BootstrapBallot::decode(&mut reader)?, addr: Endpoint::decode(&mut reader)? };
-        reader.end()?;
+        reader.expect_end()?;
         Ok(promise)
     }
 }
@@ -66,19 +66,19 @@ pub enum BootstrapEvent {
     /// The handshake with a seed has completed and identified it as `node`.
     SeedResolved {
         /// Index into [`BootstrapOptions::seeds`].
-        seed: usize,
+        seed_index: usize,
         /// The node at the seed's address.
         node: NodeId,
     },
     /// A seed turned out to be this node itself.
     SeedIsSelf {
         /// Index into [`BootstrapOptions::seeds`].
-        seed: usize,
+        seed_index: usize,
     },
     /// The connection to a seed was lost.
     SeedLost {
         /// Index into [`BootstrapOptions::seeds`].
-        seed: usize,
+        seed_index: usize,
     },
     /// A message from an authenticated peer.
     Message { from: NodeId, message: BootstrapMessage },
@@ -125,7 +125,7 @@ pub enum WaitReason {
     Done,
     /// A seed cannot be reached.
     #[error("cannot reach seed {addr}, which is in the seed list of node {listed_by:?}")]
-    Seed {
+    UnreachableSeed {
         addr: Endpoint,
         /// The node that is configured with this seed.
         listed_by: NodeId,
@@ -133,20 +133,20 @@ pub enum WaitReason {
     /// A *required* node is unresponsive. The required nodes, which must all agree to a new cluster, are this
     /// node's seeds, their seeds, and so on.
     #[error("node {node:?} is a direct or indirect seed of this node but does not respond")]
-    Unresponsive { node: NodeId },
+    UnresponsiveNode { node: NodeId },
     /// A required node is configured with a different replication factor.
     #[error("node {node:?} is configured with replication factor {theirs}, this node with {ours}")]
-    ReplicationFactor { node: NodeId, ours: u8, theirs: u8 },
+    ReplicationFactorMismatch { node: NodeId, ours: u8, theirs: u8 },
     /// This node has given its promise to a proposer, and does not know yet whether that proposer's cluster
     /// has formed.
     #[error("node {:?} at {} proposed a cluster; waiting for the outcome", .0.ballot.proposer, .0.addr)]
-    Promise(Box<Promise>),
+    AwaitingOutcome(Box<Promise>),
     /// The seeds will form the cluster among themselves, and then invite or admit this node.
     #[error("waiting for the seeds to form the cluster")]
-    Invitation,
+    AwaitingInvitation,
     /// Another node is expected to propose the cluster.
     #[error("waiting for node {from:?} to propose the cluster")]
-    Proposal {
+    AwaitingProposal {
         /// The expected proposer.
         from: NodeId,
     },
@@ -158,7 +158,7 @@ pub enum WaitReason {
     },
     /// This node has proposed a cluster, and is waiting for the other nodes' promises.
     #[error("waiting for {missing} nodes to agree to the proposed cluster")]
-    Agreement {
+    AwaitingPromises {
         /// Number of nodes that have not promised.
         missing: usize,
     },

@@ -31,20 +31,20 @@ const SETTLE_PERIODS_MAX: u64 = 5;
 pub(super) struct Attempt {
     ballot: BootstrapBallot,
     started_at: MonoMicros,
-    sent_at: Option<MonoMicros>,
+    proposal_sent_at: Option<MonoMicros>,
     /// Maps each node that was asked for a promise to whether it has given that promise.
-    pub(super) invited: BTreeMap<NodeId, bool>,
+    pub(super) invited_nodes: BTreeMap<NodeId, bool>,
 }
 
 /// The required and the optional nodes that an attempt would invite, each with its incarnation number, and
 /// the time at which each of the two sets last changed. A node proposes only once the sets have *settled*,
 /// that is, have been unchanged for a while.
 #[derive(Debug, Default)]
-pub(super) struct Settling {
+pub(super) struct SettlingTracker {
     required_nodes: BTreeMap<NodeId, u64>,
-    required_since: MonoMicros,
+    required_changed_at: MonoMicros,
     optional_nodes: BTreeMap<NodeId, u64>,
-    optional_since: MonoMicros,
+    optional_changed_at: MonoMicros,
 }
 
 impl Bootstrap {
@@ -56,43 +56,43 @@ impl Bootstrap {
         proposal: Promise,
         effects: &mut Vec<BootstrapEffect>,
     ) {
-        let (ballot, me) = (proposal.ballot, self.options.member.id);
-        let bound_to = match &self.promise {
-            Some(current) if self.view.has_aborted(&current.ballot) => None,
-            Some(current) if current.ballot.proposer == ballot.proposer => {
+        let (ballot, own_id) = (proposal.ballot, self.options.member.id);
+        let conflicting_proposer = match &self.promise {
+            Some(current_promise) if self.view.is_attempt_aborted(&current_promise.ballot) => None,
+            Some(current_promise) if current_promise.ballot.proposer == ballot.proposer => {
                 // A proposer runs one attempt at a time. A proposal for a later attempt therefore releases
                 // the current promise, and a proposal for an earlier attempt is obsolete.
-                let order = |ballot: &BootstrapBallot| (ballot.incarnation, ballot.attempt);
-                if order(&ballot) < order(&current.ballot) {
+                let sort_key = |ballot: &BootstrapBallot| (ballot.incarnation, ballot.attempt);
+                if sort_key(&ballot) < sort_key(&current_promise.ballot) {
                     return;
                 }
                 None
             }
-            Some(current) => Some(current.ballot.proposer),
-            None if self.attempt.is_some() && me < ballot.proposer => Some(me),
+            Some(current_promise) => Some(current_promise.ballot.proposer),
+            None if self.attempt.is_some() && own_id < ballot.proposer => Some(own_id),
             None => None,
         };
-        let message = if let Some(holder) = bound_to {
-            BootstrapMessage::Busy { ballot, holder }
+        let message = if let Some(other_proposer) = conflicting_proposer {
+            BootstrapMessage::Busy { ballot, other_proposer }
         } else {
             // This node may have an attempt of its own. In that case this branch is reached only if the other
             // proposer has a lower ID and thus takes precedence, so this node aborts its own attempt before
             // it promises.
-            self.end_attempt(now);
+            self.abort_attempt(now);
             if self.promise.as_ref() != Some(&proposal) {
                 self.promise = Some(proposal.clone());
                 effects.push(BootstrapEffect::SavePromise(proposal));
             }
-            BootstrapMessage::Accept { ballot }
+            BootstrapMessage::Promised { ballot }
         };
         effects.push(BootstrapEffect::Send { to: ballot.proposer, message });
     }
 
     /// Records that the node `from` has given its promise to the attempt that `ballot` identifies.
-    pub(super) fn handle_accept(&mut self, from: NodeId, ballot: BootstrapBallot) {
+    pub(super) fn handle_promised(&mut self, from: NodeId, ballot: BootstrapBallot) {
         if let Some(attempt) = &mut self.attempt
             && attempt.ballot == ballot
-            && let Some(has_promised) = attempt.invited.get_mut(&from)
+            && let Some(has_promised) = attempt.invited_nodes.get_mut(&from)
         {
             *has_promised = true;
         }
@@ -108,7 +108,7 @@ impl Bootstrap {
         now: MonoMicros,
         from: NodeId,
         ballot: BootstrapBallot,
-        holder: NodeId,
+        other_proposer: NodeId,
     ) {
         let Ok(required_nodes) = self.required_nodes(now) else { return };
         let Some(attempt) = &mut self.attempt else { return };
@@ -116,11 +116,11 @@ impl Bootstrap {
             return;
         }
         if required_nodes.is_none_or(|required_nodes| required_nodes.contains(&from)) {
-            if holder < self.options.member.id {
-                self.end_attempt(now);
+            if other_proposer < self.options.member.id {
+                self.abort_attempt(now);
             }
-        } else if attempt.invited.get(&from) == Some(&false) {
-            attempt.invited.remove(&from);
+        } else if attempt.invited_nodes.get(&from) == Some(&false) {
+            attempt.invited_nodes.remove(&from);
             self.skipped_until.insert(from, now.plus_millis(ATTEMPT_TIMEOUT_MS));
         }
     }
@@ -129,64 +129,66 @@ impl Bootstrap {
     pub(super) fn commit_or_abort(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
         let Some(attempt) = &self.attempt else { return };
         let age_ms = now.micros_since(attempt.started_at) / 1_000;
-        let promised: BTreeSet<NodeId> = attempt
-            .invited
+        let promised_nodes: BTreeSet<NodeId> = attempt
+            .invited_nodes
             .iter()
             .filter(|&(_, &has_promised)| has_promised)
             .map(|(&node, _)| node)
             .collect();
-        let me = self.options.member.id;
+        let own_id = self.options.member.id;
         // Recompute the required nodes at commit time, since a node may have disappeared or changed its
         // seeds.
         let have_required_nodes_promised = matches!(self.required_nodes(now), Ok(Some(required_nodes))
-            if required_nodes.iter().all(|node| *node == me || promised.contains(node)));
-        let should_wait = age_ms < OPTIONAL_NODES_TIMEOUT_MS && promised.len() < attempt.invited.len();
-        if have_required_nodes_promised && !should_wait {
-            let members = promised.iter().filter_map(|&node| self.view.latest(node));
+            if required_nodes.iter().all(|node| *node == own_id || promised_nodes.contains(node)));
+        let should_wait_for_optional_nodes =
+            age_ms < OPTIONAL_NODES_TIMEOUT_MS && promised_nodes.len() < attempt.invited_nodes.len();
+        if have_required_nodes_promised && !should_wait_for_optional_nodes {
+            let members = promised_nodes.iter().filter_map(|&node| self.view.latest_status(node));
             let members: Vec<Member> = members.map(|status| status.member.clone()).collect();
             let topology = self.build_topology(attempt.ballot.cluster_id, members);
             self.join(topology.clone(), false, effects);
-            for to in promised {
+            for to in promised_nodes {
                 let message = BootstrapMessage::Topology(Box::new(topology.clone()));
                 effects.push(BootstrapEffect::Send { to, message });
             }
         } else if age_ms >= ATTEMPT_TIMEOUT_MS {
-            self.end_attempt(now);
+            self.abort_attempt(now);
         }
     }
 
     /// Starts an attempt if this node is the proposer and the sets of required and optional nodes have
     /// settled.
-    pub(super) fn propose(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
-        let me = self.options.member.id;
+    pub(super) fn propose_if_ready(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
+        let own_id = self.options.member.id;
         let (Ok(Some(required_nodes)), None, None) = (self.required_nodes(now), &self.promise, &self.attempt)
         else {
-            self.settling = Settling::default();
+            self.settling = SettlingTracker::default();
             return;
         };
         let optional_nodes = self.optional_nodes(now, &required_nodes);
-        self.track_stability(now, &required_nodes, &optional_nodes);
-        let stable_ms = |since: MonoMicros| now.micros_since(since) / 1_000;
-        let is_settled = stable_ms(self.settling.required_since) >= self.options.settle_ms
-            && (stable_ms(self.settling.optional_since) >= self.options.settle_ms
-                || stable_ms(self.settling.required_since) >= SETTLE_PERIODS_MAX * self.options.settle_ms);
+        self.track_settling(now, &required_nodes, &optional_nodes);
+        let unchanged_for_ms = |since: MonoMicros| now.micros_since(since) / 1_000;
+        let is_settled = unchanged_for_ms(self.settling.required_changed_at) >= self.options.settle_ms
+            && (unchanged_for_ms(self.settling.optional_changed_at) >= self.options.settle_ms
+                || unchanged_for_ms(self.settling.required_changed_at)
+                    >= SETTLE_PERIODS_MAX * self.options.settle_ms);
         if !self.is_proposer(&required_nodes) || !is_settled || now < self.retry_at {
             return;
         }
-        self.attempts += 1;
+        self.attempt_count += 1;
         let ballot = BootstrapBallot {
-            proposer: me,
+            proposer: own_id,
             incarnation: self.options.member.incarnation,
-            attempt: self.attempts,
-            cluster_id: self.cluster_id(self.attempts),
+            attempt: self.attempt_count,
+            cluster_id: self.cluster_id(self.attempt_count),
         };
-        let invited = required_nodes
+        let invited_nodes = required_nodes
             .iter()
             .chain(&optional_nodes)
-            .filter(|&&node| node != me)
+            .filter(|&&node| node != own_id)
             .map(|&node| (node, false))
             .collect();
-        self.attempt = Some(Attempt { ballot, started_at: now, sent_at: None, invited });
+        self.attempt = Some(Attempt { ballot, started_at: now, proposal_sent_at: None, invited_nodes });
         // A node whose only seed is itself needs no promises, so it may be able to commit immediately.
         self.commit_or_abort(now, effects);
     }
@@ -201,36 +203,38 @@ impl Bootstrap {
     }
 
     /// Records `now` as the time of the last change of each set of nodes that differs from the previous call.
-    fn track_stability(
+    fn track_settling(
         &mut self,
         now: MonoMicros,
         required_nodes: &BTreeSet<NodeId>,
         optional_nodes: &BTreeSet<NodeId>,
     ) {
         let incarnations = |nodes: &BTreeSet<NodeId>| -> BTreeMap<NodeId, u64> {
-            let incarnation = |node| self.view.latest(node).map_or(0, |status| status.member.incarnation);
+            let incarnation =
+                |node| self.view.latest_status(node).map_or(0, |status| status.member.incarnation);
             nodes.iter().map(|&node| (node, incarnation(node))).collect()
         };
         let (required_nodes, optional_nodes) = (incarnations(required_nodes), incarnations(optional_nodes));
         if required_nodes != self.settling.required_nodes {
-            (self.settling.required_nodes, self.settling.required_since) = (required_nodes, now);
+            (self.settling.required_nodes, self.settling.required_changed_at) = (required_nodes, now);
         }
         if optional_nodes != self.settling.optional_nodes {
-            (self.settling.optional_nodes, self.settling.optional_since) = (optional_nodes, now);
+            (self.settling.optional_nodes, self.settling.optional_changed_at) = (optional_nodes, now);
         }
         // A change to the required nodes also restarts the wait for the optional nodes.
-        self.settling.optional_since = self.settling.optional_since.max(self.settling.required_since);
+        self.settling.optional_changed_at =
+            self.settling.optional_changed_at.max(self.settling.required_changed_at);
     }
 
     /// Sends the proposal, and periodically resends it, to the nodes that have not promised.
     pub(super) fn send_proposals(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
         let Some(attempt) = &mut self.attempt else { return };
-        if attempt.sent_at.is_some_and(|at| now.micros_since(at) < STATUS_INTERVAL_MS * 1_000) {
+        if attempt.proposal_sent_at.is_some_and(|at| now.micros_since(at) < STATUS_INTERVAL_MS * 1_000) {
             return;
         }
-        attempt.sent_at = Some(now);
+        attempt.proposal_sent_at = Some(now);
         let replication_factor = self.options.replication_factor;
-        for (&to, _) in attempt.invited.iter().filter(|&(_, &has_promised)| !has_promised) {
+        for (&to, _) in attempt.invited_nodes.iter().filter(|&(_, &has_promised)| !has_promised) {
             let (ballot, addr) = (attempt.ballot, self.options.member.peer_addr.clone());
             let message = BootstrapMessage::Propose { ballot, addr, replication_factor };
             effects.push(BootstrapEffect::Send { to, message });
@@ -238,12 +242,13 @@ impl Bootstrap {
     }
 
     /// Aborts the current attempt, if any, and schedules an immediate status broadcast.
-    pub(super) fn end_attempt(&mut self, now: MonoMicros) {
+    pub(super) fn abort_attempt(&mut self, now: MonoMicros) {
         if self.attempt.take().is_some() {
             // The cluster ID is pseudorandom, so it also serves as the source of the jitter.
-            let jitter = u64::try_from(self.cluster_id(self.attempts) % u128::from(BACKOFF_MS)).unwrap_or(0);
+            let jitter =
+                u64::try_from(self.cluster_id(self.attempt_count) % u128::from(BACKOFF_MS)).unwrap_or(0);
             self.retry_at = now.plus_millis(BACKOFF_MS + jitter);
-            self.is_status_stale = true;
+            self.has_change_to_report = true;
         }
     }
 
@@ -251,7 +256,7 @@ impl Bootstrap {
     pub(super) fn cluster_id(&self, attempt: u64) -> u128 {
         let mut hash_input = [0u8; 24];
         let (random, number) = hash_input.split_at_mut(16);
-        random.copy_from_slice(&self.options.random.to_le_bytes());
+        random.copy_from_slice(&self.options.random_bits.to_le_bytes());
         number.copy_from_slice(&attempt.to_le_bytes());
         murmur3_128(&hash_input).max(1)
     }

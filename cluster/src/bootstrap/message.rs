@@ -43,7 +43,7 @@ pub struct BootstrapBallot {
 
 /// A configured seed and the node that it resolves to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SeedView {
+pub struct SeedConnection {
     /// The configured address.
     pub addr: Endpoint,
     /// The node currently reachable at that address, if any.
@@ -62,9 +62,9 @@ pub struct BootstrapStatus {
     /// How many of the node's attempts to form a cluster have been aborted in this incarnation. Attempts are
     /// numbered from 1, so every attempt up to and including this number has been aborted.
     pub aborted_attempts: u64,
-    pub seeds: Vec<SeedView>,
+    pub seeds: Vec<SeedConnection>,
     /// The fresh nodes from which this node is receiving statuses.
-    pub reachable: Vec<(NodeId, Endpoint)>,
+    pub reachable_nodes: Vec<(NodeId, Endpoint)>,
 }
 
 /// A message between fresh nodes, or between a fresh node and a member.
@@ -81,19 +81,19 @@ pub enum BootstrapMessage {
         replication_factor: u8,
     },
     /// The sender has given the requested promise, and has persisted it.
-    Accept { ballot: BootstrapBallot },
+    Promised { ballot: BootstrapBallot },
     /// The sender cannot give the requested promise now. It has already given its promise to another
     /// proposer, or is itself a proposer with a lower ID than the recipient's.
     Busy {
         /// The attempt for which the promise was requested.
         ballot: BootstrapBallot,
         /// The proposer to which the sender is committed. This may be the sender itself.
-        holder: NodeId,
+        other_proposer: NodeId,
     },
     /// The sender already belongs to a cluster. The recipient should request admission to that cluster.
-    Formed { cluster_id: u128 },
+    ClusterExists { cluster_id: u128 },
     /// Requests admission to the recipient's cluster.
-    Admit {
+    RequestAdmission {
         /// The topology entry of the requesting node.
         member: Box<Member>,
     },
@@ -115,10 +115,10 @@ pub enum AdmissionError {
     /// The node is configured with a different cluster name. `cluster` is the cluster's actual name, and
     /// `node` is the name in the node's configuration.
     #[error("the cluster is named {cluster:?}, but this node is configured for {node:?}")]
-    ClusterName { cluster: String, node: String },
+    ClusterNameMismatch { cluster: String, node: String },
     /// The cluster has reached its maximum number of members.
     #[error("the cluster has reached its maximum number of members")]
-    Full,
+    ClusterFull,
     /// The node holds data from a previous cluster, so it cannot join the existing cluster, whose ID is
     /// `cluster`.
     #[error(
@@ -126,7 +126,7 @@ pub enum AdmissionError {
          which a node with data from another cluster cannot join; \
          either configure no seeds, or only seeds that are also started with --new-cluster"
     )]
-    HasData { cluster: u128 },
+    HasPreviousClusterData { cluster: u128 },
 }
 
 impl BootstrapBallot {
@@ -162,20 +162,20 @@ impl BootstrapMessage {
                 addr.encode(out);
                 out.push(*replication_factor);
             }
-            BootstrapMessage::Accept { ballot } => {
+            BootstrapMessage::Promised { ballot } => {
                 out.push(3);
                 ballot.encode(out);
             }
-            BootstrapMessage::Busy { ballot, holder } => {
+            BootstrapMessage::Busy { ballot, other_proposer } => {
                 out.push(4);
                 ballot.encode(out);
-                out.extend_from_slice(&holder.0.to_le_bytes());
+                out.extend_from_slice(&other_proposer.0.to_le_bytes());
             }
-            BootstrapMessage::Formed { cluster_id } => {
+            BootstrapMessage::ClusterExists { cluster_id } => {
                 out.push(5);
                 out.extend_from_slice(&cluster_id.to_le_bytes());
             }
-            BootstrapMessage::Admit { member } => {
+            BootstrapMessage::RequestAdmission { member } => {
                 out.push(6);
                 member.encode(out);
             }
@@ -208,17 +208,17 @@ impl BootstrapMessage {
                 addr: Endpoint::decode(&mut reader)?,
                 replication_factor: reader.u8()?,
             },
-            3 => BootstrapMessage::Accept { ballot: BootstrapBallot::decode(&mut reader)? },
+            3 => BootstrapMessage::Promised { ballot: BootstrapBallot::decode(&mut reader)? },
             4 => BootstrapMessage::Busy {
                 ballot: BootstrapBallot::decode(&mut reader)?,
-                holder: decode_node_id(&mut reader)?,
+                other_proposer: decode_node_id(&mut reader)?,
             },
-            5 => BootstrapMessage::Formed { cluster_id: reader.u128()? },
-            6 => BootstrapMessage::Admit { member: Box::new(Member::decode(&mut reader)?) },
+            5 => BootstrapMessage::ClusterExists { cluster_id: reader.u128()? },
+            6 => BootstrapMessage::RequestAdmission { member: Box::new(Member::decode(&mut reader)?) },
             8 => BootstrapMessage::Rejected(AdmissionError::decode(&mut reader)?),
             _ => return Err(Malformed),
         };
-        reader.end()?;
+        reader.expect_end()?;
         Ok(message)
     }
 }
@@ -234,8 +234,8 @@ impl BootstrapStatus {
             seed.addr.encode(out);
             put_option(out, seed.node, |out, node| out.extend_from_slice(&node.0.to_le_bytes()));
         }
-        put_count(out, self.reachable.len());
-        for (node, addr) in &self.reachable {
+        put_count(out, self.reachable_nodes.len());
+        for (node, addr) in &self.reachable_nodes {
             out.extend_from_slice(&node.0.to_le_bytes());
             addr.encode(out);
         }
@@ -248,9 +248,9 @@ impl BootstrapStatus {
             replication_factor: reader.u8()?,
             aborted_attempts: reader.u64()?,
             seeds: reader.list(SEEDS_MAX, |reader| {
-                Ok(SeedView { addr: Endpoint::decode(reader)?, node: reader.option(decode_node_id)? })
+                Ok(SeedConnection { addr: Endpoint::decode(reader)?, node: reader.option(decode_node_id)? })
             })?,
-            reachable: reader.list(BOOTSTRAP_NODES_MAX, |reader| {
+            reachable_nodes: reader.list(BOOTSTRAP_NODES_MAX, |reader| {
                 Ok((decode_node_id(reader)?, Endpoint::decode(reader)?))
             })?,
         })
@@ -264,13 +264,13 @@ impl AdmissionError {
                 out.push(1);
                 out.extend_from_slice(&id.0.to_le_bytes());
             }
-            AdmissionError::ClusterName { cluster, node } => {
+            AdmissionError::ClusterNameMismatch { cluster, node } => {
                 out.push(2);
                 put_text(out, cluster);
                 put_text(out, node);
             }
-            AdmissionError::Full => out.push(3),
-            AdmissionError::HasData { cluster } => {
+            AdmissionError::ClusterFull => out.push(3),
+            AdmissionError::HasPreviousClusterData { cluster } => {
                 out.push(4);
                 out.extend_from_slice(&cluster.to_le_bytes());
             }
@@ -280,12 +280,12 @@ impl AdmissionError {
     fn decode(reader: &mut Reader<'_>) -> Result<AdmissionError, Malformed> {
         Ok(match reader.u8()? {
             1 => AdmissionError::IdInUse { id: decode_node_id(reader)? },
-            2 => AdmissionError::ClusterName {
+            2 => AdmissionError::ClusterNameMismatch {
                 cluster: reader.text(CLUSTER_NAME_BYTES_MAX)?,
                 node: reader.text(CLUSTER_NAME_BYTES_MAX)?,
             },
-            3 => AdmissionError::Full,
-            4 => AdmissionError::HasData { cluster: reader.u128()? },
+            3 => AdmissionError::ClusterFull,
+            4 => AdmissionError::HasPreviousClusterData { cluster: reader.u128()? },
             _ => return Err(Malformed),
         })
     }
@@ -298,7 +298,7 @@ impl From<TopologyError> for AdmissionError {
     fn from(error: TopologyError) -> AdmissionError {
         match error {
             TopologyError::IdAlreadyUsed { id } => AdmissionError::IdInUse { id },
-            _ => AdmissionError::Full,
+            _ => AdmissionError::ClusterFull,
         }
     }
 }

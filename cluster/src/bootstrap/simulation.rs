@@ -17,7 +17,7 @@ use crate::ring::VNODES_DEFAULT;
 
 /// Default number of simulated worlds. The environment variable `GYRE_BOOTSTRAP_WORLDS` overrides it, and
 /// `GYRE_BOOTSTRAP_SEED` sets the random seed of the first world.
-const WORLDS: u64 = 300;
+const WORLD_COUNT_DEFAULT: u64 = 300;
 /// The simulated time at which faults stop.
 const FAULTS_UNTIL_MS: u64 = 25_000;
 const END_MS: u64 = 60_000;
@@ -32,7 +32,7 @@ enum SimEvent {
     Crash { process: usize },
     Partition { pair: (usize, usize) },
     Heal { pair: (usize, usize) },
-    Linked { from: usize, incarnation: u64, to: usize, is_seed: bool },
+    LinkEstablished { from: usize, incarnation: u64, to: usize, is_seed: bool },
     Deliver { from: usize, to: usize, bytes: Vec<u8> },
 }
 
@@ -56,20 +56,20 @@ struct Process {
     /// The processes that this one can send to.
     links: BTreeSet<usize>,
     /// The seed processes with which a handshake has completed.
-    resolved: BTreeSet<usize>,
+    resolved_seeds: BTreeSet<usize>,
 }
 
 pub(super) struct World {
     rng: Rng,
     now_ms: u64,
     /// Number of events scheduled so far. It orders events that are scheduled for the same time.
-    sequence: u64,
+    event_count: u64,
     queue: BinaryHeap<Reverse<(u64, u64, SimEvent)>>,
     processes: Vec<Process>,
-    partitioned: BTreeSet<(usize, usize)>,
+    partitioned_pairs: BTreeSet<(usize, usize)>,
     drop_percent: u64,
     /// Maximum delay of a message or a connection attempt while faults are enabled.
-    delay_ms: u64,
+    delay_ms_max: u64,
     /// The probability, in thousandths, that a process crashes just before it performs an effect.
     crash_per_mille: u64,
     settle_ms: u64,
@@ -80,38 +80,40 @@ pub(super) struct World {
     downtime_ms_max: u64,
     faults_until_ms: u64,
     /// If set, seed lists change across restarts, and every list includes the process with this index.
-    root: Option<usize>,
+    common_seed: Option<usize>,
 }
 
 impl World {
     fn new(random_seed: u64) -> World {
         let mut rng = Rng::with_seed(random_seed);
-        let count = 1 + rng.usize(..8);
-        let root = (rng.u64(..100) < 40).then(|| rng.usize(..count));
-        let seeds = match root {
-            Some(root) => (0..count).map(|_| seed_list_with(&mut rng, count, root)).collect(),
-            None => seed_lists(&mut rng, count),
+        let process_count = 1 + rng.usize(..8);
+        let common_seed = (rng.u64(..100) < 40).then(|| rng.usize(..process_count));
+        let seeds = match common_seed {
+            Some(common_seed) => {
+                (0..process_count).map(|_| generate_seed_list(&mut rng, process_count, common_seed)).collect()
+            }
+            None => generate_seed_lists(&mut rng, process_count),
         };
         let drop_percent = [0, 5, 30, 60][rng.usize(..4)];
-        let delay_ms = [2, 50, 400, 3_000][rng.usize(..4)];
+        let delay_ms_max = [2, 50, 400, 3_000][rng.usize(..4)];
         let crash_per_mille = [0, 1, 5, 20][rng.usize(..4)];
         let settle_ms = [0, 100, 1_000][rng.usize(..3)];
         let downtime_ms_max = [20, 500, 8_000][rng.usize(..3)];
         let has_competing_proposers = rng.u64(..100) < 50;
-        let mut world = World::with_seeds(seeds, rng);
+        let mut world = World::with_seed_lists(seeds, rng);
         world.drop_percent = drop_percent;
-        world.delay_ms = delay_ms;
+        world.delay_ms_max = delay_ms_max;
         world.crash_per_mille = crash_per_mille;
         world.settle_ms = settle_ms;
         world.downtime_ms_max = downtime_ms_max;
         world.has_competing_proposers = has_competing_proposers;
         world.faults_until_ms = FAULTS_UNTIL_MS;
-        world.root = root;
+        world.common_seed = common_seed;
         world.plan_faults();
         world
     }
 
-    fn with_seeds(seeds: Vec<Vec<usize>>, mut rng: Rng) -> World {
+    fn with_seed_lists(seeds: Vec<Vec<usize>>, mut rng: Rng) -> World {
         let processes = seeds
             .into_iter()
             .map(|seeds| Process {
@@ -122,24 +124,24 @@ impl World {
                 promise: None,
                 topology: None,
                 links: BTreeSet::new(),
-                resolved: BTreeSet::new(),
+                resolved_seeds: BTreeSet::new(),
             })
             .collect();
         World {
             rng,
             now_ms: 0,
-            sequence: 0,
+            event_count: 0,
             queue: BinaryHeap::new(),
             processes,
-            partitioned: BTreeSet::new(),
+            partitioned_pairs: BTreeSet::new(),
             drop_percent: 0,
-            delay_ms: 0,
+            delay_ms_max: 0,
             crash_per_mille: 0,
             settle_ms: SETTLE_MS,
             has_competing_proposers: false,
             downtime_ms_max: 1,
             faults_until_ms: 0,
-            root: None,
+            common_seed: None,
         }
     }
 
@@ -147,9 +149,9 @@ impl World {
     /// its start time in milliseconds.
     pub(super) fn fault_free(processes: &[(&[usize], u64)]) -> World {
         let seeds = processes.iter().map(|(seeds, _)| seeds.to_vec()).collect();
-        let mut world = World::with_seeds(seeds, Rng::with_seed(processes.len() as u64));
-        for (process, &(_, at)) in processes.iter().enumerate() {
-            world.schedule(at, SimEvent::Start { process });
+        let mut world = World::with_seed_lists(seeds, Rng::with_seed(processes.len() as u64));
+        for (process, &(_, at_ms)) in processes.iter().enumerate() {
+            world.schedule(at_ms, SimEvent::Start { process });
         }
         world
     }
@@ -159,7 +161,7 @@ impl World {
         self.run_until(end_ms);
         let topologies = self.topologies();
         let states = self.processes.iter().enumerate();
-        states.map(|(index, process)| topologies.get(&index)?.state(process.id)).collect()
+        states.map(|(index, process)| topologies.get(&index)?.member_state(process.id)).collect()
     }
 
     pub(super) fn wait_reason(&self, process: usize) -> WaitReason {
@@ -170,32 +172,32 @@ impl World {
     }
 
     fn plan_faults(&mut self) {
-        let count = self.processes.len();
+        let process_count = self.processes.len();
         let start_window_ms = [1, 500, 10_000][self.rng.usize(..3)];
         let crashes_max = [2, 20][self.rng.usize(..2)];
-        for process in 0..count {
-            let at = self.rng.u64(..start_window_ms);
-            self.schedule(at, SimEvent::Start { process });
+        for process in 0..process_count {
+            let at_ms = self.rng.u64(..start_window_ms);
+            self.schedule(at_ms, SimEvent::Start { process });
             // Start the process again after the faults stop, in case it is down then.
             self.schedule(FAULTS_UNTIL_MS + 100, SimEvent::Start { process });
             let crashes = if self.rng.u64(..100) < 40 { 1 + self.rng.u64(..crashes_max) } else { 0 };
             for _ in 0..crashes {
-                let at = self.rng.u64(..FAULTS_UNTIL_MS);
-                self.schedule(at, SimEvent::Crash { process });
+                let at_ms = self.rng.u64(..FAULTS_UNTIL_MS);
+                self.schedule(at_ms, SimEvent::Crash { process });
             }
         }
         for _ in 0..self.rng.u64(..6) {
-            let pair = (self.rng.usize(..count), self.rng.usize(..count));
+            let pair = (self.rng.usize(..process_count), self.rng.usize(..process_count));
             let pair = (pair.0.min(pair.1), pair.0.max(pair.1));
-            let (from, length) = (self.rng.u64(..FAULTS_UNTIL_MS), self.rng.u64(..15_000));
-            self.schedule(from, SimEvent::Partition { pair });
-            self.schedule((from + length).min(FAULTS_UNTIL_MS), SimEvent::Heal { pair });
+            let (start_ms, duration_ms) = (self.rng.u64(..FAULTS_UNTIL_MS), self.rng.u64(..15_000));
+            self.schedule(start_ms, SimEvent::Partition { pair });
+            self.schedule((start_ms + duration_ms).min(FAULTS_UNTIL_MS), SimEvent::Heal { pair });
         }
     }
 
-    fn schedule(&mut self, ms: u64, sim_event: SimEvent) {
-        self.sequence += 1;
-        self.queue.push(Reverse((self.now_ms + ms, self.sequence, sim_event)));
+    fn schedule(&mut self, delay_ms: u64, sim_event: SimEvent) {
+        self.event_count += 1;
+        self.queue.push(Reverse((self.now_ms + delay_ms, self.event_count, sim_event)));
     }
 
     fn are_faults_enabled(&self) -> bool {
@@ -203,7 +205,7 @@ impl World {
     }
 
     fn delay(&mut self) -> u64 {
-        let delay_ms_max = if self.are_faults_enabled() { self.delay_ms } else { 20 };
+        let delay_ms_max = if self.are_faults_enabled() { self.delay_ms_max } else { 20 };
         1 + self.rng.u64(..delay_ms_max)
     }
 
@@ -216,7 +218,7 @@ impl World {
     }
 
     fn can_reach(&self, a: usize, b: usize) -> bool {
-        self.is_up(a) && self.is_up(b) && !self.partitioned.contains(&(a.min(b), a.max(b)))
+        self.is_up(a) && self.is_up(b) && !self.partitioned_pairs.contains(&(a.min(b), a.max(b)))
     }
 
     fn index_of(&self, node: NodeId) -> Option<usize> {
@@ -229,9 +231,9 @@ impl World {
     }
 
     fn run_until(&mut self, end_ms: u64) {
-        while self.queue.peek().is_some_and(|Reverse((at, ..))| *at <= end_ms) {
-            let Some(Reverse((at, _, sim_event))) = self.queue.pop() else { break };
-            self.now_ms = at;
+        while self.queue.peek().is_some_and(|Reverse((at_ms, ..))| *at_ms <= end_ms) {
+            let Some(Reverse((at_ms, _, sim_event))) = self.queue.pop() else { break };
+            self.now_ms = at_ms;
             self.handle_event(sim_event);
         }
         self.now_ms = end_ms;
@@ -250,14 +252,14 @@ impl World {
                 }
             }
             SimEvent::Partition { pair } => {
-                self.partitioned.insert(pair);
+                self.partitioned_pairs.insert(pair);
                 self.unlink(pair.0, pair.1);
                 self.unlink(pair.1, pair.0);
             }
             SimEvent::Heal { pair } => {
-                self.partitioned.remove(&pair);
+                self.partitioned_pairs.remove(&pair);
             }
-            SimEvent::Linked { from, incarnation, to, is_seed } => {
+            SimEvent::LinkEstablished { from, incarnation, to, is_seed } => {
                 if self.processes[from].incarnation == incarnation && self.can_reach(from, to) {
                     self.on_linked(from, to, is_seed);
                 }
@@ -273,12 +275,13 @@ impl World {
     }
 
     fn start(&mut self, index: usize) {
-        if let Some(root) = self.root
+        if let Some(common_seed) = self.common_seed
             && self.rng.u64(..100) < 50
         {
-            self.processes[index].seeds = seed_list_with(&mut self.rng, self.processes.len(), root);
+            self.processes[index].seeds =
+                generate_seed_list(&mut self.rng, self.processes.len(), common_seed);
         }
-        let (random, now, settle_ms) = (u128::from(self.rng.u64(..)) << 64, self.now(), self.settle_ms);
+        let (random_bits, now, settle_ms) = (u128::from(self.rng.u64(..)) << 64, self.now(), self.settle_ms);
         // A process that starts after the faults have stopped never acts as a competing proposer, so that the
         // regular proposer, the one with the lowest ID, can succeed.
         let has_competing_proposers = self.has_competing_proposers && self.are_faults_enabled();
@@ -289,7 +292,7 @@ impl World {
         let process = &mut self.processes[index];
         if let Some(topology) = &mut process.topology {
             let mut renewed = Topology::decode(topology).unwrap();
-            renewed.renew(&member).unwrap();
+            renewed.update_member(&member).unwrap();
             *topology = renewed.encode();
             process.role = Role::Member;
             return;
@@ -300,8 +303,8 @@ impl World {
             replication_factor: 3,
             seeds: process.seeds.iter().map(|&seed| address(seed)).collect(),
             settle_ms,
-            random: random | u128::from(process.incarnation),
-            has_data: false,
+            random_bits: random_bits | u128::from(process.incarnation),
+            has_previous_cluster_data: false,
         };
         let promise = process.promise.as_ref().map(|bytes| Promise::decode(bytes).unwrap());
         let mut effects = Vec::new();
@@ -321,17 +324,17 @@ impl World {
             self.unlink(other, index);
         }
         self.processes[index].links.clear();
-        self.processes[index].resolved.clear();
+        self.processes[index].resolved_seeds.clear();
         let downtime_ms = self.rng.u64(..self.downtime_ms_max);
         self.schedule(downtime_ms, SimEvent::Start { process: index });
     }
 
     fn unlink(&mut self, from: usize, to: usize) {
         self.processes[from].links.remove(&to);
-        if self.processes[from].resolved.remove(&to) {
-            let lost: Vec<usize> = self.seed_indexes(from, to);
-            for seed in lost {
-                self.step_process(from, BootstrapEvent::SeedLost { seed });
+        if self.processes[from].resolved_seeds.remove(&to) {
+            let seed_indexes: Vec<usize> = self.seed_indexes(from, to);
+            for seed_index in seed_indexes {
+                self.step_process(from, BootstrapEvent::SeedLost { seed_index });
             }
         }
     }
@@ -345,9 +348,9 @@ impl World {
     fn dial_seeds(&mut self, from: usize) {
         let (incarnation, seeds) = (self.processes[from].incarnation, self.processes[from].seeds.clone());
         for to in seeds {
-            if !self.processes[from].resolved.contains(&to) {
+            if !self.processes[from].resolved_seeds.contains(&to) {
                 let delay = self.delay();
-                self.schedule(delay, SimEvent::Linked { from, incarnation, to, is_seed: true });
+                self.schedule(delay, SimEvent::LinkEstablished { from, incarnation, to, is_seed: true });
             }
         }
     }
@@ -360,16 +363,16 @@ impl World {
         if !is_seed {
             return;
         }
-        self.processes[from].resolved.insert(to);
-        for seed in self.seed_indexes(from, to) {
+        self.processes[from].resolved_seeds.insert(to);
+        for seed_index in self.seed_indexes(from, to) {
             let node = self.processes[to].id;
             let is_self = from == to;
             self.step_process(
                 from,
                 if is_self {
-                    BootstrapEvent::SeedIsSelf { seed }
+                    BootstrapEvent::SeedIsSelf { seed_index }
                 } else {
-                    BootstrapEvent::SeedResolved { seed, node }
+                    BootstrapEvent::SeedResolved { seed_index, node }
                 },
             );
         }
@@ -382,11 +385,11 @@ impl World {
             return self.step_process(to, BootstrapEvent::Message { from, message });
         }
         let mut topology = Topology::decode(self.processes[to].topology.as_ref().unwrap()).unwrap();
-        let (changed, response) = handle_fresh_node(&mut topology, from, &message);
-        if changed.any() {
+        let (changes, reply) = handle_fresh_node(&mut topology, from, &message);
+        if changes.any() {
             self.processes[to].topology = Some(topology.encode());
         }
-        if let Some(message) = response {
+        if let Some(message) = reply {
             self.perform(to, vec![BootstrapEffect::Send { to: from, message }]);
         }
     }
@@ -426,7 +429,7 @@ impl World {
                         let (delay, incarnation) = (self.delay(), self.processes[index].incarnation);
                         self.schedule(
                             delay,
-                            SimEvent::Linked { from: index, incarnation, to, is_seed: false },
+                            SimEvent::LinkEstablished { from: index, incarnation, to, is_seed: false },
                         );
                     }
                 }
@@ -440,8 +443,8 @@ impl World {
     fn send(&mut self, from: usize, to: NodeId, message: &BootstrapMessage) {
         let Some(to) = self.index_of(to) else { panic!("the recipient is not a known node") };
         assert_ne!(from, to, "a node must not send to itself");
-        let is_cut = !self.processes[from].links.contains(&to);
-        if is_cut || (self.are_faults_enabled() && self.rng.u64(..100) < self.drop_percent) {
+        let has_no_link = !self.processes[from].links.contains(&to);
+        if has_no_link || (self.are_faults_enabled() && self.rng.u64(..100) < self.drop_percent) {
             return;
         }
         let mut bytes = Vec::new();
@@ -472,7 +475,8 @@ impl World {
         let topologies = self.topologies();
         for (index, process) in self.processes.iter().enumerate() {
             let wait_reason = self.wait_reason(index);
-            let has_joined = topologies.get(&index).is_some_and(|own| own.members.contains_key(&process.id));
+            let has_joined =
+                topologies.get(&index).is_some_and(|topology| topology.members.contains_key(&process.id));
             assert!(has_joined, "process {index} has not joined a cluster: {wait_reason}");
         }
     }
@@ -498,45 +502,52 @@ pub(super) fn member(id: NodeId, index: usize, incarnation: u64) -> Member {
 }
 
 /// A randomly chosen list of seed nodes that includes `common_seed`.
-fn seed_list_with(rng: &mut Rng, count: usize, root: usize) -> Vec<usize> {
-    let mut list: Vec<usize> = (0..rng.u64(..3)).map(|_| rng.usize(..count)).collect();
-    list.push(root);
+fn generate_seed_list(rng: &mut Rng, process_count: usize, common_seed: usize) -> Vec<usize> {
+    let mut list: Vec<usize> = (0..rng.u64(..3)).map(|_| rng.usize(..process_count)).collect();
+    list.push(common_seed);
     list
 }
 
 /// A randomly chosen list of seed nodes for each process, such that some node is a direct or indirect seed of
 /// all other nodes. Bootstrap guarantees a single cluster under that condition.
-fn seed_lists(rng: &mut Rng, count: usize) -> Vec<Vec<usize>> {
+fn generate_seed_lists(rng: &mut Rng, process_count: usize) -> Vec<Vec<usize>> {
     loop {
-        let density = 1 + rng.u64(..3);
-        let mut lists: Vec<Vec<usize>> = (0..count)
-            .map(|_| (0..rng.u64(..density + 1)).map(|_| rng.usize(..count)).collect::<Vec<usize>>())
+        let seeds_max = 1 + rng.u64(..3);
+        let mut lists: Vec<Vec<usize>> = (0..process_count)
+            .map(|_| {
+                (0..rng.u64(..seeds_max + 1)).map(|_| rng.usize(..process_count)).collect::<Vec<usize>>()
+            })
             .collect();
         if rng.u64(..100) < 25 {
-            let shared_list: Vec<usize> = (0..count).filter(|_| rng.u64(..100) < 50).collect();
-            lists = vec![shared_list; count];
+            let shared_list: Vec<usize> = (0..process_count).filter(|_| rng.u64(..100) < 50).collect();
+            lists = vec![shared_list; process_count];
         }
-        if (0..count).any(|root| (0..count).all(|node| leads_to(&lists, node, root))) {
+        if (0..process_count)
+            .any(|common_seed| (0..process_count).all(|node| has_transitive_seed(&lists, node, common_seed)))
+        {
             return lists;
         }
     }
 }
 
 /// Whether `common_seed` is `node` itself, or a direct or indirect seed of `node`.
-fn leads_to(lists: &[Vec<usize>], node: usize, root: usize) -> bool {
-    let (mut seen, mut to_visit) = (BTreeSet::from([node]), vec![node]);
+fn has_transitive_seed(lists: &[Vec<usize>], node: usize, common_seed: usize) -> bool {
+    let (mut visited, mut to_visit) = (BTreeSet::from([node]), vec![node]);
     while let Some(node) = to_visit.pop() {
-        to_visit.extend(lists[node].iter().copied().filter(|&next| seen.insert(next)));
+        to_visit.extend(lists[node].iter().copied().filter(|&next| visited.insert(next)));
     }
-    seen.contains(&root)
+    visited.contains(&common_seed)
 }
 
 #[test]
 fn fresh_nodes_form_one_cluster_despite_faults() {
-    let worlds =
-        std::env::var("GYRE_BOOTSTRAP_WORLDS").ok().and_then(|text| text.parse().ok()).unwrap_or(WORLDS);
-    let first = std::env::var("GYRE_BOOTSTRAP_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    for random_seed in first..first + worlds {
+    let world_count = std::env::var("GYRE_BOOTSTRAP_WORLDS")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(WORLD_COUNT_DEFAULT);
+    let first_random_seed =
+        std::env::var("GYRE_BOOTSTRAP_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+    for random_seed in first_random_seed..first_random_seed + world_count {
         let outcome = std::panic::catch_unwind(|| World::new(random_seed).run());
         if let Err(panic) = outcome {
             eprintln!("bootstrap failed with GYRE_BOOTSTRAP_SEED={random_seed}");

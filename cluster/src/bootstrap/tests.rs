@@ -26,8 +26,8 @@ fn options(id: u64, incarnation: u64, seeds: &[usize]) -> BootstrapOptions {
         replication_factor: 3,
         seeds: seeds.iter().map(|&seed| address(seed)).collect(),
         settle_ms: SETTLE_MS,
-        random: 5,
-        has_data: false,
+        random_bits: 5,
+        has_previous_cluster_data: false,
     }
 }
 
@@ -65,14 +65,15 @@ fn status(
     aborted_attempts: u64,
     seeds: &[(usize, u64)],
 ) -> BootstrapMessage {
-    let view = |&(seed, node): &(usize, u64)| SeedView { addr: address(seed), node: NodeId::new(node) };
+    let to_seed_connection =
+        |&(seed, node): &(usize, u64)| SeedConnection { addr: address(seed), node: NodeId::new(node) };
     BootstrapMessage::Status(Box::new(BootstrapStatus {
         member: member(NodeId(id), usize::try_from(id).unwrap(), incarnation),
         seq,
         replication_factor: 3,
         aborted_attempts,
-        seeds: seeds.iter().map(view).collect(),
-        reachable: vec![(NodeId(3), address(3))],
+        seeds: seeds.iter().map(to_seed_connection).collect(),
+        reachable_nodes: vec![(NodeId(3), address(3))],
     }))
 }
 
@@ -102,14 +103,14 @@ fn a_node_whose_only_seed_is_itself_forms_a_cluster_after_waiting_for_other_node
 
 #[test]
 fn nodes_that_start_together_form_one_cluster_soon_after_the_settling_time() {
-    let lists: [&[&[usize]]; 5] = [
+    let seed_configurations: [&[&[usize]]; 5] = [
         &[&[0, 1, 2], &[0, 1, 2], &[0, 1, 2]],
         &[&[0], &[0], &[0]],
         &[&[1, 2], &[0, 2], &[0, 1]],
         &[&[1], &[2], &[0]],
         &[&[0, 1], &[1, 2], &[2, 0, 3], &[1]],
     ];
-    for seeds in lists {
+    for seeds in seed_configurations {
         let processes: Vec<(&[usize], u64)> = seeds.iter().map(|&seeds| (seeds, 0)).collect();
         let mut world = World::fault_free(&processes);
         let states = world.states_at(SETTLE_MS + 1_500);
@@ -152,28 +153,32 @@ fn an_optional_node_is_included_in_a_new_cluster_even_if_one_of_its_own_seeds_is
 #[test]
 fn a_promise_is_binding_until_the_proposer_aborts_the_attempt() {
     let (mut bootstrap, _) = start(options(5, 1, &[1]), None);
-    let first = ballot(2, 1, 1);
-    let effects = step(&mut bootstrap, 1, propose(first));
-    let saved = Promise { ballot: first, addr: address(9) };
-    assert_eq!(effects[0], BootstrapEffect::SavePromise(saved), "the promise is persisted before it is sent");
-    assert_eq!(sent_messages(&effects), [&BootstrapMessage::Accept { ballot: first }]);
-    let again = step(&mut bootstrap, 2, propose(first));
+    let first_ballot = ballot(2, 1, 1);
+    let effects = step(&mut bootstrap, 1, propose(first_ballot));
+    let saved_promise = Promise { ballot: first_ballot, addr: address(9) };
+    assert_eq!(
+        effects[0],
+        BootstrapEffect::SavePromise(saved_promise),
+        "the promise is persisted before it is sent"
+    );
+    assert_eq!(sent_messages(&effects), [&BootstrapMessage::Promised { ballot: first_ballot }]);
+    let repeated_effects = step(&mut bootstrap, 2, propose(first_ballot));
     assert!(
-        sent_messages(&again) == [&BootstrapMessage::Accept { ballot: first }]
-            && !again.contains(&effects[0])
+        sent_messages(&repeated_effects) == [&BootstrapMessage::Promised { ballot: first_ballot }]
+            && !repeated_effects.contains(&effects[0])
     );
 
-    let other = ballot(1, 1, 1);
-    let busy = BootstrapMessage::Busy { ballot: other, holder: NodeId(2) };
-    assert_eq!(sent_messages(&step(&mut bootstrap, 3_600_000, propose(other))), [&busy]);
-    let still_running = message(2, status(2, 1, 8, 0, &[]));
-    step(&mut bootstrap, 3_600_001, still_running);
-    assert_eq!(sent_messages(&step(&mut bootstrap, 3_600_002, propose(other))), [&busy]);
+    let other_ballot = ballot(1, 1, 1);
+    let busy = BootstrapMessage::Busy { ballot: other_ballot, other_proposer: NodeId(2) };
+    assert_eq!(sent_messages(&step(&mut bootstrap, 3_600_000, propose(other_ballot))), [&busy]);
+    let status_without_abort = message(2, status(2, 1, 8, 0, &[]));
+    step(&mut bootstrap, 3_600_001, status_without_abort);
+    assert_eq!(sent_messages(&step(&mut bootstrap, 3_600_002, propose(other_ballot))), [&busy]);
     step(&mut bootstrap, 3_600_003, message(2, status(2, 1, 9, 1, &[])));
-    let released = step(&mut bootstrap, 3_600_004, propose(other));
-    assert_eq!(sent_messages(&released), [&BootstrapMessage::Accept { ballot: other }]);
+    let effects_after_abort = step(&mut bootstrap, 3_600_004, propose(other_ballot));
+    assert_eq!(sent_messages(&effects_after_abort), [&BootstrapMessage::Promised { ballot: other_ballot }]);
     assert!(
-        step(&mut bootstrap, 3_600_005, propose(first)).is_empty(),
+        step(&mut bootstrap, 3_600_005, propose(first_ballot)).is_empty(),
         "a proposal for an aborted attempt is ignored"
     );
 }
@@ -181,21 +186,21 @@ fn a_promise_is_binding_until_the_proposer_aborts_the_attempt() {
 #[test]
 fn a_promise_survives_a_restart_of_the_node_that_gave_it_but_not_a_restart_of_the_proposer() {
     let promise = Promise { ballot: ballot(2, 4, 1), addr: address(2) };
-    let saved = Some(Promise::decode(&promise.encode()).unwrap());
-    let (mut bootstrap, effects) = start(options(5, 2, &[]), saved);
+    let saved_promise = Some(Promise::decode(&promise.encode()).unwrap());
+    let (mut bootstrap, effects) = start(options(5, 2, &[]), saved_promise);
     assert!(effects.is_empty(), "a node that has promised must not form a single-node cluster");
     let dial = BootstrapEffect::Dial { node: NodeId(2), addr: address(2) };
     assert!(step(&mut bootstrap, 100, BootstrapEvent::Tick).contains(&dial));
-    assert_eq!(bootstrap.wait_reason(at(100)), WaitReason::Promise(Box::new(promise)));
+    assert_eq!(bootstrap.wait_reason(at(100)), WaitReason::AwaitingOutcome(Box::new(promise)));
     step(&mut bootstrap, 200, message(2, status(2, 5, 1, 0, &[])));
-    assert!(!matches!(bootstrap.wait_reason(at(200)), WaitReason::Promise(_)));
+    assert!(!matches!(bootstrap.wait_reason(at(200)), WaitReason::AwaitingOutcome(_)));
 }
 
 #[test]
 fn a_proposer_yields_to_another_proposer_only_if_the_other_has_a_lower_id() {
-    let proposing = || {
+    let start_proposer = || {
         let (mut bootstrap, _) = start(options(5, 1, &[6]), None);
-        step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(6) });
+        step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed_index: 0, node: NodeId(6) });
         let mut effects = Vec::new();
         for ms in (0..=SETTLE_MS).step_by(100) {
             effects = step(&mut bootstrap, ms, message(6, status(6, 1, ms + 1, 0, &[(5, 5)])));
@@ -206,18 +211,21 @@ fn a_proposer_yields_to_another_proposer_only_if_the_other_has_a_lower_id() {
         let ballot = *ballot;
         (bootstrap, ballot)
     };
-    let (mut bootstrap, own) = proposing();
-    let higher = ballot(8, 1, 1);
-    let effects = step(&mut bootstrap, 600, propose(higher));
-    assert_eq!(sent_messages(&effects), [&BootstrapMessage::Busy { ballot: higher, holder: NodeId(5) }]);
-    let effects = step(&mut bootstrap, 601, message(6, BootstrapMessage::Accept { ballot: own }));
+    let (mut bootstrap, own_ballot) = start_proposer();
+    let higher_id_ballot = ballot(8, 1, 1);
+    let effects = step(&mut bootstrap, 600, propose(higher_id_ballot));
+    assert_eq!(
+        sent_messages(&effects),
+        [&BootstrapMessage::Busy { ballot: higher_id_ballot, other_proposer: NodeId(5) }]
+    );
+    let effects = step(&mut bootstrap, 601, message(6, BootstrapMessage::Promised { ballot: own_ballot }));
     assert!(matches!(&effects[0], BootstrapEffect::Join { topology, .. } if topology.members.len() == 2));
 
-    let (mut bootstrap, own) = proposing();
-    let lower = ballot(2, 1, 1);
-    let effects = step(&mut bootstrap, 600, propose(lower));
-    assert_eq!(sent_messages(&effects), [&BootstrapMessage::Accept { ballot: lower }]);
-    let effects = step(&mut bootstrap, 700, message(6, BootstrapMessage::Accept { ballot: own }));
+    let (mut bootstrap, own_ballot) = start_proposer();
+    let lower_id_ballot = ballot(2, 1, 1);
+    let effects = step(&mut bootstrap, 600, propose(lower_id_ballot));
+    assert_eq!(sent_messages(&effects), [&BootstrapMessage::Promised { ballot: lower_id_ballot }]);
+    let effects = step(&mut bootstrap, 700, message(6, BootstrapMessage::Promised { ballot: own_ballot }));
     assert!(!bootstrap.is_done() && sent_messages(&effects).is_empty(), "node 5 has aborted its own attempt");
 }
 
@@ -226,8 +234,8 @@ fn a_proposer_yields_to_another_proposer_only_if_the_other_has_a_lower_id() {
 /// these three nodes are required. Node 8 is no node's seed, so it is optional.
 fn proposer_with_two_seeds() -> (Bootstrap, BootstrapBallot, u64) {
     let (mut bootstrap, _) = start(options(5, 1, &[6, 7]), None);
-    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(6) });
-    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 1, node: NodeId(7) });
+    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed_index: 0, node: NodeId(6) });
+    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed_index: 1, node: NodeId(7) });
     for ms in (0..=10 * SETTLE_MS).step_by(100) {
         let effects = deliver_statuses(&mut bootstrap, ms);
         if let Some(BootstrapMessage::Propose { ballot, .. }) = sent_messages(&effects).first() {
@@ -240,8 +248,8 @@ fn proposer_with_two_seeds() -> (Bootstrap, BootstrapBallot, u64) {
 
 /// Delivers a status from each of the nodes 6, 7 and 8 to node 5 at the time `ms`, and returns the effects.
 fn deliver_statuses(bootstrap: &mut Bootstrap, ms: u64) -> Vec<BootstrapEffect> {
-    let others: [(u64, &[(usize, u64)]); 3] = [(6, &[(5, 5), (7, 7)]), (7, &[(5, 5)]), (8, &[(6, 6)])];
-    let statuses = others.map(|(id, seeds)| message(id, status(id, 1, ms + 1, 0, seeds)));
+    let peers: [(u64, &[(usize, u64)]); 3] = [(6, &[(5, 5), (7, 7)]), (7, &[(5, 5)]), (8, &[(6, 6)])];
+    let statuses = peers.map(|(id, seeds)| message(id, status(id, 1, ms + 1, 0, seeds)));
     statuses.into_iter().flat_map(|status| step(bootstrap, ms, status)).collect()
 }
 
@@ -249,13 +257,13 @@ fn deliver_statuses(bootstrap: &mut Bootstrap, ms: u64) -> Vec<BootstrapEffect> 
 fn a_proposer_needs_a_promise_from_every_required_node() {
     let (mut bootstrap, ballot, proposed_at) = proposer_with_two_seeds();
     for id in [6, 8] {
-        step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
+        step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Promised { ballot }));
     }
     // Node 7 gives its promise to a different attempt, so that promise does not count.
     step(
         &mut bootstrap,
         proposed_at,
-        message(7, BootstrapMessage::Accept { ballot: BootstrapBallot { attempt: 9, ..ballot } }),
+        message(7, BootstrapMessage::Promised { ballot: BootstrapBallot { attempt: 9, ..ballot } }),
     );
     let mut aborted_attempts = 0;
     for ms in (proposed_at..proposed_at + ATTEMPT_TIMEOUT_MS + 300).step_by(100) {
@@ -270,7 +278,7 @@ fn a_proposer_needs_a_promise_from_every_required_node() {
     step(
         &mut bootstrap,
         proposed_at + ATTEMPT_TIMEOUT_MS + 400,
-        message(7, BootstrapMessage::Accept { ballot }),
+        message(7, BootstrapMessage::Promised { ballot }),
     );
     assert!(!bootstrap.is_done(), "a late promise does not create a cluster");
 }
@@ -279,7 +287,7 @@ fn a_proposer_needs_a_promise_from_every_required_node() {
 fn an_unresponsive_optional_node_is_left_out_of_the_new_cluster() {
     let (mut bootstrap, ballot, proposed_at) = proposer_with_two_seeds();
     for id in [6, 7] {
-        step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
+        step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Promised { ballot }));
     }
     assert!(!bootstrap.is_done(), "the proposer waits for the optional node");
     deliver_statuses(&mut bootstrap, proposed_at + OPTIONAL_NODES_TIMEOUT_MS - 1);
@@ -292,13 +300,13 @@ fn an_unresponsive_optional_node_is_left_out_of_the_new_cluster() {
 #[test]
 fn a_proposer_that_loses_its_link_to_a_seed_forms_no_cluster_until_the_link_is_restored() {
     let (mut bootstrap, ballot, proposed_at) = proposer_with_two_seeds();
-    step(&mut bootstrap, proposed_at, message(6, BootstrapMessage::Accept { ballot }));
-    step(&mut bootstrap, proposed_at, BootstrapEvent::SeedLost { seed: 1 });
+    step(&mut bootstrap, proposed_at, message(6, BootstrapMessage::Promised { ballot }));
+    step(&mut bootstrap, proposed_at, BootstrapEvent::SeedLost { seed_index: 1 });
     for id in [7, 8] {
-        step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
+        step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Promised { ballot }));
     }
     assert!(!bootstrap.is_done());
-    step(&mut bootstrap, proposed_at + 1, BootstrapEvent::SeedResolved { seed: 1, node: NodeId(7) });
+    step(&mut bootstrap, proposed_at + 1, BootstrapEvent::SeedResolved { seed_index: 1, node: NodeId(7) });
     assert!(bootstrap.is_done());
 }
 
@@ -309,59 +317,59 @@ fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation_number() {
     let topology_message =
         |topology: &Topology| message(2, BootstrapMessage::Topology(Box::new(topology.clone())));
     let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
-    let formed = message(2, BootstrapMessage::Formed { cluster_id: 9 });
-    let effects = step(&mut bootstrap, 1, formed);
-    let [request @ BootstrapMessage::Admit { .. }] = sent_messages(&effects)[..] else {
+    let cluster_exists = message(2, BootstrapMessage::ClusterExists { cluster_id: 9 });
+    let effects = step(&mut bootstrap, 1, cluster_exists);
+    let [request @ BootstrapMessage::RequestAdmission { .. }] = sent_messages(&effects)[..] else {
         panic!("{effects:?}")
     };
-    let (changed, response) = handle_fresh_node(&mut topology, NodeId(1), request);
-    assert!(!changed.any(), "a node is not readmitted under an incarnation number that it has used before");
-    assert_eq!(response, Some(BootstrapMessage::Topology(Box::new(topology.clone()))));
+    let (changes, reply) = handle_fresh_node(&mut topology, NodeId(1), request);
+    assert!(!changes.any(), "a node is not readmitted under an incarnation number that it has used before");
+    assert_eq!(reply, Some(BootstrapMessage::Topology(Box::new(topology.clone()))));
 
     let effects = step(&mut bootstrap, 2, topology_message(&topology));
     let request = sent_messages(&effects)[0].clone();
     assert!(!bootstrap.is_done());
-    let stale = topology.clone();
-    let (changed, _) = handle_fresh_node(&mut topology, NodeId(1), &request);
-    assert!(changed.members && !changed.plan, "the assignment of slots does not change");
+    let stale_topology = topology.clone();
+    let (changes, _) = handle_fresh_node(&mut topology, NodeId(1), &request);
+    assert!(changes.members && !changes.plan, "the assignment of slots does not change");
     assert!(!handle_fresh_node(&mut topology, NodeId(1), &request).0.any(), "admission is idempotent");
     // If a member sends a topology from before the admission, the node repeats its request.
-    assert_eq!(sent_messages(&step(&mut bootstrap, 3, topology_message(&stale))), [&request]);
+    assert_eq!(sent_messages(&step(&mut bootstrap, 3, topology_message(&stale_topology))), [&request]);
     let effects = step(&mut bootstrap, 4, topology_message(&topology));
     let [BootstrapEffect::Join { topology, incarnation: 8, has_lost_disk: true }] = &effects[..] else {
         panic!("{effects:?}")
     };
     let entry = &topology.members[&NodeId(1)];
-    assert_eq!((topology.state(NodeId(1)), entry.incarnation, entry.disk_id), (ACTIVE, 8, 8));
+    assert_eq!((topology.member_state(NodeId(1)), entry.incarnation, entry.disk_id), (ACTIVE, 8, 8));
 }
 
 #[test]
 fn rejoining_fails_if_another_process_has_claimed_the_node_id() {
-    let with_incarnation = |incarnation| {
+    let topology_with_incarnation = |incarnation| {
         let topology = Topology::bootstrap(9, "test", 3, [member(NodeId(1), 0, incarnation)]);
         message(2, BootstrapMessage::Topology(Box::new(topology)))
     };
     let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
-    step(&mut bootstrap, 1, with_incarnation(7));
-    let effects = step(&mut bootstrap, 2, with_incarnation(9));
+    step(&mut bootstrap, 1, topology_with_incarnation(7));
+    let effects = step(&mut bootstrap, 2, topology_with_incarnation(9));
     assert_eq!(effects[0], BootstrapEffect::Rejected(AdmissionError::IdInUse { id: NodeId(1) }));
 }
 
 #[test]
 fn a_node_with_data_from_a_previous_cluster_may_help_form_a_new_cluster_but_not_join_an_existing_one() {
-    let with_data = || BootstrapOptions { has_data: true, ..options(1, 1, &[2]) };
-    let rejection = [BootstrapEffect::Rejected(AdmissionError::HasData { cluster: 9 })];
-    let (mut bootstrap, _) = start(with_data(), None);
-    let effects = step(&mut bootstrap, 1, message(2, BootstrapMessage::Formed { cluster_id: 9 }));
+    let options_with_data = || BootstrapOptions { has_previous_cluster_data: true, ..options(1, 1, &[2]) };
+    let rejection = [BootstrapEffect::Rejected(AdmissionError::HasPreviousClusterData { cluster: 9 })];
+    let (mut bootstrap, _) = start(options_with_data(), None);
+    let effects = step(&mut bootstrap, 1, message(2, BootstrapMessage::ClusterExists { cluster_id: 9 }));
     assert!(effects.starts_with(&rejection) && !bootstrap.is_done(), "{effects:?}");
     let topology = Topology::bootstrap(9, "test", 3, [1, 2].map(|id| member(NodeId(id), 0, 1)));
     let topology_message = message(2, BootstrapMessage::Topology(Box::new(topology)));
-    let (mut bootstrap, _) = start(with_data(), None);
+    let (mut bootstrap, _) = start(options_with_data(), None);
     let effects = step(&mut bootstrap, 1, topology_message.clone());
     assert!(effects.starts_with(&rejection), "{effects:?}");
 
     let promise = Promise { ballot: BootstrapBallot { cluster_id: 9, ..ballot(2, 1, 1) }, addr: address(2) };
-    let (mut bootstrap, _) = start(with_data(), Some(promise));
+    let (mut bootstrap, _) = start(options_with_data(), Some(promise));
     step(&mut bootstrap, 1, topology_message);
     assert!(bootstrap.is_done(), "a node with data may join the cluster that it has promised to form");
 }
@@ -386,26 +394,26 @@ fn a_node_cannot_join_with_a_wrong_cluster_name_or_request_admission_for_another
     let text = rejection(Topology::bootstrap(9, "prod", 3, []));
     assert!(text.contains("prod") && text.contains("test"), "{text}");
     let mut topology = Topology::bootstrap(9, "test", 3, [member(NodeId(2), 2, 1)]);
-    let admit = BootstrapMessage::Admit { member: Box::new(member(NodeId(1), 1, 1)) };
-    let (changed, response) = handle_fresh_node(&mut topology, NodeId(7), &admit);
-    assert!(!changed.any() && response.is_none(), "a node cannot request admission for another node");
+    let request = BootstrapMessage::RequestAdmission { member: Box::new(member(NodeId(1), 1, 1)) };
+    let (changes, reply) = handle_fresh_node(&mut topology, NodeId(7), &request);
+    assert!(!changes.any() && reply.is_none(), "a node cannot request admission for another node");
 }
 
 #[test]
 fn mismatched_replication_factors_block_bootstrap_and_are_reported() {
     let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
-    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(2) });
-    let BootstrapMessage::Status(mut theirs) = status(2, 1, 1, 0, &[(1, 1)]) else { unreachable!() };
-    theirs.replication_factor = 5;
-    step(&mut bootstrap, 0, message(2, BootstrapMessage::Status(theirs)));
-    let waiting = WaitReason::ReplicationFactor { node: NodeId(2), ours: 3, theirs: 5 };
-    assert_eq!(bootstrap.wait_reason(at(0)), waiting);
+    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed_index: 0, node: NodeId(2) });
+    let BootstrapMessage::Status(mut peer_status) = status(2, 1, 1, 0, &[(1, 1)]) else { unreachable!() };
+    peer_status.replication_factor = 5;
+    step(&mut bootstrap, 0, message(2, BootstrapMessage::Status(peer_status)));
+    let expected_reason = WaitReason::ReplicationFactorMismatch { node: NodeId(2), ours: 3, theirs: 5 };
+    assert_eq!(bootstrap.wait_reason(at(0)), expected_reason);
 }
 
 #[test]
 fn a_status_that_arrives_after_a_newer_one_is_ignored() {
     let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
-    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(2) });
+    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed_index: 0, node: NodeId(2) });
     step(&mut bootstrap, 0, message(2, status(2, 1, 9, 0, &[(1, 1)])));
     step(&mut bootstrap, 1, message(2, status(2, 1, 8, 0, &[(4, 0)])));
     assert_eq!(bootstrap.wait_reason(at(1)), WaitReason::Settling { nodes: 2 });
@@ -418,22 +426,25 @@ fn every_message_round_trips_and_is_rejected_if_truncated_or_extended() {
     let messages = [
         status(1, 2, 3, 4, &[(5, 6), (7, 0)]),
         BootstrapMessage::Propose { ballot, addr: address(1), replication_factor: 3 },
-        BootstrapMessage::Accept { ballot },
-        BootstrapMessage::Busy { ballot, holder: NodeId(3) },
-        BootstrapMessage::Formed { cluster_id: 1 << 99 },
-        BootstrapMessage::Admit { member: member.clone() },
+        BootstrapMessage::Promised { ballot },
+        BootstrapMessage::Busy { ballot, other_proposer: NodeId(3) },
+        BootstrapMessage::ClusterExists { cluster_id: 1 << 99 },
+        BootstrapMessage::RequestAdmission { member: member.clone() },
         BootstrapMessage::Topology(Box::new(Topology::bootstrap(3, "name", 3, [*member]))),
         BootstrapMessage::Rejected(AdmissionError::IdInUse { id: NodeId(3) }),
-        BootstrapMessage::Rejected(AdmissionError::ClusterName { cluster: "a".into(), node: "b".into() }),
-        BootstrapMessage::Rejected(AdmissionError::Full),
-        BootstrapMessage::Rejected(AdmissionError::HasData { cluster: 1 << 98 }),
+        BootstrapMessage::Rejected(AdmissionError::ClusterNameMismatch {
+            cluster: "a".into(),
+            node: "b".into(),
+        }),
+        BootstrapMessage::Rejected(AdmissionError::ClusterFull),
+        BootstrapMessage::Rejected(AdmissionError::HasPreviousClusterData { cluster: 1 << 98 }),
     ];
     for message in messages {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         assert_eq!(BootstrapMessage::decode(&bytes), Ok(message));
-        for cut in 0..bytes.len() {
-            assert!(BootstrapMessage::decode(&bytes[..cut]).is_err());
+        for length in 0..bytes.len() {
+            assert!(BootstrapMessage::decode(&bytes[..length]).is_err());
         }
         bytes.push(0);
         assert!(BootstrapMessage::decode(&bytes).is_err());

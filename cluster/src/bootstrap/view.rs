@@ -5,8 +5,8 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::message::{BOOTSTRAP_NODES_MAX, BootstrapBallot, BootstrapStatus, SeedView};
-use super::{REACHABLE_MS, WaitReason};
+use super::message::{BOOTSTRAP_NODES_MAX, BootstrapBallot, BootstrapStatus, SeedConnection};
+use super::{REACHABILITY_TIMEOUT_MS, WaitReason};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
@@ -23,43 +23,44 @@ pub(super) struct View {
 #[derive(Debug)]
 struct ReceivedStatus {
     status: BootstrapStatus,
-    at: MonoMicros,
+    received_at: MonoMicros,
 }
 
 impl View {
     /// Records a status received at `now`. Returns whether the sender is new, has restarted, has become
     /// reachable again, or reports a change in its seeds. If the result is true, this node should broadcast
     /// its own status immediately.
-    pub(super) fn record(&mut self, now: MonoMicros, status: BootstrapStatus) -> bool {
+    pub(super) fn record_status(&mut self, now: MonoMicros, status: BootstrapStatus) -> bool {
         let is_full = self.received.len() >= BOOTSTRAP_NODES_MAX;
         match self.received.entry(status.member.id) {
             Entry::Vacant(vacant) if !is_full => {
-                vacant.insert(ReceivedStatus { status, at: now });
+                vacant.insert(ReceivedStatus { status, received_at: now });
                 true
             }
             Entry::Vacant(_) => false,
-            Entry::Occupied(mut known) => {
-                let order = |status: &BootstrapStatus| (status.member.incarnation, status.seq);
-                let last = known.get();
-                if order(&status) <= order(&last.status) {
+            Entry::Occupied(mut occupied) => {
+                let sort_key = |status: &BootstrapStatus| (status.member.incarnation, status.seq);
+                let previous = occupied.get();
+                if sort_key(&status) <= sort_key(&previous.status) {
                     return false;
                 }
-                let is_changed = status.member.incarnation != last.status.member.incarnation
-                    || status.seeds != last.status.seeds
-                    || !is_recent(now, last);
-                known.insert(ReceivedStatus { status, at: now });
-                is_changed
+                let has_changed = status.member.incarnation != previous.status.member.incarnation
+                    || status.seeds != previous.status.seeds
+                    || !is_recent(now, previous);
+                occupied.insert(ReceivedStatus { status, received_at: now });
+                has_changed
             }
         }
     }
 
     /// Drops the nodes that have been silent for [`STATUS_RETENTION_MS`].
-    pub(super) fn drop_stale(&mut self, now: MonoMicros) {
-        self.received.retain(|_, received| now.micros_since(received.at) < STATUS_RETENTION_MS * 1_000);
+    pub(super) fn drop_silent_nodes(&mut self, now: MonoMicros) {
+        self.received
+            .retain(|_, received| now.micros_since(received.received_at) < STATUS_RETENTION_MS * 1_000);
     }
 
     /// The node's latest status, however old.
-    pub(super) fn latest(&self, node: NodeId) -> Option<&BootstrapStatus> {
+    pub(super) fn latest_status(&self, node: NodeId) -> Option<&BootstrapStatus> {
         self.received.get(&node).map(|received| &received.status)
     }
 
@@ -84,8 +85,8 @@ impl View {
     /// Whether the attempt to form a cluster that `ballot` identifies has been aborted, according to the
     /// latest status of the node that made the attempt (the proposer). That is the case if the proposer has
     /// reported the abort, or has restarted without forming a cluster.
-    pub(super) fn has_aborted(&self, ballot: &BootstrapBallot) -> bool {
-        self.latest(ballot.proposer).is_some_and(|status| {
+    pub(super) fn is_attempt_aborted(&self, ballot: &BootstrapBallot) -> bool {
+        self.latest_status(ballot.proposer).is_some_and(|status| {
             let incarnation = status.member.incarnation;
             incarnation > ballot.incarnation
                 || (incarnation == ballot.incarnation && status.aborted_attempts >= ballot.attempt)
@@ -104,53 +105,54 @@ impl View {
     pub(super) fn required_nodes(
         &self,
         now: MonoMicros,
-        me: NodeId,
-        own_seeds: &[SeedView],
+        own_id: NodeId,
+        own_seeds: &[SeedConnection],
         replication_factor: u8,
     ) -> Result<Option<BTreeSet<NodeId>>, WaitReason> {
-        let mut required_nodes = BTreeSet::from([me]);
+        let mut required_nodes = BTreeSet::from([own_id]);
         let mut listed_by: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
-        let mut to_visit = vec![me];
+        let mut to_visit = vec![own_id];
         while let Some(node) = to_visit.pop() {
-            let seeds = if node == me {
+            let seeds = if node == own_id {
                 own_seeds
             } else {
-                let status = self.recent_status(now, node).ok_or(WaitReason::Unresponsive { node })?;
+                let status = self.recent_status(now, node).ok_or(WaitReason::UnresponsiveNode { node })?;
                 if status.replication_factor != replication_factor {
                     let (ours, theirs) = (replication_factor, status.replication_factor);
-                    return Err(WaitReason::ReplicationFactor { node, ours, theirs });
+                    return Err(WaitReason::ReplicationFactorMismatch { node, ours, theirs });
                 }
                 &status.seeds
             };
             for seed in seeds {
-                let unreachable = || WaitReason::Seed { addr: seed.addr.clone(), listed_by: node };
-                let next = seed.node.ok_or_else(unreachable)?;
-                listed_by.entry(next).or_default().push(node);
-                if required_nodes.insert(next) {
-                    to_visit.push(next);
+                let unreachable_error =
+                    || WaitReason::UnreachableSeed { addr: seed.addr.clone(), listed_by: node };
+                let seed_node = seed.node.ok_or_else(unreachable_error)?;
+                listed_by.entry(seed_node).or_default().push(node);
+                if required_nodes.insert(seed_node) {
+                    to_visit.push(seed_node);
                 }
             }
         }
-        let dependents = transitive_dependents(me, &listed_by);
+        let dependents = transitive_dependents(own_id, &listed_by);
         Ok((dependents == required_nodes).then_some(required_nodes))
     }
 }
 
 /// The node `own_id` and all nodes that have it as a transitive seed. `listed_by` maps each node to the nodes
 /// that have it in their seed lists.
-fn transitive_dependents(me: NodeId, listed_by: &BTreeMap<NodeId, Vec<NodeId>>) -> BTreeSet<NodeId> {
-    let mut reached = BTreeSet::from([me]);
-    let mut to_visit = vec![me];
+fn transitive_dependents(own_id: NodeId, listed_by: &BTreeMap<NodeId, Vec<NodeId>>) -> BTreeSet<NodeId> {
+    let mut dependents = BTreeSet::from([own_id]);
+    let mut to_visit = vec![own_id];
     while let Some(node) = to_visit.pop() {
         for &dependent in listed_by.get(&node).map(Vec::as_slice).unwrap_or_default() {
-            if reached.insert(dependent) {
+            if dependents.insert(dependent) {
                 to_visit.push(dependent);
             }
         }
     }
-    reached
+    dependents
 }
 
 fn is_recent(now: MonoMicros, received: &ReceivedStatus) -> bool {
-    now.micros_since(received.at) < REACHABLE_MS * 1_000
+    now.micros_since(received.received_at) < REACHABILITY_TIMEOUT_MS * 1_000
 }

@@ -61,9 +61,9 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 
 /// Interval between rounds of voting, in milliseconds.
-pub const VOTE_INTERVAL_MS: u64 = 1_000;
+pub const ROUND_INTERVAL_MS: u64 = 1_000;
 /// Interval between rounds of voting until the node has a cluster time, in milliseconds.
-pub const STARTUP_VOTE_INTERVAL_MS: u64 = 100;
+pub const STARTUP_ROUND_INTERVAL_MS: u64 = 100;
 /// How long a starting node waits for a majority before it uses the votes it has, in milliseconds.
 pub const STARTUP_WAIT_MS_MAX: u64 = 3_000;
 /// Upper limit on the number of votes, including the node's own, that a decision needs. In a large cluster,
@@ -124,7 +124,7 @@ pub struct ClockVerdict {
     pub correction_us: i64,
     pub state: ClockState,
     /// Number of clocks compared, including this node's.
-    pub votes: usize,
+    pub vote_count: usize,
     /// A lower bound on the HLC value that a majority of members has reached.
     pub majority_hlc: Hlc,
 }
@@ -150,11 +150,11 @@ impl Skew {
 #[derive(Clone, Debug)]
 pub struct ClockAgreement {
     drift_us_max: i64,
-    started: MonoMicros,
+    started_at: MonoMicros,
     /// The current measurement of each peer's clock.
     samples: BTreeMap<NodeId, Sample>,
     /// Sequence number of the last probe sent to each peer.
-    last_probe: BTreeMap<NodeId, u64>,
+    last_probe_numbers: BTreeMap<NodeId, u64>,
     probes_sent: u64,
     /// The cluster time minus the monotonic clock, or `None` until there is a cluster time.
     offset_us: Option<i64>,
@@ -166,9 +166,9 @@ impl ClockAgreement {
     pub fn new(drift_ms_max: u64, now: MonoMicros) -> ClockAgreement {
         ClockAgreement {
             drift_us_max: to_signed(drift_ms_max.saturating_mul(1_000)),
-            started: now,
+            started_at: now,
             samples: BTreeMap::new(),
-            last_probe: BTreeMap::new(),
+            last_probe_numbers: BTreeMap::new(),
             probes_sent: 0,
             offset_us: None,
             verdict: ClockVerdict::default(),
@@ -182,13 +182,13 @@ impl ClockAgreement {
 
     /// Selects the peers in `reachable` to probe in this round.
     pub fn select_probe_targets(&mut self, reachable: &[NodeId]) -> Vec<NodeId> {
-        let count = if self.has_cluster_time() { PROBES_MAX } else { STARTUP_PROBES_MAX };
+        let probes_max = if self.has_cluster_time() { PROBES_MAX } else { STARTUP_PROBES_MAX };
         let mut peers: Vec<NodeId> = reachable.to_vec();
-        peers.sort_by_key(|peer| self.last_probe.get(peer).copied());
-        peers.truncate(count);
+        peers.sort_by_key(|peer| self.last_probe_numbers.get(peer).copied());
+        peers.truncate(probes_max);
         for &peer in &peers {
             self.probes_sent += 1;
-            self.last_probe.insert(peer, self.probes_sent);
+            self.last_probe_numbers.insert(peer, self.probes_sent);
         }
         peers
     }
@@ -203,7 +203,7 @@ impl ClockAgreement {
         reading: ClockReading,
         hlc: Hlc,
     ) {
-        if sent_at > now || sent_at < self.started {
+        if sent_at > now || sent_at < self.started_at {
             return;
         }
         let sample = Sample::new(sent_at, now, reading, hlc);
@@ -217,10 +217,10 @@ impl ClockAgreement {
     /// The measured skew of each peer. `wall_us` is this node's wall clock, in microseconds since the Unix
     /// epoch.
     pub fn skews(&self, now: MonoMicros, wall_us: u64) -> Vec<Skew> {
-        let own = offset_from_monotonic(now, wall_us);
+        let own_offset_us = offset_from_monotonic(now, wall_us);
         let skew = |(&peer, sample): (&NodeId, &Sample)| Skew {
             peer,
-            ahead_us: sample.offset_us.saturating_sub(own),
+            ahead_us: sample.offset_us.saturating_sub(own_offset_us),
             error_us: sample.error_us(now),
         };
         self.samples.iter().map(skew).collect()
@@ -238,8 +238,8 @@ impl ClockAgreement {
         let wall_offset_us = offset_from_monotonic(now, wall_us);
         let (offset, state) = if members.len() <= 1 {
             (wall_offset_us, ClockState::Agreed)
-        } else if self.can_vote(now, members.len()) {
-            self.vote(now, wall_offset_us, hlc, members.len())
+        } else if self.can_choose_time(now, members.len()) {
+            self.choose_cluster_time(now, wall_offset_us, hlc, members.len())
         } else {
             (wall_offset_us, ClockState::Settling)
         };
@@ -250,7 +250,7 @@ impl ClockAgreement {
             offset_us: offset,
             correction_us: offset.saturating_sub(wall_offset_us),
             state,
-            votes: self.samples.len() + 1,
+            vote_count: self.samples.len() + 1,
             majority_hlc: self.majority_hlc(hlc, members.len()),
         };
         self.verdict
@@ -259,56 +259,66 @@ impl ClockAgreement {
     fn drop_stale_samples(&mut self, now: MonoMicros, members: &[NodeId]) {
         self.samples
             .retain(|peer, sample| sample.age_us(now) <= SAMPLE_AGE_MS_MAX * 1_000 && members.contains(peer));
-        self.last_probe.retain(|peer, _| members.contains(peer));
+        self.last_probe_numbers.retain(|peer, _| members.contains(peer));
     }
 
     /// Whether this round can choose a cluster time: the node already has a cluster time, or it has the votes
     /// of a majority, or [`STARTUP_WAIT_MS_MAX`] has elapsed.
-    fn can_vote(&self, now: MonoMicros, member_count: usize) -> bool {
-        let has_waited = now.micros_since(self.started) >= STARTUP_WAIT_MS_MAX * 1_000;
-        self.has_cluster_time() || self.samples.len() + 1 >= votes_needed(member_count) || has_waited
+    fn can_choose_time(&self, now: MonoMicros, member_count: usize) -> bool {
+        let has_wait_expired = now.micros_since(self.started_at) >= STARTUP_WAIT_MS_MAX * 1_000;
+        self.has_cluster_time() || self.samples.len() + 1 >= votes_needed(member_count) || has_wait_expired
     }
 
     /// Returns the new cluster time and the state of the local wall clock. All times here are offsets from
     /// the monotonic clock, in microseconds.
-    fn vote(&self, now: MonoMicros, wall_offset_us: i64, hlc: Hlc, member_count: usize) -> (i64, ClockState) {
-        let previous = self.offset_us.or_else(|| self.median_peer_time());
-        let reference = previous.unwrap_or(wall_offset_us);
+    fn choose_cluster_time(
+        &self,
+        now: MonoMicros,
+        wall_offset_us: i64,
+        hlc: Hlc,
+        member_count: usize,
+    ) -> (i64, ClockState) {
+        let previous_us = self.offset_us.or_else(|| self.median_peer_time());
+        let reference_us = previous_us.unwrap_or(wall_offset_us);
         let votes =
-            self.samples.values().map(|sample| sample.nearest_to(reference, now)).chain([wall_offset_us]);
+            self.samples.values().map(|sample| sample.nearest_to(reference_us, now)).chain([wall_offset_us]);
         let votes: Vec<i64> = votes.collect();
-        let is_far = |from: i64, to: i64| from.abs_diff(to) > self.drift_us_max.unsigned_abs();
-        let (low, high) = medians(votes.clone());
-        let initial_time = || if self.is_behind_issued_timestamps(low, now, hlc) { high } else { low };
-        let mut time = previous.map_or_else(initial_time, |previous| previous.clamp(low, high));
-        if previous.is_some() && is_far(reference, time) {
-            let supports_jump =
-                |vote: i64| is_far(reference, vote) && (vote > reference) == (time > reference);
+        let exceeds_drift = |from: i64, to: i64| from.abs_diff(to) > self.drift_us_max.unsigned_abs();
+        let (lower_median, upper_median) = medians(votes.clone());
+        let initial_choice = || {
+            if self.is_behind_issued_timestamps(lower_median, now, hlc) { upper_median } else { lower_median }
+        };
+        let mut chosen_us = previous_us
+            .map_or_else(initial_choice, |previous_us| previous_us.clamp(lower_median, upper_median));
+        if previous_us.is_some() && exceeds_drift(reference_us, chosen_us) {
+            let supports_jump = |vote_us: i64| {
+                exceeds_drift(reference_us, vote_us) && (vote_us > reference_us) == (chosen_us > reference_us)
+            };
             let is_fresh = |sample: &&Sample| sample.age_us(now) <= FRESH_SAMPLE_AGE_MS_MAX * 1_000;
-            let fresh = self.samples.values().filter(is_fresh);
-            let supporting_votes =
-                fresh.filter(|sample| supports_jump(sample.nearest_to(reference, now))).count();
-            if supporting_votes + usize::from(supports_jump(wall_offset_us)) < votes_needed(member_count) {
-                time = reference;
+            let fresh_samples = self.samples.values().filter(is_fresh);
+            let supporting_peers =
+                fresh_samples.filter(|sample| supports_jump(sample.nearest_to(reference_us, now))).count();
+            if supporting_peers + usize::from(supports_jump(wall_offset_us)) < votes_needed(member_count) {
+                chosen_us = reference_us;
             }
         }
-        if !is_far(time, wall_offset_us) {
+        if !exceeds_drift(chosen_us, wall_offset_us) {
             (wall_offset_us, ClockState::Agreed)
         } else if votes.len() >= votes_needed(member_count) {
-            (time, ClockState::Outvoted)
+            (chosen_us, ClockState::Outvoted)
         } else {
-            (time, ClockState::Unconfirmed)
+            (chosen_us, ClockState::Unconfirmed)
         }
     }
 
     /// Whether a clock at `offset_us` must be wrong, because it is behind the timestamps that this node
     /// issued before it restarted.
     fn is_behind_issued_timestamps(&self, offset_us: i64, now: MonoMicros, hlc: Hlc) -> bool {
-        let last_issued = offset_from_monotonic(
+        let last_issued_offset_us = offset_from_monotonic(
             now,
             hlc.millis().saturating_sub(PERSISTED_BOUND_LEAD_MS_MAX).saturating_mul(1_000),
         );
-        offset_us < last_issued.saturating_sub(self.drift_us_max)
+        offset_us < last_issued_offset_us.saturating_sub(self.drift_us_max)
     }
 
     /// The median of the peers' cluster times, as an offset from the local monotonic clock. `None` if no peer
@@ -339,8 +349,8 @@ fn offset_from_monotonic(now: MonoMicros, wall_us: u64) -> i64 {
 /// The lower and upper median. They are equal for an odd number of values, and zero for no values.
 fn medians(mut values: Vec<i64>) -> (i64, i64) {
     values.sort_unstable();
-    let at = |index: usize| values.get(index).copied().unwrap_or_default();
-    (at(values.len().saturating_sub(1) / 2), at(values.len() / 2))
+    let value_at = |index: usize| values.get(index).copied().unwrap_or_default();
+    (value_at(values.len().saturating_sub(1) / 2), value_at(values.len() / 2))
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ impl Sample {
             measured_at: now,
             responded_at: now,
             correction_us: reading
-                .agreed_time_us
+                .cluster_time_us
                 .map(|time| to_signed(time).saturating_sub(to_signed(reading.wall_us))),
             hlc,
         }
@@ -84,9 +84,9 @@ impl Sample {
     /// The peer's true offset lies in the interval given by the measured offset plus or minus the error
     /// bound. Returns the value in that interval that is nearest to `reference_offset_us`. If
     /// `reference_offset_us` itself lies in the interval, it is returned unchanged.
-    pub(super) fn nearest_to(&self, offset_us: i64, now: MonoMicros) -> i64 {
+    pub(super) fn nearest_to(&self, reference_offset_us: i64, now: MonoMicros) -> i64 {
         let error = to_signed(self.error_us(now));
-        offset_us.clamp(self.offset_us.saturating_sub(error), self.offset_us.saturating_add(error))
+        reference_offset_us.clamp(self.offset_us.saturating_sub(error), self.offset_us.saturating_add(error))
     }
 }
 
@@ -108,8 +108,8 @@ mod tests {
 
     /// A sample from a peer whose wall clock is `offset` ahead of the local monotonic clock. The probe takes
     /// `request_us` microseconds, and the reply takes `reply_us`.
-    fn measured(sent_at: u64, request_us: u64, reply_us: u64, offset: u64) -> Sample {
-        let reading = ClockReading { wall_us: sent_at + request_us + offset, agreed_time_us: None };
+    fn measure_peer(sent_at: u64, request_us: u64, reply_us: u64, offset: u64) -> Sample {
+        let reading = ClockReading { wall_us: sent_at + request_us + offset, cluster_time_us: None };
         Sample::new(at(sent_at), at(sent_at + request_us + reply_us), reading, Hlc::ZERO)
     }
 
@@ -118,7 +118,7 @@ mod tests {
         fn the_true_offset_is_within_the_error_bound_even_if_the_delays_are_asymmetric(
             sent_at in 0..SECOND, request_us in 0..SECOND, reply_us in 0..SECOND, offset in 0..1_000 * SECOND,
         ) {
-            let sample = measured(sent_at, request_us, reply_us, offset);
+            let sample = measure_peer(sent_at, request_us, reply_us, offset);
             let error = sample.offset_us.abs_diff(to_signed(offset));
             prop_assert!(error <= sample.error_us(at(sent_at + request_us + reply_us)));
             prop_assert!(sample.error_us(at(sent_at + request_us + reply_us)) <= (request_us + reply_us) / 2 + 1);
@@ -129,37 +129,37 @@ mod tests {
             round_trips in proptest::collection::vec((0..SECOND, 0..SECOND), 1..20),
         ) {
             let offset = 77 * SECOND;
-            let mut known: Option<Sample> = None;
+            let mut kept_sample: Option<Sample> = None;
             let mut best_error = u64::MAX;
             for (index, (request_us, reply_us)) in round_trips.into_iter().enumerate() {
                 let sent_at = index as u64 * SECOND;
                 let now = at(sent_at + request_us + reply_us);
-                let sample = measured(sent_at, request_us, reply_us, offset);
+                let sample = measure_peer(sent_at, request_us, reply_us, offset);
                 // The error bound grows with age, and less than three seconds pass between two replies.
                 best_error = best_error.saturating_add(DRIFT_PPM * 3).min(sample.error_us(now));
-                let next = known.map_or(sample, |known| known.combine(sample, now));
-                prop_assert!(next.error_us(now) <= best_error, "{} after {best_error}", next.error_us(now));
-                prop_assert!(next.offset_us.abs_diff(to_signed(offset)) <= next.error_us(now));
-                known = Some(next);
+                let combined_sample = kept_sample.map_or(sample, |kept_sample| kept_sample.combine(sample, now));
+                prop_assert!(combined_sample.error_us(now) <= best_error, "{} after {best_error}", combined_sample.error_us(now));
+                prop_assert!(combined_sample.offset_us.abs_diff(to_signed(offset)) <= combined_sample.error_us(now));
+                kept_sample = Some(combined_sample);
             }
         }
     }
 
     #[test]
     fn a_slow_response_replaces_a_more_precise_sample_only_if_the_clock_has_jumped() {
-        let precise = measured(0, 100, 100, 5_000 * SECOND);
+        let precise_sample = measure_peer(0, 100, 100, 5_000 * SECOND);
         let now = at(10 * SECOND + 600_000);
-        let slow = measured(10 * SECOND, 500_000, 100_000, 1_400 * SECOND);
-        assert_eq!(precise.combine(slow, now), slow);
-        let same = measured(10 * SECOND, 500_000, 100_000, 5_000 * SECOND);
-        assert_eq!(precise.combine(same, now).offset_us, precise.offset_us);
-        let more_precise = measured(10 * SECOND, 20, 20, 5_000 * SECOND);
-        assert_eq!(precise.combine(more_precise, now), more_precise);
+        let jumped_sample = measure_peer(10 * SECOND, 500_000, 100_000, 1_400 * SECOND);
+        assert_eq!(precise_sample.combine(jumped_sample, now), jumped_sample);
+        let consistent_sample = measure_peer(10 * SECOND, 500_000, 100_000, 5_000 * SECOND);
+        assert_eq!(precise_sample.combine(consistent_sample, now).offset_us, precise_sample.offset_us);
+        let more_precise_sample = measure_peer(10 * SECOND, 20, 20, 5_000 * SECOND);
+        assert_eq!(precise_sample.combine(more_precise_sample, now), more_precise_sample);
     }
 
     #[test]
     fn nearest_to_clamps_an_offset_to_the_error_bound_of_the_sample() {
-        let sample = measured(0, 100, 300, 10 * SECOND);
+        let sample = measure_peer(0, 100, 300, 10 * SECOND);
         let now = at(400);
         // The error bound is half of the round trip of 400 microseconds, plus one for rounding.
         let (offset, error) = (sample.offset_us, 201);

@@ -106,11 +106,11 @@ pub struct ControlContext {
     /// This process's incarnation number. It can increase while the process runs ([`crate::incarnation`]).
     pub incarnation: u64,
     /// Number of connected clients.
-    pub clients: u64,
+    pub client_count: u64,
     /// Whether any client uses client-side caching.
     pub are_keys_tracked: bool,
     /// Whether all of this node's workers have links to the same set of peers.
-    pub are_workers_linked: bool,
+    pub are_worker_links_uniform: bool,
     /// Whether the process is shutting down.
     pub is_stopping: bool,
 }
@@ -123,7 +123,7 @@ pub enum ControlInput {
     /// The state of the connection to a seed has changed.
     Seed {
         /// Index into the configured seeds.
-        seed: usize,
+        seed_index: usize,
         event: SeedEvent,
     },
     /// The link to a peer has opened or closed.
@@ -157,14 +157,14 @@ pub enum ControlInput {
         elapsed: Duration,
     },
     /// [`ControlEffect::ReplayHint`] has completed.
-    Replayed {
+    HintReplayed {
         target: NodeId,
         hint: Hint,
         /// The record that the target now holds; `None` if the target did not acknowledge the record.
         record: Option<Record>,
     },
     /// [`ControlEffect::Evict`] has completed and deleted `key_count` keys.
-    Evicted { keys: u64 },
+    Evicted { key_count: u64 },
     /// The coordinator of every worker on this node has applied [`ControlEffect::Fence`], and all writes
     /// accepted before the fence are stored.
     Fenced {
@@ -173,7 +173,7 @@ pub enum ControlInput {
     },
     /// An operator requests that this node run anti-entropy for all of its slots, with the other replicas of
     /// each slot.
-    Repair,
+    RepairOwnSlots,
     /// An operator requests that anti-entropy run for these slots on all of their replicas.
     RepairEverywhere(SlotSet),
 }
@@ -195,7 +195,7 @@ pub enum ControlEffect {
     Job(StorageJob),
     /// Have a coordinator [replay](crate::coordinator::Coordinator::replay) the hint, that is, send the
     /// record of the hinted key to `target`. Completes with [`ControlInput::HintReplayed`].
-    Replay { target: NodeId, hint: Hint },
+    ReplayHint { target: NodeId, hint: Hint },
     /// Have a coordinator [delete](crate::coordinator::Coordinator::delete_if_expired) a key that holds an
     /// expired collection.
     DeleteExpired { db: u8, key: Vec<u8> },
@@ -206,7 +206,7 @@ pub enum ControlEffect {
     PeerLiveness {
         peer: NodeId,
         /// Why the peer is down; `None` if it is up.
-        down: Option<DownCause>,
+        down_cause: Option<DownCause>,
     },
     /// Notify every coordinator whether the peer has free disk space.
     PeerDiskSpace { peer: NodeId, has_free_space: bool },
@@ -274,7 +274,7 @@ pub enum ControlEvent {
     /// Salvage has completed or failed.
     Salvaged {
         /// Number of slots that may have lost rows, or the error if salvage has failed.
-        lost: Result<usize, StorageError>,
+        affected_slots: Result<usize, StorageError>,
         /// Whether other nodes have replicas of those slots, from which the lost rows can be restored.
         has_replicas: bool,
     },
@@ -291,7 +291,7 @@ pub enum ControlEvent {
     },
     /// The given peer has been down for longer than [`ControlSettings::hint_window`], so no more hints are
     /// stored for it.
-    HintsClosed(NodeId),
+    HintWindowExceeded(NodeId),
     /// An anti-entropy session has ended.
     RepairSessionEnded {
         peer: NodeId,
@@ -309,7 +309,7 @@ pub struct ControlStatus {
     /// The reason that bootstrap is waiting; empty once the cluster exists.
     pub bootstrap_wait_reason: String,
     /// The result of the last clock comparison.
-    pub clock: ClockVerdict,
+    pub clock_verdict: ClockVerdict,
     /// The skew of each peer's wall clock at that comparison.
     pub skews: Vec<Skew>,
     /// The state of the other members after the last gossip round, sorted by ID.
@@ -323,9 +323,9 @@ pub struct ControlStatus {
     pub sweep: SweepStatus,
     pub eviction: EvictionStatus,
     /// This node's progress in the ring transition.
-    pub progress: TransitionProgress,
+    pub transition_progress: TransitionProgress,
     /// The obstacle, if any, that keeps the ring from reaching its desired layout.
-    pub obstacle: Option<Obstacle>,
+    pub transition_obstacle: Option<Obstacle>,
 }
 
 impl ControlStatus {

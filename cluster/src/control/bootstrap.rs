@@ -13,7 +13,7 @@ use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
 /// Tick interval of the bootstrap state machine.
-const TICK: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// While bootstrap keeps waiting for the same reason, that reason is logged again at this interval.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Name of the metadata record that holds this node's [`Promise`]. When this node accepts another node's
@@ -26,7 +26,7 @@ pub enum SeedEvent {
     /// The link is open, and the seed has this node ID.
     Linked(NodeId),
     /// The link has closed.
-    Lost,
+    LinkClosed,
     /// The seed is the local node.
     IsSelf,
     /// The attempt to connect to the seed failed with this error.
@@ -84,7 +84,7 @@ impl Control {
             state.last_logged = (wait_reason.clone(), now);
             effects.push(ControlEffect::Log(ControlEvent::BootstrapWaiting(wait_reason)));
         }
-        now + TICK
+        now + TICK_INTERVAL
     }
 
     /// What bootstrap is waiting for. Empty once this node belongs to a cluster.
@@ -96,17 +96,17 @@ impl Control {
     pub(super) fn on_seed_event(
         &mut self,
         context: &ControlContext,
-        seed: usize,
+        seed_index: usize,
         seed_event: SeedEvent,
         effects: &mut Vec<ControlEffect>,
     ) {
         let event = match seed_event {
-            SeedEvent::Linked(node) => BootstrapEvent::SeedResolved { seed, node },
-            SeedEvent::Lost => BootstrapEvent::SeedLost { seed },
-            SeedEvent::IsSelf => BootstrapEvent::SeedIsSelf { seed },
+            SeedEvent::Linked(node) => BootstrapEvent::SeedResolved { seed_index, node },
+            SeedEvent::LinkClosed => BootstrapEvent::SeedLost { seed_index },
+            SeedEvent::IsSelf => BootstrapEvent::SeedIsSelf { seed_index },
             SeedEvent::Failed(error) => {
                 if let Some(state) = &mut self.bootstrap {
-                    state.seed_errors.insert(seed, error);
+                    state.seed_errors.insert(seed_index, error);
                 }
                 return;
             }
@@ -179,7 +179,7 @@ impl BootstrapState {
     fn wait_reason(&self, now: MonoMicros, options: &ControlOptions) -> String {
         let wait_reason = self.core.wait_reason(now);
         let error = match &wait_reason {
-            WaitReason::Seed { addr, listed_by } if *listed_by == options.node => {
+            WaitReason::UnreachableSeed { addr, listed_by } if *listed_by == options.node => {
                 let seed = options.seeds.iter().position(|seed| seed == addr);
                 seed.and_then(|seed| self.seed_errors.get(&seed))
             }

@@ -8,7 +8,7 @@ use gyre_storage::Hlc;
 
 use super::{Control, ControlContext, ControlEffect, ControlEvent, send};
 use crate::clock::agreement::{
-    ClockAgreement, ClockState, ClockVerdict, STARTUP_VOTE_INTERVAL_MS, Skew, VOTE_INTERVAL_MS,
+    ClockAgreement, ClockState, ClockVerdict, ROUND_INTERVAL_MS, STARTUP_ROUND_INTERVAL_MS, Skew,
 };
 use crate::message::{ClockReading, Message};
 use crate::node::NodeId;
@@ -22,24 +22,24 @@ const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// State of the periodic comparison of this node's clock with its peers' clocks.
-pub(super) struct Clocks {
+pub(super) struct ClockComparison {
     agreement: ClockAgreement,
     drift_ms_max: u64,
     /// The last logged state of this node's clock, and when it was logged.
     last_logged: (ClockState, MonoMicros),
     /// Peers whose clocks have been logged as skewed.
-    skewed: BTreeSet<NodeId>,
+    skewed_peers: BTreeSet<NodeId>,
     /// How far each peer's clock was from this node's clock at the last comparison.
     skews: Vec<Skew>,
 }
 
-impl Clocks {
-    pub(super) fn new(drift_ms_max: u64, now: MonoMicros) -> Clocks {
-        Clocks {
+impl ClockComparison {
+    pub(super) fn new(drift_ms_max: u64, now: MonoMicros) -> ClockComparison {
+        ClockComparison {
             agreement: ClockAgreement::new(drift_ms_max, now),
             drift_ms_max,
             last_logged: (ClockState::Settling, now),
-            skewed: BTreeSet::new(),
+            skewed_peers: BTreeSet::new(),
             skews: Vec::new(),
         }
     }
@@ -53,19 +53,23 @@ impl Clocks {
     }
 
     /// Returns the events to log after a comparison.
-    fn log_events(&mut self, now: MonoMicros) -> Vec<ControlEvent> {
+    fn events_to_log(&mut self, now: MonoMicros) -> Vec<ControlEvent> {
         let (verdict, (logged_state, logged_at)) = (self.verdict(), self.last_logged);
-        let is_reminder = verdict.state != ClockState::Agreed && now.since(logged_at) >= LOG_REPEAT_INTERVAL;
+        let is_reminder_due =
+            verdict.state != ClockState::Agreed && now.since(logged_at) >= LOG_REPEAT_INTERVAL;
         let mut events = Vec::new();
-        if verdict.state != ClockState::Settling && (verdict.state != logged_state || is_reminder) {
+        if verdict.state != ClockState::Settling && (verdict.state != logged_state || is_reminder_due) {
             self.last_logged = (verdict.state, now);
             events.push(ControlEvent::Clock(verdict));
         }
         // If this node's own clock is wrong, every peer appears skewed, so no peer is logged as skewed.
         for &skew in self.skews.iter().filter(|_| verdict.state == ClockState::Agreed) {
             let is_skewed = skew.exceeds(self.drift_ms_max);
-            let has_changed =
-                if is_skewed { self.skewed.insert(skew.peer) } else { self.skewed.remove(&skew.peer) };
+            let has_changed = if is_skewed {
+                self.skewed_peers.insert(skew.peer)
+            } else {
+                self.skewed_peers.remove(&skew.peer)
+            };
             events.extend(has_changed.then_some(ControlEvent::PeerClock { skew, is_skewed }));
         }
         events
@@ -75,18 +79,18 @@ impl Clocks {
 impl Control {
     /// Compares clocks, then requests the next readings from peers. Returns the time at which the next
     /// comparison is due.
-    pub(super) fn sync_clocks(
+    pub(super) fn compare_and_probe_clocks(
         &mut self,
         context: &mut ControlContext,
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
         self.compare_clocks(context, effects);
-        let targets = self.clocks.agreement.select_probe_targets(&self.linked_peers());
+        let targets = self.clock_comparison.agreement.select_probe_targets(&self.linked_peers());
         effects.extend(targets.into_iter().map(|peer| clock_probe(context, peer)));
         context.now.mono.plus_millis(if self.clock.is_trusted() {
-            VOTE_INTERVAL_MS
+            ROUND_INTERVAL_MS
         } else {
-            STARTUP_VOTE_INTERVAL_MS
+            STARTUP_ROUND_INTERVAL_MS
         })
     }
 
@@ -100,7 +104,7 @@ impl Control {
         hlc: Hlc,
         effects: &mut Vec<ControlEffect>,
     ) {
-        self.clocks.agreement.record_response(peer, sent_at, context.now.mono, reading, hlc);
+        self.clock_comparison.agreement.record_response(peer, sent_at, context.now.mono, reading, hlc);
         if !self.clock.is_trusted() {
             self.compare_clocks(context, effects);
         }
@@ -112,21 +116,21 @@ impl Control {
     pub(super) fn compare_clocks(&mut self, context: &mut ControlContext, effects: &mut Vec<ControlEffect>) {
         let Some(topology) = &self.topology else { return };
         let members: Vec<NodeId> = topology.current_members().map(|member| member.id).collect();
-        let (now, agreement) = (context.now.mono, &mut self.clocks.agreement);
-        let verdict = agreement.run_round(now, context.wall_us, self.clock.now(), &members);
-        self.clocks.skews = agreement.skews(now, context.wall_us);
+        let (now, agreement) = (context.now.mono, &mut self.clock_comparison.agreement);
+        let verdict = agreement.run_round(now, context.wall_us, self.clock.latest(), &members);
+        self.clock_comparison.skews = agreement.skews(now, context.wall_us);
         self.clock.set_offset(verdict.offset_us);
-        context.now = self.clock.at(now);
+        context.now = self.clock.time_at(now);
         self.clock.set_majority_hlc(verdict.majority_hlc);
         // Marking the clock as trusted lets the node start to serve clients. The control plane has reached
         // enough peers to compare clocks, but the workers have connections of their own, and client requests
         // would fail without those connections. So wait for the workers to connect, but no longer than
         // `CONNECT_WAIT_MAX`.
-        let has_waited = now.since(self.started_at) >= CONNECT_WAIT_MAX;
-        if agreement.has_cluster_time() && (context.are_workers_linked || has_waited) {
+        let has_wait_expired = now.since(self.started_at) >= CONNECT_WAIT_MAX;
+        if agreement.has_cluster_time() && (context.are_worker_links_uniform || has_wait_expired) {
             self.clock.set_trusted(true);
         }
-        effects.extend(self.clocks.log_events(now).into_iter().map(ControlEffect::Log));
+        effects.extend(self.clock_comparison.events_to_log(now).into_iter().map(ControlEffect::Log));
     }
 }
 

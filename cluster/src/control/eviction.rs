@@ -26,7 +26,11 @@ const CHECK_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 
 impl Control {
     /// Advances eviction, and returns the time at which it should next run.
-    pub(super) fn evict(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
+    pub(super) fn run_eviction(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
         let limit = context.settings.data_limit;
         if limit.bytes > 0 && limit.policy.needs_access_tracking() {
             self.store.access_stats().enable(context.now.wall, limit.access_tracking_bytes);
@@ -54,23 +58,24 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) {
         let page = ok_or_log(page, "measure key sizes for max-data", effects);
-        let victims = self.evictor.on_measured(context.now.mono, context.settings.data_limit, page);
-        effects.extend((!victims.is_empty()).then_some(ControlEffect::Evict(victims)));
+        let keys_to_evict = self.evictor.on_measured(context.now.mono, context.settings.data_limit, page);
+        effects.extend((!keys_to_evict.is_empty()).then_some(ControlEffect::Evict(keys_to_evict)));
         self.timers.schedule(Task::Evict, context.now.mono);
     }
 
     fn send_access_counts(&self, effects: &mut Vec<ControlEffect>) {
-        let mut by_primary = BTreeMap::<NodeId, Vec<u8>>::new();
+        let mut messages_by_primary = BTreeMap::<NodeId, Vec<u8>>::new();
         for (slot, AccessReport { hash, reads }) in self.store.access_stats().take_reports() {
             if let Some(primary) = self.primary_of(slot).filter(|primary| *primary != self.options.node) {
-                by_primary
+                messages_by_primary
                     .entry(primary)
                     .or_default()
                     .extend(hash.to_le_bytes().into_iter().chain(reads.to_le_bytes()));
             }
         }
-        effects
-            .extend(by_primary.iter().map(|(primary, bytes)| send(*primary, &Message::KeyUsage { bytes })));
+        effects.extend(
+            messages_by_primary.iter().map(|(primary, bytes)| send(*primary, &Message::KeyUsage { bytes })),
+        );
     }
 
     /// Handles a [`Message::KeyUsage`]: adds another replica's access counts to this node's statistics.
@@ -78,7 +83,7 @@ impl Control {
         let mut reader = Reader::new(bytes);
         // Read entries until the message is exhausted: `Reader::end` returns an error as long as unread bytes
         // remain.
-        while reader.end().is_err() {
+        while reader.expect_end().is_err() {
             self.store
                 .access_stats()
                 .apply_report(AccessReport { hash: reader.u64()?, reads: reader.u16()? });

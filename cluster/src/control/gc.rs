@@ -22,14 +22,14 @@ use crate::message::Message;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::tombstone_gc::member_expiry::{MemberExpiryEffect, ObservedMember};
-use crate::tombstone_gc::retention::RowHolder;
+use crate::tombstone_gc::retention::NodeAndActor;
 use crate::tombstone_gc::{self, TombstoneGc, is_fully_repaired};
 use crate::wire::Malformed;
 
 /// Interval at which this node checks which members are down, and whether tombstone GC can run.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The retention floor is recomputed this many times per grace period.
-const FLOOR_UPDATES_PER_GRACE: u32 = 24;
+const FLOOR_UPDATES_PER_GRACE_PERIOD: u32 = 24;
 /// Minimum interval between two computations of the retention floor.
 const FLOOR_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// Orphaned rows are deleted once they are older than the grace period divided by this number. A row is
@@ -46,30 +46,30 @@ impl Control {
         context: &ControlContext,
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
-        let (now, grace) = (context.now.mono, context.settings.tombstone_grace);
+        let (now, grace_period) = (context.now.mono, context.settings.tombstone_grace);
         if !self.can_run_gc(context) {
             return now + CHECK_INTERVAL;
         }
         let (retention_floors, members) = (self.retention_floors(), self.ring.members().iter().copied());
-        let unavailable: Vec<NodeId> = members.filter(|&member| !self.is_available(member)).collect();
+        let unavailable_members: Vec<NodeId> = members.filter(|&member| !self.is_available(member)).collect();
         let gc = self.gc.get_or_insert_with(|| {
             let hlc = self.clock.mark(context.now.wall);
             let watermarks = |slot| self.store.gc_watermark(slot);
-            TombstoneGc::new(self.options.node, grace, Arc::clone(&self.ring), watermarks, now, hlc)
+            TombstoneGc::new(self.options.node, grace_period, Arc::clone(&self.ring), watermarks, now, hlc)
         });
-        gc.set_grace(grace);
+        gc.set_grace(grace_period);
         gc.set_ring(Arc::clone(&self.ring));
         gc.set_expired_members(self.expired_members.clone());
-        unavailable.into_iter().for_each(|member| gc.peer_down(member));
+        unavailable_members.into_iter().for_each(|member| gc.peer_down(member));
         let mut core_effects = Vec::new();
-        gc.step(context.now, self.repair.verified(), &retention_floors, &mut core_effects);
+        gc.step(context.now, self.repair.verified_times(), &retention_floors, &mut core_effects);
         effects.extend(core_effects.into_iter().map(|effect| match effect {
             tombstone_gc::GcEffect::Send { to, bytes } => send(to, &Message::TombstoneGc { bytes: &bytes }),
             tombstone_gc::GcEffect::RaiseWatermarks(watermarks) => {
                 ControlEffect::Job(StorageJob::RaiseWatermarks(watermarks))
             }
-            tombstone_gc::GcEffect::Purge { slots, keys } => {
-                ControlEffect::Job(StorageJob::Purge { slots, keys })
+            tombstone_gc::GcEffect::Purge { slots, keys_max: keys } => {
+                ControlEffect::Job(StorageJob::Purge { slots, keys_max: keys })
             }
         }));
         let (next_run, blocked_by) = (now + gc.next_step_delay(now), gc.status().blocked_by());
@@ -113,8 +113,8 @@ impl Control {
                 let retention_floor =
                     ok_or_log(retention_floor, "scan the data held for other nodes", effects);
                 self.retention_floor = retention_floor.unwrap_or(self.retention_floor);
-                let interval =
-                    (context.settings.tombstone_grace / FLOOR_UPDATES_PER_GRACE).max(FLOOR_INTERVAL_MIN);
+                let interval = (context.settings.tombstone_grace / FLOOR_UPDATES_PER_GRACE_PERIOD)
+                    .max(FLOOR_INTERVAL_MIN);
                 self.timers.schedule(Task::RetentionFloor, now + interval);
             }
             _ => {}
@@ -131,17 +131,17 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
         let node = self.options.node;
-        let is_complete =
-            || is_fully_repaired(self.repair.verified(), &self.ring, &self.expired_members, node);
-        if !self.can_run_gc(context) || !is_complete() {
+        let has_complete_data =
+            || is_fully_repaired(self.repair.verified_times(), &self.ring, &self.expired_members, node);
+        if !self.can_run_gc(context) || !has_complete_data() {
             return context.now.mono + FLOOR_INTERVAL_MIN;
         }
         let hlc = self.clock.mark(context.now.wall);
         let orphan_age_ms = millis(context.settings.tombstone_grace / ORPHAN_AGE_DIVISOR);
         effects.push(ControlEffect::Job(StorageJob::ComputeRetentionFloor {
             ring: Arc::clone(&self.ring),
-            holder: RowHolder { node, actor: self.options.actor.clone() },
-            clock: hlc,
+            holder: NodeAndActor { node, actor: self.options.actor.clone() },
+            hlc,
             delete_before: Hlc::from_millis(hlc.millis().saturating_sub(orphan_age_ms)),
         }));
         // Rescheduled when the job completes.
@@ -157,10 +157,17 @@ impl Control {
     ) -> MonoMicros {
         let now = context.now.mono;
         if self.can_run_gc(context) {
-            let (observed, is_complete) = (self.observed_members(), self.known_retention_floor().is_some());
-            let grace = context.settings.tombstone_grace;
-            let core_effects =
-                self.downtimes.step(now, grace, &self.ring, &observed, &self.expired_members, is_complete);
+            let (observed_members, has_complete_data) =
+                (self.observed_members(), self.known_retention_floor().is_some());
+            let grace_period = context.settings.tombstone_grace;
+            let core_effects = self.downtimes.step(
+                now,
+                grace_period,
+                &self.ring,
+                &observed_members,
+                &self.expired_members,
+                has_complete_data,
+            );
             effects.extend(core_effects.into_iter().map(|effect| match effect {
                 MemberExpiryEffect::Save(bytes) => ControlEffect::Job(StorageJob::SaveDowntimes(bytes)),
                 MemberExpiryEffect::Expire(vote) => ControlEffect::ExpireMember(vote),
@@ -179,7 +186,10 @@ impl Control {
     /// is longer than the time that has passed since the Unix epoch.
     fn can_run_gc(&self, context: &ControlContext) -> bool {
         let is_gc_enabled = context.now.wall.0 > millis(context.settings.tombstone_grace);
-        is_gc_enabled && self.topology.is_some() && self.clock.is_trusted() && self.store.poisoned().is_none()
+        is_gc_enabled
+            && self.topology.is_some()
+            && self.clock.is_trusted()
+            && self.store.poison_error().is_none()
     }
 
     /// The retention floors of all members, including this node. While any member is expired, a peer's floor
@@ -188,23 +198,24 @@ impl Control {
     fn retention_floors(&self) -> BTreeMap<NodeId, Hlc> {
         let required_topology = self.topology.as_ref().filter(|_| !self.expired_members.is_empty());
         let required_topology = required_topology.map(|topology| TopologyFingerprint::of(topology));
-        let published = self.peer_views.iter().filter_map(|view| {
+        let peer_floors = self.peer_views.iter().filter_map(|view| {
             let node_state = view.node_state.as_ref()?;
-            let is_valid = required_topology.is_none_or(|fingerprint| node_state.topology == fingerprint);
-            Some((view.id, node_state.retention_floor.filter(|_| is_valid)?))
+            let has_required_topology =
+                required_topology.is_none_or(|fingerprint| node_state.topology_fingerprint == fingerprint);
+            Some((view.id, node_state.retention_floor.filter(|_| has_required_topology)?))
         });
-        published.chain([(self.options.node, self.retention_floor)]).collect()
+        peer_floors.chain([(self.options.node, self.retention_floor)]).collect()
     }
 
     /// What this node knows about each other member of the ring, as input to member expiry.
     fn observed_members(&self) -> BTreeMap<NodeId, ObservedMember> {
         let (this_node, ring) = (self.options.node, &self.ring);
         let members = self.topology.iter().flat_map(|topology| topology.members.values());
-        let others = members.filter(|member| ring.contains(member.id) && member.id != this_node);
-        others
+        let other_members = members.filter(|member| ring.contains(member.id) && member.id != this_node);
+        other_members
             .map(|member| {
                 let node_state = self.peer_view(member.id).and_then(|view| view.node_state.as_ref());
-                let observed = ObservedMember {
+                let observed_member = ObservedMember {
                     is_up: self.is_alive(member.id),
                     incarnation: member.incarnation,
                     // A node gossips a floor only once it has all of its data.
@@ -212,7 +223,7 @@ impl Control {
                         .is_some_and(|node_state| node_state.retention_floor.is_some()),
                     votes: node_state.map(|node_state| node_state.expiry_votes.clone()).unwrap_or_default(),
                 };
-                (member.id, observed)
+                (member.id, observed_member)
             })
             .collect()
     }

@@ -13,11 +13,11 @@ use crate::node::NodeId;
 use crate::repair::{KeyRecord, RepairWork, WorkId, WorkOutput};
 use crate::ring::Ring;
 use crate::sweep::SweepRequest;
-use crate::tombstone_gc::retention::{self, RowHolder};
+use crate::tombstone_gc::retention::{self, NodeAndActor};
 
 /// Name of the metadata record that holds the *verified times* of anti-entropy: when each slot was last known
 /// to be in sync with its other replicas.
-pub(super) const META_VERIFIED: &str = "verified";
+pub(super) const META_VERIFIED_TIMES: &str = "verified";
 /// Name of the metadata record that holds this node's Paxos vote.
 pub(super) const META_VOTE: &str = "vote";
 /// Name of the metadata record that says how long members have been down.
@@ -51,7 +51,7 @@ pub enum StorageJob {
     ExpireHints {
         pass: HintExpiryPass,
         /// Hints older than this are deleted.
-        before: Hlc,
+        older_than: Hlc,
         /// Maximum number of hints to examine.
         limit: usize,
     },
@@ -69,7 +69,7 @@ pub enum StorageJob {
     /// Delete records that this node held only for other nodes, now that it has sent them to their replicas.
     DeleteRecords(Vec<KeyRecord>),
     /// Persist the verified times of anti-entropy. This also syncs all previously committed rows to disk.
-    SaveVerified(Vec<u8>),
+    SaveVerifiedTimes(Vec<u8>),
     /// Persist this node's Paxos vote durably.
     SaveVote(Vec<u8>),
     /// Raise the GC watermarks of these slots.
@@ -80,7 +80,7 @@ pub enum StorageJob {
         /// beginning.
         slots: Vec<(Slot, Option<u64>)>,
         /// Maximum number of keys to examine across all slots.
-        keys: usize,
+        keys_max: usize,
     },
     /// Compute the *retention floor*: the timestamp of the oldest data that this node holds for other nodes
     /// ([`retention::compute_floor`]).
@@ -88,9 +88,9 @@ pub enum StorageJob {
         /// The replicas of each slot.
         ring: Arc<Ring>,
         /// This node and its current actor.
-        holder: RowHolder,
+        holder: NodeAndActor,
         /// The value of this node's hybrid logical clock when the job was created.
-        clock: Hlc,
+        hlc: Hlc,
         /// Orphaned rows older than this are deleted.
         delete_before: Hlc,
     },
@@ -100,7 +100,7 @@ pub enum StorageJob {
     CountKeys {
         now: UnixMillis,
         /// Maximum number of keys to examine.
-        keys: usize,
+        keys_max: usize,
     },
     /// Salvage corrupt files: replace them with their readable contents.
     Salvage {
@@ -125,11 +125,11 @@ pub enum JobResult {
     /// Result of [`StorageJob::ExpireHints`]: where the pass resumes, or `None` if it is complete.
     HintsExpired(Result<Option<HintExpiryPass>, StorageError>),
     /// Result of [`StorageJob::Repair`].
-    Repaired(WorkId, Result<WorkOutput, StorageError>),
+    RepairStepDone(WorkId, Result<WorkOutput, StorageError>),
     /// Result of [`StorageJob::ReadMarks`].
     MarksRead(Result<Vec<(Slot, Hlc)>, StorageError>),
     /// Result of [`StorageJob::SaveVerifiedTimes`].
-    VerifiedSaved(Result<(), StorageError>),
+    VerifiedTimesSaved(Result<(), StorageError>),
     /// Result of [`StorageJob::SaveVote`].
     VoteSaved(Result<(), StorageError>),
     /// Result of [`StorageJob::RaiseWatermarks`].
@@ -140,21 +140,21 @@ pub enum JobResult {
     /// Result of [`StorageJob::ComputeRetentionFloor`]: the retention floor.
     RetentionFloor(Result<Hlc, StorageError>),
     /// Result of [`StorageJob::CountKeys`]: whether more keys remain to be counted.
-    Counted(Result<bool, StorageError>),
+    KeysCounted(Result<bool, StorageError>),
     /// Result of [`StorageJob::Salvage`]: the slots that may have lost rows.
     Salvaged(Result<SlotSet, StorageError>),
     /// Result of [`StorageJob::Compact`].
     Compacted(Result<(), StorageError>),
     /// Result of a job that no task waits for. The string describes the job in the log message if it has
     /// failed.
-    Other(&'static str, Result<(), StorageError>),
+    NoFollowUp(&'static str, Result<(), StorageError>),
 }
 
 impl StorageJob {
     /// Runs the job. May block on disk I/O.
     pub fn run(self, store: &Store) -> JobResult {
         match self {
-            StorageJob::Sweep(SweepRequest { pass, until, limit }) => {
+            StorageJob::Sweep(SweepRequest { pass, expired_by: until, entries_max: limit }) => {
                 JobResult::Swept(store.sweep(pass, until, limit))
             }
             StorageJob::Measure(request) => JobResult::Measured(store.measure(&request)),
@@ -164,44 +164,46 @@ impl StorageJob {
             StorageJob::DropHints { target, replayed } => {
                 JobResult::HintsDropped(target, drop_hints(store, target, &replayed))
             }
-            StorageJob::ExpireHints { pass, before, limit } => {
-                JobResult::HintsExpired(store.expire_hints(pass, before, limit))
+            StorageJob::ExpireHints { pass, older_than, limit } => {
+                JobResult::HintsExpired(store.expire_hints(pass, older_than, limit))
             }
-            StorageJob::Repair { work_id, work } => JobResult::Repaired(work_id, work.run(store)),
-            StorageJob::ReadMarks => JobResult::MarksRead(store.marked_slots()),
+            StorageJob::Repair { work_id, work } => JobResult::RepairStepDone(work_id, work.run(store)),
+            StorageJob::ReadMarks => JobResult::MarksRead(store.repair_marks()),
             StorageJob::ClearMarks(marks) => {
-                JobResult::Other("clear repair marks", store.clear_marks(&marks))
+                JobResult::NoFollowUp("clear repair marks", store.clear_repair_marks(&marks))
             }
-            StorageJob::DeleteRecords(entries) => {
+            StorageJob::DeleteRecords(records) => {
                 let delete =
                     |entry: &KeyRecord| store.delete_fallback_rows(entry.key(), &entry.record).map(drop);
-                JobResult::Other("delete handed-off rows", entries.iter().try_for_each(delete))
+                JobResult::NoFollowUp("delete handed-off rows", records.iter().try_for_each(delete))
             }
-            StorageJob::SaveVerified(bytes) => {
-                JobResult::VerifiedSaved(store.meta_put(META_VERIFIED, &bytes))
+            StorageJob::SaveVerifiedTimes(bytes) => {
+                JobResult::VerifiedTimesSaved(store.meta_put(META_VERIFIED_TIMES, &bytes))
             }
-            StorageJob::SaveVote(bytes) => JobResult::VoteSaved(store.meta_put_durably(META_VOTE, &bytes)),
+            StorageJob::SaveVote(bytes) => JobResult::VoteSaved(store.meta_put_or_fail(META_VOTE, &bytes)),
             StorageJob::RaiseWatermarks(watermarks) => {
                 JobResult::WatermarksRaised(store.raise_gc_watermarks(&watermarks))
             }
-            StorageJob::Purge { slots, keys } => JobResult::Purged(store.purge_slots(&slots, keys)),
-            StorageJob::ComputeRetentionFloor { ring, holder, clock, delete_before } => {
+            StorageJob::Purge { slots, keys_max } => JobResult::Purged(store.purge_slots(&slots, keys_max)),
+            StorageJob::ComputeRetentionFloor { ring, holder, hlc, delete_before } => {
                 // `oldest_logged_timestamp` reads the transaction intents, and must run before
                 // `compute_floor` reads the hints. Applying an intent removes the intent and may create a
                 // hint. If the hints were read first and an intent were applied between the two reads,
                 // neither read would see that transaction's rows.
                 let retention_floor = |oldest_intent: Hlc| {
-                    retention::compute_floor(store, &ring, &holder, clock.min(oldest_intent), delete_before)
+                    retention::compute_floor(store, &ring, &holder, hlc.min(oldest_intent), delete_before)
                 };
                 JobResult::RetentionFloor(
                     TransactionTable::oldest_logged_timestamp(store).and_then(retention_floor),
                 )
             }
-            StorageJob::CountKeys { now, keys } => JobResult::Counted(store.recount_step(now, keys)),
+            StorageJob::CountKeys { now, keys_max } => {
+                JobResult::KeysCounted(store.recount_step(now, keys_max))
+            }
             StorageJob::Salvage { has_replicas } => JobResult::Salvaged(store.salvage(has_replicas)),
             StorageJob::Compact => JobResult::Compacted(store.compact()),
             StorageJob::SaveDowntimes(bytes) => {
-                JobResult::Other("persist member downtimes", store.meta_put(META_DOWNTIMES, &bytes))
+                JobResult::NoFollowUp("persist member downtimes", store.meta_put(META_DOWNTIMES, &bytes))
             }
         }
     }
@@ -209,8 +211,8 @@ impl StorageJob {
 
 fn drop_hints(store: &Store, target: NodeId, replayed: &[DeliveredHint]) -> Result<(), StorageError> {
     let hints: Vec<Hint> = replayed.iter().map(|replayed| replayed.hint.clone()).collect();
-    store.drop_hints(target.0, &hints)?;
-    for DeliveredHint { hint, to_delete } in replayed {
+    store.remove_delivered_hints(target.0, &hints)?;
+    for DeliveredHint { hint, record_to_delete: to_delete } in replayed {
         if let Some(record) = to_delete {
             store.delete_fallback_rows(hint.key(), record)?;
         }

@@ -15,10 +15,10 @@ const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Number of keys that one counting step scans. The store keeps a count of the keys in each slot, and a
 /// background scan brings these counts up to date in small steps. One step takes a few milliseconds.
-const STEP_KEYS: usize = 4_096;
+const KEYS_PER_COUNTING_STEP: usize = 4_096;
 /// After a counting step, the scan pauses for the step's duration multiplied by a *pause factor*. This is the
 /// pause factor while the node receives no writes.
-const PAUSE_FACTOR: u32 = 1;
+const PAUSE_FACTOR_NO_WRITES: u32 = 1;
 /// The pause factor while the node receives writes and the row cache's key filter is still being built. The
 /// key filter is a Bloom filter that identifies absent keys without a disk read.
 const PAUSE_FACTOR_WARMUP: u32 = 4;
@@ -27,7 +27,7 @@ const PAUSE_FACTOR_WARMUP: u32 = 4;
 /// counts stale again.
 const PAUSE_FACTOR_BUSY: u32 = 49;
 /// Delay before the next step if no keys remain to be counted, or if the step failed.
-const IDLE_PAUSE: Duration = Duration::from_millis(500);
+const COUNTING_IDLE_PAUSE: Duration = Duration::from_millis(500);
 
 /// State of the maintenance tasks.
 #[derive(Default)]
@@ -44,7 +44,10 @@ impl Control {
     /// which also builds the row cache's key filter. Later steps only recount the slots whose counts are
     /// stale ([`gyre_storage::Store::recount_step`]).
     pub(super) fn count_keys(context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
-        effects.push(ControlEffect::Job(StorageJob::CountKeys { now: context.now.wall, keys: STEP_KEYS }));
+        effects.push(ControlEffect::Job(StorageJob::CountKeys {
+            now: context.now.wall,
+            keys_max: KEYS_PER_COUNTING_STEP,
+        }));
         NEVER
     }
 
@@ -58,23 +61,23 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) {
         let rows = self.store.rows_committed();
-        let is_idle = std::mem::replace(&mut self.maintenance.rows_at_last_count, rows) == rows;
-        let pause_factor = match (is_idle, self.store.is_key_filter_complete()) {
-            (true, _) => PAUSE_FACTOR,
+        let has_no_new_writes = std::mem::replace(&mut self.maintenance.rows_at_last_count, rows) == rows;
+        let pause_factor = match (has_no_new_writes, self.store.is_key_filter_complete()) {
+            (true, _) => PAUSE_FACTOR_NO_WRITES,
             (false, false) => PAUSE_FACTOR_WARMUP,
             (false, true) => PAUSE_FACTOR_BUSY,
         };
         let has_more = ok_or_log(has_more, "count keys", effects).unwrap_or(false);
         self.timers.schedule(
             Task::CountKeys,
-            context.now.mono + if has_more { elapsed * pause_factor } else { IDLE_PAUSE },
+            context.now.mono + if has_more { elapsed * pause_factor } else { COUNTING_IDLE_PAUSE },
         );
     }
 
     /// Starts salvage as soon as corruption is detected. Salvage replaces the corrupt files with new ones
     /// that hold all data that can still be read. The affected slots are marked for repair, so anti-entropy
     /// restores the lost rows.
-    pub(super) fn salvage(
+    pub(super) fn salvage_if_needed(
         &mut self,
         context: &ControlContext,
         effects: &mut Vec<ControlEffect>,
@@ -83,7 +86,7 @@ impl Control {
             return context.now.mono + CHECK_INTERVAL;
         }
         effects.push(ControlEffect::Log(ControlEvent::CorruptionDetected));
-        effects.push(ControlEffect::Job(StorageJob::Salvage { has_replicas: self.has_replicas() }));
+        effects.push(ControlEffect::Job(StorageJob::Salvage { has_replicas: self.has_other_replicas() }));
         NEVER
     }
 
@@ -91,15 +94,15 @@ impl Control {
     pub(super) fn on_salvaged(
         &mut self,
         context: &ControlContext,
-        lost_slots: Result<SlotSet, StorageError>,
+        affected_slots: Result<SlotSet, StorageError>,
         effects: &mut Vec<ControlEffect>,
     ) {
-        let delay = if lost_slots.is_ok() { CHECK_INTERVAL } else { SALVAGE_RETRY_DELAY };
+        let delay = if affected_slots.is_ok() { CHECK_INTERVAL } else { SALVAGE_RETRY_DELAY };
         self.timers.schedule(Task::Salvage, context.now.mono + delay);
-        let lost_slots = lost_slots.map(|slots| slots.len());
+        let affected_slots = affected_slots.map(|slots| slots.len());
         effects.push(ControlEffect::Log(ControlEvent::Salvaged {
-            lost: lost_slots,
-            has_replicas: self.has_replicas(),
+            affected_slots,
+            has_replicas: self.has_other_replicas(),
         }));
     }
 
@@ -140,7 +143,7 @@ impl Control {
 
     /// Whether other nodes have replicas of this node's data. Checking slot 0 is enough, because all slots
     /// have the same number of replicas.
-    fn has_replicas(&self) -> bool {
+    fn has_other_replicas(&self) -> bool {
         self.ring.replicas(0).len() > 1
     }
 }

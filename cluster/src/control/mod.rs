@@ -40,11 +40,11 @@ pub use api::{
 };
 use bootstrap::BootstrapState;
 pub use bootstrap::SeedEvent;
-use clocks::Clocks;
+use clocks::ClockComparison;
 pub use job::{JobResult, StorageJob};
-use job::{META_DOWNTIMES, META_VERIFIED};
+use job::{META_DOWNTIMES, META_VERIFIED_TIMES};
 use maintenance::Maintenance;
-use peers::Peer;
+use peers::PeerAvailability;
 use timers::{Task, Timers};
 use tracking::Tracking;
 
@@ -63,7 +63,7 @@ use crate::time::{MonoMicros, Now};
 use crate::tombstone_gc::TombstoneGc;
 use crate::tombstone_gc::member_expiry::DowntimeTracker;
 use crate::topology::Topology;
-use crate::transition::Transition;
+use crate::transition::TransitionCore;
 use crate::wire::Malformed;
 
 /// The deadline of a task that has nothing to do until an input schedules it again.
@@ -81,7 +81,7 @@ pub struct Control {
     clock: Arc<HybridClock>,
     timers: Timers,
     /// State of the comparison of this node's clock with its peers' clocks.
-    clocks: Clocks,
+    clock_comparison: ClockComparison,
     /// `Some` until the node belongs to a cluster.
     bootstrap: Option<BootstrapState>,
     /// `None` until the node belongs to a cluster.
@@ -96,9 +96,9 @@ pub struct Control {
     /// The state of the other members after the last gossip round.
     peer_views: Vec<PeerView>,
     /// Whether each peer is connected, is up, and has free disk space.
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerAvailability>,
     /// The health of the store, and whether this node is shutting down, as last announced to peers.
-    announced: (StoreHealth, bool),
+    announced_state: (StoreHealth, bool),
     hints: HintedHandoff,
     /// The nodes for which this node holds hints, as last announced to peers.
     hint_targets: HintTargetSet,
@@ -118,7 +118,7 @@ pub struct Control {
     retention_floor: Hlc,
     /// How long each of the other members has been down.
     downtimes: DowntimeTracker,
-    transition: Transition,
+    transition: TransitionCore,
     /// This node's identity as a voter on ring transitions, and that voter's Paxos state. The identity
     /// consists of the node ID and a *disk ID*, which changes if the node loses its disk and thus its earlier
     /// votes.
@@ -143,11 +143,14 @@ impl Control {
     ) -> Control {
         let (node, actor, now) = (options.node, options.actor.current(), context.now.mono);
         // If persisted state cannot be read, the error is logged, and the task starts without that state.
-        let verified = load_meta(&store, META_VERIFIED, |bytes| {
+        let verified_times = load_meta(&store, META_VERIFIED_TIMES, |bytes| {
             bytes.map_or(Ok(VerifiedTimes::default()), VerifiedTimes::decode)
         });
-        let verified =
-            ok_or_log(verified, "read the anti-entropy state, so all slots are compared again", effects);
+        let verified_times = ok_or_log(
+            verified_times,
+            "read the anti-entropy state, so all slots are compared again",
+            effects,
+        );
         let downtimes = load_meta(&store, META_DOWNTIMES, |bytes| DowntimeTracker::new(node, bytes, now));
         let downtimes = ok_or_log(downtimes, "read member downtimes, so they restart from zero", effects);
         // A fallback delivers (*replays*) a row to the replica that missed it, and then deletes its own copy.
@@ -161,21 +164,21 @@ impl Control {
         let mut control = Control {
             started_at: now,
             timers: Timers::new(now),
-            clocks: Clocks::new(clock.drift_ms_max(), now),
+            clock_comparison: ClockComparison::new(clock.drift_ms_max(), now),
             bootstrap: None,
             topology: None,
             expired_members: BTreeSet::new(),
             gossip: None,
             peer_views: Vec::new(),
             peers: BTreeMap::new(),
-            announced: (StoreHealth::of(&store), false),
+            announced_state: (StoreHealth::of(&store), false),
             hints: HintedHandoff::new(replay_config, Arc::clone(&ring), now),
             hint_targets: HintTargetSet::default(),
             // The actor ID changes on every start, so it also serves as the process ID.
             repair: Repair::new(
                 RepairConfig::new(node, actor, actor),
                 Arc::clone(&ring),
-                verified.unwrap_or_default(),
+                verified_times.unwrap_or_default(),
                 now,
             ),
             throttled_results: Vec::new(),
@@ -188,7 +191,7 @@ impl Control {
                 DowntimeTracker::new(node, None, now).expect("an empty record cannot be malformed")
             }),
             ring,
-            transition: Transition::new(now),
+            transition: TransitionCore::new(now),
             paxos: None,
             paxos_log_muted_until: now,
             tracking: Tracking::default(),
@@ -211,7 +214,9 @@ impl Control {
         let now = context.now.mono;
         match input {
             ControlInput::Tick => {}
-            ControlInput::Seed { seed, event } => self.on_seed_event(context, seed, event, effects),
+            ControlInput::Seed { seed_index, event } => {
+                self.on_seed_event(context, seed_index, event, effects);
+            }
             ControlInput::LinkChanged { peer, is_linked } => {
                 self.on_link_changed(context, peer, is_linked, effects);
             }
@@ -221,16 +226,16 @@ impl Control {
             ControlInput::Topology { topology, ring } => self.set_topology(context, topology, ring, effects),
             ControlInput::Message { from, bytes } => self.receive(context, from, &bytes, effects),
             ControlInput::JobDone { result, elapsed } => self.on_job_done(context, result, elapsed, effects),
-            ControlInput::Replayed { target, hint, record } => {
+            ControlInput::HintReplayed { target, hint, record } => {
                 self.hints.on_response(now, target, hint, record);
                 self.timers.schedule_soon(Task::Hints, now);
             }
-            ControlInput::Evicted { keys } => {
-                self.evictor.on_evicted(keys);
+            ControlInput::Evicted { key_count } => {
+                self.evictor.on_evicted(key_count);
                 self.timers.schedule(Task::Evict, now);
             }
             ControlInput::Fenced { epoch } => self.on_fenced(context, epoch),
-            ControlInput::Repair => self.request_repair(context, None, effects),
+            ControlInput::RepairOwnSlots => self.request_repair(context, None, effects),
             ControlInput::RepairEverywhere(slots) => self.request_repair(context, Some(&slots), effects),
         }
         self.announce_state_changes(context, effects);
@@ -238,21 +243,21 @@ impl Control {
         while let Some(task) = self.timers.next_due_task(now) {
             let next_run = match task {
                 Task::Bootstrap => self.run_bootstrap(context, effects),
-                Task::Clocks => self.sync_clocks(context, effects),
-                Task::Gossip => self.gossip(context, effects),
+                Task::CompareClocks => self.compare_and_probe_clocks(context, effects),
+                Task::Gossip => self.run_gossip(context, effects),
                 Task::Hints => self.replay_hints(context, effects),
                 Task::Repair => self.run_repair(context, effects),
-                Task::ThrottledRepair => self.release_throttled(context, effects),
-                Task::Sweep => self.sweep(context, effects),
-                Task::Evict => self.evict(context, effects),
+                Task::ReleaseRepairResults => self.release_throttled_results(context, effects),
+                Task::Sweep => self.run_sweeper(context, effects),
+                Task::Evict => self.run_eviction(context, effects),
                 Task::TombstoneGc => self.run_gc(context, effects),
                 Task::RetentionFloor => self.update_retention_floor(context, effects),
                 Task::MemberExpiry => self.track_downtime(context, effects),
                 Task::CountKeys => Control::count_keys(context, effects),
-                Task::Salvage => self.salvage(context, effects),
+                Task::Salvage => self.salvage_if_needed(context, effects),
                 Task::ReclaimSpace => self.reclaim_space(context, effects),
                 Task::RingTransition => self.run_transition(context, effects),
-                Task::Tracking => self.poll_changes(context, effects),
+                Task::PollChangedKeys => self.poll_changes(context, effects),
             };
             self.timers.reschedule(task, next_run, now);
         }
@@ -265,38 +270,40 @@ impl Control {
 
     /// Returns a snapshot of the state. Scans every slot, so do not call it many times per second.
     pub fn status(&self, now: Now) -> ControlStatus {
-        let others = self.peer_views.iter().map(|view| view.id);
+        let other_members = self.peer_views.iter().map(|view| view.id);
         ControlStatus {
             bootstrap_wait_reason: self.bootstrap_wait_reason().to_string(),
-            clock: self.clocks.verdict(),
-            skews: self.clocks.skews().to_vec(),
-            downtimes: others.filter_map(|member| Some((member, self.downtimes.downtime(member)?))).collect(),
+            clock_verdict: self.clock_comparison.verdict(),
+            skews: self.clock_comparison.skews().to_vec(),
+            downtimes: other_members
+                .filter_map(|member| Some((member, self.downtimes.downtime(member)?)))
+                .collect(),
             peers: self.peer_views.clone(),
             hints: self.hints.status(now, &self.store.hint_stats()),
             repair: self.repair.status(now.mono),
             gc: self.gc.as_ref().map(|gc| gc.status().clone()).unwrap_or_default(),
             sweep: self.sweeper.status(),
             eviction: self.evictor.status(),
-            progress: self.transition.progress(),
-            obstacle: self.transition.obstacle().cloned(),
+            transition_progress: self.transition.progress(),
+            transition_obstacle: self.transition.obstacle().cloned(),
         }
     }
 
     /// The result of the last clock comparison.
     pub fn clock(&self) -> ClockVerdict {
-        self.clocks.verdict()
+        self.clock_comparison.verdict()
     }
 
     /// The state of the ring transition.
     #[must_use]
-    pub fn transition(&self) -> &Transition {
+    pub fn transition(&self) -> &TransitionCore {
         &self.transition
     }
 
     /// The persisted results of anti-entropy: for each slot and each of its other replicas, the last time at
     /// which this node was known to be in sync with that replica.
-    pub fn verified(&self) -> &VerifiedTimes {
-        self.repair.verified()
+    pub fn verified_times(&self) -> &VerifiedTimes {
+        self.repair.verified_times()
     }
 
     fn set_topology(
@@ -315,7 +322,7 @@ impl Control {
         self.repair.set_expired_members(self.expired_members.clone());
         self.topology = Some(topology);
         self.bootstrap = None;
-        self.enter_epoch(effects);
+        self.join_next_paxos_instance(effects);
         self.timers.schedule_soon(Task::RingTransition, context.now.mono);
         // The members may have changed, and with them the set of clocks that determine the cluster time.
         self.compare_clocks(context, effects);
@@ -350,10 +357,10 @@ impl Control {
                 ("Paxos", self.on_paxos_message(context, from, bytes, effects))
             }
             // To invalidate client-side caches, nodes ask each other which keys have changed.
-            Ok(Message::ChangesRequest { requested_at, process, from: since }) => {
-                return self.on_changes_request(from, (requested_at, process, since), effects);
+            Ok(Message::ChangesRequest { requested_at, run_id: process, from_sequence: first_change }) => {
+                return self.on_changes_request(from, (requested_at, process, first_change), effects);
             }
-            Ok(Message::Changes { requested_at, process, changes }) => {
+            Ok(Message::Changes { requested_at, run_id: process, changes }) => {
                 return self.on_changes_response(context, from, (requested_at, process, changes), effects);
             }
             _ => return,
@@ -376,9 +383,11 @@ impl Control {
         match job_result {
             JobResult::Swept(result) => {
                 let mut step = ok_or_log(result, "sweep expired keys", effects);
-                let expired = step.as_mut().map(|step| std::mem::take(&mut step.expired)).unwrap_or_default();
+                let expired_keys =
+                    step.as_mut().map(|step| std::mem::take(&mut step.expired)).unwrap_or_default();
                 let is_primary = |key: KeyRef<'_>| self.primary_of(key.slot()) == Some(self.options.node);
-                let to_delete = expired.into_iter().filter(|(db, key)| is_primary(KeyRef::new(*db, key)));
+                let to_delete =
+                    expired_keys.into_iter().filter(|(db, key)| is_primary(KeyRef::new(*db, key)));
                 effects.extend(to_delete.map(|(db, key)| ControlEffect::DeleteExpired { db, key }));
                 self.sweeper.on_step_done(context.now.mono, elapsed, step);
                 self.timers.schedule(Task::Sweep, context.now.mono);
@@ -386,36 +395,36 @@ impl Control {
             JobResult::HintsRead(..) | JobResult::HintsDropped(..) | JobResult::HintsExpired(..) => {
                 self.on_hint_job_done(context, job_result, effects);
             }
-            JobResult::Repaired(..) | JobResult::MarksRead(..) | JobResult::VerifiedSaved(..) => {
+            JobResult::RepairStepDone(..) | JobResult::MarksRead(..) | JobResult::VerifiedTimesSaved(..) => {
                 self.on_repair_job_done(context, job_result, elapsed, effects);
             }
             JobResult::WatermarksRaised(..) | JobResult::Purged(..) | JobResult::RetentionFloor(..) => {
                 self.on_gc_job_done(context, job_result, elapsed, effects);
             }
             JobResult::Measured(page) => self.on_measured(context, page, effects),
-            JobResult::Counted(has_more) => self.on_keys_counted(context, has_more, elapsed, effects),
-            JobResult::Salvaged(lost) => self.on_salvaged(context, lost, effects),
+            JobResult::KeysCounted(has_more) => self.on_keys_counted(context, has_more, elapsed, effects),
+            JobResult::Salvaged(affected_slots) => self.on_salvaged(context, affected_slots, effects),
             JobResult::VoteSaved(result) => {
                 let is_durable = ok_or_log(result, "persist this node's Paxos vote", effects).is_some();
                 self.on_vote_saved(context, is_durable, effects);
             }
             JobResult::Compacted(result) => self.on_compacted(context, result, elapsed, effects),
-            JobResult::Other(description, result) => {
+            JobResult::NoFollowUp(description, result) => {
                 ok_or_log(result, description, effects);
             }
         }
     }
 
     /// Advances the expiry sweeper.
-    fn sweep(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
+    fn run_sweeper(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
         let now = context.now.mono;
         self.sweeper.set_interval(context.settings.sweep_interval);
         if !self.clock.is_trusted() {
             // Expiry depends on the time, so wait until the clock has been checked against the peers' clocks.
             return now + CLOCK_POLL_INTERVAL;
         }
-        let sweep = self.sweeper.step(context.now);
-        effects.extend(sweep.map(|sweep| ControlEffect::Job(StorageJob::Sweep(sweep))));
+        let request = self.sweeper.step(context.now);
+        effects.extend(request.map(|request| ControlEffect::Job(StorageJob::Sweep(request))));
         now + self.sweeper.next_step_delay(now)
     }
 }

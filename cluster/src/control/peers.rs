@@ -15,18 +15,18 @@ use crate::wire::Malformed;
 
 /// This node's view of a peer's availability.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Peer {
+pub(super) struct PeerAvailability {
     is_linked: bool,
     /// Whether the failure detector considers the peer down.
     pub(super) is_down: bool,
     /// Whether the peer's disk is full.
-    is_full: bool,
+    is_disk_full: bool,
 }
 
 impl Control {
     /// Whether `peer` can accept rows: it is connected, not considered down, and has free disk space.
     pub fn is_available(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|peer| peer.is_linked && !peer.is_down && !peer.is_full)
+        self.peers.get(&peer).is_some_and(|peer| peer.is_linked && !peer.is_down && !peer.is_disk_full)
     }
 
     /// The slot's primary: its first available replica. Only the primary performs work that every replica
@@ -67,8 +67,8 @@ impl Control {
             // before it stopped. In a rolling restart, the operator stops the next node as soon as this node
             // is connected. Without this message, the peer would then consider two nodes down at once: this
             // node and the next one.
-            let state = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();
-            self.apply_gossip_effects(context, state, effects);
+            let core_effects = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();
+            self.apply_gossip_effects(context, core_effects, effects);
         }
         self.on_peer_changed(context, peer, effects);
     }
@@ -102,16 +102,16 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) {
         let state = (StoreHealth::of(&self.store), context.is_stopping);
-        if std::mem::replace(&mut self.announced, state) == state {
+        if std::mem::replace(&mut self.announced_state, state) == state {
             return;
         }
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.on_peer_changed(context, peer, effects));
-        self.announce(context, effects);
+        self.announce_node_state(context, effects);
     }
 
     /// Sends this node's current gossip state to peers immediately.
-    pub(super) fn announce(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) {
+    pub(super) fn announce_node_state(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) {
         let (Some(node_state), Some(gossip)) = (self.node_state(context), &mut self.gossip) else { return };
         let mut core_effects = Vec::new();
         gossip.announce(context.now.mono, node_state, &mut core_effects);
@@ -135,11 +135,11 @@ impl Control {
         gossip.set_topology(now, topology);
         let is_seed = |peer: &&crate::topology::Member| self.options.seeds.contains(&peer.peer_addr);
         gossip.set_seeds(topology.members.values().filter(is_seed).map(|member| member.id));
-        self.timers.schedule(Task::Gossip, gossip.due_at());
+        self.timers.schedule(Task::Gossip, gossip.next_round_at());
     }
 
     /// Runs a gossip round if one is due.
-    pub(super) fn gossip(
+    pub(super) fn run_gossip(
         &mut self,
         context: &ControlContext,
         effects: &mut Vec<ControlEffect>,
@@ -155,7 +155,7 @@ impl Control {
         gossip.set_node_state(now, node_state);
         gossip.tick(now, &mut core_effects);
         self.peer_views = gossip.peers(now).collect();
-        let next_run = gossip.due_at();
+        let next_run = gossip.next_round_at();
         self.apply_gossip_effects(context, core_effects, effects);
         next_run
     }
@@ -197,12 +197,12 @@ impl Control {
                 gossip::GossipEffect::Down { peer, cause } => {
                     self.set_liveness(context, peer, Some(cause), effects);
                 }
-                gossip::GossipEffect::DiskSpace { peer, has_free_space } => {
-                    self.peers.entry(peer).or_default().is_full = !has_free_space;
+                gossip::GossipEffect::DiskSpaceChanged { peer, has_free_space } => {
+                    self.peers.entry(peer).or_default().is_disk_full = !has_free_space;
                     effects.push(ControlEffect::PeerDiskSpace { peer, has_free_space });
                     self.on_peer_changed(context, peer, effects);
                 }
-                gossip::GossipEffect::HintTargets { peer, hint_targets } => {
+                gossip::GossipEffect::HintTargetsChanged { peer, hint_targets } => {
                     effects.push(ControlEffect::HintTargets { holder: peer, hint_targets });
                 }
             }
@@ -213,11 +213,11 @@ impl Control {
         &mut self,
         context: &ControlContext,
         peer: NodeId,
-        down: Option<gossip::DownCause>,
+        down_cause: Option<gossip::DownCause>,
         effects: &mut Vec<ControlEffect>,
     ) {
-        self.peers.entry(peer).or_default().is_down = down.is_some();
-        effects.push(ControlEffect::PeerLiveness { peer, down });
+        self.peers.entry(peer).or_default().is_down = down_cause.is_some();
+        effects.push(ControlEffect::PeerLiveness { peer, down_cause });
         self.on_peer_changed(context, peer, effects);
     }
 
@@ -225,19 +225,19 @@ impl Control {
     /// connected clients. The field `topology` is a placeholder that [`Gossip`] overwrites.
     fn node_state(&self, context: &ControlContext) -> Option<NodeState> {
         let member = self.topology.as_ref()?.members.get(&self.options.node)?.clone();
-        let oldest_hint = self.store.hint_stats().iter().map(|stats| stats.oldest.millis()).min();
+        let oldest_hint = self.store.hint_stats().iter().map(|stats| stats.oldest_missed_hlc.millis()).min();
         Some(NodeState {
             is_stopping: context.is_stopping,
-            store: StoreHealth::of(&self.store),
+            store_health: StoreHealth::of(&self.store),
             is_incomplete: self.store.corruption_stats().incomplete_slots > 0,
             client_addr: member.client_addr,
             peer_addr: member.peer_addr,
             rack: member.rack,
             weight: member.vnodes,
-            topology: TopologyFingerprint::default(),
+            topology_fingerprint: TopologyFingerprint::default(),
             build: member.build,
-            load: context.clients,
-            oldest_hint: oldest_hint.map(gyre_storage::UnixMillis),
+            load: context.client_count,
+            oldest_hint_at: oldest_hint.map(gyre_storage::UnixMillis),
             hint_targets: self.hint_targets.clone(),
             retention_floor: self.known_retention_floor(),
             expiry_votes: self.downtimes.votes().to_vec(),

@@ -47,20 +47,20 @@ impl Control {
                 hints::ReplayEffect::ReadPage { target, after, limit } => {
                     ControlEffect::Job(StorageJob::ReadHints { target, after, limit })
                 }
-                hints::ReplayEffect::Replay { target, hint } => ControlEffect::Replay { target, hint },
-                hints::ReplayEffect::Drop { target, replayed } => {
+                hints::ReplayEffect::Replay { target, hint } => ControlEffect::ReplayHint { target, hint },
+                hints::ReplayEffect::DeleteHints { target, delivered: replayed } => {
                     ControlEffect::Job(StorageJob::DropHints { target, replayed })
                 }
-                hints::ReplayEffect::Expire { pass, before, limit } => {
-                    ControlEffect::Job(StorageJob::ExpireHints { pass, before, limit })
+                hints::ReplayEffect::ExpireHints { pass, cutoff: older_than, limit } => {
+                    ControlEffect::Job(StorageJob::ExpireHints { pass, older_than, limit })
                 }
                 hints::ReplayEffect::ResumeStoringHints { target } => {
-                    self.store.close_hints(target.0, false);
+                    self.store.set_closed_to_hints(target.0, false);
                     continue;
                 }
                 hints::ReplayEffect::StopStoringHints { target } => {
-                    self.store.close_hints(target.0, true);
-                    ControlEffect::Log(ControlEvent::HintsClosed(target))
+                    self.store.set_closed_to_hints(target.0, true);
+                    ControlEffect::Log(ControlEvent::HintWindowExceeded(target))
                 }
             });
         }
@@ -80,7 +80,7 @@ impl Control {
         if hint_targets != self.hint_targets {
             self.hint_targets.clone_from(&hint_targets);
             effects.push(ControlEffect::HintTargets { holder: self.options.node, hint_targets });
-            self.announce(context, effects);
+            self.announce_node_state(context, effects);
         }
     }
 
@@ -98,7 +98,7 @@ impl Control {
             }
             JobResult::HintsDropped(target, result) => {
                 ok_or_log(result, "remove hints", effects);
-                self.hints.on_dropped(target);
+                self.hints.on_hints_deleted(target);
             }
             JobResult::HintsExpired(pass) => {
                 let pass = ok_or_log(pass, "remove expired hints", effects);
@@ -119,9 +119,9 @@ impl Control {
         let is_in_transition =
             self.topology.as_ref().is_some_and(|topology| topology.plan.transition.is_some());
         let rate = if is_in_transition { settings.streaming_rate } else { settings.repair_rate };
-        self.with_repair(context, effects, |repair, now, clock, core_effects| {
+        self.with_repair(context, effects, |repair, now, hlc, core_effects| {
             repair.set_limits(now, settings.repair_interval, rate);
-            repair.tick(now, clock, core_effects);
+            repair.tick(now, hlc, core_effects);
         });
         context.now.mono + self.repair.next_tick_delay()
     }
@@ -135,8 +135,8 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) {
         self.with_repair(context, effects, |repair, _, _, core_effects| match slots {
-            Some(slots) => repair.request_everywhere(slots, core_effects),
-            None => repair.request(&SlotSet::all()),
+            Some(slots) => repair.request_repair_on_all_replicas(slots, core_effects),
+            None => repair.request_repair(&SlotSet::all()),
         });
         self.timers.schedule(Task::Repair, context.now.mono);
     }
@@ -149,8 +149,8 @@ impl Control {
         bytes: &[u8],
         effects: &mut Vec<ControlEffect>,
     ) -> Result<(), Malformed> {
-        self.with_repair(context, effects, |repair, now, clock, core_effects| {
-            repair.receive(now, clock, from, bytes, core_effects)
+        self.with_repair(context, effects, |repair, now, hlc, core_effects| {
+            repair.receive(now, hlc, from, bytes, core_effects)
         })
     }
 
@@ -163,25 +163,25 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) {
         let now = context.now.mono;
-        if matches!(job_result, JobResult::Repaired(..)) && elapsed >= THROTTLE_THRESHOLD {
-            let until = now + elapsed * THROTTLE_FACTOR;
-            self.throttled_results.push((until, job_result));
-            return self.timers.schedule(Task::ThrottledRepair, until);
+        if matches!(job_result, JobResult::RepairStepDone(..)) && elapsed >= THROTTLE_THRESHOLD {
+            let release_at = now + elapsed * THROTTLE_FACTOR;
+            self.throttled_results.push((release_at, job_result));
+            return self.timers.schedule(Task::ReleaseRepairResults, release_at);
         }
         match job_result {
-            JobResult::Repaired(work_id, output) => {
+            JobResult::RepairStepDone(work_id, output) => {
                 let output = ok_or_log(output, "run an anti-entropy step", effects);
-                self.with_repair(context, effects, |repair, now, clock, core_effects| {
-                    repair.on_work_done(now, clock, work_id, output, core_effects);
+                self.with_repair(context, effects, |repair, now, hlc, core_effects| {
+                    repair.on_work_done(now, hlc, work_id, output, core_effects);
                 });
             }
             JobResult::MarksRead(marks) => {
                 let marks = ok_or_log(marks, "read which slots are marked for repair", effects);
-                self.with_repair(context, effects, |repair, now, clock, core_effects| {
-                    repair.on_marks_read(now, clock, marks, core_effects);
+                self.with_repair(context, effects, |repair, now, hlc, core_effects| {
+                    repair.on_marks_read(now, hlc, marks, core_effects);
                 });
             }
-            JobResult::VerifiedSaved(result) => {
+            JobResult::VerifiedTimesSaved(result) => {
                 self.repair.on_saved(ok_or_log(result, "persist the anti-entropy state", effects).is_some());
             }
             _ => {}
@@ -191,20 +191,21 @@ impl Control {
 
     /// Handles the anti-entropy results that were held back (see `THROTTLE_FACTOR`) and are now due. Returns
     /// the time at which the next held-back result is due.
-    pub(super) fn release_throttled(
+    pub(super) fn release_throttled_results(
         &mut self,
         context: &ControlContext,
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
         let now = context.now.mono;
-        let (due, throttled) =
-            std::mem::take(&mut self.throttled_results).into_iter().partition(|(until, _)| *until <= now);
-        self.throttled_results = throttled;
-        let due: Vec<(MonoMicros, JobResult)> = due;
-        due.into_iter().for_each(|(_, job_result)| {
+        let (due_results, remaining_results) = std::mem::take(&mut self.throttled_results)
+            .into_iter()
+            .partition(|(release_at, _)| *release_at <= now);
+        self.throttled_results = remaining_results;
+        let due_results: Vec<(MonoMicros, JobResult)> = due_results;
+        due_results.into_iter().for_each(|(_, job_result)| {
             self.on_repair_job_done(context, job_result, Duration::ZERO, effects);
         });
-        self.throttled_results.iter().map(|(until, _)| *until).min().unwrap_or(NEVER)
+        self.throttled_results.iter().map(|(release_at, _)| *release_at).min().unwrap_or(NEVER)
     }
 
     /// Runs `call` on the anti-entropy core, passing the monotonic time and the hybrid logical clock. Then
@@ -216,8 +217,8 @@ impl Control {
         call: impl FnOnce(&mut Repair, MonoMicros, Hlc, &mut Vec<repair::RepairEffect>) -> R,
     ) -> R {
         let mut core_effects = Vec::new();
-        let clock = self.clock.mark(context.now.wall);
-        let result = call(&mut self.repair, context.now.mono, clock, &mut core_effects);
+        let hlc = self.clock.mark(context.now.wall);
+        let result = call(&mut self.repair, context.now.mono, hlc, &mut core_effects);
         effects.extend(core_effects.into_iter().map(|effect| match effect {
             repair::RepairEffect::Send { to, bytes } => send(to, &Message::AntiEntropy { bytes: &bytes }),
             repair::RepairEffect::Work { work_id, work } => {
@@ -225,10 +226,10 @@ impl Control {
             }
             repair::RepairEffect::ReadMarks => ControlEffect::Job(StorageJob::ReadMarks),
             repair::RepairEffect::ClearMarks(marks) => ControlEffect::Job(StorageJob::ClearMarks(marks)),
-            repair::RepairEffect::DeleteRecords(entries) => {
-                ControlEffect::Job(StorageJob::DeleteRecords(entries))
+            repair::RepairEffect::DeleteRecords(records) => {
+                ControlEffect::Job(StorageJob::DeleteRecords(records))
             }
-            repair::RepairEffect::Save(bytes) => ControlEffect::Job(StorageJob::SaveVerified(bytes)),
+            repair::RepairEffect::Save(bytes) => ControlEffect::Job(StorageJob::SaveVerifiedTimes(bytes)),
             repair::RepairEffect::SessionEnded { peer, stats, error } => {
                 ControlEffect::Log(ControlEvent::RepairSessionEnded { peer, stats, error })
             }

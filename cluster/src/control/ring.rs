@@ -1,4 +1,4 @@
-//! Ring transitions: drives [`Transition`](crate::transition::Transition), and runs [Paxos](crate::paxos).
+//! Ring transitions: drives [`TransitionCore`](crate::transition::TransitionCore), and runs [Paxos](crate::paxos).
 //! The owners use Paxos to agree on each step of a transition. The value that they agree on is a [`Plan`],
 //! which consists of the layout of the ring and the transition in progress, if there is one.
 
@@ -33,7 +33,7 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
         let (now, clock) = (context.now.mono, self.clock.mark(context.now.wall));
-        let others = self.member_views();
+        let other_members = self.member_views();
         let Some(topology) = &self.topology else { return NEVER };
         let core_effects = self.transition.step(&TransitionContext {
             now,
@@ -41,11 +41,11 @@ impl Control {
             node: self.options.node,
             topology,
             joint_ring: &self.ring,
-            verified: self.repair.verified(),
+            verified_times: self.repair.verified_times(),
             bytes_received: self.repair.bytes_received(),
-            hints: self.store.hint_stats().iter().map(|stats| stats.keys).sum(),
+            hinted_key_count: self.store.hint_stats().iter().map(|stats| stats.keys).sum(),
             replace_after: context.settings.replace_after,
-            others: &others,
+            other_members: &other_members,
         });
         for effect in core_effects {
             match effect {
@@ -53,7 +53,7 @@ impl Control {
                     effects.push(ControlEffect::Fence { epoch, is_forced });
                 }
                 transition::TransitionEffect::Repair(slots) => {
-                    self.with_repair(context, effects, |repair, _, _, _| repair.request(&slots));
+                    self.with_repair(context, effects, |repair, _, _, _| repair.request_repair(&slots));
                 }
                 transition::TransitionEffect::Propose(plan) => {
                     self.with_paxos(context, effects, |paxos, _, core_effects| {
@@ -79,19 +79,21 @@ impl Control {
 
     /// Joins the Paxos instance for the next epoch, in which the owners choose the plan that follows the
     /// current one.
-    pub(super) fn enter_epoch(&mut self, effects: &mut Vec<ControlEffect>) {
+    pub(super) fn join_next_paxos_instance(&mut self, effects: &mut Vec<ControlEffect>) {
         let Some(topology) = &self.topology else { return };
         let (node, plan) = (self.options.node, &topology.plan);
         let disk_id = topology.members.get(&node).map_or(0, |member| member.disk_id);
         let (epoch, voters) = (plan.epoch + 1, plan.voters().into_iter().collect());
         match &mut self.paxos {
-            Some((me, paxos)) if me.disk_id == disk_id => paxos.enter_epoch(epoch, voters),
+            Some((own_voter, paxos)) if own_voter.disk_id == disk_id => paxos.enter_epoch(epoch, voters),
             _ => {
-                let me = Voter { node, disk_id };
-                let paxos = load_meta(&self.store, META_VOTE, |saved| Paxos::start(me, epoch, voters, saved));
+                let own_voter = Voter { node, disk_id };
+                let paxos = load_meta(&self.store, META_VOTE, |saved_vote| {
+                    Paxos::start(own_voter, epoch, voters, saved_vote)
+                });
                 // A node that cannot read its persisted vote must not take part in Paxos.
                 let paxos = ok_or_log(paxos, "read this node's Paxos vote", effects);
-                self.paxos = paxos.map(|paxos| (me, paxos));
+                self.paxos = paxos.map(|paxos| (own_voter, paxos));
             }
         }
     }
@@ -105,9 +107,14 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) -> Result<(), Malformed> {
         let message = PaxosMessage::decode(bytes)?;
-        let others = self.member_views();
+        let other_members = self.member_views();
         self.with_paxos(context, effects, |paxos, topology, core_effects| {
-            paxos.receive(from, message, &|value| validate_plan(value, topology, &others), core_effects);
+            paxos.receive(
+                from,
+                message,
+                &|value| validate_plan(value, topology, &other_members),
+                core_effects,
+            );
         });
         Ok(())
     }
@@ -135,8 +142,8 @@ impl Control {
         call(paxos, topology, &mut core_effects);
         for effect in core_effects {
             match effect {
-                paxos::PaxosEffect::Save(record) => {
-                    effects.push(ControlEffect::Job(StorageJob::SaveVote(record)));
+                paxos::PaxosEffect::Save(vote_bytes) => {
+                    effects.push(ControlEffect::Job(StorageJob::SaveVote(vote_bytes)));
                 }
                 paxos::PaxosEffect::Send { to, message } => {
                     let mut bytes = Vec::new();
@@ -170,14 +177,14 @@ impl Control {
     /// in the ring transition.
     fn member_views(&self) -> BTreeMap<NodeId, MemberView> {
         let members = self.topology.iter().flat_map(|topology| topology.current_members());
-        let others = members.map(|member| member.id).filter(|&id| id != self.options.node);
+        let other_members = members.map(|member| member.id).filter(|&id| id != self.options.node);
         let view_of = |id| {
             let node_state = self.peer_view(id).and_then(|view| view.node_state.as_ref());
             let progress = node_state.map(|node_state| node_state.progress).unwrap_or_default();
             let downtime = self.downtimes.downtime(id).unwrap_or_default();
             MemberView { is_up: self.is_alive(id), downtime, progress }
         };
-        others.map(|id| (id, view_of(id))).collect()
+        other_members.map(|id| (id, view_of(id))).collect()
     }
 }
 
@@ -186,14 +193,14 @@ impl Control {
 fn validate_plan(
     value: &[u8],
     topology: &Topology,
-    others: &BTreeMap<NodeId, MemberView>,
+    other_members: &BTreeMap<NodeId, MemberView>,
 ) -> Result<(), String> {
     let plan = Plan::decode(value).map_err(|error| error.to_string())?;
     if plan.epoch != topology.plan.epoch + 1 {
         return Err(format!("epoch {} does not follow {}", plan.epoch, topology.plan.epoch));
     }
-    let mut dead_owners = plan.transition.iter().flat_map(|change| &change.dead_owners);
-    let is_up = |id: &&NodeId| others.get(id).is_some_and(|other| other.is_up);
+    let mut dead_owners = plan.transition.iter().flat_map(|transition| &transition.dead_owners);
+    let is_up = |id: &&NodeId| other_members.get(id).is_some_and(|member| member.is_up);
     match dead_owners.find(is_up) {
         Some(id) => Err(format!("the plan removes node {id} as dead, but it is up")),
         None => Ok(()),

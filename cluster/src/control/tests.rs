@@ -12,15 +12,15 @@ use crate::time::Now;
 use crate::topology::{Endpoint, Member};
 
 /// The wall-clock time at the start of each test.
-const WALL_MS: u64 = 1_000_000;
+const START_WALL_MS: u64 = 1_000_000;
 
 struct Node {
     id: NodeId,
-    core: Control,
+    control: Control,
     store: Arc<Store>,
     /// The effects emitted so far, in order. Messages and jobs are not recorded here, because
     /// `World::deliver` executes them.
-    emitted: Vec<ControlEffect>,
+    emitted_effects: Vec<ControlEffect>,
 }
 
 /// A simulated cluster of two nodes, in which messages are delivered instantly. The nodes at the indexes 0
@@ -32,20 +32,20 @@ struct World {
     /// The duration that is reported to the control plane for each storage job.
     job_duration: Duration,
     /// How many inputs `World::deliver` has passed to the two control planes.
-    steps: u64,
+    input_count: u64,
 }
 
 fn context(now_ms: u64, settings: ControlSettings) -> ControlContext {
-    let now = Now { mono: MonoMicros(now_ms * 1_000), wall: UnixMillis(WALL_MS + now_ms) };
+    let now = Now { mono: MonoMicros(now_ms * 1_000), wall: UnixMillis(START_WALL_MS + now_ms) };
     let wall_us = now.wall.0 * 1_000;
     ControlContext {
         now,
         wall_us,
         settings,
         incarnation: 1,
-        clients: 0,
+        client_count: 0,
         are_keys_tracked: false,
-        are_workers_linked: true,
+        are_worker_links_uniform: true,
         is_stopping: false,
     }
 }
@@ -85,12 +85,12 @@ impl World {
         let node = |id| {
             let store = Arc::new(Store::in_memory());
             let clock = Arc::new(HybridClock::default());
-            let core =
+            let control =
                 Control::new(options(id), Arc::clone(&store), clock, &context(0, settings), &mut Vec::new());
-            Node { id: NodeId(id), core, store, emitted: Vec::new() }
+            Node { id: NodeId(id), control, store, emitted_effects: Vec::new() }
         };
         let nodes = [node(1), node(2)];
-        let mut world = World { nodes, now_ms: 0, settings, job_duration: Duration::ZERO, steps: 0 };
+        let mut world = World { nodes, now_ms: 0, settings, job_duration: Duration::ZERO, input_count: 0 };
         for node_index in 0..2 {
             let topology = topology();
             let ring = topology.plan.rings().joint;
@@ -103,10 +103,10 @@ impl World {
 
     /// Passes `input` to a node, and immediately executes the resulting messages and storage jobs.
     fn deliver(&mut self, node_index: usize, input: ControlInput) {
-        self.steps += 1;
+        self.input_count += 1;
         let mut effects = Vec::new();
         let context = context(self.now_ms, self.settings);
-        self.nodes[node_index].core.step(&context, input, &mut effects);
+        self.nodes[node_index].control.step(&context, input, &mut effects);
         for effect in effects {
             match effect {
                 ControlEffect::Send { to, bytes } => {
@@ -120,7 +120,7 @@ impl World {
                     let result = job.run(&self.nodes[node_index].store);
                     self.deliver(node_index, ControlInput::JobDone { result, elapsed: self.job_duration });
                 }
-                effect => self.nodes[node_index].emitted.push(effect),
+                effect => self.nodes[node_index].emitted_effects.push(effect),
             }
         }
     }
@@ -128,25 +128,27 @@ impl World {
     /// Advances time by `ms` milliseconds, and delivers a tick to each node whenever one of its timers is
     /// due.
     fn run_for(&mut self, ms: u64) {
-        let end = self.now_ms + ms;
+        let end_ms = self.now_ms + ms;
         loop {
-            let (node_index, next) = (0..2)
-                .map(|node_index| (node_index, self.nodes[node_index].core.next_deadline().0.div_ceil(1_000)))
-                .min_by_key(|(_, next)| *next)
+            let (node_index, deadline_ms) = (0..2)
+                .map(|node_index| {
+                    (node_index, self.nodes[node_index].control.next_deadline().0.div_ceil(1_000))
+                })
+                .min_by_key(|(_, deadline_ms)| *deadline_ms)
                 .unwrap();
-            if next > end {
-                return self.now_ms = end;
+            if deadline_ms > end_ms {
+                return self.now_ms = end_ms;
             }
-            self.now_ms = next.max(self.now_ms);
+            self.now_ms = deadline_ms.max(self.now_ms);
             self.deliver(node_index, ControlInput::Tick);
         }
     }
 
     /// Writes `key` directly to the store of one node, so that the other node lacks it.
-    fn set(&self, node_index: usize, key: &str) {
+    fn write_key(&self, node_index: usize, key: &str) {
         let store = &self.nodes[node_index].store;
         let mut batch = store.batch();
-        let version = Version { hlc: Hlc::from_millis(WALL_MS), node: 1 };
+        let version = Version { hlc: Hlc::from_millis(START_WALL_MS), node: 1 };
         let (key, body) = (KeyRef::new(0, key.as_bytes()), Body::Value(b"value"));
         batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body });
         store.commit(&mut batch).unwrap();
@@ -161,19 +163,19 @@ impl World {
 fn an_idle_control_plane_wakes_up_infrequently() {
     let mut world = World::new();
     world.run_for(60_000);
-    let before = world.steps;
+    let initial_count = world.input_count;
     world.run_for(60_000);
-    let steps = world.steps - before;
-    assert!((60..6_000).contains(&steps), "two idle nodes handled {steps} inputs in one minute");
+    let input_count = world.input_count - initial_count;
+    assert!((60..6_000).contains(&input_count), "two idle nodes handled {input_count} inputs in one minute");
 }
 
 #[test]
 fn peers_see_each_other_as_up_and_replicas_converge() {
     let mut world = World::new();
-    (0..50).for_each(|key| world.set(key % 2, &format!("key-{key}")));
+    (0..50).for_each(|key| world.write_key(key % 2, &format!("key-{key}")));
     world.run_for(30_000);
     for node_index in 0..2 {
-        let status = world.nodes[node_index].core.status(context(world.now_ms, world.settings).now);
+        let status = world.nodes[node_index].control.status(context(world.now_ms, world.settings).now);
         assert_eq!(status.peer(world.nodes[1 - node_index].id).unwrap().liveness, Liveness::Up);
         assert!((0..50).all(|key| world.has_key(node_index, &format!("key-{key}"))), "{status:?}");
     }
@@ -181,18 +183,22 @@ fn peers_see_each_other_as_up_and_replicas_converge() {
 
 #[test]
 fn anti_entropy_is_throttled_when_its_storage_jobs_are_slow() {
-    let converged_after = |job_duration| {
+    let convergence_time_ms = |job_duration| {
         let mut world = World::new();
         world.job_duration = job_duration;
-        (0..400).for_each(|key| world.set(key % 2, &format!("key-{key}")));
+        (0..400).for_each(|key| world.write_key(key % 2, &format!("key-{key}")));
         while !(0..400).all(|key| world.has_key(0, &format!("key-{key}"))) {
             world.run_for(100);
             assert!(world.now_ms < 600_000);
         }
         world.now_ms
     };
-    let (fast, slow) = (converged_after(Duration::ZERO), converged_after(Duration::from_secs(1)));
-    assert!(slow > fast + 4_000, "converged after {fast} ms with fast jobs, {slow} ms with slow ones");
+    let (fast_jobs_ms, slow_jobs_ms) =
+        (convergence_time_ms(Duration::ZERO), convergence_time_ms(Duration::from_secs(1)));
+    assert!(
+        slow_jobs_ms > fast_jobs_ms + 4_000,
+        "converged after {fast_jobs_ms} ms with fast jobs, {slow_jobs_ms} ms with slow ones"
+    );
 }
 
 #[test]
@@ -201,12 +207,13 @@ fn a_hint_is_replayed_once_its_target_is_connected() {
     let (target, store) = (world.nodes[1].id, Arc::clone(&world.nodes[0].store));
     world.deliver(0, ControlInput::LinkChanged { peer: target, is_linked: false });
     let mut batch = store.batch();
-    let missed = Version { hlc: Hlc::from_millis(WALL_MS), node: 1 };
-    assert!(store.hint(&mut batch, target.0, KeyRef::new(0, b"key"), missed));
+    let missed_version = Version { hlc: Hlc::from_millis(START_WALL_MS), node: 1 };
+    assert!(store.add_hint(&mut batch, target.0, KeyRef::new(0, b"key"), missed_version));
     store.commit(&mut batch).unwrap();
     let is_replayed = |world: &World| {
-        let mut emitted = world.nodes[0].emitted.iter();
-        emitted.any(|effect| matches!(effect, ControlEffect::Replay { target: to, .. } if *to == target))
+        let mut emitted_effects = world.nodes[0].emitted_effects.iter();
+        emitted_effects
+            .any(|effect| matches!(effect, ControlEffect::ReplayHint { target: to, .. } if *to == target))
     };
     world.run_for(20_000);
     assert!(!is_replayed(&world));
@@ -219,7 +226,7 @@ fn a_hint_is_replayed_once_its_target_is_connected() {
 fn a_node_with_a_wrong_clock_uses_the_cluster_time_even_for_its_first_timestamp() {
     let clock = Arc::new(HybridClock::default());
     clock.set_trusted(false);
-    let an_hour_ahead = |now_ms| {
+    let context_an_hour_ahead = |now_ms| {
         let context = context(now_ms, ControlSettings::default());
         ControlContext {
             now: Now { wall: UnixMillis(context.now.wall.0 + 3_600_000), ..context.now },
@@ -228,19 +235,24 @@ fn a_node_with_a_wrong_clock_uses_the_cluster_time_even_for_its_first_timestamp(
         }
     };
     let (store, mut effects) = (Arc::new(Store::in_memory()), Vec::new());
-    let mut core = Control::new(options(1), store, Arc::clone(&clock), &an_hour_ahead(0), &mut effects);
+    let mut control =
+        Control::new(options(1), store, Arc::clone(&clock), &context_an_hour_ahead(0), &mut effects);
     let (topology, peer) = (Box::new(topology()), NodeId(2));
     let ring = topology.plan.rings().joint;
-    let wall_us = (WALL_MS + 30_000) * 1_000;
-    let reading = ClockReading { wall_us, agreed_time_us: Some(wall_us) };
-    core.step(&an_hour_ahead(0), ControlInput::Topology { topology, ring }, &mut effects);
-    core.step(&an_hour_ahead(0), ControlInput::LinkChanged { peer, is_linked: true }, &mut effects);
+    let wall_us = (START_WALL_MS + 30_000) * 1_000;
+    let reading = ClockReading { wall_us, cluster_time_us: Some(wall_us) };
+    control.step(&context_an_hour_ahead(0), ControlInput::Topology { topology, ring }, &mut effects);
+    control.step(
+        &context_an_hour_ahead(0),
+        ControlInput::LinkChanged { peer, is_linked: true },
+        &mut effects,
+    );
     assert!(!clock.is_trusted());
     let input = ControlInput::ClockReading { peer, sent_at: MonoMicros(29_999_900), reading, hlc: Hlc::ZERO };
-    core.step(&an_hour_ahead(30_000), input, &mut effects);
+    control.step(&context_an_hour_ahead(30_000), input, &mut effects);
     assert!(clock.is_trusted());
-    let hlc_ms = clock.now().millis();
-    assert!((WALL_MS..WALL_MS + 31_000).contains(&hlc_ms), "{hlc_ms}");
+    let hlc_ms = clock.latest().millis();
+    assert!((START_WALL_MS..START_WALL_MS + 31_000).contains(&hlc_ms), "{hlc_ms}");
 }
 
 #[test]
@@ -250,16 +262,16 @@ fn peers_are_notified_immediately_of_a_shutdown() {
     let mut context = context(world.now_ms, world.settings);
     context.is_stopping = true;
     let mut effects = Vec::new();
-    world.nodes[0].core.step(&context, ControlInput::Tick, &mut effects);
+    world.nodes[0].control.step(&context, ControlInput::Tick, &mut effects);
     for effect in effects {
         let ControlEffect::Send { bytes, .. } = effect else { continue };
         let from = world.nodes[0].id;
         world.deliver(1, ControlInput::Message { from, bytes });
     }
     let is_down =
-        |effect: &ControlEffect| matches!(effect, ControlEffect::PeerLiveness { down: Some(_), .. });
-    assert!(world.nodes[1].emitted.iter().any(is_down));
-    assert!(!world.nodes[1].core.is_available(world.nodes[0].id));
+        |effect: &ControlEffect| matches!(effect, ControlEffect::PeerLiveness { down_cause: Some(_), .. });
+    assert!(world.nodes[1].emitted_effects.iter().any(is_down));
+    assert!(!world.nodes[1].control.is_available(world.nodes[0].id));
 }
 
 #[test]
@@ -267,30 +279,30 @@ fn a_restarted_node_is_marked_up_as_soon_as_it_connects() {
     let mut world = World::new();
     world.run_for(10_000);
     let (id, peer, context) = (world.nodes[0].id, world.nodes[1].id, context(world.now_ms, world.settings));
-    let forward = |world: &mut World, effects: Vec<ControlEffect>| {
+    let deliver_to_peer = |world: &mut World, effects: Vec<ControlEffect>| {
         for effect in effects {
             let ControlEffect::Send { bytes, .. } = effect else { continue };
-            world.nodes[1].core.step(&context, ControlInput::Message { from: id, bytes }, &mut Vec::new());
+            world.nodes[1].control.step(&context, ControlInput::Message { from: id, bytes }, &mut Vec::new());
         }
     };
     let mut effects = Vec::new();
-    world.nodes[0].core.step(
+    world.nodes[0].control.step(
         &ControlContext { is_stopping: true, ..context },
         ControlInput::Tick,
         &mut effects,
     );
-    forward(&mut world, effects);
-    assert!(!world.nodes[1].core.is_available(id));
+    deliver_to_peer(&mut world, effects);
+    assert!(!world.nodes[1].control.is_available(id));
 
-    let (restarted, topology) = (ControlContext { incarnation: 2, ..context }, Box::new(topology()));
+    let (restarted_context, topology) = (ControlContext { incarnation: 2, ..context }, Box::new(topology()));
     let store = Arc::clone(&world.nodes[0].store);
-    let mut core = Control::new(options(1), store, Arc::default(), &restarted, &mut Vec::new());
+    let mut control = Control::new(options(1), store, Arc::default(), &restarted_context, &mut Vec::new());
     let ring = topology.plan.rings().joint;
     // Without a link, the first gossip round reaches no peer.
-    core.step(&restarted, ControlInput::Topology { topology, ring }, &mut Vec::new());
-    core.step(&restarted, ControlInput::Tick, &mut Vec::new());
+    control.step(&restarted_context, ControlInput::Topology { topology, ring }, &mut Vec::new());
+    control.step(&restarted_context, ControlInput::Tick, &mut Vec::new());
     let mut effects = Vec::new();
-    core.step(&restarted, ControlInput::LinkChanged { peer, is_linked: true }, &mut effects);
-    forward(&mut world, effects);
-    assert!(world.nodes[1].core.is_available(id));
+    control.step(&restarted_context, ControlInput::LinkChanged { peer, is_linked: true }, &mut effects);
+    deliver_to_peer(&mut world, effects);
+    assert!(world.nodes[1].control.is_available(id));
 }

@@ -20,7 +20,7 @@ pub(super) enum Task {
     Bootstrap,
     /// Compares this node's clock with its peers' clocks. Tasks that are due run in the order of this enum,
     /// so this one runs before the tasks below, which rely on the clock.
-    Clocks,
+    CompareClocks,
     Gossip,
     /// Delivers and expires hints.
     Hints,
@@ -28,7 +28,7 @@ pub(super) enum Task {
     Repair,
     /// Anti-entropy is throttled by delaying the results of its storage jobs. This task delivers those
     /// results once the delay has passed.
-    ThrottledRepair,
+    ReleaseRepairResults,
     /// The expiry sweeper.
     Sweep,
     Evict,
@@ -48,7 +48,7 @@ pub(super) enum Task {
     /// Ring transitions (rebalancing).
     RingTransition,
     /// Invalidation of client-side caches.
-    Tracking,
+    PollChangedKeys,
 }
 
 /// The next deadline of each task.
@@ -60,11 +60,11 @@ impl Timers {
     pub(super) fn new(now: MonoMicros) -> Timers {
         let tasks = [
             Task::Bootstrap,
-            Task::Clocks,
+            Task::CompareClocks,
             Task::Gossip,
             Task::Hints,
             Task::Repair,
-            Task::ThrottledRepair,
+            Task::ReleaseRepairResults,
             Task::Sweep,
             Task::Evict,
             Task::TombstoneGc,
@@ -74,7 +74,7 @@ impl Timers {
             Task::Salvage,
             Task::ReclaimSpace,
             Task::RingTransition,
-            Task::Tracking,
+            Task::PollChangedKeys,
         ];
         Timers(tasks.map(|task| (task, now)).into())
     }
@@ -95,8 +95,8 @@ impl Timers {
 
     /// Schedules `task` for `deadline`, unless it is already due earlier.
     pub(super) fn schedule(&mut self, task: Task, deadline: MonoMicros) {
-        let scheduled = self.0.entry(task).or_insert(deadline);
-        *scheduled = deadline.min(*scheduled);
+        let current_deadline = self.0.entry(task).or_insert(deadline);
+        *current_deadline = deadline.min(*current_deadline);
     }
 
     /// Schedules `task` to run after a short delay, so that it can handle any further inputs in the same run.

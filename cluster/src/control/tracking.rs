@@ -35,7 +35,7 @@ pub(super) struct Tracking {
     next_local_change: u64,
     members: BTreeMap<NodeId, PollState>,
     /// Whether clients may cache, according to the last [`ControlEffect::Invalidate`] that was emitted.
-    may_cache: bool,
+    is_caching_allowed: bool,
 }
 
 /// Polling state of another member.
@@ -48,14 +48,14 @@ struct PollState {
     complete_as_of: Option<MonoMicros>,
     /// Identifies the member's process that answered the last poll. The value changes when the member
     /// restarts.
-    process: u64,
+    process_id: u64,
     /// Sequence number of the first change that the member's process has not reported yet.
     next_change: u64,
 }
 
 impl Tracking {
     /// Whether every polled member has replied to a poll sent within the last `timeout`.
-    fn is_complete(&self, now: MonoMicros, timeout: Duration) -> bool {
+    fn have_all_members_replied(&self, now: MonoMicros, timeout: Duration) -> bool {
         self.members.values().all(|member| member.complete_as_of.is_some_and(|at| now.since(at) < timeout))
     }
 }
@@ -65,7 +65,7 @@ impl Control {
     pub(super) fn start_tracking_if_needed(&mut self, context: &ControlContext) {
         if context.are_keys_tracked && !self.tracking.is_enabled {
             self.tracking.is_enabled = true;
-            self.timers.schedule(Task::Tracking, context.now.mono);
+            self.timers.schedule(Task::PollChangedKeys, context.now.mono);
         }
     }
 
@@ -96,22 +96,22 @@ impl Control {
             .collect();
         let is_polled =
             |id: &NodeId| *id != self.options.node && !self.peers.get(id).is_some_and(|peer| peer.is_down);
-        let previous = std::mem::take(&mut self.tracking.members);
+        let previous_states = std::mem::take(&mut self.tracking.members);
         for id in members.into_iter().filter(is_polled) {
-            let mut member = previous.get(&id).copied().unwrap_or_default();
+            let mut member = previous_states.get(&id).copied().unwrap_or_default();
             // Send a poll if none is outstanding, or if the reply is so late that it may have been lost.
             if member.sent_at.is_none_or(|at| now.since(at) >= timeout / 4) {
                 member.sent_at = Some(now);
                 let request = Message::ChangesRequest {
                     requested_at: now,
-                    process: member.process,
-                    from: member.next_change,
+                    run_id: member.process_id,
+                    from_sequence: member.next_change,
                 };
                 effects.push(send(id, &request));
             }
             self.tracking.members.insert(id, member);
         }
-        let KeyChanges { next: next_change, changes: changed_keys } =
+        let KeyChanges { next_position: next_change, changes: changed_keys } =
             self.store.changes_since(self.tracking.next_local_change);
         self.tracking.next_local_change = next_change;
         self.emit_invalidation(now, timeout, changed_keys, effects);
@@ -124,13 +124,14 @@ impl Control {
     pub(super) fn on_changes_request(
         &self,
         from: NodeId,
-        (sent_at, process, since): (MonoMicros, u64, u64),
+        (sent_at, process_id, first_change): (MonoMicros, u64, u64),
         effects: &mut Vec<ControlEffect>,
     ) {
-        let own_process = self.options.actor.process();
-        let mut changes = self.store.changes_since(since);
-        changes.changes = changes.changes.filter(|_| process == own_process);
-        effects.push(send(from, &Message::Changes { requested_at: sent_at, process: own_process, changes }));
+        let own_process_id = self.options.actor.process_bits();
+        let mut changes = self.store.changes_since(first_change);
+        changes.changes = changes.changes.filter(|_| process_id == own_process_id);
+        effects
+            .push(send(from, &Message::Changes { requested_at: sent_at, run_id: own_process_id, changes }));
     }
 
     /// Handles a member's reply to a poll.
@@ -138,14 +139,14 @@ impl Control {
         &mut self,
         context: &ControlContext,
         from: NodeId,
-        (sent_at, process, changes): (MonoMicros, u64, KeyChanges),
+        (sent_at, process_id, changes): (MonoMicros, u64, KeyChanges),
         effects: &mut Vec<ControlEffect>,
     ) {
         // Ignore replies to earlier polls: the reply to the current poll repeats their changes.
         let member = self.tracking.members.get_mut(&from).filter(|member| member.sent_at == Some(sent_at));
         let Some(member) = member else { return };
-        let KeyChanges { next: next_change, changes: changed_keys } = changes;
-        *member = PollState { sent_at: None, complete_as_of: Some(sent_at), process, next_change };
+        let KeyChanges { next_position: next_change, changes: changed_keys } = changes;
+        *member = PollState { sent_at: None, complete_as_of: Some(sent_at), process_id, next_change };
         self.emit_invalidation(
             context.now.mono,
             context.settings.tracking_staleness * 3 / 4,
@@ -163,9 +164,13 @@ impl Control {
         changes: Option<Vec<KeyChange>>,
         effects: &mut Vec<ControlEffect>,
     ) {
-        let may_cache = self.tracking.is_complete(now, timeout);
-        let could_cache = std::mem::replace(&mut self.tracking.may_cache, may_cache);
-        let changes = changes.filter(|_| may_cache || !could_cache);
-        effects.push(ControlEffect::Invalidate(WriteNotifications { changes, is_up_to_date: may_cache }));
+        let is_caching_allowed = self.tracking.have_all_members_replied(now, timeout);
+        let was_caching_allowed =
+            std::mem::replace(&mut self.tracking.is_caching_allowed, is_caching_allowed);
+        let changes = changes.filter(|_| is_caching_allowed || !was_caching_allowed);
+        effects.push(ControlEffect::Invalidate(WriteNotifications {
+            changes,
+            is_up_to_date: is_caching_allowed,
+        }));
     }
 }

@@ -20,9 +20,9 @@ use crate::time::Now;
 
 /// Each request ID contains a *round* number, which identifies a step of the operation (see
 /// [`OpId::request`]). This is the round of the local read.
-const READING: u8 = 1;
+const READ_ROUND: u8 = 1;
 /// The round of the local write.
-const STORING: u8 = 2;
+const STORE_ROUND: u8 = 2;
 
 impl Coordinator {
     /// Handles a CAS request that `primary` sent over `link`. If the local record matches `condition`, stores
@@ -37,18 +37,18 @@ impl Coordinator {
         row: &Row<'_>,
     ) {
         let replicas = self.env.ring.replicas(row.key.slot());
-        let index = replicas.iter().position(|&replica| replica == primary).unwrap_or(replicas.len());
+        let primary_index = replicas.iter().position(|&replica| replica == primary).unwrap_or(replicas.len());
         let is_two_phase = mode == CasMode::Prepare;
         let wait_policy = if mode == CasMode::Resolve { WaitPolicy::Any } else { WaitPolicy::LowerPriority };
-        let lock_request = LockRequest::for_rmw(primary, index, wait_policy);
+        let lock_request = LockRequest::for_rmw(primary, primary_index, wait_policy);
         let (op, key_hash) = (self.operations.next_id(), row.key.hash64());
-        let lock = if self.overload_error().is_some() {
+        let lock_result = if self.overload_error().is_some() {
             LockResult::Rejected
         } else {
             shell.lock(key_hash, op, lock_request)
         };
         let cx = &mut Context::new(&mut self.env, shell, now, op, row.key);
-        let comparison = match lock {
+        let comparison = match lock_result {
             LockResult::Acquired => condition.check(cx, link),
             LockResult::Queued => Comparison::Pending,
             LockResult::Rejected => Comparison::Conflict,
@@ -63,7 +63,7 @@ impl Coordinator {
             }
             Comparison::Pending => {}
             Comparison::AlreadyStored | Comparison::Conflict | Comparison::InDoubt => {
-                if lock == LockResult::Acquired {
+                if lock_result == LockResult::Acquired {
                     shell.unlock(key_hash);
                 }
                 return shell.respond(link, &reply_without_write(request, comparison));
@@ -74,9 +74,11 @@ impl Coordinator {
             Body::ValueWithEncoding(encoding, value) => {
                 OwnedBody::String(shell.retain_value(value), Some(encoding))
             }
-            Body::Tombstone => OwnedBody::Fixed(Body::Tombstone),
-            Body::Counter { base, sum } => OwnedBody::Fixed(Body::Counter { base, sum }),
-            Body::Siblings { base, set } => OwnedBody::Siblings(base, shell.retain_value(set)),
+            Body::Tombstone => OwnedBody::WithoutBytes(Body::Tombstone),
+            Body::Counter { base, sum } => OwnedBody::WithoutBytes(Body::Counter { base, sum }),
+            Body::Siblings { base, set: sibling_set } => {
+                OwnedBody::Siblings(base, shell.retain_value(sibling_set))
+            }
         };
         let cas = CasReplicaOp {
             primary,
@@ -88,7 +90,7 @@ impl Coordinator {
             expiry: row.expiry,
             value,
             phase: if comparison == Comparison::Match { Phase::Prepared } else { Phase::Comparing },
-            is_locked: lock == LockResult::Acquired,
+            is_locked: lock_result == LockResult::Acquired,
         };
         let deadline = self.env.timers.requests.start(now.mono, op);
         let origin = Origin::Peer { link, request };
@@ -160,7 +162,7 @@ pub(super) struct CasCondition {
     /// Whether the row is newer than every RMW of the key that this node has abandoned without knowing its
     /// outcome (an [in-doubt](Shell::mark_in_doubt) RMW). If the row is not newer, the CAS fails and the
     /// primary retries with a later version.
-    is_newer_than_in_doubt: bool,
+    is_newer_than_in_doubt_rmws: bool,
 }
 
 impl CasCondition {
@@ -170,7 +172,13 @@ impl CasCondition {
         expected_digest: u64,
         quorum_mode: QuorumMode,
     ) -> CasCondition {
-        CasCondition { version, requested_at, expected_digest, quorum_mode, is_newer_than_in_doubt: false }
+        CasCondition {
+            version,
+            requested_at,
+            expected_digest,
+            quorum_mode,
+            is_newer_than_in_doubt_rmws: false,
+        }
     }
 
     /// Checks the preconditions of the request that arrived over `link`: that no failover or transaction
@@ -188,15 +196,17 @@ impl CasCondition {
         {
             return if reason == Reason::InDoubt { Comparison::InDoubt } else { Comparison::Conflict };
         }
-        self.is_newer_than_in_doubt = cx.shell.begin_rmw(cx.key, self.version);
-        cx.read_local(READING, ReadMode::Versions, Consistency::One)
+        self.is_newer_than_in_doubt_rmws = cx.shell.begin_rmw(cx.key, self.version);
+        cx.read_local(READ_ROUND, ReadMode::Versions, Consistency::One)
             .map_or(Comparison::Pending, |record| self.compare(&record))
     }
 
     fn compare(self, record: &Record) -> Comparison {
         match () {
             () if record.newest_version() == self.version => Comparison::AlreadyStored,
-            () if self.is_newer_than_in_doubt && record.digest() == self.expected_digest => Comparison::Match,
+            () if self.is_newer_than_in_doubt_rmws && record.digest() == self.expected_digest => {
+                Comparison::Match
+            }
             () => Comparison::Conflict,
         }
     }
@@ -233,7 +243,7 @@ enum OwnedBody {
     String(Bytes, Option<StringEncoding>),
     Siblings(Version, Bytes),
     /// A tombstone or a counter. These bodies do not borrow from the message, so nothing needs to be copied.
-    Fixed(Body<'static>),
+    WithoutBytes(Body<'static>),
 }
 
 /// A CAS request that this replica cannot complete at once, because it must wait for the key's lock, a disk
@@ -257,7 +267,7 @@ impl CasReplicaOp {
         match comparison {
             Comparison::Pending => Action::Wait,
             Comparison::AlreadyStored | Comparison::Conflict | Comparison::InDoubt => {
-                self.end(cx, &reply_without_write(self.request, comparison))
+                self.reply_and_remove(cx, &reply_without_write(self.request, comparison))
             }
             Comparison::Match if !self.is_two_phase => self.store(cx),
             Comparison::Match => {
@@ -275,12 +285,12 @@ impl CasReplicaOp {
         self.phase = Phase::Storing;
         let body = match &self.value {
             OwnedBody::String(value, encoding) => Body::string(value, *encoding),
-            OwnedBody::Siblings(base, set) => Body::Siblings { base: *base, set },
-            OwnedBody::Fixed(body) => *body,
+            OwnedBody::Siblings(base, sibling_set) => Body::Siblings { base: *base, set: sibling_set },
+            OwnedBody::WithoutBytes(body) => *body,
         };
         let (version, expiry) = (self.condition.version, self.expiry);
         let row = Row { key: cx.key, cell: self.cell, version, expiry, body };
-        cx.shell.apply(Ticket::Op(cx.op.request(STORING)), &row);
+        cx.shell.apply(Ticket::Op(cx.op.request(STORE_ROUND)), &row);
         Action::Wait
     }
 
@@ -288,7 +298,7 @@ impl CasReplicaOp {
     fn abandon(&self, cx: &mut Context<'_>) -> Action {
         match self.phase {
             // The primary may still be waiting for a reply.
-            Phase::Comparing => self.end(cx, &Message::Conflict { request: self.request }),
+            Phase::Comparing => self.reply_and_remove(cx, &Message::Conflict { request: self.request }),
             Phase::Prepared => {
                 cx.shell.mark_in_doubt(cx.key, self.condition.version);
                 Action::Remove
@@ -298,7 +308,7 @@ impl CasReplicaOp {
         }
     }
 
-    fn end(&self, cx: &mut Context<'_>, reply: &Message<'_>) -> Action {
+    fn reply_and_remove(&self, cx: &mut Context<'_>, reply: &Message<'_>) -> Action {
         cx.shell.respond(self.link, reply);
         Action::Remove
     }
@@ -323,10 +333,10 @@ impl Operation for CasReplicaOp {
                 self.on_compared(cx, self.condition.compare(&record))
             }
             Content::Failed(Reason::LargeCollection) => {
-                self.end(cx, &Message::Conflict { request: self.request })
+                self.reply_and_remove(cx, &Message::Conflict { request: self.request })
             }
             content @ (Content::Applied | Content::Superseded { .. } | Content::Failed(_)) => {
-                self.end(cx, &reply_after_write(self.request, &content))
+                self.reply_and_remove(cx, &reply_after_write(self.request, &content))
             }
             _ => Action::Wait,
         }

@@ -30,11 +30,11 @@ pub struct CoordinatorConfig {
     /// This node.
     pub node: NodeId,
     /// The index of the worker that owns this coordinator.
-    pub worker: u16,
+    pub worker_index: u16,
     /// Identifies this process. It must differ after every start, so that a [receipt](crate::receipt) (the
     /// handle by which `WAIT` looks up a write's acknowledgments) from an earlier process is not mistaken for
     /// one from this process. Defaults to the actor ID, which suffices if every start gets a new actor ID.
-    pub process: u64,
+    pub process_id: u64,
     /// The actor ID under which this node writes its counter and sibling cells. It must change whenever the
     /// node restarts and may have lost rows (after an unclean stop without `appendfsync always`, or after the
     /// loss of a disk). Otherwise the node would compute the next row of its cell from incomplete data. On
@@ -52,12 +52,12 @@ pub struct CoordinatorConfig {
     /// only other replicas have, and that no client has popped.
     pub writer_id: Arc<AtomicU64>,
     /// The number of times that the set of live peers has changed. Shared by all workers of the node.
-    pub liveness_changes: Arc<AtomicU64>,
+    pub liveness_change_count: Arc<AtomicU64>,
     /// The node's unfinished transactions, shared by all its workers.
     pub transactions: Arc<TransactionTable>,
     /// The timeout of a read, a write, a read-modify-write, and the first phase of `FLUSHDB`, which reads the
     /// members' clocks.
-    pub timeout: Duration,
+    pub request_timeout: Duration,
     /// How long a link may make no progress while traffic is expected on it. After three eighths of this
     /// time, new operations skip the link's peer, provided that another peer is responsive. After the full
     /// time, operations in flight stop waiting for the peer too.
@@ -75,7 +75,7 @@ pub struct CoordinatorConfig {
     /// digests for a large record, a read compares them a few more times before it fetches the record from
     /// other replicas. A string value that was omitted from a read ([`ReadMode::Versions`]) does not count
     /// toward the size.
-    pub large_bytes: usize,
+    pub large_record_bytes: usize,
 }
 
 impl CoordinatorConfig {
@@ -84,18 +84,18 @@ impl CoordinatorConfig {
     pub fn new(node: NodeId, actor: u64) -> CoordinatorConfig {
         CoordinatorConfig {
             node,
-            worker: 0,
-            process: actor,
+            worker_index: 0,
+            process_id: actor,
             actor: Actor::new(actor),
             writer_id: Arc::new(AtomicU64::new(actor)),
-            liveness_changes: Arc::default(),
+            liveness_change_count: Arc::default(),
             transactions: Arc::default(),
-            timeout: Duration::from_secs(2),
+            request_timeout: Duration::from_secs(2),
             stall_timeout: Duration::from_millis(800),
             scan_timeout: Duration::from_secs(10),
             operations_max: 65_536,
             background_writes_max: 65_536,
-            large_bytes: 64 << 10,
+            large_record_bytes: 64 << 10,
         }
     }
 }
@@ -122,7 +122,7 @@ pub(crate) struct Environment {
     pub(crate) transaction_state: WorkerTransactionState,
     /// For each key hash, the RMW that most recently began to wait for the key's lock. Later RMWs of the key
     /// may join it in a group commit.
-    pub(crate) open_groups: HashTable<(u64, OpId)>,
+    pub(crate) joinable_groups: HashTable<(u64, OpId)>,
     /// The outcomes of RMWs whose group commit has finished, until they are reported to the requesters.
     pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
 }
@@ -138,7 +138,7 @@ const HEDGE_DELAY_US_DEFAULT: u64 = 50_000;
 impl Environment {
     pub(crate) fn new(config: CoordinatorConfig, clock: Arc<HybridClock>, ring: Arc<Ring>) -> Environment {
         let mut env = Environment {
-            timers: Timers::new(config.timeout, config.scan_timeout),
+            timers: Timers::new(config.request_timeout, config.scan_timeout),
             config,
             clock,
             ring,
@@ -150,7 +150,7 @@ impl Environment {
             latency: LatencyEstimator::default(),
             statistics: Statistics::default(),
             transaction_state: WorkerTransactionState::default(),
-            open_groups: HashTable::new(),
+            joinable_groups: HashTable::new(),
             group_outcomes: Vec::new(),
         };
         env.update_live();
@@ -162,19 +162,19 @@ impl Environment {
         if !self.clock.is_trusted() {
             return Some(Failure::ClockUnverified);
         }
-        replicas.unavailable(quorum)
+        replicas.availability_error(quorum)
     }
 
     /// The [writer ID](CoordinatorConfig::writer_id) to use for the keys in `slot`. The ID includes this
     /// node's position in a list that consists of the slot's replicas and then the slot's fallbacks, so two
     /// nodes that both act as primary use different IDs.
     pub(crate) fn writer_id(&self, slot: Slot) -> u64 {
-        let (local, replicas) = (self.config.node, self.ring.replicas(slot));
-        let fallback_rank =
-            || Some(replicas.len() + self.ring.fallbacks(slot).position(|node| node == local)?);
-        let rank = replicas.iter().position(|node| *node == local).or_else(fallback_rank);
+        let (this_node, replicas) = (self.config.node, self.ring.replicas(slot));
+        let fallback_position =
+            || Some(replicas.len() + self.ring.fallbacks(slot).position(|node| node == this_node)?);
+        let position = replicas.iter().position(|node| *node == this_node).or_else(fallback_position);
         let base_id = self.config.writer_id.load(Ordering::Relaxed) ^ self.outage_salt(slot);
-        gyre_collections::actor(base_id, rank.unwrap_or(usize::MAX))
+        gyre_collections::actor(base_id, position.unwrap_or(usize::MAX))
     }
 
     /// A salt for the writer ID: zero while a majority of the replicas of `slot` is alive, and otherwise a
@@ -185,10 +185,10 @@ impl Environment {
     /// this node's earlier increments, and a trim watermark would remove the list elements that it pushed
     /// earlier.
     fn outage_salt(&self, slot: Slot) -> u64 {
-        if self.peers.are_all_writable || self.replicas_of(slot).has_live_majority() {
+        if self.peers.are_all_writable || self.replicas_of_slot(slot).has_live_majority() {
             return 0;
         }
-        (self.config.liveness_changes.load(Ordering::Relaxed) + 1).wrapping_mul(0xbf58_476d_1ce4_e5b9)
+        (self.config.liveness_change_count.load(Ordering::Relaxed) + 1).wrapping_mul(0xbf58_476d_1ce4_e5b9)
     }
 
     /// Switches to a new writer ID. This is necessary when an element that this node pushed may be stored on
@@ -200,32 +200,32 @@ impl Environment {
     }
 
     /// A version later than every version that this node has assigned or seen.
-    pub(crate) fn stamp(&self, now: Now) -> Version {
-        Version { hlc: self.clock.stamp_at(now), node: self.config.node.0 }
+    pub(crate) fn new_version(&self, now: Now) -> Version {
+        Version { hlc: self.clock.stamp_precisely(now), node: self.config.node.0 }
     }
 
     /// The timestamp that records when an operation that starts now was requested. It precedes every version
     /// that the operation assigns. Until the clock has been checked against the peers' clocks, the wall clock
     /// is not used, and the result is the HLC's last value, which may be far in the past.
     pub(crate) fn request_timestamp(&self, now: Now) -> Hlc {
-        if self.clock.is_trusted() { self.stamp(now).hlc } else { self.clock.now() }
+        if self.clock.is_trusted() { self.new_version(now).hlc } else { self.clock.latest() }
     }
 
     /// Advances the clock by about `margin` and returns a new version. `margin` is the time that a row needs
     /// to reach other nodes, so the version is newer than those that other nodes assign while the row is on
     /// its way. If advancing the clock would put this node's HLC too far ahead of the wall clock, the result
     /// is an ordinary version.
-    pub(crate) fn stamp_ahead(&self, now: Now, margin: Duration) -> Version {
+    pub(crate) fn new_version_ahead(&self, now: Now, margin: Duration) -> Version {
         let margin_ms = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX).saturating_add(1);
         if self.clock.ahead_ms(now.wall).saturating_add(margin_ms) <= self.clock.drift_ms_max() / 4 {
-            self.clock.raise_to(Hlc::from_millis(self.clock.now().millis() + margin_ms));
+            self.clock.raise_to(Hlc::from_millis(self.clock.latest().millis() + margin_ms));
         }
-        self.stamp(now)
+        self.new_version(now)
     }
 
-    /// A new version that is greater than `newest_read`. See [`HybridClock::stamp_after`].
-    pub(crate) fn stamp_after(&self, now: Now, seen: Version) -> Version {
-        self.clock.stamp_after(now, self.config.node.0, seen)
+    /// A new version that is greater than `newest_read_version`. See [`HybridClock::new_version_after`].
+    pub(crate) fn new_version_after(&self, now: Now, newest_read: Version) -> Version {
+        self.clock.stamp_after(now, self.config.node.0, newest_read)
     }
 }
 

@@ -20,24 +20,24 @@ impl Coordinator {
     /// Counts the existing keys in `slots`, querying one replica per slot. On success, the outcome is
     /// [`Outcome::Counted`].
     pub fn count(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, slots: &SlotSet) {
-        let count = CountOp { remaining: slots.clone(), ..CountOp::default() };
-        let origin = Origin::admin(tag, Consistency::One);
-        self.begin(shell, now, origin, NO_KEY, AnyOperation::Count(Box::new(count)));
+        let count = CountOp { remaining_slots: slots.clone(), ..CountOp::default() };
+        let origin = Origin::with_admin_class(tag, Consistency::One);
+        self.start_operation(shell, now, origin, NO_KEY, AnyOperation::Count(Box::new(count)));
     }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct CountOp {
     /// The slots whose counts have yet to be requested, for the first time or after a failure.
-    remaining: SlotSet,
+    remaining_slots: SlotSet,
     /// Outstanding requests: the node, the request's number (see `round`) and the slots. A node can appear
     /// more than once, because the slots of a node that has failed are reassigned to other nodes.
-    outstanding: Vec<(NodeId, u8, SlotSet)>,
+    outstanding_requests: Vec<(NodeId, u8, SlotSet)>,
     /// The number of the latest request. Each request gets a new number, which is part of its request ID, so
     /// that a reply can be matched to its request.
     round: u8,
     /// The nodes that failed to report counts.
-    failed: Vec<NodeId>,
+    failed_nodes: Vec<NodeId>,
     /// The totals, indexed by database number.
     counts: Vec<KeyCount>,
 }
@@ -45,11 +45,11 @@ pub(crate) struct CountOp {
 impl CountOp {
     /// Requests the counts of the remaining slots, and finishes when all have been counted.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
-        while !self.remaining.is_empty() {
-            let Some(assignments) = self.assignments(cx) else {
+        while !self.remaining_slots.is_empty() {
+            let Some(assignments) = self.assign_slots(cx) else {
                 return Action::fail(Failure::Unavailable { needed: 1, alive: 0 });
             };
-            self.remaining = SlotSet::default();
+            self.remaining_slots = SlotSet::default();
             for (node, slots) in assignments {
                 self.round = self.round.wrapping_add(1);
                 let request = cx.op.request(self.round);
@@ -60,14 +60,14 @@ impl CountOp {
                     cx.send(node, &Message::Count { request, slots: slots.clone() })
                 };
                 if is_sent {
-                    self.outstanding.push((node, self.round, slots));
+                    self.outstanding_requests.push((node, self.round, slots));
                 } else {
-                    self.failed.push(node);
-                    self.remaining.union_with(&slots);
+                    self.failed_nodes.push(node);
+                    self.remaining_slots.union_with(&slots);
                 }
             }
         }
-        if !self.outstanding.is_empty() {
+        if !self.outstanding_requests.is_empty() {
             return Action::Wait;
         }
         Action::Finish(Outcome::Counted(std::mem::take(&mut self.counts)))
@@ -76,23 +76,24 @@ impl CountOp {
     /// Chooses the node that counts each remaining slot: this node if it is one of the slot's replicas, and
     /// otherwise the first live replica. A node with a full disk is chosen only as a last resort. Returns
     /// `None` if a slot has no usable replica.
-    fn assignments(&self, cx: &Context<'_>) -> Option<BTreeMap<NodeId, SlotSet>> {
-        let is_usable = |node: &NodeId| cx.env.is_alive(*node) && !self.failed.contains(node);
+    fn assign_slots(&self, cx: &Context<'_>) -> Option<BTreeMap<NodeId, SlotSet>> {
+        let is_usable = |node: &NodeId| cx.env.is_alive(*node) && !self.failed_nodes.contains(node);
         // A node with a full disk receives no new writes, so its counts may be stale.
-        let is_current = |node: &NodeId| is_usable(node) && !cx.env.is_full(*node);
-        let local = Some(cx.env.config.node).filter(is_current);
+        let has_current_counts = |node: &NodeId| is_usable(node) && !cx.env.has_full_disk(*node);
+        let this_node = Some(cx.env.config.node).filter(has_current_counts);
         let (mut local_slots, mut assignments) = (SlotSet::default(), BTreeMap::<NodeId, SlotSet>::new());
-        for slot in self.remaining.iter() {
+        for slot in self.remaining_slots.iter() {
             let replicas = cx.env.ring.owners(slot);
-            if local.is_some_and(|local| replicas.contains(&local)) {
+            if this_node.is_some_and(|this_node| replicas.contains(&this_node)) {
                 local_slots.insert(slot);
             } else {
-                let first = replicas.iter().find(|node| is_current(node));
-                let node = first.or_else(|| replicas.iter().find(|node| is_usable(node)))?;
+                let preferred_node = replicas.iter().find(|node| has_current_counts(node));
+                let node = preferred_node.or_else(|| replicas.iter().find(|node| is_usable(node)))?;
                 assignments.entry(*node).or_default().insert(slot);
             }
         }
-        assignments.extend(local.filter(|_| !local_slots.is_empty()).map(|local| (local, local_slots)));
+        assignments
+            .extend(this_node.filter(|_| !local_slots.is_empty()).map(|this_node| (this_node, local_slots)));
         Some(assignments)
     }
 }
@@ -107,8 +108,8 @@ impl Operation for CountOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         let is_match =
             |(node, round, _): &mut (NodeId, u8, _)| *node == response.from && response.applies_to(*round);
-        let completed: Vec<_> = self.outstanding.extract_if(.., is_match).collect();
-        if completed.is_empty() {
+        let completed_requests: Vec<_> = self.outstanding_requests.extract_if(.., is_match).collect();
+        if completed_requests.is_empty() {
             return Action::Wait;
         }
         if let Content::Counted(counts) = response.content {
@@ -117,8 +118,8 @@ impl Operation for CountOp {
             }
             self.counts.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
         } else {
-            completed.iter().for_each(|(.., slots)| self.remaining.union_with(slots));
-            self.failed.push(response.from);
+            completed_requests.iter().for_each(|(.., slots)| self.remaining_slots.union_with(slots));
+            self.failed_nodes.push(response.from);
         }
         self.advance(cx)
     }

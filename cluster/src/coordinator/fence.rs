@@ -23,17 +23,17 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Tracks which epoch's ring this worker and each peer worker use to route requests. See the [module
 /// documentation](self).
 #[derive(Debug, Default)]
-pub(crate) struct Routing {
+pub(crate) struct RoutingEpochs {
     /// Every operation in flight began in this epoch or a later one.
-    routed_epoch: u64,
+    oldest_active_epoch: u64,
     /// The generation (sequence number) of the last operation that began before the current epoch.
-    last_old_generation: u32,
+    last_generation_before_epoch: u32,
     /// The peers to which `oldest_active_epoch` has yet to be announced.
     peers_to_notify: Vec<NodeId>,
     /// The time of the next attempt to announce the epoch.
     retry_at: MonoMicros,
     /// For each inbound link, the epoch that the peer worker at its other end has announced. Sorted by link.
-    announced: Vec<(LinkId, u64)>,
+    announced_epochs: Vec<(LinkId, u64)>,
 }
 
 impl Coordinator {
@@ -43,18 +43,18 @@ impl Coordinator {
     pub fn resume_at_epoch(&mut self, epoch: u64) {
         // Epoch 1 needs no fence, because there is no earlier ring.
         (self.env.epoch, self.env.fence_epoch) = (epoch, if epoch > 1 { epoch } else { 0 });
-        self.routing = Routing { routed_epoch: epoch, ..Routing::default() };
+        self.routing = RoutingEpochs { oldest_active_epoch: epoch, ..RoutingEpochs::default() };
     }
 
     /// Installs a new ring. `ring_epoch` is the epoch in which that ring took effect for routing requests.
     /// Operations in flight keep their replicas.
-    pub fn set_ring(&mut self, ring: Arc<Ring>, routed_since: u64) {
-        let former = std::mem::replace(&mut self.env.ring, ring);
+    pub fn set_ring(&mut self, ring: Arc<Ring>, ring_epoch: u64) {
+        let former_ring = std::mem::replace(&mut self.env.ring, ring);
         self.env.update_live();
-        if routed_since > self.env.epoch {
-            self.env.former_ring = Some(former);
-            self.env.epoch = routed_since;
-            self.routing.last_old_generation = self.operations.last_generation();
+        if ring_epoch > self.env.epoch {
+            self.env.former_ring = Some(former_ring);
+            self.env.epoch = ring_epoch;
+            self.routing.last_generation_before_epoch = self.operations.last_generation();
         }
     }
 
@@ -68,8 +68,9 @@ impl Coordinator {
     /// is `false`. The transition must wait for that transaction, because new replicas copy only rows and
     /// would miss the writes in the intent.
     pub fn fence(&mut self, epoch: u64, is_forced: bool) -> bool {
-        let Routing { routed_epoch, announced, .. } = &self.routing;
-        if *routed_epoch < epoch || (!is_forced && announced.iter().any(|&(_, announced)| announced < epoch))
+        let RoutingEpochs { oldest_active_epoch, announced_epochs: announced, .. } = &self.routing;
+        if *oldest_active_epoch < epoch
+            || (!is_forced && announced.iter().any(|&(_, announced)| announced < epoch))
         {
             return false;
         }
@@ -82,64 +83,71 @@ impl Coordinator {
 
     /// Forgets the epoch that was announced on `link`, an inbound link that the peer has closed.
     pub fn link_closed(&mut self, link: LinkId) {
-        self.routing.announced.retain(|&(known_link, _)| known_link != link);
+        self.routing.announced_epochs.retain(|&(known_link, _)| known_link != link);
     }
 
     /// Records that the worker at the other end of `link` routes its requests by the ring of `epoch`.
     pub(super) fn record_peer_epoch(&mut self, link: LinkId, epoch: u64) {
-        let announced = &mut self.routing.announced;
+        let announced = &mut self.routing.announced_epochs;
         match announced.binary_search_by_key(&link, |&(known_link, _)| known_link) {
-            Ok(at) => drop(announced.get_mut(at).map(|(_, announced)| *announced = epoch.max(*announced))),
-            Err(at) => announced.insert(at, (link, epoch)),
+            Ok(index) => {
+                let (_, known_epoch) = announced.get_mut(index).expect("the search has found this index");
+                *known_epoch = epoch.max(*known_epoch);
+            }
+            Err(index) => announced.insert(index, (link, epoch)),
         }
     }
 
     /// Announces the current epoch to peers once all operations of earlier epochs have ended.
     pub(super) fn announce_epoch(&mut self, shell: &mut dyn Shell, now: MonoMicros) {
-        let (epoch, Routing { routed_epoch, last_old_generation, .. }) = (self.env.epoch, &self.routing);
-        let (routed_epoch, last_old_generation) = (*routed_epoch, *last_old_generation);
-        if routed_epoch == epoch && self.routing.peers_to_notify.is_empty() {
+        let (epoch, RoutingEpochs { oldest_active_epoch, last_generation_before_epoch, .. }) =
+            (self.env.epoch, &self.routing);
+        let (oldest_active_epoch, last_generation_before_epoch) =
+            (*oldest_active_epoch, *last_generation_before_epoch);
+        if oldest_active_epoch == epoch && self.routing.peers_to_notify.is_empty() {
             return;
         }
         self.routing.retry_at = now + RETRY_DELAY;
-        if routed_epoch < epoch && !self.operations.has_any_up_to(last_old_generation) {
-            self.routing.routed_epoch = epoch;
+        if oldest_active_epoch < epoch
+            && !self.operations.has_any_up_to_generation(last_generation_before_epoch)
+        {
+            self.routing.oldest_active_epoch = epoch;
             self.routing.peers_to_notify.clone_from(&self.env.peers.linked);
         }
         if !self.routing.peers_to_notify.is_empty() {
-            let message = Message::RoutingEpoch { epoch: self.routing.routed_epoch };
+            let message = Message::RoutingEpoch { epoch: self.routing.oldest_active_epoch };
             self.routing.peers_to_notify.retain(|&peer| !shell.send(peer, &message));
         }
     }
 
     /// The time of the next announcement attempt, if one is pending.
     pub(super) fn next_announcement(&self) -> Option<MonoMicros> {
-        let Routing { routed_epoch, peers_to_notify, retry_at, .. } = &self.routing;
-        (*routed_epoch < self.env.epoch || !peers_to_notify.is_empty()).then_some(*retry_at)
+        let RoutingEpochs { oldest_active_epoch, peers_to_notify, retry_at, .. } = &self.routing;
+        (*oldest_active_epoch < self.env.epoch || !peers_to_notify.is_empty()).then_some(*retry_at)
     }
 
     /// Announces the epoch on a new link to `peer`, before any request is sent on it.
     pub(super) fn announce_epoch_to(&mut self, shell: &mut dyn Shell, peer: NodeId) {
-        let message = Message::RoutingEpoch { epoch: self.routing.routed_epoch };
+        let message = Message::RoutingEpoch { epoch: self.routing.oldest_active_epoch };
         if self.env.epoch > 0 && !shell.send(peer, &message) {
             self.routing.peers_to_notify.push(peer);
         }
     }
 
     pub(super) fn cancel_announcement(&mut self, peer: NodeId) {
-        self.routing.peers_to_notify.retain(|&other| other != peer);
+        self.routing.peers_to_notify.retain(|&pending_peer| pending_peer != peer);
     }
 
     /// Whether the fence rejects the requests that arrive on `link`.
     pub(super) fn is_fenced(&self, link: LinkId) -> bool {
-        let (announced, fence) = (&self.routing.announced, &self.env.fence_epoch);
+        let (announced, fence_epoch) = (&self.routing.announced_epochs, &self.env.fence_epoch);
         let announced = || {
             announced
                 .binary_search_by_key(&link, |&(known_link, _)| known_link)
                 .ok()
-                .and_then(|at| announced.get(at))
+                .and_then(|index| announced.get(index))
         };
-        *fence > 0 && announced().is_none_or(|(_, announced)| announced < fence)
+        *fence_epoch > 0 && announced().is_none_or(|(_, announced)| announced < fence_epoch)
     }
 
     /// Rejects a request that was routed by an outdated ring.

@@ -42,14 +42,20 @@ impl Coordinator {
         let flush = FlushOp {
             databases,
             level,
-            round: READING_CLOCKS,
-            needed: 0,
+            phase: PHASE_READ_CLOCKS,
+            members_needed: 0,
             members: Vec::new(),
             flush_version: Version::ZERO,
-            replicas: 0,
-            is_finished: false,
+            replicas_per_slot: 0,
+            has_replied: false,
         };
-        self.begin(shell, now, Origin::admin(tag, level), NO_KEY, AnyOperation::Flush(Box::new(flush)));
+        self.start_operation(
+            shell,
+            now,
+            Origin::with_admin_class(tag, level),
+            NO_KEY,
+            AnyOperation::Flush(Box::new(flush)),
+        );
     }
 }
 
@@ -63,69 +69,75 @@ enum MemberProgress {
 
 /// The first phase of a flush. Each request ID contains the number of its phase, so that late replies to an
 /// earlier phase can be recognized.
-const READING_CLOCKS: u8 = 1;
+const PHASE_READ_CLOCKS: u8 = 1;
 /// The second phase, which stores the flush version.
-const FLUSHING: u8 = 2;
+const PHASE_STORE_VERSION: u8 = 2;
 
 #[derive(Debug)]
 pub(crate) struct FlushOp {
     databases: DatabaseRange,
     level: Consistency,
     /// The current phase: `PHASE_READ_CLOCKS` or `PHASE_STORE_VERSION`.
-    round: u8,
+    phase: u8,
     /// How many members must complete each phase.
-    needed: usize,
+    members_needed: usize,
     members: Vec<(NodeId, MemberProgress)>,
     flush_version: Version,
     /// How many replicas each slot has.
-    replicas: usize,
+    replicas_per_slot: usize,
     /// Whether the client has its reply. After that, the remaining acknowledgments are counted for `WAIT`.
-    is_finished: bool,
+    has_replied: bool,
 }
 
 impl FlushOp {
     /// How many replicas of every slot have the flush version, assuming the worst case, in which all members
     /// that lack it are replicas of the same slot. `None` before the flush version is sent.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
-        let missing = self.members.len() - self.count(MemberProgress::Done);
-        (self.round == FLUSHING).then(|| self.replicas.saturating_sub(missing))
+        let members_without_version = self.members.len() - self.count_members(MemberProgress::Done);
+        (self.phase == PHASE_STORE_VERSION)
+            .then(|| self.replicas_per_slot.saturating_sub(members_without_version))
     }
 
     /// Advances the flush as far as the replies received so far allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.round == READING_CLOCKS {
-            if self.count(MemberProgress::Pending) > 0 {
+        if self.phase == PHASE_READ_CLOCKS {
+            if self.count_members(MemberProgress::Pending) > 0 {
                 return Action::Wait;
             }
-            let alive = self.count(MemberProgress::Done);
-            if alive < self.needed {
+            let clocks_read = self.count_members(MemberProgress::Done);
+            if clocks_read < self.members_needed {
                 // A node whose clock was not read may have assigned the version of a write. That write may
                 // have reached a quorum and be later than the flush version, so it would survive the flush.
-                return Action::fail(Failure::Unavailable { needed: self.needed, alive });
+                return Action::fail(Failure::Unavailable {
+                    needed: self.members_needed,
+                    alive: clocks_read,
+                });
             }
             self.send_flush_version(cx);
         }
-        let (done, pending) = (self.count(MemberProgress::Done), self.count(MemberProgress::Pending));
+        let (done_count, pending_count) =
+            (self.count_members(MemberProgress::Done), self.count_members(MemberProgress::Pending));
         let is_local_pending = |(node, progress): &(NodeId, MemberProgress)| {
             cx.is_self(*node) && *progress == MemberProgress::Pending
         };
-        if self.is_finished {
+        if self.has_replied {
             self.advance_background(cx)
-        } else if done >= self.needed && !self.members.iter().any(is_local_pending) {
-            self.is_finished = true;
+        } else if done_count >= self.members_needed && !self.members.iter().any(is_local_pending) {
+            self.has_replied = true;
             Action::Background(Some(Outcome::Written(self.flush_version)))
-        } else if done + pending < self.needed {
-            Action::time_out(self.needed, done)
+        } else if done_count + pending_count < self.members_needed {
+            Action::time_out(self.members_needed, done_count)
         } else {
             Action::Wait
         }
     }
 
     fn send_flush_version(&mut self, cx: &mut Context<'_>) {
-        self.round = FLUSHING;
+        self.phase = PHASE_STORE_VERSION;
         // Storing a flush version may be slow, so this phase uses the timeout of scans, which is longer.
         cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
-        let (databases, version, request) = (self.databases, cx.env.stamp(cx.now), cx.op.request(FLUSHING));
+        let (databases, version, request) =
+            (self.databases, cx.env.new_version(cx.now), cx.op.request(PHASE_STORE_VERSION));
         self.flush_version = version;
         for (node, progress) in &mut self.members {
             let is_sent = if cx.is_self(*node) {
@@ -138,8 +150,8 @@ impl FlushOp {
         }
     }
 
-    fn count(&self, progress: MemberProgress) -> usize {
-        self.members.iter().filter(|(_, member)| *member == progress).count()
+    fn count_members(&self, progress: MemberProgress) -> usize {
+        self.members.iter().filter(|(_, member_progress)| *member_progress == progress).count()
     }
 }
 
@@ -150,16 +162,16 @@ impl Operation for FlushOp {
             return Action::fail(Failure::ClockUnverified);
         }
         let ring = cx.env.ring.clone();
-        let replicas = ring.replicas_per_slot();
-        self.replicas = replicas;
-        let tolerated_failures = replicas.saturating_sub(self.level.needed(replicas));
-        self.needed = ring.members().len().saturating_sub(tolerated_failures).max(1);
-        let alive = ring.members().iter().filter(|&&member| cx.env.is_alive(member)).count();
-        if alive < self.needed {
-            return Action::fail(Failure::Unavailable { needed: self.needed, alive });
+        let replicas_per_slot = ring.replicas_per_slot();
+        self.replicas_per_slot = replicas_per_slot;
+        let tolerated_failures = replicas_per_slot.saturating_sub(self.level.needed(replicas_per_slot));
+        self.members_needed = ring.members().len().saturating_sub(tolerated_failures).max(1);
+        let live_members = ring.members().iter().filter(|&&member| cx.env.is_alive(member)).count();
+        if live_members < self.members_needed {
+            return Action::fail(Failure::Unavailable { needed: self.members_needed, alive: live_members });
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
-        let request = cx.op.request(READING_CLOCKS);
+        let request = cx.op.request(PHASE_READ_CLOCKS);
         for &member in ring.members() {
             let progress = match cx.is_self(member) {
                 true => MemberProgress::Done,
@@ -174,27 +186,27 @@ impl Operation for FlushOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         let member = self.members.iter_mut().find(|(member, _)| *member == response.from);
         if let Some((_, progress @ MemberProgress::Pending)) =
-            member.filter(|_| response.applies_to(self.round))
+            member.filter(|_| response.applies_to(self.phase))
         {
-            let is_done = matches!(response.content, Content::Clock | Content::Applied);
+            let is_done = matches!(response.content, Content::ClockObserved | Content::Applied);
             *progress = if is_done { MemberProgress::Done } else { MemberProgress::Failed };
         }
         self.advance(cx)
     }
 
     fn advance_background(&mut self, _: &mut Context<'_>) -> Action {
-        if self.count(MemberProgress::Pending) == 0 { Action::Remove } else { Action::Wait }
+        if self.count_members(MemberProgress::Pending) == 0 { Action::Remove } else { Action::Wait }
     }
 
     /// Handles the timeout of a phase. If the clocks of enough members were read, the flush proceeds without
     /// waiting for the remaining members. Those members are unresponsive, and any writes that they have
     /// coordinated meanwhile count as concurrent with the flush, so such writes may or may not be deleted.
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.is_finished {
+        if self.has_replied {
             return Action::Remove;
         }
-        if self.round == FLUSHING {
-            return Action::time_out(self.needed, self.count(MemberProgress::Done));
+        if self.phase == PHASE_STORE_VERSION {
+            return Action::time_out(self.members_needed, self.count_members(MemberProgress::Done));
         }
         for (_, progress) in
             self.members.iter_mut().filter(|(_, progress)| *progress == MemberProgress::Pending)

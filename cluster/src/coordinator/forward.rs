@@ -26,7 +26,7 @@ use crate::time::Now;
 
 /// The assumed network transfer rate. The deadline of an RMW is extended by the time that its value takes to
 /// transfer at this rate.
-const BYTES_PER_MS: u64 = 1_000;
+const TRANSFER_BYTES_PER_MS: u64 = 1_000;
 
 /// An RMW whose value is larger than this is not kept in memory after it is forwarded, so it cannot be
 /// retried on another replica.
@@ -37,7 +37,7 @@ const RETAINED_BYTES_MAX: usize = 64 << 10;
 /// deadline, a primary that is merely busy could reject a request that the coordinator is still waiting for.
 pub(crate) fn deadline(env: &Environment, now: Now, rmw: &Rmw<'_>) -> UnixMillis {
     let timeout_ms = u64::try_from(env.timers.forwards.timeout.as_millis()).unwrap_or(u64::MAX);
-    let transfer_ms = rmw.payload_len() as u64 / BYTES_PER_MS;
+    let transfer_ms = rmw.payload_len() as u64 / TRANSFER_BYTES_PER_MS;
     let wait_ms = timeout_ms.saturating_add(env.clock.drift_ms_max()).saturating_add(transfer_ms);
     UnixMillis(now.wall.0.saturating_add(wait_ms))
 }
@@ -58,11 +58,11 @@ pub(crate) struct Forwarder {
 #[derive(Debug)]
 pub(crate) struct ForwardOp {
     primary: NodeId,
-    needed: usize,
+    replicas_needed: usize,
     /// When the RMW was requested.
     requested_at: Hlc,
     /// A copy of the RMW and its consistency levels, kept only if the RMW may be retried on another node.
-    pub(crate) retained: Option<(RmwBuf, Levels)>,
+    pub(crate) retained_rmw: Option<(RmwBuf, Levels)>,
     /// Whether the primary was informed that the RMW may fail over.
     pub(crate) may_fail_over: bool,
     /// Whether a previous primary may have applied the RMW.
@@ -78,26 +78,26 @@ impl ForwardOp {
     /// the number of replicas that must store the RMW's row.
     pub(crate) fn new(
         primary: NodeId,
-        needed: usize,
+        replicas_needed: usize,
         requested_at: Hlc,
         (rmw, levels, replicas): (&Rmw<'_>, Levels, &Replicas),
         previous_attempt: PreviousAttempt,
     ) -> ForwardOp {
         let is_retained =
             previous_attempt == PreviousAttempt::None && rmw.payload_len() <= RETAINED_BYTES_MAX;
-        let retained = is_retained.then(|| (RmwBuf::of(rmw), levels));
+        let retained_rmw = is_retained.then(|| (RmwBuf::of(rmw), levels));
         let may_have_been_applied = matches!(previous_attempt, PreviousAttempt::Unresponsive(_));
         // After a failover, the new primary must be able to determine whether the RMW was applied. That
         // requires a compare-and-set, which is used only at QUORUM or above and while a majority of the
         // replicas is alive.
-        let may_fail_over = retained.as_ref().is_some_and(|(rmw, _)| rmw.may_fail_over())
+        let may_fail_over = retained_rmw.as_ref().is_some_and(|(rmw, _)| rmw.may_fail_over())
             && levels.read.min(levels.write) >= Consistency::Quorum
             && replicas.has_live_majority();
         ForwardOp {
             primary,
-            needed,
+            replicas_needed,
             requested_at,
-            retained,
+            retained_rmw,
             may_fail_over,
             may_have_been_applied,
             receipt: None,
@@ -108,14 +108,14 @@ impl ForwardOp {
     /// have applied the RMW, the outcome is unknown, so the client gets a timeout instead.
     fn fail(&self, reason: Reason) -> Action {
         if self.may_have_been_applied {
-            Action::time_out(self.needed, 0)
+            Action::time_out(self.replicas_needed, 0)
         } else {
-            Action::fail(failure(reason, self.needed))
+            Action::fail(failure_for_reason(reason, self.replicas_needed))
         }
     }
 
     fn can_retry_elsewhere(&self) -> bool {
-        self.may_fail_over && self.retained.is_some()
+        self.may_fail_over && self.retained_rmw.is_some()
     }
 }
 
@@ -125,10 +125,10 @@ impl Operation for ForwardOp {
             _ if response.from != self.primary => Action::Wait,
             Content::RmwResult(Ok(reply), receipt) => {
                 self.receipt = receipt;
-                Action::Finish(Outcome::Modified(reply))
+                Action::Finish(Outcome::RmwDone(reply))
             }
             Content::RmwResult(Err(error), _) => Action::Finish(Outcome::Rejected(error)),
-            Content::Failed(Reason::NotReplica) if self.retained.is_some() => {
+            Content::Failed(Reason::NotReplica) if self.retained_rmw.is_some() => {
                 Action::Reroute(PreviousAttempt::Rejected(self.primary))
             }
             Content::Failed(reason) => self.fail(reason),
@@ -146,7 +146,7 @@ impl Operation for ForwardOp {
     /// Reports a timeout: the primary may have applied the RMW, and this node will never learn whether it
     /// did.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        Action::time_out(self.needed, 0)
+        Action::time_out(self.replicas_needed, 0)
     }
 }
 
@@ -159,7 +159,7 @@ impl Coordinator {
                 && let AnyOperation::Forward(forward) = &mut in_flight.operation
                 && forward.primary == peer
             {
-                forward.retained = None;
+                forward.retained_rmw = None;
             }
         }
     }
@@ -187,18 +187,18 @@ pub(crate) fn reply_message(
     outcome: Outcome,
     receipt: Option<Receipt>,
 ) -> Message<'static> {
-    let byte = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
+    let saturating_u8 = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     let reason = match outcome {
-        Outcome::Modified(reply) => return Message::RmwResult { request, receipt, result: Ok(reply) },
+        Outcome::RmwDone(reply) => return Message::RmwResult { request, receipt, result: Ok(reply) },
         Outcome::Rejected(error) => return Message::RmwResult { request, receipt, result: Err(error) },
         Outcome::Failed(Failure::Unavailable { needed, alive }) => {
-            Reason::Unavailable { needed: byte(needed), alive: byte(alive) }
+            Reason::Unavailable { needed: saturating_u8(needed), alive: saturating_u8(alive) }
         }
         Outcome::Failed(Failure::DiskFull { needed, with_space }) => {
-            Reason::DiskFull { needed: byte(needed), with_space: byte(with_space) }
+            Reason::DiskFull { needed: saturating_u8(needed), with_space: saturating_u8(with_space) }
         }
         Outcome::Failed(Failure::Timeout { needed, acked }) => {
-            Reason::Timeout { needed: byte(needed), acked: byte(acked) }
+            Reason::Timeout { needed: saturating_u8(needed), acked: saturating_u8(acked) }
         }
         Outcome::Failed(Failure::Overloaded) => Reason::Overloaded,
         Outcome::Failed(Failure::LargeCollection) => Reason::LargeCollection,
@@ -206,14 +206,16 @@ pub(crate) fn reply_message(
         // These failures are transient, and nothing was applied. `NotReplica` tells the forwarding node that
         // it may retry the RMW on another replica.
         Outcome::Failed(Failure::ClockUnverified | Failure::NoPrimary) => Reason::NotReplica,
-        other => unreachable!("unexpected outcome of a read-modify-write: {other:?}"),
+        unexpected_outcome => {
+            unreachable!("unexpected outcome of a read-modify-write: {unexpected_outcome:?}")
+        }
     };
     Message::Failed { request, reason }
 }
 
 /// Converts the primary's `reason` to the client's error. `needed` is the number of replicas that had to
 /// store the row.
-fn failure(reason: Reason, needed: usize) -> Failure {
+fn failure_for_reason(reason: Reason, needed: usize) -> Failure {
     match reason {
         Reason::Storage => Failure::Timeout { needed, acked: 0 },
         Reason::Overloaded => Failure::Overloaded,

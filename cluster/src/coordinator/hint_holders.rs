@@ -38,28 +38,32 @@ const FALLBACKS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct HintHolders {
     /// Each hint holder and the targets that it has announced.
-    known: Vec<(NodeId, HintTargetSet)>,
+    announced_targets: Vec<(NodeId, HintTargetSet)>,
     /// The nodes that returned recently, each with the time of its return. That time is `None` until the next
     /// call of `forget_old_returns` fills it in.
-    returned: Vec<(NodeId, Option<MonoMicros>)>,
+    returned_nodes: Vec<(NodeId, Option<MonoMicros>)>,
 }
 
 impl HintHolders {
     /// Records that `node` is reachable again or has restarted.
     pub(crate) fn record_return(&mut self, node: NodeId) {
-        self.returned.retain(|(known, _)| *known != node);
-        self.returned.push((node, None));
+        self.returned_nodes.retain(|(returned_node, _)| *returned_node != node);
+        self.returned_nodes.push((node, None));
     }
 
     /// Removes the entries of `returned_nodes` that are older than `GOSSIP_DELAY_MAX`. Cheap unless a node
     /// has returned recently.
-    pub(crate) fn expire(&mut self, now: MonoMicros) {
-        self.returned.retain_mut(|(_, since)| now.since(*since.get_or_insert(now)) < GOSSIP_DELAY_MAX);
+    pub(crate) fn forget_old_returns(&mut self, now: MonoMicros) {
+        self.returned_nodes
+            .retain_mut(|(_, returned_at)| now.since(*returned_at.get_or_insert(now)) < GOSSIP_DELAY_MAX);
     }
 
     fn may_hold_hints(&self, hint_holder: NodeId, target: NodeId) -> bool {
-        self.returned.iter().any(|(node, _)| *node == target)
-            || self.known.iter().any(|(node, targets)| *node == hint_holder && targets.may_include(target))
+        self.returned_nodes.iter().any(|(node, _)| *node == target)
+            || self
+                .announced_targets
+                .iter()
+                .any(|(node, targets)| *node == hint_holder && targets.may_include(target))
     }
 }
 
@@ -67,13 +71,15 @@ impl Environment {
     /// For a read of `key`, marks which of `replicas` are stale, and adds their hint holders to `replicas`.
     pub(crate) fn add_hint_holders(&self, replicas: &mut Replicas, key: KeyRef<'_>, quorum_mode: QuorumMode) {
         let hint_holders = &self.peers.hint_holders;
-        if hint_holders.known.is_empty() && hint_holders.returned.is_empty()
+        if hint_holders.announced_targets.is_empty() && hint_holders.returned_nodes.is_empty()
             || quorum_mode == QuorumMode::Strict
         {
             return;
         }
         for node in self.ring.fallbacks(key.slot()).take(FALLBACKS_MAX) {
-            if replicas.mark_stale(|owner| hint_holders.may_hold_hints(node, owner)) && self.is_alive(node) {
+            if replicas.mark_stale(|replica| hint_holders.may_hold_hints(node, replica))
+                && self.is_alive(node)
+            {
                 replicas.add_hint_holder(node);
             }
         }
@@ -83,10 +89,10 @@ impl Environment {
 impl Coordinator {
     /// Records the targets for which `hint_holder`, which may be this node, holds hints.
     pub fn set_hint_targets(&mut self, hint_holder: NodeId, targets: HintTargetSet) {
-        let known = &mut self.env.peers.hint_holders.known;
-        known.retain(|(node, _)| *node != hint_holder);
+        let announced_targets = &mut self.env.peers.hint_holders.announced_targets;
+        announced_targets.retain(|(node, _)| *node != hint_holder);
         if !targets.is_empty() {
-            known.push((hint_holder, targets));
+            announced_targets.push((hint_holder, targets));
         }
     }
 }

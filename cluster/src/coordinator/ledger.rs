@@ -38,7 +38,7 @@ struct Entry {
 /// the entry numbered `first_entry` to the start of the next run or of the window.
 #[derive(Clone, Copy, Debug)]
 struct Run {
-    first: u64,
+    first_entry: u64,
     acked: u8,
 }
 
@@ -60,7 +60,7 @@ impl Ledger {
             self.close(self.window_start, 0);
         }
         self.window.push_back(Entry { op: Some(op), acked });
-        self.end() - 1
+        self.next_number() - 1
     }
 
     /// Closes entry `number` with the final count `acked`, unless its count is already higher. Does nothing
@@ -72,7 +72,7 @@ impl Ledger {
         while let Some(&Entry { op: None, acked }) = self.window.front() {
             self.window.pop_front();
             if self.runs.back().is_none_or(|run| run.acked != acked) {
-                self.push_run(Run { first: self.window_start, acked });
+                self.push_run(Run { first_entry: self.window_start, acked });
             }
             self.window_start += 1;
         }
@@ -83,13 +83,13 @@ impl Ledger {
             && let Some(oldest) = self.runs.pop_front()
             && let Some(next) = self.runs.front_mut()
         {
-            *next = Run { first: oldest.first, acked: oldest.acked.min(next.acked) };
+            *next = Run { first_entry: oldest.first_entry, acked: oldest.acked.min(next.acked) };
         }
         self.runs.push_back(run);
     }
 
     /// The number that the next new entry will get.
-    fn end(&self) -> u64 {
+    fn next_number(&self) -> u64 {
         self.window_start + self.window.len() as u64
     }
 
@@ -97,15 +97,15 @@ impl Ledger {
     /// `current_count` supplies the count of an open entry. The result is `None` if the range is empty or
     /// extends past the newest entry.
     fn lowest_count(&self, first: u64, last: u64, current_count: impl Fn(OpId) -> u8) -> Option<(u8, bool)> {
-        if first > last || last >= self.end() {
+        if first > last || last >= self.next_number() {
             return None;
         }
-        let skipped = if first < self.window_start {
-            self.runs.partition_point(|run| run.first <= first) - 1
+        let first_run_index = if first < self.window_start {
+            self.runs.partition_point(|run| run.first_entry <= first) - 1
         } else {
             self.runs.len()
         };
-        let runs = self.runs.range(skipped..).take_while(|run| run.first <= last);
+        let runs = self.runs.range(first_run_index..).take_while(|run| run.first_entry <= last);
         let index = |number: u64| usize::try_from(number.saturating_sub(self.window_start)).ok();
         let entries = self.window.range(index(first)?..index(last + 1)?);
         let entries = entries.map(|entry| (entry.op.map_or(entry.acked, &current_count), entry.op.is_some()));
@@ -124,18 +124,19 @@ impl Coordinator {
                 self.operations.get(op).expect("an entry is closed when its operation is removed");
             ack_count(&in_flight.operation).expect("ledger entry for an operation without rows")
         };
-        let range = receipt.pending.filter(|range| range.ledger == self.ledger_id());
+        let range = receipt.pending_entries.filter(|range| range.ledger == self.ledger_id());
         match range.and_then(|range| self.ledger.lowest_count(range.first, range.last, current_count)) {
-            Some((acked, is_open)) => {
-                Receipt { acked: acked.max(receipt.acked), pending: range.filter(|_| is_open) }
-            }
-            None => Receipt::finalized(receipt.acked),
+            Some((acked, is_open)) => Receipt {
+                ack_count: acked.max(receipt.ack_count),
+                pending_entries: range.filter(|_| is_open),
+            },
+            None => Receipt::finalized(receipt.ack_count),
         }
     }
 
     fn ledger_id(&self) -> LedgerId {
         let config = &self.env.config;
-        LedgerId { node: config.node, process: config.process, worker: config.worker }
+        LedgerId { node: config.node, process_id: config.process_id, worker: config.worker_index }
     }
 
     /// The receipt for the rows that `op` has written, if any. If `keeps_counting` is set, a ledger entry is
@@ -150,7 +151,7 @@ impl Coordinator {
         in_flight.ledger_entry = keeps_counting.then(|| self.ledger.open(op, acked));
         let pending =
             in_flight.ledger_entry.map(|number| LedgerRange { ledger, first: number, last: number });
-        Some(Receipt { acked, pending })
+        Some(Receipt { ack_count: acked, pending_entries: pending })
     }
 
     /// Closes ledger entry `number` with the final acknowledgment count of `operation`, which is being
@@ -183,7 +184,7 @@ mod tests {
         ledger.lowest_count(first, last, |_| 2)
     }
 
-    fn add(ledger: &mut Ledger, acked: u8) -> u64 {
+    fn add_closed_entry(ledger: &mut Ledger, acked: u8) -> u64 {
         let number = ledger.open(OpId::default(), 1);
         ledger.close(number, acked);
         number
@@ -192,17 +193,18 @@ mod tests {
     #[test]
     fn querying_a_range_returns_the_lowest_count_among_its_entries() {
         let (mut ledger, counts) = (Ledger::default(), [3, 3, 1, 3, 2, 2, 3, 2, 3, 1, 3]);
-        let open = 7;
+        let open_number = 7;
         for (number, acked) in counts.into_iter().enumerate() {
-            if number == open {
+            if number == open_number {
                 ledger.open(OpId::default(), 1)
             } else {
-                add(&mut ledger, acked)
+                add_closed_entry(&mut ledger, acked)
             };
         }
         for last in 0..counts.len() {
             for first in 0..=last {
-                let expected = (*counts[first..=last].iter().min().unwrap(), (first..=last).contains(&open));
+                let expected =
+                    (*counts[first..=last].iter().min().unwrap(), (first..=last).contains(&open_number));
                 assert_eq!(
                     lowest_count(&ledger, first as u64, last as u64),
                     Some(expected),
@@ -217,7 +219,7 @@ mod tests {
     #[test]
     fn fully_replicated_writes_take_constant_memory() {
         let mut ledger = Ledger::default();
-        (0..100_000).for_each(|_| _ = add(&mut ledger, 3));
+        (0..100_000).for_each(|_| _ = add_closed_entry(&mut ledger, 3));
         assert_eq!((ledger.runs.len(), ledger.window.len()), (1, 0));
         assert_eq!(lowest_count(&ledger, 0, 0), Some((3, false)));
     }
@@ -225,15 +227,15 @@ mod tests {
     #[test]
     fn exceeding_a_size_limit_lowers_only_the_oldest_counts() {
         let mut ledger = Ledger::default();
-        let stuck = ledger.open(OpId::default(), 1);
+        let oldest_entry = ledger.open(OpId::default(), 1);
         for _ in 0..WINDOW_ENTRIES_MAX {
-            add(&mut ledger, 2);
-            add(&mut ledger, 3);
+            add_closed_entry(&mut ledger, 2);
+            add_closed_entry(&mut ledger, 3);
         }
-        ledger.close(stuck, 3);
+        ledger.close(oldest_entry, 3);
         assert_eq!((ledger.runs.len(), ledger.window.len()), (RUNS_MAX, 0));
         assert_eq!(lowest_count(&ledger, 2, 2), Some((1, false)));
-        let last = ledger.end() - 1;
+        let last = ledger.next_number() - 1;
         assert_eq!(lowest_count(&ledger, last, last), Some((3, false)));
         assert_eq!(lowest_count(&ledger, last - 1, last - 1), Some((2, false)));
     }

@@ -74,14 +74,16 @@ impl<W> LockedKey<W> {
     }
 
     /// Queues `waiter` if the wait policy of `request` permits it to wait, and otherwise rejects the request.
-    pub fn queue(&mut self, request: LockRequest, waiter: W) -> LockResult {
+    pub fn try_enqueue(&mut self, request: LockRequest, waiter: W) -> LockResult {
         let LockRequest { rank, wait_policy } = request;
-        let mut others = std::iter::once(self.holder_rank).chain(self.waiters.iter().map(|(rank, _)| *rank));
+        let mut ranks_ahead =
+            std::iter::once(self.holder_rank).chain(self.waiters.iter().map(|(rank, _)| *rank));
         let may_wait = match wait_policy {
             WaitPolicy::Any => true,
-            WaitPolicy::LowerPriority => others.all(|other| other >= rank),
+            WaitPolicy::LowerPriority => ranks_ahead.all(|other_rank| other_rank >= rank),
             WaitPolicy::LowerPriorityOrSameNode => {
-                others.clone().all(|other| other >= rank) || others.all(|other| other.node == rank.node)
+                ranks_ahead.clone().all(|other_rank| other_rank >= rank)
+                    || ranks_ahead.all(|other_rank| other_rank.node == rank.node)
             }
         };
         if !may_wait {
@@ -109,37 +111,46 @@ mod tests {
     fn an_operation_that_holds_other_locks_does_not_wait_behind_higher_priority_requests() {
         let request =
             |rank, node, wait_policy| LockRequest { rank: Version { hlc: Hlc(rank), node }, wait_policy };
-        let mut key = LockedKey::new(request(5, 1, WaitPolicy::Any));
-        assert_eq!(key.queue(request(6, 2, WaitPolicy::LowerPriority), 'a'), LockResult::Rejected);
-        assert_eq!(key.queue(request(6, 2, WaitPolicy::LowerPriorityOrSameNode), 'a'), LockResult::Rejected);
-        assert_eq!(key.queue(request(6, 1, WaitPolicy::LowerPriority), 'a'), LockResult::Rejected);
+        let mut locked_key = LockedKey::new(request(5, 1, WaitPolicy::Any));
         assert_eq!(
-            key.queue(request(6, 1, WaitPolicy::LowerPriorityOrSameNode), 'b'),
+            locked_key.try_enqueue(request(6, 2, WaitPolicy::LowerPriority), 'a'),
+            LockResult::Rejected
+        );
+        assert_eq!(
+            locked_key.try_enqueue(request(6, 2, WaitPolicy::LowerPriorityOrSameNode), 'a'),
+            LockResult::Rejected
+        );
+        assert_eq!(
+            locked_key.try_enqueue(request(6, 1, WaitPolicy::LowerPriority), 'a'),
+            LockResult::Rejected
+        );
+        assert_eq!(
+            locked_key.try_enqueue(request(6, 1, WaitPolicy::LowerPriorityOrSameNode), 'b'),
             LockResult::Queued,
             "the request may wait because the holder comes from the same node"
         );
         assert_eq!(
-            key.queue(request(7, 2, WaitPolicy::Any), 'c'),
+            locked_key.try_enqueue(request(7, 2, WaitPolicy::Any), 'c'),
             LockResult::Queued,
             "an operation without other locks may always wait"
         );
         assert_eq!(
-            key.queue(request(8, 1, WaitPolicy::LowerPriorityOrSameNode), 'd'),
+            locked_key.try_enqueue(request(8, 1, WaitPolicy::LowerPriorityOrSameNode), 'd'),
             LockResult::Rejected,
             "a request from another node is already in the queue"
         );
-        assert_eq!(key.queue(request(4, 2, WaitPolicy::LowerPriority), 'd'), LockResult::Queued);
+        assert_eq!(locked_key.try_enqueue(request(4, 2, WaitPolicy::LowerPriority), 'd'), LockResult::Queued);
         assert_eq!(
-            key.queue(request(5, 1, WaitPolicy::LowerPriority), 'e'),
+            locked_key.try_enqueue(request(5, 1, WaitPolicy::LowerPriority), 'e'),
             LockResult::Rejected,
             "a request of higher priority is already in the queue"
         );
         assert_eq!(
-            [key.release(), key.release(), key.release(), key.release()],
+            [locked_key.release(), locked_key.release(), locked_key.release(), locked_key.release()],
             [Some('b'), Some('c'), Some('d'), None]
         );
         assert_eq!(
-            key.queue(request(4, 2, WaitPolicy::LowerPriority), 'f'),
+            locked_key.try_enqueue(request(4, 2, WaitPolicy::LowerPriority), 'f'),
             LockResult::Queued,
             "no request of higher priority remains"
         );

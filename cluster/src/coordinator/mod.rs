@@ -87,7 +87,7 @@ pub use statistics::{OperationClass, OutcomeCounts, Statistics};
 pub use transaction::TransactionTable;
 
 use context::Environment;
-use fence::Routing;
+use fence::RoutingEpochs;
 use hot_keys::HotKeys;
 use ledger::Ledger;
 use operation::{Content, Operations, Response};
@@ -107,7 +107,7 @@ use crate::time::{MonoMicros, Now};
 pub struct Coordinator {
     env: Environment,
     operations: Operations,
-    routing: Routing,
+    routing: RoutingEpochs,
     hot_keys: HotKeys,
     ledger: Ledger,
 }
@@ -120,7 +120,7 @@ impl Coordinator {
         Coordinator {
             env,
             operations,
-            routing: Routing::default(),
+            routing: RoutingEpochs::default(),
             hot_keys: HotKeys::default(),
             ledger: Ledger::default(),
         }
@@ -173,12 +173,12 @@ impl Coordinator {
                 // A peer's clock that is too far ahead is ignored here. The shell reports that problem when
                 // it checks the timestamp that every message carries.
                 let _ = self.env.clock.observe(clock, now.wall);
-                (request, Content::Clock)
+                (request, Content::ClockObserved)
             }
             Message::InProgress { request } => return self.extend_deadline(request, now.mono),
             Message::RoutingEpoch { epoch } => return self.record_peer_epoch(link, epoch),
-            other if self.is_fenced(link) => return self.reject_fenced(shell, link, &other),
-            other => return self.serve(shell, now, from, link, other),
+            peer_request if self.is_fenced(link) => return self.reject_fenced(shell, link, &peer_request),
+            peer_request => return self.serve(shell, now, from, link, peer_request),
         };
         self.deliver(shell, now, from, request, content);
     }
@@ -190,9 +190,9 @@ impl Coordinator {
         shell: &mut dyn Shell,
         now: Now,
         ticket: Ticket,
-        stored: Result<(), Reason>,
+        commit_result: Result<(), Reason>,
     ) {
-        self.on_store_result(shell, now, ticket, stored.map(|()| Content::Applied));
+        self.on_store_result(shell, now, ticket, commit_result.map(|()| Content::Applied));
     }
 
     /// Like [`on_applied`](Coordinator::on_applied), for a row that was committed but may be superseded. The
@@ -295,25 +295,25 @@ impl Coordinator {
     /// Restarts the timeout of `request`, counting from `last_progress_at`. That is either the time at which
     /// the transfer of a large request or reply last made progress, or the time at which the peer reported
     /// that it was still processing the request.
-    pub fn extend_deadline(&mut self, request: RequestId, at: MonoMicros) {
+    pub fn extend_deadline(&mut self, request: RequestId, last_progress_at: MonoMicros) {
         let (op, _) = OpId::of_request(request);
-        let deadline = at + self.env.config.timeout;
+        let deadline = last_progress_at + self.env.config.request_timeout;
         if let Some(in_flight) = self.operations.get_mut(op).filter(|in_flight| in_flight.deadline < deadline)
         {
-            (in_flight.deadline, in_flight.is_extended) = (deadline, true);
+            (in_flight.deadline, in_flight.needs_new_timer) = (deadline, true);
         }
     }
 
     /// Times out the operations whose deadline has passed, hedges slow reads (sends them to one more
     /// replica), and detects unresponsive peers. Cheap when nothing is due.
     pub fn tick(&mut self, shell: &mut dyn Shell, now: Now) {
-        while let Some((op, timer_kind)) = self.next_due(now) {
+        while let Some((op, timer_kind)) = self.pop_due_timer(now) {
             match timer_kind {
-                TimerKind::Slow => self.drive(shell, now, op, |operation, cx| operation.on_slow(cx)),
+                TimerKind::HedgeOrPoll => self.drive(shell, now, op, |operation, cx| operation.on_slow(cx)),
                 TimerKind::Deadline => self.drive(shell, now, op, |operation, cx| operation.on_deadline(cx)),
             }
         }
-        self.env.peers.hint_holders.expire(now.mono);
+        self.env.peers.hint_holders.forget_old_returns(now.mono);
         self.check_links(shell, now);
         self.tick_transactions(shell, now);
         self.announce_epoch(shell, now.mono);
@@ -321,15 +321,15 @@ impl Coordinator {
 
     /// Removes the next timer that is due, and returns its operation and its kind. Skips the timers of
     /// deadlines that have since been postponed.
-    fn next_due(&mut self, now: Now) -> Option<(OpId, TimerKind)> {
+    fn pop_due_timer(&mut self, now: Now) -> Option<(OpId, TimerKind)> {
         let (operations, timers) = (&mut self.operations, &mut self.env.timers);
         loop {
             let (op, timer_kind) = timers.pop_due(now.mono, |op| operations.get(op).is_some())?;
             let in_flight = operations.get_mut(op)?;
-            if timer_kind == TimerKind::Slow || in_flight.deadline <= now.mono {
+            if timer_kind == TimerKind::HedgeOrPoll || in_flight.deadline <= now.mono {
                 return Some((op, timer_kind));
             }
-            if std::mem::take(&mut in_flight.is_extended) {
+            if std::mem::take(&mut in_flight.needs_new_timer) {
                 timers.requests.extend(in_flight.deadline, op);
             }
         }
@@ -357,8 +357,8 @@ impl Coordinator {
     }
 
     /// The number of unfinished operations.
-    pub fn in_flight(&self) -> usize {
-        self.operations.unfinished()
+    pub fn unfinished_operations(&self) -> usize {
+        self.operations.unfinished_count()
     }
 
     /// The statistics collected so far.
@@ -373,6 +373,6 @@ impl Coordinator {
 
     /// Returns [`Failure::Overloaded`] if the number of unfinished operations has reached its limit.
     fn overload_error(&self) -> Option<Failure> {
-        (self.operations.unfinished() >= self.env.config.operations_max).then_some(Failure::Overloaded)
+        (self.operations.unfinished_count() >= self.env.config.operations_max).then_some(Failure::Overloaded)
     }
 }

@@ -151,7 +151,7 @@ pub(crate) enum Content {
     RpcReply(Vec<u8>),
     /// A peer has replied with the time on its clock, and the local clock has been advanced to at least that
     /// time.
-    Clock,
+    ClockObserved,
     /// The operation has acquired the key's lock.
     Locked,
     Failed(Reason),
@@ -183,7 +183,7 @@ pub(crate) enum Origin {
 impl Origin {
     /// The origin of an operation that the statistics count under [`OperationClass::Admin`] rather than as a
     /// client's read, write or RMW. Examples are a scan, a flush and the replay of a hint.
-    pub(crate) fn admin(tag: Tag, level: Consistency) -> Origin {
+    pub(crate) fn with_admin_class(tag: Tag, level: Consistency) -> Origin {
         Origin::Client { tag, class: OperationClass::Admin, level }
     }
 }
@@ -256,7 +256,7 @@ pub(crate) struct InFlight {
     /// Whether the operation has reported its outcome, and now only collects late replies.
     is_in_background: bool,
     /// Whether `deadline` was extended, and no timer has been set for the new deadline yet.
-    pub(crate) is_extended: bool,
+    pub(crate) needs_new_timer: bool,
     pub(crate) origin: Origin,
     /// When the operation times out. A deadline timer that fires earlier was set for a previous deadline, and
     /// does not end the operation.
@@ -275,13 +275,13 @@ pub(crate) struct Operations {
     /// The generation (sequence number) of the most recently started operation.
     generation: u32,
     /// How many of the operations have reported their outcome and continue in the background.
-    in_background: usize,
+    background_count: usize,
 }
 
 impl Operations {
     /// The number of operations that have not reported their outcome.
-    pub(crate) fn unfinished(&self) -> usize {
-        self.slab.len() - self.in_background
+    pub(crate) fn unfinished_count(&self) -> usize {
+        self.slab.len() - self.background_count
     }
 
     /// The generation of the most recently started operation. Generations increase until they wrap around.
@@ -290,7 +290,7 @@ impl Operations {
     }
 
     /// Whether any operation in flight has the given `generation` or an earlier one.
-    pub(crate) fn has_any_up_to(&self, generation: u32) -> bool {
+    pub(crate) fn has_any_up_to_generation(&self, generation: u32) -> bool {
         self.slab.iter().any(|(_, in_flight)| generation.wrapping_sub(in_flight.generation) < u32::MAX / 2)
     }
 
@@ -312,11 +312,11 @@ impl Operations {
         operation: AnyOperation,
     ) {
         let (generation, key) = (op.generation, KeyBuf::of(key));
-        let (is_in_background, is_extended) = (false, false);
+        let (is_in_background, needs_new_timer) = (false, false);
         self.slab.insert(InFlight {
             generation,
             is_in_background,
-            is_extended,
+            needs_new_timer,
             origin,
             deadline,
             key,
@@ -342,7 +342,7 @@ impl Operations {
     pub(crate) fn remove(&mut self, op: OpId) -> Option<InFlight> {
         self.get(op)?;
         let in_flight = self.slab.try_remove(op.index as usize)?;
-        self.in_background -= usize::from(in_flight.is_in_background);
+        self.background_count -= usize::from(in_flight.is_in_background);
         Some(in_flight)
     }
 
@@ -363,7 +363,7 @@ fn id_of((index, in_flight): (usize, &InFlight)) -> OpId {
 
 impl Coordinator {
     /// Starts an operation, or rejects it if too many are in flight.
-    pub(super) fn begin(
+    pub(super) fn start_operation(
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
@@ -372,7 +372,7 @@ impl Coordinator {
         operation: AnyOperation,
     ) {
         if let Some(failure) = self.overload_error() {
-            return self.end(shell, origin, Outcome::Failed(failure));
+            return self.report_without_receipt(shell, origin, Outcome::Failed(failure));
         }
         let op = self.operations.next_id();
         self.operations.insert(op, key, origin, now.mono, operation);
@@ -418,19 +418,20 @@ impl Coordinator {
     }
 
     fn move_to_background(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, outcome: Option<Outcome>) {
-        let has_capacity = self.operations.in_background < self.env.config.background_writes_max;
+        let has_capacity = self.operations.background_count < self.env.config.background_writes_max;
         let Some(in_flight) = self.operations.get_mut(op) else { return };
         assert!(!in_flight.is_in_background, "an operation reports its outcome only once");
         in_flight.is_in_background = true;
         let (operation, origin) = (in_flight.operation.as_operation(), in_flight.origin);
         let cx = &mut Context::new(&mut self.env, shell, now, op, in_flight.key.key());
-        let next = if has_capacity { operation.advance_background(cx) } else { operation.on_deadline(cx) };
-        self.operations.in_background += 1;
+        let next_action =
+            if has_capacity { operation.advance_background(cx) } else { operation.on_deadline(cx) };
+        self.operations.background_count += 1;
         if let Some(outcome) = outcome {
-            let receipt = self.issue_receipt(op, matches!(next, Action::Wait));
+            let receipt = self.issue_receipt(op, matches!(next_action, Action::Wait));
             self.report_group_outcomes(shell, now, origin, outcome, receipt);
         }
-        self.execute_action(shell, now, op, next);
+        self.execute_action(shell, now, op, next_action);
     }
 
     fn remove(&mut self, shell: &mut dyn Shell, now: Now, op: OpId) -> Option<Origin> {
@@ -454,15 +455,15 @@ impl Coordinator {
         receipt: Option<Receipt>,
     ) {
         self.report(shell, origin, outcome, receipt);
-        for (joined, outcome) in std::mem::take(&mut self.env.group_outcomes) {
-            if let Some(origin) = self.remove(shell, now, joined) {
+        for (joined_op, outcome) in std::mem::take(&mut self.env.group_outcomes) {
+            if let Some(origin) = self.remove(shell, now, joined_op) {
                 self.report(shell, origin, outcome, receipt);
             }
         }
     }
 
     /// Reports the outcome of an operation that has sent no row.
-    pub(super) fn end(&mut self, shell: &mut dyn Shell, origin: Origin, outcome: Outcome) {
+    pub(super) fn report_without_receipt(&mut self, shell: &mut dyn Shell, origin: Origin, outcome: Outcome) {
         self.report(shell, origin, outcome, None);
     }
 
@@ -471,7 +472,7 @@ impl Coordinator {
         let receipt = receipt_for(&outcome, receipt).filter(|_| !is_read);
         match origin {
             Origin::Client { tag, class, level } => {
-                self.env.statistics.count(class, level, &outcome);
+                self.env.statistics.count_outcome(class, level, &outcome);
                 shell.finish(tag, outcome, receipt);
             }
             Origin::Peer { link, request } => {

@@ -46,7 +46,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// After a start or a long pause, a worker may need this long to learn which peers are alive, because it must
 /// first open its links and hear from the failure detector.
-const VIEW_SETTLE_TIME: Duration = Duration::from_secs(3);
+const LIVENESS_WARMUP_TIME: Duration = Duration::from_secs(3);
 /// A pause of more than this counts as long: peers may have closed their links to this worker in the
 /// meantime.
 const LONG_PAUSE_MIN: Duration = Duration::from_millis(1_500);
@@ -72,7 +72,7 @@ pub(crate) struct Peers {
     /// Peers that count as alive: they have a link, and are neither suspected nor unresponsive.
     live: Vec<NodeId>,
     /// Peers whose disks are full, whether alive or not.
-    full: Vec<NodeId>,
+    disk_full: Vec<NodeId>,
     /// Whether every ring member is alive and accepts writes. In this common case, an operation need not look
     /// up the state of each replica.
     pub(crate) are_all_writable: bool,
@@ -87,7 +87,7 @@ pub(crate) struct Peers {
     has_pending_stall: bool,
     /// The time from which this worker's view of which peers are down can be trusted: `LIVENESS_WARMUP_TIME`
     /// after its start or its last long pause. `None` before the first check.
-    pub(crate) settled_at: Option<MonoMicros>,
+    pub(crate) liveness_known_at: Option<MonoMicros>,
     /// The value of `are_all_writable` at the last check.
     were_all_writable: bool,
 }
@@ -103,62 +103,62 @@ impl Environment {
     }
 
     /// Whether the disk of `node` is known to be full.
-    pub(crate) fn is_full(&self, node: NodeId) -> bool {
+    pub(crate) fn has_full_disk(&self, node: NodeId) -> bool {
         if node == self.config.node {
             return self.store_health == StoreHealth::Full;
         }
-        self.peers.full.binary_search(&node).is_ok()
+        self.peers.disk_full.binary_search(&node).is_ok()
     }
 
     pub(crate) fn accepts_writes(&self, node: NodeId) -> bool {
-        self.is_alive(node) && !self.is_full(node)
+        self.is_alive(node) && !self.has_full_disk(node)
     }
 
     /// Recomputes the set of live peers after a link, a peer or the local store has changed its state.
     pub(crate) fn update_live(&mut self) {
-        self.statistics.unresponsive.clone_from(&self.peers.unresponsive);
-        let before = std::mem::replace(&mut self.peers.live, self.peers.linked.clone());
+        self.statistics.unresponsive_peers.clone_from(&self.peers.unresponsive);
+        let previously_live = std::mem::replace(&mut self.peers.live, self.peers.linked.clone());
         self.peers
             .live
             .retain(|peer| !self.peers.suspected.contains(peer) && !self.peers.unresponsive.contains(peer));
-        if self.peers.live != before {
-            self.config.liveness_changes.fetch_add(1, Ordering::Relaxed);
+        if self.peers.live != previously_live {
+            self.config.liveness_change_count.fetch_add(1, Ordering::Relaxed);
         }
-        let returned = self.peers.live.iter().filter(|peer| !before.contains(peer));
+        let returned_peers = self.peers.live.iter().filter(|peer| !previously_live.contains(peer));
         // If no peer was alive before, this node was probably the unreachable one, so it may have missed
         // writes too.
-        let local = before.is_empty().then_some(&self.config.node);
-        returned.chain(local).for_each(|&node| self.peers.hint_holders.record_return(node));
+        let local = previously_live.is_empty().then_some(&self.config.node);
+        returned_peers.chain(local).for_each(|&node| self.peers.hint_holders.record_return(node));
         self.peers.are_all_writable = self.ring.members().iter().all(|&member| self.accepts_writes(member));
     }
 
     /// When the links must be checked next; `None` while no operation is in flight and no link is known to
     /// have stalled.
     pub(crate) fn next_check(&self) -> Option<MonoMicros> {
-        let earliest = self.check_after(CHECK_INTERVAL, LINKS_PER_INTERVAL);
+        let earliest = self.next_check_after(CHECK_INTERVAL, LINKS_PER_INTERVAL);
         let for_operations =
             self.timers.oldest_start_time().map(|started_at| earliest.max(started_at + CHECK_INTERVAL));
         let for_stalls = self.peers.has_pending_stall.then_some(earliest);
         // Keep checking while a peer is unresponsive, even if no operation is in flight.
-        let unresponsive = (!self.peers.unresponsive.is_empty()).then(|| self.next_idle_check());
-        [for_operations, for_stalls, unresponsive].into_iter().flatten().min()
+        let for_unresponsive_peers = (!self.peers.unresponsive.is_empty()).then(|| self.next_idle_check());
+        [for_operations, for_stalls, for_unresponsive_peers].into_iter().flatten().min()
     }
 
     fn next_idle_check(&self) -> MonoMicros {
-        self.check_after(IDLE_TICK, IDLE_LINKS_PER_INTERVAL)
+        self.next_check_after(IDLE_TICK, IDLE_LINKS_PER_INTERVAL)
     }
 
     /// The time of the next check. That is normally `interval` after the last check. If this worker has more
     /// than `links_per_interval` links, the interval is lengthened in proportion.
-    fn check_after(&self, interval: Duration, links: usize) -> MonoMicros {
-        let factor = u32::try_from(self.peers.linked.len().div_ceil(links)).unwrap_or(u32::MAX);
+    fn next_check_after(&self, interval: Duration, links_per_interval: usize) -> MonoMicros {
+        let factor = u32::try_from(self.peers.linked.len().div_ceil(links_per_interval)).unwrap_or(u32::MAX);
         self.peers.checked_at + interval.saturating_mul(factor.max(1))
     }
 
     /// Whether this worker has run for long enough, since its start or its last long pause, to know which
     /// peers are down.
-    pub(crate) fn is_view_settled(&self, now: MonoMicros) -> bool {
-        self.peers.settled_at.is_some_and(|at| at <= now) && !self.has_had_long_pause(now)
+    pub(crate) fn is_liveness_known(&self, now: MonoMicros) -> bool {
+        self.peers.liveness_known_at.is_some_and(|at| at <= now) && !self.has_had_long_pause(now)
     }
 
     /// Whether this worker has just been paused for so long that peers may have closed their links. A pause
@@ -182,16 +182,17 @@ impl Environment {
         if !replicas.has_fallbacks() || levels.read.min(levels.write) < Consistency::Quorum {
             return None;
         }
-        let (majority, owners) = (replicas.quorum(Consistency::Quorum), replicas.live_owners());
+        let (majority, live_owners) = (replicas.quorum(Consistency::Quorum), replicas.live_owners());
         let Peers { unresponsive, timed_out, .. } = &self.peers;
         let may_be_alive = |&index: &usize| {
             let owner = replicas.owner(index);
-            !self.is_view_settled(now) || unresponsive.contains(&owner) && !timed_out.contains(&owner)
+            !self.is_liveness_known(now) || unresponsive.contains(&owner) && !timed_out.contains(&owner)
         };
         let possibly_alive =
-            (0..replicas.len()).filter(may_be_alive).fold(owners, |mask, index| mask | bit(index));
-        let failure = Failure::Unavailable { needed: majority.needed(), alive: owners.count_ones() as usize };
-        (!majority.is_met_with(owners) && majority.is_met_with(possibly_alive)).then_some(failure)
+            (0..replicas.len()).filter(may_be_alive).fold(live_owners, |mask, index| mask | bit(index));
+        let failure =
+            Failure::Unavailable { needed: majority.needed(), alive: live_owners.count_ones() as usize };
+        (!majority.is_met_with(live_owners) && majority.is_met_with(possibly_alive)).then_some(failure)
     }
 
     /// Whether this worker was paused after `since`. The caller must be an operation that has been in flight
@@ -250,7 +251,7 @@ impl Coordinator {
     /// Sets whether the disk of `peer` is full. Such a peer is sent no writes that need space, and takes part
     /// in reads and deletions only if the quorum needs it.
     pub fn set_disk_full(&mut self, peer: NodeId, is_full: bool) {
-        insert_or_remove(&mut self.env.peers.full, peer, is_full);
+        insert_or_remove(&mut self.env.peers.disk_full, peer, is_full);
         self.env.update_live();
     }
 
@@ -258,8 +259,8 @@ impl Coordinator {
     /// but in its role as a replica it counts as down: fallbacks replace it, hints are stored for it, and the
     /// next replica is the primary for read-modify-writes. With a full store, this node still takes part in
     /// operations that need no disk space, if their quorum cannot be met without it.
-    pub fn set_store_health(&mut self, store: StoreHealth) {
-        self.env.store_health = store;
+    pub fn set_store_health(&mut self, health: StoreHealth) {
+        self.env.store_health = health;
         self.env.update_live();
     }
 
@@ -286,8 +287,8 @@ impl Coordinator {
         if now.mono > due + PAUSE_MIN {
             env.peers.resumed_at = now.mono;
         }
-        if env.peers.settled_at.is_none() || env.has_had_long_pause(now.mono) {
-            env.peers.settled_at = Some(now.mono + VIEW_SETTLE_TIME);
+        if env.peers.liveness_known_at.is_none() || env.has_had_long_pause(now.mono) {
+            env.peers.liveness_known_at = Some(now.mono + LIVENESS_WARMUP_TIME);
         }
         (env.peers.checked_at, env.peers.were_all_writable) = (now.mono, env.peers.are_all_writable);
         let resumed_at = env.peers.resumed_at;
@@ -299,7 +300,7 @@ impl Coordinator {
         let (timed_out_after, unresponsive_after) =
             (env.config.stall_timeout, env.config.stall_timeout * 3 / 8);
         let stalled_count = stalls.iter().filter(|(_, stall)| *stall >= unresponsive_after / 2).count();
-        let others_respond = stalled_count < env.peers.linked.len();
+        let is_any_peer_responding = stalled_count < env.peers.linked.len();
         // A peer keeps its unresponsive or timed-out state until data arrives from it.
         let peers_stalled_for = |timeout, already_marked: &[NodeId]| -> Vec<NodeId> {
             let has_exceeded =
@@ -307,7 +308,7 @@ impl Coordinator {
             stalls.iter().filter(has_exceeded).map(|&(peer, _)| peer).collect()
         };
         let unresponsive = peers_stalled_for(
-            if others_respond { unresponsive_after } else { timed_out_after },
+            if is_any_peer_responding { unresponsive_after } else { timed_out_after },
             &env.peers.unresponsive,
         );
         let timed_out = peers_stalled_for(timed_out_after, &env.peers.timed_out);
@@ -315,7 +316,7 @@ impl Coordinator {
         if unresponsive != env.peers.unresponsive {
             let newly_unresponsive =
                 unresponsive.iter().filter(|peer| !env.peers.unresponsive.contains(peer)).count();
-            env.statistics.marked_unresponsive += newly_unresponsive as u64;
+            env.statistics.times_marked_unresponsive += newly_unresponsive as u64;
             env.peers.unresponsive = unresponsive;
             env.update_live();
         }
@@ -329,22 +330,22 @@ impl Coordinator {
 
     /// Stops all operations in flight from waiting for `peer`.
     fn stop_waiting_for(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
-        self.env.transaction_state.check_soon(now.mono);
+        self.env.transaction_state.expedite_check(now.mono);
         for op in self.operations.ids() {
-            let lost = Response { from: peer, round: 0, content: Content::PeerLost };
-            self.drive(shell, now, op, |operation, cx| operation.on_response(cx, lost));
+            let peer_lost = Response { from: peer, round: 0, content: Content::PeerLost };
+            self.drive(shell, now, op, |operation, cx| operation.on_response(cx, peer_lost));
         }
     }
 }
 
 /// Inserts `node` into a sorted list if `should_contain` is set, and otherwise removes it. Returns whether
 /// the list changed.
-fn insert_or_remove(sorted: &mut Vec<NodeId>, node: NodeId, is_member: bool) -> bool {
+fn insert_or_remove(sorted: &mut Vec<NodeId>, node: NodeId, should_contain: bool) -> bool {
     match sorted.binary_search(&node) {
-        Ok(at) if !is_member => {
+        Ok(at) if !should_contain => {
             sorted.remove(at);
         }
-        Err(at) if is_member => sorted.insert(at, node),
+        Err(at) if should_contain => sorted.insert(at, node),
         _ => return false,
     }
     true

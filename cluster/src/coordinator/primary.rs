@@ -53,7 +53,7 @@ pub(crate) struct Failover {
 
 impl Coordinator {
     /// Executes an RMW on the first live replica of `key` or, with sloppy quorums, on a fallback if no
-    /// replica is alive. If the RMW runs, the outcome is [`Outcome::Modified`], or [`Outcome::Rejected`] if
+    /// replica is alive. If the RMW runs, the outcome is [`Outcome::RmwDone`], or [`Outcome::Rejected`] if
     /// the command itself returns an error.
     pub fn read_modify_write(
         &mut self,
@@ -106,8 +106,8 @@ impl Coordinator {
         previous_attempt: PreviousAttempt,
     ) {
         let (replicas, quorum) = self.env.rmw_replicas(key, rmw, levels);
-        let failed_over = if let PreviousAttempt::Unresponsive(failover) = previous_attempt {
-            Some(failover)
+        let failover = if let PreviousAttempt::Unresponsive(first_attempt) = previous_attempt {
+            Some(first_attempt)
         } else {
             None
         };
@@ -116,27 +116,21 @@ impl Coordinator {
             || self.env.premature_fallback_error(&replicas, levels, now.mono).filter(|_| uses_cas);
         if let Some(failure) = self.overload_error().or_else(fallback_error) {
             let failure =
-                failed_over.map_or(failure, |_| Failure::Timeout { needed: quorum.needed(), acked: 0 });
-            return self.end(shell, origin, Outcome::Failed(failure));
+                failover.map_or(failure, |_| Failure::Timeout { needed: quorum.needed(), acked: 0 });
+            return self.report_without_receipt(shell, origin, Outcome::Failed(failure));
         }
         for primary in replicas
             .primary_candidates()
             .filter(|&primary| previous_attempt != PreviousAttempt::Rejected(primary))
         {
             if primary == self.env.config.node {
-                return self.execute_rmw(
-                    shell,
-                    now,
-                    (origin, None, failed_over),
-                    key,
-                    (rmw, levels, replicas),
-                );
+                return self.execute_rmw(shell, now, (origin, None, failover), key, (rmw, levels, replicas));
             }
             let op = self.operations.next_id();
             let (request, deadline) = (op.request(0), forward::deadline(&self.env, now, rmw));
-            let requested_at =
-                failed_over.map_or_else(|| self.env.request_timestamp(now), |failover| failover.requested_at);
-            let former_primary = failed_over.map(|failover| failover.former_primary);
+            let requested_at = failover
+                .map_or_else(|| self.env.request_timestamp(now), |first_attempt| first_attempt.requested_at);
+            let former_primary = failover.map(|first_attempt| first_attempt.former_primary);
             let needed = replicas.quorum(levels.write).needed();
             let forward =
                 ForwardOp::new(primary, needed, requested_at, (rmw, levels, &replicas), previous_attempt);
@@ -152,16 +146,16 @@ impl Coordinator {
                 rmw: *rmw,
             };
             if Context::new(&mut self.env, shell, now, op, key).send(primary, &message) {
-                self.env.statistics.forwarded += 1;
+                self.env.statistics.forwarded_rmws += 1;
                 let deadline = self.env.timers.forwards.start(now.mono, op);
                 return self.operations.insert(op, key, origin, deadline, AnyOperation::Forward(forward));
             }
         }
-        let failure = match failed_over {
+        let failure = match failover {
             Some(_) => Failure::Timeout { needed: quorum.needed(), acked: 0 },
-            None => replicas.unavailable(quorum).unwrap_or(Failure::NoPrimary),
+            None => replicas.availability_error(quorum).unwrap_or(Failure::NoPrimary),
         };
-        self.end(shell, origin, Outcome::Failed(failure));
+        self.report_without_receipt(shell, origin, Outcome::Failed(failure));
     }
 
     /// Retries the forwarded RMW `op` on another replica, after `previous_attempt` has failed.
@@ -174,7 +168,9 @@ impl Coordinator {
     ) {
         let Some(in_flight) = self.operations.remove(op) else { return };
         let (origin, key) = (in_flight.origin, in_flight.key.key());
-        if let AnyOperation::Forward(ForwardOp { retained: Some((rmw, levels)), .. }) = &in_flight.operation {
+        if let AnyOperation::Forward(ForwardOp { retained_rmw: Some((rmw, levels)), .. }) =
+            &in_flight.operation
+        {
             self.route_rmw(shell, now, origin, key, (&rmw.as_rmw(), *levels), previous_attempt);
         }
     }
@@ -213,7 +209,7 @@ impl Environment {
     fn replicas_in_current_ring(&self, key: KeyRef<'_>, rmw: &Rmw<'_>, levels: Levels) -> Option<Replicas> {
         let local = self.config.node;
         let (mut replicas, _) = self.rmw_replicas(key, rmw, levels);
-        if self.is_full(local) {
+        if self.has_full_disk(local) {
             // The peer did not know yet that this node's disk is full. The RMW can run anyway, because the
             // store reserves space for this case.
             replicas = replicas.with_full_owners();
@@ -223,9 +219,9 @@ impl Environment {
             if is_strict || !self.accepts_writes(local) || !self.ring.contains(local) {
                 return None;
             }
-            let last = replicas.len().checked_sub(1)?;
-            let absent = (0..replicas.len()).rev().find(|&index| replicas.is_absent(index));
-            replicas.set_fallback(absent.unwrap_or(last), local);
+            let last_index = replicas.len().checked_sub(1)?;
+            let absent_index = (0..replicas.len()).rev().find(|&index| replicas.is_absent(index));
+            replicas.set_fallback(absent_index.unwrap_or(last_index), local);
         }
         Some(replicas)
     }

@@ -58,18 +58,18 @@ impl Coordinator {
         let quorum = replicas.quorum(consistency);
         let mut replicas = replicas.for_read_or_delete(quorum);
         if let Some(failure) = self.admission_error(&replicas, quorum) {
-            return self.end(shell, origin, Outcome::Failed(failure));
+            return self.report_without_receipt(shell, origin, Outcome::Failed(failure));
         }
         self.env.add_hint_holders(&mut replicas, key, quorum_mode);
         let op = self.operations.next_id();
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
         // Fast path: if one reply is enough for the consistency level and this node is a replica, read only
         // the local record.
-        let local = replicas.owner_index_of(cx.env.config.node);
+        let local_index = replicas.owner_index_of(cx.env.config.node);
         let is_local_enough =
-            local.is_some_and(|index| quorum.is_met_with(replicas.countable(bit(index), 0)));
+            local_index.is_some_and(|index| quorum.is_met_with(replicas.countable_replies(bit(index), 0)));
         if is_local_enough && let Some(record) = cx.read_local(0, mode, level) {
-            return self.end(shell, origin, Outcome::Record(record));
+            return self.report_without_receipt(shell, origin, Outcome::Record(record));
         }
         let mut read = ReadRound::new(cx, replicas, (level, quorum), 0, mode);
         if is_local_enough {
@@ -78,7 +78,7 @@ impl Coordinator {
             read.send_initial_requests(cx);
         }
         if let Some(result) = read.advance(cx) {
-            return self.end(shell, origin, outcome(result));
+            return self.report_without_receipt(shell, origin, to_outcome(result));
         }
         let deadline = self.env.timers.requests.start(now.mono, op);
         self.operations.insert(op, key, origin, deadline, AnyOperation::Read(Box::new(read)));
@@ -89,12 +89,12 @@ impl Coordinator {
 impl Operation for ReadRound {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         self.receive(cx, response);
-        self.advance(cx).map_or(Action::Wait, |result| Action::Finish(outcome(result)))
+        self.advance(cx).map_or(Action::Wait, |result| Action::Finish(to_outcome(result)))
     }
 
     fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
         self.hedge(cx);
-        self.advance(cx).map_or(Action::Wait, |result| Action::Finish(outcome(result)))
+        self.advance(cx).map_or(Action::Wait, |result| Action::Finish(to_outcome(result)))
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
@@ -102,7 +102,7 @@ impl Operation for ReadRound {
     }
 }
 
-fn outcome(result: Result<Record, Failure>) -> Outcome {
+fn to_outcome(result: Result<Record, Failure>) -> Outcome {
     result.map_or_else(Outcome::Failed, Outcome::Record)
 }
 
@@ -110,7 +110,7 @@ fn outcome(result: Result<Record, Failure>) -> Outcome {
 #[derive(Debug, Default)]
 enum ReplicaReply {
     #[default]
-    Idle,
+    NotContacted,
     DigestRequested,
     RecordRequested,
     /// The replica returned this digest.
@@ -149,9 +149,9 @@ impl ReplicaReply {
 #[derive(Debug)]
 enum ReadPhase {
     /// Waiting for a quorum of replies, either digests or records.
-    Gather,
+    GatherReplies,
     /// The replicas disagree: waiting for a quorum of full records.
-    Resolve,
+    FetchRecords,
     /// Waiting until a quorum holds the merged record.
     Repair { merged: Record },
 }
@@ -179,15 +179,15 @@ pub(crate) struct ReadRound {
     digest_retries: DigestRetries,
     /// A bit mask with the one replica that was asked for its record after all other records had arrived, or
     /// 0 if there is no such replica. Because it was read last, that replica needs no [second read](recheck).
-    last_read_replica: u8,
+    last_read_mask: u8,
     /// The result of merging the records of the first read, kept while some replicas are [read
     /// again](recheck).
     first_merge: Option<Record>,
     /// Whether a replica declined the read because the key is a [large collection](Reason::LargeCollection)
     /// that is not in memory or is too large to send.
-    is_too_large: bool,
+    is_collection_too_large: bool,
     /// Whether a replica failed the read because a transaction on the key is in doubt.
-    is_in_doubt: bool,
+    is_transaction_in_doubt: bool,
 }
 
 impl ReadRound {
@@ -200,14 +200,14 @@ impl ReadRound {
         mode: ReadMode,
     ) -> ReadRound {
         let mut replies = <[ReplicaReply; PREFERENCE_LIST_LEN_MAX]>::default();
-        let local = replicas.owner_index_of(cx.env.config.node);
-        if let Some(local_reply) = local.and_then(|index| replies.get_mut(index)) {
+        let local_index = replicas.owner_index_of(cx.env.config.node);
+        if let Some(local_reply) = local_index.and_then(|index| replies.get_mut(index)) {
             *local_reply = ReplicaReply::RecordRequested;
         }
         ReadRound {
             replicas,
             replies,
-            phase: ReadPhase::Gather,
+            phase: ReadPhase::GatherReplies,
             level,
             quorum,
             round,
@@ -215,10 +215,10 @@ impl ReadRound {
             started_at: cx.now.mono,
             contacted_late: 0,
             digest_retries: DigestRetries::default(),
-            last_read_replica: 0,
+            last_read_mask: 0,
             first_merge: None,
-            is_too_large: false,
-            is_in_doubt: false,
+            is_collection_too_large: false,
+            is_transaction_in_doubt: false,
         }
     }
 
@@ -233,21 +233,21 @@ impl ReadRound {
     /// Sends the initial requests. The requests to peers are sent before the local read starts, because peers
     /// take longer to reply than the local store.
     pub(crate) fn send_initial_requests(&mut self, cx: &mut Context<'_>) {
-        let (replicas, local) = (self.replicas, self.replicas.owner_index_of(cx.env.config.node));
+        let (replicas, local_index) = (self.replicas, self.replicas.owner_index_of(cx.env.config.node));
         // A coordinator that is not a replica starts at an index derived from its actor ID. Different
         // coordinators thus start at different replicas, which spreads the reads of a hot key over all
         // replicas.
         let default_start = usize::try_from(cx.env.config.actor.current() % PREFERENCE_LIST_LEN_MAX as u64)
             .unwrap_or_default();
-        let start = local.map_or(default_start, |index| index + 1);
+        let start = local_index.map_or(default_start, |index| index + 1);
         let order = (0..replicas.len()).map(|step| (start + step) % replicas.len());
         for index in replicas.contact_order(order) {
-            if self.is_met(|reply| reply.is_pending() || reply.has_arrived()) {
+            if self.is_quorum_met_by(|reply| reply.is_pending() || reply.has_arrived()) {
                 break;
             }
             self.request_from(cx, index);
         }
-        if let Some(index) = local {
+        if let Some(index) = local_index {
             self.request_record(cx, index);
         }
         self.schedule_hedge(cx);
@@ -264,7 +264,7 @@ impl ReadRound {
     /// Sends a request to replica `index`. Returns `false` if it was already contacted or the request cannot
     /// be sent.
     fn request_from(&mut self, cx: &mut Context<'_>, index: usize) -> bool {
-        if !matches!(self.replies.get(index), Some(ReplicaReply::Idle)) {
+        if !matches!(self.replies.get(index), Some(ReplicaReply::NotContacted)) {
             return false;
         }
         let (node, is_initial) = (self.replicas.contact(index), cx.now.mono == self.started_at);
@@ -276,12 +276,12 @@ impl ReadRound {
             ReplicaReply::RecordRequested => is_initial || cx.is_self(self.replicas.contact(at)),
             _ => false,
         });
-        if !has_record_source || cx.is_self(node) || matches!(self.phase, ReadPhase::Resolve) {
+        if !has_record_source || cx.is_self(node) || matches!(self.phase, ReadPhase::FetchRecords) {
             self.request_record(cx, index);
         } else {
             let request = cx.op.request(self.round);
             let is_sent = cx.send(node, &Message::Digest { request, level: self.level, key: cx.key });
-            self.set(index, if is_sent { ReplicaReply::DigestRequested } else { ReplicaReply::Failed });
+            self.set_reply(index, if is_sent { ReplicaReply::DigestRequested } else { ReplicaReply::Failed });
         }
         !matches!(self.replies.get(index), Some(ReplicaReply::Failed))
     }
@@ -296,7 +296,7 @@ impl ReadRound {
         } else {
             ReplicaReply::Failed
         };
-        self.set(index, reply);
+        self.set_reply(index, reply);
     }
 
     /// Processes the response of a replica. The caller then calls `advance`.
@@ -313,27 +313,27 @@ impl ReadRound {
             (ReadPhase::Repair { .. }, Content::Failed(_) | Content::PeerLost) => self.quorum.fail(index),
             (ReadPhase::Repair { .. }, _) => {}
             (_, Content::Found(record)) if current_reply.is_pending() => {
-                self.record_reply(cx, index, ReplicaReply::Record(record));
+                self.save_reply(cx, index, ReplicaReply::Record(record));
             }
             // A record that may lack its value (`Versions`) is ignored if the read has since switched to full
             // records.
             (_, Content::Versions(record))
                 if current_reply.is_pending() && self.mode == ReadMode::Versions =>
             {
-                self.record_reply(cx, index, ReplicaReply::Record(record));
+                self.save_reply(cx, index, ReplicaReply::Record(record));
             }
             // A duplicate digest must not replace the record that has since been requested.
             (_, Content::DigestReply(digest)) if matches!(current_reply, ReplicaReply::DigestRequested) => {
-                self.record_reply(cx, index, ReplicaReply::Digest(digest));
+                self.save_reply(cx, index, ReplicaReply::Digest(digest));
             }
             (_, Content::Failed(Reason::LargeCollection)) => {
-                self.is_too_large = true;
-                self.set(index, ReplicaReply::Failed);
+                self.is_collection_too_large = true;
+                self.set_reply(index, ReplicaReply::Failed);
             }
             // A reply remains valid even if its replica fails afterwards.
             (_, content @ (Content::Failed(_) | Content::PeerLost)) if !current_reply.has_arrived() => {
-                self.is_in_doubt |= matches!(content, Content::Failed(Reason::InDoubt));
-                self.set(index, ReplicaReply::Failed);
+                self.is_transaction_in_doubt |= matches!(content, Content::Failed(Reason::InDoubt));
+                self.set_reply(index, ReplicaReply::Failed);
             }
             _ => {}
         }
@@ -343,29 +343,30 @@ impl ReadRound {
     /// measured from the start of the read, so for a later request it would include the delay before the
     /// hedged read. That delay is itself computed from the recorded latencies, so it would keep growing for
     /// as long as a replica is unresponsive.
-    fn record_reply(&mut self, cx: &mut Context<'_>, index: usize, reply: ReplicaReply) {
-        let is_initial = self.contacted_late & bit(index) == 0 && matches!(self.phase, ReadPhase::Gather);
+    fn save_reply(&mut self, cx: &mut Context<'_>, index: usize, reply: ReplicaReply) {
+        let is_initial =
+            self.contacted_late & bit(index) == 0 && matches!(self.phase, ReadPhase::GatherReplies);
         if is_initial && !cx.is_self(self.replicas.contact(index)) {
             cx.env.latency.record(cx.now.mono.micros_since(self.started_at));
         }
-        self.set(index, reply);
+        self.set_reply(index, reply);
     }
 
     /// Advances the read as far as the replies received so far allow. Returns `Some` when the read has ended.
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
-        if self.is_too_large && self.replicas.owner_index_of(cx.env.config.node).is_none() {
+        if self.is_collection_too_large && self.replicas.owner_index_of(cx.env.config.node).is_none() {
             // This node has no copy of the large collection, and the remaining replicas would decline to send
             // theirs too.
             return Some(Err(Failure::LargeCollection));
         }
-        if matches!(self.phase, ReadPhase::Gather) {
+        if matches!(self.phase, ReadPhase::GatherReplies) {
             if let Some(record) = self.agreed_record() {
                 return Some(Ok(record.clone()));
             }
             if !self.poll_quorum(cx, ReplicaReply::has_arrived)? {
                 return Some(Err(self.failure()));
             }
-            if let Some(index) = self.agreed_digest() {
+            if let Some(index) = self.replica_with_agreed_digest() {
                 // The local record is still being read from disk and no peer was asked for its record. Fetch
                 // the record from just one of the agreeing replicas.
                 self.request_record(cx, index);
@@ -374,11 +375,11 @@ impl ReadRound {
             if self.retry_digests(cx) {
                 return None;
             }
-            if !self.begin_resolve(cx) {
+            if !self.begin_fetching_records(cx) {
                 return Some(Err(self.failure()));
             }
         }
-        if matches!(self.phase, ReadPhase::Resolve) {
+        if matches!(self.phase, ReadPhase::FetchRecords) {
             if !self.poll_quorum(cx, |reply| reply.record().is_some())? {
                 return Some(Err(self.failure()));
             }
@@ -399,10 +400,10 @@ impl ReadRound {
         cx: &mut Context<'_>,
         is_usable: impl Fn(&ReplicaReply) -> bool,
     ) -> Option<bool> {
-        if self.is_met(&is_usable) {
+        if self.is_quorum_met_by(&is_usable) {
             return Some(true);
         }
-        while !self.is_met(|reply| is_usable(reply) || reply.is_pending()) {
+        while !self.is_quorum_met_by(|reply| is_usable(reply) || reply.is_pending()) {
             if !self.contact_another(cx, true) {
                 return Some(false);
             }
@@ -419,52 +420,56 @@ impl ReadRound {
                 ReplicaReply::Record(other) => other.digest() == digest,
                 _ => false,
             };
-            self.is_met(has_digest)
+            self.is_quorum_met_by(has_digest)
         })
     }
 
     /// If a quorum has returned the same digest but no replica has returned a record yet, returns the index
     /// of one of the replicas in that quorum.
-    fn agreed_digest(&self) -> Option<usize> {
+    fn replica_with_agreed_digest(&self) -> Option<usize> {
         let digest = |reply: &ReplicaReply| {
             if let ReplicaReply::Digest(digest) = reply { Some(*digest) } else { None }
         };
         let has_record = self.replies.iter().any(|reply| reply.record().is_some());
         let is_agreed = |reply| {
-            digest(reply).is_some_and(|candidate| self.is_met(|other| digest(other) == Some(candidate)))
+            digest(reply)
+                .is_some_and(|candidate| self.is_quorum_met_by(|other| digest(other) == Some(candidate)))
         };
         if has_record { None } else { self.replies.iter().position(is_agreed) }
     }
 
     /// Fetches the records of the replicas whose digests differ. Returns `false` if no record is available.
-    fn begin_resolve(&mut self, cx: &mut Context<'_>) -> bool {
+    fn begin_fetching_records(&mut self, cx: &mut Context<'_>) -> bool {
         if std::mem::replace(&mut self.mode, ReadMode::Record) == ReadMode::Versions
-            && let Some(local) = self.replicas.index_of(cx.env.config.node)
-            && self.replies.get(local).is_some_and(|reply| reply.has_arrived() || reply.is_pending())
+            && let Some(local_index) = self.replicas.index_of(cx.env.config.node)
+            && self.replies.get(local_index).is_some_and(|reply| reply.has_arrived() || reply.is_pending())
         {
             // Merging and read repair need the full record.
-            self.request_record(cx, local);
+            self.request_record(cx, local_index);
         }
-        let first = self.replies.iter().find_map(ReplicaReply::record).cloned();
-        cx.env.statistics.digest_mismatches += u64::from(first.is_some());
-        self.phase = ReadPhase::Resolve;
+        let first_record = self.replies.iter().find_map(ReplicaReply::record).cloned();
+        cx.env.statistics.digest_mismatches += u64::from(first_record.is_some());
+        self.phase = ReadPhase::FetchRecords;
         let requested_before = self.mask(|reply| matches!(reply, ReplicaReply::RecordRequested));
         for index in 0..self.replicas.len() {
             let Some(&ReplicaReply::Digest(digest)) = self.replies.get(index) else { continue };
             // The digest of a collection omits element tombstones, which the merge needs.
-            match first.as_ref().filter(|first| first.digest() == digest && first.elements().is_none()) {
-                Some(first) => self.set(index, ReplicaReply::Record(first.clone())),
+            match first_record
+                .as_ref()
+                .filter(|first_record| first_record.digest() == digest && first_record.elements().is_none())
+            {
+                Some(first_record) => self.set_reply(index, ReplicaReply::Record(first_record.clone())),
                 // The node at `index` is not a replica, and was asked only because it may hold hints. Its
                 // digest shows that it lacks the key, so there is nothing to fetch or to repair.
                 None if self.replicas.is_extra_hint_holder(index) && digest == Record::ABSENT.digest() => {
-                    self.set(index, ReplicaReply::Record(Record::ABSENT));
+                    self.set_reply(index, ReplicaReply::Record(Record::ABSENT));
                 }
                 None => self.request_record(cx, index),
             }
         }
         let requested = self.mask(|reply| matches!(reply, ReplicaReply::RecordRequested));
         if requested_before == 0 && requested.is_power_of_two() {
-            self.last_read_replica = requested;
+            self.last_read_mask = requested;
         }
         self.mask(|reply| reply.record().is_some() || reply.is_pending()) != 0
     }
@@ -474,7 +479,7 @@ impl ReadRound {
     /// key as missing just because a replica was slow.
     pub(crate) fn hedge(&mut self, cx: &mut Context<'_>) {
         // This method is also called by the timer that ends a pause between digest retries.
-        self.digest_retries.is_due = true;
+        self.digest_retries.has_timer_fired = true;
         let is_repairing = matches!(self.phase, ReadPhase::Repair { .. });
         if !is_repairing && self.contact_another(cx, self.quorum.needed() > 1) {
             cx.env.statistics.speculative_retries += 1;
@@ -483,10 +488,10 @@ impl ReadRound {
 
     /// The error to report for a read that has timed out or can no longer reach its quorum.
     pub(crate) fn failure(&self) -> Failure {
-        if self.is_too_large {
+        if self.is_collection_too_large {
             return Failure::LargeCollection;
         }
-        if self.is_in_doubt {
+        if self.is_transaction_in_doubt {
             return Failure::InDoubt;
         }
         let acked = match &self.phase {
@@ -503,17 +508,17 @@ impl ReadRound {
         Failure::Timeout { needed: self.quorum.needed(), acked }
     }
 
-    fn set(&mut self, index: usize, reply: ReplicaReply) {
+    fn set_reply(&mut self, index: usize, reply: ReplicaReply) {
         if let Some(entry) = self.replies.get_mut(index) {
             *entry = reply;
         }
     }
 
     /// Whether the replicas whose replies satisfy `predicate` form a quorum.
-    fn is_met(&self, predicate: impl Fn(&ReplicaReply) -> bool) -> bool {
+    fn is_quorum_met_by(&self, predicate: impl Fn(&ReplicaReply) -> bool) -> bool {
         let mut mask = self.mask(predicate);
         if self.replicas.has_stale_or_fallbacks() {
-            mask = self.replicas.countable(mask, self.mask(ReplicaReply::has_no_rows));
+            mask = self.replicas.countable_replies(mask, self.mask(ReplicaReply::has_no_rows));
         }
         self.quorum.is_met_with(mask)
     }

@@ -14,9 +14,9 @@ use crate::time::Now;
 
 /// Each request ID contains a *round*, a number that identifies a step of the operation. This is the round of
 /// the local read.
-const READING: u8 = 1;
+const LOCAL_READ_ROUND: u8 = 1;
 /// The round of the request that sends the record to the target.
-const SENDING: u8 = 2;
+const SEND_ROUND: u8 = 2;
 
 impl Coordinator {
     /// Sends the newest local record of `key` to `target`, which has missed some of its rows. `missed_since`
@@ -28,18 +28,19 @@ impl Coordinator {
         shell: &mut dyn Shell,
         now: Now,
         tag: Tag,
-        (target, since): (NodeId, Hlc),
+        (target, missed_since): (NodeId, Hlc),
         key: KeyRef<'_>,
     ) {
-        let replay = AnyOperation::Replay(Box::new(ReplayOp { target, since, record: Record::ABSENT }));
-        self.begin(shell, now, Origin::admin(tag, Consistency::One), key, replay);
+        let replay =
+            AnyOperation::Replay(Box::new(ReplayOp { target, missed_since, record: Record::ABSENT }));
+        self.start_operation(shell, now, Origin::with_admin_class(tag, Consistency::One), key, replay);
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct ReplayOp {
     target: NodeId,
-    since: Hlc,
+    missed_since: Hlc,
     /// The local record.
     record: Record,
 }
@@ -53,13 +54,14 @@ impl ReplayOp {
         self.record = record.clone();
         // Restart the timeout, because the local read of a large string may have used up much of it.
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
-        let (key, request) = (cx.key, cx.op.request(SENDING));
+        let (key, request) = (cx.key, cx.op.request(SEND_ROUND));
         // For a large collection, a replica sends only the elements that `target` may have missed. A fallback
         // deletes its rows after the handoff, so it must send all of them.
         let is_replica =
             cx.env.replicas(key, QuorumMode::Strict).owner_index_of(cx.env.config.node).is_some();
-        let is_large = record.bytes() > cx.env.config.large_bytes;
-        let record = if is_replica && is_large { record.elements_since(self.since) } else { record };
+        let is_large = record.bytes() > cx.env.config.large_record_bytes;
+        let record =
+            if is_replica && is_large { record.retain_elements_since(self.missed_since) } else { record };
         let is_sent = cx.send(self.target, &Message::Repair { request, key, record });
         if is_sent { Action::Wait } else { self.on_deadline(cx) }
     }
@@ -71,19 +73,20 @@ impl Operation for ReplayOp {
             return Action::fail(Failure::Unavailable { needed: 1, alive: 0 });
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
-        match cx.read_local(READING, ReadMode::Record, Consistency::One) {
+        match cx.read_local(LOCAL_READ_ROUND, ReadMode::Record, Consistency::One) {
             Some(record) => self.send(cx, record),
             None => Action::Wait,
         }
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        let expected_sender = if response.round == READING { cx.env.config.node } else { self.target };
+        let expected_sender =
+            if response.round == LOCAL_READ_ROUND { cx.env.config.node } else { self.target };
         match response.content {
             _ if response.from != expected_sender => Action::Wait,
             Content::Found(record) => self.send(cx, record),
             Content::Applied | Content::Superseded { .. } => {
-                cx.env.statistics.replayed += 1;
+                cx.env.statistics.replayed_hints += 1;
                 Action::Finish(Outcome::Replayed(std::mem::take(&mut self.record)))
             }
             // The outcome is unknown: the target may have stored the record.

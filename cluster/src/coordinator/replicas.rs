@@ -36,7 +36,7 @@ pub(crate) struct Replicas {
     /// Positions whose contact is a fallback.
     fallbacks: u8,
     /// Positions whose owner is absent only because its disk is full.
-    full: u8,
+    full_owners: u8,
     /// For a read: positions whose owner is *stale*, which means that it is back after being down and may
     /// still lack rows ([`super::hint_holders`]).
     stale: u8,
@@ -60,14 +60,14 @@ impl Replicas {
             *contact = *node;
             len += 1;
         }
-        let (absent, fallbacks, full, stale, hint_holders) = (0, 0, 0, 0, 0);
+        let (absent, fallbacks, full_owners, stale, hint_holders) = (0, 0, 0, 0, 0);
         Replicas {
             contacts,
             owners: contacts,
             len,
             absent,
             fallbacks,
-            full,
+            full_owners,
             stale,
             hint_holders,
             quorum_masks,
@@ -106,7 +106,7 @@ impl Replicas {
 
     /// Sorts `indexes` into four groups, keeping the order within each: up-to-date owners, hint holders that
     /// were appended to the preference list, stale owners, and finally fallbacks, which may not have the key.
-    pub(crate) fn fallbacks_last(
+    pub(crate) fn sort_by_preference(
         self,
         indexes: impl Iterator<Item = usize> + Clone,
     ) -> impl Iterator<Item = usize> + Clone {
@@ -143,7 +143,7 @@ impl Replicas {
         self.hint_holders |= bit(index);
     }
 
-    pub(crate) fn has_stale(&self) -> bool {
+    pub(crate) fn has_stale_owners(&self) -> bool {
         self.stale != 0
     }
 
@@ -172,9 +172,9 @@ impl Replicas {
     /// may lack writes that other nodes have acknowledged, so its reply counts only once every live owner and
     /// every hint holder has replied. The positions in the mask `without_rows`, which are known to have no
     /// rows to contribute, need not reply.
-    pub(crate) fn countable(&self, replied: u8, exempt: u8) -> u8 {
+    pub(crate) fn countable_replies(&self, replied: u8, without_rows: u8) -> u8 {
         let required = self.live_owners() | self.hint_holders;
-        if required & !(replied | exempt) == 0 { replied } else { replied & !self.stale_or_fallbacks() }
+        if required & !(replied | without_rows) == 0 { replied } else { replied & !self.stale_or_fallbacks() }
     }
 
     /// Sorts `indexes` into the order in which their nodes should be contacted. This is like
@@ -186,9 +186,9 @@ impl Replicas {
     ) -> impl Iterator<Item = usize> {
         let OwnerMasks { old, new } = self.quorum_masks;
         let in_one_ring = if new == 0 { 0 } else { old ^ new };
-        let order = self.fallbacks_last(indexes);
-        let first = order.clone().filter(move |&index| in_one_ring & bit(index) == 0);
-        first.chain(order.filter(move |&index| in_one_ring & bit(index) != 0))
+        let order = self.sort_by_preference(indexes);
+        let in_both_rings = order.clone().filter(move |&index| in_one_ring & bit(index) == 0);
+        in_both_rings.chain(order.filter(move |&index| in_one_ring & bit(index) != 0))
     }
 
     /// The replicas of the current ring only, without the new owners of a transition.
@@ -201,12 +201,12 @@ impl Replicas {
 
     /// The contacts believed to be alive, in the order in which they are tried as primary.
     pub(crate) fn primary_candidates(self) -> impl Iterator<Item = NodeId> {
-        let alive = self.fallbacks_last(0..self.len()).filter(move |&index| self.is_reachable(index));
+        let alive = self.sort_by_preference(0..self.len()).filter(move |&index| self.has_live_contact(index));
         alive.map(move |index| self.contact(index))
     }
 
     /// Whether any owner is absent.
-    pub(crate) fn has_absent(&self) -> bool {
+    pub(crate) fn has_absent_owners(&self) -> bool {
         self.absent != 0
     }
 
@@ -225,7 +225,7 @@ impl Replicas {
     }
 
     /// Whether position `index` has a live contact.
-    pub(crate) fn is_reachable(&self, index: usize) -> bool {
+    pub(crate) fn has_live_contact(&self, index: usize) -> bool {
         index < self.len() && (!self.is_absent(index) || self.is_fallback(index))
     }
 
@@ -234,7 +234,7 @@ impl Replicas {
     /// alive, and a reader could not know whether to contact the fallbacks, which have the new rows, or the
     /// owners, which have the older ones.
     fn countable_contacts(&self) -> u8 {
-        self.all_positions() & !(self.absent & !(self.fallbacks & !self.full))
+        self.all_positions() & !(self.absent & !(self.fallbacks & !self.full_owners))
     }
 
     /// The mask of the positions whose owner is alive and is the position's contact.
@@ -257,8 +257,10 @@ impl Replicas {
     }
 
     /// The owners that are absent only because their disks are full.
-    pub(crate) fn full(self) -> impl Iterator<Item = NodeId> {
-        (0..self.len()).filter(move |&index| self.full & bit(index) != 0).map(move |index| self.owner(index))
+    pub(crate) fn full_owners(self) -> impl Iterator<Item = NodeId> {
+        (0..self.len())
+            .filter(move |&index| self.full_owners & bit(index) != 0)
+            .map(move |index| self.owner(index))
     }
 
     /// The quorum that `level` requires.
@@ -270,11 +272,11 @@ impl Replicas {
 
     /// The error to report if too few of these replicas are available for `quorum`; `None` if enough are
     /// available.
-    pub(crate) fn unavailable(&self, quorum: Quorum) -> Option<Failure> {
+    pub(crate) fn availability_error(&self, quorum: Quorum) -> Option<Failure> {
         let (needed, alive) = (quorum.needed(), self.countable_contacts().count_ones() as usize);
         if quorum.is_met_with(self.countable_contacts()) {
             None
-        } else if quorum.is_met_with(self.countable_contacts() | self.full) {
+        } else if quorum.is_met_with(self.countable_contacts() | self.full_owners) {
             Some(Failure::DiskFull { needed, with_space: alive })
         } else {
             Some(Failure::Unavailable { needed, alive })
@@ -291,20 +293,20 @@ impl Replicas {
     /// again.
     pub(crate) fn with_full_owners(mut self) -> Replicas {
         for (index, (contact, owner)) in self.contacts.iter_mut().zip(self.owners).enumerate() {
-            if self.full & bit(index) != 0 {
+            if self.full_owners & bit(index) != 0 {
                 *contact = owner;
             }
         }
-        self.absent &= !self.full;
-        self.fallbacks &= !self.full;
-        self.full = 0;
+        self.absent &= !self.full_owners;
+        self.fallbacks &= !self.full_owners;
+        self.full_owners = 0;
         self
     }
 
     /// Records that the owner of position `index` is down or has a full disk.
-    pub(crate) fn mark_absent(&mut self, index: usize, is_full: bool) {
+    pub(crate) fn mark_absent(&mut self, index: usize, is_disk_full: bool) {
         self.absent |= bit(index);
-        self.full |= if is_full { bit(index) } else { 0 };
+        self.full_owners |= if is_disk_full { bit(index) } else { 0 };
         if let Some(contact) = self.contacts.get_mut(index) {
             *contact = NO_NODE;
         }
@@ -328,12 +330,12 @@ impl Replicas {
         if self.is_fallback(index) {
             return Some(index);
         }
-        local.or_else(|| (0..self.len()).find(|&other| self.is_reachable(other)))
+        local.or_else(|| (0..self.len()).find(|&other| self.has_live_contact(other)))
     }
 
     /// The owners for which the contact at position `index` stores hints. `local` is this node's position, if
     /// it has one. `ids` is the buffer that the result borrows.
-    pub(crate) fn hints_at<'a>(
+    pub(crate) fn hint_targets_at<'a>(
         &self,
         index: usize,
         local: Option<usize>,
@@ -342,8 +344,8 @@ impl Replicas {
         let targets = (0..self.len())
             .filter(|&at| self.is_absent(at) && self.hint_holder_index(at, local) == Some(index));
         let mut count = 0;
-        for (id, absent) in ids.iter_mut().zip(targets) {
-            *id = self.owner(absent).0.to_le_bytes();
+        for (id, absent_index) in ids.iter_mut().zip(targets) {
+            *id = self.owner(absent_index).0.to_le_bytes();
             count += 1;
         }
         ids.get(..count).and_then(HintTargets::new).unwrap_or_default()
@@ -353,8 +355,8 @@ impl Replicas {
 impl Environment {
     /// The replica set of `key`. Walks the ring for fallbacks only if a replica is down.
     pub(crate) fn replicas(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Replicas {
-        let mut replicas = self.replicas_of(key.slot());
-        if replicas.has_absent() && quorum_mode == QuorumMode::Sloppy {
+        let mut replicas = self.replicas_of_slot(key.slot());
+        if replicas.has_absent_owners() && quorum_mode == QuorumMode::Sloppy {
             self.add_fallbacks(&mut replicas, key.slot());
         }
         replicas
@@ -365,12 +367,12 @@ impl Environment {
         let replicas = self.replicas(key, levels.quorum_mode);
         let quorum = replicas.quorum(levels.read.max(levels.write));
         // `needs_space` inspects every command, so call it only if an owner's disk is full.
-        let may_use_full_owners = replicas.full != 0 && !rmw.needs_space();
+        let may_use_full_owners = replicas.full_owners != 0 && !rmw.needs_space();
         (if may_use_full_owners { replicas.for_read_or_delete(quorum) } else { replicas }, quorum)
     }
 
     /// The replica set of `slot`, with the replicas that accept no writes marked as absent.
-    pub(crate) fn replicas_of(&self, slot: Slot) -> Replicas {
+    pub(crate) fn replicas_of_slot(&self, slot: Slot) -> Replicas {
         let mut replicas = Replicas::of(self.ring.replicas(slot), self.ring.owner_masks(slot));
         if !self.peers.are_all_writable {
             for (index, node) in replicas.iter().filter(|&(_, node)| !self.accepts_writes(node)) {
@@ -386,7 +388,7 @@ impl Environment {
     /// still serve reads.
     fn add_fallbacks(&self, replicas: &mut Replicas, slot: Slot) {
         let mut fallbacks = self.ring.fallbacks(slot).filter(|&node| self.accepts_writes(node));
-        for mask in [replicas.absent & !replicas.full, replicas.full] {
+        for mask in [replicas.absent & !replicas.full_owners, replicas.full_owners] {
             for index in (0..replicas.len()).filter(|&index| mask & bit(index) != 0) {
                 let Some(node) = fallbacks.next() else { return };
                 replicas.set_fallback(index, node);
@@ -403,12 +405,13 @@ mod tests {
     /// position of this node, if it has one.
     fn hints(replicas: &Replicas, local: Option<usize>) -> Vec<(usize, u64)> {
         let mut ids = [[0; 8]; PREFERENCE_LIST_LEN_MAX];
-        let at =
-            |index| replicas.hints_at(index, local, &mut ids).iter().map(|node| (index, node.0)).collect();
+        let hints_at_position = |index| {
+            replicas.hint_targets_at(index, local, &mut ids).iter().map(|node| (index, node.0)).collect()
+        };
         (0..replicas.len())
             .flat_map({
-                let mut at = at;
-                move |index| -> Vec<(usize, u64)> { at(index) }
+                let mut hints_at_position = hints_at_position;
+                move |index| -> Vec<(usize, u64)> { hints_at_position(index) }
             })
             .collect()
     }
@@ -446,7 +449,7 @@ mod tests {
         replicas.mark_absent(0, true);
         replicas.set_fallback(0, NodeId(9));
         assert_eq!(
-            (replicas.countable_contacts().count_ones(), replicas.full().collect::<Vec<_>>()),
+            (replicas.countable_contacts().count_ones(), replicas.full_owners().collect::<Vec<_>>()),
             (2, vec![NodeId(1)])
         );
         assert_eq!(replicas.for_read_or_delete(majority), replicas, "the two other replicas form a majority");
@@ -457,9 +460,12 @@ mod tests {
             replicas,
             "the fallback for a node that is down counts toward the quorum"
         );
-        let all = replicas.for_read_or_delete(replicas.quorum(Consistency::All));
-        assert_eq!(all.primary_candidates().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(8)]);
-        assert_eq!((all.countable_contacts().count_ones(), all.full().count()), (3, 0));
+        let for_level_all = replicas.for_read_or_delete(replicas.quorum(Consistency::All));
+        assert_eq!(for_level_all.primary_candidates().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(8)]);
+        assert_eq!(
+            (for_level_all.countable_contacts().count_ones(), for_level_all.full_owners().count()),
+            (3, 0)
+        );
     }
 
     #[test]

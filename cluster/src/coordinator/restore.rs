@@ -19,8 +19,9 @@ impl Coordinator {
     /// Stores `rows`, which must not be empty, on every replica of `key`. On success, the outcome is
     /// [`Outcome::Written`]. The operation is idempotent.
     pub fn restore(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>, rows: Record) {
-        let restore = AnyOperation::Restore(Box::new(RestoreOp { rows, needed: 0, awaited: Vec::new() }));
-        self.begin(shell, now, Origin::admin(tag, Consistency::All), key, restore);
+        let restore =
+            AnyOperation::Restore(Box::new(RestoreOp { rows, needed: 0, awaited_replicas: Vec::new() }));
+        self.start_operation(shell, now, Origin::with_admin_class(tag, Consistency::All), key, restore);
     }
 }
 
@@ -30,13 +31,13 @@ pub(crate) struct RestoreOp {
     /// The number of replicas of the key. All of them must store the rows.
     needed: usize,
     /// The replicas that have not acknowledged the rows yet.
-    awaited: Vec<NodeId>,
+    awaited_replicas: Vec<NodeId>,
 }
 
 impl RestoreOp {
     /// How many replicas have stored the rows.
     pub(crate) fn acknowledged(&self) -> usize {
-        self.needed - self.awaited.len()
+        self.needed - self.awaited_replicas.len()
     }
 }
 
@@ -47,22 +48,22 @@ impl Operation for RestoreOp {
             return Action::fail(failure);
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
-        self.awaited = replicas.iter().map(|(_, node)| node).collect();
-        self.needed = self.awaited.len();
+        self.awaited_replicas = replicas.iter().map(|(_, node)| node).collect();
+        self.needed = self.awaited_replicas.len();
         let request = cx.op.request(0);
-        let is_sent = self.awaited.iter().all(|node| send_repair(cx, *node, request, &self.rows));
+        let is_sent = self.awaited_replicas.iter().all(|node| send_repair(cx, *node, request, &self.rows));
         if is_sent { Action::Wait } else { self.on_deadline(cx) }
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        if !self.awaited.contains(&response.from) {
+        if !self.awaited_replicas.contains(&response.from) {
             return Action::Wait;
         }
         if !matches!(response.content, Content::Applied | Content::Superseded { .. }) {
             return self.on_deadline(cx);
         }
-        self.awaited.retain(|node| *node != response.from);
-        if self.awaited.is_empty() {
+        self.awaited_replicas.retain(|node| *node != response.from);
+        if self.awaited_replicas.is_empty() {
             Action::Finish(Outcome::Written(self.rows.newest_version()))
         } else {
             Action::Wait

@@ -54,7 +54,7 @@ use crate::time::MonoMicros;
 #[derive(Debug)]
 enum RmwPhase {
     /// Waiting in the key's [queue of increments](locking), which keeps increments in order.
-    Queueing,
+    InIncrementQueue,
     /// Waiting for the key's lock.
     Locking,
     /// Waiting for the local record.
@@ -70,7 +70,7 @@ enum RmwPhase {
     /// The reply has been sent, and the operation continues in the background. It still waits for the local
     /// commit and, unless `skips_acks` is set, for the remaining acknowledgments. `skips_acks` is set once
     /// the deadline has passed, or if there are no acknowledgments to wait for.
-    Background { is_overdue: bool },
+    Background { skips_acks: bool },
 }
 
 /// A read-modify-write on its primary.
@@ -83,7 +83,7 @@ pub(crate) struct RmwOp {
     forwarder: Option<Forwarder>,
     /// Set if the RMW has failed over to this node. Describes the first attempt, in which the former primary
     /// became unresponsive and may have applied the RMW.
-    failed_over: Option<Failover>,
+    failover: Option<Failover>,
     /// When the operation started, or started its latest read.
     read_started_at: MonoMicros,
     phase: RmwPhase,
@@ -92,7 +92,7 @@ pub(crate) struct RmwOp {
     /// The version of the next proposed row.
     version: Version,
     /// The newest version read so far.
-    newest_read: Option<Version>,
+    newest_read_version: Option<Version>,
     cas: Option<CasRound>,
     /// A sequence number that is part of the IDs of the current phase's requests. It distinguishes the
     /// replies to those requests from late replies to an earlier phase.
@@ -113,7 +113,7 @@ pub(crate) struct RmwOp {
     is_abstaining: bool,
     /// A record that is kept until the new row is computed. If the RMW writes this node's own cell without a
     /// CAS, this field holds the local record. If this node abstains, it holds the result of the quorum read.
-    base_record: Record,
+    saved_record: Record,
     /// Tracks the replicas' acknowledgments of the row; `None` until the row has been sent.
     write_round: Option<WriteRound>,
     /// The other RMWs in this group commit.
@@ -126,19 +126,19 @@ impl RmwOp {
         levels: Levels,
         replicas: Replicas,
         forwarder: Option<Forwarder>,
-        failed_over: Option<Failover>,
+        failover: Option<Failover>,
     ) -> AnyOperation {
         AnyOperation::Rmw(Box::new(RmwOp {
             rmw: RmwBuf::of(rmw),
             levels,
             replicas,
             forwarder,
-            failed_over,
+            failover,
             read_started_at: MonoMicros::default(),
             phase: RmwPhase::Locking,
             acceptors: None,
             version: Version::ZERO,
-            newest_read: None,
+            newest_read_version: None,
             cas: None,
             round: 0,
             is_locked: false,
@@ -147,7 +147,7 @@ impl RmwOp {
             has_requested_priority: false,
             is_queue_head: false,
             is_abstaining: false,
-            base_record: Record::ABSENT,
+            saved_record: Record::ABSENT,
             write_round: None,
             group: Group::default(),
         }))
@@ -166,11 +166,11 @@ impl RmwOp {
         self.is_locked = true;
         self.close_group(cx);
         if self.has_forwarder_timed_out(cx) {
-            return self.reject();
+            return self.fail_as_unavailable();
         }
         if self.rmw.uses_cas() && !self.is_abstaining {
             self.acceptors = Acceptors::of(&self.replicas, cx.env.config.node, self.levels);
-            if self.failed_over.is_some() && self.acceptors.is_none() {
+            if self.failover.is_some() && self.acceptors.is_none() {
                 // Too few replicas are alive for a CAS, and fallbacks cannot tell whether the former
                 // primary's row was accepted. The outcome therefore remains unknown.
                 return Action::time_out(self.write_quorum().needed(), 0);
@@ -184,7 +184,7 @@ impl RmwOp {
             // The local store cannot store a new row of this node's own cell at present, although other
             // replicas would. The next RMW would then start from the old local row, and undo this RMW on
             // those replicas.
-            return self.reject();
+            return self.fail_as_unavailable();
         }
         self.read_local(cx)
     }
@@ -194,12 +194,12 @@ impl RmwOp {
         // A successful CAS proves only that a majority of the replicas has the same record as this node. That
         // is not enough in three cases: if the level for reads is ALL, if hint holders may have newer rows,
         // and after a failover. In those cases, start with a quorum read.
-        let must_read = || {
-            let may_be_stale =
-                self.levels.read > Consistency::Quorum || self.replicas_with_hint_holders(cx).has_stale();
-            may_be_stale || self.failed_over.is_some()
+        let needs_quorum_read = || {
+            let may_be_stale = self.levels.read > Consistency::Quorum
+                || self.replicas_with_hint_holders(cx).has_stale_owners();
+            may_be_stale || self.failover.is_some()
         };
-        if self.acceptors.is_none() || self.newest_read.is_none() && must_read() {
+        if self.acceptors.is_none() || self.newest_read_version.is_none() && needs_quorum_read() {
             return self.start_quorum_read(cx);
         }
         match cx.env.config.transactions.conflict(cx.key.hash64(), true, self.levels.quorum_mode, cx.now.mono)
@@ -209,10 +209,10 @@ impl RmwOp {
             Some(_) => return self.start_quorum_read(cx),
             None => {}
         }
-        self.version = cx.env.stamp_after(cx.now, self.newest_read.unwrap_or_default());
+        self.version = cx.env.new_version_after(cx.now, self.newest_read_version.unwrap_or_default());
         cx.shell.begin_rmw(cx.key, self.version);
         if self.is_abstaining {
-            let record = std::mem::take(&mut self.base_record);
+            let record = std::mem::take(&mut self.saved_record);
             return self.on_local_record(cx, record);
         }
         self.read_local(cx)
@@ -239,11 +239,11 @@ impl RmwOp {
         if self.needs_whole_key(cx, record) {
             return Action::SetProjection(None);
         }
-        let effect = self.apply(cx, record);
+        let effect = self.compute_effect(cx, record);
         let (row, reply) = match effect {
             Ok(RmwEffect { row: Some(row), reply, .. }) => (row, reply),
             Ok(RmwEffect { reply, .. }) if acceptors.primary_decides_alone() => {
-                return Action::Finish(Outcome::Modified(reply));
+                return Action::Finish(Outcome::RmwDone(reply));
             }
             _ => return self.start_quorum_read(cx),
         };
@@ -303,12 +303,12 @@ impl RmwOp {
     }
 
     /// Fails the operation before it has had any effect.
-    fn reject(&self) -> Action {
+    fn fail_as_unavailable(&self) -> Action {
         Action::fail(Failure::Unavailable { needed: self.write_quorum().needed(), alive: 0 })
     }
 
     /// Computes the reply and the new row from `record`.
-    fn apply(&mut self, cx: &Context<'_>, record: &Record) -> Result<RmwEffect, RmwError> {
+    fn compute_effect(&mut self, cx: &Context<'_>, record: &Record) -> Result<RmwEffect, RmwError> {
         let (now, config) = (cx.now.wall, &cx.env.config);
         let actor = match self.rmw {
             RmwBuf::Collection(_) => cx.env.writer_id(cx.key.slot()),
@@ -332,7 +332,7 @@ impl RmwOp {
         if let Some(acceptors) = self.acceptors {
             return self.send_cas(cx, acceptors, &record);
         }
-        self.base_record = record;
+        self.saved_record = record;
         self.start_quorum_read(cx)
     }
 
@@ -345,7 +345,7 @@ impl RmwOp {
         if self.acceptors.is_some() {
             self.acceptors = Acceptors::excluding_primary(&self.replicas, cx.env.config.node);
             if self.acceptors.is_none() {
-                return self.reject();
+                return self.fail_as_unavailable();
             }
         }
         self.start_quorum_read(cx)
@@ -386,7 +386,11 @@ impl RmwOp {
     /// retries the CAS.
     fn on_quorum_read(&mut self, cx: &mut Context<'_>, record: &Record) -> Action {
         if self.was_paused(cx) {
-            return if self.has_forwarder_timed_out(cx) { self.reject() } else { self.start_quorum_read(cx) };
+            return if self.has_forwarder_timed_out(cx) {
+                self.fail_as_unavailable()
+            } else {
+                self.start_quorum_read(cx)
+            };
         }
         if let Some(rejection) = self.check_failover(cx, record) {
             return rejection;
@@ -395,7 +399,7 @@ impl RmwOp {
             return Action::SetProjection(None);
         }
         // Add the local record. The read may have left it out, for example if this node is a fallback.
-        let record = &record.merge(&self.base_record);
+        let record = &record.merge(&self.saved_record);
         let (effect, version) = match self.effect_and_version(cx, record) {
             Err(rejection) => return Action::Finish(Outcome::Rejected(rejection)),
             Ok(effect) => effect,
@@ -404,11 +408,11 @@ impl RmwOp {
             cx.env.statistics.count_sibling_alert(sibling_alert);
             cx.shell.report_siblings(cx.key, sibling_alert);
         }
-        let Some(row) = effect.row else { return Action::Finish(Outcome::Modified(effect.reply)) };
+        let Some(row) = effect.row else { return Action::Finish(Outcome::RmwDone(effect.reply)) };
         if self.acceptors.is_some() {
-            self.newest_read = Some(record.newest_version());
+            self.newest_read_version = Some(record.newest_version());
             if self.is_abstaining {
-                self.base_record = record.clone();
+                self.saved_record = record.clone();
             }
             return self.lock(cx);
         }
@@ -435,18 +439,18 @@ impl RmwOp {
         record: &Record,
     ) -> Result<(RmwEffect, Version), RmwError> {
         if !self.rmw.as_rmw().has_context() {
-            let effect = self.apply(cx, record)?;
-            return Ok((effect, cx.env.stamp_after(cx.now, record.newest_version())));
+            let effect = self.compute_effect(cx, record)?;
+            return Ok((effect, cx.env.new_version_after(cx.now, record.newest_version())));
         }
         let (rmw, actor) = (self.rmw.as_rmw(), cx.env.config.actor.current());
         // Reject a causal context whose timestamp is too far in the future. Such a timestamp comes from a
         // node with a wrong clock, and this node would also reject it if it arrived in a peer message.
         let context_hlc = rmw::newest_version_in_context(&rmw, &Record::ABSENT)?.hlc;
-        if context_hlc > cx.env.clock.now() && cx.env.clock.observe(context_hlc, cx.now.wall).is_err() {
-            return Err(RmwError::ContextAhead);
+        if context_hlc > cx.env.clock.latest() && cx.env.clock.observe(context_hlc, cx.now.wall).is_err() {
+            return Err(RmwError::ContextAheadOfClock);
         }
-        let seen = rmw::newest_version_in_context(&rmw, record)?;
-        let version = cx.env.stamp_after(cx.now, seen);
+        let newest_known_version = rmw::newest_version_in_context(&rmw, record)?;
+        let version = cx.env.new_version_after(cx.now, newest_known_version);
         let dot = Dot { event: version.hlc.0, actor };
         Ok((rmw::apply_in_context(&rmw, record, cx.now.wall, dot)?.check_limits(cx.key)?, version))
     }
@@ -458,17 +462,17 @@ impl RmwOp {
                 let Some(cas) = &self.cas else { return Action::Wait };
                 match cas.progress(write) {
                     CasProgress::Pending => Action::Wait,
-                    CasProgress::Done => Action::Finish(Outcome::Modified(cas.reply.clone())),
+                    CasProgress::Done => Action::Finish(Outcome::RmwDone(cas.reply.clone())),
                     CasProgress::InDoubt => {
-                        let timeout = write.give_up();
-                        if self.may_resolve() { self.resolve(cx) } else { timeout }
+                        let timeout_action = write.failure_action();
+                        if self.may_resolve() { self.resolve(cx) } else { timeout_action }
                     }
                     CasProgress::Blocked => Action::fail(Failure::InDoubt),
                     CasProgress::Rejected => {
                         if self.forwarders().any(|forwarder| !cx.env.is_alive(forwarder.node)) {
                             // The forwarder has stopped waiting, and may have sent the RMW to another
                             // replica.
-                            return self.reject();
+                            return self.fail_as_unavailable();
                         }
                         cx.env.statistics.conflict_retries += 1;
                         self.request_priority(cx);
@@ -493,8 +497,8 @@ impl RmwOp {
             }
             (RmwPhase::Writing(reply), Some(write)) => match write.status() {
                 QuorumStatus::Pending => Action::Wait,
-                QuorumStatus::Lost => write.give_up(),
-                QuorumStatus::Met => Action::Finish(Outcome::Modified(reply.clone())),
+                QuorumStatus::Lost => write.failure_action(),
+                QuorumStatus::Met => Action::Finish(Outcome::RmwDone(reply.clone())),
             },
             _ => Action::Wait,
         }
@@ -510,7 +514,7 @@ impl RmwOp {
     fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(mut outcome) = action else { return action };
         self.release_priority(cx);
-        if let (Outcome::Failed(_), Some(_)) = (&outcome, self.failed_over) {
+        if let (Outcome::Failed(_), Some(_)) = (&outcome, self.failover) {
             // The previous primary may have applied the RMW.
             outcome = Outcome::Failed(Failure::Timeout { needed: self.write_quorum().needed(), acked: 0 });
         }
@@ -523,14 +527,14 @@ impl RmwOp {
         // At this point, `outcome` describes the whole group. Check it for success before it is replaced by
         // the outcome of the group's first RMW. The group's row is written even if that one RMW returns an
         // error.
-        let has_succeeded = matches!(outcome, Outcome::Modified(_));
+        let has_succeeded = matches!(outcome, Outcome::RmwDone(_));
         if !self.group.is_empty() {
             outcome = self.group.distribute_outcome(cx, &outcome);
         }
         let awaits_acks =
             has_succeeded && self.write_round.as_ref().is_some_and(|write| !write.has_all_replies());
         if awaits_acks || self.is_storing_locally() {
-            self.phase = RmwPhase::Background { is_overdue: !awaits_acks };
+            self.phase = RmwPhase::Background { skips_acks: !awaits_acks };
             return Action::Background(Some(outcome));
         }
         Action::Finish(outcome)

@@ -6,11 +6,11 @@ use gyre_storage::KeyRef;
 use crate::rmw::Rmw;
 
 /// A placeholder key for operations that have no key, such as scans.
-pub(crate) const NO_KEY: KeyRef<'static> = KeyRef::at(0, b"", 0);
+pub(crate) const NO_KEY: KeyRef<'static> = KeyRef::at_position(0, b"", 0);
 
 /// The number of bytes that are preallocated for an encoded RMW in addition to its value. This suffices for
 /// the other fields of most RMWs.
-const FIELDS_BYTES: usize = 16;
+const OTHER_FIELDS_BYTES: usize = 16;
 
 /// An RMW that owns its data. Increments need no allocation.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl RmwBuf {
         if let Rmw::Add { delta } = *rmw {
             return RmwBuf::Add(delta);
         }
-        let mut encoded = Vec::with_capacity(FIELDS_BYTES + rmw.payload_len());
+        let mut encoded = Vec::with_capacity(OTHER_FIELDS_BYTES + rmw.payload_len());
         rmw.encode(&mut encoded);
         match rmw {
             Rmw::Collection { .. } => RmwBuf::Collection(encoded),

@@ -30,7 +30,7 @@ impl Coordinator {
             shell,
             now,
             tag,
-            RpcOp { payload, is_transaction: false, awaited: nodes, replies: Vec::new() },
+            RpcOp { payload, is_transaction: false, awaited_nodes: nodes, replies: Vec::new() },
         );
     }
 
@@ -45,13 +45,14 @@ impl Coordinator {
         node: NodeId,
         commands: Vec<u8>,
     ) {
-        let rpc = RpcOp { payload: commands, is_transaction: true, awaited: vec![node], replies: Vec::new() };
+        let rpc =
+            RpcOp { payload: commands, is_transaction: true, awaited_nodes: vec![node], replies: Vec::new() };
         self.begin_rpc(shell, now, tag, rpc);
     }
 
     fn begin_rpc(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, rpc: RpcOp) {
-        let origin = Origin::admin(tag, Consistency::One);
-        self.begin(shell, now, origin, NO_KEY, AnyOperation::Rpc(Box::new(rpc)));
+        let origin = Origin::with_admin_class(tag, Consistency::One);
+        self.start_operation(shell, now, origin, NO_KEY, AnyOperation::Rpc(Box::new(rpc)));
     }
 
     /// The node that runs transactions whose first key is `key`: the key's primary. Returns `None` if no
@@ -73,13 +74,13 @@ pub(crate) struct RpcOp {
     /// Whether the request is a forwarded transaction rather than a pub/sub request.
     is_transaction: bool,
     /// The nodes that have not replied yet.
-    awaited: Vec<NodeId>,
+    awaited_nodes: Vec<NodeId>,
     replies: Vec<(NodeId, Vec<u8>)>,
 }
 
 impl RpcOp {
     fn advance(&mut self) -> Action {
-        if !self.awaited.is_empty() {
+        if !self.awaited_nodes.is_empty() {
             return Action::Wait;
         }
         Action::Finish(Outcome::RpcReplies(std::mem::take(&mut self.replies)))
@@ -96,13 +97,13 @@ impl Operation for RpcOp {
         } else {
             Message::PubSub { request, bytes }
         };
-        self.awaited.retain(|node| cx.send(*node, &message));
+        self.awaited_nodes.retain(|node| cx.send(*node, &message));
         self.advance()
     }
 
     fn on_response(&mut self, _: &mut Context<'_>, response: Response) -> Action {
-        if let Some(at) = self.awaited.iter().position(|node| *node == response.from) {
-            self.awaited.swap_remove(at);
+        if let Some(at) = self.awaited_nodes.iter().position(|node| *node == response.from) {
+            self.awaited_nodes.swap_remove(at);
             if let Content::RpcReply(reply) = response.content {
                 self.replies.push((response.from, reply));
             }
@@ -112,7 +113,7 @@ impl Operation for RpcOp {
 
     /// Finishes the operation with the replies received so far.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        self.awaited.clear();
+        self.awaited_nodes.clear();
         self.advance()
     }
 }

@@ -55,7 +55,7 @@ impl Coordinator {
             keys: Vec::new(),
             unresolved: Vec::new(),
             level,
-            from,
+            cursor: from,
             end,
             round: 0,
             pages_done: 0,
@@ -65,14 +65,20 @@ impl Coordinator {
             range: ScanRange { db, from, end, keys_max: 0, bytes_max: PAGE_BYTES_MAX },
             pages: Vec::new(),
         });
-        self.begin(shell, now, Origin::admin(tag, level), NO_KEY, AnyOperation::Scan(scan));
+        self.start_operation(
+            shell,
+            now,
+            Origin::with_admin_class(tag, level),
+            NO_KEY,
+            AnyOperation::Scan(scan),
+        );
     }
 }
 
 /// The state of the request for the current page to one replica.
 #[derive(Debug)]
-enum Page {
-    Idle,
+enum PageState {
+    NotRequested,
     Requested,
     Received(KeysPage),
     Failed,
@@ -88,7 +94,7 @@ pub(crate) struct ScanOp {
     unresolved: Vec<Vec<u8>>,
     level: Consistency,
     /// The position prefix at which the next page starts.
-    from: u64,
+    cursor: u64,
     /// The position prefix at which the scan ends (exclusive).
     end: u64,
     /// A sequence number that is part of the IDs of the current page's requests. It distinguishes the replies
@@ -103,34 +109,34 @@ pub(crate) struct ScanOp {
     /// The range currently requested from the replicas.
     range: ScanRange,
     /// For each replica, the state of its request for the current page.
-    pages: Vec<Page>,
+    pages: Vec<PageState>,
 }
 
 impl ScanOp {
     /// Starts the next page, or finishes the scan. Every page has its own deadline.
     fn next_page(&mut self, cx: &mut Context<'_>) -> Action {
         cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
-        let found = self.keys.len() + self.unresolved.len();
-        let is_finished = self.from >= self.end;
-        if is_finished || self.is_truncated || found >= self.keys_max || self.pages_done >= PAGES_MAX {
+        let found_count = self.keys.len() + self.unresolved.len();
+        let is_finished = self.cursor >= self.end;
+        if is_finished || self.is_truncated || found_count >= self.keys_max || self.pages_done >= PAGES_MAX {
             return Action::Finish(Outcome::Scanned {
                 keys: std::mem::take(&mut self.keys),
-                unresolved: std::mem::take(&mut self.unresolved),
-                next: (!is_finished).then_some(self.from),
+                unresolved_keys: std::mem::take(&mut self.unresolved),
+                next: (!is_finished).then_some(self.cursor),
             });
         }
-        let slot = Slot::try_from(self.from >> SLOT_SHIFT).unwrap_or(SLOTS - 1);
-        let replicas = cx.env.replicas_of(slot).current_owners_only();
+        let slot = Slot::try_from(self.cursor >> SLOT_SHIFT).unwrap_or(SLOTS - 1);
+        let replicas = cx.env.replicas_of_slot(slot).current_owners_only();
         self.quorum = replicas.quorum(self.level);
         self.replicas = replicas.for_read_or_delete(self.quorum);
-        if let Some(failure) = self.replicas.unavailable(self.quorum) {
+        if let Some(failure) = self.replicas.availability_error(self.quorum) {
             return Action::fail(failure);
         }
-        let keys_max = u32::try_from(self.keys_max - found).unwrap_or(u32::MAX);
+        let keys_max = u32::try_from(self.keys_max - found_count).unwrap_or(u32::MAX);
         let end = range_end(&cx.env.ring, slot).min(self.end);
-        self.range = ScanRange { from: self.from, end, keys_max, ..self.range };
+        self.range = ScanRange { from: self.cursor, end, keys_max, ..self.range };
         self.round = self.round.wrapping_add(1);
-        self.pages = self.replicas.iter().map(|_| Page::Idle).collect();
+        self.pages = self.replicas.iter().map(|_| PageState::NotRequested).collect();
         // Prefer this node if it is a replica, which saves a message.
         if let Some(local) = self.replicas.index_of(cx.env.config.node) {
             self.request_page(cx, local);
@@ -142,18 +148,20 @@ impl ScanOp {
     /// quorum. Completes the page once a quorum has replied.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         for index in 0..self.replicas.len() {
-            let is_idle = matches!(self.pages.get(index), Some(Page::Idle));
-            let expected = self.mask(|page| matches!(page, Page::Requested | Page::Received(_)));
-            if is_idle && !self.quorum.is_met_with(expected) {
+            let is_not_requested = matches!(self.pages.get(index), Some(PageState::NotRequested));
+            let requested_or_received =
+                self.mask(|page| matches!(page, PageState::Requested | PageState::Received(_)));
+            if is_not_requested && !self.quorum.is_met_with(requested_or_received) {
                 self.request_page(cx, index);
             }
         }
-        if self.quorum.is_met_with(self.mask(|page| matches!(page, Page::Received(_)))) {
-            self.end_page();
+        if self.quorum.is_met_with(self.mask(|page| matches!(page, PageState::Received(_)))) {
+            self.finish_page();
             return self.next_page(cx);
         }
-        let expected = self.mask(|page| matches!(page, Page::Requested | Page::Received(_)));
-        if self.quorum.is_met_with(expected) { Action::Wait } else { self.on_deadline(cx) }
+        let requested_or_received =
+            self.mask(|page| matches!(page, PageState::Requested | PageState::Received(_)));
+        if self.quorum.is_met_with(requested_or_received) { Action::Wait } else { self.on_deadline(cx) }
     }
 
     fn request_page(&mut self, cx: &mut Context<'_>, index: usize) {
@@ -165,49 +173,49 @@ impl ScanOp {
             cx.send(node, &Message::Scan { request, range })
         };
         if let Some(page) = self.pages.get_mut(index) {
-            *page = if is_sent { Page::Requested } else { Page::Failed };
+            *page = if is_sent { PageState::Requested } else { PageState::Failed };
         }
     }
 
     /// The mask of the replicas whose pages satisfy the given predicate.
-    fn mask(&self, matching: fn(&Page) -> bool) -> u8 {
+    fn mask(&self, matching: fn(&PageState) -> bool) -> u8 {
         let matching = self.pages.iter().enumerate().filter(|(_, page)| matching(page));
         matching.fold(0, |mask, (index, _)| mask | bit(index))
     }
 
     /// Merges the replicas' pages up to the position at which the shortest page ends. The scan resumes from
     /// there.
-    fn end_page(&mut self) {
-        let received = |page| if let Page::Received(page) = page { Some(page) } else { None };
+    fn finish_page(&mut self) {
+        let received = |page| if let PageState::Received(page) = page { Some(page) } else { None };
         let mut pages: Vec<KeysPage> = self.pages.drain(..).filter_map(received).collect();
-        if let Some(first) = pages.pop() {
-            let ends = pages.iter().chain([&first]).filter_map(|page| page.next);
-            self.from = ends.fold(self.range.end, u64::min);
-            if pages.iter().all(|page| *page == first) {
-                self.keys.extend(first.keys);
+        if let Some(reference_page) = pages.pop() {
+            let ends = pages.iter().chain([&reference_page]).filter_map(|page| page.next);
+            self.cursor = ends.fold(self.range.end, u64::min);
+            if pages.iter().all(|page| *page == reference_page) {
+                self.keys.extend(reference_page.keys);
             } else {
-                pages.push(first);
+                pages.push(reference_page);
                 self.merge_differing_pages(pages);
             }
         }
-        self.is_truncated = self.from < self.range.end;
+        self.is_truncated = self.cursor < self.range.end;
         self.pages_done += 1;
     }
 
     /// Merges differing pages over the range that all of them cover. Keys on which they disagree go to
     /// `unresolved`.
     fn merge_differing_pages(&mut self, pages: Vec<KeysPage>) {
-        let replicas = pages.len();
-        let mut found: BTreeMap<(u64, Vec<u8>), Vec<LiveKey>> = BTreeMap::new();
+        let replica_count = pages.len();
+        let mut entries_by_key: BTreeMap<(u64, Vec<u8>), Vec<LiveKey>> = BTreeMap::new();
         for key in pages.into_iter().flat_map(|page| page.keys) {
             let prefix = u64::from(KeyRef::new(self.range.db, &key.name).prefix());
-            if (self.range.from..self.from).contains(&prefix) {
-                found.entry((prefix, key.name.clone())).or_default().push(key);
+            if (self.range.from..self.cursor).contains(&prefix) {
+                entries_by_key.entry((prefix, key.name.clone())).or_default().push(key);
             }
         }
-        for ((_, name), mut entries) in found {
+        for ((_, name), mut entries) in entries_by_key {
             let Some(key) = entries.pop() else { continue };
-            if entries.len() + 1 == replicas && entries.iter().all(|other| *other == key) {
+            if entries.len() + 1 == replica_count && entries.iter().all(|other| *other == key) {
                 self.keys.push(key);
             } else {
                 self.unresolved.push(name);
@@ -223,21 +231,21 @@ impl Operation for ScanOp {
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         let index = self.replicas.index_of(response.from).filter(|_| response.applies_to(self.round));
-        let Some(page @ Page::Requested) = index.and_then(|index| self.pages.get_mut(index)) else {
+        let Some(page @ PageState::Requested) = index.and_then(|index| self.pages.get_mut(index)) else {
             return Action::Wait;
         };
         // A page must advance the cursor, or the scan would never end.
         let advances_cursor = |received: &KeysPage| received.next.is_none_or(|next| next > self.range.from);
         *page = match response.content {
-            Content::Scanned(received) if advances_cursor(&received) => Page::Received(received),
-            _ => Page::Failed,
+            Content::Scanned(received) if advances_cursor(&received) => PageState::Received(received),
+            _ => PageState::Failed,
         };
         self.advance(cx)
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        let done = self.mask(|page| matches!(page, Page::Received(_)));
-        Action::time_out(self.quorum.needed(), done.count_ones() as usize)
+        let received_mask = self.mask(|page| matches!(page, PageState::Received(_)));
+        Action::time_out(self.quorum.needed(), received_mask.count_ones() as usize)
     }
 }
 
@@ -245,7 +253,8 @@ impl Operation for ScanOp {
 /// which that slot begins. Returns [`PREFIX_END`] if there is no such slot.
 fn range_end(ring: &Ring, slot: Slot) -> u64 {
     let replicas = ring.owners(slot);
-    let is_same = |other: &Slot| ring.owners(*other).iter().all(|node| replicas.contains(node));
-    let end = (slot + 1..SLOTS).find(|other| !is_same(other)).unwrap_or(SLOTS);
+    let has_same_replicas =
+        |other_slot: &Slot| ring.owners(*other_slot).iter().all(|node| replicas.contains(node));
+    let end = (slot + 1..SLOTS).find(|other_slot| !has_same_replicas(other_slot)).unwrap_or(SLOTS);
     u64::from(end) << SLOT_SHIFT
 }

@@ -32,13 +32,13 @@ impl Coordinator {
         link: LinkId,
         message: Message<'_>,
     ) {
-        self.env.statistics.served += 1;
+        self.env.statistics.served_requests += 1;
         let ticket = |request, reply_kind| Ticket::Peer { link, request, reply_kind };
         match message {
             Message::Apply { request, row, hints } => {
-                let is_superseded = row.cell == Cell::Register && shell.may_have_newer(&row);
+                let may_be_superseded = row.cell == Cell::Register && shell.may_have_newer_row(&row);
                 let reply_kind =
-                    if is_superseded { PeerReplyKind::Superseded } else { PeerReplyKind::Applied };
+                    if may_be_superseded { PeerReplyKind::Superseded } else { PeerReplyKind::Applied };
                 shell.apply(ticket(request, reply_kind), &row);
                 store_hints(shell, self.env.config.node, &row, hints);
             }
@@ -52,7 +52,7 @@ impl Coordinator {
             Message::CasDecision { request, prepared_id, is_commit } => {
                 self.serve_cas_decision(shell, now, from, (link, request), prepared_id, is_commit);
             }
-            Message::StoreHint { target, key, missed } if target != self.env.config.node => {
+            Message::StoreHint { target, key, missed_version: missed } if target != self.env.config.node => {
                 shell.store_hint(target, key, missed);
             }
             Message::Repair { request: RequestId::NONE, key, record } => {
@@ -65,9 +65,10 @@ impl Coordinator {
                 apply_rows(shell, ticket(request, PeerReplyKind::Applied), key, &record);
             }
             Message::Read { request, level, key } => {
-                let size_limited = PeerReplyKind::FoundUpTo { bytes: self.env.config.large_bytes };
+                let size_limited_reply =
+                    PeerReplyKind::FoundWithinLimit { bytes_max: self.env.config.large_record_bytes };
                 let is_size_limited = key.projection == Projection::WholeIfReady;
-                let reply_kind = if is_size_limited { size_limited } else { PeerReplyKind::Found };
+                let reply_kind = if is_size_limited { size_limited_reply } else { PeerReplyKind::Found };
                 self.serve_read(shell, now, ticket(request, reply_kind), key, level);
             }
             Message::Digest { request, level, key } => {
@@ -101,11 +102,10 @@ impl Coordinator {
                     return shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
                 };
                 let forwarder = Some(Forwarder { node: from, deadline, requested_at, may_fail_over });
-                let failed_over =
-                    former_primary.map(|former_primary| Failover { former_primary, requested_at });
+                let failover = former_primary.map(|former_primary| Failover { former_primary, requested_at });
                 let origin = Origin::Peer { link, request };
                 let rmw = (&rmw, levels, replicas);
-                self.execute_rmw(shell, now, (origin, forwarder, failed_over), key, rmw);
+                self.execute_rmw(shell, now, (origin, forwarder, failover), key, rmw);
             }
             Message::Scan { request, range } => {
                 let end = range.end.min(PREFIX_END);
@@ -116,7 +116,7 @@ impl Coordinator {
             }
             Message::Count { request, slots } => shell.count(ticket(request, PeerReplyKind::Counted), &slots),
             Message::ClockRead { request } => {
-                shell.respond(link, &Message::ClockReply { request, clock: self.env.clock.now() });
+                shell.respond(link, &Message::ClockReply { request, clock: self.env.clock.latest() });
             }
             Message::Flush { request, databases, version } => {
                 // Make all later writes of this node newer than the flush version.
@@ -145,7 +145,7 @@ pub(super) fn reply_message(
         (Content::Found(record), PeerReplyKind::DigestReply) => {
             Message::DigestReply { request, digest: record.digest() }
         }
-        (Content::Found(record), PeerReplyKind::FoundUpTo { bytes })
+        (Content::Found(record), PeerReplyKind::FoundWithinLimit { bytes_max: bytes })
             if record.elements().is_some() && record.bytes() > bytes =>
         {
             Message::Failed { request, reason: Reason::LargeCollection }

@@ -55,8 +55,14 @@ impl OpId {
 
     /// The inverse of [`OpId::request`].
     pub(crate) fn of_request(request: RequestId) -> (OpId, u8) {
-        let [round, a, b, c, rest @ ..] = request.0.to_le_bytes();
-        (OpId { index: u32::from_le_bytes([a, b, c, 0]), generation: u32::from_le_bytes(rest) }, round)
+        let [round, a, b, c, generation_bytes @ ..] = request.0.to_le_bytes();
+        (
+            OpId {
+                index: u32::from_le_bytes([a, b, c, 0]),
+                generation: u32::from_le_bytes(generation_bytes),
+            },
+            round,
+        )
     }
 }
 
@@ -107,7 +113,7 @@ pub enum PeerReplyKind {
     /// [`Message::Found`].
     Found,
     /// Like `Found`, but the reply is an error if the record is a collection larger than `bytes`.
-    FoundUpTo { bytes: usize },
+    FoundWithinLimit { bytes_max: usize },
     /// [`Message::DigestReply`].
     DigestReply,
     /// [`Message::Scanned`].
@@ -151,7 +157,7 @@ pub trait Shell {
 
     /// Whether this node may hold a string value or tombstone for the row's key that is at least as new as
     /// `row`. Does not read the store.
-    fn may_have_newer(&self, row: &Row<'_>) -> bool;
+    fn may_have_newer_row(&self, row: &Row<'_>) -> bool;
 
     /// Reports that a read-modify-write (RMW) is about to read `key`, and will write a row with `version`.
     /// From now on, when the shell commits a value of this key with an older version, it calls
@@ -196,7 +202,7 @@ pub trait Shell {
     /// reports the result through [`on_applied`](super::Coordinator::on_applied), just as for
     /// [`apply`](Shell::apply). As with a row, a value of
     /// [`large_bytes`](super::CoordinatorConfig::large_bytes) or more may be stored in a separate batch.
-    fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>);
+    fn set_log_entry(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>);
 
     /// Whether this node still has every write to `slot` that it has ever acknowledged: see
     /// [`gyre_storage::Store::is_complete`].

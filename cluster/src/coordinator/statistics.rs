@@ -57,7 +57,7 @@ pub struct Statistics {
     outcomes: [[OutcomeCounts; 3]; 4],
     /// The peers that are connected, but that requests currently skip because the connection has stalled.
     /// Sorted by node ID.
-    pub unresponsive: Vec<NodeId>,
+    pub unresponsive_peers: Vec<NodeId>,
     /// Reads in which the replicas returned different digests.
     pub digest_mismatches: u64,
     /// Read repairs sent to replicas that had replied to the read. A read waits for such repairs before it
@@ -81,7 +81,7 @@ pub struct Statistics {
     /// The total number of siblings dropped by the writes that `writes_that_dropped_siblings` counts.
     pub siblings_dropped: u64,
     /// Read-modify-writes sent to the key's primary on another node.
-    pub forwarded: u64,
+    pub forwarded_rmws: u64,
     /// Blind writes that were resent with a new version because a replica had reported them as superseded. A
     /// replica does so in two cases. In the first case, the replica may hold a row with a greater version,
     /// for example one written earlier by a node whose clock is ahead. In the second case, a
@@ -93,17 +93,17 @@ pub struct Statistics {
     /// Rows that were sent to at least one fallback in place of a replica that was down.
     pub fallback_writes: u64,
     /// How often a peer was marked unresponsive because its link had stalled.
-    pub marked_unresponsive: u64,
+    pub times_marked_unresponsive: u64,
     /// Peer requests rejected because they were routed by an outdated ring.
     pub fenced_requests: u64,
     /// Hints that this worker stored, or asked another node to store, at the end of a write because a replica
     /// or its fallback had not acknowledged the row.
     pub hints_for_missing_acks: u64,
     /// Records that this node has delivered by hinted handoff.
-    pub replayed: u64,
+    pub replayed_hints: u64,
     /// Requests that this worker has served for peers, such as requests to store a row, to read a record or a
     /// digest, to scan a page of keys, or to execute a read-modify-write.
-    pub served: u64,
+    pub served_requests: u64,
 }
 
 impl Statistics {
@@ -119,16 +119,16 @@ impl Statistics {
     pub(crate) fn count_sibling_alert(&mut self, sibling_alert: SiblingAlert) {
         match sibling_alert {
             SiblingAlert::Many { .. } => self.writes_with_many_siblings += 1,
-            SiblingAlert::OnlyNewestKept { dropped } => {
+            SiblingAlert::OnlyNewestKept { dropped_count: dropped } => {
                 self.writes_that_dropped_siblings += 1;
                 self.siblings_dropped += dropped as u64;
             }
         }
     }
 
-    pub(crate) fn count(&mut self, class: OperationClass, level: Consistency, outcome: &Outcome) {
+    pub(crate) fn count_outcome(&mut self, class: OperationClass, level: Consistency, outcome: &Outcome) {
         let Some(outcomes) =
-            self.outcomes.get_mut(class as usize).and_then(|row| row.get_mut(level as usize))
+            self.outcomes.get_mut(class as usize).and_then(|by_level| by_level.get_mut(level as usize))
         else {
             return;
         };

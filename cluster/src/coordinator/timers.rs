@@ -15,7 +15,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) enum TimerKind {
     /// The operation is still waiting for replies. A read may now send a hedged request to another replica,
     /// and an operation that polls checks its state again.
-    Slow,
+    HedgeOrPoll,
     /// The operation has timed out.
     Deadline,
 }
@@ -48,25 +48,25 @@ pub(crate) struct Timers {
 #[derive(Debug)]
 pub(crate) struct Deadlines {
     pub(crate) timeout: Duration,
-    started: VecDeque<(MonoMicros, OpId)>,
+    start_times: VecDeque<(MonoMicros, OpId)>,
 }
 
 impl Deadlines {
     fn with_timeout(timeout: Duration) -> Deadlines {
-        Deadlines { timeout, started: VecDeque::new() }
+        Deadlines { timeout, start_times: VecDeque::new() }
     }
 
     /// Starts the timeout of `op`, and returns the deadline. An operation whose steps each have their own
     /// timeout calls this again for every step.
     pub(crate) fn start(&mut self, now: MonoMicros, op: OpId) -> MonoMicros {
-        self.started.push_back((now, op));
+        self.start_times.push_back((now, op));
         now + self.timeout
     }
 
     /// Sets another timer for `op`, whose deadline has been postponed to `deadline`.
     pub(crate) fn extend(&mut self, deadline: MonoMicros, op: OpId) {
         let timeout = u64::try_from(self.timeout.as_micros()).unwrap_or(u64::MAX);
-        self.started.push_back((MonoMicros(deadline.0.saturating_sub(timeout)), op));
+        self.start_times.push_back((MonoMicros(deadline.0.saturating_sub(timeout)), op));
     }
 }
 
@@ -89,19 +89,19 @@ impl Timers {
         is_in_flight: impl Fn(OpId) -> bool,
     ) -> Option<(OpId, TimerKind)> {
         for (queue, delay, kind) in [
-            (&mut self.hedges, Duration::ZERO, TimerKind::Slow),
-            (&mut self.polls, POLL_INTERVAL, TimerKind::Slow),
-            (&mut self.requests.started, self.requests.timeout, TimerKind::Deadline),
-            (&mut self.forwards.started, self.forwards.timeout, TimerKind::Deadline),
-            (&mut self.scans.started, self.scans.timeout, TimerKind::Deadline),
+            (&mut self.hedges, Duration::ZERO, TimerKind::HedgeOrPoll),
+            (&mut self.polls, POLL_INTERVAL, TimerKind::HedgeOrPoll),
+            (&mut self.requests.start_times, self.requests.timeout, TimerKind::Deadline),
+            (&mut self.forwards.start_times, self.forwards.timeout, TimerKind::Deadline),
+            (&mut self.scans.start_times, self.scans.timeout, TimerKind::Deadline),
         ] {
             while let Some(&(at, op)) = queue.front() {
-                let is_active = is_in_flight(op);
-                if is_active && at + delay > now {
+                let is_op_in_flight = is_in_flight(op);
+                if is_op_in_flight && at + delay > now {
                     break;
                 }
                 queue.pop_front();
-                if is_active {
+                if is_op_in_flight {
                     return Some((op, kind));
                 }
             }
@@ -113,14 +113,15 @@ impl Timers {
     pub(crate) fn next_due_at(&self) -> Option<MonoMicros> {
         let hedges = self.hedges.front().map(|&(at, _)| at);
         let polls = self.polls.front().map(|&(at, _)| at + POLL_INTERVAL);
-        let deadlines = self.deadlines().filter_map(|queue| Some(queue.started.front()?.0 + queue.timeout));
+        let deadlines =
+            self.deadlines().filter_map(|queue| Some(queue.start_times.front()?.0 + queue.timeout));
         hedges.into_iter().chain(polls).chain(deadlines).min()
     }
 
     /// The start time of the oldest operation. As with [`Timers::next_due_at`], that operation may already
     /// have ended.
     pub(crate) fn oldest_start_time(&self) -> Option<MonoMicros> {
-        self.deadlines().filter_map(|queue| Some(queue.started.front()?.0)).min()
+        self.deadlines().filter_map(|queue| Some(queue.start_times.front()?.0)).min()
     }
 
     fn deadlines(&self) -> impl Iterator<Item = &Deadlines> {
@@ -153,7 +154,7 @@ mod tests {
         );
         let is_in_flight = |id: OpId| id.index != 1;
         assert_eq!(timers.pop_due(MonoMicros(49), is_in_flight), None);
-        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(3), TimerKind::Slow)));
+        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(3), TimerKind::HedgeOrPoll)));
         assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(0), TimerKind::Deadline)));
         assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(2), TimerKind::Deadline)));
         assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), None);

@@ -57,27 +57,33 @@ impl Coordinator {
         let Level { consistency: level, quorum_mode } = level.into();
         let origin = Origin::Client { tag, class: OperationClass::Write, level };
         if let (Some(_), Err(error)) = (value, limits::check_string(key.key)) {
-            self.end(shell, origin, Outcome::Rejected(error));
+            self.report_without_receipt(shell, origin, Outcome::Rejected(error));
             return None;
         }
         let replicas = self.env.replicas(key, quorum_mode);
         let quorum = replicas.quorum(level);
         let replicas = if value.is_none() { replicas.for_read_or_delete(quorum) } else { replicas };
         if let Some(failure) = self.admission_error(&replicas, quorum) {
-            self.end(shell, origin, Outcome::Failed(failure));
+            self.report_without_receipt(shell, origin, Outcome::Failed(failure));
             return None;
         }
         let op = self.operations.next_id();
-        let version = self.env.stamp(now);
+        let version = self.env.new_version(now);
         let body = value.map_or(Body::Tombstone, Body::Value);
         let expiry = expiry.filter(|_| value.is_some());
         let row = Row { key, cell: Cell::Register, version, expiry, body };
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
         let mut round = WriteRound::new(replicas, quorum, 0, version);
         round.send(cx, &row);
-        let retained = Some(RetainedValue { value: value.map(|value| cx.shell.retain_value(value)), expiry });
-        let mut write =
-            WriteOp { round, has_reported_outcome: false, retained, is_resent: false, sent_at: now.mono };
+        let retained_value =
+            Some(RetainedValue { value: value.map(|value| cx.shell.retain_value(value)), expiry });
+        let mut write = WriteOp {
+            round,
+            has_reported_outcome: false,
+            retained_value,
+            was_resent: false,
+            sent_at: now.mono,
+        };
         let action = write.advance(cx);
         let deadline = self.env.timers.requests.start(now.mono, op);
         self.operations.insert(op, key, origin, deadline, AnyOperation::Write(write));
@@ -92,8 +98,8 @@ pub(crate) struct WriteOp {
     round: WriteRound,
     has_reported_outcome: bool,
     /// The value and expiry, retained while the row may have to be resent.
-    retained: Option<RetainedValue>,
-    is_resent: bool,
+    retained_value: Option<RetainedValue>,
+    was_resent: bool,
     /// When the row was last sent.
     sent_at: MonoMicros,
 }
@@ -116,9 +122,9 @@ impl WriteOp {
         }
         match self.round.status() {
             QuorumStatus::Pending => Action::Wait,
-            QuorumStatus::Lost => self.round.give_up(),
-            QuorumStatus::Met => match self.retained.take().filter(|_| self.must_resend()) {
-                Some(retained) => self.resend(cx, retained),
+            QuorumStatus::Lost => self.round.failure_action(),
+            QuorumStatus::Met => match self.retained_value.take().filter(|_| self.must_resend()) {
+                Some(retained_value) => self.resend(cx, retained_value),
                 None => {
                     self.has_reported_outcome = true;
                     Action::Background(Some(Outcome::Written(self.round.version)))
@@ -128,27 +134,28 @@ impl WriteOp {
     }
 
     fn must_resend(&self) -> bool {
-        match self.round.superseded {
-            Superseded::No => false,
-            Superseded::ByWrite => !self.is_resent,
-            Superseded::ByRmw => true,
+        match self.round.superseded_by {
+            SupersededBy::Nothing => false,
+            SupersededBy::BlindWrite => !self.was_resent,
+            SupersededBy::Rmw => true,
         }
     }
 
-    fn resend(&mut self, cx: &mut Context<'_>, retained: RetainedValue) -> Action {
+    fn resend(&mut self, cx: &mut Context<'_>, retained_value: RetainedValue) -> Action {
         cx.env.statistics.superseded_writes += 1;
-        let version = match self.round.superseded {
+        let version = match self.round.superseded_by {
             // Choose a version that is slightly in the future, so that no RMW is assigned a greater version
             // while the row is on its way to the replicas.
-            Superseded::ByRmw => cx.env.stamp_ahead(cx.now, cx.now.mono.since(self.sent_at)),
-            _ => cx.env.stamp(cx.now),
+            SupersededBy::Rmw => cx.env.new_version_ahead(cx.now, cx.now.mono.since(self.sent_at)),
+            _ => cx.env.new_version(cx.now),
         };
-        let body = retained.value.as_deref().map_or(Body::Tombstone, Body::Value);
-        let row = Row { key: cx.key, cell: Cell::Register, version, expiry: retained.expiry, body };
-        let WriteRound { replicas, quorum, round, .. } = self.round;
-        self.round = WriteRound::new(replicas, quorum.without_replies(), round.wrapping_add(1), version);
+        let body = retained_value.value.as_deref().map_or(Body::Tombstone, Body::Value);
+        let row = Row { key: cx.key, cell: Cell::Register, version, expiry: retained_value.expiry, body };
+        let WriteRound { replicas, quorum, round_number, .. } = self.round;
+        self.round =
+            WriteRound::new(replicas, quorum.without_replies(), round_number.wrapping_add(1), version);
         self.round.send(cx, &row);
-        (self.retained, self.is_resent, self.sent_at) = (Some(retained), true, cx.now.mono);
+        (self.retained_value, self.was_resent, self.sent_at) = (Some(retained_value), true, cx.now.mono);
         self.advance(cx)
     }
 }
@@ -160,7 +167,7 @@ impl Operation for WriteOp {
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        if self.has_reported_outcome { Action::Remove } else { self.round.give_up() }
+        if self.has_reported_outcome { Action::Remove } else { self.round.failure_action() }
     }
 
     fn advance_background(&mut self, cx: &mut Context<'_>) -> Action {
@@ -182,37 +189,37 @@ pub(crate) struct WriteRound {
     pub(crate) quorum: Quorum,
     /// The number of this round, which is embedded in its request IDs. It distinguishes the replies to this
     /// round from late replies to an earlier one.
-    round: u8,
+    round_number: u8,
     pub(crate) version: Version,
     /// If set, the write succeeds only once this node has stored the row, no matter how many other replicas
     /// have acknowledged it. The value is this node's position.
     pub(crate) required_local_position: Option<usize>,
     /// The mask of the replicas that rejected the row because their disks are full.
     disk_full_mask: u8,
-    superseded: Superseded,
+    superseded_by: SupersededBy,
 }
 
 /// The kind of write that may have superseded a row, as reported by the replicas that stored it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Superseded {
-    No,
+enum SupersededBy {
+    Nothing,
     /// Another blind write with a greater version.
-    ByWrite,
+    BlindWrite,
     /// An RMW with a greater version that may not have seen the row.
-    ByRmw,
+    Rmw,
 }
 
 impl WriteRound {
     /// Creates a round that stores a row on a `quorum` of `replicas`. Does not send the row yet.
-    pub(crate) fn new(replicas: Replicas, quorum: Quorum, round: u8, version: Version) -> WriteRound {
+    pub(crate) fn new(replicas: Replicas, quorum: Quorum, round_number: u8, version: Version) -> WriteRound {
         WriteRound {
             replicas,
             quorum,
-            round,
+            round_number,
             version,
             required_local_position: None,
             disk_full_mask: 0,
-            superseded: Superseded::No,
+            superseded_by: SupersededBy::Nothing,
         }
     }
 
@@ -224,17 +231,17 @@ impl WriteRound {
 
     /// Like [`send`](WriteRound::send), but only to the positions in `mask`.
     pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, mask: u8) {
-        let (replicas, round) = (self.replicas, self.round);
+        let (replicas, round_number) = (self.replicas, self.round_number);
         for (index, node) in replicas.iter().filter(|(index, _)| mask & bit(*index) != 0) {
-            let is_sent = if replicas.has_absent() {
-                let (local, mut ids) =
+            let is_sent = if replicas.has_absent_owners() {
+                let (local_position, mut target_buffer) =
                     (replicas.index_of(cx.env.config.node), [[0; 8]; PREFERENCE_LIST_LEN_MAX]);
-                let hints = replicas.hints_at(index, local, &mut ids);
+                let hints = replicas.hint_targets_at(index, local_position, &mut target_buffer);
                 // Skip a replica that was down when the operation began, even if it has returned since.
                 // Hinted handoff will deliver the row to it.
-                replicas.is_reachable(index) && cx.apply_at(node, round, row, hints)
+                replicas.has_live_contact(index) && cx.store_row_on(node, round_number, row, hints)
             } else {
-                cx.apply_at(node, round, row, HintTargets::NONE)
+                cx.store_row_on(node, round_number, row, HintTargets::NONE)
             };
             if !is_sent {
                 self.quorum.fail(index);
@@ -244,19 +251,19 @@ impl WriteRound {
         if row.body == Body::Tombstone {
             // Deletions free space, so replicas with full disks receive them too. The replies of these
             // replicas do not count toward the quorum, and hints are still stored for them.
-            for owner in replicas.full() {
-                cx.apply_at(owner, round, row, HintTargets::NONE);
+            for owner in replicas.full_owners() {
+                cx.store_row_on(owner, round_number, row, HintTargets::NONE);
             }
         }
     }
 
     /// The request ID of this round.
     pub(crate) fn request(&self, cx: &Context<'_>) -> RequestId {
-        cx.op.request(self.round)
+        cx.op.request(self.round_number)
     }
 
     pub(crate) fn matches_response(&self, response: &Response) -> bool {
-        response.applies_to(self.round)
+        response.applies_to(self.round_number)
     }
 
     pub(crate) fn on_response(&mut self, response: &Response) {
@@ -268,8 +275,8 @@ impl WriteRound {
             Content::Applied => self.quorum.ack(index),
             Content::Superseded { by_rmw } => {
                 self.quorum.ack(index);
-                let superseded = if by_rmw { Superseded::ByRmw } else { Superseded::ByWrite };
-                self.superseded = self.superseded.max(superseded);
+                let superseded_by = if by_rmw { SupersededBy::Rmw } else { SupersededBy::BlindWrite };
+                self.superseded_by = self.superseded_by.max(superseded_by);
             }
             Content::Failed(reason) => {
                 self.disk_full_mask |= if matches!(reason, Reason::DiskFull { .. }) { bit(index) } else { 0 };
@@ -290,36 +297,36 @@ impl WriteRound {
 
     /// Whether every contact has replied or failed.
     pub(crate) fn has_all_replies(&self) -> bool {
-        self.quorum.pending() == 0
+        self.quorum.pending_mask() == 0
     }
 
     /// Whether the write requires this node to store the row, and the local store has not reported the result
     /// yet.
     pub(crate) fn is_storing_locally(&self) -> bool {
-        self.required_local_position.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
+        self.required_local_position.is_some_and(|index| self.quorum.pending_mask() & bit(index) != 0)
     }
 
     /// Ends the round. For every replica that may lack the row and has no hint yet, stores a hint on a node
     /// that has the row. If no node has acknowledged the row, there is nothing to hand off.
     pub(crate) fn store_missing_hints(&self, cx: &mut Context<'_>) {
         let WriteRound { replicas, quorum, .. } = self;
-        if quorum.acked() == 0 || quorum.is_unanimous() {
+        if quorum.acked() == 0 || quorum.have_all_acked() {
             return;
         }
         let local_node = cx.env.config.node;
-        let local = replicas.index_of(local_node);
+        let local_position = replicas.index_of(local_node);
         for index in 0..replicas.len() {
             let holder = if replicas.is_absent(index) {
-                replicas.hint_holder_index(index, local)
+                replicas.hint_holder_index(index, local_position)
             } else {
                 Some(index)
             };
             if holder.is_some_and(|holder| quorum.has_acked(holder)) {
                 continue;
             }
-            let acked =
+            let acked_nodes =
                 || replicas.iter().filter(move |&(index, _)| quorum.has_acked(index)).map(|(_, node)| node);
-            let mut holders = acked().filter(|&node| node == local_node).chain(acked());
+            let mut holders = acked_nodes().filter(|&node| node == local_node).chain(acked_nodes());
             if holders.any(|holder| cx.store_hint_on(holder, replicas.owner(index), self.version)) {
                 cx.env.statistics.hints_for_missing_acks += 1;
             } else {
@@ -330,7 +337,7 @@ impl WriteRound {
 
     /// The action that reports the failure of a write that has timed out or can no longer meet its
     /// consistency level.
-    pub(crate) fn give_up(&self) -> Action {
+    pub(crate) fn failure_action(&self) -> Action {
         let (needed, acked) = (self.quorum.needed(), self.quorum.acked());
         // If every replica has rejected the row because of a full disk, the write has had no effect. The
         // exception is a row that this node is required to store. Such a row may belong to this node's own
@@ -351,7 +358,7 @@ impl WriteRound {
 impl Context<'_> {
     /// Asks `node` to store `row`, together with a hint for each replica in `hints`. Returns `false` if the
     /// request cannot be sent.
-    pub(crate) fn apply_at(
+    pub(crate) fn store_row_on(
         &mut self,
         node: NodeId,
         round: u8,
@@ -376,13 +383,18 @@ impl Context<'_> {
             self.shell.store_hint(target, key, missed);
             return true;
         }
-        self.send(node, &Message::StoreHint { target, key, missed })
+        self.send(node, &Message::StoreHint { target, key, missed_version: missed })
     }
 }
 
 /// Adds a hint for each of `targets`, except `local_node`, to the batch to which `row` was just added.
-pub(crate) fn store_hints(shell: &mut dyn Shell, local: NodeId, row: &Row<'_>, targets: HintTargets<'_>) {
-    for target in targets.iter().filter(|&target| target != local) {
+pub(crate) fn store_hints(
+    shell: &mut dyn Shell,
+    local_node: NodeId,
+    row: &Row<'_>,
+    targets: HintTargets<'_>,
+) {
+    for target in targets.iter().filter(|&target| target != local_node) {
         shell.store_hint(target, row.key, row.version);
     }
 }

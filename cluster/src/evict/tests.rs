@@ -20,7 +20,8 @@ struct Node {
 impl Node {
     fn new(policy: &str) -> Node {
         let policy = EvictionPolicy::parse(policy).unwrap();
-        let limit = DataLimit { bytes: LIMIT_BYTES, policy, databases: 1, access_tracking_bytes: 1 << 20 };
+        let limit =
+            DataLimit { bytes: LIMIT_BYTES, policy, client_databases: 1, access_tracking_bytes: 1 << 20 };
         Node {
             store: Store::in_memory(),
             evictor: Evictor::default(),
@@ -55,10 +56,10 @@ impl Node {
     fn run(&mut self) -> EvictionStatus {
         let now = Now { mono: MonoMicros(self.now_ms * 1_000), wall: UnixMillis(self.now_ms) };
         for _ in 0..100 {
-            let step =
+            let request =
                 self.evictor.step(now, self.limit, self.store.bytes_written(), || self.primary_slots.clone());
-            let Some(step) = step else { return self.evictor.status() };
-            for victim in self.evictor.on_measured(now.mono, self.limit, self.store.measure(&step).ok()) {
+            let Some(request) = request else { return self.evictor.status() };
+            for victim in self.evictor.on_measured(now.mono, self.limit, self.store.measure(&request).ok()) {
                 self.put(KeyRef::new(victim.db, &victim.key), None, Body::Tombstone);
                 self.evictor.on_evicted(1);
             }
@@ -72,12 +73,12 @@ fn eviction_shrinks_the_data_to_ninety_percent_of_the_limit() {
     for policy in ["allkeys-lru", "allkeys-lfu", "allkeys-random"] {
         let mut node = Node::new(policy);
         node.set(0..30_000, None);
-        let (status, remaining) = (node.run(), node.count_live(0..30_000));
+        let (status, remaining_keys) = (node.run(), node.count_live(0..30_000));
         assert!(
-            (8_800..9_200).contains(&remaining) && !status.is_over_limit,
-            "{policy}: {remaining} keys remain, {status:?}"
+            (8_800..9_200).contains(&remaining_keys) && !status.must_reject_new_data,
+            "{policy}: {remaining_keys} keys remain, {status:?}"
         );
-        assert_eq!(status.evicted, 30_000 - remaining as u64);
+        assert_eq!(status.evicted_keys, 30_000 - remaining_keys as u64);
     }
 }
 
@@ -87,13 +88,13 @@ fn overwritten_and_expired_values_do_not_count_toward_the_limit() {
     node.set(10_000..20_000, Some(1));
     for _ in 0..3 {
         node.set(0..8_000, None);
-        assert_eq!(node.run().evicted, 0);
+        assert_eq!(node.run().evicted_keys, 0);
     }
 }
 
 #[test]
 fn lru_keeps_recently_read_keys_and_lfu_keeps_frequently_read_keys() {
-    let remaining = |policy| {
+    let remaining_keys = |policy| {
         let mut node = Node::new(policy);
         node.set(0..12_000, None);
         // The first 1,000 keys are read most often but least recently. The last 1,000 are read most recently.
@@ -103,7 +104,7 @@ fn lru_keeps_recently_read_keys_and_lfu_keeps_frequently_read_keys() {
         node.run();
         (node.count_live(0..1_000), node.count_live(11_000..12_000))
     };
-    assert_eq!([remaining("allkeys-lru"), remaining("allkeys-lfu")], [(0, 1_000), (1_000, 1_000)]);
+    assert_eq!([remaining_keys("allkeys-lru"), remaining_keys("allkeys-lfu")], [(0, 1_000), (1_000, 1_000)]);
 }
 
 #[test]
@@ -112,7 +113,7 @@ fn volatile_policies_never_evict_keys_without_an_expiry() {
     node.set(0..5_000, None);
     node.set(5_000..7_000, Some(1 << 41));
     node.set(7_000..12_000, Some(1 << 40));
-    assert!(node.run().evicted > 2_000);
+    assert!(node.run().evicted_keys > 2_000);
     assert_eq!(node.count_live(0..7_000), 7_000);
     node.set(12_000..20_000, None);
     node.run();
@@ -120,20 +121,20 @@ fn volatile_policies_never_evict_keys_without_an_expiry() {
         (node.count_live(0..5_000), node.count_live(5_000..12_000), node.count_live(12_000..20_000)),
         (5_000, 0, 8_000)
     );
-    assert!(node.run().is_over_limit);
+    assert!(node.run().must_reject_new_data);
 }
 
 #[test]
 fn under_noeviction_a_full_node_rejects_new_data_until_keys_expire_or_the_limit_is_removed() {
     let mut node = Node::new("noeviction");
     node.set(0..9_800, None);
-    assert!(!node.run().is_over_limit);
+    assert!(!node.run().must_reject_new_data);
     node.set(9_800..11_000, Some(50_000));
-    assert!(node.run().is_over_limit);
+    assert!(node.run().must_reject_new_data);
     node.now_ms = 50_000;
-    assert!(!node.run().is_over_limit);
+    assert!(!node.run().must_reject_new_data);
     node.limit.bytes = 1;
-    assert!(node.run().is_over_limit);
+    assert!(node.run().must_reject_new_data);
     node.limit.bytes = 0;
     assert_eq!(node.run(), EvictionStatus::default());
 }
@@ -144,10 +145,10 @@ fn a_node_frees_only_its_share_of_the_excess_and_never_evicts_internal_keys() {
     node.primary_slots = (0..SLOTS).step_by(3).collect();
     node.set(0..12_000, None);
     // With zero client databases, all keys count as internal.
-    node.limit.databases = 0;
-    assert_eq!(node.run().evicted, 0);
-    node.limit.databases = 1;
-    assert!((900..1_100).contains(&node.run().evicted));
+    node.limit.client_databases = 0;
+    assert_eq!(node.run().evicted_keys, 0);
+    node.limit.client_databases = 1;
+    assert!((900..1_100).contains(&node.run().evicted_keys));
 }
 
 #[test]
@@ -155,10 +156,10 @@ fn a_node_rejects_new_data_only_if_the_keys_that_no_node_may_evict_exceed_the_li
     let mut node = Node::new("volatile-lru");
     node.primary_slots = SlotSet::default();
     node.set(0..12_000, Some(1 << 40));
-    assert!(!node.run().is_over_limit, "the keys' primaries will evict them");
+    assert!(!node.run().must_reject_new_data, "the keys' primaries will evict them");
     node.primary_slots = SlotSet::all();
     node.set(0..11_990, None);
-    assert!(node.run().is_over_limit, "too few keys are evictable");
+    assert!(node.run().must_reject_new_data, "too few keys are evictable");
 }
 
 #[test]
@@ -166,5 +167,5 @@ fn no_other_key_is_evicted_if_evicting_one_oversized_key_frees_enough() {
     let mut node = Node::new("allkeys-lru");
     node.set(0..500, None);
     node.put(KeyRef::new(0, b"large"), None, Body::Value(&vec![0; 2_000_000]));
-    assert_eq!((node.run().evicted, node.count_live(0..500)), (1, 500));
+    assert_eq!((node.run().evicted_keys, node.count_live(0..500)), (1, 500));
 }

@@ -8,17 +8,17 @@ use proptest::prelude::*;
 use super::*;
 
 const SMALL_LIMITS: FrameLimits =
-    FrameLimits { message_bytes_max: 2_000_000, streams_max: 3, concurrent_bytes_max: 1_000_000 };
+    FrameLimits { message_bytes_max: 2_000_000, open_messages_max: 3, open_bytes_max: 1_000_000 };
 
 type Message = (u8, Hlc, Vec<u8>);
 
 fn buffered_bytes(reassembler: &Reassembler) -> usize {
-    reassembler.unfinished().map(<[u8]>::len).sum()
+    reassembler.partial_payloads().map(<[u8]>::len).sum()
 }
 
 /// Decodes all of `bytes`, delivering them in pieces, as a socket would. The sizes of the pieces cycle
 /// through `read_sizes`.
-fn read_all(limits: FrameLimits, bytes: &[u8], read_sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
+fn decode_all(limits: FrameLimits, bytes: &[u8], read_sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
     let mut reassembler = Reassembler::new(limits);
     let (mut buffer, mut messages, mut offset) = (Vec::new(), Vec::new(), 0);
     for read_size in read_sizes.iter().copied().cycle() {
@@ -28,8 +28,8 @@ fn read_all(limits: FrameLimits, bytes: &[u8], read_sizes: &[usize]) -> Result<V
         loop {
             let result = reassembler.next(&buffer)?;
             let message = result.message.map(|m| (m.kind, m.hlc, m.payload.into_owned()));
-            let consumed = result.consumed;
-            assert!(consumed <= buffer.len() && result.needed <= FRAME_HEADER_BYTES + FRAME_BYTES_MAX);
+            let consumed = result.consumed_bytes;
+            assert!(consumed <= buffer.len() && result.needed_bytes <= FRAME_HEADER_BYTES + FRAME_BYTES_MAX);
             buffer.drain(..consumed);
             match message {
                 Some(message) => messages.push(message),
@@ -44,19 +44,19 @@ fn read_all(limits: FrameLimits, bytes: &[u8], read_sizes: &[usize]) -> Result<V
 }
 
 /// A payload of `length` bytes, filled with a repeating pattern.
-fn pattern(length: usize) -> Vec<u8> {
+fn patterned_payload(length: usize) -> Vec<u8> {
     (0u8..251).cycle().take(length).collect()
 }
 
 /// Appends a complete message to `outbox`, as a single frame or, if it is too large, as chunks.
-fn write(writer: &mut FrameWriter, kind: u8, hlc: Hlc, payload: &[u8], outbox: &mut Vec<u8>) {
+fn write_whole_message(writer: &mut FrameWriter, kind: u8, hlc: Hlc, payload: &[u8], outbox: &mut Vec<u8>) {
     if !FrameWriter::needs_chunks(payload.len()) {
         return FrameWriter::write_message(kind, hlc, &[payload], outbox);
     }
     let (head, body) = payload.split_at(payload.len() / 3);
     let mut message = writer.begin(kind, head.to_vec(), body);
     while !writer.write_chunk(&mut message, hlc, outbox) {}
-    assert_eq!(message.remaining(), 0);
+    assert_eq!(message.remaining_bytes(), 0);
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_small_message_is_one_frame_and_is_decoded_without_copying() {
     let result = Reassembler::default().next(&outbox).unwrap();
     let message = result.message.unwrap();
     assert!(matches!(message.payload, Cow::Borrowed(b"headtail")));
-    assert_eq!((message.kind, message.hlc, result.consumed), (7, Hlc(99), outbox.len()));
+    assert_eq!((message.kind, message.hlc, result.consumed_bytes), (7, Hlc(99), outbox.len()));
 }
 
 #[test]
@@ -79,29 +79,31 @@ fn the_reassembler_reports_how_many_bytes_it_needs_for_an_incomplete_frame() {
     for prefix_len in 0..outbox.len() {
         let result = reassembler.next(&outbox[..prefix_len]).unwrap();
         let needed = if prefix_len < FRAME_HEADER_BYTES { FRAME_HEADER_BYTES } else { outbox.len() };
-        assert_eq!(result, Reassembled { consumed: 0, message: None, needed });
+        assert_eq!(result, Reassembled { consumed_bytes: 0, message: None, needed_bytes: needed });
     }
 }
 
 #[test]
 fn chunked_messages_interleave_with_each_other_and_with_single_frame_messages() {
     let (mut writer, mut outbox) = (FrameWriter::new(SMALL_LIMITS), Vec::new());
-    let (first, second) = (pattern(700_000), pattern(900_000));
-    let mut a = writer.begin(1, first[..10].to_vec(), &first[10..]);
-    let mut b = writer.begin(2, Vec::new(), second.clone());
-    let (mut a_done, mut b_done) = (false, false);
-    while !(a_done && b_done) {
-        a_done = a_done || writer.write_chunk(&mut a, Hlc(5), &mut outbox);
+    let (first_payload, second_payload) = (patterned_payload(700_000), patterned_payload(900_000));
+    let mut first_message = writer.begin(1, first_payload[..10].to_vec(), &first_payload[10..]);
+    let mut second_message = writer.begin(2, Vec::new(), second_payload.clone());
+    let (mut is_first_done, mut is_second_done) = (false, false);
+    while !(is_first_done && is_second_done) {
+        is_first_done = is_first_done || writer.write_chunk(&mut first_message, Hlc(5), &mut outbox);
         FrameWriter::write_message(9, Hlc(6), &[b"between"], &mut outbox);
-        write(&mut writer, 8, Hlc(6), &first[..300_000], &mut outbox);
-        b_done = b_done || writer.write_chunk(&mut b, Hlc(7), &mut outbox);
+        write_whole_message(&mut writer, 8, Hlc(6), &first_payload[..300_000], &mut outbox);
+        is_second_done = is_second_done || writer.write_chunk(&mut second_message, Hlc(7), &mut outbox);
     }
-    let messages = read_all(SMALL_LIMITS, &outbox, &[100_000]).unwrap();
-    let of_kind = |kind: u8| messages.iter().filter(|m| m.0 == kind).collect::<Vec<_>>();
-    assert_eq!(of_kind(1), [&(1, Hlc(5), first.clone())]);
-    assert_eq!(of_kind(2), [&(2, Hlc(7), second)]);
-    assert_eq!(of_kind(9).len(), 4);
-    assert!(of_kind(8).len() == 4 && of_kind(8).iter().all(|m| m.2 == first[..300_000]));
+    let messages = decode_all(SMALL_LIMITS, &outbox, &[100_000]).unwrap();
+    let messages_of_kind = |kind: u8| messages.iter().filter(|m| m.0 == kind).collect::<Vec<_>>();
+    assert_eq!(messages_of_kind(1), [&(1, Hlc(5), first_payload.clone())]);
+    assert_eq!(messages_of_kind(2), [&(2, Hlc(7), second_payload)]);
+    assert_eq!(messages_of_kind(9).len(), 4);
+    assert!(
+        messages_of_kind(8).len() == 4 && messages_of_kind(8).iter().all(|m| m.2 == first_payload[..300_000])
+    );
 }
 
 #[test]
@@ -111,13 +113,16 @@ fn the_limit_on_the_total_size_of_open_messages_does_not_count_the_largest_one()
         writer.is_within_limit(SMALL_LIMITS.message_bytes_max)
             && !writer.is_within_limit(SMALL_LIMITS.message_bytes_max + 1)
     );
-    let _longest = writer.begin(1, Vec::new(), pattern(2_000_000));
+    let _largest_message = writer.begin(1, Vec::new(), patterned_payload(2_000_000));
     assert!(!writer.can_begin(1_000_001) && writer.can_begin(1_000_000));
-    let mut short = writer.begin(1, Vec::new(), pattern(600_000));
+    let mut smaller_message = writer.begin(1, Vec::new(), patterned_payload(600_000));
     assert!(!writer.can_begin(400_001) && writer.can_begin(400_000));
-    while !writer.write_chunk(&mut short, Hlc(0), &mut Vec::new()) {}
+    while !writer.write_chunk(&mut smaller_message, Hlc(0), &mut Vec::new()) {}
     assert!(writer.can_begin(1_000_000));
-    let _others = [writer.begin(1, Vec::new(), pattern(1)), writer.begin(1, Vec::new(), pattern(1))];
+    let _tiny_messages = [
+        writer.begin(1, Vec::new(), patterned_payload(1)),
+        writer.begin(1, Vec::new(), patterned_payload(1)),
+    ];
     assert!(!writer.can_begin(1), "the number of open messages is limited too");
 }
 
@@ -148,28 +153,28 @@ fn chunked_messages_that_exceed_the_limits_of_the_link_are_rejected() {
 #[test]
 fn malformed_chunks_are_rejected() {
     let (mut writer, mut outbox) = (FrameWriter::default(), Vec::new());
-    write(&mut writer, 1, Hlc(0), &pattern(600_000), &mut outbox);
+    write_whole_message(&mut writer, 1, Hlc(0), &patterned_payload(600_000), &mut outbox);
     let frame_bytes = FRAME_HEADER_BYTES + FRAME_BYTES_MAX;
-    let assert_rejected = |bytes: &[u8]| assert!(read_all(SMALL_LIMITS, bytes, &[bytes.len()]).is_err());
+    let assert_rejected = |bytes: &[u8]| assert!(decode_all(SMALL_LIMITS, bytes, &[bytes.len()]).is_err());
     assert_rejected(&outbox[frame_bytes..]);
     assert_rejected(&[&outbox[..frame_bytes], &outbox[..frame_bytes]].concat());
-    let mut other_kind = outbox.clone();
-    other_kind[frame_bytes + 4] = 2;
-    assert_rejected(&other_kind);
-    let mut ends_early = outbox.clone();
-    ends_early[frame_bytes + 5] |= LAST;
-    assert_rejected(&ends_early);
-    let mut unknown_flag = outbox.clone();
-    unknown_flag[5] |= 8;
-    assert_rejected(&unknown_flag);
+    let mut with_changed_kind = outbox.clone();
+    with_changed_kind[frame_bytes + 4] = 2;
+    assert_rejected(&with_changed_kind);
+    let mut with_early_last_flag = outbox.clone();
+    with_early_last_flag[frame_bytes + 5] |= FLAG_LAST;
+    assert_rejected(&with_early_last_flag);
+    let mut with_unknown_flag = outbox.clone();
+    with_unknown_flag[5] |= 8;
+    assert_rejected(&with_unknown_flag);
     assert_rejected(&[0xff; FRAME_HEADER_BYTES]);
-    assert_rejected(&[2, 0, 0, 0, 1, CHUNK, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
+    assert_rejected(&[2, 0, 0, 0, 1, FLAG_CHUNK, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
 }
 
 /// Generates a message as its kind, its HLC timestamp and the lengths of the pieces of its payload.
 fn message() -> impl Strategy<Value = (u8, u64, Vec<usize>)> {
-    let part = prop_oneof![4 => 0usize..200, 1 => 200_000usize..400_000];
-    (any::<u8>(), any::<u64>(), vec(part, 0..4))
+    let part_length = prop_oneof![4 => 0usize..200, 1 => 200_000usize..400_000];
+    (any::<u8>(), any::<u64>(), vec(part_length, 0..4))
 }
 
 proptest! {
@@ -182,11 +187,11 @@ proptest! {
     ) {
         let (mut writer, mut outbox, mut expected) = (FrameWriter::new(SMALL_LIMITS), Vec::new(), Vec::new());
         for (kind, hlc, lengths) in messages {
-            let parts: Vec<Vec<u8>> = lengths.into_iter().map(pattern).collect();
-            write(&mut writer, kind, Hlc(hlc), &parts.concat(), &mut outbox);
+            let parts: Vec<Vec<u8>> = lengths.into_iter().map(patterned_payload).collect();
+            write_whole_message(&mut writer, kind, Hlc(hlc), &parts.concat(), &mut outbox);
             expected.push((kind, Hlc(hlc), parts.concat()));
         }
-        prop_assert_eq!(read_all(SMALL_LIMITS, &outbox, &read_sizes), Ok(expected));
+        prop_assert_eq!(decode_all(SMALL_LIMITS, &outbox, &read_sizes), Ok(expected));
     }
 }
 
@@ -207,7 +212,7 @@ proptest! {
         bytes.extend_from_slice(&noise);
         let (mut reassembler, mut offset) = (Reassembler::new(SMALL_LIMITS), 0);
         while let Ok(result) = reassembler.next(&bytes[offset..]) {
-            offset += result.consumed;
+            offset += result.consumed_bytes;
             prop_assert!(buffered_bytes(&reassembler) <= offset);
             if result.message.is_none() {
                 break;

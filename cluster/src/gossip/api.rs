@@ -69,9 +69,9 @@ pub enum GossipEffect {
     /// The peer was up and is now down.
     Down { peer: NodeId, cause: DownCause },
     /// The peer's disk has become full, or has free space again. The peer stays up either way.
-    DiskSpace { peer: NodeId, has_free_space: bool },
+    DiskSpaceChanged { peer: NodeId, has_free_space: bool },
     /// The set of nodes for which the peer holds hints has changed. `hint_targets` is the new set.
-    HintTargets { peer: NodeId, hint_targets: HintTargetSet },
+    HintTargetsChanged { peer: NodeId, hint_targets: HintTargetSet },
     /// Send this node's topology to the peer, because the peer's topology differs from it and does not have a
     /// later epoch.
     SendTopology { to: NodeId },

@@ -18,7 +18,7 @@ pub const ENTRIES_MAX: usize = 32;
 pub const ENTRY_BYTES_MAX: usize = 512;
 /// Maximum total size of the values of one node's entries. This limit ensures that all of a node's entries
 /// fit in one message.
-pub const NODE_BYTES_MAX: usize = 2_048;
+pub const ENTRIES_TOTAL_BYTES_MAX: usize = 2_048;
 
 /// One versioned item of a node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,11 +84,11 @@ impl GossipEntries {
     }
 
     /// The entries with a version above `after_version`, sorted by kind.
-    pub fn newer_than(&self, after: u64) -> Arc<[GossipEntry]> {
-        if after == 0 {
+    pub fn newer_than(&self, after_version: u64) -> Arc<[GossipEntry]> {
+        if after_version == 0 {
             return Arc::clone(&self.list);
         }
-        self.list.iter().filter(|entry| entry.version > after).cloned().collect()
+        self.list.iter().filter(|entry| entry.version > after_version).cloned().collect()
     }
 
     /// Publishes `values` under a new version. Call this only on the local node's own entries.
@@ -147,5 +147,5 @@ impl GossipEntries {
 /// Whether `entries` are within the per-node limits.
 pub(super) fn is_within_limits(entries: &[GossipEntry]) -> bool {
     let bytes: usize = entries.iter().map(|entry| entry.value.len()).sum();
-    entries.len() <= ENTRIES_MAX && bytes <= NODE_BYTES_MAX
+    entries.len() <= ENTRIES_MAX && bytes <= ENTRIES_TOTAL_BYTES_MAX
 }

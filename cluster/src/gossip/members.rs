@@ -22,8 +22,8 @@ pub(super) struct Members {
 
 impl Members {
     /// Creates a list that contains only this node.
-    pub(super) fn new(own: Peer) -> Members {
-        Members { list: vec![own], own: 0 }
+    pub(super) fn new(local_member: Peer) -> Members {
+        Members { list: vec![local_member], own: 0 }
     }
 
     pub(super) fn len(&self) -> usize {

@@ -78,7 +78,7 @@ pub struct Delta {
 pub struct GossipMessage {
     pub step: GossipStep,
     /// The fingerprint of the sender's topology.
-    pub topology: TopologyFingerprint,
+    pub topology_fingerprint: TopologyFingerprint,
     /// The sender's digests of members. The first one describes the sender itself.
     pub digests: Vec<Digest>,
     /// The entries that the receiver lacks.
@@ -93,8 +93,8 @@ impl GossipMessage {
             GossipStep::Ack => 2,
             GossipStep::Ack2 => 3,
         });
-        put_varint(out, self.topology.epoch);
-        out.extend_from_slice(&self.topology.digest.to_le_bytes());
+        put_varint(out, self.topology_fingerprint.epoch);
+        out.extend_from_slice(&self.topology_fingerprint.digest.to_le_bytes());
         let mut previous_id = 0u64;
         let mut put_id = |out: &mut Vec<u8>, id: NodeId| {
             put_varint(out, id.0.wrapping_sub(previous_id));
@@ -120,7 +120,7 @@ impl GossipMessage {
     /// How many bytes [`GossipMessage::encode`] appends.
     pub fn encoded_bytes(&self) -> usize {
         let mut previous_id = NodeId(0);
-        let mut bytes = 1 + varint_bytes(self.topology.epoch) + 8 + 2 + 2;
+        let mut bytes = 1 + varint_bytes(self.topology_fingerprint.epoch) + 8 + 2 + 2;
         for digest in &self.digests {
             bytes += digest_bytes(digest, previous_id);
             previous_id = digest.id;
@@ -148,7 +148,7 @@ impl GossipMessage {
             3 => GossipStep::Ack2,
             _ => return Err(Malformed),
         };
-        let topology = TopologyFingerprint { epoch: reader.varint()?, digest: reader.u64()? };
+        let topology_fingerprint = TopologyFingerprint { epoch: reader.varint()?, digest: reader.u64()? };
         let mut previous_id = 0u64;
         let mut id = |reader: &mut Reader<'_>| {
             previous_id = previous_id.wrapping_add(reader.varint()?);
@@ -175,8 +175,8 @@ impl GossipMessage {
                 && entries.iter().all(|entry| entry.version > after_version);
             if is_valid { Ok(Delta { id, incarnation, after_version, entries }) } else { Err(Malformed) }
         })?;
-        reader.end()?;
-        Ok(GossipMessage { step, topology, digests, deltas })
+        reader.expect_end()?;
+        Ok(GossipMessage { step, topology_fingerprint, digests, deltas })
     }
 }
 
@@ -190,9 +190,13 @@ pub(super) struct MessageBuilder {
 
 impl MessageBuilder {
     /// Creates a builder, and preallocates memory for the expected number of digests, `digests`.
-    pub(super) fn new(step: GossipStep, topology: TopologyFingerprint, digests: usize) -> MessageBuilder {
+    pub(super) fn new(
+        step: GossipStep,
+        topology_fingerprint: TopologyFingerprint,
+        digests: usize,
+    ) -> MessageBuilder {
         let digests = Vec::with_capacity(digests.min(DIGESTS_PER_MESSAGE_ESTIMATE));
-        let message = GossipMessage { step, topology, digests, deltas: Vec::new() };
+        let message = GossipMessage { step, topology_fingerprint, digests, deltas: Vec::new() };
         MessageBuilder {
             message,
             remaining_bytes: MESSAGE_BYTES_MAX - HEADER_BYTES_MAX,
@@ -208,9 +212,9 @@ impl MessageBuilder {
     /// Adds a digest if it fits, and returns whether it did.
     pub(super) fn add_digest(&mut self, digest: Digest) -> bool {
         let bytes = digest_bytes(&digest, self.previous_id);
-        let reserved =
+        let reserved_bytes =
             if self.message.step == GossipStep::Syn { 0 } else { MESSAGE_BYTES_MAX - ACK_DIGESTS_BYTES_MAX };
-        if bytes + reserved > self.remaining_bytes {
+        if bytes + reserved_bytes > self.remaining_bytes {
             return false;
         }
         self.remaining_bytes -= bytes;

@@ -55,7 +55,7 @@ pub use self::api::{
     DownCause, FAN_OUT_MAX, GossipEffect, GossipOptions, GossipSettings, INTERVAL_MS_MAX, INTERVAL_MS_MIN,
     Liveness, PeerView,
 };
-pub use self::entry::{ENTRIES_MAX, ENTRY_BYTES_MAX, GossipEntries, GossipEntry, NODE_BYTES_MAX};
+pub use self::entry::{ENTRIES_MAX, ENTRIES_TOTAL_BYTES_MAX, ENTRY_BYTES_MAX, GossipEntries, GossipEntry};
 pub use self::hint_targets::HintTargetSet;
 use self::members::Members;
 use self::message::{DIGEST_BYTES_MAX, MessageBuilder};
@@ -93,13 +93,13 @@ pub struct Gossip {
     /// This node's own state, including changes that are not published yet.
     node_state: NodeState,
     /// When the lazily published entries were last published.
-    published_at: MonoMicros,
-    topology: TopologyFingerprint,
+    lazy_entries_published_at: MonoMicros,
+    topology_fingerprint: TopologyFingerprint,
     /// The seeds that have been resolved to node IDs.
     seeds: Vec<NodeId>,
     /// When the next round is due.
-    due_at: MonoMicros,
-    ticked_at: MonoMicros,
+    next_round_at: MonoMicros,
+    last_tick_at: MonoMicros,
     /// When this process resumed from its last pause.
     resumed_at: MonoMicros,
     /// Index of the first member of the next page.
@@ -114,18 +114,18 @@ impl Gossip {
     /// Starts gossip at `now` among the members of `topology`. Call this when the node starts or joins a
     /// cluster. The first round is due immediately.
     pub fn new(options: GossipOptions, topology: &Topology, now: MonoMicros) -> Gossip {
-        let mut own = Peer::new(options.id);
-        own.heartbeat.incarnation = options.incarnation;
+        let mut local_member = Peer::new(options.id);
+        local_member.heartbeat.incarnation = options.incarnation;
         let mut gossip = Gossip {
             settings: options.settings.clamped(),
             rng: fastrand::Rng::with_seed(options.random_seed),
-            members: Members::new(own),
+            members: Members::new(local_member),
             node_state: options.node_state,
-            published_at: now,
-            topology: TopologyFingerprint::default(),
+            lazy_entries_published_at: now,
+            topology_fingerprint: TopologyFingerprint::default(),
             seeds: Vec::new(),
-            due_at: now,
-            ticked_at: now,
+            next_round_at: now,
+            last_tick_at: now,
             resumed_at: now,
             page_start: 0,
             piggybacked: VecDeque::new(),
@@ -139,15 +139,15 @@ impl Gossip {
     /// Replaces the member list with the members of `topology`, excluding those that have left the cluster.
     /// The state of any node that is no longer a member is dropped without a [`GossipEffect::Down`].
     pub fn set_topology(&mut self, now: MonoMicros, topology: &Topology) {
-        self.topology = TopologyFingerprint::of(topology);
+        self.topology_fingerprint = TopologyFingerprint::of(topology);
         self.members.sync_with(topology);
         self.publish(now);
     }
 
     /// Sets the nodes that the seed addresses are known to resolve to.
     pub fn set_seeds(&mut self, seeds: impl IntoIterator<Item = NodeId>) {
-        let own = self.members.own().id;
-        self.seeds = seeds.into_iter().filter(|seed| *seed != own).collect();
+        let own_id = self.members.own().id;
+        self.seeds = seeds.into_iter().filter(|seed| *seed != own_id).collect();
     }
 
     /// Applies changed operator settings.
@@ -158,9 +158,9 @@ impl Gossip {
     /// Raises this node's incarnation, which is necessary if peers have seen a higher incarnation from
     /// another process with this node's ID. Does nothing unless `incarnation` is higher than the current one.
     pub fn set_incarnation(&mut self, incarnation: u64) {
-        let own = &mut self.members.own_mut().heartbeat;
-        if incarnation > own.incarnation {
-            *own = Heartbeat { incarnation, counter: 0 };
+        let own_heartbeat = &mut self.members.own_mut().heartbeat;
+        if incarnation > own_heartbeat.incarnation {
+            *own_heartbeat = Heartbeat { incarnation, counter: 0 };
         }
     }
 
@@ -181,37 +181,38 @@ impl Gossip {
     /// nodes for which this node holds hints.
     pub fn announce(&mut self, now: MonoMicros, node_state: NodeState, effects: &mut Vec<GossipEffect>) {
         self.set_node_state(now, node_state);
-        let own = self.members.own().id;
-        let is_live_peer = |peer: &&Peer| peer.id != own && peer.liveness == Liveness::Up;
-        let live = self.members.iter().filter(is_live_peer).map(|peer| peer.id);
-        for to in self.rng.choose_multiple(live, ANNOUNCE_PEERS_MAX) {
+        let own_id = self.members.own().id;
+        let is_live_peer = |peer: &&Peer| peer.id != own_id && peer.liveness == Liveness::Up;
+        let live_peers = self.members.iter().filter(is_live_peer).map(|peer| peer.id);
+        for to in self.rng.choose_multiple(live_peers, ANNOUNCE_PEERS_MAX) {
             effects.push(self.push_state(to));
         }
     }
 
     /// Returns an effect that sends this node's heartbeat and state to the peer `to`, outside of a round.
     pub fn push_state(&self, to: NodeId) -> GossipEffect {
-        let mut builder = MessageBuilder::new(GossipStep::Ack2, self.topology, 1);
+        let mut builder = MessageBuilder::new(GossipStep::Ack2, self.topology_fingerprint, 1);
         builder.add_digest(self.members.own().digest());
         builder.add_delta(self.members.own(), 0);
         GossipEffect::Send { to, message: builder.finish() }
     }
 
     /// When the next round is due.
-    pub fn due_at(&self) -> MonoMicros {
-        self.due_at
+    pub fn next_round_at(&self) -> MonoMicros {
+        self.next_round_at
     }
 
     /// Runs a round if one is due. Call this at [`Gossip::next_round_at`], or at least about once per
     /// interval.
     pub fn tick(&mut self, now: MonoMicros, effects: &mut Vec<GossipEffect>) {
         self.detect_pause(now);
-        self.ticked_at = self.ticked_at.max(now);
-        if now < self.due_at {
+        self.last_tick_at = self.last_tick_at.max(now);
+        if now < self.next_round_at {
             return;
         }
-        let next = self.due_at.plus_millis(self.settings.interval_ms);
-        self.due_at = if next > now { next } else { now.plus_millis(self.settings.interval_ms) };
+        let scheduled_at = self.next_round_at.plus_millis(self.settings.interval_ms);
+        self.next_round_at =
+            if scheduled_at > now { scheduled_at } else { now.plus_millis(self.settings.interval_ms) };
         self.topology_recipients.clear();
         self.members.own_mut().heartbeat.counter += 1;
         self.publish(now);
@@ -233,7 +234,7 @@ impl Gossip {
             return;
         }
         self.detect_pause(now);
-        self.compare_topologies(from, message.topology, effects);
+        self.compare_topologies(from, message.topology_fingerprint, effects);
         let differences = self.compare_digests(now, from, message, effects);
         for delta in &message.deltas {
             self.apply_delta(delta, effects);
@@ -277,10 +278,10 @@ impl Gossip {
 
     /// This node's view of all other members, sorted by ID.
     pub fn peers(&self, now: MonoMicros) -> impl Iterator<Item = PeerView> {
-        let (time, own) = (self.detector_time(now), self.members.own().id);
+        let (time, own_id) = (self.detector_time(now), self.members.own().id);
         self.members
             .iter()
-            .filter(move |peer| peer.id != own)
+            .filter(move |peer| peer.id != own_id)
             .map(move |peer| peer.view(time, &self.settings))
     }
 
@@ -293,7 +294,7 @@ impl Gossip {
     }
 
     fn detect_pause(&mut self, now: MonoMicros) {
-        if now.micros_since(self.ticked_at) > self.intervals_us(PAUSE_INTERVALS) {
+        if now.micros_since(self.last_tick_at) > self.intervals_us(PAUSE_INTERVALS) {
             self.resumed_at = now;
         }
     }
@@ -301,20 +302,21 @@ impl Gossip {
     /// Publishes the changes to this node's state. Changes to lazily published entries are held back until
     /// [`LAZY_PUBLISH_INTERVALS`] intervals have passed since those entries were last published.
     fn publish(&mut self, now: MonoMicros) {
-        self.node_state.topology = self.topology;
-        let is_due = now.micros_since(self.published_at) >= self.intervals_us(LAZY_PUBLISH_INTERVALS);
+        self.node_state.topology_fingerprint = self.topology_fingerprint;
+        let is_lazy_publish_due =
+            now.micros_since(self.lazy_entries_published_at) >= self.intervals_us(LAZY_PUBLISH_INTERVALS);
         let entries = &mut self.members.own_mut().entries;
-        let changed = self.node_state.encode_values().into_iter().filter(|(kind, value)| {
-            entries
-                .value(*kind)
-                .is_none_or(|old| old != &**value && (is_due || !node_state::is_lazy(*kind, old, value)))
+        let changed_values = self.node_state.encode_values().into_iter().filter(|(kind, value)| {
+            entries.value(*kind).is_none_or(|old| {
+                old != &**value && (is_lazy_publish_due || !node_state::is_lazy(*kind, old, value))
+            })
         });
-        let changed: Vec<(u8, Vec<u8>)> = changed.collect();
-        if is_due {
-            self.published_at = now;
+        let changed_values: Vec<(u8, Vec<u8>)> = changed_values.collect();
+        if is_lazy_publish_due {
+            self.lazy_entries_published_at = now;
         }
-        if !changed.is_empty() {
-            entries.publish(changed);
+        if !changed_values.is_empty() {
+            entries.publish(changed_values);
         }
     }
 
@@ -333,20 +335,20 @@ impl Gossip {
 
     /// Selects the peers to contact in this round.
     fn select_targets(&mut self) -> Vec<NodeId> {
-        let own = self.members.own().id;
-        let (mut live, mut down) = (Vec::new(), Vec::new());
-        for peer in self.members.iter().filter(|peer| peer.id != own) {
-            if peer.liveness == Liveness::Up { &mut live } else { &mut down }.push(peer.id);
+        let own_id = self.members.own().id;
+        let (mut live_peers, mut down_peers) = (Vec::new(), Vec::new());
+        for peer in self.members.iter().filter(|peer| peer.id != own_id) {
+            if peer.liveness == Liveness::Up { &mut live_peers } else { &mut down_peers }.push(peer.id);
         }
-        let mut targets = self.rng.choose_multiple(live.iter().copied(), self.settings.fan_out);
+        let mut targets = self.rng.choose_multiple(live_peers.iter().copied(), self.settings.fan_out);
         // If fewer than `fan_out` peers are up, down peers are contacted to reach that number. This is how a
         // node that has just started finds the other members.
         let shortfall = self.settings.fan_out - targets.len();
-        let should_probe_down = self.rng.usize(..=live.len()) < down.len();
-        let peer_count = live.len() + down.len();
-        targets.extend(self.rng.choose_multiple(down, shortfall.max(usize::from(should_probe_down))));
-        let has_seed = self.seeds.iter().any(|seed| targets.contains(seed));
-        if !has_seed && self.rng.usize(..peer_count.max(1)) < self.seeds.len() {
+        let should_probe_down = self.rng.usize(..=live_peers.len()) < down_peers.len();
+        let peer_count = live_peers.len() + down_peers.len();
+        targets.extend(self.rng.choose_multiple(down_peers, shortfall.max(usize::from(should_probe_down))));
+        let targets_include_seed = self.seeds.iter().any(|seed| targets.contains(seed));
+        if !targets_include_seed && self.rng.usize(..peer_count.max(1)) < self.seeds.len() {
             targets.extend(self.rng.choice(self.seeds.iter().copied()));
         }
         targets
@@ -355,8 +357,8 @@ impl Gossip {
     /// Builds a SYN. It contains this node's own digest, the digests of the members with piggybacked updates,
     /// and the digests of the next page of members.
     fn build_syn(&mut self) -> GossipMessage {
-        let mut builder = MessageBuilder::new(GossipStep::Syn, self.topology, self.members.len());
-        let (members, own) = (&self.members, self.members.own_index());
+        let mut builder = MessageBuilder::new(GossipStep::Syn, self.topology_fingerprint, self.members.len());
+        let (members, own_index) = (&self.members, self.members.own_index());
         builder.add_digest(members.own().digest());
         if members.len() * DIGEST_BYTES_MAX > builder.remaining_bytes() {
             let oldest_round = members.own().heartbeat.counter.saturating_sub(PIGGYBACK_ROUNDS);
@@ -368,14 +370,15 @@ impl Gossip {
             }
         }
         let page = (0..members.len()).map(|offset| (self.page_start + offset) % members.len());
-        let mut visited = 0;
+        let mut visited_count = 0;
         for index in page {
-            if index != own && !members.get(index).is_some_and(|peer| builder.add_digest(peer.digest())) {
+            if index != own_index && !members.get(index).is_some_and(|peer| builder.add_digest(peer.digest()))
+            {
                 break;
             }
-            visited += 1;
+            visited_count += 1;
         }
-        self.page_start = (self.page_start + visited) % members.len();
+        self.page_start = (self.page_start + visited_count) % members.len();
         builder.finish()
     }
 
@@ -384,12 +387,13 @@ impl Gossip {
     fn compare_topologies(
         &mut self,
         from: NodeId,
-        theirs: TopologyFingerprint,
+        peer_fingerprint: TopologyFingerprint,
         effects: &mut Vec<GossipEffect>,
     ) {
-        let is_needed = theirs != self.topology && theirs.epoch <= self.topology.epoch;
+        let peer_needs_topology = peer_fingerprint != self.topology_fingerprint
+            && peer_fingerprint.epoch <= self.topology_fingerprint.epoch;
         let may_send = self.topology_recipients.len() < TOPOLOGIES_PER_ROUND_MAX;
-        if is_needed && may_send && !self.topology_recipients.contains(&from) {
+        if peer_needs_topology && may_send && !self.topology_recipients.contains(&from) {
             self.topology_recipients.push(from);
             effects.push(GossipEffect::SendTopology { to: from });
         }
@@ -403,7 +407,7 @@ impl Gossip {
         message: &GossipMessage,
         effects: &mut Vec<GossipEffect>,
     ) -> Differences {
-        let (time, settings, own) = (self.detector_time(now), self.settings, self.members.own_index());
+        let (time, settings, own_index) = (self.detector_time(now), self.settings, self.members.own_index());
         let mut differences = Differences::default();
         let mut likely_index = 0;
         for digest in &message.digests {
@@ -411,17 +415,19 @@ impl Gossip {
             likely_index = index + 1;
             let Some(peer) = self.members.get_mut(index) else { continue };
             let previous_incarnation = peer.heartbeat.incarnation;
-            if index != own && peer.record_heartbeat(time, &settings, digest.heartbeat, digest.id == from) {
+            if index != own_index
+                && peer.record_heartbeat(time, &settings, digest.heartbeat, digest.id == from)
+            {
                 effects.push(GossipEffect::Up { peer: digest.id });
             }
-            let theirs = (digest.heartbeat.incarnation, digest.version);
-            let ours = peer.known_version();
-            if ours > theirs {
-                let after = if ours.0 == theirs.0 { digest.version } else { 0 };
-                differences.deltas_to_send.push((index, after));
+            let remote_version = (digest.heartbeat.incarnation, digest.version);
+            let local_version = peer.incarnation_and_version();
+            if local_version > remote_version {
+                let after_version = if local_version.0 == remote_version.0 { digest.version } else { 0 };
+                differences.deltas_to_send.push((index, after_version));
             }
             // This node's own digest need not be added here, because every reply includes it.
-            if index != own && (peer.heartbeat > digest.heartbeat || ours < theirs) {
+            if index != own_index && (peer.heartbeat > digest.heartbeat || local_version < remote_version) {
                 differences.digests_to_send.push(index);
             }
             if previous_incarnation != 0 && previous_incarnation < peer.heartbeat.incarnation {
@@ -433,11 +439,13 @@ impl Gossip {
 
     fn build_response(&self, step: GossipStep, mut differences: Differences) -> Option<GossipMessage> {
         let mut builder = match step {
-            GossipStep::Syn => {
-                MessageBuilder::new(GossipStep::Ack, self.topology, differences.digests_to_send.len() + 1)
-            }
+            GossipStep::Syn => MessageBuilder::new(
+                GossipStep::Ack,
+                self.topology_fingerprint,
+                differences.digests_to_send.len() + 1,
+            ),
             GossipStep::Ack if !differences.deltas_to_send.is_empty() => {
-                MessageBuilder::new(GossipStep::Ack2, self.topology, 1)
+                MessageBuilder::new(GossipStep::Ack2, self.topology_fingerprint, 1)
             }
             GossipStep::Ack | GossipStep::Ack2 => return None,
         };
@@ -450,9 +458,9 @@ impl Gossip {
         }
         // Deltas that update entries that the peer already has go first. Deltas that carry a member's full
         // state, because the peer has none of that member's entries, go last.
-        differences.deltas_to_send.sort_by_key(|&(_, after)| after == 0);
-        for (index, after) in differences.deltas_to_send {
-            if !self.members.get(index).is_some_and(|peer| builder.add_delta(peer, after)) {
+        differences.deltas_to_send.sort_by_key(|&(_, after_version)| after_version == 0);
+        for (index, after_version) in differences.deltas_to_send {
+            if !self.members.get(index).is_some_and(|peer| builder.add_delta(peer, after_version)) {
                 break;
             }
         }
@@ -470,10 +478,10 @@ impl Gossip {
             effects.push(GossipEffect::Down { peer: delta.id, cause });
         }
         if let Some(has_free_space) = peer.poll_disk_space() {
-            effects.push(GossipEffect::DiskSpace { peer: delta.id, has_free_space });
+            effects.push(GossipEffect::DiskSpaceChanged { peer: delta.id, has_free_space });
         }
         if let Some(hint_targets) = peer.poll_hint_targets() {
-            effects.push(GossipEffect::HintTargets { peer: delta.id, hint_targets });
+            effects.push(GossipEffect::HintTargetsChanged { peer: delta.id, hint_targets });
         }
         if is_urgent {
             self.piggyback(delta.id);
@@ -481,7 +489,7 @@ impl Gossip {
     }
 
     fn piggyback(&mut self, id: NodeId) {
-        self.piggybacked.retain(|&(queued, _)| queued != id);
+        self.piggybacked.retain(|&(queued_id, _)| queued_id != id);
         self.piggybacked.push_back((id, self.members.own().heartbeat.counter));
         if self.piggybacked.len() > PIGGYBACK_MEMBERS_MAX {
             self.piggybacked.pop_front();

@@ -25,7 +25,7 @@ mod kind {
     pub(super) const LOAD: u8 = 8;
     pub(super) const OLDEST_HINT: u8 = 9;
     pub(super) const RETENTION_FLOOR: u8 = 10;
-    pub(super) const STORE: u8 = 11;
+    pub(super) const STORE_HEALTH: u8 = 11;
     pub(super) const EXPIRY_VOTES: u8 = 12;
     pub(super) const IS_INCOMPLETE: u8 = 13;
     pub(super) const HINT_TARGETS: u8 = 14;
@@ -50,7 +50,7 @@ impl StoreHealth {
     /// The current health of `store`.
     #[must_use]
     pub fn of(store: &Store) -> StoreHealth {
-        match store.poisoned() {
+        match store.poison_error() {
             Some(_) => StoreHealth::Failed,
             None if store.is_full() => StoreHealth::Full,
             None => StoreHealth::Healthy,
@@ -81,7 +81,7 @@ pub struct NodeState {
     /// Whether the process is shutting down. Peers mark the node down immediately.
     pub is_stopping: bool,
     /// The health of the node's store.
-    pub store: StoreHealth,
+    pub store_health: StoreHealth,
     /// Whether the node may have lost data. It then serves no replica reads for the affected slots until
     /// anti-entropy has completed.
     pub is_incomplete: bool,
@@ -94,7 +94,7 @@ pub struct NodeState {
     /// The node's weight on the ring, in vnodes.
     pub weight: u32,
     /// The fingerprint of the node's topology. [`Gossip`](super::Gossip) sets this field for the local node.
-    pub topology: TopologyFingerprint,
+    pub topology_fingerprint: TopologyFingerprint,
     /// The version of Gyre that the node runs.
     pub build: String,
     /// The node's load: its number of connected clients. It is published *lazily*, that is, only once every
@@ -102,7 +102,7 @@ pub struct NodeState {
     pub load: u64,
     /// When the node's oldest hint was stored. A change between `None` and `Some` is published immediately,
     /// whereas a change of the time is published lazily.
-    pub oldest_hint: Option<UnixMillis>,
+    pub oldest_hint_at: Option<UnixMillis>,
     /// The peers for which the node holds hints.
     pub hint_targets: HintTargetSet,
     /// A lower bound on the timestamps of the rows that the node has yet to hand off to other nodes, whether
@@ -131,14 +131,16 @@ impl NodeState {
             put_text(&mut out, text);
             out
         };
-        let (mut rack, mut topology, mut oldest_hint) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut rack, mut topology_fingerprint, mut oldest_hint_at) = (Vec::new(), Vec::new(), Vec::new());
         put_option(&mut rack, self.rack.as_deref(), put_text);
-        topology.extend_from_slice(&self.topology.epoch.to_le_bytes());
-        topology.extend_from_slice(&self.topology.digest.to_le_bytes());
-        put_option(&mut oldest_hint, self.oldest_hint, |out, at| out.extend_from_slice(&at.0.to_le_bytes()));
+        topology_fingerprint.extend_from_slice(&self.topology_fingerprint.epoch.to_le_bytes());
+        topology_fingerprint.extend_from_slice(&self.topology_fingerprint.digest.to_le_bytes());
+        put_option(&mut oldest_hint_at, self.oldest_hint_at, |out, at| {
+            out.extend_from_slice(&at.0.to_le_bytes());
+        });
         let mut retention_floor = Vec::new();
-        put_option(&mut retention_floor, self.retention_floor, |out, clock| {
-            out.extend_from_slice(&clock.0.to_le_bytes());
+        put_option(&mut retention_floor, self.retention_floor, |out, timestamp| {
+            out.extend_from_slice(&timestamp.0.to_le_bytes());
         });
         let mut expiry_votes = Vec::new();
         put_count(&mut expiry_votes, self.expiry_votes.len().min(VOTES_MAX));
@@ -151,12 +153,12 @@ impl NodeState {
         let mut progress = vec![u8::from(self.progress.is_complete())];
         progress.push(self.progress.percent());
         progress.extend_from_slice(&self.progress.epoch.to_le_bytes());
-        progress.extend_from_slice(&self.progress.fence.map_or(0, |clock| clock.0).to_le_bytes());
+        progress.extend_from_slice(&self.progress.fenced_at.map_or(0, |timestamp| timestamp.0).to_le_bytes());
         progress.extend_from_slice(&self.progress.units_done.to_le_bytes());
         progress.extend_from_slice(&self.progress.units_total.to_le_bytes());
-        progress.extend_from_slice(&self.progress.seconds.to_le_bytes());
-        progress.extend_from_slice(&self.progress.bytes.to_le_bytes());
-        let store = match self.store {
+        progress.extend_from_slice(&self.progress.elapsed_seconds.to_le_bytes());
+        progress.extend_from_slice(&self.progress.bytes_received.to_le_bytes());
+        let store_health = match self.store_health {
             StoreHealth::Healthy => 0,
             StoreHealth::Full => 1,
             StoreHealth::Failed => 2,
@@ -167,12 +169,12 @@ impl NodeState {
             (kind::PEER_ADDR, endpoint(&self.peer_addr)),
             (kind::RACK, rack),
             (kind::WEIGHT, self.weight.to_le_bytes().to_vec()),
-            (kind::TOPOLOGY, topology),
+            (kind::TOPOLOGY, topology_fingerprint),
             (kind::BUILD, text(&self.build)),
             (kind::LOAD, self.load.to_le_bytes().to_vec()),
-            (kind::OLDEST_HINT, oldest_hint),
+            (kind::OLDEST_HINT, oldest_hint_at),
             (kind::RETENTION_FLOOR, retention_floor),
-            (kind::STORE, vec![store]),
+            (kind::STORE_HEALTH, vec![store_health]),
             (kind::EXPIRY_VOTES, expiry_votes),
             (kind::IS_INCOMPLETE, vec![u8::from(self.is_incomplete)]),
             (kind::HINT_TARGETS, hint_targets),
@@ -186,22 +188,22 @@ impl NodeState {
         fn read<'a, T>(
             entries: &'a GossipEntries,
             kind: u8,
-            value: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
+            read_value: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
         ) -> Option<T> {
-            value(&mut Reader::new(entries.value(kind)?)).ok()
+            read_value(&mut Reader::new(entries.value(kind)?)).ok()
         }
         Some(NodeState {
             is_stopping: read(entries, kind::IS_STOPPING, read_flag)?,
-            store: store_health(entries),
+            store_health: store_health(entries),
             is_incomplete: read(entries, kind::IS_INCOMPLETE, read_flag)?,
             client_addr: read(entries, kind::CLIENT_ADDR, Endpoint::decode)?,
             peer_addr: read(entries, kind::PEER_ADDR, Endpoint::decode)?,
             rack: read(entries, kind::RACK, read_rack)?,
             weight: read(entries, kind::WEIGHT, Reader::u32)?,
-            topology: read(entries, kind::TOPOLOGY, read_fingerprint)?,
+            topology_fingerprint: read(entries, kind::TOPOLOGY, read_fingerprint)?,
             build: read(entries, kind::BUILD, read_label)?,
             load: read(entries, kind::LOAD, Reader::u64)?,
-            oldest_hint: read(entries, kind::OLDEST_HINT, read_oldest_hint)?,
+            oldest_hint_at: read(entries, kind::OLDEST_HINT, read_oldest_hint)?,
             // Older versions of Gyre do not publish this entry.
             hint_targets: hint_targets(entries).unwrap_or_default(),
             retention_floor: read(entries, kind::RETENTION_FLOOR, read_retention_floor).flatten(),
@@ -219,7 +221,7 @@ pub(super) fn is_stopping(entries: &GossipEntries) -> bool {
 /// The store health that the node has announced, or `Healthy` if that entry has not arrived.
 pub(super) fn store_health(entries: &GossipEntries) -> StoreHealth {
     entries
-        .value(kind::STORE)
+        .value(kind::STORE_HEALTH)
         .and_then(|value| read_store_health(&mut Reader::new(value)).ok())
         .unwrap_or_default()
 }
@@ -263,14 +265,14 @@ pub(super) fn validate(entry: &GossipEntry) -> Result<(), Malformed> {
         kind::LOAD => reader.u64().map(|_| ())?,
         kind::OLDEST_HINT => read_oldest_hint(&mut reader).map(|_| ())?,
         kind::RETENTION_FLOOR => read_retention_floor(&mut reader).map(|_| ())?,
-        kind::STORE => read_store_health(&mut reader).map(|_| ())?,
+        kind::STORE_HEALTH => read_store_health(&mut reader).map(|_| ())?,
         kind::IS_INCOMPLETE => read_flag(&mut reader).map(|_| ())?,
         kind::EXPIRY_VOTES => read_expiry_votes(&mut reader).map(|_| ())?,
         kind::HINT_TARGETS => HintTargetSet::decode(&mut reader).map(|_| ())?,
         kind::PROGRESS => read_progress(&mut reader).map(|_| ())?,
         _ => return Ok(()),
     }
-    reader.end()
+    reader.expect_end()
 }
 
 fn read_flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
@@ -324,11 +326,11 @@ fn read_progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malforme
     let (units_done, units_total) = (reader.u32()?, reader.u32()?);
     let progress = TransitionProgress {
         epoch,
-        fence,
+        fenced_at: fence,
         units_done,
         units_total,
-        seconds: reader.u32()?,
-        bytes: reader.u64()?,
+        elapsed_seconds: reader.u32()?,
+        bytes_received: reader.u64()?,
     };
     if (progress.is_complete(), progress.percent()) == (is_complete, percent) {
         Ok(progress)

@@ -66,7 +66,7 @@ impl Peer {
     }
 
     /// The member's incarnation, and the version up to which this node has the member's entries.
-    pub(super) fn known_version(&self) -> (u64, u64) {
+    pub(super) fn incarnation_and_version(&self) -> (u64, u64) {
         (self.heartbeat.incarnation, self.entries.version())
     }
 
@@ -92,8 +92,9 @@ impl Peer {
         } else if heartbeat > self.heartbeat {
             // The gap since the previous heartbeat is not a valid sample for the failure detector if, during
             // that gap, this process was paused or the member was down.
-            let is_sample = self.liveness == Liveness::Up && self.arrivals.arrived_at() >= time.resumed_at;
-            self.arrivals.record_heartbeat(time.now, settings.interval_ms, is_sample);
+            let should_record_gap =
+                self.liveness == Liveness::Up && self.arrivals.arrived_at() >= time.resumed_at;
+            self.arrivals.record_heartbeat(time.now, settings.interval_ms, should_record_gap);
         } else {
             self.arrivals.record_contact(time.now);
             if !self.has_relayed_heartbeat {

@@ -54,7 +54,7 @@ pub struct ArrivalWindow {
 #[derive(Clone, Copy, Debug, Default)]
 struct HalfWindow {
     /// Number of gaps, at most [`HALF_WINDOW_GAPS`].
-    gaps: u16,
+    gap_count: u16,
     /// Sum of the gaps, in milliseconds. It cannot overflow: there are at most [`HALF_WINDOW_GAPS`] gaps, and
     /// even at the longest gossip interval a gap is capped at ten minutes.
     sum_ms: u32,
@@ -70,10 +70,10 @@ impl ArrivalWindow {
 
     /// Records that a newer heartbeat arrived at `now`. If `should_record_gap` is true, the time since the
     /// previous heartbeat is added to the window.
-    pub fn record_heartbeat(&mut self, now: MonoMicros, interval_ms: u64, is_sample: bool) {
-        if is_sample {
+    pub fn record_heartbeat(&mut self, now: MonoMicros, interval_ms: u64, should_record_gap: bool) {
+        if should_record_gap {
             let gap_ms = now.micros_since(self.arrived_at) / 1_000;
-            if self.newer.gaps >= HALF_WINDOW_GAPS {
+            if self.newer.gap_count >= HALF_WINDOW_GAPS {
                 self.older = std::mem::take(&mut self.newer);
             }
             self.newer.add(gap_ms.min(GAP_INTERVALS_MAX * interval_ms));
@@ -94,11 +94,11 @@ impl ArrivalWindow {
 
     /// The mean of the last 50 to 100 gaps in milliseconds, or `interval_ms` if that is greater.
     pub fn mean_ms(&self, interval_ms: u64) -> f64 {
-        let gaps = f64::from(self.older.gaps) + f64::from(self.newer.gaps);
+        let gap_count = f64::from(self.older.gap_count) + f64::from(self.newer.gap_count);
         let sum = f64::from(self.older.sum_ms) + f64::from(self.newer.sum_ms);
         #[expect(clippy::cast_precision_loss, reason = "an interval is at most a minute")]
         let minimum = interval_ms as f64;
-        (sum / gaps).max(minimum)
+        (sum / gap_count).max(minimum)
     }
 
     /// The suspicion level at `now`: 0 just after a sign of life, then rising without bound.
@@ -113,7 +113,7 @@ impl ArrivalWindow {
 
 impl HalfWindow {
     fn add(&mut self, gap_ms: u64) {
-        self.gaps += 1;
+        self.gap_count += 1;
         self.sum_ms = self.sum_ms.saturating_add(u32::try_from(gap_ms).unwrap_or(u32::MAX));
     }
 }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     /// Returns a window that has recorded the gaps `gaps_ms`, together with the time of the last heartbeat.
-    fn with_gaps(gaps_ms: impl IntoIterator<Item = u64>) -> (ArrivalWindow, MonoMicros) {
+    fn window_with_gaps(gaps_ms: impl IntoIterator<Item = u64>) -> (ArrivalWindow, MonoMicros) {
         let mut now = START;
         let mut arrivals = ArrivalWindow::new(now, 1_000);
         for gap_ms in gaps_ms {
@@ -154,8 +154,8 @@ mod tests {
             (5_000, 92_103, 8.0),
         ];
         for (gap_ms, silence_ms, phi) in table {
-            let (arrivals, last) = with_gaps([gap_ms; 100]);
-            let actual = arrivals.phi(last.plus_millis(silence_ms), NEVER_PAUSED, 1_000);
+            let (arrivals, last_heartbeat_at) = window_with_gaps([gap_ms; 100]);
+            let actual = arrivals.phi(last_heartbeat_at.plus_millis(silence_ms), NEVER_PAUSED, 1_000);
             assert!(
                 is_close(actual, phi),
                 "gaps of {gap_ms} ms, {silence_ms} ms of silence: {actual}, not {phi}"
@@ -172,13 +172,13 @@ mod tests {
 
     #[test]
     fn bursts_of_heartbeats_do_not_lower_the_mean_gap_below_the_gossip_interval() {
-        let (arrivals, _) = with_gaps([10; 100]);
+        let (arrivals, _) = window_with_gaps([10; 100]);
         assert!(is_close(arrivals.mean_ms(1_000), 1_000.0));
     }
 
     #[test]
     fn a_long_gap_is_capped() {
-        let (arrivals, _) = with_gaps([1_000; 99].into_iter().chain([600_000]));
+        let (arrivals, _) = window_with_gaps([1_000; 99].into_iter().chain([600_000]));
         let mean = arrivals.mean_ms(1_000);
         assert!(mean < 1_200.0, "one outage must not raise the mean gap by much: {mean}");
         assert!(mean > 1_050.0, "the outage must raise the mean gap a little: {mean}");
@@ -186,16 +186,16 @@ mod tests {
 
     #[test]
     fn the_window_holds_the_last_fifty_to_a_hundred_gaps() {
-        let (arrivals, _) = with_gaps([5_000; 100].into_iter().chain([1_000; 100]));
+        let (arrivals, _) = window_with_gaps([5_000; 100].into_iter().chain([1_000; 100]));
         assert!(is_close(arrivals.mean_ms(1_000), 1_000.0));
-        let (arrivals, _) = with_gaps([5_000; 100].into_iter().chain([1_000; 25]));
+        let (arrivals, _) = window_with_gaps([5_000; 100].into_iter().chain([1_000; 25]));
         assert!(arrivals.mean_ms(1_000) > 3_000.0, "the window holds at least 50 gaps");
     }
 
     #[test]
     fn a_gap_that_is_not_recorded_as_a_sample_does_not_change_the_mean() {
-        let (mut arrivals, last) = with_gaps([1_000; 100]);
-        let returned_at = last.plus_millis(300_000);
+        let (mut arrivals, last_heartbeat_at) = window_with_gaps([1_000; 100]);
+        let returned_at = last_heartbeat_at.plus_millis(300_000);
         arrivals.record_heartbeat(returned_at, 1_000, false);
         assert!(is_close(arrivals.mean_ms(1_000), 1_000.0));
         assert!(is_close(arrivals.phi(returned_at, NEVER_PAUSED, 1_000), 0.0));
@@ -203,23 +203,23 @@ mod tests {
 
     #[test]
     fn direct_contact_resets_phi_without_adding_a_gap() {
-        let (mut arrivals, last) = with_gaps([2_000; 100]);
-        arrivals.record_contact(last.plus_millis(1_500));
-        assert!(is_close(arrivals.phi(last.plus_millis(1_500), NEVER_PAUSED, 1_000), 0.0));
-        arrivals.record_heartbeat(last.plus_millis(2_000), 1_000, true);
+        let (mut arrivals, last_heartbeat_at) = window_with_gaps([2_000; 100]);
+        arrivals.record_contact(last_heartbeat_at.plus_millis(1_500));
+        assert!(is_close(arrivals.phi(last_heartbeat_at.plus_millis(1_500), NEVER_PAUSED, 1_000), 0.0));
+        arrivals.record_heartbeat(last_heartbeat_at.plus_millis(2_000), 1_000, true);
         assert!(is_close(arrivals.mean_ms(1_000), 2_000.0));
-        arrivals.record_contact(last);
+        arrivals.record_contact(last_heartbeat_at);
         assert!(
-            is_close(arrivals.phi(last.plus_millis(2_000), NEVER_PAUSED, 1_000), 0.0),
+            is_close(arrivals.phi(last_heartbeat_at.plus_millis(2_000), NEVER_PAUSED, 1_000), 0.0),
             "a contact that is older than the last heartbeat changes nothing"
         );
     }
 
     #[test]
     fn silence_is_measured_from_the_end_of_a_local_pause() {
-        let (arrivals, last) = with_gaps([1_000; 100]);
-        let resumed = last.plus_millis(60_000);
-        assert!(is_close(arrivals.phi(resumed, resumed, 1_000), 0.0));
-        assert!(is_close(arrivals.phi(resumed.plus_millis(18_420), resumed, 1_000), 8.0));
+        let (arrivals, last_heartbeat_at) = window_with_gaps([1_000; 100]);
+        let resumed_at = last_heartbeat_at.plus_millis(60_000);
+        assert!(is_close(arrivals.phi(resumed_at, resumed_at, 1_000), 0.0));
+        assert!(is_close(arrivals.phi(resumed_at.plus_millis(18_420), resumed_at, 1_000), 8.0));
     }
 }

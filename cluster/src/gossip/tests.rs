@@ -40,14 +40,14 @@ fn node_state(raw_id: u64) -> NodeState {
         peer_addr: Endpoint::new(format!("node-{raw_id}"), 16379),
         rack: raw_id.is_multiple_of(2).then(|| "r1".to_owned()),
         weight: 150,
-        topology: TopologyFingerprint::default(),
+        topology_fingerprint: TopologyFingerprint::default(),
         build: "0.1.0".into(),
         load: 0,
-        oldest_hint: None,
+        oldest_hint_at: None,
         hint_targets: HintTargetSet::default(),
         retention_floor: None,
         expiry_votes: Vec::new(),
-        store: StoreHealth::Healthy,
+        store_health: StoreHealth::Healthy,
         is_incomplete: false,
         progress: TransitionProgress::default(),
     }
@@ -92,14 +92,14 @@ fn tick(
 }
 
 fn split_effects(effects: Vec<GossipEffect>) -> (Vec<(NodeId, GossipMessage)>, Vec<GossipEffect>) {
-    let (mut messages, mut others) = (Vec::new(), Vec::new());
+    let (mut messages, mut other_effects) = (Vec::new(), Vec::new());
     for effect in effects {
         match effect {
             GossipEffect::Send { to, message } => messages.push((to, message)),
-            other => others.push(other),
+            other => other_effects.push(other),
         }
     }
-    (messages, others)
+    (messages, other_effects)
 }
 
 /// Encodes, decodes and delivers `message`. Returns the reply and the receiver's other effects.
@@ -115,9 +115,9 @@ fn deliver(
     let message = GossipMessage::decode(&bytes).expect("an encoded message decodes");
     let mut effects = Vec::new();
     to.receive(now, from, &message, &mut effects);
-    let (mut messages, others) = split_effects(effects);
+    let (mut messages, other_effects) = split_effects(effects);
     assert!(messages.len() <= 1);
-    (messages.pop().map(|(_, message)| message), others)
+    (messages.pop().map(|(_, message)| message), other_effects)
 }
 
 /// Runs a complete exchange from `nodes[from]` to `nodes[to]`, and returns the effects at the initiator and
@@ -134,9 +134,9 @@ fn exchange(
     let (ack2, initiator_effects) =
         deliver(&mut nodes[from], responder, &ack.expect("a SYN gets an ACK"), now);
     if let Some(ack2) = ack2 {
-        let (response, more) = deliver(&mut nodes[to], initiator, &ack2, now);
+        let (response, more_effects) = deliver(&mut nodes[to], initiator, &ack2, now);
         assert_eq!(response, None);
-        responder_effects.extend(more);
+        responder_effects.extend(more_effects);
     }
     (initiator_effects, responder_effects)
 }
@@ -221,20 +221,24 @@ fn only_the_changed_entry_is_sent() {
 fn a_load_change_is_published_with_a_delay_but_the_existence_of_hints_is_published_immediately() {
     let mut nodes = nodes(1);
     let version = |gossip: &Gossip| gossip.members.own().entries.version();
-    let before = version(&nodes[0]);
+    let old_version = version(&nodes[0]);
     nodes[0].set_node_state(at(1_000), NodeState { load: 5, ..node_state(1) });
-    assert_eq!(version(&nodes[0]), before);
-    nodes[0]
-        .set_node_state(at(2_000), NodeState { load: 6, oldest_hint: Some(UnixMillis(9)), ..node_state(1) });
-    assert_eq!(version(&nodes[0]), before + 1);
-    let seen = |gossip: &Gossip| gossip.peer(id(1), START).unwrap().node_state.unwrap();
-    assert_eq!((seen(&nodes[0]).load, seen(&nodes[0]).oldest_hint), (0, Some(UnixMillis(9))));
-    nodes[0]
-        .set_node_state(at(3_000), NodeState { load: 7, oldest_hint: Some(UnixMillis(11)), ..node_state(1) });
-    assert_eq!(version(&nodes[0]), before + 1);
+    assert_eq!(version(&nodes[0]), old_version);
+    nodes[0].set_node_state(
+        at(2_000),
+        NodeState { load: 6, oldest_hint_at: Some(UnixMillis(9)), ..node_state(1) },
+    );
+    assert_eq!(version(&nodes[0]), old_version + 1);
+    let published = |gossip: &Gossip| gossip.peer(id(1), START).unwrap().node_state.unwrap();
+    assert_eq!((published(&nodes[0]).load, published(&nodes[0]).oldest_hint_at), (0, Some(UnixMillis(9))));
+    nodes[0].set_node_state(
+        at(3_000),
+        NodeState { load: 7, oldest_hint_at: Some(UnixMillis(11)), ..node_state(1) },
+    );
+    assert_eq!(version(&nodes[0]), old_version + 1);
     tick(&mut nodes, 0, at(LAZY_PUBLISH_INTERVALS * 1_000));
-    assert_eq!(version(&nodes[0]), before + 2);
-    assert_eq!((seen(&nodes[0]).load, seen(&nodes[0]).oldest_hint), (7, Some(UnixMillis(11))));
+    assert_eq!(version(&nodes[0]), old_version + 2);
+    assert_eq!((published(&nodes[0]).load, published(&nodes[0]).oldest_hint_at), (7, Some(UnixMillis(11))));
 }
 
 #[test]
@@ -342,7 +346,7 @@ fn a_pause_of_the_local_process_is_detected_even_if_a_message_arrives_before_the
 fn a_higher_incarnation_replaces_all_earlier_state() {
     let mut nodes = nodes(3);
     send_heartbeats(&mut nodes, 1, 0, 0, 10_000);
-    let old = nodes[1].members.own().digest();
+    let old_digest = nodes[1].members.own().digest();
     let topology = topology(1..=3);
     nodes[1] = node(2, 2, &topology, at(11_000));
     exchange(&mut nodes, 1, 0, at(11_000));
@@ -354,8 +358,8 @@ fn a_higher_incarnation_replaces_all_earlier_state() {
     let delta = Delta { id: id(2), incarnation: 1, after_version: 0, entries: [].into() };
     let message = GossipMessage {
         step: GossipStep::Syn,
-        topology: nodes[0].topology,
-        digests: vec![old],
+        topology_fingerprint: nodes[0].topology_fingerprint,
+        digests: vec![old_digest],
         deltas: vec![delta],
     };
     deliver(&mut nodes[0], id(3), &message, at(12_000));
@@ -366,23 +370,23 @@ fn a_higher_incarnation_replaces_all_earlier_state() {
 fn a_delta_that_would_leave_a_version_gap_is_ignored() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 0, 1, START);
-    let known = nodes[0].peer(id(2), START).unwrap().version;
+    let known_version = nodes[0].peer(id(2), START).unwrap().version;
     // An entry of kind 5 is the node's weight.
     let entry = |version| GossipEntry { kind: 5, version, value: [1, 0, 0, 0].into() };
-    let message = |after: u64| GossipMessage {
+    let message = |after_version: u64| GossipMessage {
         step: GossipStep::Ack2,
-        topology: nodes[0].topology,
+        topology_fingerprint: nodes[0].topology_fingerprint,
         digests: Vec::new(),
         deltas: vec![Delta {
             id: id(2),
             incarnation: 1,
-            after_version: after,
-            entries: [entry(known + 9)].into(),
+            after_version,
+            entries: [entry(known_version + 9)].into(),
         }],
     };
-    let (with_gap, without_gap) = (message(known + 1), message(known));
+    let (with_gap, without_gap) = (message(known_version + 1), message(known_version));
     deliver(&mut nodes[0], id(2), &with_gap, START);
-    assert_eq!(nodes[0].peer(id(2), START).unwrap().version, known);
+    assert_eq!(nodes[0].peer(id(2), START).unwrap().version, known_version);
     deliver(&mut nodes[0], id(2), &without_gap, START);
     assert_eq!(nodes[0].peer(id(2), START).unwrap().node_state.unwrap().weight, 1);
 }
@@ -404,7 +408,7 @@ fn a_node_that_announces_its_shutdown_is_considered_down_until_it_restarts() {
 fn an_announcement_is_sent_without_waiting_for_the_next_gossip_round() {
     for (node_state, cause) in [
         (NodeState { is_stopping: true, ..node_state(2) }, DownCause::Stopping),
-        (NodeState { store: StoreHealth::Failed, ..node_state(2) }, DownCause::StoreFailed),
+        (NodeState { store_health: StoreHealth::Failed, ..node_state(2) }, DownCause::StoreFailed),
     ] {
         let mut nodes = nodes(3);
         for from in 0..3 {
@@ -430,9 +434,9 @@ fn a_node_with_a_full_disk_stays_up_and_is_reported_as_full() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 1, 0, START);
     for (store, has_free_space) in [(StoreHealth::Full, false), (StoreHealth::Healthy, true)] {
-        nodes[1].set_node_state(START, NodeState { store, ..node_state(2) });
+        nodes[1].set_node_state(START, NodeState { store_health: store, ..node_state(2) });
         let (_, node_1_effects) = exchange(&mut nodes, 1, 0, START);
-        assert_eq!(node_1_effects, [GossipEffect::DiskSpace { peer: id(2), has_free_space }]);
+        assert_eq!(node_1_effects, [GossipEffect::DiskSpaceChanged { peer: id(2), has_free_space }]);
         assert_eq!(nodes[0].liveness(id(2)), Liveness::Up);
         assert_eq!(exchange(&mut nodes, 1, 0, START).1, [], "the change is reported only once");
     }
@@ -442,9 +446,9 @@ fn a_node_with_a_full_disk_stays_up_and_is_reported_as_full() {
 fn the_topology_is_sent_to_peers_whose_topology_differs_and_is_not_newer() {
     let ids = 1..=6u64;
     let mut nodes = nodes(6);
-    let mut newer = topology(ids);
-    newer.plan.epoch += 1;
-    nodes[0].set_topology(START, &newer);
+    let mut newer_topology = topology(ids);
+    newer_topology.plan.epoch += 1;
+    nodes[0].set_topology(START, &newer_topology);
     // Node 1 sends its topology to peers that have an older one, whichever side starts the exchange.
     let (node_1_effects, peer_effects) = exchange(&mut nodes, 0, 1, START);
     assert!(node_1_effects.contains(&GossipEffect::SendTopology { to: id(2) }));
@@ -458,22 +462,22 @@ fn the_topology_is_sent_to_peers_whose_topology_differs_and_is_not_newer() {
     tick(&mut nodes, 0, START);
     let (_, node_1_effects) = exchange(&mut nodes, 5, 0, START);
     assert_eq!(node_1_effects, [GossipEffect::SendTopology { to: id(6) }]);
-    nodes[5].set_topology(START, &newer);
+    nodes[5].set_topology(START, &newer_topology);
     tick(&mut nodes, 0, at(1_000));
     let (peer_effects, node_1_effects) = exchange(&mut nodes, 5, 0, at(1_000));
     assert_eq!((node_1_effects, peer_effects), (vec![], vec![]));
     assert_eq!(
-        nodes[0].peer(id(6), START).unwrap().node_state.unwrap().topology,
-        TopologyFingerprint { epoch: 2, digest: newer.digest() }
+        nodes[0].peer(id(6), START).unwrap().node_state.unwrap().topology_fingerprint,
+        TopologyFingerprint { epoch: 2, digest: newer_topology.digest() }
     );
 }
 
 #[test]
 fn nodes_with_different_topologies_of_the_same_epoch_send_them_to_each_other() {
     let mut nodes = nodes(2);
-    let mut other = topology(1..=2);
-    other.raise_flush_version(0, gyre_storage::Version { hlc: gyre_storage::Hlc(1), node: 1 });
-    nodes[1].set_topology(START, &other);
+    let mut other_topology = topology(1..=2);
+    other_topology.raise_flush_version(0, gyre_storage::Version { hlc: gyre_storage::Hlc(1), node: 1 });
+    nodes[1].set_topology(START, &other_topology);
     let (node_1_effects, peer_effects) = exchange(&mut nodes, 0, 1, START);
     assert!(node_1_effects.contains(&GossipEffect::SendTopology { to: id(2) }));
     assert!(peer_effects.contains(&GossipEffect::SendTopology { to: id(1) }));
@@ -484,9 +488,9 @@ fn peers_ignore_a_nodes_gossip_until_its_incarnation_exceeds_that_of_a_duplicate
     let topology = topology(1..=2);
     let mut nodes = vec![node(1, 1, &topology, START), node(2, 1, &topology, START)];
     // A duplicate of node 1, a process with the same ID and a higher incarnation, contacts node 2 first.
-    let mut duplicates = vec![node(1, 5, &topology, START), nodes[1].clone()];
-    exchange(&mut duplicates, 0, 1, START);
-    nodes[1] = duplicates.remove(1);
+    let mut duplicate_and_node_2 = vec![node(1, 5, &topology, START), nodes[1].clone()];
+    exchange(&mut duplicate_and_node_2, 0, 1, START);
+    nodes[1] = duplicate_and_node_2.remove(1);
     let known_incarnation = |nodes: &[Gossip]| nodes[1].peer(id(1), START).unwrap().heartbeat.incarnation;
     exchange(&mut nodes, 0, 1, START);
     assert_eq!(known_incarnation(&nodes), 5, "node 2 still has the duplicate's higher incarnation");
@@ -526,20 +530,20 @@ fn a_round_contacts_three_live_peers_and_sometimes_a_down_peer() {
     for peer in 1..9 {
         send_heartbeats(&mut nodes, peer, 0, 0, 0);
     }
-    let (mut live, mut down, mut rounds) = (0, 0, 0);
+    let (mut live_contacts, mut down_contacts, mut rounds) = (0, 0, 0);
     for ms in (1_000..=2_000_000).step_by(1_000) {
         (1..9).for_each(|peer| nodes[0].record_contact(id(peer + 1), at(ms)));
-        let (messages, others) = tick(&mut nodes, 0, at(ms));
-        assert_eq!(others, []);
+        let (messages, other_effects) = tick(&mut nodes, 0, at(ms));
+        assert_eq!(other_effects, []);
         let to: std::collections::BTreeSet<NodeId> = messages.iter().map(|(to, _)| *to).collect();
         assert_eq!(to.len(), messages.len(), "no peer is contacted twice");
-        live += to.iter().filter(|to| to.0 <= 9).count();
-        down += to.iter().filter(|to| to.0 > 9).count();
+        live_contacts += to.iter().filter(|to| to.0 <= 9).count();
+        down_contacts += to.iter().filter(|to| to.0 > 9).count();
         rounds += 1;
     }
-    assert_eq!(live, 3 * rounds);
+    assert_eq!(live_contacts, 3 * rounds);
     // With three peers down and eight up, a round contacts a down peer with a probability of 3 / (8 + 1).
-    assert!((600..740).contains(&down), "down peers were contacted {down} times");
+    assert!((600..740).contains(&down_contacts), "down peers were contacted {down_contacts} times");
 }
 
 #[test]
@@ -552,12 +556,12 @@ fn a_round_contacts_three_down_peers_if_no_peer_is_up() {
 fn seeds_are_contacted_even_if_they_are_not_in_the_topology() {
     let mut nodes = nodes(8);
     nodes[0].set_seeds([id(1), id(99)]);
-    let contacted = (0..1_000u64)
+    let seed_contacts = (0..1_000u64)
         .map(|round| tick(&mut nodes, 0, at(round * 1_000)).0)
         .filter(|messages| messages.iter().any(|(to, _)| *to == id(99)));
     // With one seed and seven peers, a round contacts the seed with a probability of 1 / 7.
-    let contacted = contacted.count();
-    assert!((100..190).contains(&contacted), "{contacted}");
+    let seed_contacts = seed_contacts.count();
+    assert!((100..190).contains(&seed_contacts), "{seed_contacts}");
 }
 
 #[test]
@@ -565,9 +569,9 @@ fn early_ticks_do_not_start_extra_rounds() {
     let mut nodes = nodes(4);
     let rounds = (0..100u64).filter(|tenth| !tick(&mut nodes, 0, at(tenth * 100)).0.is_empty()).count();
     assert_eq!(rounds, 10);
-    assert_eq!(nodes[0].due_at(), at(10_000));
+    assert_eq!(nodes[0].next_round_at(), at(10_000));
     tick(&mut nodes, 0, at(13_500));
-    assert_eq!(nodes[0].due_at(), at(14_500), "missed rounds are skipped");
+    assert_eq!(nodes[0].next_round_at(), at(14_500), "missed rounds are skipped");
 }
 
 #[test]

@@ -13,9 +13,9 @@ fn identity(node: u64) -> NodeIdentity {
         cluster_id: 0,
         node: NodeId(node),
         incarnation: node * 10,
-        instance: u128::from(node) << 64 | 5,
+        instance_id: u128::from(node) << 64 | 5,
         uptime_ms: 1_000,
-        versions: (1, 3),
+        protocol_versions: (1, 3),
     }
 }
 
@@ -32,16 +32,16 @@ type Outcome = Result<AuthenticatedPeer, HandshakeError>;
 
 /// Runs a handshake, delivering `read_size` bytes at a time. Returns the outcomes at the dialer, which opens
 /// the connection, and at the acceptor.
-fn run(
+fn run_handshake(
     dialer: (&NodeIdentity, &ClusterSecret),
     acceptor: (&NodeIdentity, &ClusterSecret),
     read_size: usize,
 ) -> (Outcome, Outcome) {
-    run_with(dialer, acceptor, read_size, Handshake::welcome)
+    run_handshake_with(dialer, acceptor, read_size, Handshake::welcome)
 }
 
 /// Like [`run_handshake`], but `finish` writes the acceptor's final message.
-fn run_with(
+fn run_handshake_with(
     dialer: (&NodeIdentity, &ClusterSecret),
     acceptor: (&NodeIdentity, &ClusterSecret),
     read_size: usize,
@@ -85,17 +85,18 @@ fn run_with(
 
 #[test]
 fn peers_of_one_cluster_authenticate_and_exchange_identities() {
-    let (node_one, node_two) = (identity(1), NodeIdentity { versions: (2, 9), cluster_id: 4, ..identity(2) });
+    let (node_one, node_two) =
+        (identity(1), NodeIdentity { protocol_versions: (2, 9), cluster_id: 4, ..identity(2) });
     for text in ["", "a secret"] {
         for read_size in [1, 7, 1_000] {
             let (dialer_side, acceptor_side) =
-                run((&node_one, &secret(text)), (&node_two, &secret(text)), read_size);
+                run_handshake((&node_one, &secret(text)), (&node_two, &secret(text)), read_size);
             assert_eq!(
                 dialer_side,
                 Ok(AuthenticatedPeer {
                     identity: node_two.clone(),
                     worker: 1,
-                    version: 3,
+                    protocol_version: 3,
                     last_seen_incarnation: 7
                 })
             );
@@ -104,7 +105,7 @@ fn peers_of_one_cluster_authenticate_and_exchange_identities() {
                 Ok(AuthenticatedPeer {
                     identity: node_one.clone(),
                     worker: 4,
-                    version: 3,
+                    protocol_version: 3,
                     last_seen_incarnation: 14
                 })
             );
@@ -114,9 +115,12 @@ fn peers_of_one_cluster_authenticate_and_exchange_identities() {
 
 #[test]
 fn a_wrong_or_missing_secret_is_rejected_on_both_sides() {
-    for (ours, theirs) in [("a", "b"), ("a", ""), ("", "b")] {
-        let (dialer_side, acceptor_side) =
-            run((&identity(1), &secret(ours)), (&identity(2), &secret(theirs)), 100);
+    for (dialer_secret, acceptor_secret) in [("a", "b"), ("a", ""), ("", "b")] {
+        let (dialer_side, acceptor_side) = run_handshake(
+            (&identity(1), &secret(dialer_secret)),
+            (&identity(2), &secret(acceptor_secret)),
+            100,
+        );
         assert_eq!(
             (dialer_side, acceptor_side),
             (Err(HandshakeError::WrongSecret), Err(HandshakeError::WrongSecret))
@@ -151,22 +155,22 @@ fn the_alternate_secret_is_accepted_unless_it_is_empty() {
 
 #[test]
 fn both_sides_report_the_reason_for_an_incompatibility() {
-    let assert_rejected = |other: NodeIdentity,
+    let assert_rejected = |theirs: NodeIdentity,
                            ours: NodeIdentity,
                            dialer_error: HandshakeError,
                            acceptor_error: HandshakeError| {
-        let (dialer_side, acceptor_side) = run((&ours, &secret("s")), (&other, &secret("s")), 100);
+        let (dialer_side, acceptor_side) = run_handshake((&ours, &secret("s")), (&theirs, &secret("s")), 100);
         assert_eq!((dialer_side, acceptor_side), (Err(dialer_error), Err(acceptor_error)));
     };
-    let name = |ours: &str, theirs: &str| HandshakeError::OtherClusterName {
+    let name_mismatch = |ours: &str, theirs: &str| HandshakeError::OtherClusterName {
         ours: ours.into(),
         theirs: theirs.into(),
     };
     assert_rejected(
         NodeIdentity { cluster_name: "prod".into(), ..identity(2) },
         identity(1),
-        name("test", "prod"),
-        name("prod", "test"),
+        name_mismatch("test", "prod"),
+        name_mismatch("prod", "test"),
     );
     let in_cluster = |cluster_id, node| NodeIdentity { cluster_id, ..identity(node) };
     assert_rejected(
@@ -176,7 +180,7 @@ fn both_sides_report_the_reason_for_an_incompatibility() {
         HandshakeError::OtherClusterId { ours: 8, theirs: 7 },
     );
     assert_rejected(
-        NodeIdentity { versions: (4, 6), ..identity(2) },
+        NodeIdentity { protocol_versions: (4, 6), ..identity(2) },
         identity(1),
         HandshakeError::UnsupportedVersion { ours: (1, 3), theirs: (4, 6) },
         HandshakeError::UnsupportedVersion { ours: (4, 6), theirs: (1, 3) },
@@ -186,16 +190,16 @@ fn both_sides_report_the_reason_for_an_incompatibility() {
 
 #[test]
 fn the_newer_of_two_processes_with_the_same_id_must_exit_no_matter_which_one_dials() {
-    let (older, newer) = (identity(1), NodeIdentity { instance: 99, uptime_ms: 10, ..identity(1) });
-    let (in_use, duplicate) =
+    let (older, newer) = (identity(1), NodeIdentity { instance_id: 99, uptime_ms: 10, ..identity(1) });
+    let (id_in_use_error, duplicate_error) =
         (HandshakeError::IdInUse { id: NodeId(1) }, HandshakeError::DuplicateProcess { id: NodeId(1) });
     let shared_secret = secret("s");
     assert_eq!(
-        run((&newer, &shared_secret), (&older, &shared_secret), 100),
-        (Err(in_use.clone()), Err(duplicate))
+        run_handshake((&newer, &shared_secret), (&older, &shared_secret), 100),
+        (Err(id_in_use_error.clone()), Err(duplicate_error))
     );
-    let (dialer, acceptor) = run((&older, &shared_secret), (&newer, &shared_secret), 100);
-    assert_eq!(acceptor, Err(in_use));
+    let (dialer, acceptor) = run_handshake((&older, &shared_secret), (&newer, &shared_secret), 100);
+    assert_eq!(acceptor, Err(id_in_use_error));
     assert_eq!(dialer, Err(HandshakeError::Malformed), "the older process is not told to exit");
 }
 
@@ -203,12 +207,13 @@ fn the_newer_of_two_processes_with_the_same_id_must_exit_no_matter_which_one_dia
 fn a_rejected_dialer_learns_that_its_node_id_is_in_use() {
     let (node_one, node_two, shared_secret) = (identity(1), identity(2), secret("s"));
     let (dialer, _) =
-        run_with((&node_one, &shared_secret), (&node_two, &shared_secret), 100, Handshake::reject);
+        run_handshake_with((&node_one, &shared_secret), (&node_two, &shared_secret), 100, Handshake::reject);
     assert_eq!(dialer, Err(HandshakeError::IdInUse { id: NodeId(1) }));
     // The rejection (a TAKEN message) is valid only if it proves that the acceptor knows the secret.
-    let (dialer, _) = run_with((&node_one, &shared_secret), (&node_two, &shared_secret), 100, |_, out| {
-        put_message(TAKEN, &[0; 32], out);
-    });
+    let (dialer, _) =
+        run_handshake_with((&node_one, &shared_secret), (&node_two, &shared_secret), 100, |_, out| {
+            put_message(TAKEN, &[0; 32], out);
+        });
     assert_eq!(dialer, Err(HandshakeError::WrongSecret));
 }
 
@@ -230,8 +235,12 @@ fn a_proof_that_is_sent_back_to_its_sender_is_rejected() {
     let (mut hello, mut proof, mut out) = (Vec::new(), Vec::new(), Vec::new());
     let mut dialer = Handshake::dial(&victim, 0, &shared_secret, [3; 32], &mut hello);
     let mut challenge = [&[1, 0][..], &[0; 8]].concat();
-    Introduction { identity: NodeIdentity { versions: (1, 1), ..identity(2) }, worker: 0, nonce: [4; 32] }
-        .encode(&mut challenge);
+    Introduction {
+        identity: NodeIdentity { protocol_versions: (1, 1), ..identity(2) },
+        worker: 0,
+        nonce: [4; 32],
+    }
+    .encode(&mut challenge);
     let mut message = Vec::new();
     put_message(CHALLENGE, &challenge, &mut message);
     dialer.receive(&message, &known_incarnation, &mut proof).unwrap();
@@ -277,9 +286,9 @@ fn other_protocols_are_rejected_at_the_first_mismatching_byte() {
 
 #[test]
 fn the_longest_handshake_message_is_within_the_size_limit() {
-    let long = NodeIdentity { cluster_name: "x".repeat(CLUSTER_NAME_BYTES_MAX), ..identity(1) };
+    let longest_identity = NodeIdentity { cluster_name: "x".repeat(CLUSTER_NAME_BYTES_MAX), ..identity(1) };
     let mut out = Vec::new();
-    let _ = Handshake::dial(&long, 0, &ClusterSecret::default(), [0; 32], &mut out);
+    let _ = Handshake::dial(&longest_identity, 0, &ClusterSecret::default(), [0; 32], &mut out);
     // The longest message is CHALLENGE, which has 10 more bytes than the HELLO in `out`.
     assert!(out.len() + 10 <= HANDSHAKE_BYTES_MAX);
 }

@@ -64,7 +64,7 @@ const EXPIRY_STEP_HINTS: usize = 1_000;
 /// timeout.
 pub const SETTLE_DELAY_DEFAULT: Duration = Duration::from_secs(10);
 /// How many times the store's hint sequence number is sampled during one [`ReplayConfig::settle_delay`].
-const SETTLE_SAMPLES: u32 = 8;
+const SAMPLES_PER_SETTLE_DELAY: u32 = 8;
 /// Minimum pause between expiry passes.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(30);
 /// The interval between steps while there are hints to replay or an expiry pass is running.
@@ -87,7 +87,7 @@ pub struct ReplayConfig {
     pub rate: u32,
     /// How long a node may be down before hints are no longer stored for it. Hints that are older than this
     /// are also deleted.
-    pub window: Duration,
+    pub hint_window: Duration,
     /// Delay before this node replays the rows that it holds as a fallback. It must be at least the time that
     /// a coordinator waits for an unresponsive replica, plus the transit time of the coordinator's request to
     /// store a hint for that replica.
@@ -98,8 +98,8 @@ impl ReplayConfig {
     /// The default settings for the node with the ID `node` and the actor ID `actor`.
     #[must_use]
     pub fn new(node: NodeId, actor: u64) -> ReplayConfig {
-        let (rate, window) = (REPLAY_RATE_DEFAULT, HINT_WINDOW_DEFAULT);
-        ReplayConfig { node, actor, rate, window, settle_delay: SETTLE_DELAY_DEFAULT }
+        let (rate, hint_window) = (REPLAY_RATE_DEFAULT, HINT_WINDOW_DEFAULT);
+        ReplayConfig { node, actor, rate, hint_window, settle_delay: SETTLE_DELAY_DEFAULT }
     }
 }
 
@@ -109,7 +109,7 @@ pub struct DeliveredHint {
     /// The hint.
     pub hint: Hint,
     /// Rows to delete from this node once the hint is deleted, because this node is not a replica of the key.
-    pub to_delete: Option<Record>,
+    pub record_to_delete: Option<Record>,
 }
 
 /// An action for the shell to perform.
@@ -136,14 +136,14 @@ pub enum ReplayEffect {
     /// [`DeliveredHint::record_to_delete`]
     /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). Call
     /// [`HintedHandoff::on_hints_deleted`] afterward.
-    Drop {
+    DeleteHints {
         /// The node that the hints are for.
         target: NodeId,
         /// The acknowledged hints.
-        replayed: Vec<DeliveredHint>,
+        delivered: Vec<DeliveredHint>,
     },
     /// Stop storing hints for a node that has been down for longer than the hint window
-    /// ([`Store::close_hints`](gyre_storage::Store::close_hints)).
+    /// ([`Store::set_closed_to_hints`](gyre_storage::Store::set_closed_to_hints)).
     StopStoringHints {
         /// The node.
         target: NodeId,
@@ -156,11 +156,11 @@ pub enum ReplayEffect {
     /// Run one step of an expiry pass. The pass deletes the hints that are too old, and those whose target
     /// has left the ring ([`Store::expire_hints`](gyre_storage::Store::expire_hints)). Pass the result to
     /// [`HintedHandoff::on_expiry_step`].
-    Expire {
+    ExpireHints {
         /// How far the pass has progressed.
         pass: HintExpiryPass,
         /// Hints older than this are deleted.
-        before: Hlc,
+        cutoff: Hlc,
         /// Maximum number of hints to examine.
         limit: usize,
     },
@@ -178,15 +178,15 @@ pub struct HintTargetStatus {
     /// Approximate size of the hints, in bytes.
     pub bytes: u64,
     /// The age of the oldest hint, in milliseconds.
-    pub oldest_ms: u64,
+    pub oldest_age_ms: u64,
     /// The replay rate over about the last second, in keys per second.
     pub rate: u64,
     /// Keys replayed since this node started.
-    pub replayed: u64,
+    pub replayed_keys: u64,
     /// Keys sent and not yet acknowledged.
     pub in_flight: usize,
     /// Number of consecutive failures.
-    pub failures: u32,
+    pub consecutive_failures: u32,
 }
 
 /// Replays the hints of one node. See the [module documentation](self).
@@ -245,9 +245,9 @@ impl HintedHandoff {
     }
 
     /// Sets the rate, in keys per second, and the hint window.
-    pub fn set_limits(&mut self, rate: u32, window: Duration) {
+    pub fn set_limits(&mut self, rate: u32, hint_window: Duration) {
         self.config.rate = rate;
-        self.config.window = window;
+        self.config.hint_window = hint_window;
     }
 
     /// Marks `peer` as up: connected, and not suspected by the failure detector. Idempotent.
@@ -273,7 +273,7 @@ impl HintedHandoff {
     /// an earlier effect is left for a later step. `stats` comes from
     /// [`Store::hint_stats`](gyre_storage::Store::hint_stats).
     pub fn step(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<ReplayEffect>) {
-        self.refill(now.mono);
+        self.refill_tokens(now.mono);
         self.sample_sequence(now.mono, stats);
         for target_stats in stats {
             self.target(NodeId(target_stats.target));
@@ -284,7 +284,7 @@ impl HintedHandoff {
                 .find(|target_stats| target_stats.target == node.0)
                 .map_or(0, |target_stats| target_stats.keys);
             target.update_stats(now.mono, keys);
-            target.enforce_hint_window(now.mono, self.config.window, *node, effects);
+            target.enforce_hint_window(now.mono, self.config.hint_window, *node, effects);
         }
         self.replay_round_robin(now.mono, effects);
         self.expire(now, stats, effects);
@@ -306,17 +306,17 @@ impl HintedHandoff {
     /// Handles the result of a replay. `record` is the record that `target` acknowledged, or `None` if no
     /// acknowledgment arrived.
     pub fn on_response(&mut self, now: MonoMicros, target: NodeId, hint: Hint, record: Option<Record>) {
-        let replayed = record.map(|record| {
-            let to_delete = self.may_delete(&hint, &record).then_some(record);
-            DeliveredHint { hint, to_delete }
+        let delivered = record.map(|record| {
+            let record_to_delete = self.may_delete(&hint, &record).then_some(record);
+            DeliveredHint { hint, record_to_delete }
         });
-        self.target(target).on_response(now, replayed);
+        self.target(target).on_response(now, delivered);
     }
 
     /// Handles the completion of [`ReplayEffect::DeleteHints`]. If the deletion failed, the hints are
     /// replayed again.
-    pub fn on_dropped(&mut self, target: NodeId) {
-        self.target(target).on_dropped();
+    pub fn on_hints_deleted(&mut self, target: NodeId) {
+        self.target(target).on_hints_deleted();
     }
 
     /// Handles the result of a step of the expiry pass. `pass` is the position from which the pass continues,
@@ -339,11 +339,11 @@ impl HintedHandoff {
                 is_up: target.is_some_and(Target::is_up),
                 keys: target_stats.keys,
                 bytes: target_stats.bytes,
-                oldest_ms: now.wall.0.saturating_sub(target_stats.oldest.millis()),
+                oldest_age_ms: now.wall.0.saturating_sub(target_stats.oldest_missed_hlc.millis()),
                 rate: target.map_or(0, |target| target.rate(now.mono)),
-                replayed: target.map_or(0, Target::replayed),
+                replayed_keys: target.map_or(0, Target::replayed_keys),
                 in_flight: target.map_or(0, Target::in_flight),
-                failures: target.map_or(0, Target::failures),
+                consecutive_failures: target.map_or(0, Target::consecutive_failures),
             }
         };
         stats.iter().map(status).collect()
@@ -355,7 +355,9 @@ impl HintedHandoff {
     fn may_delete(&self, hint: &Hint, record: &Record) -> bool {
         let (node, actor) = (self.config.node, self.config.actor);
         let is_fallback = !self.ring.members().is_empty() && !self.ring.is_replica(node, hint.key().slot());
-        is_fallback && !record.is_absent() && !has_own_cell(record, |other| is_same_process(actor, other))
+        is_fallback
+            && !record.is_absent()
+            && !has_own_cell(record, |other_actor| is_same_process(actor, other_actor))
     }
 
     /// Samples the hint sequence number periodically, and advances `settled_below` to the newest sample that
@@ -364,7 +366,7 @@ impl HintedHandoff {
         let Some(sequence) = stats.iter().map(|target_stats| target_stats.next_sequence).max() else {
             return;
         };
-        let sample_interval = self.config.settle_delay / SETTLE_SAMPLES;
+        let sample_interval = self.config.settle_delay / SAMPLES_PER_SETTLE_DELAY;
         if self.sequence_samples.back().is_none_or(|(at, _)| now.since(*at) >= sample_interval) {
             self.sequence_samples.push_back((now, sequence));
         }
@@ -376,15 +378,18 @@ impl HintedHandoff {
         }
     }
 
-    fn refill(&mut self, now: MonoMicros) {
+    fn refill_tokens(&mut self, now: MonoMicros) {
         let rate = u64::from(self.config.rate.max(1));
         let capacity = (rate / BURST_DIVISOR).max(1) * TOKENS_PER_KEY;
-        let gained = now.micros_since(self.refilled_at).saturating_mul(rate);
-        self.tokens = self.tokens.saturating_add(gained).min(capacity);
+        let gained_tokens = now.micros_since(self.refilled_at).saturating_mul(rate);
+        self.tokens = self.tokens.saturating_add(gained_tokens).min(capacity);
         self.refilled_at = self.refilled_at.max(now);
-        let other_members = (self.ring.members().len() as u64).saturating_sub(1).max(1);
+        let other_member_count = (self.ring.members().len() as u64).saturating_sub(1).max(1);
         for target in self.targets.values_mut() {
-            target.refill(gained / other_members, (capacity / other_members).max(TOKENS_PER_KEY));
+            target.refill_tokens(
+                gained_tokens / other_member_count,
+                (capacity / other_member_count).max(TOKENS_PER_KEY),
+            );
         }
     }
 
@@ -395,20 +400,25 @@ impl HintedHandoff {
             target.request_next_page(now, node, PAGE_HINTS, effects);
         }
         let last_served = self.last_served;
-        let mut queue: Vec<NodeId> =
-            self.targets.iter().filter(|(_, target)| target.has_queued()).map(|(node, _)| *node).collect();
+        let mut waiting_targets: Vec<NodeId> = self
+            .targets
+            .iter()
+            .filter(|(_, target)| target.has_queued_hints())
+            .map(|(node, _)| *node)
+            .collect();
         // Start with the targets whose IDs follow that of the target that was served last.
-        queue.sort_by_key(|node| *node <= last_served);
+        waiting_targets.sort_by_key(|node| *node <= last_served);
         let (ring, node, settled_below) = (&self.ring, self.config.node, self.settled_below);
         let is_eligible =
             |hint: &Hint| hint.sequence < settled_below || ring.is_replica(node, hint.key().slot());
-        while self.tokens >= TOKENS_PER_KEY && !queue.is_empty() {
-            queue.retain(|&node| {
+        while self.tokens >= TOKENS_PER_KEY && !waiting_targets.is_empty() {
+            waiting_targets.retain(|&node| {
                 if self.tokens < TOKENS_PER_KEY {
                     return true;
                 }
-                let next = self.targets.get_mut(&node).and_then(|target| target.next_hint(now, is_eligible));
-                let Some(hint) = next else { return false };
+                let next_hint =
+                    self.targets.get_mut(&node).and_then(|target| target.next_hint(now, is_eligible));
+                let Some(hint) = next_hint else { return false };
                 self.tokens -= TOKENS_PER_KEY;
                 self.last_served = node;
                 effects.push(ReplayEffect::Replay { target: node, hint });
@@ -426,24 +436,24 @@ impl HintedHandoff {
         let has_left = |target_stats: &&HintStats| {
             !self.ring.members().is_empty() && !self.ring.contains(NodeId(target_stats.target))
         };
-        let departed: BTreeSet<u64> =
+        let departed_targets: BTreeSet<u64> =
             stats.iter().filter(has_left).map(|target_stats| target_stats.target).collect();
-        let window_ms = u64::try_from(self.config.window.as_millis()).unwrap_or(u64::MAX);
-        let before = Hlc::from_millis(now.wall.0.saturating_sub(window_ms));
+        let window_ms = u64::try_from(self.config.hint_window.as_millis()).unwrap_or(u64::MAX);
+        let cutoff = Hlc::from_millis(now.wall.0.saturating_sub(window_ms));
         let pass = match std::mem::replace(&mut self.expiry, ExpiryState::Running) {
             ExpiryState::Idle(at)
                 if now.mono >= at
-                    && (!departed.is_empty()
-                        || stats.iter().any(|target_stats| target_stats.oldest < before)) =>
+                    && (!departed_targets.is_empty()
+                        || stats.iter().any(|target_stats| target_stats.oldest_missed_hlc < cutoff)) =>
             {
-                HintExpiryPass::with_departed(departed)
+                HintExpiryPass::with_departed(departed_targets)
             }
             ExpiryState::Due(pass) => pass,
-            other => {
-                self.expiry = other;
+            unchanged_state => {
+                self.expiry = unchanged_state;
                 return;
             }
         };
-        effects.push(ReplayEffect::Expire { pass, before, limit: EXPIRY_STEP_HINTS });
+        effects.push(ReplayEffect::ExpireHints { pass, cutoff, limit: EXPIRY_STEP_HINTS });
     }
 }

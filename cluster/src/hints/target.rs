@@ -31,7 +31,7 @@ pub(super) struct Target {
     /// new hints are stored for a node that is down.
     is_past_hint_window: bool,
     /// Number of keys for which the store has a hint for this target.
-    keys: u64,
+    hinted_key_count: u64,
     /// The hints of the current page that have not been replayed yet.
     queue: VecDeque<Hint>,
     /// The hint after which the current page starts; `None` for the first page.
@@ -44,16 +44,16 @@ pub(super) struct Target {
     /// The number of tokens in the token bucket that limits the replay rate to this target.
     tokens: u64,
     /// Acknowledged hints that have yet to be deleted.
-    acknowledged: Vec<DeliveredHint>,
+    acknowledged_hints: Vec<DeliveredHint>,
     /// Whether a batch of acknowledged hints is being deleted.
     is_deleting: bool,
     /// No page is read and no hint is replayed before this time.
     paused_until: MonoMicros,
-    failures: u32,
+    consecutive_failures: u32,
     /// Number of keys replayed to this target since this node started.
-    replayed: u64,
-    measured_at: MonoMicros,
-    replayed_at_last_sample: u64,
+    replayed_keys: u64,
+    rate_measured_at: MonoMicros,
+    replayed_at_last_measurement: u64,
     rate: u64,
 }
 
@@ -63,20 +63,20 @@ impl Target {
             is_up: false,
             down_since: started_at,
             is_past_hint_window: false,
-            keys: 0,
+            hinted_key_count: 0,
             queue: VecDeque::new(),
             page_cursor: None,
             next_page_cursor: None,
             is_reading: false,
             in_flight: 0,
             tokens: 0,
-            acknowledged: Vec::new(),
+            acknowledged_hints: Vec::new(),
             is_deleting: false,
             paused_until: started_at,
-            failures: 0,
-            replayed: 0,
-            measured_at: started_at,
-            replayed_at_last_sample: 0,
+            consecutive_failures: 0,
+            replayed_keys: 0,
+            rate_measured_at: started_at,
+            replayed_at_last_measurement: 0,
             rate: 0,
         }
     }
@@ -89,26 +89,26 @@ impl Target {
         self.in_flight
     }
 
-    pub(super) fn has_queued(&self) -> bool {
+    pub(super) fn has_queued_hints(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    pub(super) fn failures(&self) -> u32 {
-        self.failures
+    pub(super) fn consecutive_failures(&self) -> u32 {
+        self.consecutive_failures
     }
 
-    pub(super) fn replayed(&self) -> u64 {
-        self.replayed
+    pub(super) fn replayed_keys(&self) -> u64 {
+        self.replayed_keys
     }
 
     /// The recent replay rate, in keys per second.
     pub(super) fn rate(&self, now: MonoMicros) -> u64 {
-        if now.since(self.measured_at) > RATE_WINDOW * 2 { 0 } else { self.rate }
+        if now.since(self.rate_measured_at) > RATE_WINDOW * 2 { 0 } else { self.rate }
     }
 
     /// Whether work for this target is pending or in progress.
     pub(super) fn is_busy(&self) -> bool {
-        self.in_flight > 0 || self.is_reading || self.is_deleting || (self.is_up && self.keys > 0)
+        self.in_flight > 0 || self.is_reading || self.is_deleting || (self.is_up && self.hinted_key_count > 0)
     }
 
     /// Marks the target up. This does not reset the backoff, so the backoff keeps growing if the target's
@@ -127,13 +127,13 @@ impl Target {
 
     /// Records the number of keys for which the store has a hint for this target, and updates the measured
     /// replay rate.
-    pub(super) fn update_stats(&mut self, now: MonoMicros, keys: u64) {
-        self.keys = keys;
-        let elapsed = now.micros_since(self.measured_at);
-        if now.since(self.measured_at) >= RATE_WINDOW {
-            self.rate =
-                (self.replayed - self.replayed_at_last_sample).saturating_mul(1_000_000) / elapsed.max(1);
-            (self.measured_at, self.replayed_at_last_sample) = (now, self.replayed);
+    pub(super) fn update_stats(&mut self, now: MonoMicros, hinted_key_count: u64) {
+        self.hinted_key_count = hinted_key_count;
+        let elapsed_us = now.micros_since(self.rate_measured_at);
+        if now.since(self.rate_measured_at) >= RATE_WINDOW {
+            self.rate = (self.replayed_keys - self.replayed_at_last_measurement).saturating_mul(1_000_000)
+                / elapsed_us.max(1);
+            (self.rate_measured_at, self.replayed_at_last_measurement) = (now, self.replayed_keys);
         }
     }
 
@@ -158,8 +158,8 @@ impl Target {
     }
 
     /// Adds `gained_tokens` to the bucket, which holds at most `capacity` tokens.
-    pub(super) fn refill(&mut self, gained: u64, capacity: u64) {
-        self.tokens = self.tokens.saturating_add(gained).min(capacity);
+    pub(super) fn refill_tokens(&mut self, gained_tokens: u64, capacity: u64) {
+        self.tokens = self.tokens.saturating_add(gained_tokens).min(capacity);
     }
 
     fn is_ready(&self, now: MonoMicros) -> bool {
@@ -175,8 +175,13 @@ impl Target {
         limit: usize,
         effects: &mut Vec<ReplayEffect>,
     ) {
-        let is_page_done = self.queue.is_empty() && self.in_flight == 0 && self.acknowledged.is_empty();
-        if self.keys == 0 || !self.is_ready(now) || !is_page_done || self.is_reading || self.is_deleting {
+        let is_page_done = self.queue.is_empty() && self.in_flight == 0 && self.acknowledged_hints.is_empty();
+        if self.hinted_key_count == 0
+            || !self.is_ready(now)
+            || !is_page_done
+            || self.is_reading
+            || self.is_deleting
+        {
             return;
         }
         self.is_reading = true;
@@ -218,13 +223,13 @@ impl Target {
         None
     }
 
-    pub(super) fn on_response(&mut self, now: MonoMicros, replayed: Option<DeliveredHint>) {
+    pub(super) fn on_response(&mut self, now: MonoMicros, delivered: Option<DeliveredHint>) {
         self.in_flight = self.in_flight.saturating_sub(1);
-        match replayed {
-            Some(replayed) => {
-                self.failures = 0;
-                self.replayed += 1;
-                self.acknowledged.push(replayed);
+        match delivered {
+            Some(delivered) => {
+                self.consecutive_failures = 0;
+                self.replayed_keys += 1;
+                self.acknowledged_hints.push(delivered);
             }
             None => self.back_off(now),
         }
@@ -240,26 +245,29 @@ impl Target {
     ) {
         let is_page_done = self.queue.is_empty() && self.in_flight == 0;
         if self.is_deleting
-            || self.acknowledged.is_empty()
-            || (self.acknowledged.len() < batch_size && !is_page_done)
+            || self.acknowledged_hints.is_empty()
+            || (self.acknowledged_hints.len() < batch_size && !is_page_done)
         {
             return;
         }
         self.is_deleting = true;
-        effects.push(ReplayEffect::Drop { target: node, replayed: std::mem::take(&mut self.acknowledged) });
+        effects.push(ReplayEffect::DeleteHints {
+            target: node,
+            delivered: std::mem::take(&mut self.acknowledged_hints),
+        });
     }
 
-    pub(super) fn on_dropped(&mut self) {
+    pub(super) fn on_hints_deleted(&mut self) {
         self.is_deleting = false;
     }
 
     /// Backs off after a failure. The current page is then read again. The hints that were acknowledged are
     /// deleted first, so they are not replayed twice.
     fn back_off(&mut self, now: MonoMicros) {
-        let backoff = BACKOFF_MIN.saturating_mul(1 << self.failures.min(10)).min(BACKOFF_MAX);
+        let backoff = BACKOFF_MIN.saturating_mul(1 << self.consecutive_failures.min(10)).min(BACKOFF_MAX);
         // Requests that were in flight together often fail together. Count only the first of those failures.
         if now >= self.paused_until {
-            self.failures = self.failures.saturating_add(1);
+            self.consecutive_failures = self.consecutive_failures.saturating_add(1);
             self.paused_until = now + backoff;
         }
         self.rewind_page();

@@ -17,15 +17,15 @@ const LOCAL: NodeId = NodeId(1);
 const ACTOR: u64 = 11;
 const WALL_MS: u64 = 100_000_000;
 
-fn ring(nodes: u64) -> Arc<Ring> {
+fn ring(node_count: u64) -> Arc<Ring> {
     let member = |id| RingMember::new(NodeId(id), 16);
-    Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3))
+    Arc::new(Ring::build(&(1..=node_count).map(member).collect::<Vec<_>>(), 3))
 }
 
 /// Generates key names for a ring of `node_count` nodes. If `is_replica` is true, the local node is a replica
 /// of each key. Otherwise it is a replica of none.
-fn keys(nodes: u64, is_replica: bool) -> impl Iterator<Item = String> {
-    let ring = ring(nodes);
+fn keys(node_count: u64, is_replica: bool) -> impl Iterator<Item = String> {
+    let ring = ring(node_count);
     (0..)
         .map(|n| format!("key-{n}"))
         .filter(move |key| ring.is_replica(LOCAL, KeyRef::new(0, key.as_bytes()).slot()) == is_replica)
@@ -49,15 +49,15 @@ struct World {
 }
 
 impl World {
-    fn new(nodes: u64) -> World {
-        World::with_settle_delay(nodes, Duration::ZERO)
+    fn new(node_count: u64) -> World {
+        World::with_settle_delay(node_count, Duration::ZERO)
     }
 
-    fn with_settle_delay(nodes: u64, settle_delay: Duration) -> World {
+    fn with_settle_delay(node_count: u64, settle_delay: Duration) -> World {
         let now = Now { mono: MonoMicros(5_000_000), wall: UnixMillis(WALL_MS) };
         let config = ReplayConfig { settle_delay, ..ReplayConfig::new(LOCAL, ACTOR) };
         World {
-            handoff: HintedHandoff::new(config, ring(nodes), now.mono),
+            handoff: HintedHandoff::new(config, ring(node_count), now.mono),
             store: Store::in_memory(),
             now,
             received: BTreeMap::new(),
@@ -83,7 +83,7 @@ impl World {
         let mut batch = self.store.batch();
         batch.push(row);
         for target in targets {
-            self.store.hint(&mut batch, target.0, row.key, row.version);
+            self.store.add_hint(&mut batch, target.0, row.key, row.version);
         }
         self.store.commit(&mut batch).unwrap();
     }
@@ -104,26 +104,26 @@ impl World {
                 self.handoff.on_page(self.now.mono, target, Some(page));
             }
             ReplayEffect::Replay { target, hint } => self.in_flight.push((target, hint)),
-            ReplayEffect::Drop { target, replayed } => {
+            ReplayEffect::DeleteHints { target, delivered: replayed } => {
                 let hints: Vec<Hint> = replayed.iter().map(|replayed| replayed.hint.clone()).collect();
-                self.store.drop_hints(target.0, &hints).unwrap();
-                for DeliveredHint { hint, to_delete } in replayed {
+                self.store.remove_delivered_hints(target.0, &hints).unwrap();
+                for DeliveredHint { hint, record_to_delete: to_delete } in replayed {
                     if let Some(record) = to_delete {
                         self.store.delete_fallback_rows(hint.key(), &record).unwrap();
                     }
                 }
-                self.handoff.on_dropped(target);
+                self.handoff.on_hints_deleted(target);
             }
-            ReplayEffect::Expire { pass, before, limit } => {
+            ReplayEffect::ExpireHints { pass, cutoff: before, limit } => {
                 let pass = self.store.expire_hints(pass, before, limit).unwrap();
                 self.handoff.on_expiry_step(self.now.mono, pass);
             }
             ReplayEffect::StopStoringHints { target } => {
-                self.store.close_hints(target.0, true);
+                self.store.set_closed_to_hints(target.0, true);
                 self.other_effects.push(effect);
             }
             ReplayEffect::ResumeStoringHints { target } => {
-                self.store.close_hints(target.0, false);
+                self.store.set_closed_to_hints(target.0, false);
                 self.other_effects.push(effect);
             }
         }
@@ -140,15 +140,15 @@ impl World {
         self.handoff.on_response(self.now.mono, target, hint, record);
     }
 
-    fn wait(&mut self, ms: u64) {
+    fn advance_time(&mut self, ms: u64) {
         self.now.mono = self.now.mono.plus_millis(ms);
         self.now.wall = UnixMillis(self.now.wall.0 + ms);
     }
 
     /// Runs `step_count` steps of 10 ms each, acknowledging every replay.
-    fn run(&mut self, rounds: usize) {
-        for _ in 0..rounds {
-            self.wait(10);
+    fn run(&mut self, step_count: usize) {
+        for _ in 0..step_count {
+            self.advance_time(10);
             self.step();
             while !self.in_flight.is_empty() {
                 self.complete_replay(true);
@@ -178,15 +178,15 @@ fn a_hint_is_kept_until_the_target_has_acknowledged_the_record() {
     let mut world = World::new(5);
     world.write("a", 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
-    world.wait(10);
+    world.advance_time(10);
     world.step();
     world.step();
     assert_eq!((world.in_flight.len(), world.pending_hints()), (1, 1), "the hint is kept during replay");
     world.complete_replay(false);
-    world.wait(900);
+    world.advance_time(900);
     world.step();
     assert_eq!((world.in_flight.len(), world.pending_hints()), (0, 1), "no retry during the backoff");
-    world.wait(200);
+    world.advance_time(200);
     world.step();
     world.step();
     assert_eq!(world.in_flight.len(), 1);
@@ -200,7 +200,7 @@ fn a_key_is_replayed_again_if_the_target_misses_a_newer_row_during_the_replay() 
     let mut world = World::new(5);
     world.write("a", 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
-    world.wait(10);
+    world.advance_time(10);
     world.step();
     world.step();
     // The target acknowledges the first row. Before the hint is deleted, the target misses a second row.
@@ -232,10 +232,10 @@ fn the_rate_limit_applies_in_total_and_per_target() {
     assert!(status.iter().all(|target| (100..=150).contains(&target.rate)), "{status:?}");
     // In a cluster of three, each of the two targets gets half of the rate, so together they use all of it.
     world.handoff.set_ring(ring(3));
-    let before: usize = world.received.values().map(BTreeMap::len).sum();
+    let received_before: usize = world.received.values().map(BTreeMap::len).sum();
     world.run(200);
     let counts = [2, 3].map(|node| world.received[&NodeId(node)].len());
-    let total = counts[0] + counts[1] - before;
+    let total = counts[0] + counts[1] - received_before;
     assert!((900..=1_050).contains(&total), "expected 2 s at 500 keys/s, but got {total} keys");
     assert!(counts[0].abs_diff(counts[1]) < 100, "targets are served round-robin: {counts:?}");
 }
@@ -246,7 +246,7 @@ fn the_burst_after_an_idle_period_is_limited() {
     for n in 0..1_000 {
         world.write(&format!("key-{n}"), n, &[NodeId(2), NodeId(3), NodeId(4)]);
     }
-    world.wait(3_600_000);
+    world.advance_time(3_600_000);
     for node in [2, 3, 4] {
         world.handoff.peer_up(NodeId(node));
     }
@@ -275,7 +275,7 @@ fn a_failing_target_does_not_block_replay_to_another_target() {
     world.handoff.peer_up(NodeId(2));
     world.handoff.peer_up(NodeId(3));
     for _ in 0..200 {
-        world.wait(10);
+        world.advance_time(10);
         world.step();
         while let Some((target, _)) = world.in_flight.first() {
             let is_healthy = *target == NodeId(3);
@@ -291,18 +291,18 @@ fn a_failing_target_does_not_block_replay_to_another_target() {
 #[test]
 fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
     let mut world = World::new(8);
-    let fallback = keys(8, false).next().unwrap();
+    let fallback_key = keys(8, false).next().unwrap();
     let owned_key = keys(8, true).next().unwrap();
-    world.write(&fallback, 1, &[NodeId(2), NodeId(3)]);
+    world.write(&fallback_key, 1, &[NodeId(2), NodeId(3)]);
     world.write(&owned_key, 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(10);
     let read = |world: &World, key: &str| world.store.read(KeyRef::new(0, key.as_bytes())).unwrap();
-    assert!(!read(&world, &fallback).is_absent(), "another replica still lacks the row");
+    assert!(!read(&world, &fallback_key).is_absent(), "another replica still lacks the row");
     world.handoff.peer_up(NodeId(3));
     world.run(10);
     assert_eq!(world.pending_hints(), 0);
-    assert!(read(&world, &fallback).is_absent());
+    assert!(read(&world, &fallback_key).is_absent());
     assert!(!read(&world, &owned_key).is_absent());
     assert_eq!(world.store.hint_counts().handed_off, 1);
 }
@@ -314,9 +314,9 @@ fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
 #[test]
 fn fallback_rows_are_replayed_only_after_the_settle_delay() {
     let mut world = World::with_settle_delay(8, Duration::from_secs(10));
-    let fallback: Vec<String> = keys(8, false).take(2).collect();
+    let fallback_keys: Vec<String> = keys(8, false).take(2).collect();
     let owned_key = keys(8, true).next().unwrap();
-    world.write(&fallback[0], 1, &[NodeId(2)]);
+    world.write(&fallback_keys[0], 1, &[NodeId(2)]);
     world.write(&owned_key, 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(600);
@@ -325,11 +325,11 @@ fn fallback_rows_are_replayed_only_after_the_settle_delay() {
         [owned_key.as_bytes()],
         "if this node is a replica of the key, the hint is replayed without delay"
     );
-    world.write(&fallback[1], 2, &[NodeId(2)]);
+    world.write(&fallback_keys[1], 2, &[NodeId(2)]);
     world.run(500);
     assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "one hint is too new");
     // The hint is stored again, which restarts its settle delay.
-    world.write(&fallback[1], 1, &[NodeId(2)]);
+    world.write(&fallback_keys[1], 1, &[NodeId(2)]);
     world.run(800);
     assert_eq!(world.pending_hints(), 1);
     world.run(500);
@@ -373,10 +373,10 @@ fn hints_for_a_node_that_is_down_too_long_are_dropped_and_their_slots_are_marked
     world.handoff.set_limits(2_000, Duration::from_secs(60));
     world.handoff.peer_up(NodeId(3));
     world.write("old", 1, &[NodeId(2)]);
-    world.wait(59_000);
+    world.advance_time(59_000);
     world.step();
     assert!(world.other_effects.is_empty());
-    world.wait(2_000);
+    world.advance_time(2_000);
     world.step();
     world.step();
     assert_eq!(
@@ -387,10 +387,11 @@ fn hints_for_a_node_that_is_down_too_long_are_dropped_and_their_slots_are_marked
     assert_eq!((world.pending_hints(), world.store.hint_counts().expired), (0, 1));
     world.write("new", 2, &[NodeId(2), NodeId(3)]);
     assert_eq!((world.pending_hints(), world.store.hint_counts().dropped), (1, 1));
-    let marked: Vec<u16> = world.store.marked_slots().unwrap().into_iter().map(|(slot, _)| slot).collect();
+    let marked_slots: Vec<u16> =
+        world.store.repair_marks().unwrap().into_iter().map(|(slot, _)| slot).collect();
     let mut expected = ["old", "new"].map(|key| KeyRef::new(0, key.as_bytes()).slot());
     expected.sort_unstable();
-    assert_eq!(marked, expected);
+    assert_eq!(marked_slots, expected);
     world.handoff.peer_up(NodeId(2));
     world.step();
     assert_eq!(world.other_effects.last(), Some(&ReplayEffect::ResumeStoringHints { target: NodeId(2) }));
@@ -406,7 +407,7 @@ fn hints_for_a_departed_node_are_dropped_and_their_slots_are_marked_for_repair()
     assert_eq!(world.pending_hints(), 2);
     world.handoff.set_ring(ring(4));
     world.step();
-    assert_eq!((world.pending_hints(), world.store.marked_slots().unwrap().len()), (1, 1));
+    assert_eq!((world.pending_hints(), world.store.repair_marks().unwrap().len()), (1, 1));
 }
 
 #[test]
@@ -425,7 +426,7 @@ fn a_flapping_link_causes_exponential_backoff() {
             world.complete_replay(false);
         }
         world.handoff.peer_down(world.now.mono, target);
-        world.wait(1_000);
+        world.advance_time(1_000);
     }
     assert_eq!(attempts, [1, 2, 4, 8, 16, 32, 64], "the backoff starts at 1 s and doubles each time");
     world.handoff.peer_up(target);
@@ -434,7 +435,7 @@ fn a_flapping_link_causes_exponential_backoff() {
         if !world.in_flight.is_empty() {
             world.complete_replay(true);
         }
-        world.wait(1_000);
+        world.advance_time(1_000);
     }
     assert!(world.received.contains_key(&target), "replay resumes within a minute of the last failure");
 }
@@ -464,7 +465,7 @@ proptest! {
                 5 => world.handoff.peer_down(world.now.mono, target),
                 6..8 if !world.in_flight.is_empty() => world.complete_replay(action == 6),
                 _ => {
-                    world.wait(u64::from(action) * 100);
+                    world.advance_time(u64::from(action) * 100);
                     world.step();
                 }
             }

@@ -53,8 +53,8 @@ impl<'a> Message<'a> {
     }
 
     fn request_id_if_kind(bytes: &[u8], kinds: &[u8]) -> Option<RequestId> {
-        let (_, rest) = bytes.split_first().filter(|(kind, _)| kinds.contains(kind))?;
-        rest.first_chunk().map(|request| RequestId(u64::from_le_bytes(*request)))
+        let (_, after_kind) = bytes.split_first().filter(|(kind, _)| kinds.contains(kind))?;
+        after_kind.first_chunk().map(|request| RequestId(u64::from_le_bytes(*request)))
     }
 
     /// Whether `bytes` start with the kind byte of a [`Message::Ping`] or [`Message::Pong`].
@@ -104,7 +104,7 @@ impl<'a> Reader<'a> {
                 let (request, prepared_id) = (self.request()?, self.request()?);
                 Message::CasDecision { request, prepared_id, is_commit: self.bool()? }
             }
-            kind::PREPARE => Message::Prepare { request: self.request()?, bytes: self.rest() },
+            kind::PREPARE => Message::Prepare { request: self.request()?, bytes: self.take_remaining() },
             kind::PREPARED => Message::Prepared { request: self.request()? },
             kind::CANCEL => {
                 Message::Cancel { request: self.request()?, transaction: TransactionId(self.version()?) }
@@ -137,7 +137,7 @@ impl<'a> Reader<'a> {
                 let (read, write) = (self.consistency()?, self.level()?);
                 let levels = Levels { read, write: write.consistency, quorum_mode: write.quorum_mode };
                 let key = self.key()?;
-                let rmw = Rmw::decode(self.rest()).map_err(|_| DecodeError::Malformed)?;
+                let rmw = Rmw::decode(self.take_remaining()).map_err(|_| DecodeError::Malformed)?;
                 Message::Rmw {
                     request,
                     key,
@@ -160,10 +160,10 @@ impl<'a> Reader<'a> {
             kind::IN_PROGRESS => Message::InProgress { request: self.request()? },
             kind::ROUTING_EPOCH => Message::RoutingEpoch { epoch: self.u64()? },
             kind::FAILED => Message::Failed { request: self.request()?, reason: self.reason()? },
-            kind::SCAN => Message::Scan { request: self.request()?, range: self.range()? },
+            kind::SCAN => Message::Scan { request: self.request()?, range: self.scan_range()? },
             kind::COUNT => Message::Count { request: self.request()?, slots: self.slots()? },
             kind::SCANNED => {
-                let (request, next) = (self.request()?, self.option()?);
+                let (request, next) = (self.request()?, self.optional_u64()?);
                 Message::Scanned { request, page: KeysPage { keys: self.live_keys()?, next } }
             }
             kind::COUNTED => Message::Counted { request: self.request()?, counts: self.counts()? },
@@ -175,24 +175,26 @@ impl<'a> Reader<'a> {
                 version: self.version()?,
             },
             kind::FLUSHED => Message::Flushed { request: self.request()? },
-            kind::TOPOLOGY => Message::Topology { bytes: self.rest() },
-            kind::BOOTSTRAP => Message::Bootstrap { bytes: self.rest() },
-            kind::GOSSIP => Message::Gossip { bytes: self.rest() },
-            kind::TOMBSTONE_GC => Message::TombstoneGc { bytes: self.rest() },
-            kind::RING_PAXOS => Message::RingPaxos { bytes: self.rest() },
-            kind::KEY_USAGE => Message::KeyUsage { bytes: self.rest() },
-            kind::ANTI_ENTROPY => Message::AntiEntropy { bytes: self.rest() },
-            kind::PUB_SUB => Message::PubSub { request: self.request()?, bytes: self.rest() },
-            kind::RUN_TRANSACTION => Message::RunTransaction { request: self.request()?, bytes: self.rest() },
-            kind::RPC_REPLY => Message::RpcReply { request: self.request()?, bytes: self.rest() },
+            kind::TOPOLOGY => Message::Topology { bytes: self.take_remaining() },
+            kind::BOOTSTRAP => Message::Bootstrap { bytes: self.take_remaining() },
+            kind::GOSSIP => Message::Gossip { bytes: self.take_remaining() },
+            kind::TOMBSTONE_GC => Message::TombstoneGc { bytes: self.take_remaining() },
+            kind::RING_PAXOS => Message::RingPaxos { bytes: self.take_remaining() },
+            kind::KEY_USAGE => Message::KeyUsage { bytes: self.take_remaining() },
+            kind::ANTI_ENTROPY => Message::AntiEntropy { bytes: self.take_remaining() },
+            kind::PUB_SUB => Message::PubSub { request: self.request()?, bytes: self.take_remaining() },
+            kind::RUN_TRANSACTION => {
+                Message::RunTransaction { request: self.request()?, bytes: self.take_remaining() }
+            }
+            kind::RPC_REPLY => Message::RpcReply { request: self.request()?, bytes: self.take_remaining() },
             kind::CHANGES_REQUEST => Message::ChangesRequest {
                 requested_at: MonoMicros(self.u64()?),
-                process: self.u64()?,
-                from: self.u64()?,
+                run_id: self.u64()?,
+                from_sequence: self.u64()?,
             },
             kind::CHANGES => Message::Changes {
                 requested_at: MonoMicros(self.u64()?),
-                process: self.u64()?,
+                run_id: self.u64()?,
                 changes: self.changes()?,
             },
             kind::PING => Message::Ping { nonce: self.u64()? },
@@ -200,13 +202,15 @@ impl<'a> Reader<'a> {
                 let nonce = self.u64()?;
                 let reading = match self.bytes.is_empty() {
                     true => None,
-                    false => Some(ClockReading { wall_us: self.u64()?, agreed_time_us: self.option()? }),
+                    false => {
+                        Some(ClockReading { wall_us: self.u64()?, cluster_time_us: self.optional_u64()? })
+                    }
                 };
                 Message::Pong { nonce, reading }
             }
             kind::STORE_HINT => {
                 let (target, missed) = (NodeId(self.u64()?), self.version()?);
-                Message::StoreHint { target, missed, key: self.key()? }
+                Message::StoreHint { target, missed_version: missed, key: self.key()? }
             }
             unknown => return Err(DecodeError::UnknownKind(unknown)),
         })
@@ -227,13 +231,13 @@ impl<'a> Reader<'a> {
             }
             flag::SIBLINGS => {
                 let cell = Cell::Siblings { actor: self.u64()? };
-                let (base, set) = (self.version()?, self.rest());
+                let (base, set) = (self.version()?, self.take_remaining());
                 SiblingSet::decode(set).map_err(|_| DecodeError::Malformed)?;
                 (cell, Body::Siblings { base, set })
             }
             flag::PATCH => {
-                let patch = self.rest();
-                Patch::read(patch, version).ok_or(DecodeError::Malformed)?;
+                let patch = self.take_remaining();
+                Patch::decode(patch, version).ok_or(DecodeError::Malformed)?;
                 (Cell::Patch, Body::Value(patch))
             }
             string_flags => {
@@ -242,7 +246,7 @@ impl<'a> Reader<'a> {
                 let encoding = StringEncoding::from_code(
                     (string_flags & !flag::EXPIRY).rotate_right(flag::ENCODING_SHIFT),
                 );
-                (Cell::Register, Body::string(self.rest(), encoding.ok_or(DecodeError::Malformed)?))
+                (Cell::Register, Body::string(self.take_remaining(), encoding.ok_or(DecodeError::Malformed)?))
             }
         };
         Ok((Row { key, cell, version, expiry, body }, hints))
@@ -253,8 +257,8 @@ impl<'a> Reader<'a> {
         &mut self,
         read: impl FnOnce(&mut wire::Reader<'a>) -> Result<T, Malformed>,
     ) -> Result<T, DecodeError> {
-        let mut reader = wire::Reader::new(self.rest());
-        read(&mut reader).ok().filter(|_| reader.end().is_ok()).ok_or(DecodeError::Malformed)
+        let mut reader = wire::Reader::new(self.take_remaining());
+        read(&mut reader).ok().filter(|_| reader.expect_end().is_ok()).ok_or(DecodeError::Malformed)
     }
 
     /// Reads the hint targets of a row whose `HINT` flag is set. Such a row must have at least one target.
@@ -278,7 +282,7 @@ impl<'a> Reader<'a> {
 
     fn rmw_result(&mut self) -> Result<Result<RmwReply, RmwError>, DecodeError> {
         match self.u8()? {
-            0 => RmwReply::decode(self.rest()).map(Ok).map_err(|_| DecodeError::Malformed),
+            0 => RmwReply::decode(self.take_remaining()).map(Ok).map_err(|_| DecodeError::Malformed),
             1 => RmwError::from_code(self.u8()?).map(Err).map_err(|_| DecodeError::Malformed),
             _ => Err(DecodeError::Malformed),
         }
@@ -301,32 +305,32 @@ impl<'a> Reader<'a> {
     }
 
     fn slots(&mut self) -> Result<SlotSet, DecodeError> {
-        SlotSet::from_bytes(self.rest()).ok_or(DecodeError::Malformed)
+        SlotSet::from_bytes(self.take_remaining()).ok_or(DecodeError::Malformed)
     }
 
     fn counts(&mut self) -> Result<Vec<KeyCount>, DecodeError> {
         let mut counts = Vec::new();
         while !self.bytes.is_empty() {
-            counts.push(KeyCount { keys: self.u64()?, expiring: self.u64()?, ttl_ms: self.u64()? });
+            counts.push(KeyCount { keys: self.u64()?, expiring: self.u64()?, ttl_sum_ms: self.u64()? });
         }
         Ok(counts)
     }
 
     /// Reads the changed keys of a [`Message::Changes`], up to the end of the message.
     fn changes(&mut self) -> Result<KeyChanges, DecodeError> {
-        let (next, is_known) = (self.u64()?, self.bool()?);
+        let (next, is_list_complete) = (self.u64()?, self.bool()?);
         let mut changes = Vec::new();
-        while is_known && !self.bytes.is_empty() {
+        while is_list_complete && !self.bytes.is_empty() {
             changes.push(KeyChange {
                 db: self.u8()?,
                 key: self.length_prefixed()?.to_vec(),
                 version: self.version()?,
             });
         }
-        Ok(KeyChanges { next, changes: is_known.then_some(changes) })
+        Ok(KeyChanges { next_position: next, changes: is_list_complete.then_some(changes) })
     }
 
-    fn range(&mut self) -> Result<ScanRange, DecodeError> {
+    fn scan_range(&mut self) -> Result<ScanRange, DecodeError> {
         Ok(ScanRange {
             db: self.u8()?,
             from: self.u64()?,
@@ -342,7 +346,7 @@ impl<'a> Reader<'a> {
         let mut keys = Vec::new();
         while !self.bytes.is_empty() {
             let (name, digest) = (self.length_prefixed()?.to_vec(), self.u64()?);
-            let expiry = self.option()?.map(UnixMillis);
+            let expiry = self.optional_u64()?.map(UnixMillis);
             // `kind` is the type of the collection, or `None` for a string. `None` is encoded with the code
             // of `ElementKind::Metadata`. That is unambiguous, because no collection has that type.
             let kind = ElementKind::from_code(self.u8()?).filter(|kind| *kind != ElementKind::Metadata);
@@ -368,7 +372,7 @@ impl<'a> Reader<'a> {
     }
 
     fn record(&mut self) -> Result<Record, DecodeError> {
-        Record::decode(self.rest()).map_err(|_| DecodeError::Malformed)
+        Record::decode(self.take_remaining()).map_err(|_| DecodeError::Malformed)
     }
 
     fn consistency(&mut self) -> Result<Consistency, DecodeError> {
@@ -379,9 +383,9 @@ impl<'a> Reader<'a> {
         Level::from_byte(self.u8()?).ok_or(DecodeError::Malformed)
     }
 
-    fn option(&mut self) -> Result<Option<u64>, DecodeError> {
-        let (present, value) = (self.u8()?, self.u64()?);
-        match present {
+    fn optional_u64(&mut self) -> Result<Option<u64>, DecodeError> {
+        let (presence_byte, value) = (self.u8()?, self.u64()?);
+        match presence_byte {
             0 if value == 0 => Ok(None),
             1 => Ok(Some(value)),
             _ => Err(DecodeError::Malformed),
@@ -402,7 +406,7 @@ impl<'a> Reader<'a> {
         self.take(usize::try_from(length).map_err(|_| DecodeError::Malformed)?)
     }
 
-    fn rest(&mut self) -> &'a [u8] {
+    fn take_remaining(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.bytes)
     }
 

@@ -118,24 +118,24 @@ impl Message<'_> {
             Message::Closing => out.push(kind::CLOSING),
             Message::InProgress { request } => put_header(out, kind::IN_PROGRESS, *request),
             Message::Failed { request, reason } => put_failed(out, *request, *reason),
-            Message::Scan { request, range } => put_range(out, kind::SCAN, *request, range),
+            Message::Scan { request, range } => put_scan(out, kind::SCAN, *request, range),
             Message::Count { request, slots } => {
                 put_header(out, kind::COUNT, *request);
                 out.extend_from_slice(&slots.to_bytes());
             }
             Message::Scanned { request, page } => {
                 put_header(out, kind::SCANNED, *request);
-                put_option(out, page.next);
+                put_optional_u64(out, page.next);
                 for LiveKey { name, digest, expiry, kind } in &page.keys {
                     put_bytes(out, name);
                     put_u64(out, *digest);
-                    put_option(out, expiry.map(|at| at.0));
+                    put_optional_u64(out, expiry.map(|at| at.0));
                     out.push(kind.map_or(0, |kind| kind as u8));
                 }
             }
             Message::Counted { request, counts } => {
                 put_header(out, kind::COUNTED, *request);
-                for KeyCount { keys, expiring, ttl_ms } in counts {
+                for KeyCount { keys, expiring, ttl_sum_ms: ttl_ms } in counts {
                     [keys, expiring, ttl_ms].into_iter().for_each(|number| put_u64(out, *number));
                 }
             }
@@ -161,13 +161,15 @@ impl Message<'_> {
             Message::PubSub { request, .. } => put_header(out, kind::PUB_SUB, *request),
             Message::RpcReply { request, .. } => put_header(out, kind::RPC_REPLY, *request),
             Message::RunTransaction { request, .. } => put_header(out, kind::RUN_TRANSACTION, *request),
-            Message::ChangesRequest { requested_at, process, from } => {
+            Message::ChangesRequest { requested_at, run_id: process, from_sequence: from } => {
                 out.push(kind::CHANGES_REQUEST);
                 [requested_at.0, *process, *from].into_iter().for_each(|number| put_u64(out, number));
             }
-            Message::Changes { requested_at, process, changes } => {
+            Message::Changes { requested_at, run_id: process, changes } => {
                 out.push(kind::CHANGES);
-                [requested_at.0, *process, changes.next].into_iter().for_each(|number| put_u64(out, number));
+                [requested_at.0, *process, changes.next_position]
+                    .into_iter()
+                    .for_each(|number| put_u64(out, number));
                 out.push(u8::from(changes.changes.is_some()));
                 for KeyChange { db, key, version } in changes.changes.iter().flatten() {
                     out.push(*db);
@@ -180,10 +182,10 @@ impl Message<'_> {
                 put_header(out, kind::PONG, RequestId(*nonce));
                 if let Some(reading) = reading {
                     put_u64(out, reading.wall_us);
-                    put_option(out, reading.agreed_time_us);
+                    put_optional_u64(out, reading.cluster_time_us);
                 }
             }
-            Message::StoreHint { target, key, missed } => {
+            Message::StoreHint { target, key, missed_version: missed } => {
                 out.push(kind::STORE_HINT);
                 put_u64(out, target.0);
                 put_version(out, *missed);
@@ -228,7 +230,7 @@ impl Message<'_> {
 /// Writes a byte of flags, the row, and the nodes in `hints`. The row's value or sibling set is omitted,
 /// because it is the message's tail.
 fn put_row(out: &mut Vec<u8>, row: &Row<'_>, hints: HintTargets<'_>) {
-    let body = match row.body {
+    let body_flags = match row.body {
         _ if row.cell == Cell::Patch => flag::PATCH,
         Body::Tombstone => flag::TOMBSTONE,
         Body::Value(_) => 0,
@@ -237,8 +239,8 @@ fn put_row(out: &mut Vec<u8>, row: &Row<'_>, hints: HintTargets<'_>) {
         Body::Siblings { .. } => flag::SIBLINGS,
     };
     let expiry = if row.expiry.is_some() { flag::EXPIRY } else { 0 };
-    let hint = if hints.is_empty() { 0 } else { flag::HINT };
-    out.push(body | expiry | hint);
+    let hint_flag = if hints.is_empty() { 0 } else { flag::HINT };
+    out.push(body_flags | expiry | hint_flag);
     put_key(out, &row.key);
     put_version(out, row.version);
     if let Some(expiry) = row.expiry {
@@ -278,7 +280,7 @@ fn put_failed(out: &mut Vec<u8>, request: RequestId, reason: Reason) {
     out.extend_from_slice(&[code, needed, count]);
 }
 
-fn put_range(out: &mut Vec<u8>, kind: u8, request: RequestId, range: &ScanRange) {
+fn put_scan(out: &mut Vec<u8>, kind: u8, request: RequestId, range: &ScanRange) {
     put_header(out, kind, request);
     out.push(range.db);
     put_u64(out, range.from);
@@ -307,7 +309,7 @@ fn put_key(out: &mut Vec<u8>, key: &KeyRef<'_>) {
         Projection::WholeIfReady => projection::WHOLE_IF_READY,
         Projection::Elements(_) => projection::ELEMENTS,
     };
-    out.extend_from_slice(&(length(key.key) | projection).to_le_bytes());
+    out.extend_from_slice(&(length_field(key.key) | projection).to_le_bytes());
     out.extend_from_slice(key.key);
     if let Projection::Elements(element_ids) = key.projection {
         put_bytes(out, element_ids);
@@ -316,18 +318,18 @@ fn put_key(out: &mut Vec<u8>, key: &KeyRef<'_>) {
 
 /// Writes length-prefixed bytes.
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.extend_from_slice(&length(bytes).to_le_bytes());
+    out.extend_from_slice(&length_field(bytes).to_le_bytes());
     out.extend_from_slice(bytes);
 }
 
 /// The length of `bytes`, for a length field. [`put_key`] uses the two highest bits of that field as flags. A
 /// key's length never needs those bits, because a key is [limited](crate::rmw::limits::KEY_BYTES_MAX) to far
 /// fewer than 2^30 bytes.
-fn length(bytes: &[u8]) -> u32 {
+fn length_field(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
 
-fn put_option(out: &mut Vec<u8>, value: Option<u64>) {
+fn put_optional_u64(out: &mut Vec<u8>, value: Option<u64>) {
     out.push(u8::from(value.is_some()));
     put_u64(out, value.unwrap_or(0));
 }

@@ -411,15 +411,15 @@ pub enum Message<'a> {
         requested_at: MonoMicros,
         /// The run of the receiver's process to which `from_sequence` refers. Each run has its own sequence
         /// numbers.
-        process: u64,
+        run_id: u64,
         /// The sequence number of the first change that the sender has not received.
-        from: u64,
+        from_sequence: u64,
     },
     /// The keys that have changed.
     Changes {
         requested_at: MonoMicros,
         /// The run of the sender's process to which the sequence numbers belong.
-        process: u64,
+        run_id: u64,
         changes: KeyChanges,
     },
     /// A pub/sub message ([`crate::pubsub`]). Handled by the shell. Answered by [`Message::RpcReply`], unless
@@ -445,7 +445,7 @@ pub enum Message<'a> {
     /// From now on, the sending worker chooses the replicas for its requests on this link from the ring of
     /// this epoch or a later one.
     RoutingEpoch {
-        /// The epoch ([`crate::topology::Plan::routed_since`]).
+        /// The epoch ([`crate::topology::Plan::routing_epoch`]).
         epoch: u64,
     },
     /// Store a hint: `target` missed a row of this key that the receiver has. Not answered.
@@ -453,7 +453,7 @@ pub enum Message<'a> {
         /// The node that missed the row.
         target: NodeId,
         key: KeyRef<'a>,
-        missed: Version,
+        missed_version: Version,
     },
 }
 
@@ -496,7 +496,7 @@ pub struct ClockReading {
     pub wall_us: u64,
     /// The [cluster time](crate::clock::agreement) that the node uses for versions; `None` until the nodes
     /// have agreed on it.
-    pub agreed_time_us: Option<u64>,
+    pub cluster_time_us: Option<u64>,
 }
 
 /// The reason why bytes could not be decoded as a message.

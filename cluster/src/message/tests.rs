@@ -75,17 +75,17 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
 /// The random values from which [`with_message`] builds a message. The first value is a number that selects
 /// the kind of message, and the remaining values fill the message's fields. Some numbers stand for several
 /// kinds of message. In that case, the remaining values also determine which of those kinds is built.
-type Parts = (u8, u64, (u8, Vec<u8>), Record, Version, (Vec<u8>, Option<u64>, bool, u64));
+type MessageInputs = (u8, u64, (u8, Vec<u8>), Record, Version, (Vec<u8>, Option<u64>, bool, u64));
 
-fn parts() -> impl Strategy<Value = Parts> {
-    let rest = (bytes(), any::<Option<u64>>(), any::<bool>(), any::<u64>());
-    (0u8..36, any::<u64>(), (any::<u8>(), bytes()), record(), version(), rest)
+fn message_inputs() -> impl Strategy<Value = MessageInputs> {
+    let other_fields = (bytes(), any::<Option<u64>>(), any::<bool>(), any::<u64>());
+    (0u8..36, any::<u64>(), (any::<u8>(), bytes()), record(), version(), other_fields)
 }
 
 /// Builds a message from `inputs` and passes it to `check`. The message cannot be returned, because it
 /// borrows from local variables.
-fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
-    let (kind, id, (db, key), record, version, (value, optional_number, flag, number)) = parts;
+fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
+    let (kind, id, (db, key), record, version, (value, optional_number, flag, number)) = inputs;
     let (request, key, version) = (RequestId(*id), KeyRef::new(*db, key), *version);
     let range = ScanRange { db: *db, from: *id, end: *number, keys_max: 7, bytes_max: u32::MAX };
     let row = |cell, body, expiry| Row { key, cell, version, expiry, body };
@@ -95,12 +95,12 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
     let counter = Body::Counter { base: version, sum: -1 };
     let sibling_set = encoded_sibling_set(number | 1, value);
     let mut context = Vec::new();
-    let mut seen = VersionVector::default();
-    seen.observe(Dot { event: number | 1, actor: *id });
-    CausalContext { base: version, seen }.encode(&mut context);
+    let mut version_vector = VersionVector::default();
+    version_vector.observe(Dot { event: number | 1, actor: *id });
+    CausalContext { base: version, seen_writes: version_vector }.encode(&mut context);
     check(match kind {
         0 => {
-            let encoding = [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)][value.len() % 3];
+            let encoding = [None, Some(StringEncoding::Embstr), Some(StringEncoding::Raw)][value.len() % 3];
             let row = row(Cell::Register, Body::string(value, encoding), expiry);
             Message::Apply { request, row, hints }
         }
@@ -194,18 +194,20 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         }
         19 => {
             let slot = Slot::from(*db);
-            Message::Count { request, slots: SlotSet::of(&[SlotRun { first: slot / 2, last: slot }]) }
+            Message::Count { request, slots: SlotSet::from_runs(&[SlotRun { first: slot / 2, last: slot }]) }
         }
         20 => {
-            let count = KeyCount { keys: *number, expiring: *id, ttl_ms: 3 };
+            let count = KeyCount { keys: *number, expiring: *id, ttl_sum_ms: 3 };
             Message::Counted { request, counts: vec![count; usize::from(*db)] }
         }
-        21 if *flag => Message::ChangesRequest { requested_at: MonoMicros(*id), process: *number, from: 7 },
+        21 if *flag => {
+            Message::ChangesRequest { requested_at: MonoMicros(*id), run_id: *number, from_sequence: 7 }
+        }
         22 if *flag => {
             let change = |name: u64| KeyChange { db: *db, key: name.to_string().into(), version };
             let changed_keys = optional_number.map(|name| vec![change(name); usize::from(*db)]);
-            let changes = KeyChanges { next: *number, changes: changed_keys };
-            Message::Changes { requested_at: MonoMicros(*id), process: 3, changes }
+            let changes = KeyChanges { next_position: *number, changes: changed_keys };
+            Message::Changes { requested_at: MonoMicros(*id), run_id: 3, changes }
         }
         21 => Message::ClockRead { request },
         22 => Message::ClockReply { request, clock: Hlc(*number) },
@@ -221,7 +223,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         27 => Message::Gossip { bytes: value },
         28 => Message::Ping { nonce: *number },
         29 if *flag => Message::RingPaxos { bytes: value },
-        29 => Message::StoreHint { target: NodeId(*number), key, missed: version },
+        29 => Message::StoreHint { target: NodeId(*number), key, missed_version: version },
         30 if *flag => Message::TombstoneGc { bytes: value },
         30 if number % 2 == 0 => Message::KeyUsage { bytes: value },
         30 => Message::AntiEntropy { bytes: value },
@@ -260,25 +262,25 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
                 slot: 7,
                 epoch,
             });
-            let paxos = |step| Message::Paxos { request, transaction, step, members };
-            let (voted, vote) = (|reply| Message::Voted { request, reply }, Vote { ballot, decision });
+            let paxos_request = |step| Message::Paxos { request, transaction, step, members };
+            let (paxos_reply, vote) = (|reply| Message::Voted { request, reply }, Vote { ballot, decision });
             match number % 12 {
                 0 => Message::Prepared { request },
                 1 => Message::Cancel { request, transaction },
                 2 => Message::Forget { transaction },
-                3 => paxos(PaxosRequest::Commit { is_decisive: *flag }),
-                4 => paxos(PaxosRequest::Promise(ballot)),
-                5 => paxos(PaxosRequest::Accept(vote)),
-                6 => paxos(PaxosRequest::Decide(decision)),
-                7 => voted(PaxosReply::Promised { ballot, accepted: optional_number.map(|_| vote) }),
-                8 => voted(PaxosReply::Accepted(ballot)),
-                9 => voted(PaxosReply::Rejected(ballot)),
-                10 => voted(PaxosReply::Decided(decision)),
-                _ => voted(PaxosReply::Abstained),
+                3 => paxos_request(PaxosRequest::Commit { is_decisive: *flag }),
+                4 => paxos_request(PaxosRequest::Promise(ballot)),
+                5 => paxos_request(PaxosRequest::Accept(vote)),
+                6 => paxos_request(PaxosRequest::Decide(decision)),
+                7 => paxos_reply(PaxosReply::Promised { ballot, accepted: optional_number.map(|_| vote) }),
+                8 => paxos_reply(PaxosReply::Accepted(ballot)),
+                9 => paxos_reply(PaxosReply::Rejected(ballot)),
+                10 => paxos_reply(PaxosReply::Decided(decision)),
+                _ => paxos_reply(PaxosReply::Abstained),
             }
         }
         _ => {
-            let reading = ClockReading { wall_us: number.wrapping_mul(3), agreed_time_us: *optional_number };
+            let reading = ClockReading { wall_us: number.wrapping_mul(3), cluster_time_us: *optional_number };
             Message::Pong { nonce: *number, reading: (*flag).then_some(reading) }
         }
     });
@@ -286,8 +288,8 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
 
 proptest! {
     #[test]
-    fn every_message_round_trips(parts in parts()) {
-        with_message(&parts, |message| {
+    fn every_message_round_trips(inputs in message_inputs()) {
+        with_message(&inputs, |message| {
             let bytes = encoded(&message);
             let is_ping_or_pong = matches!(message, Message::Ping { .. } | Message::Pong { .. });
             assert_eq!(Message::is_ping_or_pong(&bytes), is_ping_or_pong);
@@ -297,15 +299,15 @@ proptest! {
 
     #[test]
     fn decoding_a_truncated_or_corrupted_message_never_panics(
-        parts in parts(),
-        cut in any::<prop::sample::Index>(),
-        flip in any::<(prop::sample::Index, u8)>(),
+        inputs in message_inputs(),
+        truncate_at in any::<prop::sample::Index>(),
+        corruption in any::<(prop::sample::Index, u8)>(),
     ) {
-        with_message(&parts, |message| {
+        with_message(&inputs, |message| {
             let mut bytes = encoded(&message);
-            let _ = Message::decode(&bytes[..cut.index(bytes.len())]);
-            let at = flip.0.index(bytes.len());
-            bytes[at] ^= flip.1;
+            let _ = Message::decode(&bytes[..truncate_at.index(bytes.len())]);
+            let corrupted_index = corruption.0.index(bytes.len());
+            bytes[corrupted_index] ^= corruption.1;
             let _ = Message::decode(&bytes);
         });
     }
@@ -357,8 +359,8 @@ fn a_message_that_is_shorter_than_a_length_field_claims_is_malformed() {
     let length_at = 1 + 8 + 1 + 1;
     bytes[length_at..length_at + 4].copy_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
-    let scanned = Message::Scanned { request: RequestId(1), page: KeysPage::default() };
-    let mut bytes = encoded(&scanned);
+    let scan_reply = Message::Scanned { request: RequestId(1), page: KeysPage::default() };
+    let mut bytes = encoded(&scan_reply);
     bytes.extend_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
 }

@@ -9,15 +9,15 @@
 use super::message::{AcceptedValue, EpochBallot, PaxosRejection, put_accepted, read_accepted};
 use crate::wire::{Malformed, Reader, put_option};
 
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// The state of this node's acceptor for one epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AcceptorState {
     pub(super) epoch: u64,
     /// The highest ballot that the acceptor has promised. It rejects all lower ballots.
-    promised: EpochBallot,
-    accepted: Option<AcceptedValue>,
+    promised_ballot: EpochBallot,
+    accepted_value: Option<AcceptedValue>,
 }
 
 impl AcceptorState {
@@ -38,42 +38,46 @@ impl AcceptorState {
         validate: &dyn Fn(&[u8]) -> Result<(), String>,
     ) -> Result<Option<AcceptedValue>, PaxosRejection> {
         self.check_ballot(ballot)?;
-        if let (Some(value), None) = (value, &self.accepted) {
+        if let (Some(value), None) = (value, &self.accepted_value) {
             validate(value).map_err(PaxosRejection::Invalid)?;
         }
-        self.promised = ballot;
-        Ok(self.accepted.clone())
+        self.promised_ballot = ballot;
+        Ok(self.accepted_value.clone())
     }
 
     pub(super) fn accept(&mut self, ballot: EpochBallot, value: Vec<u8>) -> Result<(), PaxosRejection> {
         self.check_ballot(ballot)?;
-        self.promised = ballot;
-        self.accepted = Some((ballot, value));
+        self.promised_ballot = ballot;
+        self.accepted_value = Some((ballot, value));
         Ok(())
     }
 
     /// Rejects a ballot that is lower than the promised one. An equal ballot is allowed, because an `Accept`
     /// carries the same ballot as the `Prepare` that preceded it, and because messages can be duplicated.
     fn check_ballot(&self, ballot: EpochBallot) -> Result<(), PaxosRejection> {
-        if ballot < self.promised { Err(PaxosRejection::Promised(self.promised)) } else { Ok(()) }
+        if ballot < self.promised_ballot {
+            Err(PaxosRejection::Promised(self.promised_ballot))
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = vec![FORMAT];
+        let mut out = vec![FORMAT_VERSION];
         out.extend_from_slice(&self.epoch.to_le_bytes());
-        self.promised.encode(&mut out);
-        put_option(&mut out, self.accepted.as_ref(), put_accepted);
+        self.promised_ballot.encode(&mut out);
+        put_option(&mut out, self.accepted_value.as_ref(), put_accepted);
         out
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<AcceptorState, Malformed> {
         let reader = &mut Reader::new(bytes);
-        if reader.u8()? != FORMAT {
+        if reader.u8()? != FORMAT_VERSION {
             return Err(Malformed);
         }
-        let (epoch, promised) = (reader.u64()?, EpochBallot::decode(reader)?);
-        let state = AcceptorState { epoch, promised, accepted: reader.option(read_accepted)? };
-        reader.end()?;
+        let (epoch, promised_ballot) = (reader.u64()?, EpochBallot::decode(reader)?);
+        let state = AcceptorState { epoch, promised_ballot, accepted_value: reader.option(read_accepted)? };
+        reader.expect_end()?;
         Ok(state)
     }
 }

@@ -89,7 +89,7 @@ pub enum PaxosBody {
     Rejected(PaxosRejection),
     /// The reply to a request for an epoch that the replying node has not reached yet. That node needs the
     /// current topology.
-    Behind,
+    EpochNotReached,
 }
 
 impl EpochBallot {
@@ -115,9 +115,9 @@ impl PaxosRejection {
             PaxosRejection::NotAVoter => out.push(2),
             PaxosRejection::Invalid(reason) => {
                 out.push(3);
-                let truncated =
+                let truncated_reason =
                     (0..=REASON_BYTES_MAX).rev().find_map(|end| reason.get(..end.min(reason.len())));
-                put_text(out, truncated.unwrap_or_default());
+                put_text(out, truncated_reason.unwrap_or_default());
             }
         }
     }
@@ -141,7 +141,7 @@ impl PaxosMessage {
             PaxosBody::Accept(_) => 3,
             PaxosBody::Accepted { .. } => 4,
             PaxosBody::Rejected(_) => 5,
-            PaxosBody::Behind => 6,
+            PaxosBody::EpochNotReached => 6,
         });
         out.extend_from_slice(&self.epoch.to_le_bytes());
         self.ballot.encode(out);
@@ -154,7 +154,7 @@ impl PaxosMessage {
             PaxosBody::Accept(value) => put_value(out, value),
             PaxosBody::Accepted { disk_id } => out.extend_from_slice(&disk_id.to_le_bytes()),
             PaxosBody::Rejected(rejection) => rejection.encode(out),
-            PaxosBody::Behind => {}
+            PaxosBody::EpochNotReached => {}
         }
     }
 
@@ -164,17 +164,17 @@ impl PaxosMessage {
     /// [`Malformed`] if the encoding is invalid or a value is too long.
     pub fn decode(bytes: &[u8]) -> Result<PaxosMessage, Malformed> {
         let reader = &mut Reader::new(bytes);
-        let (tag, epoch, ballot) = (reader.u8()?, reader.u64()?, EpochBallot::decode(reader)?);
-        let body = match tag {
+        let (message_type, epoch, ballot) = (reader.u8()?, reader.u64()?, EpochBallot::decode(reader)?);
+        let body = match message_type {
             1 => PaxosBody::Prepare(reader.option(read_value)?),
             2 => PaxosBody::Promise { disk_id: reader.u64()?, accepted: reader.option(read_accepted)? },
             3 => PaxosBody::Accept(read_value(reader)?),
             4 => PaxosBody::Accepted { disk_id: reader.u64()? },
             5 => PaxosBody::Rejected(PaxosRejection::decode(reader)?),
-            6 => PaxosBody::Behind,
+            6 => PaxosBody::EpochNotReached,
             _ => return Err(Malformed),
         };
-        reader.end()?;
+        reader.expect_end()?;
         Ok(PaxosMessage { epoch, ballot, body })
     }
 }

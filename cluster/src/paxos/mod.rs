@@ -103,7 +103,7 @@ pub struct ValueTooLong(pub usize);
 /// One node's Paxos state: its acceptor, if it has a vote, and its current proposal, if any.
 #[derive(Debug)]
 pub struct Paxos {
-    me: Voter,
+    local_voter: Voter,
     /// The epoch whose value is to be decided.
     epoch: u64,
     voters: BTreeSet<Voter>,
@@ -116,7 +116,7 @@ pub struct Paxos {
     /// Responses that are sent when the save in flight completes; `None` if no save is in flight.
     responses_for_current_save: Option<BTreeMap<NodeId, PaxosMessage>>,
     /// The round of the next ballot.
-    round: u64,
+    next_round: u64,
     proposal: Option<Proposal>,
 }
 
@@ -128,7 +128,7 @@ impl Paxos {
     /// [`Malformed`] if `saved_state` is corrupt. The acceptor's promises are then lost, so the caller must
     /// proceed as if the node had lost its disk.
     pub fn start(
-        me: Voter,
+        local_voter: Voter,
         epoch: u64,
         voters: BTreeSet<Voter>,
         saved_state: Option<&[u8]>,
@@ -136,13 +136,13 @@ impl Paxos {
         let acceptor = saved_state.map(AcceptorState::decode).transpose()?.unwrap_or_default();
         let (responses_for_next_save, responses_for_current_save, proposal) = (BTreeMap::new(), None, None);
         let mut paxos = Paxos {
-            me,
+            local_voter,
             epoch,
             voters,
             acceptor,
             responses_for_next_save,
             responses_for_current_save,
-            round: 0,
+            next_round: 0,
             proposal,
         };
         paxos.reset_stale_acceptor();
@@ -157,7 +157,7 @@ impl Paxos {
     pub fn enter_epoch(&mut self, epoch: u64, voters: BTreeSet<Voter>) {
         if epoch > self.epoch {
             (self.epoch, self.voters) = (epoch, voters);
-            (self.round, self.proposal) = (0, None);
+            (self.next_round, self.proposal) = (0, None);
             self.responses_for_next_save.clear();
             self.reset_stale_acceptor();
         }
@@ -179,8 +179,8 @@ impl Paxos {
         if value.len() > VALUE_BYTES_MAX {
             return Err(ValueTooLong(value.len()));
         }
-        let stamp = Version { hlc: stamp, node: self.me.node.0 };
-        let ballot = EpochBallot { round: self.round, stamp };
+        let stamp = Version { hlc: stamp, node: self.local_voter.node.0 };
+        let ballot = EpochBallot { round: self.next_round, stamp };
         self.proposal = Some(Proposal::new(ballot, value.clone(), deadline));
         self.broadcast(&PaxosBody::Prepare(Some(value)), effects);
         Ok(())
@@ -196,7 +196,7 @@ impl Paxos {
     /// once a second.
     pub fn tick(&mut self, now: MonoMicros, effects: &mut Vec<PaxosEffect>) {
         if self.proposal.as_ref().is_some_and(|proposal| proposal.deadline <= now) {
-            self.fail(effects);
+            self.fail_proposal(effects);
         }
     }
 
@@ -214,10 +214,10 @@ impl Paxos {
             return match body {
                 PaxosBody::Promise { .. } | PaxosBody::Accepted { .. } | PaxosBody::Rejected(_) => {}
                 _ if epoch < self.epoch => effects.push(PaxosEffect::SendTopology(from)),
-                _ => self.send_body(from, ballot, PaxosBody::Behind, effects),
+                _ => self.send_body(from, ballot, PaxosBody::EpochNotReached, effects),
             };
         }
-        let disk_id = self.me.disk_id;
+        let disk_id = self.local_voter.disk_id;
         let response = match body {
             PaxosBody::Prepare(_) | PaxosBody::Accept(_) if !self.has_vote() => {
                 Err(PaxosRejection::NotAVoter)
@@ -229,13 +229,13 @@ impl Paxos {
             PaxosBody::Accept(value) => {
                 self.acceptor.accept(ballot, value).map(|()| PaxosBody::Accepted { disk_id })
             }
-            PaxosBody::Behind => return,
+            PaxosBody::EpochNotReached => return,
             response => return self.handle_response(from, ballot, response, effects),
         };
         match response {
             Ok(body) => {
                 self.responses_for_next_save.insert(from, PaxosMessage { epoch, ballot, body });
-                self.save(effects);
+                self.start_save_if_needed(effects);
             }
             // A rejection changes no state, so it need not wait for a save.
             Err(rejection) => self.send_body(from, ballot, PaxosBody::Rejected(rejection), effects),
@@ -249,11 +249,11 @@ impl Paxos {
         for (to, message) in responses.into_iter().filter(|_| is_durable) {
             self.send(to, message, effects);
         }
-        self.save(effects);
+        self.start_save_if_needed(effects);
     }
 
     fn has_vote(&self) -> bool {
-        self.acceptor.epoch == self.epoch && self.voters.contains(&self.me)
+        self.acceptor.epoch == self.epoch && self.voters.contains(&self.local_voter)
     }
 
     /// Discards the acceptor state of an earlier epoch.
@@ -274,7 +274,7 @@ impl Paxos {
     }
 
     /// Starts a save of the acceptor state if responses are waiting for one and no other save is in flight.
-    fn save(&mut self, effects: &mut Vec<PaxosEffect>) {
+    fn start_save_if_needed(&mut self, effects: &mut Vec<PaxosEffect>) {
         if self.responses_for_current_save.is_none() && !self.responses_for_next_save.is_empty() {
             self.responses_for_current_save = Some(std::mem::take(&mut self.responses_for_next_save));
             effects.push(PaxosEffect::Save(self.acceptor.encode()));
@@ -284,7 +284,7 @@ impl Paxos {
     /// Sends a message, or handles it directly if it is addressed to this node. A node does not validate its
     /// own proposal.
     fn send(&mut self, to: NodeId, message: PaxosMessage, effects: &mut Vec<PaxosEffect>) {
-        if to == self.me.node {
+        if to == self.local_voter.node {
             self.receive(to, message, &|_| Ok(()), effects);
         } else {
             effects.push(PaxosEffect::Send { to, message });
@@ -296,8 +296,8 @@ impl Paxos {
         let Some(proposal) = &self.proposal else { return };
         let ballot = proposal.ballot;
         let nodes = self.voters.iter().map(|voter| voter.node);
-        let pending: Vec<NodeId> = nodes.filter(|node| !proposal.has_acknowledged(*node)).collect();
-        for to in pending {
+        let recipients: Vec<NodeId> = nodes.filter(|node| !proposal.has_acknowledged(*node)).collect();
+        for to in recipients {
             self.send_body(to, ballot, body.clone(), effects);
         }
     }
@@ -311,14 +311,14 @@ impl Paxos {
         effects: &mut Vec<PaxosEffect>,
     ) {
         if let PaxosBody::Rejected(PaxosRejection::Promised(higher_ballot)) = &response {
-            self.round = self.round.max(higher_ballot.round.saturating_add(1));
+            self.next_round = self.next_round.max(higher_ballot.round.saturating_add(1));
         }
         let (voter_count, majority) = (self.voters.len(), self.voters.len() / 2 + 1);
         let is_voter = |disk_id| self.voters.contains(&Voter { node: from, disk_id });
         let Some(proposal) = self.proposal.as_mut().filter(|proposal| proposal.ballot == ballot) else {
             return;
         };
-        let next = match response {
+        let next_action = match response {
             PaxosBody::Promise { disk_id, accepted } if is_voter(disk_id) => {
                 proposal.promised(from, accepted, majority)
             }
@@ -326,7 +326,7 @@ impl Paxos {
             PaxosBody::Rejected(rejection) => proposal.rejected(from, rejection, voter_count, majority),
             _ => NextAction::Wait,
         };
-        match next {
+        match next_action {
             NextAction::Wait => {}
             NextAction::ResendPrepare => self.broadcast(&PaxosBody::Prepare(None), effects),
             NextAction::Accept => {
@@ -338,11 +338,11 @@ impl Paxos {
                 self.proposal = None;
                 effects.push(PaxosEffect::Decided { epoch: self.epoch, value });
             }
-            NextAction::Failed => self.fail(effects),
+            NextAction::Failed => self.fail_proposal(effects),
         }
     }
 
-    fn fail(&mut self, effects: &mut Vec<PaxosEffect>) {
+    fn fail_proposal(&mut self, effects: &mut Vec<PaxosEffect>) {
         effects.extend(self.status().map(PaxosEffect::Failed));
         self.proposal = None;
     }

@@ -12,9 +12,9 @@ use crate::time::MonoMicros;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProposalStatus {
     /// The acceptors that have not replied.
-    pub unresponsive: BTreeSet<NodeId>,
+    pub unresponsive_acceptors: BTreeSet<NodeId>,
     /// The acceptors that rejected the proposal, with their reasons.
-    pub rejected: BTreeMap<NodeId, PaxosRejection>,
+    pub rejections: BTreeMap<NodeId, PaxosRejection>,
 }
 
 /// The proposer's next action after a reply.
@@ -46,20 +46,20 @@ pub(super) struct Proposal {
     /// Whether a majority has promised. Phase 2 starts at that point.
     is_in_phase_two: bool,
     /// In phase 1, the acceptors that have promised. In phase 2, those that have accepted.
-    acknowledged: BTreeSet<NodeId>,
+    acknowledged_by: BTreeSet<NodeId>,
     rejected: BTreeMap<NodeId, PaxosRejection>,
 }
 
 impl Proposal {
     pub(super) fn new(ballot: EpochBallot, value: Vec<u8>, deadline: MonoMicros) -> Proposal {
-        let (acknowledged, rejected) = (BTreeSet::new(), BTreeMap::new());
+        let (acknowledged_by, rejected) = (BTreeSet::new(), BTreeMap::new());
         Proposal {
             ballot,
             value,
             deadline,
             adopted_ballot: None,
             is_in_phase_two: false,
-            acknowledged,
+            acknowledged_by,
             rejected,
         }
     }
@@ -74,7 +74,7 @@ impl Proposal {
         if self.is_in_phase_two {
             return NextAction::Wait;
         }
-        self.acknowledged.insert(from);
+        self.acknowledged_by.insert(from);
         self.rejected.remove(&from);
         let had_own_value = self.adopted_ballot.is_none();
         if let Some((ballot, value)) = accepted
@@ -83,14 +83,14 @@ impl Proposal {
             (self.adopted_ballot, self.value) = (Some(ballot), value);
         }
         let is_newly_adopted = had_own_value && self.adopted_ballot.is_some();
-        self.is_in_phase_two = self.acknowledged.len() >= majority;
+        self.is_in_phase_two = self.acknowledged_by.len() >= majority;
         if self.is_in_phase_two || is_newly_adopted {
             // The value has been validated by a majority, now or in an earlier ballot, so rejections for
             // failed validation no longer count against the proposal.
             self.rejected.retain(|_, rejection| !matches!(rejection, PaxosRejection::Invalid(_)));
         }
         if self.is_in_phase_two {
-            self.acknowledged.clear();
+            self.acknowledged_by.clear();
             NextAction::Accept
         } else if is_newly_adopted {
             NextAction::ResendPrepare
@@ -101,8 +101,8 @@ impl Proposal {
 
     /// Handles an acceptance from `from`.
     pub(super) fn accepted(&mut self, from: NodeId, majority: usize) -> NextAction {
-        self.acknowledged.insert(from);
-        if self.acknowledged.len() >= majority { NextAction::Decided } else { NextAction::Wait }
+        self.acknowledged_by.insert(from);
+        if self.acknowledged_by.len() >= majority { NextAction::Decided } else { NextAction::Wait }
     }
 
     /// Handles a rejection from `from`. `acceptor_count` is the total number of acceptors.
@@ -128,13 +128,13 @@ impl Proposal {
     /// Whether `node` has acknowledged the current phase (promised or accepted), and so need not be asked
     /// again.
     pub(super) fn has_acknowledged(&self, node: NodeId) -> bool {
-        self.acknowledged.contains(&node)
+        self.acknowledged_by.contains(&node)
     }
 
     pub(super) fn status(&self, voters: &BTreeSet<Voter>) -> ProposalStatus {
         let is_unresponsive =
-            |node: &NodeId| !self.acknowledged.contains(node) && !self.rejected.contains_key(node);
-        let unresponsive = voters.iter().map(|voter| voter.node).filter(is_unresponsive).collect();
-        ProposalStatus { unresponsive, rejected: self.rejected.clone() }
+            |node: &NodeId| !self.acknowledged_by.contains(node) && !self.rejected.contains_key(node);
+        let unresponsive_acceptors = voters.iter().map(|voter| voter.node).filter(is_unresponsive).collect();
+        ProposalStatus { unresponsive_acceptors, rejections: self.rejected.clone() }
     }
 }

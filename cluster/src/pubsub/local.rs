@@ -15,11 +15,11 @@ const SUBSCRIPTION_BYTES: usize = 128;
 #[derive(Default)]
 pub(super) struct LocalSubscriptions {
     /// The subscribers of each channel or pattern.
-    subscribers_by_name: ByKind<BTreeMap<ChannelName, BTreeSet<ClientId>>>,
+    subscribers: ByKind<BTreeMap<ChannelName, BTreeSet<ClientId>>>,
     /// The channels and patterns that each client subscribes to.
-    names: BTreeMap<ClientId, ByKind<BTreeSet<ChannelName>>>,
+    subscribed_names: BTreeMap<ClientId, ByKind<BTreeSet<ChannelName>>>,
     /// The estimated memory use of all subscriptions.
-    bytes: usize,
+    estimated_bytes: usize,
     /// The sum of [`glob::cost_per_byte`] over the distinct patterns.
     pub(super) pattern_cost: usize,
 }
@@ -32,88 +32,93 @@ impl LocalSubscriptions {
         kind: SubscriptionKind,
         name: &[u8],
     ) -> Result<bool, SubscriptionLimitError> {
-        let by_name = self.subscribers_by_name.get_mut(kind);
-        if by_name.get(name).is_some_and(|subscribers| subscribers.contains(&subscriber)) {
+        let subscribers_by_name = self.subscribers.get_mut(kind);
+        if subscribers_by_name.get(name).is_some_and(|subscribers| subscribers.contains(&subscriber)) {
             return Ok(false);
         }
-        let bytes = self.bytes + name.len() + SUBSCRIPTION_BYTES;
-        if bytes > TOTAL_BYTES_MAX {
+        let new_total_bytes = self.estimated_bytes + name.len() + SUBSCRIPTION_BYTES;
+        if new_total_bytes > TOTAL_BYTES_MAX {
             return Err(SubscriptionLimitError);
         }
-        self.bytes = bytes;
-        if kind == SubscriptionKind::Pattern && !by_name.contains_key(name) {
+        self.estimated_bytes = new_total_bytes;
+        if kind == SubscriptionKind::Pattern && !subscribers_by_name.contains_key(name) {
             self.pattern_cost += glob::cost_per_byte(name);
         }
-        let name: ChannelName =
-            by_name.get_key_value(name).map_or_else(|| name.into(), |(name, _)| ChannelName::clone(name));
-        by_name.entry(ChannelName::clone(&name)).or_default().insert(subscriber);
-        self.names.entry(subscriber).or_default().get_mut(kind).insert(name);
+        let name: ChannelName = subscribers_by_name
+            .get_key_value(name)
+            .map_or_else(|| name.into(), |(name, _)| ChannelName::clone(name));
+        subscribers_by_name.entry(ChannelName::clone(&name)).or_default().insert(subscriber);
+        self.subscribed_names.entry(subscriber).or_default().get_mut(kind).insert(name);
         Ok(true)
     }
 
     /// Removes a subscription. Returns `false` if it did not exist.
     pub(super) fn unsubscribe(&mut self, subscriber: ClientId, kind: SubscriptionKind, name: &[u8]) -> bool {
-        let by_name = self.subscribers_by_name.get_mut(kind);
-        let Some(subscribers) = by_name.get_mut(name) else { return false };
+        let subscribers_by_name = self.subscribers.get_mut(kind);
+        let Some(subscribers) = subscribers_by_name.get_mut(name) else { return false };
         if !subscribers.remove(&subscriber) {
             return false;
         }
         if subscribers.is_empty() {
-            by_name.remove(name);
+            subscribers_by_name.remove(name);
             if kind == SubscriptionKind::Pattern {
                 self.pattern_cost -= glob::cost_per_byte(name);
             }
         }
-        if let Some(names) = self.names.get_mut(&subscriber) {
+        if let Some(names) = self.subscribed_names.get_mut(&subscriber) {
             names.get_mut(kind).remove(name);
-            if names.channels.is_empty() && names.patterns.is_empty() && names.shards.is_empty() {
-                self.names.remove(&subscriber);
+            if names.channels.is_empty() && names.patterns.is_empty() && names.shard_channels.is_empty() {
+                self.subscribed_names.remove(&subscriber);
             }
         }
-        self.bytes -= name.len() + SUBSCRIPTION_BYTES;
+        self.estimated_bytes -= name.len() + SUBSCRIPTION_BYTES;
         true
     }
 
     pub(super) fn subscriptions_of(&self, subscriber: ClientId, kind: SubscriptionKind) -> Vec<ChannelName> {
-        self.names.get(&subscriber).map(|names| names.get(kind).iter().cloned().collect()).unwrap_or_default()
+        self.subscribed_names
+            .get(&subscriber)
+            .map(|names| names.get(kind).iter().cloned().collect())
+            .unwrap_or_default()
     }
 
     /// The channels or patterns of `kind` that have subscribers and whose names match the glob `pattern`.
     /// A pattern that fails [`glob::check`] matches nothing.
-    pub(super) fn names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
+    pub(super) fn subscribed_names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
         let Ok(matcher) = glob::Matcher::new(pattern) else { return Vec::new() };
-        let names = self.subscribers_by_name.get(kind).keys();
+        let names = self.subscribers.get(kind).keys();
         names.filter(|name| matcher.matches(name)).cloned().collect()
     }
 
     /// The number of distinct channels, patterns and shard channels that have subscribers.
-    pub(super) fn counts(&self) -> ByKind<usize> {
-        let ByKind { channels, patterns, shards } = &self.subscribers_by_name;
-        ByKind { channels: channels.len(), patterns: patterns.len(), shards: shards.len() }
+    pub(super) fn name_counts(&self) -> ByKind<usize> {
+        let ByKind { channels, patterns, shard_channels } = &self.subscribers;
+        ByKind { channels: channels.len(), patterns: patterns.len(), shard_channels: shard_channels.len() }
     }
 
     /// The number of clients that subscribe to the channel or pattern `name` itself. A client that only
     /// subscribes to a pattern that matches `name` is not counted.
-    pub(super) fn count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
-        self.subscribers_by_name.get(kind).get(name).map_or(0, BTreeSet::len)
+    pub(super) fn subscriber_count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
+        self.subscribers.get(kind).get(name).map_or(0, BTreeSet::len)
     }
 
     /// The clients that receive a message on `channel`: first the channel's own subscribers, then one group
     /// for each matching pattern. Patterns never match shard channels.
-    pub(super) fn subscribers_by_name(&self, kind: SubscriptionKind, channel: &[u8]) -> Vec<SubscriberGroup> {
+    pub(super) fn subscribers(&self, kind: SubscriptionKind, channel: &[u8]) -> Vec<SubscriberGroup> {
         let group = |pattern, subscribers: &BTreeSet<ClientId>| SubscriberGroup {
             pattern,
             subscribers: subscribers.iter().copied().collect(),
         };
-        let by_name =
-            self.subscribers_by_name.get(kind).get(channel).map(|subscribers| group(None, subscribers));
+        let channel_group =
+            self.subscribers.get(kind).get(channel).map(|subscribers| group(None, subscribers));
         let uses_patterns = uses_patterns(kind, channel, self.pattern_cost);
-        let patterns = self.subscribers_by_name.patterns.iter().take_while(|_| uses_patterns);
-        let matching = patterns.filter(|(pattern, _)| glob::matches(pattern, channel));
-        by_name
+        let patterns = self.subscribers.patterns.iter().take_while(|_| uses_patterns);
+        let matching_patterns = patterns.filter(|(pattern, _)| glob::matches(pattern, channel));
+        channel_group
             .into_iter()
             .chain(
-                matching.map(|(pattern, subscribers)| group(Some(ChannelName::clone(pattern)), subscribers)),
+                matching_patterns
+                    .map(|(pattern, subscribers)| group(Some(ChannelName::clone(pattern)), subscribers)),
             )
             .collect()
     }
@@ -121,10 +126,7 @@ impl LocalSubscriptions {
     /// Calls `visit` for each channel and pattern, with its subscribers.
     pub(super) fn for_each(&self, mut visit: impl FnMut(SubscriptionKind, &[u8], &BTreeSet<ClientId>)) {
         for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
-            self.subscribers_by_name
-                .get(kind)
-                .iter()
-                .for_each(|(name, subscribers)| visit(kind, name, subscribers));
+            self.subscribers.get(kind).iter().for_each(|(name, subscribers)| visit(kind, name, subscribers));
         }
     }
 }
@@ -136,22 +138,25 @@ mod tests {
     #[test]
     fn subscription_memory_is_limited_and_freed_on_unsubscribe() {
         let (mut local, subscriber) = (LocalSubscriptions::default(), ClientId(1));
-        let long = vec![b'x'; TOTAL_BYTES_MAX / 2];
-        assert_eq!(local.subscribe(subscriber, SubscriptionKind::Channel, &long), Ok(true));
+        let long_name = vec![b'x'; TOTAL_BYTES_MAX / 2];
+        assert_eq!(local.subscribe(subscriber, SubscriptionKind::Channel, &long_name), Ok(true));
         assert_eq!(
-            local.subscribe(subscriber, SubscriptionKind::Channel, &long),
+            local.subscribe(subscriber, SubscriptionKind::Channel, &long_name),
             Ok(false),
             "already subscribed"
         );
         assert_eq!(
-            local.subscribe(ClientId(2), SubscriptionKind::Pattern, &long),
+            local.subscribe(ClientId(2), SubscriptionKind::Pattern, &long_name),
             Err(SubscriptionLimitError)
         );
         assert_eq!(local.subscriptions_of(ClientId(2), SubscriptionKind::Pattern), []);
-        assert!(local.unsubscribe(subscriber, SubscriptionKind::Channel, &long));
-        assert_eq!(local.subscribe(ClientId(2), SubscriptionKind::Pattern, &long), Ok(true));
-        assert!(local.unsubscribe(ClientId(2), SubscriptionKind::Pattern, &long));
-        assert_eq!((local.bytes, local.names.len(), local.counts()), (0, 0, ByKind::default()));
+        assert!(local.unsubscribe(subscriber, SubscriptionKind::Channel, &long_name));
+        assert_eq!(local.subscribe(ClientId(2), SubscriptionKind::Pattern, &long_name), Ok(true));
+        assert!(local.unsubscribe(ClientId(2), SubscriptionKind::Pattern, &long_name));
+        assert_eq!(
+            (local.estimated_bytes, local.subscribed_names.len(), local.name_counts()),
+            (0, 0, ByKind::default())
+        );
     }
 
     #[test]
@@ -168,15 +173,15 @@ mod tests {
         }
         let subscribers = |kind| -> Vec<(Option<ChannelName>, Vec<ClientId>)> {
             local
-                .subscribers_by_name(kind, b"news")
+                .subscribers(kind, b"news")
                 .into_iter()
                 .map(|group| (group.pattern, group.subscribers))
                 .collect()
         };
-        let by_pattern = (Some(ChannelName::from(&b"n*"[..])), vec![ClientId(1)]);
+        let pattern_group = (Some(ChannelName::from(&b"n*"[..])), vec![ClientId(1)]);
         assert_eq!(
             subscribers(SubscriptionKind::Channel),
-            [(None, vec![ClientId(1), ClientId(2)]), by_pattern]
+            [(None, vec![ClientId(1), ClientId(2)]), pattern_group]
         );
         assert_eq!(subscribers(SubscriptionKind::Shard), [(None, vec![ClientId(3)])]);
     }

@@ -19,7 +19,7 @@ pub enum PubSubMessage<'a> {
     /// ring determines which subscriptions the receiver must know of, so `epoch` identifies the ring that the
     /// worker used. `worker_index` identifies that worker, and `worker_count` is the number of workers on its
     /// node.
-    ResyncEnd { epoch: u64, worker: u16, workers: u16 },
+    ResyncEnd { epoch: u64, worker_index: u16, worker_count: u16 },
     /// Asks the receiver to reply with [`PubSubResponse::Done`] once it has applied all earlier announcements
     /// from this link.
     Barrier,
@@ -30,10 +30,10 @@ pub enum PubSubMessage<'a> {
     /// a reply, the reply is [`PubSubResponse::Done`].
     Deliver { kind: SubscriptionKind, channel: &'a [u8], payload: &'a [u8] },
     /// Requests the number of subscribers of the channel `name`. The reply is [`PubSubResponse::Number`].
-    Count { kind: SubscriptionKind, name: &'a [u8] },
+    SubscriberCount { kind: SubscriptionKind, name: &'a [u8] },
     /// Requests the names of the channels that the receiver's clients subscribe to and that match `pattern`.
     /// The reply is [`PubSubResponse::ChannelNames`].
-    Names { kind: SubscriptionKind, pattern: &'a [u8] },
+    ChannelNames { kind: SubscriptionKind, pattern: &'a [u8] },
 }
 
 /// The reply to a [`PubSubMessage`].
@@ -41,7 +41,7 @@ pub enum PubSubMessage<'a> {
 pub enum PubSubResponse {
     Done,
     Number(u64),
-    Names(Vec<ChannelName>),
+    ChannelNames(Vec<ChannelName>),
 }
 
 /// The first byte of an encoded message or reply. A `SubscriberDelta` has the code `CHANNEL_DELTA` or
@@ -49,14 +49,14 @@ pub enum PubSubResponse {
 /// for the reply to it. `DONE` and `NUMBER` are the codes of the other two replies.
 mod code {
     pub(super) const RESYNC_START: u8 = 0;
-    pub(super) const CHANNEL: u8 = 1;
-    pub(super) const PATTERN: u8 = 2;
+    pub(super) const CHANNEL_DELTA: u8 = 1;
+    pub(super) const PATTERN_DELTA: u8 = 2;
     pub(super) const RESYNC_END: u8 = 3;
     pub(super) const BARRIER: u8 = 4;
     pub(super) const PUBLISH: u8 = 5;
     pub(super) const DELIVER: u8 = 6;
-    pub(super) const COUNT: u8 = 7;
-    pub(super) const NAMES: u8 = 8;
+    pub(super) const SUBSCRIBER_COUNT: u8 = 7;
+    pub(super) const CHANNEL_NAMES: u8 = 8;
 
     pub(super) const DONE: u8 = 0;
     pub(super) const NUMBER: u8 = 1;
@@ -68,20 +68,20 @@ impl<'a> PubSubMessage<'a> {
         match self {
             PubSubMessage::ResyncStart => out.push(code::RESYNC_START),
             PubSubMessage::SubscriberDelta { topic: Topic::Channel(hash), delta } => {
-                out.push(code::CHANNEL);
+                out.push(code::CHANNEL_DELTA);
                 out.extend_from_slice(&delta.to_le_bytes());
                 out.extend_from_slice(&hash.to_le_bytes());
             }
             PubSubMessage::SubscriberDelta { topic: Topic::Pattern(pattern), delta } => {
-                out.push(code::PATTERN);
+                out.push(code::PATTERN_DELTA);
                 out.extend_from_slice(&delta.to_le_bytes());
                 out.extend_from_slice(pattern);
             }
-            PubSubMessage::ResyncEnd { epoch, worker, workers } => {
+            PubSubMessage::ResyncEnd { epoch, worker_index, worker_count } => {
                 out.push(code::RESYNC_END);
                 out.extend_from_slice(&epoch.to_le_bytes());
-                out.extend_from_slice(&worker.to_le_bytes());
-                out.extend_from_slice(&workers.to_le_bytes());
+                out.extend_from_slice(&worker_index.to_le_bytes());
+                out.extend_from_slice(&worker_count.to_le_bytes());
             }
             PubSubMessage::Barrier => out.push(code::BARRIER),
             PubSubMessage::Publish { kind, channel, payload } => {
@@ -90,8 +90,12 @@ impl<'a> PubSubMessage<'a> {
             PubSubMessage::Deliver { kind, channel, payload } => {
                 put_request(&mut out, code::DELIVER, *kind, channel, payload);
             }
-            PubSubMessage::Count { kind, name } => put_request(&mut out, code::COUNT, *kind, &[], name),
-            PubSubMessage::Names { kind, pattern } => put_request(&mut out, code::NAMES, *kind, &[], pattern),
+            PubSubMessage::SubscriberCount { kind, name } => {
+                put_request(&mut out, code::SUBSCRIBER_COUNT, *kind, &[], name);
+            }
+            PubSubMessage::ChannelNames { kind, pattern } => {
+                put_request(&mut out, code::CHANNEL_NAMES, *kind, &[], pattern);
+            }
         }
         out
     }
@@ -102,34 +106,37 @@ impl<'a> PubSubMessage<'a> {
         let code = reader.u8()?;
         let message = match code {
             code::RESYNC_START => PubSubMessage::ResyncStart,
-            code::CHANNEL => {
+            code::CHANNEL_DELTA => {
                 let delta = i32::from_le_bytes(reader.array()?);
                 PubSubMessage::SubscriberDelta { topic: Topic::Channel(reader.u128()?), delta }
             }
-            code::PATTERN => {
+            code::PATTERN_DELTA => {
                 let delta = i32::from_le_bytes(reader.array()?);
-                PubSubMessage::SubscriberDelta { topic: Topic::Pattern(reader.rest().into()), delta }
+                PubSubMessage::SubscriberDelta {
+                    topic: Topic::Pattern(reader.take_remaining().into()),
+                    delta,
+                }
             }
             code::RESYNC_END => PubSubMessage::ResyncEnd {
                 epoch: reader.u64()?,
-                worker: reader.u16()?,
-                workers: reader.u16()?,
+                worker_index: reader.u16()?,
+                worker_count: reader.u16()?,
             },
             code::BARRIER => PubSubMessage::Barrier,
-            code::PUBLISH | code::DELIVER | code::COUNT | code::NAMES => {
+            code::PUBLISH | code::DELIVER | code::SUBSCRIBER_COUNT | code::CHANNEL_NAMES => {
                 let kind = kind_of(reader.u8()?)?;
-                let channel = read_bytes(&mut reader)?;
-                let tail = reader.rest();
+                let channel = read_length_prefixed(&mut reader)?;
+                let tail = reader.take_remaining();
                 match code {
                     code::PUBLISH => PubSubMessage::Publish { kind, channel, payload: tail },
                     code::DELIVER => PubSubMessage::Deliver { kind, channel, payload: tail },
-                    code::COUNT => PubSubMessage::Count { kind, name: tail },
-                    _ => PubSubMessage::Names { kind, pattern: tail },
+                    code::SUBSCRIBER_COUNT => PubSubMessage::SubscriberCount { kind, name: tail },
+                    _ => PubSubMessage::ChannelNames { kind, pattern: tail },
                 }
             }
             _ => return Err(Malformed),
         };
-        reader.end().map(|()| message)
+        reader.expect_end().map(|()| message)
     }
 }
 
@@ -138,8 +145,8 @@ impl PubSubResponse {
         match self {
             PubSubResponse::Done => vec![code::DONE],
             PubSubResponse::Number(number) => [&[code::NUMBER][..], &number.to_le_bytes()].concat(),
-            PubSubResponse::Names(names) => {
-                let mut out = vec![code::NAMES];
+            PubSubResponse::ChannelNames(names) => {
+                let mut out = vec![code::CHANNEL_NAMES];
                 for name in names {
                     put_varint(&mut out, name.len() as u64);
                     out.extend_from_slice(name);
@@ -155,16 +162,16 @@ impl PubSubResponse {
         let response = match reader.u8()? {
             code::DONE => PubSubResponse::Done,
             code::NUMBER => PubSubResponse::Number(reader.u64()?),
-            code::NAMES => {
+            code::CHANNEL_NAMES => {
                 let mut names = Vec::new();
-                while reader.end().is_err() {
-                    names.push(read_bytes(&mut reader)?.into());
+                while reader.expect_end().is_err() {
+                    names.push(read_length_prefixed(&mut reader)?.into());
                 }
-                PubSubResponse::Names(names)
+                PubSubResponse::ChannelNames(names)
             }
             _ => return Err(Malformed),
         };
-        reader.end().map(|()| response)
+        reader.expect_end().map(|()| response)
     }
 }
 
@@ -184,7 +191,7 @@ fn kind_of(code: u8) -> Result<SubscriptionKind, Malformed> {
         .ok_or(Malformed)
 }
 
-fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+fn read_length_prefixed<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
     let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
     reader.bytes(length)
 }

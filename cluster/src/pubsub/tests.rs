@@ -14,9 +14,9 @@ use crate::node::NodeId;
 use crate::ring::{Ring, RingMember};
 use crate::tracking::ClientId;
 
-const NODES: u64 = 5;
-const WORKERS: u16 = 2;
-const NAMES: [&str; 4] = ["a", "b", "ab", "{a}b"];
+const NODE_COUNT: u64 = 5;
+const WORKERS_PER_NODE: u16 = 2;
+const CHANNELS: [&str; 4] = ["a", "b", "ab", "{a}b"];
 const PATTERNS: [&str; 4] = ["*", "a*", "?b", "x*"];
 
 /// The in-flight announcements from one worker to another node.
@@ -36,7 +36,7 @@ struct Cluster {
 /// Four rings with different members. Each ring has two replicas per slot.
 static RINGS: LazyLock<[Arc<Ring>; 4]> = LazyLock::new(|| {
     [0, 1, 2, 3].map(|number| {
-        let members = (1..=NODES).filter(|id| id % 4 != number).map(|id| RingMember::new(NodeId(id), 4));
+        let members = (1..=NODE_COUNT).filter(|id| id % 4 != number).map(|id| RingMember::new(NodeId(id), 4));
         Arc::new(Ring::build(&members.collect::<Vec<_>>(), 2))
     })
 });
@@ -52,17 +52,17 @@ fn subscriber(number: u8) -> ClientId {
 }
 
 fn worker_of(ClientId(number): ClientId) -> u16 {
-    u16::try_from(number % u128::from(WORKERS)).unwrap()
+    u16::try_from(number % u128::from(WORKERS_PER_NODE)).unwrap()
 }
 
 impl Cluster {
     fn new() -> Cluster {
-        let nodes = (1..=NODES).map(|id| (NodeId(id), PubSubRouter::default())).collect();
+        let nodes = (1..=NODE_COUNT).map(|id| (NodeId(id), PubSubRouter::default())).collect();
         let mut cluster =
             Cluster { nodes, links: BTreeMap::new(), subscriptions: BTreeSet::new(), last_link_id: 0 };
-        (1..=NODES).for_each(|id| cluster.change_ring(id, 1));
-        for (from, to) in (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| (from, to))) {
-            (0..WORKERS).for_each(|worker| cluster.connect(from, worker, to));
+        (1..=NODE_COUNT).for_each(|id| cluster.change_ring(id, 1));
+        for (from, to) in (1..=NODE_COUNT).flat_map(|from| (1..=NODE_COUNT).map(move |to| (from, to))) {
+            (0..WORKERS_PER_NODE).for_each(|worker| cluster.connect(from, worker, to));
         }
         cluster
     }
@@ -84,9 +84,9 @@ impl Cluster {
         if from != to {
             self.last_link_id += 1;
             let link = Link { id: LinkId(self.last_link_id), messages: VecDeque::new() };
-            let previous = self.links.insert((NodeId(from), worker, NodeId(to)), link);
-            if let Some(previous) = previous {
-                self.nodes.get_mut(&NodeId(to)).unwrap().remove_source((0, previous.id));
+            let previous_link = self.links.insert((NodeId(from), worker, NodeId(to)), link);
+            if let Some(previous_link) = previous_link {
+                self.nodes.get_mut(&NodeId(to)).unwrap().remove_source((0, previous_link.id));
             }
             self.resync(NodeId(from), worker, NodeId(to));
         }
@@ -102,7 +102,7 @@ impl Cluster {
         let Some(link) = self.links.get_mut(&(from, worker, to)) else { return };
         self.nodes[&from].resync(
             to,
-            (worker, WORKERS),
+            (worker, WORKERS_PER_NODE),
             |subscriber| worker_of(subscriber) == worker,
             |message| {
                 link.messages.push_back(message.encode());
@@ -123,9 +123,9 @@ impl Cluster {
         let node = self.nodes.get_mut(&from).unwrap();
         let has_changed = node.set_subscription(subscriber, kind, name.as_bytes(), is_subscribed).unwrap();
         let entry = (from, subscriber, kind, name);
-        let expected =
+        let is_change_expected =
             if is_subscribed { self.subscriptions.insert(entry) } else { self.subscriptions.remove(&entry) };
-        assert_eq!(has_changed, expected);
+        assert_eq!(has_changed, is_change_expected);
         if has_changed {
             let message = PubSubMessage::SubscriberDelta {
                 topic: super::Topic::new(kind, name.as_bytes()),
@@ -144,7 +144,7 @@ impl Cluster {
         let Some(link) = self.links.get_mut(&(NodeId(from), worker, NodeId(to))) else { return false };
         let Some(bytes) = link.messages.pop_front() else { return false };
         let message = PubSubMessage::decode(&bytes).unwrap();
-        self.nodes.get_mut(&NodeId(to)).unwrap().apply((0, link.id), NodeId(from), &message);
+        self.nodes.get_mut(&NodeId(to)).unwrap().apply_announcement((0, link.id), NodeId(from), &message);
         true
     }
 
@@ -172,19 +172,19 @@ impl Cluster {
     fn assert_no_subscriber_is_missed(&self) {
         for (kind, name) in [SubscriptionKind::Channel, SubscriptionKind::Shard]
             .into_iter()
-            .flat_map(|kind| NAMES.map(|name| (kind, name)))
+            .flat_map(|kind| CHANNELS.map(|name| (kind, name)))
         {
             let expected = self.expected_recipients(kind, name);
             for (local_node, node) in &self.nodes {
                 let recipients = node.recipients(kind, name.as_bytes()).nodes;
                 for subscribed_node in expected.keys().filter(|node| *node != local_node) {
-                    let is_drained = (0..WORKERS).all(|worker| {
+                    let has_all_announcements = (0..WORKERS_PER_NODE).all(|worker| {
                         self.links
                             .get(&(*subscribed_node, worker, *local_node))
                             .is_some_and(|link| link.messages.is_empty())
                     });
                     assert!(
-                        !is_drained || recipients.contains(subscribed_node),
+                        !has_all_announcements || recipients.contains(subscribed_node),
                         "{local_node:?} does not route {name} to {subscribed_node:?}"
                     );
                 }
@@ -194,10 +194,10 @@ impl Cluster {
 
     /// Checks that, once all announcements have arrived, messages go to exactly the nodes with subscribers.
     fn assert_routing_is_exact(&mut self, epoch: u64) {
-        (1..=NODES).for_each(|id| self.change_ring(id, epoch));
-        let all = (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| (from, to)));
-        for (from, to) in all {
-            for worker in 0..WORKERS {
+        (1..=NODE_COUNT).for_each(|id| self.change_ring(id, epoch));
+        let node_pairs = (1..=NODE_COUNT).flat_map(|from| (1..=NODE_COUNT).map(move |to| (from, to)));
+        for (from, to) in node_pairs {
+            for worker in 0..WORKERS_PER_NODE {
                 if !self.links.contains_key(&(NodeId(from), worker, NodeId(to))) {
                     self.connect(from, worker, to);
                 }
@@ -206,14 +206,18 @@ impl Cluster {
         }
         for (kind, name) in [SubscriptionKind::Channel, SubscriptionKind::Shard]
             .into_iter()
-            .flat_map(|kind| NAMES.map(|name| (kind, name)))
+            .flat_map(|kind| CHANNELS.map(|name| (kind, name)))
         {
             let expected = self.expected_recipients(kind, name);
             for replica in self.nodes[&NodeId(1)].replicas(name.as_bytes()) {
                 let nodes: Vec<NodeId> = expected.keys().copied().filter(|node| node != replica).collect();
-                let clients: usize = expected.values().sum();
+                let recipient_count: usize = expected.values().sum();
                 let recipients = self.nodes[replica].recipients(kind, name.as_bytes());
-                assert_eq!((recipients.clients, recipients.nodes), (clients, nodes), "{name} at {replica:?}");
+                assert_eq!(
+                    (recipients.recipient_count, recipients.nodes),
+                    (recipient_count, nodes),
+                    "{name} at {replica:?}"
+                );
             }
         }
     }
@@ -224,9 +228,9 @@ fn kind_and_name() -> impl Strategy<Value = (SubscriptionKind, &'static str)> {
         prop::sample::select(names.to_vec()).prop_map(move |name| (kind, name))
     };
     prop_oneof![
-        names_of(SubscriptionKind::Channel, NAMES),
+        names_of(SubscriptionKind::Channel, CHANNELS),
         names_of(SubscriptionKind::Pattern, PATTERNS),
-        names_of(SubscriptionKind::Shard, NAMES)
+        names_of(SubscriptionKind::Shard, CHANNELS)
     ]
 }
 
@@ -235,7 +239,7 @@ fn kind_and_name() -> impl Strategy<Value = (SubscriptionKind, &'static str)> {
 type Event = (u8, u64, u64, u8, (SubscriptionKind, &'static str));
 
 fn event() -> impl Strategy<Value = Event> {
-    (0u8..16, 1..=NODES, 1..=NODES, 0u8..4, kind_and_name())
+    (0u8..16, 1..=NODE_COUNT, 1..=NODE_COUNT, 0u8..4, kind_and_name())
 }
 
 proptest! {
@@ -243,16 +247,16 @@ proptest! {
     fn messages_reach_exactly_the_nodes_with_subscribers(events in prop::collection::vec(event(), 0..100)) {
         let mut cluster = Cluster::new();
         let mut epoch = 1;
-        for (action, node, other, client, (kind, name)) in events {
-            let worker = u16::from(client) % WORKERS;
+        for (action, node, peer, client, (kind, name)) in events {
+            let worker = u16::from(client) % WORKERS_PER_NODE;
             match action {
                 0..4 => cluster.set_subscription(node, client, kind, name, true),
                 4..6 => cluster.set_subscription(node, client, kind, name, false),
-                6 => cluster.disconnect(node, worker, other),
-                7 => cluster.connect(node, worker, other),
+                6 => cluster.disconnect(node, worker, peer),
+                7 => cluster.connect(node, worker, peer),
                 8 => epoch += 1,
                 9..11 => cluster.change_ring(node, epoch),
-                _ => while cluster.deliver_next(node, worker, other) {},
+                _ => while cluster.deliver_next(node, worker, peer) {},
             }
             cluster.assert_no_subscriber_is_missed();
         }
@@ -269,17 +273,17 @@ proptest! {
         let messages = [
             PubSubMessage::ResyncStart,
             PubSubMessage::SubscriberDelta { topic: super::Topic::new(kind, name), delta },
-            PubSubMessage::ResyncEnd { epoch: number, worker: 3, workers: 4 },
+            PubSubMessage::ResyncEnd { epoch: number, worker_index: 3, worker_count: 4 },
             PubSubMessage::Barrier,
             PubSubMessage::Publish { kind, channel: name, payload },
             PubSubMessage::Deliver { kind, channel: name, payload },
-            PubSubMessage::Count { kind, name },
-            PubSubMessage::Names { kind, pattern: payload },
+            PubSubMessage::SubscriberCount { kind, name },
+            PubSubMessage::ChannelNames { kind, pattern: payload },
         ];
         for message in messages {
             assert_eq!(PubSubMessage::decode(&message.encode()), Ok(message));
         }
-        for response in [PubSubResponse::Done, PubSubResponse::Number(number), PubSubResponse::Names(vec![name.into(), payload.into()])] {
+        for response in [PubSubResponse::Done, PubSubResponse::Number(number), PubSubResponse::ChannelNames(vec![name.into(), payload.into()])] {
             assert_eq!(PubSubResponse::decode(&response.encode()), Ok(response));
         }
         let _ = (PubSubMessage::decode(&bytes), PubSubResponse::decode(&bytes));
@@ -298,16 +302,16 @@ fn a_node_receives_every_published_message_until_its_resync_is_complete() {
     for name in ["a", "b", "c", "d"] {
         announcer.set_subscription(subscriber(0), SubscriptionKind::Pattern, name.as_bytes(), true).unwrap();
     }
-    let mut capacity = 3;
+    let mut free_queue_entries = 3;
     announcer.resync(
         NodeId(2),
         (0, 1),
         |_| true,
         |message| {
-            let has_capacity = capacity > 0;
+            let has_capacity = free_queue_entries > 0;
             if has_capacity {
-                capacity -= 1;
-                receiver.apply((0, LinkId(1)), NodeId(1), message);
+                free_queue_entries -= 1;
+                receiver.apply_announcement((0, LinkId(1)), NodeId(1), message);
             }
             has_capacity
         },
@@ -318,7 +322,7 @@ fn a_node_receives_every_published_message_until_its_resync_is_complete() {
         (0, 1),
         |_| true,
         |message| {
-            receiver.apply((0, LinkId(1)), NodeId(1), message);
+            receiver.apply_announcement((0, LinkId(1)), NodeId(1), message);
             true
         },
     );

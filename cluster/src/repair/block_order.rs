@@ -19,14 +19,14 @@ use crate::node::NodeId;
 
 const SLOTS_PER_BLOCK: Slot = 2_048;
 /// [`SLOTS_PER_BLOCK`] as a `usize`.
-pub(super) const BLOCK_SLOTS: usize = SLOTS_PER_BLOCK as usize;
+pub(super) const SLOTS_PER_BLOCK_USIZE: usize = SLOTS_PER_BLOCK as usize;
 
 /// The block order of one pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockOrder {
     /// The sum of the two nodes' indexes in the list of members. This pair compares a block in round `(block
     /// + round_offset) % round_count`.
-    first_round: usize,
+    round_offset: usize,
     /// Number of rounds, which equals the number of members of the ring.
     round_count: usize,
 }
@@ -35,35 +35,35 @@ impl BlockOrder {
     /// The order for `node` and `peer`. `members` must be in the same order on all nodes.
     pub(super) fn new(node: NodeId, peer: NodeId, members: &[NodeId]) -> BlockOrder {
         let index_of = |id| members.iter().position(|&member| member == id).unwrap_or_default();
-        BlockOrder { first_round: index_of(node) + index_of(peer), round_count: members.len().max(1) }
+        BlockOrder { round_offset: index_of(node) + index_of(peer), round_count: members.len().max(1) }
     }
 
     /// Removes and returns the next slots of `remaining`: at most `slots_max`, all from one block.
-    pub(super) fn take(self, remaining: &mut SlotSet, slots_max: usize) -> SlotSet {
-        let mut taken = SlotSet::default();
+    pub(super) fn take_next_slots(self, remaining: &mut SlotSet, slots_max: usize) -> SlotSet {
+        let mut taken_slots = SlotSet::default();
         for block in self.blocks() {
             let slots = remaining
                 .iter_from(block * SLOTS_PER_BLOCK)
                 .take_while(|&slot| slot < (block + 1) * SLOTS_PER_BLOCK);
-            slots.take(slots_max).for_each(|slot| taken.insert(slot));
-            if !taken.is_empty() {
+            slots.take(slots_max).for_each(|slot| taken_slots.insert(slot));
+            if !taken_slots.is_empty() {
                 break;
             }
         }
-        remaining.subtract(&taken);
-        taken
+        remaining.subtract(&taken_slots);
+        taken_slots
     }
 
     /// All blocks, in this pair's order.
     fn blocks(self) -> impl Iterator<Item = Slot> {
         let blocks_in_round =
-            move |round| (0..SLOTS / SLOTS_PER_BLOCK).filter(move |&block| self.round(block) == round);
+            move |round| (0..SLOTS / SLOTS_PER_BLOCK).filter(move |&block| self.round_of(block) == round);
         (0..self.round_count).flat_map(blocks_in_round)
     }
 
     /// The round in which this pair compares `block`.
-    fn round(self, block: Slot) -> usize {
-        (usize::from(block) + self.first_round) % self.round_count
+    fn round_of(self, block: Slot) -> usize {
+        (usize::from(block) + self.round_offset) % self.round_count
     }
 }
 
@@ -73,29 +73,36 @@ mod tests {
 
     use super::*;
 
-    fn block_order(nodes: u64, node: u64, peer: u64) -> BlockOrder {
-        BlockOrder::new(NodeId(node), NodeId(peer), &(0..nodes).map(NodeId).collect::<Vec<_>>())
+    fn block_order(node_count: u64, node: u64, peer: u64) -> BlockOrder {
+        BlockOrder::new(NodeId(node), NodeId(peer), &(0..node_count).map(NodeId).collect::<Vec<_>>())
     }
 
     #[test]
     fn both_nodes_agree_on_an_order_that_covers_every_block() {
-        for nodes in [1, 2, 3, 4, 7, 60] {
-            let blocks: Vec<Slot> = block_order(nodes, 0, nodes - 1).blocks().collect();
+        for node_count in [1, 2, 3, 4, 7, 60] {
+            let blocks: Vec<Slot> = block_order(node_count, 0, node_count - 1).blocks().collect();
             assert_eq!(blocks.len(), usize::from(SLOTS / SLOTS_PER_BLOCK));
             assert_eq!(blocks.iter().collect::<BTreeSet<_>>().len(), blocks.len());
-            assert_eq!(block_order(nodes, 0, nodes - 1), block_order(nodes, nodes - 1, 0));
+            assert_eq!(
+                block_order(node_count, 0, node_count - 1),
+                block_order(node_count, node_count - 1, 0)
+            );
         }
     }
 
     #[test]
     fn a_node_compares_a_block_with_one_peer_per_round() {
-        for nodes in 3..=16u64 {
+        for node_count in 3..=16u64 {
             for block in 0..SLOTS / SLOTS_PER_BLOCK {
-                for node in 0..nodes {
-                    let others = (0..nodes).filter(|&other| other != node);
+                for node in 0..node_count {
+                    let peers = (0..node_count).filter(|&peer| peer != node);
                     let rounds: BTreeSet<usize> =
-                        others.map(|other| block_order(nodes, node, other).round(block)).collect();
-                    assert_eq!(rounds.len() as u64, nodes - 1, "node {node} of {nodes} in block {block}");
+                        peers.map(|peer| block_order(node_count, node, peer).round_of(block)).collect();
+                    assert_eq!(
+                        rounds.len() as u64,
+                        node_count - 1,
+                        "node {node} of {node_count} in block {block}"
+                    );
                 }
             }
         }
@@ -105,15 +112,15 @@ mod tests {
     fn each_slot_is_taken_once_and_in_block_order() {
         let (block_order, mut remaining) = (block_order(3, 0, 1), SlotSet::all());
         remaining.remove(2 * SLOTS_PER_BLOCK);
-        let first = block_order.take(&mut remaining, 3);
+        let first_slots = block_order.take_next_slots(&mut remaining, 3);
         // Blocks 2 and 5 are in round 0, because `(block + index of node + index of peer) % 3` is 0 for them.
-        assert_eq!(first.iter().collect::<Vec<_>>(), [1, 2, 3].map(|slot| 2 * SLOTS_PER_BLOCK + slot));
+        assert_eq!(first_slots.iter().collect::<Vec<_>>(), [1, 2, 3].map(|slot| 2 * SLOTS_PER_BLOCK + slot));
         assert_eq!(remaining.len(), usize::from(SLOTS) - 4);
-        let block = block_order.take(&mut remaining, usize::MAX);
-        assert_eq!(block.len(), usize::from(SLOTS_PER_BLOCK) - 4, "the slots must be from one block");
+        let rest_of_block = block_order.take_next_slots(&mut remaining, usize::MAX);
+        assert_eq!(rest_of_block.len(), usize::from(SLOTS_PER_BLOCK) - 4, "the slots must be from one block");
         while !remaining.is_empty() {
-            assert!(!block_order.take(&mut remaining, 1_000).is_empty());
+            assert!(!block_order.take_next_slots(&mut remaining, 1_000).is_empty());
         }
-        assert!(block_order.take(&mut remaining, 1).is_empty());
+        assert!(block_order.take_next_slots(&mut remaining, 1).is_empty());
     }
 }

@@ -11,8 +11,8 @@ use std::mem;
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 
 use super::work::{
-    KeyEntry, KeyRequest, LISTED_KEYS_MAX, LISTS_MAX, LargeKey, PARTS_MAX, PageEnd, SPLITS_MAX, Split,
-    divide_range,
+    KeyEntry, KeyRequest, LISTED_KEYS_MAX, LISTED_RANGES_MAX, LargeKey, PageEnd, SPLIT_SUBRANGES_MAX,
+    SPLITS_MAX, Split, divide_range,
 };
 
 /// A range with at most this many keys is listed instead of split. In a message, one entry of a key list
@@ -42,16 +42,20 @@ pub(super) fn task_for(range: PrefixRange, ours: RangeDigest, theirs: RangeDiges
         return None;
     }
     let (fewer_keys, more_keys) = (ours.keys.min(theirs.keys), ours.keys.max(theirs.keys));
-    let prefixes = range.end - range.from;
+    let prefix_count = range.end - range.from;
     if more_keys <= SMALL_RANGE_KEYS_MAX
         || fewer_keys.saturating_mul(IMBALANCE_RATIO) < more_keys
-        || prefixes == 1
+        || prefix_count == 1
     {
         return Some(RangeTask::List(range, more_keys));
     }
-    let parts = (more_keys / KEYS_PER_SUBRANGE).clamp(2, u64::from(PARTS_MAX)).min(prefixes);
-    // `part_count` is at most `PARTS_MAX`, so the conversion cannot fail.
-    Some(RangeTask::Split(Split { range, parts: u8::try_from(parts).unwrap_or(PARTS_MAX) }))
+    let part_count =
+        (more_keys / KEYS_PER_SUBRANGE).clamp(2, u64::from(SPLIT_SUBRANGES_MAX)).min(prefix_count);
+    // `part_count` is at most `SPLIT_SUBRANGES_MAX`, so the conversion cannot fail.
+    Some(RangeTask::Split(Split {
+        range,
+        subrange_count: u8::try_from(part_count).unwrap_or(SPLIT_SUBRANGES_MAX),
+    }))
 }
 
 /// Tasks of one kind that fit in one step.
@@ -67,7 +71,7 @@ pub(super) enum Batch {
 /// be listed in one step is first divided into subranges.
 pub(super) fn batches(tasks: impl Iterator<Item = RangeTask>) -> Vec<Batch> {
     let (mut batches, mut splits) = (Vec::new(), Vec::new());
-    let (mut lists, mut keys) = (Vec::new(), 0u64);
+    let (mut ranges_to_list, mut key_count) = (Vec::new(), 0u64);
     for task in tasks.flat_map(split_oversized_list_task) {
         match task {
             RangeTask::Split(split) => {
@@ -76,29 +80,34 @@ pub(super) fn batches(tasks: impl Iterator<Item = RangeTask>) -> Vec<Batch> {
                     batches.push(Batch::Split(mem::take(&mut splits)));
                 }
             }
-            RangeTask::List(range, range_keys) => {
-                if lists.len() == LISTS_MAX
-                    || keys.saturating_add(range_keys) > LISTED_KEYS_MAX as u64 && !lists.is_empty()
+            RangeTask::List(range, range_key_count) => {
+                if ranges_to_list.len() == LISTED_RANGES_MAX
+                    || key_count.saturating_add(range_key_count) > LISTED_KEYS_MAX as u64
+                        && !ranges_to_list.is_empty()
                 {
-                    batches.push(Batch::List(mem::take(&mut lists), mem::take(&mut keys)));
+                    batches.push(Batch::List(mem::take(&mut ranges_to_list), mem::take(&mut key_count)));
                 }
-                lists.push(range);
-                keys = keys.saturating_add(range_keys);
+                ranges_to_list.push(range);
+                key_count = key_count.saturating_add(range_key_count);
             }
         }
     }
     batches.extend((!splits.is_empty()).then_some(Batch::Split(splits)));
-    batches.extend((!lists.is_empty()).then_some(Batch::List(lists, keys)));
+    batches.extend((!ranges_to_list.is_empty()).then_some(Batch::List(ranges_to_list, key_count)));
     batches
 }
 
 fn split_oversized_list_task(task: RangeTask) -> Vec<RangeTask> {
     match task {
-        RangeTask::List(range, keys) if keys > LISTED_KEYS_MAX as u64 => {
+        RangeTask::List(range, key_count) if key_count > LISTED_KEYS_MAX as u64 => {
             // Keys are distributed about evenly, so most subranges fit in one step. `key_count` may come from
             // the peer, which could report any number, so cap the number of subranges.
-            let parts = (keys / KEYS_PER_LISTED_SUBRANGE).min(LISTS_MAX as u64).min(range.end - range.from);
-            divide_range(range, parts).map(|part| RangeTask::List(part, keys / parts)).collect()
+            let part_count = (key_count / KEYS_PER_LISTED_SUBRANGE)
+                .min(LISTED_RANGES_MAX as u64)
+                .min(range.end - range.from);
+            divide_range(range, part_count)
+                .map(|part| RangeTask::List(part, key_count / part_count))
+                .collect()
         }
         task => vec![task],
     }
@@ -108,10 +117,10 @@ fn split_oversized_list_task(task: RangeTask) -> Vec<RangeTask> {
 /// `to_push` holds the keys to send to the peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Difference {
-    pub(super) pull: Vec<KeyRequest>,
-    pub(super) push: Vec<KeyRequest>,
+    pub(super) to_pull: Vec<KeyRequest>,
+    pub(super) to_push: Vec<KeyRequest>,
     /// Large collections, which are compared one at a time so that only the differing elements are sent.
-    pub(super) large: Vec<LargeKey>,
+    pub(super) large_keys: Vec<LargeKey>,
 }
 
 /// Compares both sides' key lists for `ranges`. There is one list per range, and each list is sorted by key
@@ -123,10 +132,10 @@ pub(super) fn difference(
 ) -> Difference {
     let mut difference = Difference::default();
     for ((&range, ours), theirs) in ranges.iter().zip(ours).zip(theirs) {
-        let DifferingHashes { pull, push, large } = diff_lists(ours, theirs);
-        difference.pull.extend((!pull.is_empty()).then_some(KeyRequest::new(range, pull)));
-        difference.push.extend((!push.is_empty()).then_some(KeyRequest::new(range, push)));
-        difference.large.extend(large.into_iter().map(|hash| LargeKey { range, hash }));
+        let DifferingHashes { to_pull, to_push, large_keys } = diff_lists(ours, theirs);
+        difference.to_pull.extend((!to_pull.is_empty()).then_some(KeyRequest::new(range, to_pull)));
+        difference.to_push.extend((!to_push.is_empty()).then_some(KeyRequest::new(range, to_push)));
+        difference.large_keys.extend(large_keys.into_iter().map(|hash| LargeKey { range, hash }));
     }
     difference
 }
@@ -134,9 +143,9 @@ pub(super) fn difference(
 /// The hashes of the keys that differ in one range, grouped as in [`Difference`].
 #[derive(Default)]
 struct DifferingHashes {
-    pull: Vec<u64>,
-    push: Vec<u64>,
-    large: Vec<u64>,
+    to_pull: Vec<u64>,
+    to_push: Vec<u64>,
+    large_keys: Vec<u64>,
 }
 
 /// Compares two key lists that are sorted by hash. If both replicas have a key but its digests differ, the
@@ -148,24 +157,30 @@ fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> DifferingHashes {
     loop {
         match (ours.peek(), theirs.peek()) {
             (None, None) => return hashes,
-            (Some(own), other) if other.is_none_or(|other| own.hash < other.hash) => {
-                if own.is_large { &mut hashes.large } else { &mut hashes.push }.push(own.hash);
+            (Some(our_entry), their_entry)
+                if their_entry.is_none_or(|their_entry| our_entry.hash < their_entry.hash) =>
+            {
+                if our_entry.is_large { &mut hashes.large_keys } else { &mut hashes.to_push }
+                    .push(our_entry.hash);
                 ours.next();
             }
-            (own, Some(other)) if own.is_none_or(|own| other.hash < own.hash) => {
-                if other.is_large { &mut hashes.large } else { &mut hashes.pull }.push(other.hash);
+            (our_entry, Some(their_entry))
+                if our_entry.is_none_or(|our_entry| their_entry.hash < our_entry.hash) =>
+            {
+                if their_entry.is_large { &mut hashes.large_keys } else { &mut hashes.to_pull }
+                    .push(their_entry.hash);
                 theirs.next();
             }
-            (own, other) => {
-                if let (Some(own), Some(other)) = (own, other)
-                    && own.digest != other.digest
+            (our_entry, their_entry) => {
+                if let (Some(our_entry), Some(their_entry)) = (our_entry, their_entry)
+                    && our_entry.digest != their_entry.digest
                 {
-                    let list = match () {
-                        () if own.is_large || other.is_large => &mut hashes.large,
-                        () if own.newest > other.newest => &mut hashes.push,
-                        () => &mut hashes.pull,
+                    let differing_hashes = match () {
+                        () if our_entry.is_large || their_entry.is_large => &mut hashes.large_keys,
+                        () if our_entry.newest_version > their_entry.newest_version => &mut hashes.to_push,
+                        () => &mut hashes.to_pull,
                     };
-                    list.push(own.hash);
+                    differing_hashes.push(our_entry.hash);
                 }
                 ours.next();
                 theirs.next();
@@ -179,20 +194,20 @@ fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> DifferingHashes {
 /// page ends, or `None` if the page covers all of `ranges`.
 pub(super) fn split_at_page_end(
     ranges: &[PrefixRange],
-    next: Option<PageEnd>,
+    page_end: Option<PageEnd>,
 ) -> (Vec<PrefixRange>, Vec<PrefixRange>) {
-    let Some(next) = next else { return (ranges.to_vec(), Vec::new()) };
-    let (mut covered, mut rest) = (Vec::new(), Vec::new());
+    let Some(page_end) = page_end else { return (ranges.to_vec(), Vec::new()) };
+    let (mut covered, mut remaining) = (Vec::new(), Vec::new());
     for (index, &range) in (0u16..).zip(ranges) {
-        let boundary = match index.cmp(&next.index) {
+        let boundary = match index.cmp(&page_end.range_index) {
             Ordering::Less => range.end,
-            Ordering::Equal => next.prefix.clamp(range.from, range.end),
+            Ordering::Equal => page_end.prefix.clamp(range.from, range.end),
             Ordering::Greater => range.from,
         };
         covered.extend((range.from < boundary).then_some(PrefixRange { from: range.from, end: boundary }));
-        rest.extend((boundary < range.end).then_some(PrefixRange { from: boundary, end: range.end }));
+        remaining.extend((boundary < range.end).then_some(PrefixRange { from: boundary, end: range.end }));
     }
-    (covered, rest)
+    (covered, remaining)
 }
 
 #[cfg(test)]
@@ -210,10 +225,15 @@ mod tests {
         RangeDigest { sum, keys }
     }
 
-    fn list(keys: &BTreeMap<u64, u64>) -> Vec<KeyEntry> {
+    fn key_list(keys: &BTreeMap<u64, u64>) -> Vec<KeyEntry> {
         let newest = |clock: &u64| Version { hlc: Hlc(*clock), node: 1 };
         keys.iter()
-            .map(|(&hash, clock)| KeyEntry { hash, digest: *clock, newest: newest(clock), is_large: false })
+            .map(|(&hash, clock)| KeyEntry {
+                hash,
+                digest: *clock,
+                newest_version: newest(clock),
+                is_large: false,
+            })
             .collect()
     }
 
@@ -223,13 +243,13 @@ mod tests {
             ours in prop::collection::btree_map(0u64..40, 1u64..4, 0..30),
             theirs in prop::collection::btree_map(0u64..40, 1u64..4, 0..30),
         ) {
-            let DifferingHashes { pull, push, .. } = diff_lists(&list(&ours), &list(&theirs));
+            let DifferingHashes { to_pull, to_push, .. } = diff_lists(&key_list(&ours), &key_list(&theirs));
             for hash in 0..40 {
-                let (own, other) = (ours.get(&hash).copied().unwrap_or(0), theirs.get(&hash).copied().unwrap_or(0));
-                prop_assert_eq!(push.contains(&hash), own > other);
-                prop_assert_eq!(pull.contains(&hash), own < other);
+                let (our_clock, their_clock) = (ours.get(&hash).copied().unwrap_or(0), theirs.get(&hash).copied().unwrap_or(0));
+                prop_assert_eq!(to_push.contains(&hash), our_clock > their_clock);
+                prop_assert_eq!(to_pull.contains(&hash), our_clock < their_clock);
             }
-            prop_assert!(pull.is_sorted_by(|a, b| a < b) && push.is_sorted_by(|a, b| a < b));
+            prop_assert!(to_pull.is_sorted_by(|a, b| a < b) && to_push.is_sorted_by(|a, b| a < b));
         }
 
         #[test]
@@ -241,9 +261,9 @@ mod tests {
             let boundaries: Vec<u64> = boundaries.into_iter().collect();
             let ranges: Vec<PrefixRange> =
                 boundaries.chunks_exact(2).map(|pair| PrefixRange { from: pair[0], end: pair[1] }).collect();
-            let (covered, rest) = split_at_page_end(&ranges, Some(PageEnd { index, prefix }));
+            let (covered, remaining) = split_at_page_end(&ranges, Some(PageEnd { range_index: index, prefix }));
             let prefixes = |ranges: &[PrefixRange]| -> Vec<u64> { ranges.iter().flat_map(|r| r.from..r.end).collect() };
-            prop_assert_eq!([prefixes(&covered), prefixes(&rest)].concat(), prefixes(&ranges));
+            prop_assert_eq!([prefixes(&covered), prefixes(&remaining)].concat(), prefixes(&ranges));
         }
     }
 
@@ -251,7 +271,7 @@ mod tests {
     fn an_equal_range_is_skipped_and_a_differing_range_is_split_according_to_its_key_count() {
         assert_eq!(task_for(RANGE, digest_of(7, 9), digest_of(7, 9)), None);
         let parts = |keys| match task_for(RANGE, digest_of(1, keys), digest_of(2, keys)) {
-            Some(RangeTask::Split(split)) => split.parts,
+            Some(RangeTask::Split(split)) => split.subrange_count,
             _ => 0,
         };
         assert_eq!([1, 8, 9, 40, 64, 1_000_000].map(parts), [0, 0, 2, 10, 16, 16]);
@@ -283,7 +303,7 @@ mod tests {
                 if is_list {
                     RangeTask::List(range, keys)
                 } else {
-                    RangeTask::Split(Split { range, parts: 2 })
+                    RangeTask::Split(Split { range, subrange_count: 2 })
                 }
             };
             tasks.into_iter().map(task).collect()
@@ -301,7 +321,7 @@ mod tests {
                         splits.extend(batch_splits.into_iter().map(RangeTask::Split));
                     }
                     Batch::List(ranges, keys) => {
-                        prop_assert!((1..=LISTS_MAX).contains(&ranges.len()));
+                        prop_assert!((1..=LISTED_RANGES_MAX).contains(&ranges.len()));
                         prop_assert!(keys <= LISTED_KEYS_MAX as u64 || ranges.len() == 1, "{keys} keys in {ranges:?}");
                         lists.extend(ranges.iter().flat_map(|range| range.from..range.end));
                     }
@@ -330,7 +350,7 @@ mod tests {
     #[test]
     fn the_subranges_of_a_split_cover_its_range() {
         for (from, end, parts) in [(0, 1 << 32, 16), (5, 12, 7), (5, 13, 3)] {
-            let split = Split { range: PrefixRange { from, end }, parts };
+            let split = Split { range: PrefixRange { from, end }, subrange_count: parts };
             let boundaries: Vec<u64> = split.iter().flat_map(|part| [part.from, part.end]).collect();
             assert_eq!((boundaries.first(), boundaries.last()), (Some(&from), Some(&end)));
             assert!(boundaries.chunks(2).all(|pair| pair[0] < pair[1]));

@@ -51,14 +51,14 @@ use gyre_storage::{
 };
 
 use super::work::{
-    ElementsRequest, KEYS_ACCEPTED_MAX, KeyEntry, KeyRecord, KeyRequest, LISTS_MAX, LargeKey, MARKS_MAX,
-    PARTS_MAX, PageEnd, RECORDS_MAX, RepairWork, SPLITS_MAX, Split, WorkOutput,
+    ElementsRequest, KEYS_ACCEPTED_MAX, KeyEntry, KeyRecord, KeyRequest, LISTED_RANGES_MAX, LargeKey,
+    MARKS_MAX, PageEnd, RECORDS_MAX, RepairWork, SPLIT_SUBRANGES_MAX, SPLITS_MAX, Split, WorkOutput,
 };
 use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
 
 /// Maximum number of runs of consecutive slots in a message. Two runs are separated by at least one slot, so
 /// the 16,384 slots form at most 8,192 runs.
-const RUNS_MAX: usize = 8_192;
+const SLOT_RUNS_MAX: usize = 8_192;
 
 /// Why a peer rejected a request. In the error messages, "its" refers to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -168,7 +168,7 @@ impl RepairMessage {
     pub fn decode(bytes: &[u8]) -> Result<RepairMessage, Malformed> {
         let mut reader = Reader::new(bytes);
         let message = read_message(&mut reader)?;
-        reader.end()?;
+        reader.expect_end()?;
         Ok(message)
     }
 }
@@ -203,25 +203,25 @@ fn read_message(reader: &mut Reader<'_>) -> Result<RepairMessage, Malformed> {
 }
 
 fn put_work(out: &mut Vec<u8>, work: &RepairWork) {
-    let mut ranges = RangeDeltaCodec::default();
+    let mut range_codec = RangeDeltaCodec::default();
     match work {
         RepairWork::Digests(splits) => {
             out.push(1);
             put_count(out, splits.len());
             for split in splits {
-                ranges.put(out, split.range);
-                out.push(split.parts);
+                range_codec.put(out, split.range);
+                out.push(split.subrange_count);
             }
         }
-        RepairWork::Keys(listed) => {
+        RepairWork::Keys(listed_ranges) => {
             out.push(2);
-            put_count(out, listed.len());
-            listed.iter().for_each(|&range| ranges.put(out, range));
+            put_count(out, listed_ranges.len());
+            listed_ranges.iter().for_each(|&range| range_codec.put(out, range));
         }
         RepairWork::Fetch(requests) => {
             out.push(3);
             put_count(out, requests.len());
-            requests.iter().for_each(|request| put_key_request(out, &mut ranges, request));
+            requests.iter().for_each(|request| put_key_request(out, &mut range_codec, request));
         }
         RepairWork::BucketDigests(key) => {
             out.push(6);
@@ -230,10 +230,10 @@ fn put_work(out: &mut Vec<u8>, work: &RepairWork) {
         RepairWork::Elements(ElementsRequest { key, differing_buckets, from }) => {
             out.push(7);
             put_large_key(out, *key);
-            out.extend_from_slice(&differing_buckets.buckets.to_le_bytes());
-            put_count(out, differing_buckets.differing.len());
+            out.extend_from_slice(&differing_buckets.bucket_count.to_le_bytes());
+            put_count(out, differing_buckets.differing_indexes.len());
             differing_buckets
-                .differing
+                .differing_indexes
                 .iter()
                 .for_each(|bucket| out.extend_from_slice(&bucket.to_le_bytes()));
             from.put(out);
@@ -254,17 +254,23 @@ fn put_work(out: &mut Vec<u8>, work: &RepairWork) {
 }
 
 fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
-    let mut ranges = RangeDeltaCodec::default();
+    let mut range_codec = RangeDeltaCodec::default();
     Ok(match reader.u8()? {
         1 => RepairWork::Digests(reader.list(SPLITS_MAX, |reader| {
-            let (range, parts) = (ranges.read(reader)?, reader.u8()?);
-            if (1..=PARTS_MAX).contains(&parts) { Ok(Split { range, parts }) } else { Err(Malformed) }
+            let (range, parts) = (range_codec.read(reader)?, reader.u8()?);
+            if (1..=SPLIT_SUBRANGES_MAX).contains(&parts) {
+                Ok(Split { range, subrange_count: parts })
+            } else {
+                Err(Malformed)
+            }
         })?),
-        2 => RepairWork::Keys(reader.list(LISTS_MAX, |reader| ranges.read(reader))?),
+        2 => RepairWork::Keys(reader.list(LISTED_RANGES_MAX, |reader| range_codec.read(reader))?),
         3 => {
-            let mut remaining = RECORDS_MAX;
+            let mut hashes_left = RECORDS_MAX;
             RepairWork::Fetch(
-                reader.list(RECORDS_MAX, |reader| read_key_request(reader, &mut ranges, &mut remaining))?,
+                reader.list(RECORDS_MAX, |reader| {
+                    read_key_request(reader, &mut range_codec, &mut hashes_left)
+                })?,
             )
         }
         4 => RepairWork::Merge(reader.list(RECORDS_MAX, read_key_record)?),
@@ -273,8 +279,8 @@ fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
         7 => RepairWork::Elements(ElementsRequest {
             key: read_large_key(reader)?,
             differing_buckets: BucketDiff {
-                buckets: reader.u16()?,
-                differing: reader.list(DIGEST_BUCKETS_MAX, Reader::u16)?,
+                bucket_count: reader.u16()?,
+                differing_indexes: reader.list(DIGEST_BUCKETS_MAX, Reader::u16)?,
             },
             from: read_element_id(reader)?,
         }),
@@ -295,8 +301,8 @@ fn read_element_id(reader: &mut Reader<'_>) -> Result<ElementId, Malformed> {
     ElementId::decode_all(&reader.array::<17>()?).next().ok_or(Malformed)
 }
 
-fn put_key_request(out: &mut Vec<u8>, ranges: &mut RangeDeltaCodec, request: &KeyRequest) {
-    ranges.put(out, request.range);
+fn put_key_request(out: &mut Vec<u8>, range_codec: &mut RangeDeltaCodec, request: &KeyRequest) {
+    range_codec.put(out, request.range);
     put_u64_list(out, &request.hashes);
 }
 
@@ -309,12 +315,12 @@ fn put_u64_list(out: &mut Vec<u8>, numbers: &[u64]) {
 /// `hashes_left`.
 fn read_key_request(
     reader: &mut Reader<'_>,
-    ranges: &mut RangeDeltaCodec,
-    remaining: &mut usize,
+    range_codec: &mut RangeDeltaCodec,
+    hashes_left: &mut usize,
 ) -> Result<KeyRequest, Malformed> {
-    let range = ranges.read(reader)?;
-    let hashes = reader.list(*remaining, Reader::u64)?;
-    *remaining -= hashes.len();
+    let range = range_codec.read(reader)?;
+    let hashes = reader.list(*hashes_left, Reader::u64)?;
+    *hashes_left -= hashes.len();
     if hashes.is_sorted_by(|a, b| a < b) { Ok(KeyRequest { range, hashes }) } else { Err(Malformed) }
 }
 
@@ -339,8 +345,8 @@ fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
                 for entry in list {
                     put_u64(out, entry.hash);
                     put_u64(out, entry.digest);
-                    put_u64(out, entry.newest.hlc.0);
-                    put_u64(out, entry.newest.node);
+                    put_u64(out, entry.newest_version.hlc.0);
+                    put_u64(out, entry.newest_version.node);
                     out.push(u8::from(entry.is_large));
                 }
             }
@@ -350,10 +356,10 @@ fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
             put_page_end(out, *next);
             put_key_records(out, entries);
         }
-        WorkOutput::Merged(with_extra_rows) => {
+        WorkOutput::Merged(record_indexes) => {
             out.push(4);
-            put_count(out, with_extra_rows.len());
-            with_extra_rows.iter().for_each(|index| out.extend_from_slice(&index.to_le_bytes()));
+            put_count(out, record_indexes.len());
+            record_indexes.iter().for_each(|index| out.extend_from_slice(&index.to_le_bytes()));
         }
         WorkOutput::Marked => out.push(5),
         WorkOutput::Elements { entry, next } => {
@@ -370,20 +376,20 @@ fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
 
 fn read_output(reader: &mut Reader<'_>) -> Result<WorkOutput, Malformed> {
     Ok(match reader.u8()? {
-        1 => WorkOutput::Digests(reader.list(SPLITS_MAX * usize::from(PARTS_MAX), |reader| {
+        1 => WorkOutput::Digests(reader.list(SPLITS_MAX * usize::from(SPLIT_SUBRANGES_MAX), |reader| {
             let keys = reader.varint()?;
             Ok(RangeDigest { sum: if keys > 0 { reader.u64()? } else { 0 }, keys })
         })?),
         2 => {
-            let (next, mut remaining) = (read_page_end(reader)?, KEYS_ACCEPTED_MAX);
-            let lists = reader.list(LISTS_MAX, |reader| {
-                let list = reader.list(remaining, |reader| {
+            let (next, mut keys_left) = (read_page_end(reader)?, KEYS_ACCEPTED_MAX);
+            let lists = reader.list(LISTED_RANGES_MAX, |reader| {
+                let list = reader.list(keys_left, |reader| {
                     let (hash, digest) = (reader.u64()?, reader.u64()?);
                     let newest = Version { hlc: Hlc(reader.u64()?), node: reader.u64()? };
                     let is_large = reader.u8()? != 0;
-                    Ok(KeyEntry { hash, digest, newest, is_large })
+                    Ok(KeyEntry { hash, digest, newest_version: newest, is_large })
                 })?;
-                remaining -= list.len();
+                keys_left -= list.len();
                 Ok(list)
             })?;
             WorkOutput::Keys { lists, next }
@@ -407,14 +413,14 @@ fn read_output(reader: &mut Reader<'_>) -> Result<WorkOutput, Malformed> {
 /// end of the previous range.
 #[derive(Default)]
 struct RangeDeltaCodec {
-    end: u64,
+    previous_end: u64,
 }
 
 impl RangeDeltaCodec {
     fn put(&mut self, out: &mut Vec<u8>, range: PrefixRange) {
-        put_varint(out, range.from.wrapping_sub(self.end) % PREFIX_END);
+        put_varint(out, range.from.wrapping_sub(self.previous_end) % PREFIX_END);
         put_varint(out, range.end - range.from);
-        self.end = range.end;
+        self.previous_end = range.end;
     }
 
     fn read(&mut self, reader: &mut Reader<'_>) -> Result<PrefixRange, Malformed> {
@@ -422,22 +428,26 @@ impl RangeDeltaCodec {
         if gap >= PREFIX_END || length == 0 || length > PREFIX_END {
             return Err(Malformed);
         }
-        let from = (self.end + gap) % PREFIX_END;
-        self.end = from + length;
-        if self.end > PREFIX_END { Err(Malformed) } else { Ok(PrefixRange { from, end: self.end }) }
+        let from = (self.previous_end + gap) % PREFIX_END;
+        self.previous_end = from + length;
+        if self.previous_end > PREFIX_END {
+            Err(Malformed)
+        } else {
+            Ok(PrefixRange { from, end: self.previous_end })
+        }
     }
 }
 
 fn put_page_end(out: &mut Vec<u8>, page_end: Option<PageEnd>) {
     out.push(u8::from(page_end.is_some()));
     if let Some(page_end) = page_end {
-        out.extend_from_slice(&page_end.index.to_le_bytes());
+        out.extend_from_slice(&page_end.range_index.to_le_bytes());
         put_varint(out, page_end.prefix);
     }
 }
 
 fn read_page_end(reader: &mut Reader<'_>) -> Result<Option<PageEnd>, Malformed> {
-    reader.option(|reader| Ok(PageEnd { index: reader.u16()?, prefix: reader.varint()? }))
+    reader.option(|reader| Ok(PageEnd { range_index: reader.u16()?, prefix: reader.varint()? }))
 }
 
 fn put_key_records(out: &mut Vec<u8>, entries: &[KeyRecord]) {
@@ -465,7 +475,7 @@ fn put_runs(out: &mut Vec<u8>, runs: &[SlotRun]) {
 
 fn read_runs(reader: &mut Reader<'_>) -> Result<Vec<SlotRun>, Malformed> {
     let mut min_slot: Slot = 0;
-    reader.list(RUNS_MAX, |reader| {
+    reader.list(SLOT_RUNS_MAX, |reader| {
         let run = SlotRun { first: reader.u16()?, last: reader.u16()? };
         if run.first < min_slot || run.last < run.first || run.last >= gyre_storage::SLOTS {
             return Err(Malformed);

@@ -3,7 +3,7 @@
 //!
 //! Any two nodes that share slots form a *pair*, and compare those slots in a *session*, once per
 //! [`interval`](RepairConfig::interval). A slot is compared sooner if it is [marked for
-//! repair](gyre_storage::Store::marked_slots), which happens when a hint for one of its keys had to be
+//! repair](gyre_storage::Store::repair_marks), which happens when a hint for one of its keys had to be
 //! dropped. The store maintains digests of ranges of ring positions. The nodes compare these digests, then
 //! the keys of the ranges that differ, and finally send the differing rows in both directions. The elements
 //! of a large collection are grouped into *buckets*: the nodes compare a digest of each bucket, and send only
@@ -146,7 +146,7 @@ pub enum RepairEffect {
     /// Read the slots that are marked for repair. Pass the result to [`Repair::on_marks_read`].
     ReadMarks,
     /// Clear these repair marks, each given as its slot and timestamp
-    /// ([`Store::clear_marks`](gyre_storage::Store::clear_marks)). No result is expected.
+    /// ([`Store::clear_repair_marks`](gyre_storage::Store::clear_repair_marks)). No result is expected.
     ClearMarks(Vec<(Slot, Hlc)>),
     /// Delete these records, which this node held as a fallback and has now handed off to their replicas
     /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). No result is expected.
@@ -173,8 +173,8 @@ struct RepairMark {
     /// that time on the hybrid logical clock, and `first_read_at` is the same time on the monotonic clock.
     /// The rows that caused the mark were stored before then, so any comparison of the slot that starts later
     /// covers them.
-    seen_hlc: Hlc,
-    seen_at: MonoMicros,
+    first_read_hlc: Hlc,
+    first_read_at: MonoMicros,
 }
 
 /// The anti-entropy state machine of one node. See the [module](self).
@@ -191,22 +191,22 @@ pub struct Repair {
     /// orphaned rows does not wait for them.
     expired_members: BTreeSet<NodeId>,
     /// The current verified times, which might not have been persisted yet.
-    verified: VerifiedTimes,
+    verified_times: VerifiedTimes,
     /// The verified times that were last persisted.
-    durable_verified: Arc<VerifiedTimes>,
+    durable_verified_times: Arc<VerifiedTimes>,
     /// The verified times that are being persisted, while a save is in flight.
-    saving_verified: Option<VerifiedTimes>,
+    verified_times_being_saved: Option<VerifiedTimes>,
     needs_save: bool,
-    save_at: MonoMicros,
+    next_save_at: MonoMicros,
     rate_limiter: RateLimiter,
     /// Whether any work is waiting for the rate limiter.
     is_throttled: bool,
-    last_id: u64,
+    last_step_id: u64,
     serve_queue: ServeQueue,
     orphan_handoff: Option<OrphanHandoff>,
     handoff_paused_until: MonoMicros,
     marks: BTreeMap<Slot, RepairMark>,
-    read_marks_at: MonoMicros,
+    next_marks_read_at: MonoMicros,
     is_reading_marks: bool,
     totals: RepairTotals,
 }
@@ -214,7 +214,12 @@ pub struct Repair {
 impl Repair {
     /// Creates the state machine from the persisted `verified_times`. Every peer is considered down until
     /// [`peer_up`](Repair::peer_up) is called for it.
-    pub fn new(config: RepairConfig, ring: Arc<Ring>, verified: VerifiedTimes, now: MonoMicros) -> Repair {
+    pub fn new(
+        config: RepairConfig,
+        ring: Arc<Ring>,
+        verified_times: VerifiedTimes,
+        now: MonoMicros,
+    ) -> Repair {
         let mut repair = Repair {
             config,
             ring: Arc::new(Ring::empty()),
@@ -222,19 +227,19 @@ impl Repair {
             pairs: BTreeMap::new(),
             live_peers: BTreeSet::new(),
             expired_members: BTreeSet::new(),
-            durable_verified: Arc::new(verified.clone()),
-            verified,
-            saving_verified: None,
+            durable_verified_times: Arc::new(verified_times.clone()),
+            verified_times,
+            verified_times_being_saved: None,
             needs_save: false,
-            save_at: now,
+            next_save_at: now,
             rate_limiter: RateLimiter::new(config.rate, now),
             is_throttled: false,
-            last_id: 0,
+            last_step_id: 0,
             serve_queue: ServeQueue::default(),
             orphan_handoff: None,
             handoff_paused_until: now,
             marks: BTreeMap::new(),
-            read_marks_at: now,
+            next_marks_read_at: now,
             is_reading_marks: false,
             totals: RepairTotals::default(),
         };
@@ -248,11 +253,11 @@ impl Repair {
         if Arc::ptr_eq(&ring, &self.ring) {
             return;
         }
-        let previous_shared: Vec<(NodeId, SlotSet)> =
+        let previous_shared_slots: Vec<(NodeId, SlotSet)> =
             self.pairs.iter().map(|(&peer, pair)| (peer, pair.shared_slots.clone())).collect();
         self.apply_ring(now, ring);
-        for (peer, shared) in previous_shared {
-            if self.pairs.get(&peer).is_none_or(|pair| pair.shared_slots != shared) {
+        for (peer, shared_slots) in previous_shared_slots {
+            if self.pairs.get(&peer).is_none_or(|pair| pair.shared_slots != shared_slots) {
                 self.end_session(now, peer, Some(RepairError::RingChanged), effects);
             }
         }
@@ -267,26 +272,26 @@ impl Repair {
 
     fn apply_ring(&mut self, now: MonoMicros, ring: Arc<Ring>) {
         let node = self.config.node;
-        let mut shared: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
+        let mut shared_slots_by_peer: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
         self.own_slots = SlotSet::default();
         for slot in (0..gyre_storage::SLOTS).filter(|&slot| ring.is_replica(node, slot)) {
             self.own_slots.insert(slot);
-            for &other in ring.replicas(slot).iter().filter(|&&other| other != node) {
-                shared.entry(other).or_default().insert(slot);
+            for &peer in ring.replicas(slot).iter().filter(|&&peer| peer != node) {
+                shared_slots_by_peer.entry(peer).or_default().insert(slot);
             }
         }
         for pair in self.pairs.values_mut() {
             pair.shared_slots = SlotSet::default();
         }
-        for (peer, slots) in shared {
+        for (peer, slots) in shared_slots_by_peer {
             let pair =
                 self.pairs.entry(peer).or_insert_with(|| Pair::new(is_initiator(node, peer), peer, now));
-            pair.is_up = self.live_peers.contains(&peer);
-            pair.requested_slots.intersect(&slots);
+            pair.is_peer_up = self.live_peers.contains(&peer);
+            pair.requested_slots.intersect_with(&slots);
             pair.shared_slots = slots;
         }
         if !ring.members().is_empty() {
-            self.verified.retain_replicas(&ring, node);
+            self.verified_times.retain_shared_slots(&ring, node);
         }
         self.ring = ring;
     }
@@ -297,7 +302,9 @@ impl Repair {
         self.config.rate = rate;
         if interval != self.config.interval {
             self.config.interval = interval;
-            self.pairs.values_mut().for_each(|pair| pair.due_at = pair.due_at.min(now + interval));
+            self.pairs
+                .values_mut()
+                .for_each(|pair| pair.session_due_at = pair.session_due_at.min(now + interval));
         }
     }
 
@@ -305,7 +312,7 @@ impl Repair {
     pub fn peer_up(&mut self, peer: NodeId) {
         self.live_peers.insert(peer);
         if let Some(pair) = self.pairs.get_mut(&peer) {
-            pair.mark_up();
+            pair.mark_peer_up();
         }
     }
 
@@ -315,7 +322,7 @@ impl Repair {
             return;
         }
         if let Some(pair) = self.pairs.get_mut(&peer) {
-            pair.is_up = false;
+            pair.is_peer_up = false;
         }
         self.serve_queue.drop_requests_of(peer);
         if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| orphan_handoff.involves(peer)) {
@@ -326,30 +333,34 @@ impl Repair {
 
     /// Schedules anti-entropy for `slots` with every peer that shares any of them. Returns the number of such
     /// peers.
-    pub fn request(&mut self, slots: &SlotSet) -> usize {
-        let mut count = 0;
+    pub fn request_repair(&mut self, slots: &SlotSet) -> usize {
+        let mut peer_count = 0;
         for pair in self.pairs.values_mut() {
-            let mut requested = slots.clone();
-            requested.intersect(&pair.shared_slots);
-            count += usize::from(!requested.is_empty());
-            pair.request(&requested);
+            let mut requested_slots = slots.clone();
+            requested_slots.intersect_with(&pair.shared_slots);
+            peer_count += usize::from(!requested_slots.is_empty());
+            pair.request_slots(&requested_slots);
         }
-        count
+        peer_count
     }
 
     /// Like [`request_repair`](Repair::request_repair), but also asks the other live replicas of `slots` to
     /// compare those slots with each other. Returns the number of live nodes that are replicas of any of
     /// `slots`, which may include this node.
-    pub fn request_everywhere(&mut self, slots: &SlotSet, effects: &mut Vec<RepairEffect>) -> usize {
+    pub fn request_repair_on_all_replicas(
+        &mut self,
+        slots: &SlotSet,
+        effects: &mut Vec<RepairEffect>,
+    ) -> usize {
         let mut replicas: BTreeSet<NodeId> = BTreeSet::new();
         slots.iter().for_each(|slot| replicas.extend(self.ring.replicas(slot)));
         replicas.retain(|&replica| self.is_up(replica));
-        self.request(slots);
-        let count = replicas.len();
+        self.request_repair(slots);
+        let replica_count = replicas.len();
         replicas.remove(&self.config.node);
         let message = RepairMessage::RepairSlots { runs: slots.runs() };
         replicas.into_iter().for_each(|replica| self.send(replica, &message, effects));
-        count
+        replica_count
     }
 
     /// Total size of the anti-entropy messages received since the process started, in bytes.
@@ -384,32 +395,32 @@ impl Repair {
                 let Some(pair) = self.pairs.get_mut(&from) else { return Ok(()) };
                 let is_shared = runs.iter().all(|&run| pair.shared_slots.contains_run(run));
                 if process_id == self.config.process_id && is_shared {
-                    pair.requested_slots.subtract(&SlotSet::of(&runs));
-                    pair.verified_at = Some(now);
-                    self.verified.record(from, &runs, clock);
+                    pair.requested_slots.subtract(&SlotSet::from_runs(&runs));
+                    pair.last_verified_at = Some(now);
+                    self.verified_times.record(from, &runs, clock);
                     self.needs_save = true;
                     if pair.requested_slots.is_empty() {
                         // All requested slots are done. Save the verified times at once: an operator who
                         // requested the repair may be waiting for it, and a slot counts as verified only once
                         // its verified time is persisted.
-                        self.save_at = now;
+                        self.next_save_at = now;
                     }
                 }
             }
             RepairMessage::RepairSlots { runs } => {
                 if self.ring.contains(from) {
-                    self.request(&SlotSet::of(&runs));
+                    self.request_repair(&SlotSet::from_runs(&runs));
                 }
             }
             RepairMessage::RequestSession { runs } => {
                 if let Some(pair) = self.pairs.get_mut(&from) {
-                    let mut requested = SlotSet::of(&runs);
-                    requested.intersect(&pair.shared_slots);
-                    pair.request(&requested);
+                    let mut requested_slots = SlotSet::from_runs(&runs);
+                    requested_slots.intersect_with(&pair.shared_slots);
+                    pair.request_slots(&requested_slots);
                 }
             }
         }
-        self.resume(now, clock, effects);
+        self.resume_work(now, clock, effects);
         Ok(())
     }
 
@@ -429,7 +440,7 @@ impl Repair {
             Requester::OrphanHandoff { id } => self.on_handoff_work_done(now, id, output, effects),
             Requester::Peer { peer, id, clock } => self.on_peer_work_done(peer, id, clock, output, effects),
         }
-        self.resume(now, clock, effects);
+        self.resume_work(now, clock, effects);
     }
 
     /// Handles the result of [`RepairEffect::ReadMarks`]. `marks` is `None` if the store failed.
@@ -442,10 +453,18 @@ impl Repair {
     ) {
         self.is_reading_marks = false;
         let Some(marks) = marks else { return };
-        let previous = std::mem::take(&mut self.marks);
-        let mark = |(slot, value): (Slot, Hlc)| {
-            let unchanged = previous.get(&slot).filter(|mark| mark.missed_hlc == value).copied();
-            (slot, unchanged.unwrap_or(RepairMark { missed_hlc: value, seen_hlc: clock, seen_at: now }))
+        let previous_marks = std::mem::take(&mut self.marks);
+        let mark = |(slot, missed_hlc): (Slot, Hlc)| {
+            let unchanged_mark =
+                previous_marks.get(&slot).filter(|mark| mark.missed_hlc == missed_hlc).copied();
+            (
+                slot,
+                unchanged_mark.unwrap_or(RepairMark {
+                    missed_hlc,
+                    first_read_hlc: clock,
+                    first_read_at: now,
+                }),
+            )
         };
         self.marks = marks.into_iter().map(mark).collect();
         self.schedule_marked_slots(effects);
@@ -453,17 +472,17 @@ impl Repair {
 
     /// Handles the result of [`RepairEffect::Save`].
     pub fn on_saved(&mut self, is_saved: bool) {
-        let Some(saved) = self.saving_verified.take() else { return };
+        let Some(saved_times) = self.verified_times_being_saved.take() else { return };
         if is_saved {
-            self.durable_verified = Arc::new(saved);
+            self.durable_verified_times = Arc::new(saved_times);
         } else {
             self.needs_save = true;
         }
     }
 
     /// The last persisted verified times. They remain valid if this node or its peers crash.
-    pub fn verified(&self) -> &Arc<VerifiedTimes> {
-        &self.durable_verified
+    pub fn verified_times(&self) -> &Arc<VerifiedTimes> {
+        &self.durable_verified_times
     }
 
     fn send(&mut self, to: NodeId, message: &RepairMessage, effects: &mut Vec<RepairEffect>) {
@@ -473,8 +492,8 @@ impl Repair {
         effects.push(RepairEffect::Send { to, bytes });
     }
 
-    fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+    fn next_step_id(&mut self) -> u64 {
+        self.last_step_id += 1;
+        self.last_step_id
     }
 }

@@ -27,7 +27,7 @@ use gyre_storage::{Hlc, Slot, SlotRun, is_same_process};
 use super::compare::split_at_page_end;
 use super::message::RepairMessage;
 use super::transfer::{TransferQueue, remaining_requests};
-use super::work::{KeyRecord, KeyRequest, LISTS_MAX, RepairWork, WorkOutput, count_rows};
+use super::work::{KeyRecord, KeyRequest, LISTED_RANGES_MAX, RepairWork, WorkOutput, count_rows};
 use super::{Repair, RepairEffect, Requester, WorkId};
 use crate::actor::has_own_cell;
 use crate::node::NodeId;
@@ -45,20 +45,20 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 enum HandoffStep {
     Idle,
     /// Listing the local keys.
-    List {
+    ListKeys {
         ranges: Vec<PrefixRange>,
     },
     /// Reading the records of the listed keys from the local store.
-    Load {
+    LoadRecords {
         requests: Vec<KeyRequest>,
     },
     /// Sending the records to the replica at `replica_index`.
-    Send {
+    SendRecords {
         entries: Vec<KeyRecord>,
         replica_index: usize,
     },
     /// Asking the replica at `replica_index` to mark the slots for repair.
-    Mark {
+    MarkSlots {
         replica_index: usize,
     },
 }
@@ -70,12 +70,12 @@ pub(super) struct OrphanHandoff {
     slots: Vec<(Slot, Hlc)>,
     replicas: Vec<NodeId>,
     /// The ranges of ring positions whose keys have not been listed yet.
-    ranges: Vec<PrefixRange>,
+    unlisted_ranges: Vec<PrefixRange>,
     /// The listed keys whose records have not been read yet.
-    requests: TransferQueue,
+    unread_keys: TransferQueue,
     step: HandoffStep,
     /// The request ID of the outstanding step.
-    id: u64,
+    step_id: u64,
     /// The peer whose reply is outstanding; `None` for a local step.
     awaited_peer: Option<NodeId>,
     pub(super) deadline: MonoMicros,
@@ -90,8 +90,8 @@ impl OrphanHandoff {
         self.replicas.contains(&replica)
     }
 
-    pub(super) fn waits_for(&self, peer: NodeId, id: u64) -> bool {
-        self.id == id && self.awaited_peer == Some(peer)
+    pub(super) fn waits_for(&self, peer: NodeId, step_id: u64) -> bool {
+        self.step_id == step_id && self.awaited_peer == Some(peer)
     }
 }
 
@@ -103,17 +103,19 @@ impl Repair {
         if self.orphan_handoff.is_some() || now < self.handoff_paused_until {
             return;
         }
-        let orphaned = self.marks.iter().filter(|(slot, _)| !self.own_slots.contains(**slot));
+        let orphaned_marks = self.marks.iter().filter(|(slot, _)| !self.own_slots.contains(**slot));
         let mut group: Option<SlotGroup> = None;
-        for (&slot, mark) in orphaned {
-            let all = self.ring.replicas(slot).iter().copied();
+        for (&slot, mark) in orphaned_marks {
+            let all_replicas = self.ring.replicas(slot).iter().copied();
             let mut replicas: Vec<NodeId> =
-                all.filter(|replica| !self.expired_members.contains(replica)).collect();
+                all_replicas.filter(|replica| !self.expired_members.contains(replica)).collect();
             replicas.sort_unstable();
-            let is_reachable = !replicas.is_empty() && replicas.iter().all(|&replica| self.is_up(replica));
+            let are_replicas_up = !replicas.is_empty() && replicas.iter().all(|&replica| self.is_up(replica));
             match &mut group {
-                None if is_reachable => group = Some((replicas, vec![(slot, mark.missed_hlc)])),
-                Some((group_replicas, slots)) if *group_replicas == replicas && slots.len() < LISTS_MAX => {
+                None if are_replicas_up => group = Some((replicas, vec![(slot, mark.missed_hlc)])),
+                Some((group_replicas, slots))
+                    if *group_replicas == replicas && slots.len() < LISTED_RANGES_MAX =>
+                {
                     slots.push((slot, mark.missed_hlc));
                 }
                 _ => {}
@@ -122,12 +124,12 @@ impl Repair {
         let Some((replicas, slots)) = group else { return };
         let range = |&(slot, _): &(Slot, Hlc)| SlotRun { first: slot, last: slot }.prefixes();
         self.orphan_handoff = Some(OrphanHandoff {
-            ranges: slots.iter().map(range).collect(),
+            unlisted_ranges: slots.iter().map(range).collect(),
             slots,
             replicas,
-            requests: TransferQueue::default(),
+            unread_keys: TransferQueue::default(),
             step: HandoffStep::Idle,
-            id: 0,
+            step_id: 0,
             awaited_peer: None,
             deadline: now + HANDOFF_TIMEOUT,
         });
@@ -142,14 +144,14 @@ impl Repair {
         if !self.rate_limiter.has_tokens(now) {
             return self.is_throttled = true;
         }
-        if let Some((requests, _)) = handoff.requests.take() {
+        if let Some((requests, _)) = handoff.unread_keys.take() {
             self.rate_limiter.charge_records(requests.iter().map(|request| request.hashes.len()).sum());
-            handoff.step = HandoffStep::Load { requests: requests.clone() };
+            handoff.step = HandoffStep::LoadRecords { requests: requests.clone() };
             return self.start_handoff_step(None, RepairWork::Fetch(requests), effects);
         }
-        if !handoff.ranges.is_empty() {
-            let ranges = std::mem::take(&mut handoff.ranges);
-            handoff.step = HandoffStep::List { ranges: ranges.clone() };
+        if !handoff.unlisted_ranges.is_empty() {
+            let ranges = std::mem::take(&mut handoff.unlisted_ranges);
+            handoff.step = HandoffStep::ListKeys { ranges: ranges.clone() };
             return self.start_handoff_step(None, RepairWork::Keys(ranges), effects);
         }
         self.mark_on_replica(now, 0, effects);
@@ -161,9 +163,9 @@ impl Repair {
         work: RepairWork,
         effects: &mut Vec<RepairEffect>,
     ) {
-        let id = self.next_id();
+        let id = self.next_step_id();
         if let Some(handoff) = &mut self.orphan_handoff {
-            (handoff.id, handoff.awaited_peer) = (id, peer);
+            (handoff.step_id, handoff.awaited_peer) = (id, peer);
         }
         match peer {
             Some(peer) => self.send(peer, &RepairMessage::Request { id, work }, effects),
@@ -183,7 +185,7 @@ impl Repair {
         if self
             .orphan_handoff
             .as_ref()
-            .is_none_or(|handoff| handoff.id != id || handoff.awaited_peer.is_some())
+            .is_none_or(|handoff| handoff.step_id != id || handoff.awaited_peer.is_some())
         {
             return;
         }
@@ -199,25 +201,25 @@ impl Repair {
     ) {
         let Some(handoff) = &mut self.orphan_handoff else { return };
         match (std::mem::replace(&mut handoff.step, HandoffStep::Idle), output) {
-            (HandoffStep::List { ranges }, Some(WorkOutput::Keys { lists, next })) => {
-                let (covered, rest) = split_at_page_end(&ranges, next);
-                handoff.ranges = rest;
+            (HandoffStep::ListKeys { ranges }, Some(WorkOutput::Keys { lists, next })) => {
+                let (covered, remaining_ranges) = split_at_page_end(&ranges, next);
+                handoff.unlisted_ranges = remaining_ranges;
                 let request = |(range, list): (PrefixRange, Vec<super::KeyEntry>)| {
                     KeyRequest::new(range, list.into_iter().map(|entry| entry.hash).collect())
                 };
                 let requests = covered.into_iter().zip(lists).map(request);
-                handoff.requests.add(requests.filter(|request| !request.hashes.is_empty()));
+                handoff.unread_keys.add(requests.filter(|request| !request.hashes.is_empty()));
             }
-            (HandoffStep::Load { requests }, Some(WorkOutput::Records { entries, next })) => {
-                handoff.requests.requeue(remaining_requests(&requests, next, &entries), false);
+            (HandoffStep::LoadRecords { requests }, Some(WorkOutput::Records { entries, next })) => {
+                handoff.unread_keys.requeue(remaining_requests(&requests, next, &entries), false);
                 if !entries.is_empty() {
                     self.send_to_replica(now, entries, 0, effects);
                 }
             }
-            (HandoffStep::Send { entries, replica_index }, Some(WorkOutput::Merged(_))) => {
+            (HandoffStep::SendRecords { entries, replica_index }, Some(WorkOutput::Merged(_))) => {
                 self.send_to_replica(now, entries, replica_index + 1, effects);
             }
-            (HandoffStep::Mark { replica_index }, Some(WorkOutput::Marked)) => {
+            (HandoffStep::MarkSlots { replica_index }, Some(WorkOutput::Marked)) => {
                 self.mark_on_replica(now, replica_index + 1, effects);
             }
             _ => self.abort_handoff(now),
@@ -237,16 +239,16 @@ impl Repair {
         let Some(handoff) = &mut self.orphan_handoff else { return };
         handoff.deadline = now + HANDOFF_TIMEOUT;
         let Some(&replica) = handoff.replicas.get(replica_index) else {
-            let is_own = |actor| is_same_process(actor, self.config.actor);
-            let deletable: Vec<KeyRecord> =
-                entries.into_iter().filter(|entry| !has_own_cell(&entry.record, is_own)).collect();
-            if !deletable.is_empty() {
-                effects.push(RepairEffect::DeleteRecords(deletable));
+            let is_own_actor = |actor| is_same_process(actor, self.config.actor);
+            let deletable_records: Vec<KeyRecord> =
+                entries.into_iter().filter(|entry| !has_own_cell(&entry.record, is_own_actor)).collect();
+            if !deletable_records.is_empty() {
+                effects.push(RepairEffect::DeleteRecords(deletable_records));
             }
             return;
         };
         self.totals.rows_sent += count_rows(&entries);
-        handoff.step = HandoffStep::Send { entries: entries.clone(), replica_index };
+        handoff.step = HandoffStep::SendRecords { entries: entries.clone(), replica_index };
         self.start_handoff_step(Some(replica), RepairWork::Merge(entries), effects);
     }
 
@@ -259,11 +261,11 @@ impl Repair {
         let slots = handoff.slots.clone();
         let Some(&replica) = handoff.replicas.get(replica_index) else {
             self.orphan_handoff = None;
-            self.unmark(&slots);
-            self.totals.orphaned_slots += slots.len() as u64;
+            self.forget_marks(&slots);
+            self.totals.orphaned_slots_handed_off += slots.len() as u64;
             return effects.push(RepairEffect::ClearMarks(slots));
         };
-        handoff.step = HandoffStep::Mark { replica_index };
+        handoff.step = HandoffStep::MarkSlots { replica_index };
         self.start_handoff_step(Some(replica), RepairWork::Mark(slots), effects);
     }
 

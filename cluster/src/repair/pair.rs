@@ -31,7 +31,7 @@ pub(super) struct OutstandingStep {
 /// The anti-entropy state for one peer.
 #[derive(Debug)]
 pub(super) struct Pair {
-    pub(super) is_up: bool,
+    pub(super) is_peer_up: bool,
     /// Whether this node is the pair's *initiator*: the one of the two nodes that starts and runs the
     /// sessions.
     pub(super) is_initiator: bool,
@@ -39,50 +39,50 @@ pub(super) struct Pair {
     /// Slots to compare as soon as possible, without waiting for the periodic session.
     pub(super) requested_slots: SlotSet,
     /// When the next periodic session over all shared slots is due.
-    pub(super) due_at: MonoMicros,
+    pub(super) session_due_at: MonoMicros,
     pub(super) session: Option<RepairSession>,
-    pub(super) outstanding: Option<OutstandingStep>,
+    pub(super) outstanding_step: Option<OutstandingStep>,
     /// After a failed session, no new session starts before this time.
     pub(super) paused_until: MonoMicros,
     /// Number of consecutive failed sessions.
-    pub(super) failures: u32,
+    pub(super) consecutive_failures: u32,
     pub(super) last_error: Option<RepairError>,
     /// When this node last asked the peer to start a session for `requested_slots`.
     pub(super) session_requested_at: Option<MonoMicros>,
     /// When a session last finished bringing a group of slots in sync.
-    pub(super) verified_at: Option<MonoMicros>,
+    pub(super) last_verified_at: Option<MonoMicros>,
     pub(super) completed_sessions: u64,
     /// A session compares the slots in groups called *portions*. This is the target number of keys per
     /// portion for the next session. The target shrinks after a timeout, and grows again after a completed
     /// session.
-    pub(super) portion_keys_max: u64,
+    pub(super) portion_keys_target: u64,
 }
 
 impl Pair {
     pub(super) fn new(is_initiator: bool, peer: NodeId, now: MonoMicros) -> Pair {
         let jitter = peer.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         Pair {
-            is_up: false,
+            is_peer_up: false,
             is_initiator,
             shared_slots: SlotSet::default(),
             requested_slots: SlotSet::default(),
-            due_at: (now + FIRST_SESSION_DELAY).plus_millis(jitter % FIRST_SESSION_JITTER_MS),
+            session_due_at: (now + FIRST_SESSION_DELAY).plus_millis(jitter % FIRST_SESSION_JITTER_MS),
             session: None,
-            outstanding: None,
+            outstanding_step: None,
             paused_until: now,
-            failures: 0,
+            consecutive_failures: 0,
             last_error: None,
             session_requested_at: None,
-            verified_at: None,
+            last_verified_at: None,
             completed_sessions: 0,
-            portion_keys_max: PORTION_KEYS_MAX,
+            portion_keys_target: PORTION_KEYS_MAX,
         }
     }
 
-    pub(super) fn mark_up(&mut self) {
-        if !self.is_up {
-            self.is_up = true;
-            self.failures = 0;
+    pub(super) fn mark_peer_up(&mut self) {
+        if !self.is_peer_up {
+            self.is_peer_up = true;
+            self.consecutive_failures = 0;
             self.paused_until = MonoMicros(0);
             self.session_requested_at = None;
         }
@@ -90,22 +90,22 @@ impl Pair {
 
     /// Schedules `slots` to be compared as soon as possible. Slots that are still queued in the running
     /// session are left out, because that session will compare them anyway.
-    pub(super) fn request(&mut self, slots: &SlotSet) {
-        let before = self.requested_slots.len();
+    pub(super) fn request_slots(&mut self, slots: &SlotSet) {
+        let previous_count = self.requested_slots.len();
         let mut slots = slots.clone();
         if let Some(session) = &self.session {
-            slots.subtract(session.remaining());
+            slots.subtract(session.unstarted_slots());
         }
         self.requested_slots.union_with(&slots);
-        if self.requested_slots.len() > before {
+        if self.requested_slots.len() > previous_count {
             self.session_requested_at = None;
         }
     }
 
     /// Counts a failed session, and delays the next one.
     pub(super) fn back_off(&mut self, now: MonoMicros) {
-        let backoff = BACKOFF_MIN.saturating_mul(1 << self.failures.min(10)).min(BACKOFF_MAX);
-        self.failures = self.failures.saturating_add(1);
+        let backoff = BACKOFF_MIN.saturating_mul(1 << self.consecutive_failures.min(10)).min(BACKOFF_MAX);
+        self.consecutive_failures = self.consecutive_failures.saturating_add(1);
         self.paused_until = now + backoff;
     }
 }
@@ -125,10 +125,10 @@ mod tests {
     fn each_pair_has_one_initiator_and_each_node_is_the_initiator_in_about_half_of_its_pairs() {
         let nodes: Vec<NodeId> = (1..=60u64).map(|n| NodeId(n.wrapping_mul(0xd134_2543_de82_ef95))).collect();
         for &node in &nodes {
-            let others = nodes.iter().filter(|&&other| other != node);
-            let initiated = others
-                .inspect(|&&other| assert_ne!(is_initiator(node, other), is_initiator(other, node)))
-                .filter(|&&other| is_initiator(node, other));
+            let peers = nodes.iter().filter(|&&peer| peer != node);
+            let initiated = peers
+                .inspect(|&&peer| assert_ne!(is_initiator(node, peer), is_initiator(peer, node)))
+                .filter(|&&peer| is_initiator(node, peer));
             let initiated = initiated.count();
             assert!((15..=45).contains(&initiated), "the node is the initiator in {initiated} of 59 pairs");
         }

@@ -23,28 +23,29 @@ const MICROS_PER_SECOND: i64 = 1_000_000;
 #[derive(Debug)]
 pub(super) struct RateLimiter {
     /// The configured rate limit.
-    rate: i64,
+    records_per_second: i64,
     /// The balance, in millionths of a token.
     balance: i64,
     refilled_at: MonoMicros,
 }
 
 impl RateLimiter {
-    pub(super) fn new(rate: u32, now: MonoMicros) -> RateLimiter {
-        RateLimiter { rate: i64::from(rate.max(1)), balance: 0, refilled_at: now }
+    pub(super) fn new(records_per_second: u32, now: MonoMicros) -> RateLimiter {
+        RateLimiter { records_per_second: i64::from(records_per_second.max(1)), balance: 0, refilled_at: now }
     }
 
-    pub(super) fn set_rate(&mut self, rate: u32) {
-        self.rate = i64::from(rate.max(1));
+    pub(super) fn set_rate(&mut self, records_per_second: u32) {
+        self.records_per_second = i64::from(records_per_second.max(1));
     }
 
     /// Refills the bucket and returns whether a step may start.
     pub(super) fn has_tokens(&mut self, now: MonoMicros) -> bool {
-        let elapsed = i64::try_from(now.micros_since(self.refilled_at)).unwrap_or(i64::MAX);
+        let elapsed_us = i64::try_from(now.micros_since(self.refilled_at)).unwrap_or(i64::MAX);
         self.refilled_at = self.refilled_at.max(now);
-        let tokens_per_second = self.rate.saturating_mul(RECORD_COST);
+        let tokens_per_second = self.records_per_second.saturating_mul(RECORD_COST);
         let capacity = tokens_per_second.saturating_mul(MICROS_PER_SECOND) / BURST_DIVISOR;
-        self.balance = self.balance.saturating_add(elapsed.saturating_mul(tokens_per_second)).min(capacity);
+        self.balance =
+            self.balance.saturating_add(elapsed_us.saturating_mul(tokens_per_second)).min(capacity);
         self.balance > 0
     }
 
@@ -76,25 +77,28 @@ mod tests {
     #[test]
     fn the_average_rate_matches_the_limit_even_if_each_step_exceeds_the_bucket_capacity() {
         let mut rate_limiter = RateLimiter::new(1_000, MonoMicros(0));
-        let mut sent = 0;
+        let mut records_sent = 0;
         for ms in 1..=10_000u64 {
             if rate_limiter.has_tokens(MonoMicros(ms * 1_000)) {
                 rate_limiter.charge_records(256);
-                sent += 256;
+                records_sent += 256;
             }
         }
-        assert!((9_700..=10_400).contains(&sent), "{sent} records were sent in ten seconds at 1,000/s");
+        assert!(
+            (9_700..=10_400).contains(&records_sent),
+            "{records_sent} records were sent in ten seconds at 1,000/s"
+        );
     }
 
     #[test]
     fn the_burst_after_an_idle_period_is_limited() {
         let mut rate_limiter = RateLimiter::new(1_000, MonoMicros(0));
-        let later = MonoMicros(3_600_000_000);
-        let mut sent = 0;
-        while rate_limiter.has_tokens(later) {
+        let one_hour_later = MonoMicros(3_600_000_000);
+        let mut records_sent = 0;
+        while rate_limiter.has_tokens(one_hour_later) {
             rate_limiter.charge_records(10);
-            sent += 10;
+            records_sent += 10;
         }
-        assert_eq!(sent, 100, "the burst is limited to the tokens that accumulate in 100 ms");
+        assert_eq!(records_sent, 100, "the burst is limited to the tokens that accumulate in 100 ms");
     }
 }

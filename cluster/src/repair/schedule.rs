@@ -29,9 +29,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// slots.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between calls of [`Repair::tick`] while some work is waiting for the rate limiter.
-const TICK_INTERVAL_BUSY: Duration = Duration::from_millis(20);
+const TICK_INTERVAL_THROTTLED: Duration = Duration::from_millis(20);
 /// Interval between calls of [`Repair::tick`] at all other times.
-const TICK_INTERVAL_IDLE: Duration = Duration::from_millis(500);
+const TICK_INTERVAL_NORMAL: Duration = Duration::from_millis(500);
 
 impl Repair {
     /// Runs everything that is due at `now`. `clock` is this node's hybrid logical clock.
@@ -39,23 +39,23 @@ impl Repair {
         self.abort_timed_out_work(now, effects);
         self.start_due_sessions(now, clock);
         self.request_sessions(now, effects);
-        if now >= self.read_marks_at && !self.is_reading_marks {
+        if now >= self.next_marks_read_at && !self.is_reading_marks {
             self.is_reading_marks = true;
-            self.read_marks_at = now + MARKS_READ_INTERVAL;
+            self.next_marks_read_at = now + MARKS_READ_INTERVAL;
             effects.push(RepairEffect::ReadMarks);
         }
         self.start_handoff(now);
-        self.resume(now, clock, effects);
+        self.resume_work(now, clock, effects);
         self.save_if_due(now, effects);
     }
 
     /// The maximum delay before the next call of [`tick`](Repair::tick). Calling it earlier is harmless.
     pub fn next_tick_delay(&self) -> Duration {
-        if self.is_throttled { TICK_INTERVAL_BUSY } else { TICK_INTERVAL_IDLE }
+        if self.is_throttled { TICK_INTERVAL_THROTTLED } else { TICK_INTERVAL_NORMAL }
     }
 
     /// Continues all work that is not waiting for the result of a step, as far as the rate limiter allows.
-    pub(super) fn resume(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
+    pub(super) fn resume_work(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
         self.serve_queued_steps(now, clock, effects);
         self.is_throttled = self.serve_queue.is_throttled();
         let peers: Vec<NodeId> =
@@ -67,36 +67,36 @@ impl Repair {
     }
 
     fn start_due_sessions(&mut self, now: MonoMicros, clock: Hlc) {
-        let mut running = self.pairs.values().filter(|pair| pair.session.is_some()).count();
+        let mut running_sessions = self.pairs.values().filter(|pair| pair.session.is_some()).count();
         let is_ready = |pair: &Pair| {
-            pair.is_initiator && pair.is_up && pair.session.is_none() && now >= pair.paused_until
+            pair.is_initiator && pair.is_peer_up && pair.session.is_none() && now >= pair.paused_until
         };
         let interval = self.config.interval;
-        let mut ready: Vec<(bool, MonoMicros, NodeId)> = Vec::new();
+        let mut ready_pairs: Vec<(bool, MonoMicros, NodeId)> = Vec::new();
         for (&peer, pair) in self.pairs.iter().filter(|(_, pair)| is_ready(pair)) {
-            let is_due = !interval.is_zero() && now >= pair.due_at;
+            let is_due = !interval.is_zero() && now >= pair.session_due_at;
             if is_due || !pair.requested_slots.is_empty() {
-                ready.push((pair.requested_slots.is_empty(), pair.due_at, peer));
+                ready_pairs.push((pair.requested_slots.is_empty(), pair.session_due_at, peer));
             }
         }
         // Pairs with requested slots come first. Otherwise, pairs are ordered by the time at which they are
         // due.
-        ready.sort_unstable();
-        for (_, _, peer) in ready {
-            if running >= SESSIONS_MAX {
+        ready_pairs.sort_unstable();
+        for (_, _, peer) in ready_pairs {
+            if running_sessions >= SESSIONS_MAX {
                 return;
             }
             let Some(pair) = self.pairs.get_mut(&peer) else { continue };
             let mut slots = std::mem::take(&mut pair.requested_slots);
-            if !interval.is_zero() && now >= pair.due_at {
-                pair.due_at = now + interval;
+            if !interval.is_zero() && now >= pair.session_due_at {
+                pair.session_due_at = now + interval;
                 // Skip the slots that were verified within the last half interval, either before a restart or
                 // in a session that ran on request.
                 let half_interval_ms = u64::try_from(interval.as_millis() / 2).unwrap_or(u64::MAX);
-                let recent = Hlc::from_millis(clock.millis().saturating_sub(half_interval_ms));
-                let mut due = pair.shared_slots.clone();
-                due.subtract(&self.verified.slots_verified_since(peer, recent));
-                slots.union_with(&due);
+                let recent_cutoff = Hlc::from_millis(clock.millis().saturating_sub(half_interval_ms));
+                let mut due_slots = pair.shared_slots.clone();
+                due_slots.subtract(&self.verified_times.slots_verified_since(peer, recent_cutoff));
+                slots.union_with(&due_slots);
             }
             if !slots.is_empty() {
                 let block_order = BlockOrder::new(self.config.node, peer, self.ring.members());
@@ -104,8 +104,9 @@ impl Repair {
                 // so different pairs would compare their ranges in a similar order. `fork` avoids that,
                 // because it derives a new generator with a well-mixed seed.
                 let rng = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
-                pair.session = Some(RepairSession::new(slots, block_order, rng, pair.portion_keys_max, now));
-                running += 1;
+                pair.session =
+                    Some(RepairSession::new(slots, block_order, rng, pair.portion_keys_target, now));
+                running_sessions += 1;
             }
         }
     }
@@ -116,7 +117,7 @@ impl Repair {
         let is_due = |pair: &Pair| {
             let is_retry_due =
                 pair.session_requested_at.is_none_or(|at| now.since(at) >= REQUEST_RETRY_INTERVAL);
-            !pair.is_initiator && pair.is_up && !pair.requested_slots.is_empty() && is_retry_due
+            !pair.is_initiator && pair.is_peer_up && !pair.requested_slots.is_empty() && is_retry_due
         };
         let mut messages = Vec::new();
         for (&peer, pair) in self.pairs.iter_mut().filter(|(_, pair)| is_due(pair)) {
@@ -144,10 +145,10 @@ impl Repair {
                 NextAction::Run { local, remote } => {
                     return self.start_step(now, peer, local, remote, effects);
                 }
-                NextAction::Verified { runs, clock, process_id } => {
-                    pair.failures = 0;
-                    pair.verified_at = Some(now);
-                    self.verified.record(peer, &runs, clock);
+                NextAction::Verified { runs, verified_time: clock, peer_process_id: process_id } => {
+                    pair.consecutive_failures = 0;
+                    pair.last_verified_at = Some(now);
+                    self.verified_times.record(peer, &runs, clock);
                     self.needs_save = true;
                     self.send(peer, &RepairMessage::Verified { process_id, clock, runs }, effects);
                 }
@@ -164,10 +165,10 @@ impl Repair {
         remote: Option<RepairWork>,
         effects: &mut Vec<RepairEffect>,
     ) {
-        let id = self.next_id();
+        let id = self.next_step_id();
         if let Some(pair) = self.pairs.get_mut(&peer) {
             let deadline = now + STEP_TIMEOUT;
-            pair.outstanding = Some(OutstandingStep {
+            pair.outstanding_step = Some(OutstandingStep {
                 id,
                 is_local_pending: local.is_some(),
                 is_remote_pending: remote.is_some(),
@@ -197,8 +198,8 @@ impl Repair {
             return self.on_handoff_output(now, output.ok().map(|(_, _, output)| output), effects);
         }
         let Some(pair) = self.pairs.get_mut(&from) else { return };
-        let (Some(outstanding), Some(session)) = (&mut pair.outstanding, &mut pair.session) else { return };
-        if outstanding.id != id || !std::mem::take(&mut outstanding.is_remote_pending) {
+        let (Some(step), Some(session)) = (&mut pair.outstanding_step, &mut pair.session) else { return };
+        if step.id != id || !std::mem::take(&mut step.is_remote_pending) {
             return;
         }
         let result = match output {
@@ -218,8 +219,8 @@ impl Repair {
         effects: &mut Vec<RepairEffect>,
     ) {
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
-        let (Some(outstanding), Some(session)) = (&mut pair.outstanding, &mut pair.session) else { return };
-        if outstanding.id != id || !std::mem::take(&mut outstanding.is_local_pending) {
+        let (Some(step), Some(session)) = (&mut pair.outstanding_step, &mut pair.session) else { return };
+        if step.id != id || !std::mem::take(&mut step.is_local_pending) {
             return;
         }
         let result = output.map_or(Err(RepairError::Storage), |output| session.on_local_output(output));
@@ -252,40 +253,40 @@ impl Repair {
     ) {
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
         let Some(session) = pair.session.take() else { return };
-        pair.outstanding = None;
+        pair.outstanding_step = None;
         let stats = session.stats;
-        let mut unfinished = session.into_unfinished();
-        unfinished.intersect(&pair.shared_slots);
-        pair.requested_slots.union_with(&unfinished);
+        let mut unfinished_slots = session.into_unfinished();
+        unfinished_slots.intersect_with(&pair.shared_slots);
+        pair.requested_slots.union_with(&unfinished_slots);
         if let Some(error) = error {
             pair.back_off(now);
             pair.last_error = Some(error);
             if error == RepairError::TimedOut {
-                pair.portion_keys_max = (pair.portion_keys_max / 4).max(PORTION_KEYS_MIN);
+                pair.portion_keys_target = (pair.portion_keys_target / 4).max(PORTION_KEYS_MIN);
             }
-            self.totals.failed += 1;
+            self.totals.failed_sessions += 1;
         } else {
             pair.completed_sessions += 1;
             pair.last_error = None;
-            pair.portion_keys_max = (pair.portion_keys_max * 2).min(PORTION_KEYS_MAX);
-            self.totals.completed += 1;
-            self.save_at = now;
+            pair.portion_keys_target = (pair.portion_keys_target * 2).min(PORTION_KEYS_MAX);
+            self.totals.completed_sessions += 1;
+            self.next_save_at = now;
         }
         self.totals.add(&stats);
         effects.push(RepairEffect::SessionEnded { peer, stats, error });
     }
 
     fn abort_timed_out_work(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
-        let is_timed_out = |outstanding: &OutstandingStep| {
-            (outstanding.is_local_pending || outstanding.is_remote_pending) && now >= outstanding.deadline
+        let is_timed_out = |step: &OutstandingStep| {
+            (step.is_local_pending || step.is_remote_pending) && now >= step.deadline
         };
-        let timed_out: Vec<NodeId> = self
+        let timed_out_peers: Vec<NodeId> = self
             .pairs
             .iter()
-            .filter(|(_, pair)| pair.outstanding.as_ref().is_some_and(is_timed_out))
+            .filter(|(_, pair)| pair.outstanding_step.as_ref().is_some_and(is_timed_out))
             .map(|(&peer, _)| peer)
             .collect();
-        for peer in timed_out {
+        for peer in timed_out_peers {
             self.end_session(now, peer, Some(RepairError::TimedOut), effects);
         }
         if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| now >= orphan_handoff.deadline) {
@@ -300,41 +301,44 @@ impl Repair {
     /// missed rows, and each further write that it misses can mark the slot again, so sessions among the
     /// other replicas would be wasted.
     pub(super) fn schedule_marked_slots(&mut self, effects: &mut Vec<RepairEffect>) {
-        let mut requested: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
-        let mut repaired: Vec<(Slot, Hlc)> = Vec::new();
+        let mut requested_slots_by_peer: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
+        let mut repaired_marks: Vec<(Slot, Hlc)> = Vec::new();
         for (&slot, mark) in self.marks.iter().filter(|(slot, _)| self.own_slots.contains(**slot)) {
-            let others = self.ring.replicas(slot).iter().filter(|&&other| other != self.config.node);
-            let unverified: Vec<NodeId> =
-                others.copied().filter(|&other| self.verified.get(slot, other) <= mark.seen_hlc).collect();
-            if unverified.is_empty() {
-                repaired.push((slot, mark.missed_hlc));
+            let other_replicas =
+                self.ring.replicas(slot).iter().filter(|&&replica| replica != self.config.node);
+            let unverified_peers: Vec<NodeId> = other_replicas
+                .copied()
+                .filter(|&replica| self.verified_times.get(slot, replica) <= mark.first_read_hlc)
+                .collect();
+            if unverified_peers.is_empty() {
+                repaired_marks.push((slot, mark.missed_hlc));
                 continue;
             }
             if !self.ring.replicas(slot).iter().all(|&replica| self.is_up(replica)) {
                 continue;
             }
-            for peer in unverified {
+            for peer in unverified_peers {
                 let is_in_progress =
                     self.pairs.get(&peer).and_then(|pair| pair.session.as_ref()).is_some_and(|session| {
-                        session.started_at > mark.seen_at && session.has_yet_to_complete(slot)
+                        session.started_at > mark.first_read_at && session.has_yet_to_complete(slot)
                     });
                 if !is_in_progress {
-                    requested.entry(peer).or_default().insert(slot);
+                    requested_slots_by_peer.entry(peer).or_default().insert(slot);
                 }
             }
         }
-        for (peer, slots) in requested {
+        for (peer, slots) in requested_slots_by_peer {
             if let Some(pair) = self.pairs.get_mut(&peer) {
-                pair.request(&slots);
+                pair.request_slots(&slots);
             }
         }
-        if !repaired.is_empty() {
-            self.unmark(&repaired);
-            effects.push(RepairEffect::ClearMarks(repaired));
+        if !repaired_marks.is_empty() {
+            self.forget_marks(&repaired_marks);
+            effects.push(RepairEffect::ClearMarks(repaired_marks));
         }
     }
 
-    pub(super) fn unmark(&mut self, marks: &[(Slot, Hlc)]) {
+    pub(super) fn forget_marks(&mut self, marks: &[(Slot, Hlc)]) {
         for (slot, _) in marks {
             self.marks.remove(slot);
         }
@@ -345,12 +349,12 @@ impl Repair {
     }
 
     fn save_if_due(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
-        if !self.needs_save || self.saving_verified.is_some() || now < self.save_at {
+        if !self.needs_save || self.verified_times_being_saved.is_some() || now < self.next_save_at {
             return;
         }
         self.needs_save = false;
-        self.save_at = now + SAVE_INTERVAL;
-        effects.push(RepairEffect::Save(self.verified.encode()));
-        self.saving_verified = Some(self.verified.clone());
+        self.next_save_at = now + SAVE_INTERVAL;
+        effects.push(RepairEffect::Save(self.verified_times.encode()));
+        self.verified_times_being_saved = Some(self.verified_times.clone());
     }
 }

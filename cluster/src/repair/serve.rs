@@ -14,34 +14,34 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 
 /// Maximum number of steps that this node runs for its peers at the same time.
-const RUNNING_MAX: usize = 4;
+const RUNNING_STEPS_MAX: usize = 4;
 /// Maximum number of queued steps of all peers together.
-const WAITING_MAX: usize = 1_024;
+const QUEUED_STEPS_MAX: usize = 1_024;
 /// Maximum number of queued steps per peer. A peer runs at most one session with this node, and so normally
 /// has one step outstanding, or two while it also hands off orphaned rows.
-const WAITING_PER_PEER_MAX: usize = 4;
+const QUEUED_STEPS_PER_PEER_MAX: usize = 4;
 
 /// The queue of steps that peers have requested.
 #[derive(Debug, Default)]
 pub(super) struct ServeQueue {
     /// The steps that have not started yet, each with the requesting peer and the request ID.
-    waiting: VecDeque<(NodeId, u64, RepairWork)>,
-    running: usize,
+    queued_steps: VecDeque<(NodeId, u64, RepairWork)>,
+    running_count: usize,
 }
 
 impl ServeQueue {
     /// Whether queued steps are being delayed by the rate limiter, rather than by the concurrency limit.
     pub(super) fn is_throttled(&self) -> bool {
-        !self.waiting.is_empty() && self.running < RUNNING_MAX
+        !self.queued_steps.is_empty() && self.running_count < RUNNING_STEPS_MAX
     }
 
-    pub(super) fn waiting_count(&self) -> usize {
-        self.waiting.len()
+    pub(super) fn queued_count(&self) -> usize {
+        self.queued_steps.len()
     }
 
     /// Drops the queued steps of `peer`.
     pub(super) fn drop_requests_of(&mut self, peer: NodeId) {
-        self.waiting.retain(|(from, ..)| *from != peer);
+        self.queued_steps.retain(|(from, ..)| *from != peer);
     }
 }
 
@@ -55,12 +55,12 @@ impl Repair {
         work: RepairWork,
         effects: &mut Vec<RepairEffect>,
     ) {
-        let waiting = &self.serve_queue.waiting;
-        if waiting.iter().any(|(peer, other, _)| *peer == from && *other == id) {
+        let queued_steps = &self.serve_queue.queued_steps;
+        if queued_steps.iter().any(|(peer, queued_id, _)| *peer == from && *queued_id == id) {
             return;
         }
-        let is_full = waiting.len() >= WAITING_MAX
-            || waiting.iter().filter(|(peer, ..)| *peer == from).count() >= WAITING_PER_PEER_MAX;
+        let is_full = queued_steps.len() >= QUEUED_STEPS_MAX
+            || queued_steps.iter().filter(|(peer, ..)| *peer == from).count() >= QUEUED_STEPS_PER_PEER_MAX;
         let rejection = match () {
             () if !self.is_authorized(from, &work) => Some(RepairRejection::NotReplica),
             () if is_full => Some(RepairRejection::Overloaded),
@@ -69,7 +69,7 @@ impl Repair {
         if let Some(reason) = rejection {
             return self.send(from, &RepairMessage::Rejected { id, reason }, effects);
         }
-        self.serve_queue.waiting.push_back((from, id, work));
+        self.serve_queue.queued_steps.push_back((from, id, work));
         self.serve_queued_steps(now, clock, effects);
     }
 
@@ -99,19 +99,20 @@ impl Repair {
         clock: Hlc,
         effects: &mut Vec<RepairEffect>,
     ) {
-        while self.serve_queue.running < RUNNING_MAX
-            && !self.serve_queue.waiting.is_empty()
+        while self.serve_queue.running_count < RUNNING_STEPS_MAX
+            && !self.serve_queue.queued_steps.is_empty()
             && self.rate_limiter.has_tokens(now)
-            && let Some((peer, id, work)) = self.serve_queue.waiting.pop_front()
+            && let Some((peer, id, work)) = self.serve_queue.queued_steps.pop_front()
         {
             self.rate_limiter.charge_records(work.record_count());
             if let RepairWork::Digests(splits) = &work {
-                self.rate_limiter.charge_subranges(splits.iter().map(|split| usize::from(split.parts)).sum());
+                self.rate_limiter
+                    .charge_subranges(splits.iter().map(|split| usize::from(split.subrange_count)).sum());
             }
             if let RepairWork::Merge(entries) = &work {
                 self.totals.rows_received += count_rows(entries);
             }
-            self.serve_queue.running += 1;
+            self.serve_queue.running_count += 1;
             effects.push(RepairEffect::Work { work_id: WorkId(Requester::Peer { peer, id, clock }), work });
         }
     }
@@ -124,7 +125,7 @@ impl Repair {
         output: Option<WorkOutput>,
         effects: &mut Vec<RepairEffect>,
     ) {
-        self.serve_queue.running = self.serve_queue.running.saturating_sub(1);
+        self.serve_queue.running_count = self.serve_queue.running_count.saturating_sub(1);
         self.totals.steps_served += 1;
         match &output {
             Some(WorkOutput::Keys { lists, .. }) => {

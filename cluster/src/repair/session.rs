@@ -21,7 +21,7 @@
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{BucketDigests, ElementId, Hlc, Slot, SlotRun, SlotSet};
 
-use super::block_order::{BLOCK_SLOTS, BlockOrder};
+use super::block_order::{BlockOrder, SLOTS_PER_BLOCK_USIZE};
 use super::compare::{Batch, RangeTask, batches, difference, split_at_page_end, task_for};
 use super::message::RepairRejection;
 use super::rate_limiter::RateLimiter;
@@ -95,9 +95,9 @@ pub(super) enum NextAction {
     Verified {
         runs: Vec<SlotRun>,
         /// The start time of the portion. Neither side read any rows of these slots before this time.
-        clock: Hlc,
+        verified_time: Hlc,
         /// The ID of the peer's process.
-        process_id: u64,
+        peer_process_id: u64,
     },
     /// All slots are done.
     Done,
@@ -160,7 +160,7 @@ enum PendingStep {
 struct Portion {
     slots: SlotSet,
     /// The time on each side's hybrid logical clock just before that side first read rows of this portion.
-    clock: Hlc,
+    local_clock: Hlc,
     peer_clock: Option<Hlc>,
     /// A stack of the ranges that have yet to be split or listed, grouped into batches that each fit in one
     /// step.
@@ -180,18 +180,18 @@ struct Portion {
 #[derive(Debug)]
 pub(super) struct RepairSession {
     /// Slots not yet assigned to a portion.
-    remaining: SlotSet,
+    unstarted_slots: SlotSet,
     block_order: BlockOrder,
     rng: fastrand::Rng,
     total_slots: usize,
     portion: Option<Portion>,
     /// The maximum number of slots in the next portion.
-    portion_slots: usize,
-    portion_keys_max: u64,
+    next_portion_slots: usize,
+    portion_keys_target: u64,
     step: PendingStep,
     /// The ID of the peer's process, from the peer's first reply. A different ID in a later reply means that
     /// the peer has restarted.
-    process_id: Option<u64>,
+    peer_process_id: Option<u64>,
     pub(super) stats: TransferStats,
     pub(super) started_at: MonoMicros,
 }
@@ -203,19 +203,19 @@ impl RepairSession {
         slots: SlotSet,
         block_order: BlockOrder,
         rng: fastrand::Rng,
-        portion_keys_max: u64,
+        portion_keys_target: u64,
         now: MonoMicros,
     ) -> RepairSession {
         RepairSession {
             total_slots: slots.len(),
-            remaining: slots,
+            unstarted_slots: slots,
             block_order,
             rng,
             portion: None,
-            portion_slots: FIRST_PORTION_SLOTS,
-            portion_keys_max,
+            next_portion_slots: FIRST_PORTION_SLOTS,
+            portion_keys_target,
             step: PendingStep::Idle,
-            process_id: None,
+            peer_process_id: None,
             stats: TransferStats::default(),
             started_at: now,
         }
@@ -223,29 +223,29 @@ impl RepairSession {
 
     /// The number of completed slots, and the total number of slots in the session.
     pub(super) fn progress(&self) -> (usize, usize) {
-        let in_progress = self.portion.as_ref().map_or(0, |portion| portion.slots.len());
-        (self.total_slots - self.remaining.len() - in_progress, self.total_slots)
+        let started_slots = self.portion.as_ref().map_or(0, |portion| portion.slots.len());
+        (self.total_slots - self.unstarted_slots.len() - started_slots, self.total_slots)
     }
 
     /// Whether the session has yet to complete `slot`.
     pub(super) fn has_yet_to_complete(&self, slot: Slot) -> bool {
-        self.remaining.contains(slot)
+        self.unstarted_slots.contains(slot)
             || self.portion.as_ref().is_some_and(|portion| portion.slots.contains(slot))
     }
 
     /// The slots not yet assigned to a portion. Their comparison has not started, so it will cover every row
     /// that exists in these slots now.
-    pub(super) fn remaining(&self) -> &SlotSet {
-        &self.remaining
+    pub(super) fn unstarted_slots(&self) -> &SlotSet {
+        &self.unstarted_slots
     }
 
     /// The slots that the session has not completed.
     pub(super) fn into_unfinished(self) -> SlotSet {
-        let mut rest = self.remaining;
+        let mut unfinished_slots = self.unstarted_slots;
         if let Some(portion) = &self.portion {
-            rest.union_with(&portion.slots);
+            unfinished_slots.union_with(&portion.slots);
         }
-        rest
+        unfinished_slots
     }
 
     /// Returns the next action, or `Wait` if a step is outstanding. `clock` is this node's hybrid logical
@@ -288,25 +288,26 @@ impl RepairSession {
             };
         }
         match portion.pending_batches.pop() {
-            Some(Batch::Split(splits)) => self.compare(splits, rate_limiter),
-            Some(Batch::List(ranges, keys)) => self.list(ranges, keys, rate_limiter),
+            Some(Batch::Split(splits)) => self.compare_digests(splits, rate_limiter),
+            Some(Batch::List(ranges, keys)) => self.list_keys(ranges, keys, rate_limiter),
             None => self.finish_portion(),
         }
     }
 
     /// Starts the next portion; `None` if all slots are done.
-    fn next_portion(&mut self, clock: Hlc) -> Option<Portion> {
-        let slots = self.block_order.take(&mut self.remaining, self.portion_slots);
+    fn next_portion(&mut self, local_clock: Hlc) -> Option<Portion> {
+        let slots = self.block_order.take_next_slots(&mut self.unstarted_slots, self.next_portion_slots);
         if slots.is_empty() {
             return None;
         }
-        let unsplit = |run: SlotRun| RangeTask::Split(Split { range: run.prefixes(), parts: 1 });
-        let pending_batches = batches(slots.runs().into_iter().map(unsplit));
+        let whole_range_task =
+            |run: SlotRun| RangeTask::Split(Split { range: run.prefixes(), subrange_count: 1 });
+        let pending_batches = batches(slots.runs().into_iter().map(whole_range_task));
         let (pulls, pushes) = (TransferQueue::default(), TransferQueue::default());
         let (large_keys, element_transfers) = (Vec::new(), Vec::new());
         Some(Portion {
             slots,
-            clock,
+            local_clock,
             peer_clock: None,
             pending_batches,
             pulls,
@@ -317,46 +318,52 @@ impl RepairSession {
         })
     }
 
-    fn compare(&mut self, splits: Vec<Split>, rate_limiter: &mut RateLimiter) -> NextAction {
-        let parts = splits.iter().map(|split| usize::from(split.parts)).sum();
-        rate_limiter.charge_subranges(parts);
-        self.stats.ranges_compared += parts as u64;
+    fn compare_digests(&mut self, splits: Vec<Split>, rate_limiter: &mut RateLimiter) -> NextAction {
+        let subrange_count = splits.iter().map(|split| usize::from(split.subrange_count)).sum();
+        rate_limiter.charge_subranges(subrange_count);
+        self.stats.ranges_compared += subrange_count as u64;
         let work = RepairWork::Digests(splits.clone());
         self.step = PendingStep::Digests { splits, ours: None, theirs: None };
         NextAction::Run { local: Some(work.clone()), remote: Some(work) }
     }
 
-    fn list(&mut self, ranges: Vec<PrefixRange>, keys: u64, rate_limiter: &mut RateLimiter) -> NextAction {
-        rate_limiter.charge_keys(LISTED_KEYS_MAX.min(usize::try_from(keys).unwrap_or(LISTED_KEYS_MAX)));
+    fn list_keys(
+        &mut self,
+        ranges: Vec<PrefixRange>,
+        key_count: u64,
+        rate_limiter: &mut RateLimiter,
+    ) -> NextAction {
+        rate_limiter.charge_keys(LISTED_KEYS_MAX.min(usize::try_from(key_count).unwrap_or(LISTED_KEYS_MAX)));
         let local = Some(RepairWork::Keys(ranges.clone()));
         self.step = PendingStep::ListLocal { ranges };
         NextAction::Run { local, remote: None }
     }
 
     fn finish_portion(&mut self) -> NextAction {
-        let (Some(portion), Some(process_id)) = (self.portion.take(), self.process_id) else {
+        let (Some(portion), Some(peer_process_id)) = (self.portion.take(), self.peer_process_id) else {
             return NextAction::Wait;
         };
         let keys_per_slot = (portion.key_count / portion.slots.len() as u64).max(1);
-        let slots = usize::try_from(self.portion_keys_max / keys_per_slot).unwrap_or(BLOCK_SLOTS);
-        self.portion_slots = slots.clamp(1, BLOCK_SLOTS);
-        let clock = portion.peer_clock.unwrap_or_default().min(portion.clock);
-        NextAction::Verified { runs: portion.slots.runs(), clock, process_id }
+        let slots =
+            usize::try_from(self.portion_keys_target / keys_per_slot).unwrap_or(SLOTS_PER_BLOCK_USIZE);
+        self.next_portion_slots = slots.clamp(1, SLOTS_PER_BLOCK_USIZE);
+        let verified_time = portion.peer_clock.unwrap_or_default().min(portion.local_clock);
+        NextAction::Verified { runs: portion.slots.runs(), verified_time, peer_process_id }
     }
 
     /// Handles a reply from the peer. `peer_clock` is the time on the peer's clock before the peer read its
     /// rows.
     pub(super) fn on_remote_output(
         &mut self,
-        process_id: u64,
-        clock: Hlc,
+        peer_process_id: u64,
+        peer_clock: Hlc,
         output: WorkOutput,
     ) -> Result<Option<NextAction>, RepairError> {
-        if *self.process_id.get_or_insert(process_id) != process_id {
+        if *self.peer_process_id.get_or_insert(peer_process_id) != peer_process_id {
             return Err(RepairError::PeerLost);
         }
         if let Some(portion) = &mut self.portion {
-            portion.peer_clock.get_or_insert(clock);
+            portion.peer_clock.get_or_insert(peer_clock);
         }
         match (std::mem::replace(&mut self.step, PendingStep::Idle), output) {
             (PendingStep::Digests { splits, ours, .. }, WorkOutput::Digests(theirs)) => {
@@ -364,8 +371,8 @@ impl RepairSession {
             }
             (PendingStep::ListRemote { ranges, ours }, WorkOutput::Keys { lists, next }) => {
                 self.stats.keys_listed += lists.iter().map(Vec::len).sum::<usize>() as u64;
-                let (covered, rest) = split_at_page_end(&ranges, next);
-                self.requeue_ranges(rest);
+                let (covered, remaining_ranges) = split_at_page_end(&ranges, next);
+                self.requeue_ranges(remaining_ranges);
                 if lists.len() < covered.len() {
                     return Err(RepairError::UnexpectedResponse);
                 }
@@ -387,18 +394,18 @@ impl RepairSession {
             (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
                 self.requeue_elements(request, next, true)?;
                 // Elements are sent in both directions anyway, so `true` prevents a needless second round.
-                self.store(Vec::from_iter(entry), true)
+                self.store_records(Vec::from_iter(entry), true)
             }
             (PendingStep::Fetch { requests, is_second_round }, WorkOutput::Records { entries, next }) => {
                 if let Some(portion) = &mut self.portion {
                     portion.pulls.requeue(remaining_requests(&requests, next, &entries), is_second_round);
                 }
-                self.store(entries, is_second_round)
+                self.store_records(entries, is_second_round)
             }
-            (PendingStep::Send { requests, is_second_round }, WorkOutput::Merged(with_extra_rows)) => {
+            (PendingStep::Send { requests, is_second_round }, WorkOutput::Merged(send_back_indexes)) => {
                 if let (Some(portion), false) = (&mut self.portion, is_second_round) {
                     let request_for = |index: u16| requests.get(usize::from(index)).cloned();
-                    portion.pulls.add_second_round(with_extra_rows.into_iter().filter_map(request_for));
+                    portion.pulls.add_second_round(send_back_indexes.into_iter().filter_map(request_for));
                 }
                 Ok(None)
             }
@@ -413,8 +420,8 @@ impl RepairSession {
                 self.on_digests(splits, Some(ours), theirs)
             }
             (PendingStep::ListLocal { ranges }, WorkOutput::Keys { lists, next }) => {
-                let (covered, rest) = split_at_page_end(&ranges, next);
-                self.requeue_ranges(rest);
+                let (covered, remaining_ranges) = split_at_page_end(&ranges, next);
+                self.requeue_ranges(remaining_ranges);
                 let remote = Some(RepairWork::Keys(covered.clone()));
                 self.step = PendingStep::ListRemote { ranges: covered, ours: lists };
                 Ok(Some(NextAction::Run { local: None, remote }))
@@ -423,8 +430,8 @@ impl RepairSession {
                 if let Some(next) = next {
                     // Concurrent writes have added keys, and the local key lists no longer fit in one page.
                     // Retry with smaller ranges.
-                    let (covered, rest) = split_at_page_end(&ranges, Some(next));
-                    self.requeue_ranges(rest);
+                    let (covered, remaining_ranges) = split_at_page_end(&ranges, Some(next));
+                    self.requeue_ranges(remaining_ranges);
                     self.requeue_ranges(covered);
                 } else {
                     self.queue_difference(&ranges, &lists, &theirs);
@@ -440,12 +447,12 @@ impl RepairSession {
             }
             (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
                 self.requeue_elements(request, next, false)?;
-                Ok(self.send(Vec::from_iter(entry), true))
+                Ok(self.send_records(Vec::from_iter(entry), true))
             }
-            (PendingStep::Store { entries, is_second_round }, WorkOutput::Merged(with_extra_rows)) => {
+            (PendingStep::Store { entries, is_second_round }, WorkOutput::Merged(send_back_indexes)) => {
                 if let (Some(portion), false) = (&mut self.portion, is_second_round) {
                     let request_for = |index: u16| entries.get(usize::from(index)).map(KeyRecord::request);
-                    portion.pushes.add_second_round(with_extra_rows.into_iter().filter_map(request_for));
+                    portion.pushes.add_second_round(send_back_indexes.into_iter().filter_map(request_for));
                 }
                 Ok(None)
             }
@@ -453,14 +460,14 @@ impl RepairSession {
                 if let Some(portion) = &mut self.portion {
                     portion.pushes.requeue(remaining_requests(&requests, next, &entries), is_second_round);
                 }
-                Ok(self.send(entries, is_second_round))
+                Ok(self.send_records(entries, is_second_round))
             }
             _ => Err(RepairError::UnexpectedResponse),
         }
     }
 
     /// Merges the records that the peer sent into the local store.
-    fn store(
+    fn store_records(
         &mut self,
         entries: Vec<KeyRecord>,
         is_second_round: bool,
@@ -476,7 +483,7 @@ impl RepairSession {
     }
 
     /// Sends records from the local store to the peer, which merges them into its own store.
-    fn send(&mut self, entries: Vec<KeyRecord>, is_second_round: bool) -> Option<NextAction> {
+    fn send_records(&mut self, entries: Vec<KeyRecord>, is_second_round: bool) -> Option<NextAction> {
         if entries.is_empty() {
             return None;
         }
@@ -537,17 +544,17 @@ impl RepairSession {
             self.step = PendingStep::Digests { splits, ours, theirs };
             return Ok(None);
         };
-        let parts: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
-        if ours.len() != parts.len() || theirs.len() != parts.len() {
+        let subranges: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
+        if ours.len() != subranges.len() || theirs.len() != subranges.len() {
             return Err(RepairError::UnexpectedResponse);
         }
         let Some(portion) = &mut self.portion else { return Ok(None) };
-        let is_unsplit = |split: &Split| split.parts == 1;
+        let is_unsplit = |split: &Split| split.subrange_count == 1;
         if splits.iter().all(is_unsplit) {
             let keys = ours.iter().zip(theirs).map(|(ours, theirs)| ours.keys.max(theirs.keys));
             portion.key_count = keys.fold(portion.key_count, u64::saturating_add);
         }
-        let tasks = parts.into_iter().zip(ours).zip(theirs);
+        let tasks = subranges.into_iter().zip(ours).zip(theirs);
         let tasks = tasks.filter_map(|((range, &ours), &theirs)| task_for(range, ours, theirs));
         let mut batches = batches(tasks);
         self.rng.shuffle(&mut batches);
@@ -558,9 +565,9 @@ impl RepairSession {
     fn queue_difference(&mut self, ranges: &[PrefixRange], ours: &[Vec<KeyEntry>], theirs: &[Vec<KeyEntry>]) {
         let difference = difference(ranges, ours, theirs);
         if let Some(portion) = &mut self.portion {
-            portion.pulls.add(difference.pull);
-            portion.pushes.add(difference.push);
-            portion.large_keys.extend(difference.large);
+            portion.pulls.add(difference.to_pull);
+            portion.pushes.add(difference.to_push);
+            portion.large_keys.extend(difference.large_keys);
         }
     }
 

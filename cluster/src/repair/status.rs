@@ -15,9 +15,9 @@ use crate::time::MonoMicros;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairTotals {
     /// Sessions that this node initiated and completed.
-    pub completed: u64,
+    pub completed_sessions: u64,
     /// Sessions that this node initiated and that were aborted.
-    pub failed: u64,
+    pub failed_sessions: u64,
     /// Rows sent to peers.
     pub rows_sent: u64,
     /// Rows received from peers.
@@ -33,7 +33,7 @@ pub struct RepairTotals {
     /// Steps (single operations on this node's store) that this node ran at the request of peers.
     pub steps_served: u64,
     /// Slots whose orphaned rows this node has handed off to the slots' replicas.
-    pub orphaned_slots: u64,
+    pub orphaned_slots_handed_off: u64,
 }
 
 impl RepairTotals {
@@ -51,9 +51,9 @@ pub enum PairState {
     /// A session is running.
     Running {
         /// Number of slots that the session has finished comparing.
-        done: usize,
+        completed_slots: usize,
         /// Total number of slots in the session.
-        total: usize,
+        total_slots: usize,
         stats: TransferStats,
         /// The duration of the session so far, in milliseconds.
         elapsed_ms: u64,
@@ -61,7 +61,7 @@ pub enum PairState {
     /// A session has been requested, and the pair's initiator will start it soon.
     Waiting,
     /// The peer is down.
-    Down,
+    PeerDown,
     /// No session is running or requested.
     Idle,
 }
@@ -73,23 +73,23 @@ pub struct PairStatus {
     /// Whether this node initiates the sessions with `peer`.
     pub is_initiator: bool,
     /// Number of shared slots.
-    pub slots: usize,
+    pub shared_slot_count: usize,
     /// Number of slots scheduled to be compared as soon as possible, ahead of the periodic session.
-    pub requested_slots: usize,
+    pub requested_slot_count: usize,
     /// The current activity.
     pub state: PairState,
     /// Sessions that this node initiated and completed.
-    pub completed: u64,
+    pub completed_sessions: u64,
     /// Number of consecutive failed sessions.
-    pub failures: u32,
+    pub consecutive_failures: u32,
     /// Why the last session was aborted, if it was.
-    pub error: Option<RepairError>,
+    pub last_error: Option<RepairError>,
     /// Milliseconds since this node and `peer` last finished comparing a slot; `None` if they have not
     /// finished any slot since this process started.
     pub verified_ms_ago: Option<u64>,
     /// The oldest verified time among the shared slots, and the slot that has it. [`Hlc::ZERO`] means that
     /// the slot has never been compared with `peer`.
-    pub oldest: (Hlc, Slot),
+    pub oldest_verified_time: (Hlc, Slot),
 }
 
 /// A snapshot of a node's anti-entropy state.
@@ -99,16 +99,16 @@ pub struct RepairStatus {
     pub pairs: Vec<PairStatus>,
     pub totals: RepairTotals,
     /// Number of slots marked for repair on this node.
-    pub marked: usize,
+    pub marked_slot_count: usize,
     /// Number of steps that peers have requested and that are still queued.
-    pub waiting: usize,
+    pub queued_step_count: usize,
 }
 
 impl RepairStatus {
     /// The oldest verified time among all peers and slots, and the slot that has this time; `None` if this
     /// node shares no slots with any peer.
-    pub fn oldest(&self) -> Option<(Hlc, Slot)> {
-        self.pairs.iter().map(|pair| pair.oldest).min()
+    pub fn oldest_verified_time(&self) -> Option<(Hlc, Slot)> {
+        self.pairs.iter().map(|pair| pair.oldest_verified_time).min()
     }
 }
 
@@ -122,28 +122,36 @@ impl Repair {
         for (&peer, pair) in self.pairs.iter().filter(|(_, pair)| !pair.shared_slots.is_empty()) {
             let state = match &pair.session {
                 Some(session) => {
-                    let (done, total) = session.progress();
+                    let (completed_slots, total_slots) = session.progress();
                     totals.add(&session.stats);
                     let (stats, elapsed_ms) = (session.stats, ms_since(session.started_at));
-                    PairState::Running { done, total, stats, elapsed_ms }
+                    PairState::Running { completed_slots, total_slots, stats, elapsed_ms }
                 }
-                None if !pair.is_up => PairState::Down,
+                None if !pair.is_peer_up => PairState::PeerDown,
                 None if !pair.requested_slots.is_empty() => PairState::Waiting,
                 None => PairState::Idle,
             };
             pairs.push(PairStatus {
                 peer,
                 is_initiator: pair.is_initiator,
-                slots: pair.shared_slots.len(),
-                requested_slots: pair.requested_slots.len(),
+                shared_slot_count: pair.shared_slots.len(),
+                requested_slot_count: pair.requested_slots.len(),
                 state,
-                completed: pair.completed_sessions,
-                failures: pair.failures,
-                error: pair.last_error,
-                verified_ms_ago: pair.verified_at.map(ms_since),
-                oldest: self.verified.oldest(peer, &pair.shared_slots).unwrap_or_default(),
+                completed_sessions: pair.completed_sessions,
+                consecutive_failures: pair.consecutive_failures,
+                last_error: pair.last_error,
+                verified_ms_ago: pair.last_verified_at.map(ms_since),
+                oldest_verified_time: self
+                    .verified_times
+                    .oldest(peer, &pair.shared_slots)
+                    .unwrap_or_default(),
             });
         }
-        RepairStatus { pairs, totals, marked: self.marks.len(), waiting: self.serve_queue.waiting_count() }
+        RepairStatus {
+            pairs,
+            totals,
+            marked_slot_count: self.marks.len(),
+            queued_step_count: self.serve_queue.queued_count(),
+        }
     }
 }

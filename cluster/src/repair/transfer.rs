@@ -38,18 +38,18 @@ impl TransferQueue {
     /// for the second round. Returns `None` if the queue is empty.
     pub(super) fn take(&mut self) -> Option<(Vec<KeyRequest>, bool)> {
         let &(_, is_second_round) = self.requests.front()?;
-        let (mut taken, mut capacity) = (Vec::new(), RECORDS_MAX);
+        let (mut step_requests, mut keys_left) = (Vec::new(), RECORDS_MAX);
         while let Some((mut request, _)) =
-            self.requests.pop_front_if(|(_, second_round)| *second_round == is_second_round && capacity > 0)
+            self.requests.pop_front_if(|(_, second_round)| *second_round == is_second_round && keys_left > 0)
         {
-            if request.hashes.len() > capacity {
-                let rest = KeyRequest::new(request.range, request.hashes.split_off(capacity));
-                self.requests.push_front((rest, is_second_round));
+            if request.hashes.len() > keys_left {
+                let remainder = KeyRequest::new(request.range, request.hashes.split_off(keys_left));
+                self.requests.push_front((remainder, is_second_round));
             }
-            capacity -= request.hashes.len();
-            taken.push(request);
+            keys_left -= request.hashes.len();
+            step_requests.push(request);
         }
-        Some((taken, is_second_round))
+        Some((step_requests, is_second_round))
     }
 }
 
@@ -57,22 +57,25 @@ impl TransferQueue {
 /// response was one page of records, which contains `entries` and ends at `page_end`.
 pub(super) fn remaining_requests(
     requests: &[KeyRequest],
-    next: Option<PageEnd>,
+    page_end: Option<PageEnd>,
     entries: &[KeyRecord],
 ) -> Vec<KeyRequest> {
-    if next.is_none() {
+    if page_end.is_none() {
         return Vec::new();
     }
-    let found: BTreeSet<u64> = entries.iter().map(|entry| entry.key().hash64()).collect();
-    let (_, ranges) =
-        split_at_page_end(&requests.iter().map(|request| request.range).collect::<Vec<PrefixRange>>(), next);
+    let received_hashes: BTreeSet<u64> = entries.iter().map(|entry| entry.key().hash64()).collect();
+    let (_, unread_ranges) = split_at_page_end(
+        &requests.iter().map(|request| request.range).collect::<Vec<PrefixRange>>(),
+        page_end,
+    );
     // Ranges do not overlap, except that consecutive requests may name different keys of the same range.
-    let rest = requests.iter().flat_map(|request| {
-        let missing: Vec<u64> = request.hashes.iter().copied().filter(|hash| !found.contains(hash)).collect();
-        let is_within =
+    let remaining = requests.iter().flat_map(|request| {
+        let missing_hashes: Vec<u64> =
+            request.hashes.iter().copied().filter(|hash| !received_hashes.contains(hash)).collect();
+        let is_tail_of_request_range =
             |range: &&PrefixRange| request.range.from <= range.from && range.end == request.range.end;
-        let range = ranges.iter().find(is_within).copied();
-        range.filter(|_| !missing.is_empty()).map(|range| KeyRequest::new(range, missing))
+        let range = unread_ranges.iter().find(is_tail_of_request_range).copied();
+        range.filter(|_| !missing_hashes.is_empty()).map(|range| KeyRequest::new(range, missing_hashes))
     });
-    rest.collect()
+    remaining.collect()
 }

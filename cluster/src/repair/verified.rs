@@ -39,7 +39,7 @@ impl VerifiedSlot {
     /// replica. It is [`Hlc::ZERO`] if the slot has never been compared with one of those replicas, and the
     /// maximum timestamp if there is no other replica.
     pub fn min_time(&self) -> Hlc {
-        self.peers.iter().map(|&(_, clock)| clock).min().unwrap_or(Hlc(u64::MAX))
+        self.peers.iter().map(|&(_, time)| time).min().unwrap_or(Hlc(u64::MAX))
     }
 }
 
@@ -50,10 +50,10 @@ pub struct VerifiedTimes(BTreeMap<NodeId, Vec<(SlotRun, Hlc)>>);
 
 impl VerifiedTimes {
     /// Records that the slots in `runs` are in sync with `peer` as of `time`.
-    pub fn record(&mut self, peer: NodeId, runs: &[SlotRun], clock: Hlc) {
+    pub fn record(&mut self, peer: NodeId, runs: &[SlotRun], time: Hlc) {
         let peer_runs = self.0.entry(peer).or_default();
         for &run in runs {
-            raise(peer_runs, run, clock);
+            raise_times(peer_runs, run, time);
         }
     }
 
@@ -62,49 +62,48 @@ impl VerifiedTimes {
     pub fn get(&self, slot: Slot, peer: NodeId) -> Hlc {
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
         let index = runs.partition_point(|(run, _)| run.last < slot);
-        runs.get(index).filter(|(run, _)| run.first <= slot).map_or(Hlc::ZERO, |&(_, clock)| clock)
+        runs.get(index).filter(|(run, _)| run.first <= slot).map_or(Hlc::ZERO, |&(_, time)| time)
     }
 
     /// The verified times of `slot` between `node` and each of the slot's other replicas. Returns `None` if
     /// `node` is not a replica of the slot.
     pub fn slot(&self, ring: &Ring, node: NodeId, slot: Slot) -> Option<VerifiedSlot> {
-        let others = ring.replicas(slot).iter().copied().filter(|&other| other != node);
-        let peers = others.map(|other| (other, self.get(slot, other))).collect();
+        let other_replicas = ring.replicas(slot).iter().copied().filter(|&peer| peer != node);
+        let peers = other_replicas.map(|peer| (peer, self.get(slot, peer))).collect();
         ring.is_replica(node, slot).then_some(VerifiedSlot { peers })
     }
 
     /// The slots whose verified time with `peer` is `cutoff` or later.
-    pub fn slots_verified_since(&self, peer: NodeId, clock: Hlc) -> SlotSet {
+    pub fn slots_verified_since(&self, peer: NodeId, cutoff: Hlc) -> SlotSet {
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
-        let recent = runs.iter().filter(|(_, time)| *time >= clock);
-        SlotSet::of(&recent.map(|&(run, _)| run).collect::<Vec<SlotRun>>())
+        let recent_runs = runs.iter().filter(|(_, time)| *time >= cutoff);
+        SlotSet::from_runs(&recent_runs.map(|&(run, _)| run).collect::<Vec<SlotRun>>())
     }
 
     /// The oldest verified time with `peer` among `slots`, and the slot that has that time.
     pub fn oldest(&self, peer: NodeId, slots: &SlotSet) -> Option<(Hlc, Slot)> {
-        let mut unverified = slots.clone();
-        unverified.subtract(&self.slots_verified_since(peer, Hlc::ZERO));
-        if let Some(slot) = unverified.iter().next() {
+        let mut unverified_slots = slots.clone();
+        unverified_slots.subtract(&self.slots_verified_since(peer, Hlc::ZERO));
+        if let Some(slot) = unverified_slots.iter().next() {
             return Some((Hlc::ZERO, slot));
         }
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
-        let first = |run: SlotRun| run.iter().find(|&slot| slots.contains(slot));
-        runs.iter().filter_map(|&(run, clock)| Some((clock, first(run)?))).min()
+        let first_requested_slot = |run: SlotRun| run.iter().find(|&slot| slots.contains(slot));
+        runs.iter().filter_map(|&(run, time)| Some((time, first_requested_slot(run)?))).min()
     }
 
     /// Keeps the verified time for a slot and a peer only if both `node` and that peer are still replicas of
     /// the slot. If they later share the slot again, they must compare it anew.
-    pub fn retain_replicas(&mut self, ring: &Ring, node: NodeId) {
+    pub fn retain_shared_slots(&mut self, ring: &Ring, node: NodeId) {
         for (&peer, runs) in &mut self.0 {
-            let mut retained = Vec::new();
-            for (slot, clock) in
-                runs.iter().flat_map(|&(run, clock)| run.iter().map(move |slot| (slot, clock)))
+            let mut retained_runs = Vec::new();
+            for (slot, time) in runs.iter().flat_map(|&(run, time)| run.iter().map(move |slot| (slot, time)))
             {
                 if ring.is_replica(node, slot) && ring.is_replica(peer, slot) {
-                    push_run(&mut retained, u32::from(slot), u32::from(slot), clock);
+                    push_run(&mut retained_runs, u32::from(slot), u32::from(slot), time);
                 }
             }
-            *runs = retained;
+            *runs = retained_runs;
         }
         self.0.retain(|_, runs| !runs.is_empty());
     }
@@ -116,11 +115,11 @@ impl VerifiedTimes {
         out.push(FORMAT);
         out.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes());
         for (peer, runs) in &self.0 {
-            for (run, clock) in runs {
+            for (run, time) in runs {
                 out.extend_from_slice(&peer.0.to_le_bytes());
                 out.extend_from_slice(&run.first.to_le_bytes());
                 out.extend_from_slice(&run.last.to_le_bytes());
-                out.extend_from_slice(&clock.0.to_le_bytes());
+                out.extend_from_slice(&time.0.to_le_bytes());
             }
         }
         out
@@ -142,46 +141,48 @@ impl VerifiedTimes {
             }
             verified.record(peer, &[run], Hlc(reader.u64()?));
         }
-        reader.end()?;
+        reader.expect_end()?;
         Ok(verified)
     }
 }
 
 /// Raises the times of the slots in `run` to at least `time`.
-fn raise(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, clock: Hlc) {
+fn raise_times(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, time: Hlc) {
     let (first, last) = (u32::from(run.first), u32::from(run.last));
     // The first slot of `run` that has not been added to `updated_runs` yet.
-    let mut next = first;
-    let mut raised = Vec::with_capacity(runs.len() + 2);
-    for (existing, existing_time) in std::mem::take(runs) {
-        let (existing_first, existing_last) = (u32::from(existing.first), u32::from(existing.last));
+    let mut next_slot = first;
+    let mut updated_runs = Vec::with_capacity(runs.len() + 2);
+    for (existing_run, existing_time) in std::mem::take(runs) {
+        let (existing_first, existing_last) = (u32::from(existing_run.first), u32::from(existing_run.last));
         if existing_first < first {
-            push_run(&mut raised, existing_first, existing_last.min(first - 1), existing_time);
+            push_run(&mut updated_runs, existing_first, existing_last.min(first - 1), existing_time);
         }
-        if existing_last >= first && next <= last {
-            if next < existing_first {
-                push_run(&mut raised, next, last.min(existing_first - 1), clock);
-                next = existing_first;
+        if existing_last >= first && next_slot <= last {
+            if next_slot < existing_first {
+                push_run(&mut updated_runs, next_slot, last.min(existing_first - 1), time);
+                next_slot = existing_first;
             }
-            push_run(&mut raised, next, last.min(existing_last), existing_time.max(clock));
-            next = next.max(last.min(existing_last) + 1);
+            push_run(&mut updated_runs, next_slot, last.min(existing_last), existing_time.max(time));
+            next_slot = next_slot.max(last.min(existing_last) + 1);
         }
-        push_run(&mut raised, existing_first.max(last + 1), existing_last, existing_time);
+        push_run(&mut updated_runs, existing_first.max(last + 1), existing_last, existing_time);
     }
-    push_run(&mut raised, next, last, clock);
-    *runs = raised;
+    push_run(&mut updated_runs, next_slot, last, time);
+    *runs = updated_runs;
 }
 
 /// Appends the slots `first..=last` to `runs` with the verified time `time`, unless that range is empty. If
 /// the last run is adjacent and has the same time, extends that run instead.
-fn push_run(runs: &mut Vec<(SlotRun, Hlc)>, first: u32, last: u32, clock: Hlc) {
+fn push_run(runs: &mut Vec<(SlotRun, Hlc)>, first: u32, last: u32, time: Hlc) {
     let (Ok(first), Ok(last)) = (Slot::try_from(first), Slot::try_from(last)) else { return };
     if first > last {
         return;
     }
     match runs.last_mut() {
-        Some((run, time)) if *time == clock && u32::from(run.last) + 1 == u32::from(first) => run.last = last,
-        _ => runs.push((SlotRun { first, last }, clock)),
+        Some((run, run_time)) if *run_time == time && u32::from(run.last) + 1 == u32::from(first) => {
+            run.last = last;
+        }
+        _ => runs.push((SlotRun { first, last }, time)),
     }
 }
 
@@ -196,9 +197,9 @@ mod tests {
         SlotRun { first, last }
     }
 
-    fn ring(nodes: u64, replication_factor: usize) -> Ring {
+    fn ring(node_count: u64, replication_factor: usize) -> Ring {
         let member = |id| RingMember::new(NodeId(id), 8);
-        Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), replication_factor)
+        Ring::build(&(1..=node_count).map(member).collect::<Vec<_>>(), replication_factor)
     }
 
     proptest! {
@@ -207,8 +208,8 @@ mod tests {
             updates in prop::collection::vec((1u64..4, 0..SLOTS, 0u16..500, any::<u64>()), 0..20),
         ) {
             let mut verified = VerifiedTimes::default();
-            for (peer, first, length, clock) in updates {
-                verified.record(NodeId(peer), &[run(first, first.saturating_add(length).min(SLOTS - 1))], Hlc(clock));
+            for (peer, first, length, time) in updates {
+                verified.record(NodeId(peer), &[run(first, first.saturating_add(length).min(SLOTS - 1))], Hlc(time));
             }
             prop_assert_eq!(VerifiedTimes::decode(&verified.encode()), Ok(verified));
         }
@@ -219,26 +220,26 @@ mod tests {
             cutoff in 0..7u64,
         ) {
             let (mut verified, mut model, peer) = (VerifiedTimes::default(), BTreeMap::new(), NodeId(2));
-            for (first, length, clock) in updates {
-                verified.record(peer, &[run(first, first + length)], Hlc(clock));
+            for (first, length, time) in updates {
+                verified.record(peer, &[run(first, first + length)], Hlc(time));
                 for slot in first..=first + length {
-                    let known = model.entry(slot).or_insert(Hlc::ZERO);
-                    *known = Hlc(clock).max(*known);
+                    let model_time = model.entry(slot).or_insert(Hlc::ZERO);
+                    *model_time = Hlc(time).max(*model_time);
                 }
             }
-            let known = |slot: Slot| model.get(&slot).copied().unwrap_or_default();
+            let model_time = |slot: Slot| model.get(&slot).copied().unwrap_or_default();
             for slot in 0..90 {
-                prop_assert_eq!(verified.get(slot, peer), known(slot), "{}", slot);
+                prop_assert_eq!(verified.get(slot, peer), model_time(slot), "{}", slot);
             }
-            let recent: Vec<Slot> = model.iter().filter(|(_, time)| **time >= Hlc(cutoff)).map(|(slot, _)| *slot).collect();
-            prop_assert_eq!(verified.slots_verified_since(peer, Hlc(cutoff)).iter().collect::<Vec<_>>(), recent);
-            let slots = SlotSet::of(&[run(10, 30)]);
-            let oldest = slots.iter().map(|slot| (known(slot), slot)).min();
+            let recent_slots: Vec<Slot> = model.iter().filter(|(_, time)| **time >= Hlc(cutoff)).map(|(slot, _)| *slot).collect();
+            prop_assert_eq!(verified.slots_verified_since(peer, Hlc(cutoff)).iter().collect::<Vec<_>>(), recent_slots);
+            let slots = SlotSet::from_runs(&[run(10, 30)]);
+            let oldest = slots.iter().map(|slot| (model_time(slot), slot)).min();
             prop_assert_eq!(verified.oldest(peer, &slots), oldest);
             let runs = verified.0.get(&peer).cloned().unwrap_or_default();
             prop_assert!(runs.windows(2).all(|pair| {
-                let ((a, time), (b, other)) = (pair[0], pair[1]);
-                a.last < b.first && (a.last + 1 < b.first || time != other)
+                let ((a, time), (b, next_time)) = (pair[0], pair[1]);
+                a.last < b.first && (a.last + 1 < b.first || time != next_time)
             }), "adjacent runs with the same time must be merged: {:?}", runs);
         }
 
@@ -271,14 +272,15 @@ mod tests {
 
     #[test]
     fn times_of_slots_that_are_no_longer_shared_are_dropped() {
-        let small = ring(3, 2);
-        let slot =
-            (0..SLOTS).find(|&slot| small.is_replica(NodeId(1), slot) && small.is_replica(NodeId(2), slot));
+        let three_node_ring = ring(3, 2);
+        let slot = (0..SLOTS).find(|&slot| {
+            three_node_ring.is_replica(NodeId(1), slot) && three_node_ring.is_replica(NodeId(2), slot)
+        });
         let slot = slot.unwrap();
         let mut verified = VerifiedTimes::default();
         verified.record(NodeId(2), &[run(slot, slot)], Hlc(7));
         verified.record(NodeId(3), &[run(slot, slot)], Hlc(7));
-        verified.retain_replicas(&small, NodeId(1));
+        verified.retain_shared_slots(&three_node_ring, NodeId(1));
         assert_eq!([2, 3].map(|peer| verified.get(slot, NodeId(peer))), [Hlc(7), Hlc::ZERO]);
     }
 }

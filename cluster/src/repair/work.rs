@@ -17,9 +17,9 @@ use super::replica::ReplicaStore;
 /// Maximum number of ranges that one step splits into subranges (see [`Split`]).
 pub(super) const SPLITS_MAX: usize = 128;
 /// Maximum number of subranges per split.
-pub(super) const PARTS_MAX: u8 = 16;
+pub(super) const SPLIT_SUBRANGES_MAX: u8 = 16;
 /// Maximum number of ranges whose keys are listed in one step.
-pub(super) const LISTS_MAX: usize = 128;
+pub(super) const LISTED_RANGES_MAX: usize = 128;
 /// Soft limit on the number of keys listed in one step. A list may exceed it, because keys with the same
 /// prefix are always listed together.
 pub(super) const LISTED_KEYS_MAX: usize = 512;
@@ -32,7 +32,7 @@ pub(super) const RECORDS_MAX: usize = 256;
 pub(super) const MARKS_MAX: usize = 1_024;
 /// Soft limit on the total size of the records in one step, in bytes. A record that is larger than this limit
 /// is sent alone.
-pub(super) const BYTES_MAX: usize = 256 << 10;
+pub(super) const RECORDS_BYTES_MAX: usize = 256 << 10;
 /// Soft limit on the memory used by the elements of one step, in bytes.
 const ELEMENTS_BYTES_MAX: usize = 4 << 20;
 
@@ -41,13 +41,13 @@ const ELEMENTS_BYTES_MAX: usize = 4 << 20;
 pub struct Split {
     pub range: PrefixRange,
     /// Number of subranges; at least 1.
-    pub parts: u8,
+    pub subrange_count: u8,
 }
 
 impl Split {
     /// The subranges in ascending order. Together they cover `range`.
     pub fn iter(self) -> impl Iterator<Item = PrefixRange> {
-        divide_range(self.range, u64::from(self.parts.max(1)))
+        divide_range(self.range, u64::from(self.subrange_count.max(1)))
     }
 }
 
@@ -67,14 +67,19 @@ pub struct KeyEntry {
     /// same digest.
     pub digest: u64,
     /// The newest version of any of the key's rows.
-    pub newest: Version,
+    pub newest_version: Version,
     /// Whether the key holds a large collection.
     pub is_large: bool,
 }
 
 impl KeyEntry {
     fn of(state: &KeyState) -> KeyEntry {
-        KeyEntry { hash: state.hash, digest: state.digest, newest: state.newest, is_large: state.is_large }
+        KeyEntry {
+            hash: state.hash,
+            digest: state.digest,
+            newest_version: state.newest_version,
+            is_large: state.is_large,
+        }
     }
 }
 
@@ -83,7 +88,7 @@ impl KeyEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PageEnd {
     /// Index of the range in the list.
-    pub index: u16,
+    pub range_index: u16,
     /// The first prefix that is not in the page.
     pub prefix: u64,
 }
@@ -217,23 +222,23 @@ impl RepairWork {
             RepairWork::BucketDigests(key) => {
                 bucket_digests(store.inner(), *key).map(WorkOutput::BucketDigests)
             }
-            RepairWork::Elements(request) => elements(store.inner(), request),
+            RepairWork::Elements(request) => read_elements(store.inner(), request),
             RepairWork::Fetch(requests) => fetch(store.inner(), requests),
             RepairWork::Merge(entries) => merge(store, entries).map(WorkOutput::Merged),
-            RepairWork::Mark(marks) => store.inner().mark_slots(marks).map(|()| WorkOutput::Marked),
+            RepairWork::Mark(marks) => store.inner().mark_for_repair(marks).map(|()| WorkOutput::Marked),
         }
     }
 
     /// Whether `is_allowed` returns true for every range of slots that the step touches.
     pub(super) fn is_within_slots(&self, is_allowed: impl Fn(SlotRun) -> bool) -> bool {
-        let is_within = |range: PrefixRange| SlotRun::overlapping(range).is_some_and(&is_allowed);
+        let is_range_allowed = |range: PrefixRange| SlotRun::overlapping(range).is_some_and(&is_allowed);
         match self {
-            RepairWork::Digests(splits) => splits.iter().all(|split| is_within(split.range)),
-            RepairWork::Keys(ranges) => ranges.iter().all(|&range| is_within(range)),
+            RepairWork::Digests(splits) => splits.iter().all(|split| is_range_allowed(split.range)),
+            RepairWork::Keys(ranges) => ranges.iter().all(|&range| is_range_allowed(range)),
             RepairWork::BucketDigests(key) | RepairWork::Elements(ElementsRequest { key, .. }) => {
-                is_within(key.range)
+                is_range_allowed(key.range)
             }
-            RepairWork::Fetch(requests) => requests.iter().all(|request| is_within(request.range)),
+            RepairWork::Fetch(requests) => requests.iter().all(|request| is_range_allowed(request.range)),
             RepairWork::Merge(entries) => {
                 entries.iter().all(|entry| is_allowed(single_slot(entry.key().slot())))
             }
@@ -268,13 +273,13 @@ fn single_slot(slot: Slot) -> SlotRun {
 }
 
 fn list_keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, StorageError> {
-    let (mut lists, mut remaining) = (Vec::new(), LISTED_KEYS_MAX);
-    for (index, &range) in (0..).zip(ranges) {
-        if remaining == 0 {
-            return Ok(WorkOutput::Keys { lists, next: Some(PageEnd { index, prefix: range.from }) });
+    let (mut lists, mut keys_left) = (Vec::new(), LISTED_KEYS_MAX);
+    for (range_index, &range) in (0..).zip(ranges) {
+        if keys_left == 0 {
+            return Ok(WorkOutput::Keys { lists, next: Some(PageEnd { range_index, prefix: range.from }) });
         }
-        let page = store.key_states(range, remaining)?;
-        remaining = remaining.saturating_sub(page.states.len());
+        let page = store.key_states(range, keys_left)?;
+        keys_left = keys_left.saturating_sub(page.states.len());
         let mut list: Vec<KeyEntry> = page.states.iter().map(KeyEntry::of).collect();
         list.sort_unstable_by_key(|entry| entry.hash);
         // The list is truncated only if a client has deliberately given many keys the same prefix. The keys
@@ -282,7 +287,7 @@ fn list_keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, Storag
         list.truncate(KEYS_ACCEPTED_MAX - LISTED_KEYS_MAX);
         lists.push(list);
         if let Some(prefix) = page.next {
-            return Ok(WorkOutput::Keys { lists, next: Some(PageEnd { index, prefix }) });
+            return Ok(WorkOutput::Keys { lists, next: Some(PageEnd { range_index, prefix }) });
         }
     }
     Ok(WorkOutput::Keys { lists, next: None })
@@ -293,7 +298,7 @@ fn bucket_digests(store: &Store, LargeKey { range, hash }: LargeKey) -> Result<B
     name.map_or(Ok(BucketDigests(vec![0])), |(db, key)| store.bucket_digests(KeyRef::new(db, &key)))
 }
 
-fn elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput, StorageError> {
+fn read_elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput, StorageError> {
     let Some((db, key)) = store.find_key_by_hash(request.key.range, request.key.hash)? else {
         return Ok(WorkOutput::Elements { entry: None, next: None });
     };
@@ -307,23 +312,23 @@ fn elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput, Stor
 }
 
 fn fetch(store: &Store, requests: &[KeyRequest]) -> Result<WorkOutput, StorageError> {
-    let (mut entries, mut remaining) = (Vec::new(), BYTES_MAX);
-    for (index, request) in (0..).zip(requests) {
-        if remaining == 0 {
+    let (mut entries, mut bytes_left) = (Vec::new(), RECORDS_BYTES_MAX);
+    for (range_index, request) in (0..).zip(requests) {
+        if bytes_left == 0 {
             return Ok(WorkOutput::Records {
                 entries,
-                next: Some(PageEnd { index, prefix: request.range.from }),
+                next: Some(PageEnd { range_index, prefix: request.range.from }),
             });
         }
-        let page = store.records_of(request.range, &request.hashes, remaining)?;
-        let found = page.entries.into_iter().map(|(db, key, record)| KeyRecord { db, key, record });
+        let page = store.records_of(request.range, &request.hashes, bytes_left)?;
+        let records = page.entries.into_iter().map(|(db, key, record)| KeyRecord { db, key, record });
         // If two keys have the same hash, both are returned.
-        for entry in found.take(RECORDS_MAX - entries.len().min(RECORDS_MAX)) {
-            remaining = remaining.saturating_sub(entry.bytes());
+        for entry in records.take(RECORDS_MAX - entries.len().min(RECORDS_MAX)) {
+            bytes_left = bytes_left.saturating_sub(entry.bytes());
             entries.push(entry);
         }
         if let Some(prefix) = page.next {
-            return Ok(WorkOutput::Records { entries, next: Some(PageEnd { index, prefix }) });
+            return Ok(WorkOutput::Records { entries, next: Some(PageEnd { range_index, prefix }) });
         }
     }
     Ok(WorkOutput::Records { entries, next: None })
@@ -347,15 +352,15 @@ fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, S
     };
     let local: Vec<(Record, bool)> = entries.iter().map(read).collect::<Result<_, StorageError>>()?;
     let mut rows: Vec<Row<'_>> = Vec::new();
-    let mut with_extra_rows = Vec::new();
+    let mut indexes_with_extra_rows = Vec::new();
     for ((index, entry), (local, is_large)) in (0..).zip(entries).zip(&local) {
         rows.extend(entry.record.rows_missing_in(local, entry.key()));
         if *is_large || local.rows_missing_in(&entry.record, entry.key()).next().is_some() {
-            with_extra_rows.push(index);
+            indexes_with_extra_rows.push(index);
         }
     }
     if !rows.is_empty() {
         store.store_rows(&rows)?;
     }
-    Ok(with_extra_rows)
+    Ok(indexes_with_extra_rows)
 }

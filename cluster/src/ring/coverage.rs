@@ -8,28 +8,28 @@ use gyre_storage::SLOTS;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     /// Slots that have at least one replica, whether it is up or down.
-    pub assigned: u32,
+    pub assigned_slots: u32,
     /// Slots with a live majority of replicas.
-    pub majority: u32,
+    pub majority_slots: u32,
     /// Slots that would still have a live majority if one more of their replicas failed.
-    pub redundant: u32,
+    pub redundant_slots: u32,
     /// Slots with a live replica but no majority, which are available only at consistency level ONE.
-    pub minority: u32,
+    pub minority_slots: u32,
     /// Slots without any live replica.
-    pub lost: u32,
+    pub unavailable_slots: u32,
 }
 
 impl Coverage {
     /// Whether every slot has a live majority.
     #[must_use]
-    pub fn is_complete(&self) -> bool {
-        self.majority == u32::from(SLOTS)
+    pub fn has_majority_everywhere(&self) -> bool {
+        self.majority_slots == u32::from(SLOTS)
     }
 
     /// Whether every slot would still have a live majority if one more node failed, whichever node that is.
     #[must_use]
     pub fn tolerates_one_failure(&self) -> bool {
-        self.redundant == u32::from(SLOTS)
+        self.redundant_slots == u32::from(SLOTS)
     }
 }
 
@@ -38,17 +38,17 @@ impl Ring {
     #[must_use]
     pub fn coverage(&self, is_live: impl Fn(NodeId) -> bool) -> Coverage {
         let mut coverage = Coverage::default();
-        for run in self.replica_set_ranges() {
-            let slots = u32::from(run.last - run.first) + 1;
-            let (needed, live) =
-                (quorum(run.replicas.len()), run.replicas.iter().filter(|id| is_live(**id)).count());
-            coverage.assigned += slots;
-            match live {
-                0 => coverage.lost += slots,
-                live if live < needed => coverage.minority += slots,
-                _ => coverage.majority += slots,
+        for range in self.replica_set_ranges() {
+            let slot_count = u32::from(range.last - range.first) + 1;
+            let (quorum_size, live_count) =
+                (quorum(range.replicas.len()), range.replicas.iter().filter(|id| is_live(**id)).count());
+            coverage.assigned_slots += slot_count;
+            match live_count {
+                0 => coverage.unavailable_slots += slot_count,
+                live_count if live_count < quorum_size => coverage.minority_slots += slot_count,
+                _ => coverage.majority_slots += slot_count,
             }
-            coverage.redundant += if live > needed { slots } else { 0 };
+            coverage.redundant_slots += if live_count > quorum_size { slot_count } else { 0 };
         }
         coverage
     }
@@ -66,28 +66,45 @@ mod tests {
 
     #[test]
     fn three_nodes_tolerate_one_failure_but_not_two() {
-        let all = u32::from(SLOTS);
-        let healthy = Coverage { assigned: all, majority: all, redundant: all, ..Coverage::default() };
+        let all_slots = u32::from(SLOTS);
+        let healthy = Coverage {
+            assigned_slots: all_slots,
+            majority_slots: all_slots,
+            redundant_slots: all_slots,
+            ..Coverage::default()
+        };
         assert_eq!(coverage(3, &[]), healthy);
-        assert_eq!(coverage(3, &[2]), Coverage { redundant: 0, ..healthy });
-        assert_eq!(coverage(3, &[2, 3]), Coverage { majority: 0, redundant: 0, minority: all, ..healthy });
-        assert_eq!(coverage(3, &[1, 2, 3]), Coverage { majority: 0, redundant: 0, lost: all, ..healthy });
+        assert_eq!(coverage(3, &[2]), Coverage { redundant_slots: 0, ..healthy });
+        assert_eq!(
+            coverage(3, &[2, 3]),
+            Coverage { majority_slots: 0, redundant_slots: 0, minority_slots: all_slots, ..healthy }
+        );
+        assert_eq!(
+            coverage(3, &[1, 2, 3]),
+            Coverage { majority_slots: 0, redundant_slots: 0, unavailable_slots: all_slots, ..healthy }
+        );
     }
 
     #[test]
     fn one_or_two_nodes_tolerate_no_failure() {
         for members in [1, 2] {
             let coverage = coverage(members, &[]);
-            assert!(coverage.is_complete() && !coverage.tolerates_one_failure(), "{members}");
+            assert!(coverage.has_majority_everywhere() && !coverage.tolerates_one_failure(), "{members}");
         }
-        assert!(!Ring::empty().coverage(|_| true).is_complete());
+        assert!(!Ring::empty().coverage(|_| true).has_majority_everywhere());
     }
 
     #[test]
     fn availability_differs_per_slot_in_a_larger_ring() {
         let (one_down, two_down) = (coverage(6, &[2]), coverage(6, &[2, 3]));
-        assert!(one_down.is_complete() && !one_down.tolerates_one_failure() && one_down.redundant > 0);
-        assert!(two_down.minority > 0 && two_down.majority > 0 && two_down.lost == 0);
-        assert_eq!(two_down.majority + two_down.minority, u32::from(SLOTS));
+        assert!(
+            one_down.has_majority_everywhere()
+                && !one_down.tolerates_one_failure()
+                && one_down.redundant_slots > 0
+        );
+        assert!(
+            two_down.minority_slots > 0 && two_down.majority_slots > 0 && two_down.unavailable_slots == 0
+        );
+        assert_eq!(two_down.majority_slots + two_down.minority_slots, u32::from(SLOTS));
     }
 }

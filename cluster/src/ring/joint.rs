@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::SLOTS;
 
-use super::{OwnerMasks, PREFERENCE_LIST_LEN_MAX, Ring, Vnode, bit, prefix_mask, starts};
+use super::{
+    OwnerMasks, PREFERENCE_LIST_LEN_MAX, Ring, Vnode, bit, first_replicas_mask, first_vnode_indexes,
+};
 use crate::node::NodeId;
 
 impl Ring {
@@ -18,16 +20,16 @@ impl Ring {
         let members: BTreeSet<NodeId> = self.members.iter().chain(&next.members).copied().collect();
         let members: Vec<NodeId> = members.into_iter().collect();
         let vnodes: BTreeSet<Vnode> =
-            self.vnodes_among(&members).chain(next.vnodes_among(&members)).collect();
+            self.reindexed_vnodes(&members).chain(next.reindexed_vnodes(&members)).collect();
         let vnodes: Vec<Vnode> = vnodes.into_iter().collect();
         let mut joint = Ring {
             members,
-            starts: starts(&vnodes),
+            first_vnode_indexes: first_vnode_indexes(&vnodes),
             vnodes,
             list_index: Vec::with_capacity(usize::from(SLOTS)),
             lists: Vec::new(),
             spans: Vec::new(),
-            list_len: self.list_len.min(next.list_len),
+            replicas_per_slot: self.replicas_per_slot.min(next.replicas_per_slot),
         };
         let mut list_indexes = BTreeMap::new();
         for slot in 0..SLOTS {
@@ -46,18 +48,19 @@ impl Ring {
     #[must_use]
     pub fn can_transition_to(&self, next: &Ring) -> bool {
         (0..SLOTS).all(|slot| {
-            let current = self.replicas(slot);
-            let added = next.replicas(slot).iter().filter(|node| !current.contains(node)).count();
-            current.len() + added <= PREFERENCE_LIST_LEN_MAX
+            let current_replicas = self.replicas(slot);
+            let added_count =
+                next.replicas(slot).iter().filter(|node| !current_replicas.contains(node)).count();
+            current_replicas.len() + added_count <= PREFERENCE_LIST_LEN_MAX
         })
     }
 
     /// This ring's vnodes, with their member indexes changed to refer to the sorted list `members`.
-    fn vnodes_among<'a>(&'a self, members: &'a [NodeId]) -> impl Iterator<Item = Vnode> + 'a {
+    fn reindexed_vnodes<'a>(&'a self, members: &'a [NodeId]) -> impl Iterator<Item = Vnode> + 'a {
         self.vnodes.iter().filter_map(|vnode| {
-            let node = self.members.get(vnode.member as usize)?;
-            let member = u32::try_from(members.binary_search(node).ok()?).ok()?;
-            Some(Vnode { member, ..*vnode })
+            let node = self.members.get(vnode.member_index as usize)?;
+            let member_index = u32::try_from(members.binary_search(node).ok()?).ok()?;
+            Some(Vnode { member_index, ..*vnode })
         })
     }
 }
@@ -65,11 +68,11 @@ impl Ring {
 /// Returns the joint preference list of a slot, and its owner masks. The list has the owners in `old`,
 /// followed by the owners that are only in `new`.
 fn join(old: &[NodeId], new: &[NodeId]) -> (Vec<NodeId>, OwnerMasks) {
-    let added = new.iter().filter(|node| !old.contains(node));
-    let list: Vec<NodeId> = old.iter().chain(added).copied().take(PREFERENCE_LIST_LEN_MAX).collect();
+    let added_owners = new.iter().filter(|node| !old.contains(node));
+    let list: Vec<NodeId> = old.iter().chain(added_owners).copied().take(PREFERENCE_LIST_LEN_MAX).collect();
     let is_new = |&(_, node): &(usize, &NodeId)| new.contains(node);
     let new_mask = list.iter().enumerate().filter(is_new).fold(0, |mask, (index, _)| mask | bit(index));
-    (list, OwnerMasks { old: prefix_mask(old.len()), new: new_mask })
+    (list, OwnerMasks { old: first_replicas_mask(old.len()), new: new_mask })
 }
 
 #[cfg(test)]
@@ -97,8 +100,8 @@ mod tests {
             assert_eq!(owners_in(masks.old), old.replicas(slot).iter().copied().collect());
             assert_eq!(owners_in(masks.new), new.replicas(slot).iter().copied().collect());
             assert_eq!(owners_in(masks.old | masks.new).len(), list.len(), "no node is listed twice");
-            let others = joint.fallbacks(slot).count();
-            assert_eq!(others, 6 - list.len());
+            let fallback_count = joint.fallbacks(slot).count();
+            assert_eq!(fallback_count, 6 - list.len());
         }
     }
 

@@ -19,10 +19,10 @@ fn members(seed: u64, count: u64) -> Vec<RingMember> {
     (0..count).map(|i| RingMember::new(id(seed, i), VNODES_DEFAULT)).collect()
 }
 
-fn members_in_racks(seed: u64, count: u64, racks: u64) -> Vec<RingMember> {
+fn members_in_racks(seed: u64, count: u64, rack_count: u64) -> Vec<RingMember> {
     let mut members = members(seed, count);
     for (i, member) in (0u64..).zip(&mut members) {
-        member.rack = Some(format!("rack{}", i % racks));
+        member.rack = Some(format!("rack{}", i % rack_count));
     }
     members
 }
@@ -34,9 +34,9 @@ fn imbalance(ring: &Ring) -> f64 {
 }
 
 /// The mean [`imbalance`] of several rings of the given size, each with different node IDs.
-fn mean_imbalance(nodes: u64) -> f64 {
+fn mean_imbalance(node_count: u64) -> f64 {
     const SEEDS: u64 = 16;
-    (0..SEEDS).map(|seed| imbalance(&Ring::build(&members(seed, nodes), 3))).sum::<f64>() / SEEDS as f64
+    (0..SEEDS).map(|seed| imbalance(&Ring::build(&members(seed, node_count), 3))).sum::<f64>() / SEEDS as f64
 }
 
 #[test]
@@ -44,32 +44,34 @@ fn no_member_is_primary_for_many_more_slots_than_the_average() {
     // For comparison: when the ring was designed, a separate model of the placement algorithm predicted an
     // imbalance of 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes (the mean over 8 seeds). Averaged over 64 seeds,
     // the real ring has an imbalance of 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
-    for (nodes, bound) in [(3, 1.10), (6, 1.16), (12, 1.18), (30, 1.22), (50, 1.25)] {
-        let mean = mean_imbalance(nodes);
-        println!("{nodes} nodes: the busiest is primary for {mean:.3} times the average number of slots");
-        assert!(mean < bound, "{nodes} nodes: {mean}");
+    for (node_count, bound) in [(3, 1.10), (6, 1.16), (12, 1.18), (30, 1.22), (50, 1.25)] {
+        let mean = mean_imbalance(node_count);
+        println!(
+            "{node_count} nodes: the busiest is primary for {mean:.3} times the average number of slots"
+        );
+        assert!(mean < bound, "{node_count} nodes: {mean}");
     }
 }
 
 #[test]
 fn every_member_is_primary_for_at_least_one_slot_in_clusters_of_up_to_a_thousand_nodes() {
-    for nodes in [1, 2, 3, 6, 12, 50, 300, 1_000] {
-        let ring = Ring::build(&members(1, nodes), 3);
+    for node_count in [1, 2, 3, 6, 12, 50, 300, 1_000] {
+        let ring = Ring::build(&members(1, node_count), 3);
         let primaries: BTreeSet<NodeId> =
             ring.primary_ranges().iter().filter_map(SlotRange::primary).collect();
-        assert_eq!(primaries.len() as u64, nodes);
+        assert_eq!(primaries.len() as u64, node_count);
     }
 }
 
 #[test]
 fn preference_lists_have_no_duplicates_and_contain_all_nodes_of_a_small_cluster() {
-    for nodes in [1, 2, 3, 5, 9] {
-        let ring = Ring::build(&members(2, nodes), 3);
+    for node_count in [1, 2, 3, 5, 9] {
+        let ring = Ring::build(&members(2, node_count), 3);
         for slot in 0..SLOTS {
             let list = ring.replicas(slot);
-            assert_eq!(list.len() as u64, nodes.min(3));
+            assert_eq!(list.len() as u64, node_count.min(3));
             let all_nodes: BTreeSet<NodeId> = list.iter().copied().chain(ring.fallbacks(slot)).collect();
-            assert_eq!(all_nodes.len() as u64, nodes);
+            assert_eq!(all_nodes.len() as u64, node_count);
             assert_eq!(list.len() + ring.fallbacks(slot).count(), all_nodes.len());
         }
     }
@@ -77,10 +79,16 @@ fn preference_lists_have_no_duplicates_and_contain_all_nodes_of_a_small_cluster(
 
 #[test]
 fn fallbacks_are_the_nodes_that_a_higher_replication_factor_would_add() {
-    let (short, long) = (Ring::build(&members(3, 9), 3), Ring::build(&members(3, 9), 7));
+    let (three_replica_ring, seven_replica_ring) =
+        (Ring::build(&members(3, 9), 3), Ring::build(&members(3, 9), 7));
     for slot in 0..SLOTS {
-        let walk: Vec<NodeId> = short.replicas(slot).iter().copied().chain(short.fallbacks(slot)).collect();
-        assert_eq!(&walk[..7], long.replicas(slot));
+        let replicas_and_fallbacks: Vec<NodeId> = three_replica_ring
+            .replicas(slot)
+            .iter()
+            .copied()
+            .chain(three_replica_ring.fallbacks(slot))
+            .collect();
+        assert_eq!(&replicas_and_fallbacks[..7], seven_replica_ring.replicas(slot));
     }
 }
 
@@ -96,12 +104,12 @@ fn an_empty_ring_has_no_replicas_or_ranges() {
 fn ranges_are_maximal_and_cover_every_slot_once() {
     let ring = Ring::build(&members(4, 6), 3);
     for ranges in [ring.primary_ranges(), ring.replica_set_ranges()] {
-        let mut next = 0;
+        let mut next_slot = 0;
         for range in &ranges {
-            assert_eq!(range.first, next);
-            next = range.last + 1;
+            assert_eq!(range.first, next_slot);
+            next_slot = range.last + 1;
         }
-        assert_eq!(next, SLOTS);
+        assert_eq!(next_slot, SLOTS);
     }
     for pair in ring.primary_ranges().windows(2) {
         assert_ne!(pair[0].primary(), pair[1].primary());
@@ -116,8 +124,9 @@ fn ranges_are_maximal_and_cover_every_slot_once() {
 fn slot_placement_matches_its_pinned_hash() {
     // Different builds of Gyre in one cluster must agree on the replicas of every slot. A change that alters
     // this hash is therefore an incompatible new version of the placement algorithm.
-    let fixed: Vec<RingMember> = (1..=5).map(|i| RingMember::new(NodeId(i), VNODES_DEFAULT)).collect();
-    let ring = Ring::build(&fixed, 3);
+    let fixed_members: Vec<RingMember> =
+        (1..=5).map(|i| RingMember::new(NodeId(i), VNODES_DEFAULT)).collect();
+    let ring = Ring::build(&fixed_members, 3);
     let bytes: Vec<u8> =
         (0..SLOTS).flat_map(|slot| ring.replicas(slot).iter().flat_map(|n| n.0.to_le_bytes())).collect();
     assert_eq!(murmur3_128(&bytes), PINNED_HASH, "{:#034x}", murmur3_128(&bytes));
@@ -129,7 +138,9 @@ const PINNED_HASH: u128 = 0xe372_87f8_9718_2441_7983_5664_9830_8bf3;
 fn replicas_are_spread_over_as_many_racks_as_possible() {
     let three_racks = Ring::build(&members_in_racks(5, 9, 3), 3);
     let two_racks = Ring::build(&members_in_racks(5, 8, 2), 3);
-    let rack_of = |all: &[RingMember], node: NodeId| all.iter().find(|m| m.id == node).unwrap().rack.clone();
+    let rack_of = |all_members: &[RingMember], node: NodeId| {
+        all_members.iter().find(|m| m.id == node).unwrap().rack.clone()
+    };
     for slot in 0..SLOTS {
         let racks: BTreeSet<_> =
             three_racks.replicas(slot).iter().map(|&n| rack_of(&members_in_racks(5, 9, 3), n)).collect();
@@ -144,10 +155,10 @@ fn replicas_are_spread_over_as_many_racks_as_possible() {
 #[test]
 fn ownership_sums_to_the_whole_ring() {
     let ring = Ring::build(&members(6, 7), 3);
-    let all: Vec<Ownership> = ring.members().iter().map(|&node| ring.ownership(node)).collect();
-    assert_eq!(all.iter().map(|o| o.primary_slots).sum::<u32>(), u32::from(SLOTS));
-    assert_eq!(all.iter().map(|o| o.replica_slots).sum::<u32>(), 3 * u32::from(SLOTS));
-    assert!((all.iter().map(Ownership::primary_share).sum::<f64>() - 1.0).abs() < 1e-9);
+    let ownerships: Vec<Ownership> = ring.members().iter().map(|&node| ring.ownership(node)).collect();
+    assert_eq!(ownerships.iter().map(|o| o.primary_slots).sum::<u32>(), u32::from(SLOTS));
+    assert_eq!(ownerships.iter().map(|o| o.replica_slots).sum::<u32>(), 3 * u32::from(SLOTS));
+    assert!((ownerships.iter().map(Ownership::primary_share).sum::<f64>() - 1.0).abs() < 1e-9);
     assert_eq!(ring.ownership(NodeId(1)), Ownership::default());
 }
 
@@ -171,8 +182,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn the_order_of_members_does_not_matter(seed: u64, count in 1u64..12, racks in 0u64..4, rotation in 0usize..12) {
-        let original = if racks == 0 { members(seed, count) } else { members_in_racks(seed, count, racks) };
+    fn the_order_of_members_does_not_matter(seed: u64, count in 1u64..12, rack_count in 0u64..4, rotation in 0usize..12) {
+        let original = if rack_count == 0 { members(seed, count) } else { members_in_racks(seed, count, rack_count) };
         let mut reordered = original.clone();
         reordered.rotate_left(rotation % original.len());
         reordered.reverse();
@@ -184,31 +195,31 @@ proptest! {
     fn a_node_that_joins_or_leaves_affects_only_its_own_slots(
         seed: u64, count in 1u64..12, replication_factor in 1usize..5
     ) {
-        let all = members(seed, count + 1);
-        let (joined, before) = all.split_last().unwrap();
-        let (small, large) = (Ring::build(before, replication_factor), Ring::build(&all, replication_factor));
-        let mut moved = 0usize;
+        let all_members = members(seed, count + 1);
+        let (joining_member, existing_members) = all_members.split_last().unwrap();
+        let (ring_before, ring_after) = (Ring::build(existing_members, replication_factor), Ring::build(&all_members, replication_factor));
+        let mut moved_slots = 0usize;
         for slot in 0..SLOTS {
-            let retained: Vec<NodeId> =
-                large.replicas(slot).iter().copied().filter(|&node| node != joined.id).collect();
-            prop_assert_eq!(&retained[..], &small.replicas(slot)[..retained.len()], "the other nodes keep their order");
-            moved += large.replicas(slot).len() - retained.len();
+            let retained_replicas: Vec<NodeId> =
+                ring_after.replicas(slot).iter().copied().filter(|&node| node != joining_member.id).collect();
+            prop_assert_eq!(&retained_replicas[..], &ring_before.replicas(slot)[..retained_replicas.len()], "the other nodes keep their order");
+            moved_slots += ring_after.replicas(slot).len() - retained_replicas.len();
         }
-        prop_assert_eq!(moved, large.ownership(joined.id).replica_slots as usize);
+        prop_assert_eq!(moved_slots, ring_after.ownership(joining_member.id).replica_slots as usize);
     }
 
     #[test]
     fn with_racks_a_join_replaces_at_most_one_replica_per_slot(
-        seed: u64, count in 2u64..10, racks in 1u64..5
+        seed: u64, count in 2u64..10, rack_count in 1u64..5
     ) {
-        let all = members_in_racks(seed, count + 1, racks);
-        let (joined, before) = all.split_last().unwrap();
-        let (small, large) = (Ring::build(before, 3), Ring::build(&all, 3));
+        let all_members = members_in_racks(seed, count + 1, rack_count);
+        let (joining_member, existing_members) = all_members.split_last().unwrap();
+        let (ring_before, ring_after) = (Ring::build(existing_members, 3), Ring::build(&all_members, 3));
         for slot in 0..SLOTS {
-            let (old, new) = (small.replicas(slot), large.replicas(slot));
-            let removed = old.iter().filter(|node| !new.contains(node)).count();
+            let (old, new) = (ring_before.replicas(slot), ring_after.replicas(slot));
+            let removed_count = old.iter().filter(|node| !new.contains(node)).count();
             let added: Vec<_> = new.iter().filter(|node| !old.contains(node)).collect();
-            prop_assert!(removed <= 1 && added.iter().all(|&&node| node == joined.id));
+            prop_assert!(removed_count <= 1 && added.iter().all(|&&node| node == joining_member.id));
         }
     }
 }

@@ -44,7 +44,7 @@ pub enum Overflow {
 
 /// One `GET`, `SET` or `INCRBY` subcommand of BITFIELD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BitStep {
+pub struct BitSubcommand {
     pub field: BitField,
     pub action: BitAction,
     pub overflow: Overflow,
@@ -53,7 +53,7 @@ pub struct BitStep {
 }
 
 /// The encoded size of a [`BitSubcommand`] in an [`Rmw::BitField`](super::Rmw::BitField).
-const STEP_BYTES: usize = 20;
+const SUBCOMMAND_BYTES: usize = 20;
 
 impl BitField {
     /// Reads the field from `string`. Bits past the end read as zeros.
@@ -71,15 +71,20 @@ impl BitField {
     /// contains the whole field, which spans at most nine bytes.
     fn window(self, string: &[u8]) -> i128 {
         let mut window = [0; 16];
-        let from = usize::try_from(self.offset / 8).ok().and_then(|at| string.get(at..)).unwrap_or_default();
-        window.iter_mut().zip(from).for_each(|(to, byte)| *to = *byte);
+        let source =
+            usize::try_from(self.offset / 8).ok().and_then(|at| string.get(at..)).unwrap_or_default();
+        window.iter_mut().zip(source).for_each(|(to, byte)| *to = *byte);
         i128::from_be_bytes(window)
     }
 
     /// Interprets the leading bits of `window` as a value of this field.
     fn decode_window(self, window: i128) -> i128 {
-        let unused = 128 - u32::from(self.bits);
-        if self.is_signed { window >> unused } else { (window.cast_unsigned() >> unused).cast_signed() }
+        let unused_bits = 128 - u32::from(self.bits);
+        if self.is_signed {
+            window >> unused_bits
+        } else {
+            (window.cast_unsigned() >> unused_bits).cast_signed()
+        }
     }
 
     fn set(self, string: &mut [u8], value: i128) {
@@ -106,12 +111,12 @@ impl BitField {
 
     /// The index of the field's first byte, and the index just past its last byte.
     fn byte_range(self) -> (usize, usize) {
-        let at = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        (at(self.offset / 8), at(self.offset.saturating_add(u64::from(self.bits)).div_ceil(8)))
+        let to_index = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        (to_index(self.offset / 8), to_index(self.offset.saturating_add(u64::from(self.bits)).div_ceil(8)))
     }
 }
 
-impl BitStep {
+impl BitSubcommand {
     /// Appends the encoding to `out`.
     pub fn encode(self, out: &mut Vec<u8>) {
         let BitField { is_signed, bits, offset } = self.field;
@@ -120,14 +125,14 @@ impl BitStep {
         out.extend_from_slice(&self.operand.to_le_bytes());
     }
 
-    fn decode(bytes: &[u8; STEP_BYTES]) -> Option<BitStep> {
-        let [action, overflow, sign, bits, rest @ ..] = *bytes;
-        let (offset, operand) = rest.split_first_chunk()?;
+    fn decode(bytes: &[u8; SUBCOMMAND_BYTES]) -> Option<BitSubcommand> {
+        let [action, overflow, signed_flag, bits, number_bytes @ ..] = *bytes;
+        let (offset, operand) = number_bytes.split_first_chunk()?;
         let (operand, _) = operand.split_first_chunk()?;
-        let is_signed = [false, true].get(usize::from(sign)).copied()?;
+        let is_signed = [false, true].get(usize::from(signed_flag)).copied()?;
         let actions = [BitAction::Get, BitAction::Set, BitAction::Add];
         let overflows = [Overflow::Wrap, Overflow::Saturate, Overflow::Fail];
-        (1..=63 + sign).contains(&bits).then_some(BitStep {
+        (1..=63 + signed_flag).contains(&bits).then_some(BitSubcommand {
             field: BitField { is_signed, bits, offset: u64::from_le_bytes(*offset) },
             action: *actions.get(usize::from(action))?,
             overflow: *overflows.get(usize::from(overflow))?,
@@ -138,7 +143,7 @@ impl BitStep {
     /// Runs the subcommand on `string`. If the subcommand writes, `string` must be long enough to contain the
     /// whole field. Returns `None` if the result overflows under [`Overflow::Fail`].
     fn run(self, string: &mut [u8]) -> Option<i64> {
-        let BitStep { field, action, overflow, operand } = self;
+        let BitSubcommand { field, action, overflow, operand } = self;
         let old = field.get(string);
         let new = match action {
             BitAction::Get => return Some(old),
@@ -154,28 +159,31 @@ impl BitStep {
 }
 
 /// Decodes a sequence of subcommands. Returns `None` if `bytes` is malformed.
-pub(super) fn decode_steps(bytes: &[u8]) -> Option<Vec<BitStep>> {
-    let (steps, rest) = bytes.as_chunks();
-    rest.is_empty().then(|| steps.iter().map(BitStep::decode).collect())?
+pub(super) fn decode_subcommands(bytes: &[u8]) -> Option<Vec<BitSubcommand>> {
+    let (subcommands, trailing_bytes) = bytes.as_chunks();
+    trailing_bytes.is_empty().then(|| subcommands.iter().map(BitSubcommand::decode).collect())?
 }
 
 /// Runs BITFIELD. The string is padded with zeros until it contains the field of every `SET` and `INCRBY`
 /// subcommand, even of a subcommand that then fails because of an overflow.
-pub(super) fn run(string: &StringEditor<'_>, steps: &[BitStep]) -> Result<RmwEffect, RmwError> {
-    let written = steps.iter().filter(|step| step.action != BitAction::Get);
-    let length_min = written.map(|step| step.field.byte_range().1).max().unwrap_or(0);
+pub(super) fn run(string: &StringEditor<'_>, subcommands: &[BitSubcommand]) -> Result<RmwEffect, RmwError> {
+    let writing_subcommands = subcommands.iter().filter(|subcommand| subcommand.action != BitAction::Get);
+    let length_min = writing_subcommands.map(|subcommand| subcommand.field.byte_range().1).max().unwrap_or(0);
     check_length(length_min, STRING_BYTES_MAX)?;
     let length = length_min.max(string.len());
-    let ranges = steps.iter().map(|step| step.field.byte_range());
+    let ranges = subcommands.iter().map(|subcommand| subcommand.field.byte_range());
     let ranges: Vec<_> = ranges.map(|(start, end)| start.min(length)..end.min(length)).collect();
     let (row, replies) = string.edit_ranges(&ranges, |bytes, locate| {
-        let run = |(step, range): (&BitStep, &Range<usize>)| {
+        let run = |(subcommand, range): (&BitSubcommand, &Range<usize>)| {
             // Only a `GET` can refer to a field beyond the end of the padded string. Such a field reads as 0.
             let start = if range.is_empty() { bytes.len() } else { locate(range.start) };
-            let field = BitField { offset: start as u64 * 8 + step.field.offset % 8, ..step.field };
-            BitStep { field, ..*step }.run(bytes).map_or(CollectionReply::Nil, CollectionReply::Integer)
+            let field =
+                BitField { offset: start as u64 * 8 + subcommand.field.offset % 8, ..subcommand.field };
+            BitSubcommand { field, ..*subcommand }
+                .run(bytes)
+                .map_or(CollectionReply::Nil, CollectionReply::Integer)
         };
-        steps.iter().zip(&ranges).map(run).collect()
+        subcommands.iter().zip(&ranges).map(run).collect()
     });
     let reply = RmwReply::Replies(vec![Ok(CollectionReply::Array(replies))]);
     Ok(RmwEffect { row, reply, sibling_alert: None })
@@ -196,17 +204,17 @@ mod tests {
         BitField { is_signed, bits, offset }
     }
 
-    fn step(field: BitField, action: BitAction, overflow: Overflow, operand: i64) -> BitStep {
-        BitStep { field, action, overflow, operand }
+    fn subcommand(field: BitField, action: BitAction, overflow: Overflow, operand: i64) -> BitSubcommand {
+        BitSubcommand { field, action, overflow, operand }
     }
 
-    fn any_step() -> impl Strategy<Value = BitStep> {
+    fn any_subcommand() -> impl Strategy<Value = BitSubcommand> {
         let operand = prop_oneof![any::<i64>(), -300i64..300];
         (any::<bool>(), 1u8..=63, 0u64..80, 0usize..3, 0usize..3, operand).prop_map(
             |(is_signed, bits, offset, action, overflow, operand)| {
                 let action = [BitAction::Get, BitAction::Set, BitAction::Add][action];
                 let overflow = [Overflow::Wrap, Overflow::Saturate, Overflow::Fail][overflow];
-                step(field(is_signed, bits + u8::from(is_signed), offset), action, overflow, operand)
+                subcommand(field(is_signed, bits + u8::from(is_signed), offset), action, overflow, operand)
             },
         )
     }
@@ -215,7 +223,8 @@ mod tests {
     fn an_overflowing_field_wraps_saturates_or_fails() {
         let run = |is_signed, overflow, operand| {
             let mut string = vec![if is_signed { 0x7f } else { 0xff }];
-            let reply = step(field(is_signed, 8, 0), BitAction::Add, overflow, operand).run(&mut string);
+            let reply =
+                subcommand(field(is_signed, 8, 0), BitAction::Add, overflow, operand).run(&mut string);
             (reply, string[0])
         };
         assert_eq!(run(false, Overflow::Wrap, 2), (Some(1), 1));
@@ -232,7 +241,9 @@ mod tests {
     fn setting_a_field_to_a_negative_number_behaves_as_in_redis() {
         let set = |is_signed, overflow| {
             let mut string = vec![0];
-            step(field(is_signed, 8, 0), BitAction::Set, overflow, -2).run(&mut string).map(|_| string[0])
+            subcommand(field(is_signed, 8, 0), BitAction::Set, overflow, -2)
+                .run(&mut string)
+                .map(|_| string[0])
         };
         assert_eq!([set(false, Overflow::Wrap), set(false, Overflow::Saturate)], [Some(254), Some(255)]);
         assert_eq!([set(false, Overflow::Fail), set(true, Overflow::Fail)], [None, Some(254)]);
@@ -242,38 +253,38 @@ mod tests {
         /// Reading a field gives the same number as reading its bits one by one, and writing a field leaves
         /// all other bits unchanged.
         #[test]
-        fn fields_match_a_bit_by_bit_model(start in prop::collection::vec(any::<u8>(), 20), step in any_step()) {
+        fn fields_match_a_bit_by_bit_model(initial_string in prop::collection::vec(any::<u8>(), 20), subcommand in any_subcommand()) {
             let bits = |string: &[u8]| -> Vec<bool> {
                 string.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1 == 1)).collect()
             };
             let number = |string: &[u8]| {
-                let first = usize::try_from(step.field.offset).unwrap();
-                let width = usize::from(step.field.bits);
+                let first = usize::try_from(subcommand.field.offset).unwrap();
+                let width = usize::from(subcommand.field.bits);
                 let field_bits = &bits(string)[first..first + width];
                 let unsigned = field_bits.iter().fold(0i128, |sum, bit| sum * 2 + i128::from(*bit));
-                unsigned - if step.field.is_signed && field_bits[0] { 1 << width } else { 0 }
+                unsigned - if subcommand.field.is_signed && field_bits[0] { 1 << width } else { 0 }
             };
-            let mut string = start.clone();
-            let reply = step.run(&mut string);
-            prop_assert_eq!(i128::from(step.field.get(&string)), number(&string));
-            match (reply, step.action) {
-                (None, _) => prop_assert_eq!(&string, &start),
+            let mut string = initial_string.clone();
+            let reply = subcommand.run(&mut string);
+            prop_assert_eq!(i128::from(subcommand.field.get(&string)), number(&string));
+            match (reply, subcommand.action) {
+                (None, _) => prop_assert_eq!(&string, &initial_string),
                 (Some(reply), BitAction::Add) => prop_assert_eq!(i128::from(reply), number(&string)),
-                (Some(reply), _) => prop_assert_eq!(i128::from(reply), number(&start)),
+                (Some(reply), _) => prop_assert_eq!(i128::from(reply), number(&initial_string)),
             }
-            let field_bits = step.field.offset..step.field.offset + u64::from(step.field.bits);
-            for (at, (old, new)) in bits(&start).into_iter().zip(bits(&string)).enumerate() {
+            let field_bits = subcommand.field.offset..subcommand.field.offset + u64::from(subcommand.field.bits);
+            for (at, (old, new)) in bits(&initial_string).into_iter().zip(bits(&string)).enumerate() {
                 prop_assert!(old == new || field_bits.contains(&(at as u64)));
             }
         }
 
         #[test]
-        fn encoded_subcommands_round_trip(expected in prop::collection::vec(any_step(), 0..5)) {
+        fn encoded_subcommands_round_trip(expected in prop::collection::vec(any_subcommand(), 0..5)) {
             let mut wire = Vec::new();
-            expected.iter().for_each(|step| step.encode(&mut wire));
-            prop_assert_eq!(decode_steps(&wire), Some(expected));
+            expected.iter().for_each(|subcommand| subcommand.encode(&mut wire));
+            prop_assert_eq!(decode_subcommands(&wire), Some(expected));
             wire.push(0);
-            prop_assert_eq!(decode_steps(&wire), None);
+            prop_assert_eq!(decode_subcommands(&wire), None);
         }
     }
 }

@@ -33,7 +33,7 @@ pub struct CausalContext {
     /// The version of the register row on which the siblings that the client has seen are based.
     pub base: Version,
     /// The writes that the client has seen.
-    pub seen: VersionVector,
+    pub seen_writes: VersionVector,
 }
 
 /// The reason why a context is rejected. Displays as the error reply that the client receives.
@@ -54,7 +54,7 @@ impl CausalContext {
     /// The context of a client that has seen `record`.
     pub fn of(record: &Record) -> CausalContext {
         let state = record.sibling_state();
-        CausalContext { base: state.base, seen: state.seen() }
+        CausalContext { base: state.base, seen_writes: state.causal_context() }
     }
 
     /// Whether this is the context of a client that has seen no writes.
@@ -64,7 +64,7 @@ impl CausalContext {
 
     /// The greatest timestamp in the context.
     pub fn newest_hlc(&self) -> Hlc {
-        self.base.hlc.max(Hlc(self.seen.newest()))
+        self.base.hlc.max(Hlc(self.seen_writes.newest_event()))
     }
 
     /// Appends the encoded context to `out`. Unlike a token, this encoding has no header, so it is not tied
@@ -72,7 +72,7 @@ impl CausalContext {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.base.hlc.0.to_le_bytes());
         out.extend_from_slice(&self.base.node.to_le_bytes());
-        self.seen.encode(out);
+        self.seen_writes.encode(out);
     }
 
     /// Decodes the output of [`CausalContext::encode`]. Trailing bytes are an error. Empty input decodes to
@@ -81,11 +81,11 @@ impl CausalContext {
         if bytes.is_empty() {
             return Ok(CausalContext::default());
         }
-        let (hlc, rest) = bytes.split_first_chunk::<8>().ok_or(BadContext::Corrupt)?;
-        let (node, rest) = rest.split_first_chunk::<8>().ok_or(BadContext::Corrupt)?;
+        let (hlc, remaining) = bytes.split_first_chunk::<8>().ok_or(BadContext::Corrupt)?;
+        let (node, remaining) = remaining.split_first_chunk::<8>().ok_or(BadContext::Corrupt)?;
         let base = Version { hlc: Hlc(u64::from_le_bytes(*hlc)), node: u64::from_le_bytes(*node) };
-        match VersionVector::decode(rest) {
-            Ok((seen, [])) => Ok(CausalContext { base, seen }),
+        match VersionVector::decode(remaining) {
+            Ok((seen_writes, [])) => Ok(CausalContext { base, seen_writes }),
             _ => Err(BadContext::Corrupt),
         }
     }
@@ -157,9 +157,9 @@ mod tests {
     const CLUSTER: u128 = 0x1234_5678;
 
     fn context(actors: u64) -> CausalContext {
-        let mut seen = VersionVector::default();
-        (1..=actors).for_each(|actor| seen.observe(Dot { event: 1_000 + actor, actor }));
-        CausalContext { base: Version { hlc: Hlc(7), node: 3 }, seen }
+        let mut seen_writes = VersionVector::default();
+        (1..=actors).for_each(|actor| seen_writes.observe(Dot { event: 1_000 + actor, actor }));
+        CausalContext { base: Version { hlc: Hlc(7), node: 3 }, seen_writes }
     }
 
     #[test]
@@ -189,8 +189,8 @@ mod tests {
         let token = largest.token(CLUSTER, key);
         assert!(token.len() <= TOKEN_BYTES_MAX);
         assert_eq!(CausalContext::from_token(token.as_bytes(), CLUSTER, key), Ok(largest));
-        let longer = vec![b'A'; TOKEN_BYTES_MAX + 1];
-        assert_eq!(CausalContext::from_token(&longer, CLUSTER, key), Err(BadContext::Corrupt));
+        let oversized_token = vec![b'A'; TOKEN_BYTES_MAX + 1];
+        assert_eq!(CausalContext::from_token(&oversized_token, CLUSTER, key), Err(BadContext::Corrupt));
     }
 
     #[test]
@@ -205,15 +205,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_modified_or_truncated_token_is_rejected(actors in 1..4u64, at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+        fn a_modified_or_truncated_token_is_rejected(actors in 1..4u64, position in any::<prop::sample::Index>(), byte in any::<u8>()) {
             let key = KeyRef::new(0, b"cart");
             let token = context(actors).token(CLUSTER, key).into_bytes();
-            let at = at.index(token.len());
-            let mut other = token.clone();
-            other[at] = byte;
-            let read = CausalContext::from_token(&other, CLUSTER, key);
-            prop_assert_eq!(read.is_ok(), other == token);
-            prop_assert!(at == 0 || CausalContext::from_token(&token[..at], CLUSTER, key).is_err());
+            let position = position.index(token.len());
+            let mut modified_token = token.clone();
+            modified_token[position] = byte;
+            let read = CausalContext::from_token(&modified_token, CLUSTER, key);
+            prop_assert_eq!(read.is_ok(), modified_token == token);
+            prop_assert!(position == 0 || CausalContext::from_token(&token[..position], CLUSTER, key).is_err());
         }
 
         #[test]

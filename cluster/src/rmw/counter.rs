@@ -21,14 +21,14 @@ pub(super) fn add_all(
         Err(error) => return (None, vec![Err(error); deltas.len()]),
         Ok(current) => current,
     };
-    let (mut total_delta, mut has_succeeded) = (0i64, false);
+    let (mut total_delta, mut has_added_any_delta) = (0i64, false);
     let replies = deltas.map(|delta| {
         value = value.checked_add(delta).ok_or(RmwError::Overflow)?;
-        (total_delta, has_succeeded) = (total_delta.wrapping_add(delta), true);
+        (total_delta, has_added_any_delta) = (total_delta.wrapping_add(delta), true);
         Ok(RmwReply::Integer(value))
     });
     let replies = replies.collect();
-    (has_succeeded.then(|| increment_row(record, now, actor, (value, total_delta))), replies)
+    (has_added_any_delta.then(|| increment_row(record, now, actor, (value, total_delta))), replies)
 }
 
 /// The key's current value as an integer, or 0 if the key does not exist.
@@ -58,17 +58,17 @@ fn increment_row(record: &Record, now: UnixMillis, actor: u64, (value, delta): (
 
 /// INCRBYFLOAT: writes the sum as text in a register row, and keeps the expiry.
 pub(super) fn add_float(
-    live: Option<&LiveValue<'_>>,
+    live_value: Option<&LiveValue<'_>>,
     now: UnixMillis,
     delta: &[u8],
 ) -> Result<RmwEffect, RmwError> {
-    let current = match live {
-        Some(live) => Extended::parse(&live.value).ok_or(RmwError::NotAFloat)?,
+    let current = match live_value {
+        Some(live_value) => Extended::parse(&live_value.value).ok_or(RmwError::NotAFloat)?,
         None => Extended::ZERO,
     };
     let delta = Extended::parse(delta).ok_or(RmwError::NotAFloat)?;
     let sum = current.checked_add(delta).ok_or(RmwError::NotFinite)?;
     let text = sum.to_text().into_bytes();
-    let row = LiveValue::with_value(live, text.clone(), Some(StringEncoding::Text), now);
+    let row = LiveValue::row_with_value(live_value, text.clone(), Some(StringEncoding::Embstr), now);
     Ok(RmwEffect::write(row, RmwReply::Bytes(text)))
 }

@@ -23,27 +23,27 @@ pub(super) struct StringEditor<'a> {
     /// The key's value if it is a *plain* string, that is, a string without counter cells, siblings or
     /// HyperLogLog additions (PFADD). This field holds an empty string if the key does not exist, and `None`
     /// if the key has any other kind of value.
-    text: Option<ChunkedString<'a>>,
+    plain_string: Option<ChunkedString<'a>>,
     /// The whole value, for an edit that rewrites it. `None` if the key does not exist, or if it holds a
     /// plain string that is long enough to be edited in chunks.
-    live: Option<LiveValue<'a>>,
-    exists: bool,
+    whole_value: Option<LiveValue<'a>>,
+    key_exists: bool,
     now: UnixMillis,
 }
 
 impl<'a> StringEditor<'a> {
     pub(super) fn new(record: &'a Record, now: UnixMillis) -> StringEditor<'a> {
-        let exists = record.is_live(now);
-        let is_absent = !exists && !record.has_siblings();
-        let text = record.text(now).or_else(|| is_absent.then(ChunkedString::default));
-        let is_short = text.is_none_or(|text| text.len() <= UNCHUNKED_BYTES_MAX);
-        let live = if is_short { LiveValue::from_record(record, now) } else { None };
-        StringEditor { record, text, live, exists, now }
+        let key_exists = record.is_live(now);
+        let is_absent = !key_exists && !record.has_siblings();
+        let plain_string = record.text(now).or_else(|| is_absent.then(ChunkedString::default));
+        let is_short = plain_string.is_none_or(|plain_string| plain_string.len() <= UNCHUNKED_BYTES_MAX);
+        let whole_value = if is_short { LiveValue::from_record(record, now) } else { None };
+        StringEditor { record, plain_string, whole_value, key_exists, now }
     }
 
     pub(super) fn len(&self) -> usize {
-        let live = || self.live.as_ref().map_or(0, |live| live.value.len());
-        self.text.map_or_else(live, |text| text.len())
+        let whole_len = || self.whole_value.as_ref().map_or(0, |whole_len| whole_len.value.len());
+        self.plain_string.map_or_else(whole_len, |plain_string| plain_string.len())
     }
 
     /// Calls `write` on the bytes in `range`, after padding the string with zeros if it is too short. Returns
@@ -69,19 +69,20 @@ impl<'a> StringEditor<'a> {
         write: impl FnOnce(&mut [u8], &dyn Fn(usize) -> usize) -> R,
     ) -> (Option<NewRow>, R) {
         let length = ranges.iter().map(|range| range.end).fold(self.len(), usize::max);
-        if let Some(text) = self.text.filter(|_| length > UNCHUNKED_BYTES_MAX) {
-            let (patch, result) = self.edit_chunks(&text, length, ranges, write);
+        if let Some(plain_string) = self.plain_string.filter(|_| length > UNCHUNKED_BYTES_MAX) {
+            let (patch, result) = self.edit_chunks(&plain_string, length, ranges, write);
             return (patch.map(elements::row_from_patch), result);
         }
-        let live = self.live.as_ref();
-        let current = live.map_or(&[][..], |live| &live.value);
+        let whole_value = self.whole_value.as_ref();
+        let current = whole_value.map_or(&[][..], |whole_value| &whole_value.value);
         let mut string = Vec::with_capacity(length);
         string.extend_from_slice(current);
         string.resize(length, 0);
         let result = write(&mut string, &|offset| offset);
-        let is_unchanged = live.is_none_or(LiveValue::is_raw) && string == current;
+        let is_unchanged = whole_value.is_none_or(LiveValue::is_raw) && string == current;
         (
-            (!is_unchanged).then(|| LiveValue::with_value(live, string, Some(StringEncoding::Raw), self.now)),
+            (!is_unchanged)
+                .then(|| LiveValue::row_with_value(whole_value, string, Some(StringEncoding::Raw), self.now)),
             result,
         )
     }
@@ -89,45 +90,47 @@ impl<'a> StringEditor<'a> {
     /// Edits the chunks that `ranges` touch. The string is `length` bytes long afterward.
     fn edit_chunks<R>(
         &self,
-        text: &ChunkedString<'_>,
+        plain_string: &ChunkedString<'_>,
         length: usize,
         ranges: &[Range<usize>],
         write: impl FnOnce(&mut [u8], &dyn Fn(usize) -> usize) -> R,
     ) -> (Option<Patch>, R) {
-        let touched = ranges.iter().filter(|range| !range.is_empty());
-        let mut indexes: Vec<usize> =
-            touched.flat_map(|range| range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).collect();
-        indexes.sort_unstable();
-        indexes.dedup();
-        let old = |index: usize| text.get(index * CHUNK_BYTES..(index + 1) * CHUNK_BYTES);
-        let mut bytes = Vec::with_capacity(indexes.len() * CHUNK_BYTES);
-        for &index in &indexes {
+        let nonempty_ranges = ranges.iter().filter(|range| !range.is_empty());
+        let mut chunk_indexes: Vec<usize> = nonempty_ranges
+            .flat_map(|range| range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES))
+            .collect();
+        chunk_indexes.sort_unstable();
+        chunk_indexes.dedup();
+        let old_bytes = |index: usize| plain_string.get(index * CHUNK_BYTES..(index + 1) * CHUNK_BYTES);
+        let mut bytes = Vec::with_capacity(chunk_indexes.len() * CHUNK_BYTES);
+        for &index in &chunk_indexes {
             let end = bytes.len() + CHUNK_BYTES.min(length - index * CHUNK_BYTES);
-            bytes.extend_from_slice(&old(index));
+            bytes.extend_from_slice(&old_bytes(index));
             bytes.resize(end, 0);
         }
         let locate = |offset: usize| {
-            indexes.partition_point(|index| *index < offset / CHUNK_BYTES) * CHUNK_BYTES
+            chunk_indexes.partition_point(|index| *index < offset / CHUNK_BYTES) * CHUNK_BYTES
                 + offset % CHUNK_BYTES
         };
         let result = write(&mut bytes, &locate);
         // Of the touched chunks, write only those that have changed, and the string's last chunk, which
         // determines the string's length. Padding need not be written, because a missing chunk reads as
         // zeros.
-        let (mut patch, mut is_changed) = (Patch::default(), false);
-        for (&index, chunk) in indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
-            let (is_modified, is_last) = (*old(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
+        let (mut patch, mut is_any_chunk_modified) = (Patch::default(), false);
+        for (&index, chunk) in chunk_indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
+            let (is_modified, is_last) =
+                (*old_bytes(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
             if is_last || is_modified {
                 patch.put(ElementId::chunk(index), b"", chunk);
             }
-            is_changed |= is_modified;
+            is_any_chunk_modified |= is_modified;
         }
-        if !is_changed {
+        if !is_any_chunk_modified {
             return (None, result);
         }
         if self.record.has_expired(self.now) {
             elements::clear_expired(&mut patch, self.record);
-        } else if self.exists && !text.is_in_chunks() {
+        } else if self.key_exists && !plain_string.is_in_chunks() {
             // The string is still stored in the register, so copy the parts that this edit has not changed
             // into chunks, and mark the register's value as obsolete (`ElementId::REWRITTEN`). The copied
             // chunks get a version just above the register's, rather than the version of this edit. If
@@ -137,72 +140,72 @@ impl<'a> StringEditor<'a> {
             let Version { hlc, node } = self.record.base();
             patch.set_version(Version { hlc, node: node.saturating_add(1) });
             patch.put(ElementId::REWRITTEN, b"", b"");
-            let old = text.get(0..text.len());
+            let old_bytes = plain_string.get(0..plain_string.len());
             let is_retained = |(index, chunk): &(usize, &[u8])| {
-                let is_last = index * CHUNK_BYTES + chunk.len() == old.len();
+                let is_last = index * CHUNK_BYTES + chunk.len() == old_bytes.len();
                 !changed_ids.contains(&ElementId::chunk(*index))
                     && (is_last || chunk.iter().any(|byte| *byte != 0))
             };
-            let retained = old.chunks(CHUNK_BYTES).enumerate().filter(is_retained);
-            retained.for_each(|(index, chunk)| patch.put(ElementId::chunk(index), b"", chunk));
+            let retained_chunks = old_bytes.chunks(CHUNK_BYTES).enumerate().filter(is_retained);
+            retained_chunks.for_each(|(index, chunk)| patch.put(ElementId::chunk(index), b"", chunk));
         }
         (Some(patch), result)
     }
 }
 
 /// APPEND. On a missing key it acts like SET, and creates the key even with an empty value, as in Redis.
-pub(super) fn append(string: &StringEditor<'_>, value: &[u8], bytes_max: u64) -> Result<RmwEffect, RmwError> {
-    if !string.exists {
-        let row = NewRow::register(value.to_vec(), None, None, string.now);
+pub(super) fn append(editor: &StringEditor<'_>, value: &[u8], bytes_max: u64) -> Result<RmwEffect, RmwError> {
+    if !editor.key_exists {
+        let row = NewRow::register(value.to_vec(), None, None, editor.now);
         return Ok(RmwEffect::write(row, length_reply(value.len())));
     }
-    overwrite(string, string.len(), value, bytes_max)
+    overwrite(editor, editor.len(), value, bytes_max)
 }
 
 /// SETRANGE. With an empty value it changes nothing and creates no key, whatever the offset.
 pub(super) fn set_range(
-    string: &StringEditor<'_>,
+    editor: &StringEditor<'_>,
     offset: u64,
     value: &[u8],
     bytes_max: u64,
 ) -> Result<RmwEffect, RmwError> {
     if value.is_empty() {
-        return Ok(RmwEffect::reply_only(length_reply(string.len())));
+        return Ok(RmwEffect::reply_only(length_reply(editor.len())));
     }
-    overwrite(string, usize::try_from(offset).unwrap_or(usize::MAX), value, bytes_max)
+    overwrite(editor, usize::try_from(offset).unwrap_or(usize::MAX), value, bytes_max)
 }
 
 fn overwrite(
-    string: &StringEditor<'_>,
+    editor: &StringEditor<'_>,
     start: usize,
     value: &[u8],
     bytes_max: u64,
 ) -> Result<RmwEffect, RmwError> {
     let end = start.saturating_add(value.len());
     check_length(end, bytes_max)?;
-    let (row, ()) = string.edit(start..end, |bytes| bytes.copy_from_slice(value));
-    Ok(RmwEffect { row, reply: length_reply(string.len().max(end)), sibling_alert: None })
+    let (row, ()) = editor.edit(start..end, |bytes| bytes.copy_from_slice(value));
+    Ok(RmwEffect { row, reply: length_reply(editor.len().max(end)), sibling_alert: None })
 }
 
 /// SETBIT. Pads the string with zero bytes to reach the bit, and creates the key even if the bit is set to 0.
-pub(super) fn set_bit(string: &StringEditor<'_>, offset: u64, bit: bool) -> Result<RmwEffect, RmwError> {
+pub(super) fn set_bit(editor: &StringEditor<'_>, offset: u64, bit: bool) -> Result<RmwEffect, RmwError> {
     let byte_index = usize::try_from(offset >> 3).unwrap_or(usize::MAX);
     let end = byte_index.saturating_add(1);
     check_length(end, STRING_BYTES_MAX)?;
     let mask = 0x80u8 >> (offset & 7);
-    let (row, old) = string.edit(byte_index..end, |bytes| {
+    let (row, old_bit) = editor.edit(byte_index..end, |bytes| {
         bytes.first_mut().is_some_and(|byte| {
-            let old = *byte & mask != 0;
+            let old_bit = *byte & mask != 0;
             *byte = if bit { *byte | mask } else { *byte & !mask };
-            old
+            old_bit
         })
     });
-    Ok(RmwEffect { row, reply: RmwReply::Integer(old.into()), sibling_alert: None })
+    Ok(RmwEffect { row, reply: RmwReply::Integer(old_bit.into()), sibling_alert: None })
 }
 
 /// Rejects a length above `bytes_max` or [`STRING_BYTES_MAX`].
 pub(super) fn check_length(bytes: usize, bytes_max: u64) -> Result<(), RmwError> {
-    if bytes as u64 <= bytes_max.min(STRING_BYTES_MAX) { Ok(()) } else { Err(RmwError::TooLong) }
+    if bytes as u64 <= bytes_max.min(STRING_BYTES_MAX) { Ok(()) } else { Err(RmwError::StringTooLong) }
 }
 
 #[cfg(test)]
@@ -210,7 +213,7 @@ mod tests {
     use gyre_storage::{ElementKind, Hlc, KeyRef};
     use proptest::prelude::*;
 
-    use super::super::bitfield::{BitAction, BitField, BitStep, Overflow};
+    use super::super::bitfield::{BitAction, BitField, BitSubcommand, Overflow};
     use super::super::{ExpireCondition, ExpiryChange, NewBody, Rmw, SetCondition, apply};
     use super::*;
 
@@ -234,7 +237,7 @@ mod tests {
         Record::from_register(Version { hlc: Hlc(hlc), node: 1 }, None, Some(bytes))
     }
 
-    fn visible(record: &Record) -> Vec<u8> {
+    fn visible_value(record: &Record) -> Vec<u8> {
         record.view(NOW).unwrap().text().unwrap().into_owned()
     }
 
@@ -279,7 +282,7 @@ mod tests {
             let (mut model, mut expiry, mut now) = (vec![1; LENGTH], None, NOW);
             let (mut record, bytes_max) = (string(&model, 1), u64::MAX);
             for (hlc, step) in (2..).zip(steps) {
-                let mut fields = Vec::new();
+                let mut subcommands = Vec::new();
                 let mut grow_to = |end: usize| model.resize(model.len().max(end), 0);
                 let rmw = match &step {
                     Step::Set => {
@@ -309,8 +312,8 @@ mod tests {
                         model[*at..at + 8].copy_from_slice(&old.wrapping_add(*delta).to_be_bytes());
                         let field = BitField { is_signed: true, bits: 64, offset: *at as u64 * 8 };
                         let overflow = Overflow::Wrap;
-                        BitStep { field, action: BitAction::Add, overflow, operand: *delta }.encode(&mut fields);
-                        Rmw::BitField { steps: &fields }
+                        BitSubcommand { field, action: BitAction::Add, overflow, operand: *delta }.encode(&mut subcommands);
+                        Rmw::BitField { subcommands: &subcommands }
                     }
                     Step::Expire(ms) => {
                         let at = UnixMillis(now.0 + ms);
@@ -334,8 +337,8 @@ mod tests {
                 } else {
                     record = record_after_at(&record, &rmw, hlc, now).0;
                 }
-                let visible = record.view(now).map(|view| view.text().unwrap().into_owned());
-                prop_assert!(visible.unwrap_or_default() == model, "after {step:?}");
+                let visible_value = record.view(now).map(|view| view.text().unwrap().into_owned());
+                prop_assert!(visible_value.unwrap_or_default() == model, "after {step:?}");
                 prop_assert_eq!((record.is_live(now), record.expiry(now)), (record.view(now).is_some(), expiry));
                 prop_assert!(Record::decode(record.encoded()).unwrap() == record);
                 let text = record.text(now).unwrap_or_default();
@@ -357,8 +360,11 @@ mod tests {
             0,
             "no row is written if the bit is already set"
         );
-        let (far, bytes) = record_after(&record, &Rmw::SetBit { offset: 1 << 32, bit: true }, 4);
-        assert!((1..2 * CHUNK_BYTES).contains(&bytes) && visible(&far).len() == (1 << 29) + 1, "{bytes}");
+        let (extended_record, bytes) = record_after(&record, &Rmw::SetBit { offset: 1 << 32, bit: true }, 4);
+        assert!(
+            (1..2 * CHUNK_BYTES).contains(&bytes) && visible_value(&extended_record).len() == (1 << 29) + 1,
+            "{bytes}"
+        );
     }
 
     #[test]
@@ -370,11 +376,18 @@ mod tests {
         ];
         let unchunked = string(&[1; LENGTH], 1);
         let (chunked, _) = record_after(&unchunked, &Rmw::SetBit { offset: 0, bit: true }, 2);
-        for common in [unchunked, chunked.clone()] {
-            let sides = [0, 1, 2].map(|side| record_after(&common, &rmws[side], 3 + side as u64).0);
-            let merged = sides[0].merge(&sides[1]).merge(&sides[2]);
-            assert_eq!(merged, sides[2].merge(&sides[1]).merge(&sides[0]));
-            assert_eq!((&visible(&merged)[9..12], &visible(&merged)[LENGTH..]), (&b"one"[..], &b"other"[..]));
+        for initial_record in [unchunked, chunked.clone()] {
+            let partition_records = [0, 1, 2]
+                .map(|side_index| record_after(&initial_record, &rmws[side_index], 3 + side_index as u64).0);
+            let merged = partition_records[0].merge(&partition_records[1]).merge(&partition_records[2]);
+            assert_eq!(
+                merged,
+                partition_records[2].merge(&partition_records[1]).merge(&partition_records[0])
+            );
+            assert_eq!(
+                (&visible_value(&merged)[9..12], &visible_value(&merged)[LENGTH..]),
+                (&b"one"[..], &b"other"[..])
+            );
             assert_eq!(
                 (merged.expiry(NOW), merged.is_live(UnixMillis(2_000))),
                 (Some(UnixMillis(2_000)), false)
@@ -386,13 +399,13 @@ mod tests {
         let merged = chunked.merge(&string(&[2; LENGTH], 3)).merge(&appended);
         let expected =
             [vec![2; LENGTH / CHUNK_BYTES * CHUNK_BYTES], vec![1; LENGTH % CHUNK_BYTES], b"other".to_vec()];
-        assert!(visible(&merged) == expected.concat());
+        assert!(visible_value(&merged) == expected.concat());
         let (merged, _) = record_after(&merged, &Rmw::Append { value: b"!", bytes_max: u64::MAX }, 5);
-        assert!(visible(&merged) == [&expected.concat()[..], b"!"].concat());
+        assert!(visible_value(&merged) == [&expected.concat()[..], b"!"].concat());
         // One side appends to the chunked string while the other side deletes it. Only the chunk that the
         // append wrote survives, and the chunks before it read as zeros.
         let deleted = Record::from_register(Version { hlc: Hlc(3), node: 1 }, None, None);
-        let remaining = visible(&chunked.merge(&deleted).merge(&appended));
+        let remaining = visible_value(&chunked.merge(&deleted).merge(&appended));
         assert!(remaining.ends_with(b"other") && remaining[..CHUNK_BYTES].iter().all(|byte| *byte == 0));
     }
 
@@ -402,7 +415,7 @@ mod tests {
             record_after(&Record::ABSENT, &Rmw::SetBit { offset: u32::MAX.into(), bit: true }, 1);
         assert!((1..2 * CHUNK_BYTES).contains(&bytes));
         assert_eq!(
-            (record.is_live(NOW), record.kind(NOW), record.text(NOW).unwrap().len()),
+            (record.is_live(NOW), record.collection_kind(NOW), record.text(NOW).unwrap().len()),
             (true, None, 1 << 29)
         );
     }
@@ -412,16 +425,19 @@ mod tests {
         let version = |hlc| Version { hlc: Hlc(hlc), node: 1 };
         let string = Record::from_register(version(1), Some(UnixMillis(2_000)), Some(&[1; LENGTH]));
         let (chunked, _) = record_after(&string, &Rmw::SetBit { offset: 0, bit: true }, 2);
-        assert_eq!((chunked.expiry(NOW), chunked.kind(NOW)), (Some(UnixMillis(2_000)), None));
+        assert_eq!((chunked.expiry(NOW), chunked.collection_kind(NOW)), (Some(UnixMillis(2_000)), None));
         let after_expiry = UnixMillis(2_000);
         assert!(!chunked.is_live(after_expiry) && chunked.view(after_expiry).is_none());
-        let mut add = Vec::new();
-        super::super::put_command(&mut add, b"sadd", [&b"member"[..]].into_iter());
+        let mut sadd_command = Vec::new();
+        super::super::put_command(&mut sadd_command, b"sadd", [&b"member"[..]].into_iter());
         let row =
             |commands| apply(&Rmw::Collection { commands }, &chunked, after_expiry, 1).unwrap().row.unwrap();
         assert_eq!(row(b"").body, NewBody::Tombstone);
         for key in [&chunked, &string] {
-            let row = apply(&Rmw::Collection { commands: &add }, key, after_expiry, 1).unwrap().row.unwrap();
+            let row = apply(&Rmw::Collection { commands: &sadd_command }, key, after_expiry, 1)
+                .unwrap()
+                .row
+                .unwrap();
             let set = key.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version(3))));
             let (set, _) = record_after_at(
                 &set,
@@ -430,7 +446,7 @@ mod tests {
                 after_expiry,
             );
             assert_eq!(
-                (set.kind(after_expiry), set.expiry(after_expiry)),
+                (set.collection_kind(after_expiry), set.expiry(after_expiry)),
                 (Some(ElementKind::Set), Some(UnixMillis(9_000)))
             );
             assert!(!set.elements().unwrap().has_string() && set.text(after_expiry).is_none());

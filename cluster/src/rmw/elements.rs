@@ -16,7 +16,7 @@ const UNKNOWN_COMMAND: CollectionError =
 /// Limits the total size of the replies in one group commit. Once the replies exceed this size, the remaining
 /// commands of the group are rejected.
 const GROUP_REPLY_BYTES_MAX: usize = 256 << 20;
-const GROUP_FULL: CollectionError = CollectionError::text(
+const GROUP_REPLIES_TOO_LARGE: CollectionError = CollectionError::text(
     "OOM replies to concurrent commands on this key exceed 256 MiB: the command was not executed, retry it",
 );
 
@@ -39,47 +39,47 @@ pub fn put_command<'a>(
 }
 
 /// Decodes a sequence of commands that [`put_command`] has encoded.
-struct Commands<'a> {
-    rest: &'a [u8],
+struct CommandDecoder<'a> {
+    remaining: &'a [u8],
     /// The name and arguments of the current command.
     args: Vec<&'a [u8]>,
 }
 
-impl<'a> Commands<'a> {
-    fn new(bytes: &'a [u8]) -> Commands<'a> {
-        Commands { rest: bytes, args: Vec::with_capacity(TYPICAL_ARG_COUNT) }
+impl<'a> CommandDecoder<'a> {
+    fn new(bytes: &'a [u8]) -> CommandDecoder<'a> {
+        CommandDecoder { remaining: bytes, args: Vec::with_capacity(TYPICAL_ARG_COUNT) }
     }
 
     /// The name and arguments of the next command. If the remaining bytes are malformed, returns an empty
     /// command, which the caller rejects as unknown. All later calls then return `None`.
     fn next(&mut self) -> Option<&[&'a [u8]]> {
-        if self.rest.is_empty() {
+        if self.remaining.is_empty() {
             return None;
         }
         self.args.clear();
         if self.decode_command().is_none() {
             self.args.clear();
-            self.rest = &[];
+            self.remaining = &[];
         }
         Some(&self.args)
     }
 
     fn decode_command(&mut self) -> Option<()> {
-        let (count, mut rest) = varint::take(self.rest)?;
+        let (count, mut remaining) = varint::take(self.remaining)?;
         for _ in 0..count {
-            let (length, after) = varint::take(rest)?;
-            let (arg, after) = after.split_at_checked(usize::try_from(length).ok()?)?;
+            let (length, after_field) = varint::take(remaining)?;
+            let (arg, after_field) = after_field.split_at_checked(usize::try_from(length).ok()?)?;
             self.args.push(arg);
-            rest = after;
+            remaining = after_field;
         }
-        self.rest = rest;
+        self.remaining = remaining;
         Some(())
     }
 }
 
 /// Whether any of the commands encoded in `bytes` may add data.
 pub(super) fn needs_space(bytes: &[u8]) -> bool {
-    let mut commands = Commands::new(bytes);
+    let mut commands = CommandDecoder::new(bytes);
     while let Some(args) = commands.next() {
         if args.first().is_some_and(|name| gyre_collections::may_add_data(name)) {
             return true;
@@ -90,7 +90,7 @@ pub(super) fn needs_space(bytes: &[u8]) -> bool {
 
 /// The IDs of all elements that the commands access; `None` if any command needs the whole collection.
 pub(super) fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
-    let (mut element_ids, mut commands) = (Vec::new(), Commands::new(bytes));
+    let (mut element_ids, mut commands) = (Vec::new(), CommandDecoder::new(bytes));
     while let Some(args) = commands.next() {
         let (name, arguments) = args.split_first()?;
         element_ids.extend(gyre_collections::named_element_ids(name, arguments)?);
@@ -101,7 +101,7 @@ pub(super) fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
 /// Creates an empty write set for the key in `record`. Collection commands read the key through the write
 /// set, and buffer their changes in it.
 pub fn write_set(record: &Record, now: UnixMillis, actor: u64) -> KeyWriteSet {
-    let is_collection = record.kind(now).is_some();
+    let is_collection = record.collection_kind(now).is_some();
     let string = (!is_collection && record.is_live(now)).then(|| record.clone());
     let is_needed =
         |elements: &&Elements| is_collection || string.is_some() && elements.len(ElementKind::Sketch) > 0;
@@ -114,10 +114,13 @@ pub fn write_set(record: &Record, now: UnixMillis, actor: u64) -> KeyWriteSet {
 /// Runs the commands encoded in `bytes`, in order. A rejected command changes nothing. `reply_bytes`
 /// accumulates the reply sizes of all commands that run on `write_set`.
 pub(super) fn run(bytes: &[u8], write_set: &mut KeyWriteSet, reply_bytes: &mut usize) -> RmwReply {
-    let (mut replies, mut commands) = (Vec::new(), Commands::new(bytes));
+    let (mut replies, mut commands) = (Vec::new(), CommandDecoder::new(bytes));
     while let Some(args) = commands.next() {
-        let reply =
-            if *reply_bytes > GROUP_REPLY_BYTES_MAX { Err(GROUP_FULL) } else { run_one(args, write_set) };
+        let reply = if *reply_bytes > GROUP_REPLY_BYTES_MAX {
+            Err(GROUP_REPLIES_TOO_LARGE)
+        } else {
+            run_one(args, write_set)
+        };
         *reply_bytes += reply.as_ref().map_or(0, CollectionReply::memory_bytes);
         replies.push(reply);
     }
@@ -125,8 +128,8 @@ pub(super) fn run(bytes: &[u8], write_set: &mut KeyWriteSet, reply_bytes: &mut u
 }
 
 fn run_one(args: &[&[u8]], write_set: &mut KeyWriteSet) -> Result<CollectionReply, CollectionError> {
-    let found = args.split_first().and_then(|(name, rest)| Some((find(name)?, rest)));
-    let (command, arguments) = found.ok_or(UNKNOWN_COMMAND)?;
+    let lookup = args.split_first().and_then(|(name, arguments)| Some((find(name)?, arguments)));
+    let (command, arguments) = lookup.ok_or(UNKNOWN_COMMAND)?;
     let reply = (command.run)(write_set, arguments)?;
     write_set.finish_command();
     Ok(reply)
@@ -159,12 +162,12 @@ pub(super) fn row_from_write_set(record: &Record, write_set: KeyWriteSet, now: U
 /// adds then form a new value, to which the old expiry does not apply.
 pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
     let changed_ids = patch.ids();
-    let old = record.elements().into_iter().flat_map(Elements::ids);
-    let is_expired =
+    let old_ids = record.elements().into_iter().flat_map(Elements::ids);
+    let should_delete =
         |element_id: &ElementId| *element_id != ElementId::REWRITTEN && !changed_ids.contains(element_id);
-    old.filter(is_expired).for_each(|element_id| patch.delete(element_id));
+    old_ids.filter(should_delete).for_each(|element_id| patch.delete(element_id));
     if !changed_ids.contains(&ElementId::EXPIRY) {
-        patch.expire(None);
+        patch.set_expiry(None);
     }
     // Mark the expired value in the register as obsolete.
     if record.register().is_some() {
@@ -180,13 +183,13 @@ pub(super) fn row_from_patch(patch: Patch) -> NewRow {
 /// string longer than [`expiry::EXPIRY_REWRITE_BYTES_MAX`], because the expiry of such a string is written in
 /// a separate row, like the expiry of a collection.
 pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
-    let current = record.expiry(now);
+    let current_expiry = record.expiry(now);
     let is_unchanged_since = |version| record.newest_version() <= version;
     Ok(match *rmw {
         Rmw::Set { get: false, condition: SetCondition::Nx, .. } => RmwEffect::reply_only(RmwReply::Nil),
         Rmw::Set { get: false, value, encoding, expiry, .. } => {
             let expiry = match expiry {
-                ExpiryChange::Keep => current,
+                ExpiryChange::Keep => current_expiry,
                 ExpiryChange::Clear => None,
                 ExpiryChange::At(at) => Some(at),
             };
@@ -198,12 +201,12 @@ pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<R
         Rmw::Delete => super::set::delete_if(true),
         Rmw::DeleteIfVersion { version } => super::set::delete_if(is_unchanged_since(version)),
         Rmw::DeleteIfEqual { .. } => RmwEffect::reply_only(RmwReply::Integer(0)),
-        Rmw::Expire { at, condition } if !expiry::is_satisfied(condition, current, at) => {
+        Rmw::Expire { at, condition } if !expiry::is_satisfied(condition, current_expiry, at) => {
             RmwEffect::reply_only(RmwReply::Integer(0))
         }
         Rmw::Expire { at, .. } if at <= now => RmwEffect::write(NewRow::tombstone(), RmwReply::Integer(1)),
         Rmw::Expire { at, .. } => RmwEffect::write(expiry_row(Some(at)), RmwReply::Integer(1)),
-        Rmw::Persist if current.is_none() => RmwEffect::reply_only(RmwReply::Integer(0)),
+        Rmw::Persist if current_expiry.is_none() => RmwEffect::reply_only(RmwReply::Integer(0)),
         Rmw::Persist => RmwEffect::write(expiry_row(None), RmwReply::Integer(1)),
         _ => return Err(RmwError::WrongType),
     })
@@ -212,7 +215,7 @@ pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<R
 /// A row that changes only the key's expiry.
 pub(super) fn expiry_row(at: Option<UnixMillis>) -> NewRow {
     let mut patch = Patch::default();
-    patch.expire(at);
+    patch.set_expiry(at);
     row_from_patch(patch)
 }
 
@@ -324,7 +327,7 @@ mod tests {
     /// The key's expected value and expiry after `step` runs at `now`. `old` is the key's value and expiry
     /// before the step. Returns `Some(None)` if the key does not exist afterward, and `None` if the step must
     /// fail.
-    fn expected(
+    fn expected_state(
         old: Option<(Value, Option<u64>)>,
         step: Step,
         now: u64,
@@ -363,7 +366,7 @@ mod tests {
         Some(new.map(|value| (value, expiry)))
     }
 
-    fn visible(record: &Record, now: UnixMillis) -> Option<(Value, Option<u64>)> {
+    fn visible_state(record: &Record, now: UnixMillis) -> Option<(Value, Option<u64>)> {
         let names = |kind| record.elements().into_iter().flat_map(move |elements| elements.iter(kind, 0));
         let value = match record.view(now)? {
             ValueView::Elements(ElementKind::Set) => {
@@ -384,10 +387,10 @@ mod tests {
         #[test]
         fn commands_on_strings_sets_and_lists_agree_with_a_model(steps in steps()) {
             let (mut record, mut model, mut now) = (Record::ABSENT, None, 1_000);
-            for (number, step) in steps.into_iter().enumerate() {
-                let version = Version { hlc: Hlc(number as u64 + 1), node: 1 };
+            for (step_index, step) in steps.into_iter().enumerate() {
+                let version = Version { hlc: Hlc(step_index as u64 + 1), node: 1 };
                 let result = apply_step(step, &record, UnixMillis(now), Dot { event: version.hlc.0, actor: 1 });
-                match expected(model.clone(), step, now) {
+                match expected_state(model.clone(), step, now) {
                     None => {
                         let is_non_integer_string = matches!((step, &model), (Step::Increment, Some((Value::String(_), _))));
                         let error = if is_non_integer_string { RmwError::NotAnInteger } else { RmwError::WrongType };
@@ -404,7 +407,7 @@ mod tests {
                     now += ms;
                     model = model.filter(|(_, expiry)| expiry.is_none_or(|at| at > now));
                 }
-                prop_assert_eq!(visible(&record, UnixMillis(now)), model.clone(), "after {:?}", step);
+                prop_assert_eq!(visible_state(&record, UnixMillis(now)), model.clone(), "after {:?}", step);
                 prop_assert_eq!(record.is_live(UnixMillis(now)), model.is_some(), "after {:?}", step);
                 if let (Step::DeleteIfExpired, None) = (step, &model) {
                     prop_assert!(record.elements().is_none_or(|elements| elements.kind().is_none()));
@@ -414,25 +417,25 @@ mod tests {
 
         #[test]
         fn is_live_and_kind_agree_with_the_visible_value_after_concurrent_writes(
-            steps in steps(), sides in any::<u64>(), merges in any::<[u64; 2]>(),
+            steps in steps(), replica_choices in any::<u64>(), merge_masks in any::<[u64; 2]>(),
         ) {
             let (mut records, mut now) = ([Record::ABSENT, Record::ABSENT], UnixMillis(1_000));
-            for (number, step) in (0..).zip(steps) {
+            for (step_index, step) in (0..).zip(steps) {
                 // Bit `step_index` of `replica_choices` selects which of the two replicas runs this step.
-                let side = sides >> number & 1;
-                let (version, record) = (Version { hlc: Hlc(number + 1), node: side + 1 }, &mut records[usize::from(side == 1)]);
+                let replica = replica_choices >> step_index & 1;
+                let (version, record) = (Version { hlc: Hlc(step_index + 1), node: replica + 1 }, &mut records[usize::from(replica == 1)]);
                 let dot = Dot { event: version.hlc.0, actor: version.node };
                 if let Ok(RmwEffect { row: Some(row), .. }) = apply_step(step, record, now, dot) {
                     *record = record.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version)));
                 }
                 now.0 += if let Step::Wait(ms) = step { ms } else { 0 };
-                let both = records[0].merge(&records[1]);
-                let kind = both.view(now).and_then(|view| if let ValueView::Elements(kind) = view { Some(kind) } else { None });
-                prop_assert_eq!((both.is_live(now), both.kind(now)), (both.view(now).is_some(), kind));
+                let merged = records[0].merge(&records[1]);
+                let kind = merged.view(now).and_then(|view| if let ValueView::Elements(kind) = view { Some(kind) } else { None });
+                prop_assert_eq!((merged.is_live(now), merged.collection_kind(now)), (merged.view(now).is_some(), kind));
                 // The replicas exchange their rows after a step if its bit is set in both `merge_masks`,
                 // which is the case for a quarter of the steps on average.
-                if (merges[0] & merges[1]) >> number & 1 == 1 {
-                    records = [both.clone(), both];
+                if (merge_masks[0] & merge_masks[1]) >> step_index & 1 == 1 {
+                    records = [merged.clone(), merged];
                 }
             }
         }
@@ -466,27 +469,35 @@ mod tests {
     fn concurrent_additions_to_a_hyperloglog_are_all_counted() {
         let now = UnixMillis(1_000);
         // Two actors create the key concurrently.
-        let (one, reply) = pfadd(&Record::ABSENT, &[b"a", b"b"], 1, 5, now);
-        assert_eq!((reply, one.is_live(now), one.kind(now)), (integer(1), true, None));
-        let (other, _) = pfadd(&Record::ABSENT, &[b"b", b"c"], 2, 6, now);
-        let both = one.merge(&other);
-        assert_eq!((cardinality(&one, now), cardinality(&both, now)), (2, 3));
+        let (first_replica, reply) = pfadd(&Record::ABSENT, &[b"a", b"b"], 1, 5, now);
+        assert_eq!(
+            (reply, first_replica.is_live(now), first_replica.collection_kind(now)),
+            (integer(1), true, None)
+        );
+        let (second_replica, _) = pfadd(&Record::ABSENT, &[b"b", b"c"], 2, 6, now);
+        let both = first_replica.merge(&second_replica);
+        assert_eq!((cardinality(&first_replica, now), cardinality(&both, now)), (2, 3));
         assert_eq!(pfadd(&both, &[b"a", b"c"], 3, 7, now), (both.clone(), integer(0)));
         // A SET that writes back the merged HyperLogLog keeps all counted items, and a later PFADD adds to
         // them.
         let string = both.view(now).unwrap().text().unwrap().into_owned();
         let set =
             Record::from_register(Version { hlc: Hlc(8), node: 1 }, Some(UnixMillis(2_000)), Some(&string));
-        let (more, _) = pfadd(&both.merge(&set), &[b"d"], 1, 9, now);
-        assert_eq!((cardinality(&more, now), more.expiry(now)), (4, Some(UnixMillis(2_000))));
+        let (extended, _) = pfadd(&both.merge(&set), &[b"d"], 1, 9, now);
+        assert_eq!((cardinality(&extended, now), extended.expiry(now)), (4, Some(UnixMillis(2_000))));
         // After the key has expired, PFADD starts a new HyperLogLog.
-        let (new, reply) = pfadd(&more, &[b"e"], 1, 10, UnixMillis(2_000));
-        assert_eq!((reply, cardinality(&new, UnixMillis(2_000)), new.expiry(now)), (integer(1), 1, None));
+        let (recreated, reply) = pfadd(&extended, &[b"e"], 1, 10, UnixMillis(2_000));
+        assert_eq!(
+            (reply, cardinality(&recreated, UnixMillis(2_000)), recreated.expiry(now)),
+            (integer(1), 1, None)
+        );
         // An expiry that is set on only one of the two replicas applies to the merged value.
         let expire = Rmw::Expire { at: UnixMillis(3_000), condition: ExpireCondition::Always };
-        let row = apply(&expire, &one, now, 1).unwrap().row.unwrap();
+        let row = apply(&expire, &first_replica, now, 1).unwrap().row.unwrap();
         let version = Version { hlc: Hlc(9), node: 1 };
-        let merged = one.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version))).merge(&other);
+        let merged = first_replica
+            .merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version)))
+            .merge(&second_replica);
         assert_eq!((cardinality(&merged, now), merged.expiry(now)), (3, Some(UnixMillis(3_000))));
         assert_eq!(pfadd(&merged, &[b"d"], 1, 12, now).0.expiry(now), Some(UnixMillis(3_000)));
         assert_eq!(

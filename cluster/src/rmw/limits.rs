@@ -31,17 +31,17 @@ pub fn check_string(key: &[u8]) -> Result<(), RmwError> {
 ///
 /// # Errors
 /// [`RmwError::KeyTooLong`] or [`RmwError::KeyNameCopiesTooLarge`].
-pub fn check_collection(key: &[u8], elements: usize) -> Result<(), RmwError> {
+pub fn check_collection(key: &[u8], element_count: usize) -> Result<(), RmwError> {
     if key.len() > COLLECTION_KEY_BYTES_MAX {
         return Err(RmwError::KeyTooLong);
     }
-    check_repeated_name_bytes(repeated_name_bytes(key, elements))
+    check_repeated_name_bytes(repeated_name_bytes(key, element_count))
 }
 
 /// Checks that the copies of key names in one atomic write are within the limit. `bytes` is their total size,
 /// as computed by [`repeated_name_bytes`].
 pub(crate) fn check_repeated_name_bytes(bytes: usize) -> Result<(), RmwError> {
-    if bytes > REPEATED_NAME_BYTES_MAX { Err(RmwError::KeyRepeatedTooOften) } else { Ok(()) }
+    if bytes > REPEATED_NAME_BYTES_MAX { Err(RmwError::KeyNameCopiesTooLarge) } else { Ok(()) }
 }
 
 /// Checks that `row` may be written to `key`, and returns its [`repeated_name_bytes`].
@@ -56,7 +56,7 @@ pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError
     if row.cell != Cell::Patch {
         return check_string(name).map(|()| 0);
     }
-    let elements = row.patched_rows();
+    let elements = row.element_rows();
     let repeated_bytes = repeated_name_bytes(name, elements.len());
     for element in elements.filter(|element| element.body != Body::Tombstone) {
         let Cell::Element { id: element_id } = element.cell else { continue };
@@ -67,8 +67,8 @@ pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError
                 // A long string is stored as one element per chunk. Anti-entropy may later store all chunks
                 // of the string in one atomic write. The limit must therefore hold for all chunks from the
                 // start of the string up to this one, and not only for the chunks in this write.
-                let chunks = usize::try_from(element_id.raw).unwrap_or(usize::MAX).saturating_add(1);
-                check_repeated_name_bytes(repeated_name_bytes(name, chunks))?;
+                let chunk_count = usize::try_from(element_id.raw).unwrap_or(usize::MAX).saturating_add(1);
+                check_repeated_name_bytes(repeated_name_bytes(name, chunk_count))?;
             }
             ElementKind::Chunk | ElementKind::Sketch => check_string(name)?,
             ElementKind::Hash

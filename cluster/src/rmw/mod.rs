@@ -44,7 +44,8 @@ use gyre_storage::{
 use edit::StringEditor;
 pub use elements::{put_command, write_set};
 pub use siblings::{
-    ACTORS_REBASE_THRESHOLD, SIBLING_BYTES_MAX, SIBLINGS_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_WARN_THRESHOLD,
+    ACTORS_REBASE_THRESHOLD, SIBLING_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_TOTAL_BYTES_MAX,
+    SIBLINGS_WARN_THRESHOLD,
 };
 pub use wire::MalformedRmw;
 
@@ -145,7 +146,7 @@ pub enum Rmw<'a> {
     /// BITFIELD with at least one write. Replies with an array of one value per subcommand.
     BitField {
         /// The subcommands, each encoded as a [`BitSubcommand`](bitfield::BitSubcommand), concatenated.
-        steps: &'a [u8],
+        subcommands: &'a [u8],
     },
     /// INCR, DECR, INCRBY and DECRBY: replies with the new value.
     Add { delta: i64 },
@@ -240,7 +241,7 @@ impl Rmw<'_> {
             | Rmw::SetRange { value, .. }
             | Rmw::SetSibling { value, .. } => value.len(),
             Rmw::Collection { commands } => commands.len(),
-            Rmw::BitField { steps } => steps.len(),
+            Rmw::BitField { subcommands } => subcommands.len(),
             _ => 0,
         }
     }
@@ -294,7 +295,7 @@ pub enum RmwError {
     NotFinite,
     /// The string would exceed its maximum length.
     #[error("ERR string exceeds maximum allowed size (proto-max-bulk-len)")]
-    TooLong,
+    StringTooLong,
     /// The value is longer than [`SIBLING_BYTES_MAX`].
     #[error("ERR value exceeds the maximum size of a sibling (8 MiB)")]
     SiblingTooLong,
@@ -308,7 +309,7 @@ pub enum RmwError {
     #[error(
         "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-drift allows"
     )]
-    ContextAhead,
+    ContextAheadOfClock,
     /// The key's name is longer than [`limits::KEY_BYTES_MAX`] for a string, or longer than
     /// [`limits::COLLECTION_KEY_BYTES_MAX`] for a collection.
     #[error(
@@ -320,13 +321,13 @@ pub enum RmwError {
     #[error(
         "ERR key name length times number of elements exceeds 64 MiB: use a shorter name, or write fewer elements at once"
     )]
-    KeyRepeatedTooOften,
+    KeyNameCopiesTooLarge,
 }
 
 impl RmwError {
     /// Whether the write exceeds one of Gyre's [`limits`] on key names. Redis has no such limits.
-    pub fn is_over_limit(self) -> bool {
-        matches!(self, RmwError::KeyTooLong | RmwError::KeyRepeatedTooOften)
+    pub fn exceeds_key_name_limit(self) -> bool {
+        matches!(self, RmwError::KeyTooLong | RmwError::KeyNameCopiesTooLarge)
     }
 }
 
@@ -406,12 +407,12 @@ pub struct RmwEffect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SiblingAlert {
     /// The key has at least [`SIBLINGS_WARN_THRESHOLD`] siblings.
-    Many { siblings: usize },
+    Many { sibling_count: usize },
     /// The number of siblings reached [`SIBLINGS_MAX`], or their total size exceeded
     /// [`SIBLINGS_TOTAL_BYTES_MAX`], so only the newest sibling was kept.
     OnlyNewestKept {
         /// The number of siblings dropped.
-        dropped: usize,
+        dropped_count: usize,
     },
 }
 
@@ -464,32 +465,32 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
         return Ok(RmwEffect { row, reply: replies.pop().ok_or(RmwError::WrongType)??, sibling_alert: None });
     }
     let changes_expiry = matches!(rmw, Rmw::Expire { .. } | Rmw::Persist);
-    let is_long = || record.text(now).is_some_and(|text| text.len() > expiry::REWRITTEN_BYTES_MAX);
-    if record.kind(now).is_some() || changes_expiry && is_long() {
+    let is_long = || record.text(now).is_some_and(|text| text.len() > expiry::EXPIRY_REWRITE_BYTES_MAX);
+    if record.collection_kind(now).is_some() || changes_expiry && is_long() {
         return elements::apply(rmw, record, now);
     }
     let editor = || StringEditor::new(record, now);
-    let live = match *rmw {
+    let live_value = match *rmw {
         Rmw::Append { value, bytes_max } => return edit::append(&editor(), value, bytes_max),
         Rmw::SetRange { offset, value, bytes_max } => {
             return edit::set_range(&editor(), offset, value, bytes_max);
         }
         Rmw::SetBit { offset, bit } => return edit::set_bit(&editor(), offset, bit),
-        Rmw::BitField { steps } => {
-            return bitfield::run(&editor(), &bitfield::decode_steps(steps).unwrap_or_default());
+        Rmw::BitField { subcommands } => {
+            return bitfield::run(&editor(), &bitfield::decode_subcommands(subcommands).unwrap_or_default());
         }
         _ => LiveValue::from_record(record, now),
     };
     match *rmw {
         Rmw::Set { value, encoding, condition, expiry, get } => {
-            Ok(set::set(live.as_ref(), now, (value, encoding), condition, expiry, get))
+            Ok(set::set(live_value.as_ref(), now, (value, encoding), condition, expiry, get))
         }
         Rmw::SetIfVersion { version, value, expiry } => {
-            let is_unchanged = live.is_some() && record.newest_version() <= version;
+            let is_unchanged = live_value.is_some() && record.newest_version() <= version;
             Ok(set::set_if(is_unchanged, now, value, expiry))
         }
-        Rmw::GetDelete => Ok(set::get_delete(live)),
-        Rmw::GetExpire { expiry } => Ok(expiry::get_expire(live, now, expiry)),
+        Rmw::GetDelete => Ok(set::get_delete(live_value)),
+        Rmw::GetExpire { expiry } => Ok(expiry::get_expire(live_value, now, expiry)),
         Rmw::Add { .. }
         | Rmw::Append { .. }
         | Rmw::SetRange { .. }
@@ -499,16 +500,16 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
         Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. } => {
             unreachable!("an RMW with a context must use apply_in_context")
         }
-        Rmw::AddFloat { delta } => counter::add_float(live.as_ref(), now, delta),
-        Rmw::Delete => Ok(set::delete_if(live.is_some())),
+        Rmw::AddFloat { delta } => counter::add_float(live_value.as_ref(), now, delta),
+        Rmw::Delete => Ok(set::delete_if(live_value.is_some())),
         Rmw::DeleteIfVersion { version } => {
-            Ok(set::delete_if(live.is_some() && record.newest_version() <= version))
+            Ok(set::delete_if(live_value.is_some() && record.newest_version() <= version))
         }
         Rmw::DeleteIfEqual { value } => {
-            Ok(set::delete_if(live.is_some_and(|live| live.value.as_ref() == value)))
+            Ok(set::delete_if(live_value.is_some_and(|live_value| live_value.value.as_ref() == value)))
         }
-        Rmw::Expire { at, condition } => Ok(expiry::expire(live, now, at, condition)),
-        Rmw::Persist => Ok(expiry::persist(live, now)),
+        Rmw::Expire { at, condition } => Ok(expiry::expire(live_value, now, at, condition)),
+        Rmw::Persist => Ok(expiry::persist(live_value, now)),
     }
 }
 
@@ -526,7 +527,7 @@ pub fn apply_in_context(
     now: UnixMillis,
     dot: Dot,
 ) -> Result<RmwEffect, RmwError> {
-    if record.kind(now).is_some() {
+    if record.collection_kind(now).is_some() {
         return Err(RmwError::WrongType);
     }
     match *rmw {
@@ -544,7 +545,7 @@ pub fn newest_version_in_context(rmw: &Rmw<'_>, record: &Record) -> Result<Versi
     let (Rmw::SetSibling { context, .. } | Rmw::DeleteSiblings { context }) = rmw else {
         return Ok(record.newest_version());
     };
-    siblings::newest_version_seen(record, context)
+    siblings::newest_version_in_record_or_context(record, context)
 }
 
 /// The string value of a live key, with its encoding and expiry. If the key is a counter, `value` is its
@@ -554,7 +555,7 @@ struct LiveValue<'a> {
     encoding: Option<StringEncoding>,
     expiry: Option<UnixMillis>,
     /// Whether the key has siblings. If so, `value` is the newest of them.
-    is_sibling: bool,
+    has_siblings: bool,
 }
 
 impl<'a> LiveValue<'a> {
@@ -566,7 +567,7 @@ impl<'a> LiveValue<'a> {
             ValueView::Elements(_) => return None,
         };
         let (encoding, expiry) = (record.encoding(now), record.expiry(now));
-        Some(LiveValue { value, encoding, expiry, is_sibling: record.has_siblings() })
+        Some(LiveValue { value, encoding, expiry, has_siblings: record.has_siblings() })
     }
 
     /// Whether Redis would store the value in the `raw` encoding, as it does after an in-place edit.
@@ -575,13 +576,13 @@ impl<'a> LiveValue<'a> {
     }
 
     /// A register row that holds `value`. The row keeps the expiry of `live_value`, if the key exists.
-    fn with_value(
-        live: Option<&LiveValue<'_>>,
+    fn row_with_value(
+        live_value: Option<&LiveValue<'_>>,
         value: Vec<u8>,
         encoding: Option<StringEncoding>,
         now: UnixMillis,
     ) -> NewRow {
-        NewRow::register(value, encoding, live.and_then(|live| live.expiry), now)
+        NewRow::register(value, encoding, live_value.and_then(|live_value| live_value.expiry), now)
     }
 }
 

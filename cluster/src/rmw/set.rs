@@ -7,7 +7,7 @@ use super::{ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, SetCondition};
 /// Runs SET. `live_value` is the key's current value, if it has one. If `get` (the GET option) is true, the
 /// reply is the old value whether or not `condition` holds, as in Redis 7.
 pub(super) fn set(
-    live: Option<&LiveValue<'_>>,
+    live_value: Option<&LiveValue<'_>>,
     now: UnixMillis,
     (value, encoding): (&[u8], Option<StringEncoding>),
     condition: SetCondition,
@@ -16,10 +16,10 @@ pub(super) fn set(
 ) -> RmwEffect {
     let is_satisfied = match condition {
         SetCondition::Always => true,
-        SetCondition::Nx => live.is_none(),
-        SetCondition::Xx => live.is_some(),
+        SetCondition::Nx => live_value.is_none(),
+        SetCondition::Xx => live_value.is_some(),
     };
-    let reply = match (get, live) {
+    let reply = match (get, live_value) {
         (true, Some(old)) => RmwReply::Bytes(old.value.to_vec()),
         (false, _) if is_satisfied => RmwReply::Done,
         _ => RmwReply::Nil,
@@ -28,7 +28,7 @@ pub(super) fn set(
         return RmwEffect::reply_only(reply);
     }
     let expiry = match expiry {
-        ExpiryChange::Keep => live.and_then(|live| live.expiry),
+        ExpiryChange::Keep => live_value.and_then(|live_value| live_value.expiry),
         ExpiryChange::Clear => None,
         ExpiryChange::At(at) => Some(at),
     };
@@ -49,9 +49,11 @@ pub(super) fn set_if(
     }
 }
 
-pub(super) fn get_delete(live: Option<LiveValue<'_>>) -> RmwEffect {
-    match live {
-        Some(live) => RmwEffect::write(NewRow::tombstone(), RmwReply::Bytes(live.value.into_owned())),
+pub(super) fn get_delete(live_value: Option<LiveValue<'_>>) -> RmwEffect {
+    match live_value {
+        Some(live_value) => {
+            RmwEffect::write(NewRow::tombstone(), RmwReply::Bytes(live_value.value.into_owned()))
+        }
         None => RmwEffect::reply_only(RmwReply::Nil),
     }
 }

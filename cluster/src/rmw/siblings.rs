@@ -21,7 +21,7 @@ pub const SIBLINGS_MAX: usize = 100;
 pub const SIBLING_BYTES_MAX: usize = 8 << 20;
 /// If a write would make the total size of a key's siblings exceed this many bytes, only the newest sibling
 /// is kept.
-pub const SIBLINGS_BYTES_MAX: usize = 32 << 20;
+pub const SIBLINGS_TOTAL_BYTES_MAX: usize = 32 << 20;
 /// Once more than this many actors have written a key, the actors that no longer have a sibling are pruned
 /// from the key's version vector. The sibling set gets a new base at the same time, which supersedes the old
 /// cells of the pruned actors, so that replaced values cannot reappear from those cells.
@@ -58,14 +58,15 @@ pub(super) fn delete(
 ) -> Result<RmwEffect, RmwError> {
     let mut merge = SiblingMerge::new(record, now, context)?;
     let is_same_base = merge.base == record.sibling_state().base;
-    let seen = &merge.context.seen;
+    let seen_writes = &merge.context.seen_writes;
     let deleted_count =
-        record.siblings(now).iter().filter(|sibling| is_same_base && seen.covers(sibling.dot)).count();
+        record.siblings(now).iter().filter(|sibling| is_same_base && seen_writes.covers(sibling.dot)).count();
     let reply = RmwReply::Integer(i64::try_from(deleted_count).unwrap_or(i64::MAX));
     // A sibling that has just expired on this node's clock may still be live on another node's clock, so
     // expired siblings count here too.
-    let covers_stored = record.sibling_state().set.siblings().iter().any(|sibling| seen.covers(sibling.dot));
-    if deleted_count == 0 && !covers_stored && merge.set.seen().descends_from(seen) {
+    let covers_stored_sibling =
+        record.sibling_state().set.siblings().iter().any(|sibling| seen_writes.covers(sibling.dot));
+    if deleted_count == 0 && !covers_stored_sibling && merge.set.version_vector().descends_from(seen_writes) {
         return Ok(RmwEffect::reply_only(reply));
     }
     merge.discard_covered();
@@ -74,12 +75,15 @@ pub(super) fn delete(
 }
 
 /// See [`super::newest_version_in_context`].
-pub(super) fn newest_version_seen(record: &Record, context: &[u8]) -> Result<Version, RmwError> {
+pub(super) fn newest_version_in_record_or_context(
+    record: &Record,
+    context: &[u8],
+) -> Result<Version, RmwError> {
     let context = CausalContext::decode(context).map_err(|_| RmwError::BadContext)?;
     // It is not enough to look at the versions of the record's rows, because the version vectors of the
     // record and of the context also list writes whose rows have been superseded.
     let state = record.sibling_state();
-    let event = state.set.seen().newest().max(context.seen.newest());
+    let event = state.set.version_vector().newest_event().max(context.seen_writes.newest_event());
     let event = Version { hlc: Hlc(event), node: u64::MAX };
     Ok(record.newest_version().max(state.base).max(context.base).max(event))
 }
@@ -90,7 +94,7 @@ struct SiblingMerge<'a> {
     set: SiblingSet<'a>,
     /// The dot of the *plain* value, which is the value that was written without a context, for example by
     /// SET. `None` if there is no plain value, or if a VC.SET or VC.DEL has replaced or deleted it.
-    plain: Option<Dot>,
+    plain_dot: Option<Dot>,
     context: CausalContext,
 }
 
@@ -104,26 +108,28 @@ impl<'a> SiblingMerge<'a> {
             // context's version vector therefore refers to an older plain value, and must not cover the
             // current one. The context's other entries remain valid, because the dots of siblings are never
             // reused, even after the base has changed.
-            context.seen.retain(|actor| actor != PLAIN);
+            context.seen_writes.retain(|actor| actor != PLAIN);
         }
         // If the client has seen a SET or DEL that has not reached this node, all local siblings are
         // superseded.
-        let is_replaced = base > state.base;
-        let mut set = if is_replaced { SiblingSet::default() } else { state.set };
+        let is_local_state_superseded = base > state.base;
+        let mut set = if is_local_state_superseded { SiblingSet::default() } else { state.set };
         set.retain(|sibling| sibling.is_live(now));
-        let plain = state.plain.filter(|&plain| !is_replaced && !set.seen().covers(plain));
-        Ok(SiblingMerge { base, set, plain, context })
+        let plain_dot = state
+            .plain_dot
+            .filter(|&plain_dot| !is_local_state_superseded && !set.version_vector().covers(plain_dot));
+        Ok(SiblingMerge { base, set, plain_dot, context })
     }
 
     fn discard_covered(&mut self) {
-        self.set.discard(&self.context.seen);
-        self.plain = self.plain.filter(|&plain| !self.set.seen().covers(plain));
+        self.set.discard(&self.context.seen_writes);
+        self.plain_dot = self.plain_dot.filter(|&plain_dot| !self.set.version_vector().covers(plain_dot));
     }
 
     /// Enforces the limits on siblings and actors, and builds the row to write.
     fn into_row(mut self, dot: Dot) -> (NewRow, Option<SiblingAlert>) {
         let sibling_alert = self.enforce_limits();
-        if self.set.seen().len() > ACTORS_REBASE_THRESHOLD {
+        if self.set.version_vector().len() > ACTORS_REBASE_THRESHOLD {
             self.base = Version { hlc: Hlc(dot.event), node: 0 };
             self.set.prune_other_actors(dot.actor);
         }
@@ -136,17 +142,18 @@ impl<'a> SiblingMerge<'a> {
     /// Keeps only the newest sibling if a limit is exceeded. Returns an alert in that case, or if the number
     /// of siblings has reached the warning threshold.
     fn enforce_limits(&mut self) -> Option<SiblingAlert> {
-        let siblings = self.set.siblings().len() + usize::from(self.plain.is_some());
+        let sibling_count = self.set.siblings().len() + usize::from(self.plain_dot.is_some());
         let bytes: usize = self.set.siblings().iter().map(|sibling| sibling.value.len()).sum();
-        if siblings < SIBLINGS_MAX && bytes <= SIBLINGS_BYTES_MAX {
-            return (siblings >= SIBLINGS_WARN_THRESHOLD).then_some(SiblingAlert::Many { siblings });
+        if sibling_count < SIBLINGS_MAX && bytes <= SIBLINGS_TOTAL_BYTES_MAX {
+            return (sibling_count >= SIBLINGS_WARN_THRESHOLD)
+                .then_some(SiblingAlert::Many { sibling_count });
         }
-        let newest = self.set.siblings().iter().map(|sibling| sibling.dot).max();
-        self.set.retain(|sibling| Some(sibling.dot) == newest);
-        if let Some(plain) = self.plain {
-            self.set.observe(plain);
+        let newest_dot = self.set.siblings().iter().map(|sibling| sibling.dot).max();
+        self.set.retain(|sibling| Some(sibling.dot) == newest_dot);
+        if let Some(plain_dot) = self.plain_dot {
+            self.set.observe(plain_dot);
         }
-        Some(SiblingAlert::OnlyNewestKept { dropped: siblings - 1 })
+        Some(SiblingAlert::OnlyNewestKept { dropped_count: sibling_count - 1 })
     }
 }
 

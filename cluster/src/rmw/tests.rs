@@ -5,7 +5,7 @@ use gyre_collections::CollectionReply;
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, StringEncoding, UnixMillis, Version};
 use proptest::prelude::*;
 
-use super::bitfield::{BitAction, BitField, BitStep, Overflow};
+use super::bitfield::{BitAction, BitField, BitSubcommand, Overflow};
 use super::{
     ExpireCondition, ExpiryChange, NewBody, Rmw, RmwEffect, RmwError, RmwReply, STRING_BYTES_MAX,
     SetCondition, apply,
@@ -184,20 +184,20 @@ fn setrange_overwrites_bytes_and_pads_the_string_with_zeros() {
 
 #[test]
 fn a_string_cannot_grow_past_bytes_max_or_the_global_limit() {
-    let grown = |bytes_max| {
+    let grow_to_five_bytes = |bytes_max| {
         let append = Rmw::Append { value: b"de", bytes_max };
         let edits = [append, Rmw::SetRange { offset: 3, value: b"de", bytes_max }];
         edits.map(|edit| apply(&edit, &string(b"abc", None), NOW, ACTOR).map(|effect| effect.reply))
     };
-    assert_eq!(grown(5), [Ok(RmwReply::Integer(5)), Ok(RmwReply::Integer(5))]);
-    assert_eq!(grown(4), [Err(RmwError::TooLong), Err(RmwError::TooLong)]);
+    assert_eq!(grow_to_five_bytes(5), [Ok(RmwReply::Integer(5)), Ok(RmwReply::Integer(5))]);
+    assert_eq!(grow_to_five_bytes(4), [Err(RmwError::StringTooLong), Err(RmwError::StringTooLong)]);
     for rmw in [
         Rmw::SetRange { offset: STRING_BYTES_MAX, value: b"x", bytes_max: u64::MAX },
         set_range(u64::MAX, b"x"),
         Rmw::SetBit { offset: STRING_BYTES_MAX * 8, bit: true },
         Rmw::SetBit { offset: u64::MAX, bit: true },
     ] {
-        assert_eq!(apply(&rmw, &Record::ABSENT, NOW, ACTOR), Err(RmwError::TooLong));
+        assert_eq!(apply(&rmw, &Record::ABSENT, NOW, ACTOR), Err(RmwError::StringTooLong));
     }
 }
 
@@ -207,13 +207,13 @@ fn string_encodings_match_redis() {
     let raw = record_after(edits[1], &Record::ABSENT).0;
     for record in edits.map(|edit| record_after(edit, &string(b"17", Some(SOON))).0) {
         assert_eq!(record.encoding(NOW), Some(StringEncoding::Raw));
-        for preserving in [Rmw::Persist, Rmw::Expire { at: LATER, condition: ExpireCondition::Always }] {
-            assert_eq!(record_after(preserving, &record).0.encoding(NOW), Some(StringEncoding::Raw));
+        for expiry_change in [Rmw::Persist, Rmw::Expire { at: LATER, condition: ExpireCondition::Always }] {
+            assert_eq!(record_after(expiry_change, &record).0.encoding(NOW), Some(StringEncoding::Raw));
         }
         assert_eq!(record_after(Rmw::Add { delta: 1 }, &record).0.encoding(NOW), None);
         assert_eq!(
             record_after(Rmw::AddFloat { delta: b"1" }, &record).0.encoding(NOW),
-            Some(StringEncoding::Text)
+            Some(StringEncoding::Embstr)
         );
         assert_eq!(
             record_after(set(SetCondition::Always, ExpiryChange::Keep, false), &record).0.encoding(NOW),
@@ -243,17 +243,19 @@ fn setbit_counts_from_the_most_significant_bit() {
 
 #[test]
 fn bitfield_extends_the_string_to_the_last_written_field() {
-    let steps = |specs: &[(BitAction, u64, i64)]| {
+    let encode_subcommands = |specs: &[(BitAction, u64, i64)]| {
         let mut out = Vec::new();
         for (action, offset, operand) in specs {
             let field = BitField { is_signed: false, bits: 4, offset: *offset };
-            BitStep { field, action: *action, overflow: Overflow::Fail, operand: *operand }.encode(&mut out);
+            BitSubcommand { field, action: *action, overflow: Overflow::Fail, operand: *operand }
+                .encode(&mut out);
         }
         out
     };
     let replies = |replies| RmwReply::Replies(vec![Ok(CollectionReply::Array(replies))]);
-    let set = steps(&[(BitAction::Set, 4, 1), (BitAction::Get, 90, 0), (BitAction::Set, 14, 99)]);
-    let (record, reply) = record_after(Rmw::BitField { steps: &set }, &string(b"\xff", Some(SOON)));
+    let set =
+        encode_subcommands(&[(BitAction::Set, 4, 1), (BitAction::Get, 90, 0), (BitAction::Set, 14, 99)]);
+    let (record, reply) = record_after(Rmw::BitField { subcommands: &set }, &string(b"\xff", Some(SOON)));
     assert_eq!(
         reply,
         replies(vec![CollectionReply::Integer(15), CollectionReply::Integer(0), CollectionReply::Nil])
@@ -263,12 +265,12 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
         live(b"\xf1\0\0", Some(SOON)),
         "the string grows even for a write that overflows"
     );
-    let read = steps(&[(BitAction::Get, 6, 0)]);
-    let effect = run(Rmw::BitField { steps: &read }, &record);
+    let read = encode_subcommands(&[(BitAction::Get, 6, 0)]);
+    let effect = run(Rmw::BitField { subcommands: &read }, &record);
     assert_eq!(effect, RmwEffect::reply_only(replies(vec![CollectionReply::Integer(4)])));
-    let far = steps(&[(BitAction::Set, STRING_BYTES_MAX * 8 - 3, 1)]);
-    let rejected = apply(&Rmw::BitField { steps: &far }, &Record::ABSENT, NOW, ACTOR);
-    assert_eq!(rejected, Err(RmwError::TooLong));
+    let out_of_range = encode_subcommands(&[(BitAction::Set, STRING_BYTES_MAX * 8 - 3, 1)]);
+    let rejected = apply(&Rmw::BitField { subcommands: &out_of_range }, &Record::ABSENT, NOW, ACTOR);
+    assert_eq!(rejected, Err(RmwError::StringTooLong));
 }
 
 #[test]
@@ -319,11 +321,11 @@ fn incrbyfloat_writes_text_and_keeps_the_expiry() {
     assert_eq!((visible(&record), reply), (live(b"10.6", Some(SOON)), bytes(b"10.6")));
     assert_eq!(record_after(add(b"0.5"), &counter(None)).1, bytes(b"17.5"));
     assert_eq!(record_after(add(b"5.0e3"), &Record::ABSENT).1, bytes(b"5000"));
-    let rejected = |record: &Record, delta| apply(&Rmw::AddFloat { delta }, record, NOW, ACTOR).unwrap_err();
-    assert_eq!(rejected(&string(b"abc", None), b"1"), RmwError::NotAFloat);
-    assert_eq!(rejected(&string(b"", None), b"1"), RmwError::NotAFloat);
-    assert_eq!(rejected(&Record::ABSENT, b"1 "), RmwError::NotAFloat);
-    assert_eq!(rejected(&Record::ABSENT, b"inf"), RmwError::NotFinite);
+    let error_of = |record: &Record, delta| apply(&Rmw::AddFloat { delta }, record, NOW, ACTOR).unwrap_err();
+    assert_eq!(error_of(&string(b"abc", None), b"1"), RmwError::NotAFloat);
+    assert_eq!(error_of(&string(b"", None), b"1"), RmwError::NotAFloat);
+    assert_eq!(error_of(&Record::ABSENT, b"1 "), RmwError::NotAFloat);
+    assert_eq!(error_of(&Record::ABSENT, b"inf"), RmwError::NotFinite);
 }
 
 #[test]
@@ -340,14 +342,14 @@ fn delete_reports_whether_the_key_existed() {
 
 #[test]
 fn a_conditional_delete_does_nothing_if_the_version_or_value_has_changed() {
-    let at = |hlc| Rmw::DeleteIfVersion { version: version(hlc) };
-    assert_eq!(run(at(5), &counter(None)).reply, RmwReply::Integer(0));
-    assert_eq!(visible(&record_after(at(6), &counter(None)).0), None);
-    assert_eq!(run(at(6), &Record::ABSENT).reply, RmwReply::Integer(0));
-    let equal = |value| Rmw::DeleteIfEqual { value };
-    assert_eq!(visible(&record_after(equal(b"17"), &counter(None)).0), None);
-    assert_eq!(run(equal(b"16"), &counter(None)), RmwEffect::reply_only(RmwReply::Integer(0)));
-    assert_eq!(run(equal(b""), &Record::ABSENT).reply, RmwReply::Integer(0));
+    let delete_if_version = |hlc| Rmw::DeleteIfVersion { version: version(hlc) };
+    assert_eq!(run(delete_if_version(5), &counter(None)).reply, RmwReply::Integer(0));
+    assert_eq!(visible(&record_after(delete_if_version(6), &counter(None)).0), None);
+    assert_eq!(run(delete_if_version(6), &Record::ABSENT).reply, RmwReply::Integer(0));
+    let delete_if_equal = |value| Rmw::DeleteIfEqual { value };
+    assert_eq!(visible(&record_after(delete_if_equal(b"17"), &counter(None)).0), None);
+    assert_eq!(run(delete_if_equal(b"16"), &counter(None)), RmwEffect::reply_only(RmwReply::Integer(0)));
+    assert_eq!(run(delete_if_equal(b""), &Record::ABSENT).reply, RmwReply::Integer(0));
 }
 
 /// Each case lists the current expiry and the conditions under which an EXPIRE that sets the expiry to `SOON`
@@ -412,7 +414,7 @@ fn build_rmw(kind: u8, value: &[u8], number: i64, expiry: ExpiryChange, get: boo
     match kind % 13 {
         0 => {
             let encoding =
-                [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)][(magnitude % 5 % 3) as usize];
+                [None, Some(StringEncoding::Embstr), Some(StringEncoding::Raw)][(magnitude % 5 % 3) as usize];
             Rmw::Set { value, encoding, condition, expiry, get }
         }
         1 => Rmw::GetDelete,

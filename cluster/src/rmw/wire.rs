@@ -68,7 +68,7 @@ impl<'a> Rmw<'a> {
                 out.extend_from_slice(&[SET_BIT, u8::from(bit)]);
                 out.extend_from_slice(&offset.to_le_bytes());
             }
-            Rmw::BitField { steps } => put_tagged(out, BIT_FIELD, steps),
+            Rmw::BitField { subcommands: steps } => put_tagged(out, BIT_FIELD, steps),
             Rmw::Add { delta } => put_tagged(out, ADD, &delta.to_le_bytes()),
             Rmw::AddFloat { delta } => put_tagged(out, ADD_FLOAT, delta),
             Rmw::Delete => out.push(DELETE),
@@ -105,36 +105,36 @@ impl<'a> Rmw<'a> {
                 let get = reader.bool()?;
                 let encoding = StringEncoding::from_code(reader.u8()?).ok_or(MalformedRmw)?;
                 let expiry = reader.expiry()?;
-                Rmw::Set { value: reader.rest(), encoding, condition, expiry, get }
+                Rmw::Set { value: reader.take_remaining(), encoding, condition, expiry, get }
             }
             GET_DELETE => Rmw::GetDelete,
             GET_EXPIRE => Rmw::GetExpire { expiry: reader.expiry()? },
             APPEND => {
                 let bytes_max = reader.u64()?;
-                Rmw::Append { value: reader.rest(), bytes_max }
+                Rmw::Append { value: reader.take_remaining(), bytes_max }
             }
             SET_RANGE => {
                 let (offset, bytes_max) = (reader.u64()?, reader.u64()?);
-                Rmw::SetRange { offset, value: reader.rest(), bytes_max }
+                Rmw::SetRange { offset, value: reader.take_remaining(), bytes_max }
             }
             SET_BIT => {
                 let bit = reader.bool()?;
                 Rmw::SetBit { offset: reader.u64()?, bit }
             }
             BIT_FIELD => {
-                let steps = reader.rest();
-                bitfield::decode_steps(steps).ok_or(MalformedRmw)?;
-                Rmw::BitField { steps }
+                let steps = reader.take_remaining();
+                bitfield::decode_subcommands(steps).ok_or(MalformedRmw)?;
+                Rmw::BitField { subcommands: steps }
             }
             ADD => Rmw::Add { delta: reader.i64()? },
-            ADD_FLOAT => Rmw::AddFloat { delta: reader.rest() },
+            ADD_FLOAT => Rmw::AddFloat { delta: reader.take_remaining() },
             DELETE => Rmw::Delete,
             DELETE_IF_VERSION => Rmw::DeleteIfVersion { version: reader.version()? },
             SET_IF_VERSION => {
                 let (version, expiry) = (reader.version()?, reader.new_expiry()?);
-                Rmw::SetIfVersion { version, value: reader.rest(), expiry }
+                Rmw::SetIfVersion { version, value: reader.take_remaining(), expiry }
             }
-            DELETE_IF_EQUAL => Rmw::DeleteIfEqual { value: reader.rest() },
+            DELETE_IF_EQUAL => Rmw::DeleteIfEqual { value: reader.take_remaining() },
             EXPIRE => {
                 let condition = reader.expire_condition()?;
                 Rmw::Expire { at: UnixMillis(reader.u64()?), condition }
@@ -142,10 +142,10 @@ impl<'a> Rmw<'a> {
             PERSIST => Rmw::Persist,
             SET_SIBLING => {
                 let (context, expiry) = (reader.context()?, reader.new_expiry()?);
-                Rmw::SetSibling { context, value: reader.rest(), expiry }
+                Rmw::SetSibling { context, value: reader.take_remaining(), expiry }
             }
-            DELETE_SIBLINGS => Rmw::DeleteSiblings { context: validate_context(reader.rest())? },
-            COLLECTION => Rmw::Collection { commands: reader.rest() },
+            DELETE_SIBLINGS => Rmw::DeleteSiblings { context: validate_context(reader.take_remaining())? },
+            COLLECTION => Rmw::Collection { commands: reader.take_remaining() },
             _ => return Err(MalformedRmw),
         };
         reader.expect_end()?;
@@ -191,15 +191,15 @@ impl RmwReply {
             DONE => RmwReply::Done,
             NIL => RmwReply::Nil,
             INTEGER => RmwReply::Integer(reader.i64()?),
-            BYTES => RmwReply::Bytes(reader.rest().to_vec()),
+            BYTES => RmwReply::Bytes(reader.take_remaining().to_vec()),
             REPLIES => {
-                let (mut results, mut rest) = (Vec::new(), reader.rest());
-                while !rest.is_empty() {
-                    let (length, after) = varint::take(rest).ok_or(MalformedRmw)?;
+                let (mut results, mut remaining) = (Vec::new(), reader.take_remaining());
+                while !remaining.is_empty() {
+                    let (length, after_field) = varint::take(remaining).ok_or(MalformedRmw)?;
                     let length = usize::try_from(length).map_err(|_| MalformedRmw)?;
-                    let (encoded, after) = after.split_at_checked(length).ok_or(MalformedRmw)?;
+                    let (encoded, after_field) = after_field.split_at_checked(length).ok_or(MalformedRmw)?;
                     results.push(decode_collection_result(encoded)?);
-                    rest = after;
+                    remaining = after_field;
                 }
                 RmwReply::Replies(results)
             }
@@ -226,13 +226,13 @@ impl RmwError {
             RmwError::Overflow => 2,
             RmwError::NotAFloat => 3,
             RmwError::NotFinite => 4,
-            RmwError::TooLong => 5,
+            RmwError::StringTooLong => 5,
             RmwError::SiblingTooLong => 6,
             RmwError::BadContext => 7,
-            RmwError::ContextAhead => 8,
+            RmwError::ContextAheadOfClock => 8,
             RmwError::WrongType => 9,
             RmwError::KeyTooLong => 10,
-            RmwError::KeyRepeatedTooOften => 11,
+            RmwError::KeyNameCopiesTooLarge => 11,
         }
     }
 
@@ -243,13 +243,13 @@ impl RmwError {
             2 => RmwError::Overflow,
             3 => RmwError::NotAFloat,
             4 => RmwError::NotFinite,
-            5 => RmwError::TooLong,
+            5 => RmwError::StringTooLong,
             6 => RmwError::SiblingTooLong,
             7 => RmwError::BadContext,
-            8 => RmwError::ContextAhead,
+            8 => RmwError::ContextAheadOfClock,
             9 => RmwError::WrongType,
             10 => RmwError::KeyTooLong,
-            11 => RmwError::KeyRepeatedTooOften,
+            11 => RmwError::KeyNameCopiesTooLarge,
             _ => return Err(MalformedRmw),
         })
     }
@@ -278,8 +278,8 @@ struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], MalformedRmw> {
-        let (head, rest) = self.0.split_first_chunk::<N>().ok_or(MalformedRmw)?;
-        self.0 = rest;
+        let (head, remaining) = self.0.split_first_chunk::<N>().ok_or(MalformedRmw)?;
+        self.0 = remaining;
         Ok(*head)
     }
 
@@ -348,12 +348,12 @@ impl<'a> Reader<'a> {
 
     fn context(&mut self) -> Result<&'a [u8], MalformedRmw> {
         let length = usize::try_from(u32::from_le_bytes(self.array()?)).map_err(|_| MalformedRmw)?;
-        let (context, rest) = self.0.split_at_checked(length).ok_or(MalformedRmw)?;
-        self.0 = rest;
+        let (context, remaining) = self.0.split_at_checked(length).ok_or(MalformedRmw)?;
+        self.0 = remaining;
         validate_context(context)
     }
 
-    fn rest(&mut self) -> &'a [u8] {
+    fn take_remaining(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.0)
     }
 

@@ -24,7 +24,7 @@ pub enum GcEffect {
         /// the slot.
         slots: Vec<(Slot, Option<u64>)>,
         /// Maximum number of keys to examine across all slots.
-        keys: usize,
+        keys_max: usize,
     },
 }
 
@@ -38,22 +38,23 @@ pub struct GcStatus {
     /// Number of rows removed from disk.
     pub rows_purged: u64,
     /// Number of slots in which the rows of deleted and expired keys have yet to be removed.
-    pub slots_waiting: usize,
+    pub slots_to_purge: usize,
     /// The lowest [`GcWatermark::hidden`] among this node's slots; [`Hlc::ZERO`] if any slot has no watermark
     /// yet.
     pub oldest_watermark: Hlc,
     /// Replicas from which this node has not received a recent report of their GC progress. The watermarks of
     /// their slots cannot advance.
-    pub unresponsive: Vec<NodeId>,
+    pub unresponsive_replicas: Vec<NodeId>,
     /// Members that hold data (rows or hints) on behalf of other nodes, if that data is older than the grace
     /// period or its age is unknown. No watermark can advance beyond the timestamps of that data.
-    pub holding_old_data: Vec<NodeId>,
+    pub members_with_old_data: Vec<NodeId>,
 }
 
 impl GcStatus {
     /// All nodes that block tombstone GC, sorted by ID.
     pub fn blocked_by(&self) -> Vec<NodeId> {
-        let mut nodes = [self.unresponsive.as_slice(), self.holding_old_data.as_slice()].concat();
+        let mut nodes =
+            [self.unresponsive_replicas.as_slice(), self.members_with_old_data.as_slice()].concat();
         nodes.sort_unstable();
         nodes.dedup();
         nodes

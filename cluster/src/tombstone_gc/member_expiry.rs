@@ -95,7 +95,7 @@ pub struct DowntimeTracker {
     stepped_at: MonoMicros,
     saved_at: MonoMicros,
     /// The members in the last persisted record.
-    saved: BTreeSet<NodeId>,
+    saved_members: BTreeSet<NodeId>,
 }
 
 impl DowntimeTracker {
@@ -103,7 +103,14 @@ impl DowntimeTracker {
     pub fn new(node: NodeId, saved: Option<&[u8]>, now: MonoMicros) -> Result<DowntimeTracker, Malformed> {
         let downtimes = saved.map_or(Ok(BTreeMap::new()), decode)?;
         let saved = downtimes.keys().copied().collect();
-        Ok(DowntimeTracker { node, downtimes, votes: Vec::new(), stepped_at: now, saved_at: now, saved })
+        Ok(DowntimeTracker {
+            node,
+            downtimes,
+            votes: Vec::new(),
+            stepped_at: now,
+            saved_at: now,
+            saved_members: saved,
+        })
     }
 
     /// This node's expiry votes as of the last step; at most [`VOTES_MAX`].
@@ -133,19 +140,20 @@ impl DowntimeTracker {
         let up_count = 1 + observed.values().filter(|observed| observed.is_up).count();
         let sees_majority = 2 * up_count > ring.members().len();
         self.accrue(elapsed, sees_majority, observed, expired_members);
-        let overdue = self.downtimes.iter().filter(|(_, downtime)| downtime.duration >= grace);
-        self.votes = overdue
+        let past_grace_period = self.downtimes.iter().filter(|(_, downtime)| downtime.duration >= grace);
+        self.votes = past_grace_period
             .map(|(&member, downtime)| ExpiryVote { member, incarnation: downtime.incarnation })
             .take(VOTES_MAX)
             .collect();
         let mut effects = Vec::new();
         if self.needs_save(now, grace) {
-            (self.saved_at, self.saved) = (now, self.downtimes.keys().copied().collect());
+            (self.saved_at, self.saved_members) = (now, self.downtimes.keys().copied().collect());
             effects.push(MemberExpiryEffect::Save(self.encode()));
         }
         if sees_majority && has_complete_data {
-            let agreed = self.votes.iter().find(|vote| may_expire(**vote, ring, observed, expired_members));
-            effects.extend(agreed.map(|vote| MemberExpiryEffect::Expire(*vote)));
+            let agreed_vote =
+                self.votes.iter().find(|vote| may_expire(**vote, ring, observed, expired_members));
+            effects.extend(agreed_vote.map(|vote| MemberExpiryEffect::Expire(*vote)));
         }
         effects
     }
@@ -178,7 +186,7 @@ impl DowntimeTracker {
     }
 
     fn needs_save(&self, now: MonoMicros, grace: Duration) -> bool {
-        let has_changed = !self.saved.iter().eq(self.downtimes.keys());
+        let has_changed = !self.saved_members.iter().eq(self.downtimes.keys());
         let save_interval = (grace / SAVES_PER_GRACE).max(SAVE_INTERVAL_MIN);
         has_changed || (!self.downtimes.is_empty() && now.since(self.saved_at) >= save_interval)
     }
@@ -207,17 +215,18 @@ fn may_expire(
     observed: &BTreeMap<NodeId, ObservedMember>,
     expired_members: &BTreeSet<NodeId>,
 ) -> bool {
-    let mut others =
+    let mut other_nodes =
         observed.iter().filter(|(member, _)| **member != vote.member && !expired_members.contains(member));
     let all_agree =
-        others.all(|(_, other)| other.is_up && other.has_complete_data && other.votes.contains(&vote));
+        other_nodes.all(|(_, other)| other.is_up && other.has_complete_data && other.votes.contains(&vote));
     all_agree
         && (0..SLOTS).filter(|&slot| ring.is_replica(vote.member, slot)).all(|slot| {
-            let others = ring.replicas(slot).iter().filter(|&&replica| replica != vote.member);
-            let (all, expired) = others.fold((0, 0), |(all, expired), replica| {
-                (all + 1, expired + usize::from(expired_members.contains(replica)))
-            });
-            all > 0 && expired == 0
+            let other_nodes = ring.replicas(slot).iter().filter(|&&replica| replica != vote.member);
+            let (replica_count, expired_count) =
+                other_nodes.fold((0, 0), |(replica_count, expired_count), replica| {
+                    (replica_count + 1, expired_count + usize::from(expired_members.contains(replica)))
+                });
+            replica_count > 0 && expired_count == 0
         })
 }
 
@@ -230,7 +239,7 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<NodeId, Downtime>, Malformed> {
         let (member, incarnation) = (NodeId(reader.u64()?), reader.u64()?);
         Ok((member, Downtime { incarnation, duration: Duration::from_millis(reader.u64()?) }))
     })?;
-    reader.end()?;
+    reader.expect_end()?;
     Ok(downtimes.into_iter().collect())
 }
 

@@ -19,10 +19,10 @@ const RANGES_PER_MESSAGE_MAX: usize = 1_024;
 /// so a reported timestamp remains a valid lower bound on the replica's current progress. The [parent
 /// module](super) explains the watermarks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SlotReport {
+pub struct SlotGcProgress {
     /// The time up to which anti-entropy has verified the replica's copy of the slot against every other
     /// replica.
-    pub verified: Hlc,
+    pub verified_time: Hlc,
     /// The watermark up to which the replica hides dead (deleted or expired) keys.
     pub hidden: Hlc,
     /// The watermark for which the replica has *settled*. This means that all replicas hide the keys that are
@@ -32,11 +32,11 @@ pub struct SlotReport {
     pub settled: Hlc,
 }
 
-impl SlotReport {
+impl SlotGcProgress {
     /// The field-wise minimum.
-    pub fn field_min(self, other: SlotReport) -> SlotReport {
-        SlotReport {
-            verified: self.verified.min(other.verified),
+    pub fn field_min(self, other: SlotGcProgress) -> SlotGcProgress {
+        SlotGcProgress {
+            verified_time: self.verified_time.min(other.verified_time),
             hidden: self.hidden.min(other.hidden),
             settled: self.settled.min(other.settled),
         }
@@ -45,11 +45,11 @@ impl SlotReport {
 
 /// A replica's GC progress in a range of adjacent slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RangeReport {
-    pub first: Slot,
-    pub last: Slot,
+pub struct RangeGcProgress {
+    pub first_slot: Slot,
+    pub last_slot: Slot,
     /// The progress in each slot of the range.
-    pub progress: SlotReport,
+    pub progress: SlotGcProgress,
 }
 
 /// One part of a replica's progress report.
@@ -58,36 +58,39 @@ pub struct GcMessage {
     /// The sender's sequence number for the report. All parts of a report have the same number.
     pub report_number: u64,
     /// The index of this part within the report, starting at 0.
-    pub part: u16,
+    pub part_index: u16,
     pub is_last: bool,
     /// The ranges of slots that this part covers, sorted by slot.
-    pub reports: Vec<RangeReport>,
+    pub ranges: Vec<RangeGcProgress>,
 }
 
 impl GcMessage {
     /// Splits the report that consists of `ranges` into messages.
-    pub(super) fn split(report_number: u64, reports: &[RangeReport]) -> impl Iterator<Item = GcMessage> + '_ {
-        let parts = reports.len().div_ceil(RANGES_PER_MESSAGE_MAX);
-        reports.chunks(RANGES_PER_MESSAGE_MAX).enumerate().map(move |(part, reports)| GcMessage {
+    pub(super) fn split(
+        report_number: u64,
+        ranges: &[RangeGcProgress],
+    ) -> impl Iterator<Item = GcMessage> + '_ {
+        let part_count = ranges.len().div_ceil(RANGES_PER_MESSAGE_MAX);
+        ranges.chunks(RANGES_PER_MESSAGE_MAX).enumerate().map(move |(part_index, ranges)| GcMessage {
             report_number,
             // There are never more parts than slots.
-            part: u16::try_from(part).unwrap_or(u16::MAX),
-            is_last: part + 1 == parts,
-            reports: reports.to_vec(),
+            part_index: u16::try_from(part_index).unwrap_or(u16::MAX),
+            is_last: part_index + 1 == part_count,
+            ranges: ranges.to_vec(),
         })
     }
 
     /// Encodes the message.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.report_number.to_le_bytes().to_vec();
-        out.extend_from_slice(&self.part.to_le_bytes());
+        out.extend_from_slice(&self.part_index.to_le_bytes());
         out.push(u8::from(self.is_last));
-        put_count(&mut out, self.reports.len());
-        for RangeReport { first, last, progress } in &self.reports {
-            out.extend_from_slice(&first.to_le_bytes());
-            out.extend_from_slice(&last.to_le_bytes());
-            for clock in [progress.verified, progress.hidden, progress.settled] {
-                out.extend_from_slice(&clock.0.to_le_bytes());
+        put_count(&mut out, self.ranges.len());
+        for RangeGcProgress { first_slot, last_slot, progress } in &self.ranges {
+            out.extend_from_slice(&first_slot.to_le_bytes());
+            out.extend_from_slice(&last_slot.to_le_bytes());
+            for timestamp in [progress.verified_time, progress.hidden, progress.settled] {
+                out.extend_from_slice(&timestamp.0.to_le_bytes());
             }
         }
         out
@@ -96,15 +99,20 @@ impl GcMessage {
     /// Decodes a message that spans all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<GcMessage, Malformed> {
         let mut reader = Reader::new(bytes);
-        let (report_number, part, is_last) = (reader.u64()?, reader.u16()?, reader.bool()?);
-        let reports = reader.list(RANGES_PER_MESSAGE_MAX, |reader| {
-            let (first, last) = (reader.u16()?, reader.u16()?);
-            let [verified, hidden, settled] = [reader.u64()?, reader.u64()?, reader.u64()?].map(Hlc);
-            Ok(RangeReport { first, last, progress: SlotReport { verified, hidden, settled } })
+        let (report_number, part_index, is_last) = (reader.u64()?, reader.u16()?, reader.bool()?);
+        let ranges = reader.list(RANGES_PER_MESSAGE_MAX, |reader| {
+            let (first_slot, last_slot) = (reader.u16()?, reader.u16()?);
+            let [verified_time, hidden, settled] = [reader.u64()?, reader.u64()?, reader.u64()?].map(Hlc);
+            Ok(RangeGcProgress {
+                first_slot,
+                last_slot,
+                progress: SlotGcProgress { verified_time, hidden, settled },
+            })
         })?;
-        reader.end()?;
-        let is_valid = reports.iter().all(|report| report.first <= report.last && report.last < SLOTS)
-            && reports.is_sorted_by(|a, b| a.last < b.first);
-        if is_valid { Ok(GcMessage { report_number, part, is_last, reports }) } else { Err(Malformed) }
+        reader.expect_end()?;
+        let is_valid =
+            ranges.iter().all(|range| range.first_slot <= range.last_slot && range.last_slot < SLOTS)
+                && ranges.is_sorted_by(|a, b| a.last_slot < b.first_slot);
+        if is_valid { Ok(GcMessage { report_number, part_index, is_last, ranges }) } else { Err(Malformed) }
     }
 }

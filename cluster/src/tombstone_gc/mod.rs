@@ -60,8 +60,8 @@ use std::time::Duration;
 use gyre_storage::{GcWatermark, Hlc, SLOTS, Slot};
 
 pub use api::{GcEffect, GcStatus};
-pub use message::{GcMessage, RangeReport, SlotReport};
-use removal::{Pass, Removal};
+pub use message::{GcMessage, RangeGcProgress, SlotGcProgress};
+use removal::{RemovalPass, RemovalState};
 use reports::{PeerReports, build_reports};
 pub use watermarks::is_fully_repaired;
 
@@ -86,18 +86,22 @@ const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 struct SlotState {
     watermark: GcWatermark,
     /// When `watermark.counted` last changed, by this node's hybrid logical clock.
-    counted_at: Hlc,
+    counted_advanced_at: Hlc,
     /// The highest `counted` watermark for which this node has settled (phase 3 in the [module](self)).
     settled: Hlc,
     /// The watermark up to which all dead rows have been removed from disk.
-    removed: Hlc,
+    removed_up_to: Hlc,
     /// The time up to which the slot was verified against every other replica, as of the last check.
-    verified: Hlc,
+    verified_time: Hlc,
 }
 
 impl SlotState {
-    fn report(&self) -> SlotReport {
-        SlotReport { verified: self.verified, hidden: self.watermark.hidden, settled: self.settled }
+    fn progress(&self) -> SlotGcProgress {
+        SlotGcProgress {
+            verified_time: self.verified_time,
+            hidden: self.watermark.hidden,
+            settled: self.settled,
+        }
     }
 }
 
@@ -106,11 +110,11 @@ impl SlotState {
 #[derive(Debug, Default)]
 struct CheckCycle {
     /// The next slot to check.
-    next: Slot,
+    next_slot: Slot,
     /// The replicas that had no recent report for one of the slots checked so far.
-    unresponsive: BTreeSet<NodeId>,
+    unresponsive_replicas: BTreeSet<NodeId>,
     /// The lowest `hidden` watermark of the slots checked so far.
-    oldest: Option<Hlc>,
+    oldest_watermark: Option<Hlc>,
 }
 
 /// The tombstone GC state machine of one node. See the [module](self).
@@ -127,18 +131,18 @@ pub struct TombstoneGc {
     peer_reports: PeerReports,
     /// The slots that may have dead rows to remove, each with the progress of the scan (the *pass*) that
     /// finds and removes those rows.
-    pending_passes: BTreeMap<Slot, Pass>,
+    pending_passes: BTreeMap<Slot, RemovalPass>,
     /// The slot at which the next removal step starts, so that the slots in `pending_passes` are processed
     /// round-robin.
-    cursor: Slot,
-    removal: Removal,
+    removal_cursor: Slot,
+    removal_state: RemovalState,
     /// Watermarks that are being persisted.
-    raising_watermarks: Option<Vec<(Slot, GcWatermark)>>,
+    pending_watermarks: Option<Vec<(Slot, GcWatermark)>>,
     check_cycle: CheckCycle,
     /// When the next batch of slots is due to be checked.
-    check_at: MonoMicros,
+    next_check_at: MonoMicros,
     /// When the next progress report is due to be sent.
-    report_at: MonoMicros,
+    next_report_at: MonoMicros,
     /// The sequence number of the last report that this node has sent.
     report_number: u64,
     status: GcStatus,
@@ -152,25 +156,25 @@ impl TombstoneGc {
         node: NodeId,
         grace: Duration,
         ring: Arc<Ring>,
-        watermarks: impl Fn(Slot) -> GcWatermark,
+        stored_watermark_of: impl Fn(Slot) -> GcWatermark,
         now: MonoMicros,
         clock: Hlc,
     ) -> TombstoneGc {
         let state = |slot: Slot| {
-            let watermark = watermarks(slot);
+            let watermark = stored_watermark_of(slot);
             SlotState {
                 watermark,
-                counted_at: clock,
+                counted_advanced_at: clock,
                 settled: watermark.purged,
-                removed: Hlc::ZERO,
-                verified: Hlc::ZERO,
+                removed_up_to: Hlc::ZERO,
+                verified_time: Hlc::ZERO,
             }
         };
         let state: Vec<SlotState> = (0..SLOTS).map(state).collect();
         // The last removal pass may not have completed before the restart, so repeat it.
-        let unfinished = (0..SLOTS).zip(&state).filter(|(_, state)| state.watermark.purged > Hlc::ZERO);
+        let slots_to_rescan = (0..SLOTS).zip(&state).filter(|(_, state)| state.watermark.purged > Hlc::ZERO);
         let pending_passes =
-            unfinished.map(|(slot, state)| (slot, Pass::new(state.watermark.purged))).collect();
+            slots_to_rescan.map(|(slot, state)| (slot, RemovalPass::new(state.watermark.purged))).collect();
         TombstoneGc {
             node,
             grace,
@@ -180,12 +184,12 @@ impl TombstoneGc {
             started_at: now,
             peer_reports: PeerReports::default(),
             pending_passes,
-            cursor: 0,
-            removal: Removal::Idle { until: now },
-            raising_watermarks: None,
+            removal_cursor: 0,
+            removal_state: RemovalState::Idle { next_step_at: now },
+            pending_watermarks: None,
             check_cycle: CheckCycle::default(),
-            check_at: now,
-            report_at: now,
+            next_check_at: now,
+            next_report_at: now,
             report_number: 0,
             status: GcStatus::default(),
         }
@@ -226,7 +230,7 @@ impl TombstoneGc {
         let message = GcMessage::decode(bytes)?;
         let is_from_peer = self.ring.contains(from) && from != self.node;
         if is_from_peer && self.peer_reports.receive(now, from, message) {
-            self.check_at = self.check_at.min(now);
+            self.next_check_at = self.next_check_at.min(now);
         }
         Ok(())
     }
@@ -238,16 +242,16 @@ impl TombstoneGc {
     pub fn step(
         &mut self,
         now: Now,
-        verified: &VerifiedTimes,
+        verified_times: &VerifiedTimes,
         retention_floors: &BTreeMap<NodeId, Hlc>,
         effects: &mut Vec<GcEffect>,
     ) {
-        if now.mono >= self.check_at && self.raising_watermarks.is_none() {
+        if now.mono >= self.next_check_at && self.pending_watermarks.is_none() {
             let retention_floor = self.min_retention_floor(now, retention_floors);
-            self.check_slots(now, verified, retention_floor, effects);
+            self.check_slots(now, verified_times, retention_floor, effects);
         }
-        if now.mono >= self.report_at {
-            self.report_at = now.mono + REPORT_INTERVAL;
+        if now.mono >= self.next_report_at {
+            self.next_report_at = now.mono + REPORT_INTERVAL;
             self.send_reports(effects);
         }
         self.start_removal_step(now.mono, effects);
@@ -256,32 +260,32 @@ impl TombstoneGc {
     /// Handles the result of [`GcEffect::RaiseWatermarks`]. `is_stored` is `true` if the watermarks are
     /// durable, and `false` if the store failed.
     pub fn on_watermarks_raised(&mut self, now: MonoMicros, clock: Hlc, is_stored: bool) {
-        let Some(watermarks) = self.raising_watermarks.take() else { return };
+        let Some(watermarks) = self.pending_watermarks.take() else { return };
         if !is_stored {
-            self.check_at = now + RETRY_DELAY;
+            self.next_check_at = now + RETRY_DELAY;
             return;
         }
         for (slot, watermark) in watermarks {
             let Some(state) = self.slot_states.get_mut(usize::from(slot)) else { continue };
             if watermark.counted > state.watermark.counted {
-                state.counted_at = clock;
+                state.counted_advanced_at = clock;
             }
             if watermark.purged > state.watermark.purged {
-                self.pending_passes.insert(slot, Pass::new(watermark.purged));
+                self.pending_passes.insert(slot, RemovalPass::new(watermark.purged));
             }
             state.watermark = watermark;
         }
-        self.report_at = self.report_at.min(now);
+        self.next_report_at = self.next_report_at.min(now);
     }
 
     /// Sends each peer this node's progress in the slots of which both nodes are replicas.
     fn send_reports(&mut self, effects: &mut Vec<GcEffect>) {
         let progress =
-            |slot: Slot| self.slot_states.get(usize::from(slot)).copied().unwrap_or_default().report();
-        let by_peer = build_reports(&self.ring, self.node, progress);
+            |slot: Slot| self.slot_states.get(usize::from(slot)).copied().unwrap_or_default().progress();
+        let reports_by_peer = build_reports(&self.ring, self.node, progress);
         self.report_number += 1;
-        for (peer, reports) in by_peer {
-            for message in GcMessage::split(self.report_number, &reports) {
+        for (peer, ranges) in reports_by_peer {
+            for message in GcMessage::split(self.report_number, &ranges) {
                 effects.push(GcEffect::Send { to: peer, bytes: message.encode() });
             }
         }
@@ -289,13 +293,13 @@ impl TombstoneGc {
 
     /// The delay until [`step`](TombstoneGc::step) has work to do, unless an input arrives first.
     pub fn next_step_delay(&self, now: MonoMicros) -> Duration {
-        let check_at =
-            if self.raising_watermarks.is_some() { now + RUNNING_POLL_INTERVAL } else { self.check_at };
-        let remove_at = match self.removal {
-            Removal::Idle { until } if !self.pending_passes.is_empty() => until,
+        let next_check_at =
+            if self.pending_watermarks.is_some() { now + RUNNING_POLL_INTERVAL } else { self.next_check_at };
+        let next_removal_at = match self.removal_state {
+            RemovalState::Idle { next_step_at: until } if !self.pending_passes.is_empty() => until,
             _ => now + RUNNING_POLL_INTERVAL,
         };
-        check_at.min(self.report_at).min(remove_at).since(now)
+        next_check_at.min(self.next_report_at).min(next_removal_at).since(now)
     }
 
     /// The current status.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gyre_storage::{SLOTS, Slot};
 
-use super::message::{GcMessage, RangeReport, SlotReport};
+use super::message::{GcMessage, RangeGcProgress, SlotGcProgress};
 use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::time::MonoMicros;
@@ -19,18 +19,18 @@ pub(super) const REPORT_TTL: Duration = Duration::from_secs(100);
 #[derive(Debug, Default)]
 struct PeerReport {
     /// The contents of the last complete report, sorted by slot.
-    reports: Vec<RangeReport>,
+    ranges: Vec<RangeGcProgress>,
     /// The sum of the `hidden` and `settled` watermarks of all slots in `ranges`. Comparing the sums of two
     /// reports shows whether any of those watermarks has advanced.
-    checksum: u64,
+    watermark_sum: u64,
     received_at: MonoMicros,
     /// A long report arrives in several messages, called parts. While a report is incomplete, this field
     /// holds the contents of the parts that have arrived so far.
-    partial: Vec<RangeReport>,
+    pending_ranges: Vec<RangeGcProgress>,
     /// The sequence number of the report in `pending_ranges`.
-    report_number: u64,
+    pending_report_number: u64,
     /// The index of the part that must arrive next.
-    next_part: u16,
+    next_part_index: u16,
 }
 
 /// The latest reports of all peers.
@@ -41,36 +41,39 @@ impl PeerReports {
     /// Adds one part of a report from the peer `from`, received at `now`. Returns whether this part completes
     /// a report in which the peer's `hidden` or `settled` watermarks have advanced.
     pub(super) fn receive(&mut self, now: MonoMicros, from: NodeId, message: GcMessage) -> bool {
-        let GcMessage { report_number, part, is_last, reports } = message;
+        let GcMessage { report_number, part_index, is_last, ranges } = message;
         let peer_report = self.0.entry(from).or_default();
-        if part == 0 {
-            (peer_report.report_number, peer_report.next_part) = (report_number, 0);
-            peer_report.partial.clear();
+        if part_index == 0 {
+            (peer_report.pending_report_number, peer_report.next_part_index) = (report_number, 0);
+            peer_report.pending_ranges.clear();
         }
         let is_in_order = peer_report
-            .partial
+            .pending_ranges
             .last()
-            .is_none_or(|last| reports.first().is_none_or(|next| last.last < next.first));
-        if peer_report.report_number != report_number || peer_report.next_part != part || !is_in_order {
+            .is_none_or(|previous| ranges.first().is_none_or(|next| previous.last_slot < next.first_slot));
+        if peer_report.pending_report_number != report_number
+            || peer_report.next_part_index != part_index
+            || !is_in_order
+        {
             return false;
         }
-        peer_report.partial.extend(reports);
-        peer_report.next_part = part.saturating_add(1);
+        peer_report.pending_ranges.extend(ranges);
+        peer_report.next_part_index = part_index.saturating_add(1);
         if !is_last {
             return false;
         }
-        peer_report.reports = std::mem::take(&mut peer_report.partial);
+        peer_report.ranges = std::mem::take(&mut peer_report.pending_ranges);
         peer_report.received_at = now;
-        let checksum = progress_checksum(&peer_report.reports);
-        std::mem::replace(&mut peer_report.checksum, checksum) != checksum
+        let watermark_sum = sum_watermarks(&peer_report.ranges);
+        std::mem::replace(&mut peer_report.watermark_sum, watermark_sum) != watermark_sum
     }
 
     /// The progress of `peer` in `slot`, if reported within [`REPORT_TTL`].
-    pub(super) fn get(&self, now: MonoMicros, peer: NodeId, slot: Slot) -> Option<SlotReport> {
+    pub(super) fn get(&self, now: MonoMicros, peer: NodeId, slot: Slot) -> Option<SlotGcProgress> {
         let peer_report =
             self.0.get(&peer).filter(|peer_report| now.since(peer_report.received_at) <= REPORT_TTL)?;
-        let index = peer_report.reports.partition_point(|report| report.last < slot);
-        peer_report.reports.get(index).filter(|report| report.first <= slot).map(|report| report.progress)
+        let index = peer_report.ranges.partition_point(|range| range.last_slot < slot);
+        peer_report.ranges.get(index).filter(|range| range.first_slot <= slot).map(|range| range.progress)
     }
 
     /// Discards the report of `peer`.
@@ -84,12 +87,12 @@ impl PeerReports {
     }
 }
 
-fn progress_checksum(reports: &[RangeReport]) -> u64 {
-    let checksum = |report: &RangeReport| {
-        let slots = u64::from(report.last - report.first) + 1;
-        report.progress.hidden.0.wrapping_add(report.progress.settled.0).wrapping_mul(slots)
+fn sum_watermarks(ranges: &[RangeGcProgress]) -> u64 {
+    let watermark_sum = |range: &RangeGcProgress| {
+        let slots = u64::from(range.last_slot - range.first_slot) + 1;
+        range.progress.hidden.0.wrapping_add(range.progress.settled.0).wrapping_mul(slots)
     };
-    reports.iter().map(checksum).fold(0, u64::wrapping_add)
+    ranges.iter().map(watermark_sum).fold(0, u64::wrapping_add)
 }
 
 /// Builds the report that `node` sends to each peer. A report covers the slots of which both `node` and the
@@ -97,18 +100,20 @@ fn progress_checksum(reports: &[RangeReport]) -> u64 {
 pub(super) fn build_reports(
     ring: &Ring,
     node: NodeId,
-    progress: impl Fn(Slot) -> SlotReport,
-) -> BTreeMap<NodeId, Vec<RangeReport>> {
-    let mut by_peer: BTreeMap<NodeId, Vec<RangeReport>> = BTreeMap::new();
+    progress: impl Fn(Slot) -> SlotGcProgress,
+) -> BTreeMap<NodeId, Vec<RangeGcProgress>> {
+    let mut reports_by_peer: BTreeMap<NodeId, Vec<RangeGcProgress>> = BTreeMap::new();
     for slot in (0..SLOTS).filter(|&slot| ring.is_replica(node, slot)) {
         let progress = progress(slot);
         for &peer in ring.replicas(slot).iter().filter(|&&peer| peer != node) {
-            let reports = by_peer.entry(peer).or_default();
-            match reports.last_mut() {
-                Some(last) if last.last + 1 == slot && last.progress == progress => last.last = slot,
-                _ => reports.push(RangeReport { first: slot, last: slot, progress }),
+            let ranges = reports_by_peer.entry(peer).or_default();
+            match ranges.last_mut() {
+                Some(previous) if previous.last_slot + 1 == slot && previous.progress == progress => {
+                    previous.last_slot = slot;
+                }
+                _ => ranges.push(RangeGcProgress { first_slot: slot, last_slot: slot, progress }),
             }
         }
     }
-    by_peer
+    reports_by_peer
 }

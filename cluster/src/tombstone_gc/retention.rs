@@ -31,7 +31,7 @@ const SLOT_SHIFT: u32 = 18;
 
 /// The node whose retention floor is computed.
 #[derive(Clone, Debug)]
-pub struct RowHolder {
+pub struct NodeAndActor {
     pub node: NodeId,
     /// The actor ID of the node's current process.
     pub actor: Actor,
@@ -46,35 +46,37 @@ pub struct RowHolder {
 pub fn compute_floor(
     store: &Store,
     ring: &Ring,
-    holder: &RowHolder,
+    local: &NodeAndActor,
     clock: Hlc,
     delete_before: Hlc,
 ) -> Result<Hlc, StorageError> {
-    let is_foreign = |slot: Slot| !ring.is_replica(holder.node, slot);
-    if store.marked_slots()?.iter().any(|&(slot, _)| is_foreign(slot)) {
+    let is_non_replica_slot = |slot: Slot| !ring.is_replica(local.node, slot);
+    if store.repair_marks()?.iter().any(|&(slot, _)| is_non_replica_slot(slot)) {
         return Ok(Hlc::ZERO);
     }
-    let mut oldest = store.hint_stats().iter().map(|stats| stats.oldest).fold(clock, Hlc::min);
-    let (actor, mut has_record_needed_by_actor) = (holder.actor.current(), false);
+    let mut oldest_timestamp =
+        store.hint_stats().iter().map(|stats| stats.oldest_missed_hlc).fold(clock, Hlc::min);
+    let (actor, mut has_record_needed_by_actor) = (local.actor.current(), false);
     let mut may_delete = |record: &Record| {
         let is_old = record.newest_version().hlc < delete_before;
-        let is_needed_by_actor = is_old && has_own_cell(record, |other| other == actor);
+        let is_needed_by_actor = is_old && has_own_cell(record, |cell_actor| cell_actor == actor);
         has_record_needed_by_actor |= is_needed_by_actor;
         is_old && !is_needed_by_actor
     };
     let mut slot = 0;
     while slot < SLOTS {
-        let end =
-            (slot..SLOTS).find(|&later_slot| is_foreign(later_slot) != is_foreign(slot)).unwrap_or(SLOTS);
-        if is_foreign(slot) {
-            oldest = oldest.min(delete_orphaned_rows(store, slot..end, &mut may_delete)?);
+        let end = (slot..SLOTS)
+            .find(|&later_slot| is_non_replica_slot(later_slot) != is_non_replica_slot(slot))
+            .unwrap_or(SLOTS);
+        if is_non_replica_slot(slot) {
+            oldest_timestamp = oldest_timestamp.min(delete_orphaned_rows(store, slot..end, &mut may_delete)?);
         }
         slot = end;
     }
     if has_record_needed_by_actor {
-        holder.actor.rotate();
+        local.actor.rotate();
     }
-    Ok(oldest)
+    Ok(oldest_timestamp)
 }
 
 /// Deletes each record in `slots` for which `may_delete` returns `true`, unless a hint names its key. Returns
@@ -85,19 +87,20 @@ fn delete_orphaned_rows(
     may_delete: &mut impl FnMut(&Record) -> bool,
 ) -> Result<Hlc, StorageError> {
     let (mut from, end) = (u64::from(slots.start) << SLOT_SHIFT, u64::from(slots.end) << SLOT_SHIFT);
-    let mut oldest = Hlc(u64::MAX);
+    let mut oldest_timestamp = Hlc(u64::MAX);
     loop {
         let page = store.scan(None, from, end, PAGE_KEYS, PAGE_BYTES, false)?;
         for (db, name, record) in &page.entries {
             let key = KeyRef::new(*db, name);
             let is_deleted = may_delete(record) && store.delete_fallback_rows(key, record)?;
             if !is_deleted {
-                oldest = record.rows(key).map(|row| row.version.hlc).fold(oldest, Hlc::min);
+                oldest_timestamp =
+                    record.rows(key).map(|row| row.version.hlc).fold(oldest_timestamp, Hlc::min);
             }
         }
         match page.next {
             Some(next) => from = next,
-            None => return Ok(oldest),
+            None => return Ok(oldest_timestamp),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRun, Store, Version};
 
-use super::retention::{RowHolder, compute_floor};
+use super::retention::{NodeAndActor, compute_floor};
 use super::*;
 use crate::actor::Actor;
 use crate::ring::RingMember;
@@ -16,15 +16,15 @@ const GRACE_MS: u64 = 600_000;
 const REPAIR_INTERVAL_MS: u64 = 300_000;
 const ALL_SLOTS: SlotRun = SlotRun { first: 0, last: SLOTS - 1 };
 
-fn ring(nodes: u64, replication_factor: usize) -> Arc<Ring> {
+fn ring(node_count: u64, replication_factor: usize) -> Arc<Ring> {
     let member = |id| RingMember::new(NodeId(id), 8);
-    Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), replication_factor))
+    Arc::new(Ring::build(&(1..=node_count).map(member).collect::<Vec<_>>(), replication_factor))
 }
 
 struct Replica {
     store: Store,
     core: TombstoneGc,
-    verified: VerifiedTimes,
+    verified_times: VerifiedTimes,
 }
 
 /// A cluster in which messages and storage operations take no time.
@@ -33,12 +33,12 @@ struct World {
     now_ms: u64,
     replicas: BTreeMap<NodeId, Replica>,
     retention_floors: BTreeMap<NodeId, Hlc>,
-    down: BTreeSet<NodeId>,
+    down_nodes: BTreeSet<NodeId>,
 }
 
 impl World {
-    fn new(nodes: u64, replication_factor: usize) -> World {
-        let ring = ring(nodes, replication_factor);
+    fn new(node_count: u64, replication_factor: usize) -> World {
+        let ring = ring(node_count, replication_factor);
         let replica = |id| {
             let store = Store::in_memory();
             let no_watermarks = |_| GcWatermark::default();
@@ -50,15 +50,15 @@ impl World {
                 MonoMicros(0),
                 clock(0),
             );
-            (NodeId(id), Replica { store, core, verified: VerifiedTimes::default() })
+            (NodeId(id), Replica { store, core, verified_times: VerifiedTimes::default() })
         };
-        let replicas = (1..=nodes).map(replica).collect();
+        let replicas = (1..=node_count).map(replica).collect();
         World {
             ring: Arc::clone(&ring),
             now_ms: 0,
             replicas,
             retention_floors: BTreeMap::new(),
-            down: BTreeSet::new(),
+            down_nodes: BTreeSet::new(),
         }
     }
 
@@ -67,7 +67,7 @@ impl World {
     }
 
     fn is_up(&self, node: NodeId) -> bool {
-        !self.down.contains(&node)
+        !self.down_nodes.contains(&node)
     }
 
     /// Makes every node that is up and not in `excluded` complete anti-entropy and publish its retention
@@ -77,9 +77,9 @@ impl World {
         let included: Vec<NodeId> = self.replicas.keys().copied().filter(is_included).collect();
         for &node in &included {
             self.retention_floors.insert(node, clock(self.now_ms));
-            for &other in included.iter().filter(|&&other| other != node) {
+            for &peer in included.iter().filter(|&&peer| peer != node) {
                 let at = clock(self.now_ms);
-                self.replicas.get_mut(&node).unwrap().verified.record(other, &[ALL_SLOTS], at);
+                self.replicas.get_mut(&node).unwrap().verified_times.record(peer, &[ALL_SLOTS], at);
             }
         }
     }
@@ -103,8 +103,8 @@ impl World {
         let (now, retention_floors) = (self.now(), self.retention_floors.clone());
         for _ in 0..1_000 {
             let mut effects = Vec::new();
-            let Replica { core, verified, .. } = self.replicas.get_mut(&node).unwrap();
-            core.step(now, verified, &retention_floors, &mut effects);
+            let Replica { core, verified_times, .. } = self.replicas.get_mut(&node).unwrap();
+            core.step(now, verified_times, &retention_floors, &mut effects);
             if effects.is_empty() {
                 return;
             }
@@ -127,7 +127,7 @@ impl World {
                 store.raise_gc_watermarks(&raised).unwrap();
                 core.on_watermarks_raised(mono, at, true);
             }
-            GcEffect::Purge { slots, keys } => {
+            GcEffect::Purge { slots, keys_max: keys } => {
                 let Replica { store, core, .. } = self.replicas.get_mut(&node).unwrap();
                 let steps = store.purge_slots(&slots, keys).unwrap();
                 core.on_purged(mono, Duration::ZERO, Some(steps));
@@ -136,14 +136,14 @@ impl World {
     }
 
     /// Stores a row of `key` on each of `nodes`. The row is a tombstone if `value` is `None`.
-    fn put(&self, nodes: &[u64], key: &[u8], now_ms: u64, value: Option<&[u8]>) {
+    fn put(&self, nodes: &[u64], key: &[u8], at_ms: u64, value: Option<&[u8]>) {
         for node in nodes {
             let store = &self.replicas[&NodeId(*node)].store;
             let mut batch = store.batch();
             batch.push(&Row {
                 key: KeyRef::new(0, key),
                 cell: Cell::Register,
-                version: Version { hlc: clock(now_ms), node: 1 },
+                version: Version { hlc: clock(at_ms), node: 1 },
                 expiry: None,
                 body: value.map_or(Body::Tombstone, Body::Value),
             });
@@ -187,10 +187,10 @@ fn a_tombstone_is_purged_once_it_is_old_and_on_all_replicas() {
         );
     }
     let status = world.replicas[&NodeId(1)].core.status();
-    assert_eq!((status.keys_purged, status.rows_purged, status.slots_waiting), (1, 2, 0));
+    assert_eq!((status.keys_purged, status.rows_purged, status.slots_to_purge), (1, 2, 0));
     assert!(
-        status.unresponsive.is_empty()
-            && status.holding_old_data.is_empty()
+        status.unresponsive_replicas.is_empty()
+            && status.members_with_old_data.is_empty()
             && status.oldest_watermark > Hlc::ZERO
     );
 }
@@ -212,17 +212,17 @@ fn a_replica_that_is_down_or_runs_no_anti_entropy_blocks_the_watermark() {
         world.put(&[1, 2], b"k", 2 * GRACE_MS, None);
         world.run(GRACE_MS, &[]);
         if is_down {
-            world.down.insert(NodeId(3));
+            world.down_nodes.insert(NodeId(3));
         }
         world.run(5 * GRACE_MS, &[3]);
-        let blocked = world.watermark(1, b"k");
-        assert!((1..=2).all(|node| world.has_rows(node, b"k")), "{blocked:?}");
-        assert!(blocked.hidden <= clock(GRACE_MS));
+        let blocked_watermark = world.watermark(1, b"k");
+        assert!((1..=2).all(|node| world.has_rows(node, b"k")), "{blocked_watermark:?}");
+        assert!(blocked_watermark.hidden <= clock(GRACE_MS));
         let status = world.replicas[&NodeId(1)].core.status();
-        assert_eq!(status.holding_old_data, [NodeId(3)]);
-        assert_eq!(status.unresponsive, if is_down { vec![NodeId(3)] } else { Vec::new() });
+        assert_eq!(status.members_with_old_data, [NodeId(3)]);
+        assert_eq!(status.unresponsive_replicas, if is_down { vec![NodeId(3)] } else { Vec::new() });
         // The replica returns and catches up with the others.
-        world.down.clear();
+        world.down_nodes.clear();
         world.put(&[3], b"k", 2 * GRACE_MS, None);
         world.run(3 * GRACE_MS, &[]);
         assert!((1..=3).all(|node| !world.has_rows(node, b"k")));
@@ -234,11 +234,11 @@ fn a_non_replica_that_holds_old_rows_blocks_the_watermark() {
     let mut world = World::new(5, 3);
     let replicas: Vec<u64> =
         world.ring.replicas(KeyRef::new(0, b"k").slot()).iter().map(|node| node.0).collect();
-    let other = (1..=5).find(|node| !replicas.contains(node)).unwrap();
+    let non_replica = (1..=5).find(|node| !replicas.contains(node)).unwrap();
     world.put(&replicas, b"k", 0, None);
     for _ in 0..150 {
         world.run(20_000, &[]);
-        world.retention_floors.insert(NodeId(other), Hlc::ZERO);
+        world.retention_floors.insert(NodeId(non_replica), Hlc::ZERO);
     }
     assert!(replicas.iter().all(|&node| world.has_rows(node, b"k")));
     world.run(3 * GRACE_MS, &[]);
@@ -303,9 +303,12 @@ fn only_recent_reports_from_live_peers_count_and_failed_storage_operations_make_
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring, no_watermarks, MonoMicros(0), clock(0));
     assert!(core.receive(MonoMicros(0), NodeId(2), b"x").is_err());
-    let progress = SlotReport { verified: clock(9), hidden: clock(8), settled: clock(7) };
-    let reports = [RangeReport { first: 0, last: 5, progress }, RangeReport { first: 9, last: 9, progress }];
-    let message = GcMessage { report_number: 1, part: 0, is_last: true, reports: reports.to_vec() };
+    let progress = SlotGcProgress { verified_time: clock(9), hidden: clock(8), settled: clock(7) };
+    let ranges = [
+        RangeGcProgress { first_slot: 0, last_slot: 5, progress },
+        RangeGcProgress { first_slot: 9, last_slot: 9, progress },
+    ];
+    let message = GcMessage { report_number: 1, part_index: 0, is_last: true, ranges: ranges.to_vec() };
     core.receive(MonoMicros(0), NodeId(3), &message.encode()).unwrap();
     core.receive(MonoMicros(0), NodeId(1), &message.encode()).unwrap();
     assert_eq!(core.peer_reports.get(MonoMicros(0), NodeId(2), 4), None);
@@ -316,11 +319,11 @@ fn only_recent_reports_from_live_peers_count_and_failed_storage_operations_make_
     core.peer_down(NodeId(2));
     assert_eq!(core.peer_reports.get(MonoMicros(0), NodeId(2), 4), None);
     // The store fails, first when it persists a watermark and then when it removes rows.
-    core.raising_watermarks = Some(vec![(0, GcWatermark { hidden: clock(1), ..GcWatermark::default() })]);
+    core.pending_watermarks = Some(vec![(0, GcWatermark { hidden: clock(1), ..GcWatermark::default() })]);
     core.on_watermarks_raised(MonoMicros(0), clock(0), false);
     assert_eq!(core.slot_states[0].watermark, GcWatermark::default());
-    core.pending_passes.insert(3, Pass::new(clock(1)));
-    core.removal = Removal::Running { slots: vec![(3, Pass::new(clock(1)))] };
+    core.pending_passes.insert(3, RemovalPass::new(clock(1)));
+    core.removal_state = RemovalState::Running { passes: vec![(3, RemovalPass::new(clock(1)))] };
     core.on_purged(MonoMicros(0), Duration::ZERO, None);
     assert!(core.pending_passes.contains_key(&3));
 }
@@ -331,33 +334,37 @@ fn a_pass_is_repeated_until_it_skips_no_busy_key() {
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
     let watermark_at = |at| GcWatermark { hidden: clock(at), counted: clock(at), purged: clock(at) };
     let raise = |core: &mut TombstoneGc, at| {
-        core.raising_watermarks = Some(vec![(3, watermark_at(at))]);
+        core.pending_watermarks = Some(vec![(3, watermark_at(at))]);
         core.on_watermarks_raised(MonoMicros(0), clock(0), true);
     };
     let at = MonoMicros(10_000_000);
     let step = |core: &mut TombstoneGc, busy, next| {
         let mut effects = Vec::new();
-        core.removal = Removal::Idle { until: at };
+        core.removal_state = RemovalState::Idle { next_step_at: at };
         core.start_removal_step(at, &mut effects);
-        core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep { busy, next, ..PurgeStep::default() }]));
+        core.on_purged(
+            at,
+            Duration::ZERO,
+            Some(vec![PurgeStep { keys_skipped: busy, next, ..PurgeStep::default() }]),
+        );
         effects
     };
-    let from = |from| [GcEffect::Purge { slots: vec![(3, from)], keys: 256 }];
+    let from = |from| [GcEffect::Purge { slots: vec![(3, from)], keys_max: 256 }];
     raise(&mut core, 1);
     assert_eq!(step(&mut core, 1, Some(7)), from(None));
     assert_eq!(step(&mut core, 0, None), from(Some(7)));
-    assert_eq!(core.slot_states[3].removed, Hlc::ZERO, "a busy key was skipped");
+    assert_eq!(core.slot_states[3].removed_up_to, Hlc::ZERO, "a busy key was skipped");
     assert_eq!(step(&mut core, 0, Some(7)), from(None));
     raise(&mut core, 2);
     assert_eq!(step(&mut core, 0, Some(7)), from(None), "a new watermark restarts the pass");
     // The watermark advances while a step is running.
-    core.removal = Removal::Idle { until: at };
+    core.removal_state = RemovalState::Idle { next_step_at: at };
     core.start_removal_step(at, &mut Vec::new());
     raise(&mut core, 3);
     core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep::default()]));
-    assert_eq!((core.slot_states[3].removed, core.pending_passes.len()), (Hlc::ZERO, 1));
+    assert_eq!((core.slot_states[3].removed_up_to, core.pending_passes.len()), (Hlc::ZERO, 1));
     assert_eq!(step(&mut core, 0, None), from(None));
-    assert_eq!((core.slot_states[3].removed, core.pending_passes.len()), (clock(3), 0));
+    assert_eq!((core.slot_states[3].removed_up_to, core.pending_passes.len()), (clock(3), 0));
 }
 
 #[test]
@@ -365,34 +372,34 @@ fn a_removal_step_covers_many_slots_and_resumes_where_the_previous_step_stopped(
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
     let watermark = GcWatermark { hidden: clock(1), counted: clock(1), purged: clock(1) };
-    core.raising_watermarks = Some((0..300).map(|slot| (slot, watermark)).collect());
+    core.pending_watermarks = Some((0..300).map(|slot| (slot, watermark)).collect());
     core.on_watermarks_raised(MonoMicros(0), clock(0), true);
     let at = MonoMicros(10_000_000);
-    let start = |core: &mut TombstoneGc| {
+    let start_step = |core: &mut TombstoneGc| {
         let mut effects = Vec::new();
-        core.removal = Removal::Idle { until: at };
+        core.removal_state = RemovalState::Idle { next_step_at: at };
         core.start_removal_step(at, &mut effects);
         let Some(GcEffect::Purge { slots, .. }) = effects.pop() else { panic!("no purge step was started") };
         slots
     };
-    let slots = start(&mut core);
+    let slots = start_step(&mut core);
     assert_eq!((slots.len(), slots[0], slots[255]), (256, (0, None), (255, None)));
     // The step reaches three slots and finishes two.
-    let unfinished = PurgeStep { next: Some(7), scanned: 256, ..PurgeStep::default() };
+    let unfinished = PurgeStep { next: Some(7), keys_scanned: 256, ..PurgeStep::default() };
     core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep::default(), PurgeStep::default(), unfinished]));
     assert_eq!(
-        (core.pending_passes.len(), core.slot_states[1].removed, core.slot_states[2].removed),
+        (core.pending_passes.len(), core.slot_states[1].removed_up_to, core.slot_states[2].removed_up_to),
         (298, clock(1), Hlc::ZERO)
     );
-    let slots = start(&mut core);
+    let slots = start_step(&mut core);
     assert_eq!((slots[0], slots[1]), ((2, Some(7)), (3, None)));
     core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); slots.len()]));
     // Only the remaining slots are in this step.
-    assert_eq!(start(&mut core).len(), 300 - 258);
+    assert_eq!(start_step(&mut core).len(), 300 - 258);
     core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); 42]));
     assert!(
         core.pending_passes.is_empty()
-            && core.slot_states[..300].iter().all(|state| state.removed == clock(1))
+            && core.slot_states[..300].iter().all(|state| state.removed_up_to == clock(1))
     );
 }
 
@@ -406,28 +413,31 @@ fn the_hidden_watermark_does_not_advance_until_the_rows_of_already_hidden_keys_a
     world.run(2 * GRACE_MS, &[]);
     let slot = KeyRef::new(0, b"k").slot();
     let slot_state = |world: &World| world.replicas[&NodeId(2)].core.slot_states[usize::from(slot)];
-    while slot_state(&world).removed < slot_state(&world).watermark.counted
-        || slot_state(&world).removed == Hlc::ZERO
+    while slot_state(&world).removed_up_to < slot_state(&world).watermark.counted
+        || slot_state(&world).removed_up_to == Hlc::ZERO
     {
         world.run(1_000, &[]);
     }
     // Simulate a key that every removal pass has skipped because the key was busy: it was being written, or
     // the node held a hint for it.
-    world.replicas.get_mut(&NodeId(2)).unwrap().core.slot_states[usize::from(slot)].removed = Hlc::ZERO;
+    world.replicas.get_mut(&NodeId(2)).unwrap().core.slot_states[usize::from(slot)].removed_up_to = Hlc::ZERO;
     world.run(3 * GRACE_MS, &[]);
-    let (blocked, other) = (world.watermark(2, b"k"), world.watermark(1, b"k"));
-    assert!(blocked.hidden == blocked.counted && blocked.hidden < other.hidden, "{blocked:?} {other:?}");
+    let (blocked, unblocked) = (world.watermark(2, b"k"), world.watermark(1, b"k"));
+    assert!(
+        blocked.hidden == blocked.counted && blocked.hidden < unblocked.hidden,
+        "{blocked:?} {unblocked:?}"
+    );
 }
 
 #[test]
 fn a_multipart_report_round_trips_and_is_ignored_if_a_part_is_missing() {
-    let report = |slot: Slot| RangeReport {
-        first: slot * 2,
-        last: slot * 2 + 1,
-        progress: SlotReport { verified: Hlc(u64::from(slot)), ..SlotReport::default() },
+    let range_at = |slot: Slot| RangeGcProgress {
+        first_slot: slot * 2,
+        last_slot: slot * 2 + 1,
+        progress: SlotGcProgress { verified_time: Hlc(u64::from(slot)), ..SlotGcProgress::default() },
     };
-    let reports: Vec<RangeReport> = (0..2_500).map(report).collect();
-    let messages: Vec<GcMessage> = GcMessage::split(7, &reports).collect();
+    let ranges: Vec<RangeGcProgress> = (0..2_500).map(range_at).collect();
+    let messages: Vec<GcMessage> = GcMessage::split(7, &ranges).collect();
     assert_eq!(messages.len(), 3);
     let ring = ring(2, 2);
     let mut core =
@@ -442,15 +452,15 @@ fn a_multipart_report_round_trips_and_is_ignored_if_a_part_is_missing() {
         assert_eq!(GcMessage::decode(&bytes), Ok(message.clone()));
         assert!(bytes.len() < 32 << 10);
         core.receive(MonoMicros(1), NodeId(2), &bytes).unwrap();
-        for cut in [0, 5, 11, bytes.len() - 1] {
-            assert!(GcMessage::decode(&bytes[..cut]).is_err());
+        for truncated_len in [0, 5, 11, bytes.len() - 1] {
+            assert!(GcMessage::decode(&bytes[..truncated_len]).is_err());
         }
     }
     assert_eq!(
-        core.peer_reports.get(MonoMicros(1), NodeId(2), 4_999).map(|reported| reported.verified),
+        core.peer_reports.get(MonoMicros(1), NodeId(2), 4_999).map(|reported| reported.verified_time),
         Some(Hlc(2_499))
     );
-    let overlapping = GcMessage { reports: vec![report(1), report(1)], ..messages[0].clone() };
+    let overlapping = GcMessage { ranges: vec![range_at(1), range_at(1)], ..messages[0].clone() };
     assert!(GcMessage::decode(&overlapping.encode()).is_err());
 }
 
@@ -458,42 +468,43 @@ fn a_multipart_report_round_trips_and_is_ignored_if_a_part_is_missing() {
 fn a_non_replica_deletes_only_old_rows_that_have_no_hint_and_no_cell_of_its_current_actor() {
     let ring = ring(5, 3);
     let name = |number: usize| format!("k{number}").into_bytes();
-    let is_foreign = |key: &[u8]| !ring.is_replica(NodeId(1), KeyRef::new(0, key).slot());
-    let foreign: Vec<Vec<u8>> = (0..).map(name).filter(|key| is_foreign(key)).take(4).collect();
-    let own_key = (0..).map(name).find(|key| !is_foreign(key)).unwrap();
+    let is_non_replica_key = |key: &[u8]| !ring.is_replica(NodeId(1), KeyRef::new(0, key).slot());
+    let non_replica_keys: Vec<Vec<u8>> =
+        (0..).map(name).filter(|key| is_non_replica_key(key)).take(4).collect();
+    let replica_key = (0..).map(name).find(|key| !is_non_replica_key(key)).unwrap();
     let store = Store::in_memory();
-    let put = |key: &[u8], at_ms: u64, actor: Option<u64>, target: Option<u64>| {
+    let put = |key: &[u8], at_ms: u64, actor: Option<u64>, hint_target: Option<u64>| {
         let mut batch = store.batch();
         let cell = actor.map_or(Cell::Register, |actor| Cell::Counter { actor });
         let body = actor.map_or(Body::Value(b"v"), |_| Body::Counter { base: Version::ZERO, sum: 1 });
         let version = Version { hlc: clock(at_ms), node: 2 };
         let key = KeyRef::new(0, key);
         batch.push(&Row { key, cell, version, expiry: None, body });
-        if let Some(target) = target {
-            store.hint(&mut batch, target, key, version);
+        if let Some(hint_target) = hint_target {
+            store.add_hint(&mut batch, hint_target, key, version);
         }
         store.commit(&mut batch).unwrap();
     };
-    put(&own_key, 1, None, None);
-    put(&foreign[0], 2, None, None);
-    let holder = &RowHolder { node: NodeId(1), actor: Actor::new(9) };
-    let floor_at = |at_ms: u64, before_ms: u64| {
-        compute_floor(&store, &ring, holder, clock(at_ms), clock(before_ms)).unwrap()
+    put(&replica_key, 1, None, None);
+    put(&non_replica_keys[0], 2, None, None);
+    let local = &NodeAndActor { node: NodeId(1), actor: Actor::new(9) };
+    let floor_at = |at_ms: u64, delete_before_ms: u64| {
+        compute_floor(&store, &ring, local, clock(at_ms), clock(delete_before_ms)).unwrap()
     };
     assert_eq!(floor_at(10, 2), clock(2), "the row is too recent to delete");
     assert_eq!(floor_at(10, 3), clock(10));
     let read = |key: &[u8]| store.read(KeyRef::new(0, key)).unwrap();
-    assert!(read(&foreign[0]).is_absent() && read(&own_key) != Record::ABSENT);
-    put(&foreign[1], 4, Some(9), None);
-    put(&foreign[2], 5, Some(8), None);
+    assert!(read(&non_replica_keys[0]).is_absent() && read(&replica_key) != Record::ABSENT);
+    put(&non_replica_keys[1], 4, Some(9), None);
+    put(&non_replica_keys[2], 5, Some(8), None);
     assert_eq!(floor_at(10, 8), clock(4), "the current actor still needs its cell");
-    assert!(read(&foreign[2]).is_absent());
-    assert_ne!(holder.actor.current(), 9, "the node has switched to a new actor ID");
+    assert!(read(&non_replica_keys[2]).is_absent());
+    assert_ne!(local.actor.current(), 9, "the node has switched to a new actor ID");
     assert_eq!(floor_at(10, 8), clock(10), "the next call deletes the record");
-    assert!(read(&foreign[1]).is_absent());
-    put(&foreign[3], 3, None, Some(4));
+    assert!(read(&non_replica_keys[1]).is_absent());
+    put(&non_replica_keys[3], 3, None, Some(4));
     assert_eq!(floor_at(10, 8), clock(3));
-    assert!(!read(&foreign[3]).is_absent(), "a hint refers to the row");
-    store.mark_slots(&[(KeyRef::new(0, &foreign[3]).slot(), clock(3))]).unwrap();
+    assert!(!read(&non_replica_keys[3]).is_absent(), "a hint refers to the row");
+    store.mark_for_repair(&[(KeyRef::new(0, &non_replica_keys[3]).slot(), clock(3))]).unwrap();
     assert_eq!(floor_at(10, 8), Hlc::ZERO, "a slot marked for repair has data of unknown age");
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use gyre_storage::{GcWatermark, Hlc, SLOTS, Slot};
 
 use super::api::GcEffect;
-use super::message::SlotReport;
+use super::message::SlotGcProgress;
 use super::reports::REPORT_TTL;
 use super::{CheckCycle, SlotState, TombstoneGc, millis};
 use crate::node::NodeId;
@@ -34,22 +34,22 @@ const SETTLE_MARGIN: Duration = Duration::from_secs(20);
 /// which is the grace period divided by this number. The margin allows for a row that arrives late, for
 /// example because its coordinator or a replica was frozen. If the delay is within the margin, anti-entropy
 /// copies the row to all replicas before the watermark passes the row's timestamp.
-const MARGIN_DIVISOR: u64 = 6;
+const SAFETY_MARGIN_DIVISOR: u64 = 6;
 /// The number of slots that are checked in one batch.
-const SLOTS_PER_STEP: Slot = 1_024;
+const SLOTS_PER_BATCH: Slot = 1_024;
 /// Delay between two batches of slots within one cycle of checks.
-const STEP_DELAY: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 impl TombstoneGc {
     /// The minimum retention floor of all unexpired members; [`Hlc::ZERO`] if any member's floor is unknown.
-    /// Also updates `status.holding_old_data`.
+    /// Also updates `status.members_with_old_data`.
     pub(super) fn min_retention_floor(&mut self, now: Now, retention_floors: &BTreeMap<NodeId, Hlc>) -> Hlc {
         let cutoff = Hlc::from_millis(now.wall.0.saturating_sub(millis(self.grace)));
         let floor_of = |member: &NodeId| retention_floors.get(member).copied().unwrap_or_default();
         let members = self.ring.members().iter().filter(|member| !self.expired_members.contains(member));
-        let is_due = self.are_reports_due(now.mono);
-        self.status.holding_old_data =
-            members.clone().copied().filter(|member| is_due && floor_of(member) < cutoff).collect();
+        let are_reports_due = self.are_reports_due(now.mono);
+        self.status.members_with_old_data =
+            members.clone().copied().filter(|member| are_reports_due && floor_of(member) < cutoff).collect();
         members.map(floor_of).min().unwrap_or_default()
     }
 
@@ -57,48 +57,58 @@ impl TombstoneGc {
     pub(super) fn check_slots(
         &mut self,
         now: Now,
-        verified: &VerifiedTimes,
+        verified_times: &VerifiedTimes,
         retention_floor: Hlc,
         effects: &mut Vec<GcEffect>,
     ) {
-        let first = self.check_cycle.next;
-        let end = first.saturating_add(SLOTS_PER_STEP).min(SLOTS);
-        let mut raised = Vec::new();
-        for slot in first..end {
+        let first_slot = self.check_cycle.next_slot;
+        let end_slot = first_slot.saturating_add(SLOTS_PER_BATCH).min(SLOTS);
+        let mut raised_watermarks = Vec::new();
+        for slot in first_slot..end_slot {
             if !self.ring.is_replica(self.node, slot) {
                 continue;
             }
-            self.update_settled(now.mono, slot, self.verified_time(verified, slot));
+            self.update_settled(now.mono, slot, self.verified_time(verified_times, slot));
             let Some(state) = self.slot_states.get(usize::from(slot)).copied() else { continue };
-            self.check_cycle.oldest =
-                Some(self.check_cycle.oldest.unwrap_or(state.watermark.hidden).min(state.watermark.hidden));
-            let (minimum, peer_hidden_max) = self.aggregate_reports(now.mono, slot, state);
-            let watermark = match minimum {
-                Some(minimum) => self.next_watermarks(now, slot, state.watermark, minimum, retention_floor),
+            self.check_cycle.oldest_watermark = Some(
+                self.check_cycle
+                    .oldest_watermark
+                    .unwrap_or(state.watermark.hidden)
+                    .min(state.watermark.hidden),
+            );
+            let (min_progress, peer_hidden_max) = self.aggregate_reports(now.mono, slot, state);
+            let watermark = match min_progress {
+                Some(min_progress) => {
+                    self.next_watermarks(now, slot, state.watermark, min_progress, retention_floor)
+                }
                 None => state.watermark,
             };
             // If another replica has a higher `hidden` watermark, the reports of all replicas have already
             // shown that watermark to be safe. Adopt the watermark right away: Merkle trees omit hidden keys,
             // so the replicas' trees differ for as long as their `hidden` watermarks differ.
-            let may_hide = state.removed >= state.watermark.counted;
-            let hidden_watermark =
-                if may_hide { watermark.hidden.max(peer_hidden_max) } else { state.watermark.hidden };
+            let may_advance_hidden = state.removed_up_to >= state.watermark.counted;
+            let hidden_watermark = if may_advance_hidden {
+                watermark.hidden.max(peer_hidden_max)
+            } else {
+                state.watermark.hidden
+            };
             let watermark = GcWatermark { hidden: hidden_watermark, ..watermark };
             if watermark != state.watermark {
-                raised.push((slot, watermark));
+                raised_watermarks.push((slot, watermark));
             }
         }
-        self.check_cycle.next = if end < SLOTS { end } else { 0 };
-        self.check_at = now.mono + if end < SLOTS { STEP_DELAY } else { self.check_interval() };
-        if end >= SLOTS {
-            let CheckCycle { unresponsive, oldest, .. } = std::mem::take(&mut self.check_cycle);
-            self.status.unresponsive =
-                unresponsive.into_iter().filter(|_| self.are_reports_due(now.mono)).collect();
-            self.status.oldest_watermark = oldest.unwrap_or_default();
+        self.check_cycle.next_slot = if end_slot < SLOTS { end_slot } else { 0 };
+        self.next_check_at = now.mono + if end_slot < SLOTS { BATCH_DELAY } else { self.check_interval() };
+        if end_slot >= SLOTS {
+            let CheckCycle { unresponsive_replicas, oldest_watermark, .. } =
+                std::mem::take(&mut self.check_cycle);
+            self.status.unresponsive_replicas =
+                unresponsive_replicas.into_iter().filter(|_| self.are_reports_due(now.mono)).collect();
+            self.status.oldest_watermark = oldest_watermark.unwrap_or_default();
         }
-        if !raised.is_empty() {
-            self.raising_watermarks = Some(raised.clone());
-            effects.push(GcEffect::RaiseWatermarks(raised));
+        if !raised_watermarks.is_empty() {
+            self.pending_watermarks = Some(raised_watermarks.clone());
+            effects.push(GcEffect::RaiseWatermarks(raised_watermarks));
         }
     }
 
@@ -119,22 +129,22 @@ impl TombstoneGc {
     }
 
     /// The time up to which this node has verified `slot` against all other replicas.
-    fn verified_time(&self, verified: &VerifiedTimes, slot: Slot) -> Hlc {
+    fn verified_time(&self, verified_times: &VerifiedTimes, slot: Slot) -> Hlc {
         let replicas = other_replicas(&self.ring, &self.expired_members, self.node, slot);
-        replicas.map(|&peer| verified.get(slot, peer)).min().unwrap_or(Hlc(u64::MAX))
+        replicas.map(|&peer| verified_times.get(slot, peer)).min().unwrap_or(Hlc(u64::MAX))
     }
 
     /// Records the slot's `verified_time`. The slot becomes *settled* for its `counted` watermark if the
     /// anti-entropy sessions that produced this time started at least [`SETTLE_MARGIN`] after that watermark
     /// last advanced.
-    fn update_settled(&mut self, now: MonoMicros, slot: Slot, verified: Hlc) {
+    fn update_settled(&mut self, now: MonoMicros, slot: Slot, verified_time: Hlc) {
         let Some(state) = self.slot_states.get_mut(usize::from(slot)) else { return };
-        state.verified = verified;
+        state.verified_time = verified_time;
         if state.settled < state.watermark.counted
-            && verified.millis() >= state.counted_at.millis() + millis(SETTLE_MARGIN)
+            && verified_time.millis() >= state.counted_advanced_at.millis() + millis(SETTLE_MARGIN)
         {
             state.settled = state.watermark.counted;
-            self.report_at = self.report_at.min(now);
+            self.next_report_at = self.next_report_at.min(now);
         }
     }
 
@@ -145,17 +155,19 @@ impl TombstoneGc {
         now: MonoMicros,
         slot: Slot,
         state: SlotState,
-    ) -> (Option<SlotReport>, Hlc) {
-        let (mut minimum, mut peer_hidden_max) = (Some(state.report()), Hlc::ZERO);
+    ) -> (Option<SlotGcProgress>, Hlc) {
+        let (mut min_progress, mut peer_hidden_max) = (Some(state.progress()), Hlc::ZERO);
         for &replica in other_replicas(&self.ring, &self.expired_members, self.node, slot) {
-            let reported = self.peer_reports.get(now, replica, slot);
-            match reported {
-                Some(reported) => peer_hidden_max = peer_hidden_max.max(reported.hidden),
-                None => drop(self.check_cycle.unresponsive.insert(replica)),
+            let peer_progress = self.peer_reports.get(now, replica, slot);
+            match peer_progress {
+                Some(peer_progress) => peer_hidden_max = peer_hidden_max.max(peer_progress.hidden),
+                None => drop(self.check_cycle.unresponsive_replicas.insert(replica)),
             }
-            minimum = minimum.zip(reported).map(|(minimum, reported)| minimum.field_min(reported));
+            min_progress = min_progress
+                .zip(peer_progress)
+                .map(|(min_progress, peer_progress)| min_progress.field_min(peer_progress));
         }
-        (minimum, peer_hidden_max)
+        (min_progress, peer_hidden_max)
     }
 
     /// The highest watermarks that `slot` may advance to, given that `minimum` is the minimum progress of its
@@ -165,17 +177,20 @@ impl TombstoneGc {
         now: Now,
         slot: Slot,
         current: GcWatermark,
-        minimum: SlotReport,
+        min_progress: SlotGcProgress,
         retention_floor: Hlc,
     ) -> GcWatermark {
         let grace_ms = millis(self.grace);
-        let age_limit = now.wall.0.saturating_sub(grace_ms);
-        let verified_limit =
-            minimum.verified.min(retention_floor).millis().saturating_sub(grace_ms / MARGIN_DIVISOR);
+        let age_limit_ms = now.wall.0.saturating_sub(grace_ms);
+        let verified_limit_ms = min_progress
+            .verified_time
+            .min(retention_floor)
+            .millis()
+            .saturating_sub(grace_ms / SAFETY_MARGIN_DIVISOR);
         GcWatermark {
-            hidden: self.round_to_grid(slot, age_limit.min(verified_limit)).max(current.hidden),
-            counted: minimum.hidden.max(current.counted),
-            purged: minimum.settled.max(current.purged),
+            hidden: self.round_to_grid(slot, age_limit_ms.min(verified_limit_ms)).max(current.hidden),
+            counted: min_progress.hidden.max(current.counted),
+            purged: min_progress.settled.max(current.purged),
         }
     }
 
@@ -184,11 +199,11 @@ impl TombstoneGc {
     fn round_to_grid(&self, slot: Slot, limit_ms: u64) -> Hlc {
         let spacing_ms = (millis(self.grace) / ADVANCES_PER_GRACE).max(1);
         let group = u64::from(slot) * SLOT_GROUPS / u64::from(SLOTS);
-        let offset = spacing_ms * group / SLOT_GROUPS;
-        if limit_ms < offset {
+        let offset_ms = spacing_ms * group / SLOT_GROUPS;
+        if limit_ms < offset_ms {
             return Hlc::ZERO;
         }
-        Hlc::from_millis((limit_ms - offset) / spacing_ms * spacing_ms + offset)
+        Hlc::from_millis((limit_ms - offset_ms) / spacing_ms * spacing_ms + offset_ms)
     }
 }
 
@@ -205,13 +220,14 @@ fn other_replicas<'a>(
 /// Whether `node` has completed anti-entropy for each of its slots, with every other replica of the slot,
 /// since the node last started with an empty disk. Replicas in `expired_members` are ignored.
 pub fn is_fully_repaired(
-    verified: &VerifiedTimes,
+    verified_times: &VerifiedTimes,
     ring: &Ring,
     expired_members: &BTreeSet<NodeId>,
     node: NodeId,
 ) -> bool {
     let is_repaired = |slot| {
-        other_replicas(ring, expired_members, node, slot).all(|&peer| verified.get(slot, peer) > Hlc::ZERO)
+        other_replicas(ring, expired_members, node, slot)
+            .all(|&peer| verified_times.get(slot, peer) > Hlc::ZERO)
     };
     (0..SLOTS).filter(|&slot| ring.is_replica(node, slot)).all(is_repaired)
 }

@@ -18,8 +18,8 @@ impl DatabaseRange {
 
     /// All databases of a server that has `database_count` databases, which must be between 1 and 256.
     #[must_use]
-    pub fn all(count: usize) -> DatabaseRange {
-        DatabaseRange { first: 0, last: u8::try_from(count.saturating_sub(1)).unwrap_or(u8::MAX) }
+    pub fn all(database_count: usize) -> DatabaseRange {
+        DatabaseRange { first: 0, last: u8::try_from(database_count.saturating_sub(1)).unwrap_or(u8::MAX) }
     }
 
     /// The database numbers, in ascending order.

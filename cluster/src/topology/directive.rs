@@ -187,7 +187,7 @@ impl Topology {
         // epoch.
         let epoch = (self.plan.era() + 1) << ERA_SHIFT | (version.hlc.millis() & ((1 << ERA_SHIFT) - 1));
         let layout = Layout { owners, ..self.plan.layout.clone() };
-        self.plan = Plan { epoch, routed_since: epoch, layout, transition: None };
+        self.plan = Plan { epoch, routing_epoch: epoch, layout, transition: None };
         true
     }
 
@@ -206,14 +206,14 @@ impl Topology {
     pub fn desired_layout(&self) -> Layout {
         let layout = &self.plan.layout;
         let share = |member: &Member| -> Option<OwnerShare> {
-            let current = layout.owners.get(&member.id);
-            let (rack, vnodes) = match (self.directives.get(member.id), current) {
+            let current_share = layout.owners.get(&member.id);
+            let (rack, vnodes) = match (self.directives.get(member.id), current_share) {
                 (Some(Directive::Leave { .. }), _) => return None,
                 (Some(Directive::Own { rack, vnodes }), _) => (rack.clone(), *vnodes),
                 (None, Some(share)) => (share.rack.clone(), share.vnodes),
                 (None, None) => (member.rack.clone(), member.vnodes),
             };
-            let token_source = current.map_or(member.id, |share| share.token_source);
+            let token_source = current_share.map_or(member.id, |share| share.token_source);
             (vnodes > 0).then_some(OwnerShare { disk_id: member.disk_id, rack, vnodes, token_source })
         };
         let owners = self.members.values().filter_map(|member| Some((member.id, share(member)?))).collect();
@@ -223,13 +223,16 @@ impl Topology {
 
     /// The lifecycle state of `member`, or `None` if it is not a member.
     #[must_use]
-    pub fn state(&self, member: NodeId) -> Option<MemberState> {
+    pub fn member_state(&self, member: NodeId) -> Option<MemberState> {
         self.members.get(&member)?;
         let is_owner = self.plan.layout.owners.contains_key(&member);
         // A member of the transition's target layout may in fact be an owner already: the transition may have
         // been completed by a Paxos decision that this node has not received yet.
-        let is_future_owner =
-            self.plan.transition.as_ref().is_some_and(|change| change.layout.owners.contains_key(&member));
+        let is_future_owner = self
+            .plan
+            .transition
+            .as_ref()
+            .is_some_and(|transition| transition.target_layout.owners.contains_key(&member));
         Some(match self.directives.get(member) {
             Some(Directive::Leave { .. }) if is_owner || is_future_owner => MemberState::Leaving,
             Some(Directive::Leave { .. }) => MemberState::Left,
@@ -240,6 +243,6 @@ impl Topology {
 
     /// The members that have not left.
     pub fn current_members(&self) -> impl Iterator<Item = &Member> {
-        self.members.values().filter(|member| self.state(member.id) != Some(MemberState::Left))
+        self.members.values().filter(|member| self.member_state(member.id) != Some(MemberState::Left))
     }
 }

@@ -30,7 +30,7 @@ impl MemberExpiry {
     /// Until the member returns with an empty store, the result is `true` for every incarnation, because a
     /// restart raises the incarnation without wiping the disk.
     #[must_use]
-    pub const fn covers(self, incarnation: u64) -> bool {
+    pub const fn applies_to(self, incarnation: u64) -> bool {
         self.rejoin_incarnation == 0 || incarnation < self.rejoin_incarnation
     }
 
@@ -67,22 +67,22 @@ impl Topology {
 
     /// Records that the expired `member` has returned with an empty store and the incarnation number
     /// `incarnation`, which also becomes its disk ID. Returns whether anything changed.
-    pub fn rejoin_empty(&mut self, member: NodeId, incarnation: u64) -> bool {
-        let Some(expiry) = self.expiries.get(&member).filter(|expiry| expiry.covers(incarnation)) else {
+    pub fn record_empty_rejoin(&mut self, member: NodeId, incarnation: u64) -> bool {
+        let Some(expiry) = self.expiries.get(&member).filter(|expiry| expiry.applies_to(incarnation)) else {
             return false;
         };
-        let rejoined = MemberExpiry { rejoin_incarnation: incarnation, ..*expiry };
-        if let Some(existing) = self.members.get_mut(&member).filter(|_| rejoined.is_valid()) {
+        let updated_expiry = MemberExpiry { rejoin_incarnation: incarnation, ..*expiry };
+        if let Some(existing) = self.members.get_mut(&member).filter(|_| updated_expiry.is_valid()) {
             existing.disk_id = existing.disk_id.max(incarnation);
         }
-        rejoined.is_valid() && self.merge_expiry(member, rejoined)
+        updated_expiry.is_valid() && self.merge_expiry(member, updated_expiry)
     }
 
     /// Whether the process of `member` with the incarnation number `incarnation` counts as expired. If so,
     /// all nodes must reject data from that process.
     #[must_use]
     pub fn is_expired(&self, member: NodeId, incarnation: u64) -> bool {
-        self.expiries.get(&member).is_some_and(|expiry| expiry.covers(incarnation))
+        self.expiries.get(&member).is_some_and(|expiry| expiry.applies_to(incarnation))
     }
 
     /// The expired members that have not yet returned with an empty store.

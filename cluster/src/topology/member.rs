@@ -121,12 +121,12 @@ impl Member {
     /// Whether all fields are within their bounds.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        let is_label = |text: &str| text.len() <= LABEL_BYTES_MAX;
+        let fits_label_limit = |text: &str| text.len() <= LABEL_BYTES_MAX;
         self.id.0 != 0
             && self.client_addr.is_valid()
             && self.peer_addr.is_valid()
-            && self.rack.as_deref().is_none_or(|rack| !rack.is_empty() && is_label(rack))
-            && is_label(&self.build)
+            && self.rack.as_deref().is_none_or(|rack| !rack.is_empty() && fits_label_limit(rack))
+            && fits_label_limit(&self.build)
             && self.vnodes <= VNODES_MAX
     }
 

@@ -62,7 +62,7 @@ pub struct RingTransition {
     /// The current phase.
     pub phase: TransitionPhase,
     /// The layout that the ring will have once the transition has completed.
-    pub layout: Layout,
+    pub target_layout: Layout,
     /// Departing owners that are dead. The transition does not wait for them.
     pub dead_owners: BTreeSet<NodeId>,
 }
@@ -100,7 +100,7 @@ pub struct Plan {
     pub epoch: u64,
     /// The epoch in which the ring that now routes requests ([`Rings::routing`]) took effect. A plan that
     /// does not affect routing, such as the one that starts the streaming phase, leaves this field unchanged.
-    pub routed_since: u64,
+    pub routing_epoch: u64,
     /// The current layout.
     pub layout: Layout,
     /// The ring transition in progress, if any.
@@ -183,7 +183,7 @@ impl Plan {
     /// The initial plan of a new cluster.
     #[must_use]
     pub fn initial(layout: Layout) -> Plan {
-        Plan { epoch: 1, routed_since: 1, layout, transition: None }
+        Plan { epoch: 1, routing_epoch: 1, layout, transition: None }
     }
 
     /// The plan's *era*: the number of times that an operator has forced a recovery because a majority of the
@@ -206,7 +206,7 @@ impl Plan {
             let [routing, joint] = [&current, &current].map(Arc::clone);
             return Rings { current, routing, joint };
         };
-        let joint = Arc::new(current.joined_with(&transition.layout.ring()));
+        let joint = Arc::new(current.joined_with(&transition.target_layout.ring()));
         let routing = Arc::clone(if transition.phase == TransitionPhase::Bridge { &joint } else { &current });
         Rings { current, routing, joint }
     }
@@ -217,14 +217,14 @@ impl Plan {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(&self.epoch.to_le_bytes());
-        out.extend_from_slice(&self.routed_since.to_le_bytes());
+        out.extend_from_slice(&self.routing_epoch.to_le_bytes());
         self.layout.encode(&mut out);
         put_option(&mut out, self.transition.as_ref(), |out, transition| {
             out.push(match transition.phase {
                 TransitionPhase::Streaming => 0,
                 TransitionPhase::Bridge => 1,
             });
-            transition.layout.encode(out);
+            transition.target_layout.encode(out);
             put_count(out, transition.dead_owners.len());
             transition.dead_owners.iter().for_each(|id| out.extend_from_slice(&id.0.to_le_bytes()));
         });
@@ -233,7 +233,7 @@ impl Plan {
 
     /// Reads one plan from `reader`. Unlike [`Plan::decode`], it allows further bytes to follow the plan.
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Plan, Malformed> {
-        let (epoch, routed_since) = (reader.u64()?, reader.u64()?);
+        let (epoch, routing_epoch) = (reader.u64()?, reader.u64()?);
         let layout = Layout::decode(reader)?;
         let transition = reader.option(|reader| {
             let phase = match reader.u8()? {
@@ -246,12 +246,16 @@ impl Plan {
             if !dead_owners.is_sorted_by(|a, b| a < b) {
                 return Err(Malformed);
             }
-            Ok(RingTransition { phase, layout, dead_owners: dead_owners.into_iter().collect() })
+            Ok(RingTransition {
+                phase,
+                target_layout: layout,
+                dead_owners: dead_owners.into_iter().collect(),
+            })
         })?;
-        if routed_since > epoch {
+        if routing_epoch > epoch {
             return Err(Malformed);
         }
-        Ok(Plan { epoch, routed_since, layout, transition })
+        Ok(Plan { epoch, routing_epoch, layout, transition })
     }
 
     /// Decodes a plan that occupies all of `bytes`.
@@ -261,7 +265,7 @@ impl Plan {
     pub fn decode(bytes: &[u8]) -> Result<Plan, Malformed> {
         let mut reader = Reader::new(bytes);
         let plan = Plan::read(&mut reader)?;
-        reader.end()?;
+        reader.expect_end()?;
         Ok(plan)
     }
 }

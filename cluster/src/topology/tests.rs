@@ -25,7 +25,7 @@ fn member(id: u64) -> Member {
 }
 
 /// The initial topology of a cluster whose owners have the node IDs `ids`.
-fn cluster(ids: &[u64]) -> Topology {
+fn topology_of(ids: &[u64]) -> Topology {
     Topology::bootstrap(77, "test", 3, ids.iter().map(|&id| member(id)))
 }
 
@@ -61,7 +61,7 @@ fn any_topology() -> impl Strategy<Value = Topology> {
     (members, btree_map(0u8..4, flush_version, 0..4), any_plan(), expiries, directives).prop_map(
         |(members, flush_versions, plan, expiries, directives)| {
             let members = members.into_iter().map(|member| (member.id, member)).collect();
-            let mut topology = Topology { members, flush_versions, plan, expiries, ..cluster(&[]) };
+            let mut topology = Topology { members, flush_versions, plan, expiries, ..topology_of(&[]) };
             for (id, hlc, directive) in directives {
                 // In a real cluster, different directives have different versions. To imitate that, derive
                 // the version's node ID from the member and the kind of directive.
@@ -90,11 +90,12 @@ fn any_plan() -> impl Strategy<Value = Plan> {
         .prop_map(|(replication_factor, owners)| Layout { replication_factor, owners });
     let phase = prop_oneof![Just(TransitionPhase::Streaming), Just(TransitionPhase::Bridge)];
     let dead_owners = proptest::collection::btree_set((1u64..6).prop_map(NodeId), 0..2);
-    let transition = (phase, layout.clone(), dead_owners)
-        .prop_map(|(phase, layout, dead_owners)| RingTransition { phase, layout, dead_owners });
+    let transition = (phase, layout.clone(), dead_owners).prop_map(|(phase, layout, dead_owners)| {
+        RingTransition { phase, target_layout: layout, dead_owners }
+    });
     (0u64..4, layout, proptest::option::of(transition)).prop_map(|(epoch, layout, transition)| Plan {
         epoch,
-        routed_since: epoch,
+        routing_epoch: epoch,
         layout,
         transition,
     })
@@ -157,11 +158,11 @@ proptest! {
 
 #[test]
 fn merging_the_topology_of_another_cluster_fails_with_an_error_that_names_both_clusters() {
-    let ours = cluster(&[1]);
-    let assert_rejected = |theirs: Topology, texts: [&str; 2]| {
+    let ours = topology_of(&[1]);
+    let assert_rejected = |theirs: Topology, expected_texts: [&str; 2]| {
         let mut merged = ours.clone();
         let error = merged.merge(&theirs).unwrap_err().to_string();
-        assert!(texts.iter().all(|text| error.contains(text)), "{error}");
+        assert!(expected_texts.iter().all(|text| error.contains(text)), "{error}");
         assert_eq!(merged, ours);
     };
     assert_rejected(Topology { cluster_id: 0xabc, ..ours.clone() }, ["00000abc", "0000004d"]);
@@ -170,18 +171,18 @@ fn merging_the_topology_of_another_cluster_fails_with_an_error_that_names_both_c
 
 #[test]
 fn an_unknown_format_is_rejected_with_an_error_that_reports_the_format_number() {
-    let mut bytes = cluster(&[1]).encode();
+    let mut bytes = topology_of(&[1]).encode();
     bytes[0] = 9;
     assert_eq!(Topology::decode(&bytes), Err(TopologyError::UnsupportedFormat { found: 9 }));
 }
 
 #[test]
 fn an_admitted_node_is_in_the_desired_layout_but_owns_nothing_yet() {
-    let mut topology = cluster(&[1, 2, 3]);
-    let changed = topology.admit(&member(4)).unwrap();
-    assert_eq!(changed, TopologyChanges { members: true, ..TopologyChanges::default() });
+    let mut topology = topology_of(&[1, 2, 3]);
+    let changes = topology.admit(&member(4)).unwrap();
+    assert_eq!(changes, TopologyChanges { members: true, ..TopologyChanges::default() });
     assert_eq!(topology.plan.rings().routing.members(), [NodeId(1), NodeId(2), NodeId(3)]);
-    assert_eq!(topology.state(NodeId(4)), Some(MemberState::Joining));
+    assert_eq!(topology.member_state(NodeId(4)), Some(MemberState::Joining));
     assert!(topology.desired_layout().owners.contains_key(&NodeId(4)));
     assert!(!topology.admit(&member(4)).unwrap().any(), "admission is idempotent");
 }
@@ -189,7 +190,7 @@ fn an_admitted_node_is_in_the_desired_layout_but_owns_nothing_yet() {
 #[test]
 fn directives_change_the_desired_layout_and_can_be_canceled() {
     let version_at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
-    let mut topology = cluster(&[1, 2, 3]);
+    let mut topology = topology_of(&[1, 2, 3]);
     topology.admit(&member(4)).unwrap();
     assert!(topology.set_directive(NodeId(1), version_at(1), Directive::Leave { is_dead: false }));
     assert!(topology.set_directive(
@@ -212,15 +213,18 @@ fn directives_change_the_desired_layout_and_can_be_canceled() {
     let desired = topology.desired_layout();
     assert_eq!(desired.owners.keys().map(|id| id.0).collect::<Vec<_>>(), [2, 3, 4]);
     assert_eq!((desired.replication_factor, desired.owners[&NodeId(2)].vnodes), (2, 7));
-    assert_eq!(topology.state(NodeId(1)), Some(MemberState::Leaving));
+    assert_eq!(topology.member_state(NodeId(1)), Some(MemberState::Leaving));
     topology.cancel_pending_changes(version_at(3));
     assert_eq!(topology.desired_layout(), topology.plan.layout);
-    assert_eq!(topology.state(NodeId(4)), Some(MemberState::Left), "the pending join is canceled");
-    let transition =
-        RingTransition { phase: TransitionPhase::Bridge, layout: desired, dead_owners: BTreeSet::new() };
+    assert_eq!(topology.member_state(NodeId(4)), Some(MemberState::Left), "the pending join is canceled");
+    let transition = RingTransition {
+        phase: TransitionPhase::Bridge,
+        target_layout: desired,
+        dead_owners: BTreeSet::new(),
+    };
     topology.plan.transition = Some(transition);
     assert_eq!(
-        topology.state(NodeId(4)),
+        topology.member_state(NodeId(4)),
         Some(MemberState::Leaving),
         "other nodes may already consider node 4 an owner"
     );
@@ -228,15 +232,15 @@ fn directives_change_the_desired_layout_and_can_be_canceled() {
 
 #[test]
 fn a_member_that_lost_its_disk_is_readmitted_only_with_a_higher_incarnation() {
-    let mut topology = cluster(&[1, 2]);
+    let mut topology = topology_of(&[1, 2]);
     let existing = topology.members[&NodeId(2)].clone();
     let same_incarnation =
         Member { incarnation: existing.incarnation, client_addr: Endpoint::new("new", 1), ..member(2) };
     assert!(!topology.admit(&same_incarnation).unwrap().any());
-    let later = Member { incarnation: 9, vnodes: 7, rack: Some("r".into()), ..same_incarnation };
-    let changed = topology.admit(&later).unwrap();
+    let higher_incarnation = Member { incarnation: 9, vnodes: 7, rack: Some("r".into()), ..same_incarnation };
+    let changes = topology.admit(&higher_incarnation).unwrap();
     assert_eq!(
-        changed,
+        changes,
         TopologyChanges { members: true, ..TopologyChanges::default() },
         "the plan does not change"
     );
@@ -249,16 +253,16 @@ fn a_member_that_lost_its_disk_is_readmitted_only_with_a_higher_incarnation() {
     );
     topology.plan.layout.owners.remove(&NodeId(2));
     topology.set_directive(NodeId(2), Version::ZERO, Directive::Leave { is_dead: false });
-    let latest = Member { incarnation: 10, ..later };
-    assert_eq!(topology.admit(&latest), Err(TopologyError::IdAlreadyUsed { id: NodeId(2) }));
+    let after_leaving = Member { incarnation: 10, ..higher_incarnation };
+    assert_eq!(topology.admit(&after_leaving), Err(TopologyError::IdAlreadyUsed { id: NodeId(2) }));
 }
 
 #[test]
 fn a_restarted_member_keeps_its_share_of_the_ring() {
-    let mut topology = cluster(&[1, 2, 3]);
+    let mut topology = topology_of(&[1, 2, 3]);
     let restarted = Member { incarnation: 2, vnodes: 7, client_addr: Endpoint::new("new", 1), ..member(2) };
-    let changed = topology.renew(&restarted).unwrap();
-    assert!(changed.members && !changed.plan);
+    let changes = topology.update_member(&restarted).unwrap();
+    assert!(changes.members && !changes.plan);
     let entry = &topology.members[&NodeId(2)];
     assert_eq!((entry.disk_id, entry.incarnation), (1, 2));
     assert!(
@@ -266,27 +270,27 @@ fn a_restarted_member_keeps_its_share_of_the_ring() {
         "changed settings do not change the ring"
     );
     assert_eq!(entry.client_addr.host, "new");
-    assert!(!topology.renew(&restarted).unwrap().any());
-    let moved = Member { client_addr: Endpoint::new("newer", 1), ..restarted };
-    assert!(topology.renew(&moved).unwrap().members);
+    assert!(!topology.update_member(&restarted).unwrap().any());
+    let with_new_address = Member { client_addr: Endpoint::new("newer", 1), ..restarted };
+    assert!(topology.update_member(&with_new_address).unwrap().members);
     assert_eq!(topology.members[&NodeId(2)].revision, 1);
-    assert_eq!(topology.renew(&member(9)), Err(TopologyError::NotAMember { id: NodeId(9) }));
+    assert_eq!(topology.update_member(&member(9)), Err(TopologyError::NotAMember { id: NodeId(9) }));
 }
 
 #[test]
 fn the_numbers_of_members_and_of_vnodes_are_limited() {
-    let mut topology = cluster(&(1..=MEMBERS_MAX as u64).collect::<Vec<_>>());
+    let mut topology = topology_of(&(1..=MEMBERS_MAX as u64).collect::<Vec<_>>());
     assert_eq!(topology.admit(&member(20_000)), Err(TopologyError::TooManyMembers));
-    assert_eq!(topology.merge(&cluster(&[20_000])), Err(TopologyError::TooManyMembers));
+    assert_eq!(topology.merge(&topology_of(&[20_000])), Err(TopologyError::TooManyMembers));
     assert_eq!(Topology::decode(&topology.encode()), Ok(topology));
     let invalid = Member { vnodes: VNODES_MAX + 1, ..member(1) };
-    assert_eq!(cluster(&[]).admit(&invalid), Err(TopologyError::InvalidMember { id: NodeId(1) }));
+    assert_eq!(topology_of(&[]).admit(&invalid), Err(TopologyError::InvalidMember { id: NodeId(1) }));
 }
 
 #[test]
 fn flush_versions_never_decrease() {
     let version_at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
-    let mut topology = cluster(&[1]);
+    let mut topology = topology_of(&[1]);
     assert!(
         topology.raise_flush_version(3, version_at(5)) && !topology.raise_flush_version(3, version_at(4))
     );
@@ -302,36 +306,39 @@ fn endpoints_display_as_host_and_port_with_brackets_for_ipv6() {
 #[test]
 fn a_member_stays_expired_until_it_rejoins_with_an_empty_store() {
     let id = NodeId(2);
-    let mut topology = cluster(&[1, 2, 3]);
+    let mut topology = topology_of(&[1, 2, 3]);
     assert!(!topology.expire_member(id, 5), "the topology records incarnation 1, not 5");
     assert!(!topology.expire_member(NodeId(9), 1), "node 9 is not a member");
     assert!(topology.expire_member(id, 1) && !topology.expire_member(id, 1));
     assert_eq!(topology.expired_members(), BTreeSet::from([id]));
     // The member stays expired, however often it restarts with its old data.
-    topology.renew(&Member { incarnation: 4, ..member(2) }).unwrap();
+    topology.update_member(&Member { incarnation: 4, ..member(2) }).unwrap();
     assert!(topology.is_expired(id, 4) && topology.is_expired(id, 77) && !topology.is_expired(NodeId(1), 1));
-    assert!(!topology.rejoin_empty(id, 1), "rejoining requires an incarnation above 1, the one that expired");
-    assert!(topology.rejoin_empty(id, 5) && !topology.rejoin_empty(id, 5));
+    assert!(
+        !topology.record_empty_rejoin(id, 1),
+        "rejoining requires an incarnation above 1, the one that expired"
+    );
+    assert!(topology.record_empty_rejoin(id, 5) && !topology.record_empty_rejoin(id, 5));
     assert!(
         topology.is_expired(id, 4) && !topology.is_expired(id, 5) && topology.expired_members().is_empty()
     );
     assert!(!topology.expire_member(id, 4), "an earlier incarnation cannot expire");
-    topology.renew(&Member { incarnation: 6, ..member(2) }).unwrap();
+    topology.update_member(&Member { incarnation: 6, ..member(2) }).unwrap();
     assert!(topology.expire_member(id, 6) && topology.is_expired(id, 6), "a member can expire again");
 }
 
 #[test]
 fn an_expired_member_is_no_longer_expired_once_it_is_readmitted_with_an_empty_disk() {
-    let mut topology = cluster(&[1, 2]);
+    let mut topology = topology_of(&[1, 2]);
     topology.expire_member(NodeId(2), 1);
-    let changed = topology.admit(&Member { incarnation: 2, ..member(2) }).unwrap();
-    assert!(changed.expiries && !topology.is_expired(NodeId(2), 2));
+    let changes = topology.admit(&Member { incarnation: 2, ..member(2) }).unwrap();
+    assert!(changes.expiries && !topology.is_expired(NodeId(2), 2));
 }
 
 #[test]
 fn a_forced_recovery_creates_a_plan_that_supersedes_all_earlier_plans() {
     let version_at = |millis| Version { hlc: Hlc::from_millis(millis), node: 1 };
-    let mut topology = cluster(&[1, 2, 3]);
+    let mut topology = topology_of(&[1, 2, 3]);
     topology.plan.epoch = 900;
     let (mut earlier, mut later) = (topology.clone(), topology.clone());
     assert!(
@@ -341,9 +348,13 @@ fn a_forced_recovery_creates_a_plan_that_supersedes_all_earlier_plans() {
     assert!(earlier.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), version_at(5)));
     assert!(later.force_recovery(&BTreeSet::from([1, 2].map(NodeId)), version_at(6)));
     assert!(earlier.plan > topology.plan && earlier.plan.era() == 1);
-    assert_eq!(earlier.state(NodeId(2)), Some(MemberState::Left));
+    assert_eq!(earlier.member_state(NodeId(2)), Some(MemberState::Left));
     assert_eq!(merged(&earlier, &later).plan, later.plan, "the later recovery wins");
     topology.admit(&Member { incarnation: 9, ..member(2) }).unwrap();
     assert!(topology.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), version_at(5)));
-    assert_eq!(topology.state(NodeId(2)), Some(MemberState::Joining), "node 2 returned with an empty disk");
+    assert_eq!(
+        topology.member_state(NodeId(2)),
+        Some(MemberState::Joining),
+        "node 2 returned with an empty disk"
+    );
 }

@@ -50,16 +50,16 @@ impl Part {
     }
 
     /// Whether the transaction writes the key.
-    pub(crate) fn writes(&self) -> bool {
+    pub(crate) fn is_write(&self) -> bool {
         !self.rows.is_absent()
     }
 
     /// Whether this part passes validation on a replica that holds `record`. It passes if the key has not
     /// changed since the transaction read it, and if the rows that the transaction writes, if any, are newer
     /// than the record.
-    pub(crate) fn matches(&self, record: &Record) -> bool {
-        let is_newest = !self.writes() || record.newest_version() < self.rows.newest_version();
-        is_newest && record.digest() == self.read_digest
+    pub(crate) fn passes_validation(&self, record: &Record) -> bool {
+        let are_rows_newer = !self.is_write() || record.newest_version() < self.rows.newest_version();
+        are_rows_newer && record.digest() == self.read_digest
     }
 }
 

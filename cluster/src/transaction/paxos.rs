@@ -153,13 +153,13 @@ pub enum NextStep {
 pub struct Proposer {
     ballot: Ballot,
     /// The set of all acceptors.
-    acceptors: u8,
+    all_acceptors: u8,
     /// The decision that is being proposed in phase 2. `None` in phase 1.
     proposal: Option<Decision>,
     /// The vote with the highest ballot that any acceptor has reported in phase 1.
     highest_vote: Option<Vote>,
     /// The final decision, if an acceptor has replied that it knows it.
-    learned: Option<Decision>,
+    learned_decision: Option<Decision>,
     /// The acceptors that have promised (in phase 1) or accepted (in phase 2).
     granted: u8,
     /// The acceptors that have rejected the request, or from which no reply will arrive. In phase 2, this set
@@ -176,14 +176,14 @@ impl Proposer {
     /// # Panics
     /// If `acceptor_count` is not between 1 and 8.
     #[must_use]
-    pub fn new(ballot: Ballot, acceptors: usize) -> Proposer {
-        assert!((1..=8).contains(&acceptors), "a transaction has 1 to 8 acceptors");
+    pub fn new(ballot: Ballot, acceptor_count: usize) -> Proposer {
+        assert!((1..=8).contains(&acceptor_count), "a transaction has 1 to 8 acceptors");
         Proposer {
             ballot,
-            acceptors: u8::MAX >> (8 - acceptors),
+            all_acceptors: u8::MAX >> (8 - acceptor_count),
             proposal: (ballot == Ballot::ZERO).then_some(Decision::Commit),
             highest_vote: None,
-            learned: None,
+            learned_decision: None,
             granted: 0,
             failed: 0,
             abstained: 0,
@@ -193,53 +193,54 @@ impl Proposer {
     /// Counts the reply of acceptor `index` to the request of the current phase. `None` means that no reply
     /// will arrive.
     pub fn on_reply(&mut self, index: usize, reply: Option<PaxosReply>) {
-        let acceptor = 1 << index;
-        debug_assert!(self.acceptors & acceptor != 0, "acceptor {index} is unknown");
+        let acceptor_bit = 1 << index;
+        debug_assert!(self.all_acceptors & acceptor_bit != 0, "acceptor {index} is unknown");
         match (reply, self.proposal) {
-            (Some(PaxosReply::Decided(decision)), _) => self.learned = Some(decision),
+            (Some(PaxosReply::Decided(decision)), _) => self.learned_decision = Some(decision),
             (Some(PaxosReply::Promised { ballot, accepted }), None) if ballot == self.ballot => {
-                self.granted |= acceptor;
+                self.granted |= acceptor_bit;
                 self.highest_vote = self.highest_vote.max(accepted);
             }
             (Some(PaxosReply::Accepted(ballot)), Some(_)) if ballot == self.ballot => {
-                self.granted |= acceptor;
+                self.granted |= acceptor_bit;
             }
             (Some(PaxosReply::Promised { .. } | PaxosReply::Accepted(_)), _) => {}
-            (Some(PaxosReply::Abstained), _) if self.ballot != Ballot::ZERO => self.abstained |= acceptor,
-            (Some(PaxosReply::Rejected(_) | PaxosReply::Abstained) | None, _) => self.failed |= acceptor,
+            (Some(PaxosReply::Abstained), _) if self.ballot != Ballot::ZERO => self.abstained |= acceptor_bit,
+            (Some(PaxosReply::Rejected(_) | PaxosReply::Abstained) | None, _) => self.failed |= acceptor_bit,
         }
     }
 
     /// Whether one more vote would complete a majority.
     #[must_use]
     pub fn is_one_vote_short(&self) -> bool {
-        2 * (self.granted.count_ones() + 1) > self.acceptors.count_ones()
+        2 * (self.granted.count_ones() + 1) > self.all_acceptors.count_ones()
     }
 
     /// Moves to phase 2 if the replies allow it, and returns the caller's next step.
     pub fn advance(&mut self) -> NextStep {
-        if let Some(decision) = self.learned {
+        if let Some(decision) = self.learned_decision {
             return NextStep::Decided(decision);
         }
         if !self.is_quorum(self.granted) {
-            let may_succeed = self.is_quorum(self.granted | self.acceptors & !(self.failed | self.abstained));
+            let may_succeed =
+                self.is_quorum(self.granted | self.all_acceptors & !(self.failed | self.abstained));
             return if may_succeed { NextStep::Pending } else { NextStep::Failed };
         }
         if let Some(decision) = self.proposal {
             return NextStep::Decided(decision);
         }
         let decision = self.highest_vote.map_or(Decision::Abort, |vote| vote.decision);
-        let promised = std::mem::take(&mut self.granted);
-        (self.proposal, self.failed) = (Some(decision), self.acceptors & !promised);
-        NextStep::Propose { vote: Vote { ballot: self.ballot, decision }, acceptors: promised }
+        let promised_acceptors = std::mem::take(&mut self.granted);
+        (self.proposal, self.failed) = (Some(decision), self.all_acceptors & !promised_acceptors);
+        NextStep::Propose { vote: Vote { ballot: self.ballot, decision }, acceptors: promised_acceptors }
     }
 
     /// Whether `acceptor_set` is a quorum: either it is a majority, or it includes every acceptor that does
     /// not abstain. Any two quorums intersect, unless half or more of the acceptors have lost their
     /// transaction records. The second kind of quorum exists for exactly that case: no majority can then
     /// vote, so the transaction would otherwise stay in doubt forever.
-    fn is_quorum(&self, acceptors: u8) -> bool {
-        2 * acceptors.count_ones() > self.acceptors.count_ones()
-            || acceptors | self.abstained == self.acceptors
+    fn is_quorum(&self, acceptor_set: u8) -> bool {
+        2 * acceptor_set.count_ones() > self.all_acceptors.count_ones()
+            || acceptor_set | self.abstained == self.all_acceptors
     }
 }

@@ -65,7 +65,7 @@ impl Intent {
         let members = reader.option(TransactionMembers::read)?;
         let mut parts = Vec::new();
         // No count precedes the parts, so read parts until no bytes remain.
-        while reader.end().is_err() {
+        while reader.expect_end().is_err() {
             let (db, needs_validation) = (reader.u8()?, reader.bool()?);
             let (key, read_digest) =
                 (KeyBuf::of(KeyRef::new(db, read_length_prefixed(&mut reader)?)), reader.u64()?);
@@ -105,8 +105,8 @@ impl TransactionRecord {
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<TransactionRecord, Malformed> {
-        let (promised, accepted) = (ballot(reader)?, reader.option(vote)?);
-        Ok(TransactionRecord { promised, accepted, decision: reader.option(decision)? })
+        let (promised, accepted) = (read_ballot(reader)?, reader.option(read_vote)?);
+        Ok(TransactionRecord { promised, accepted, decision: reader.option(read_decision)? })
     }
 }
 
@@ -114,18 +114,18 @@ impl PaxosRequest {
     pub(crate) fn put(self, out: &mut Vec<u8>) {
         match self {
             PaxosRequest::Commit { is_decisive } => out.extend([0, u8::from(is_decisive)]),
-            PaxosRequest::Promise(ballot) => put_ballot(tagged(out, 1), ballot),
-            PaxosRequest::Accept(vote) => put_vote(tagged(out, 2), vote),
-            PaxosRequest::Decide(decision) => put_decision(tagged(out, 3), decision),
+            PaxosRequest::Promise(ballot) => put_ballot(put_tag(out, 1), ballot),
+            PaxosRequest::Accept(vote) => put_vote(put_tag(out, 2), vote),
+            PaxosRequest::Decide(decision) => put_decision(put_tag(out, 3), decision),
         }
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<PaxosRequest, Malformed> {
         match reader.u8()? {
             0 => Ok(PaxosRequest::Commit { is_decisive: reader.bool()? }),
-            1 => ballot(reader).map(PaxosRequest::Promise),
-            2 => vote(reader).map(PaxosRequest::Accept),
-            3 => decision(reader).map(PaxosRequest::Decide),
+            1 => read_ballot(reader).map(PaxosRequest::Promise),
+            2 => read_vote(reader).map(PaxosRequest::Accept),
+            3 => read_decision(reader).map(PaxosRequest::Decide),
             _ => Err(Malformed),
         }
     }
@@ -135,22 +135,24 @@ impl PaxosReply {
     pub(crate) fn put(self, out: &mut Vec<u8>) {
         match self {
             PaxosReply::Promised { ballot, accepted } => {
-                put_ballot(tagged(out, 0), ballot);
+                put_ballot(put_tag(out, 0), ballot);
                 put_option(out, accepted, put_vote);
             }
-            PaxosReply::Accepted(ballot) => put_ballot(tagged(out, 1), ballot),
-            PaxosReply::Rejected(ballot) => put_ballot(tagged(out, 2), ballot),
-            PaxosReply::Decided(decision) => put_decision(tagged(out, 3), decision),
+            PaxosReply::Accepted(ballot) => put_ballot(put_tag(out, 1), ballot),
+            PaxosReply::Rejected(ballot) => put_ballot(put_tag(out, 2), ballot),
+            PaxosReply::Decided(decision) => put_decision(put_tag(out, 3), decision),
             PaxosReply::Abstained => out.push(4),
         }
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<PaxosReply, Malformed> {
         match reader.u8()? {
-            0 => Ok(PaxosReply::Promised { ballot: ballot(reader)?, accepted: reader.option(vote)? }),
-            1 => ballot(reader).map(PaxosReply::Accepted),
-            2 => ballot(reader).map(PaxosReply::Rejected),
-            3 => decision(reader).map(PaxosReply::Decided),
+            0 => {
+                Ok(PaxosReply::Promised { ballot: read_ballot(reader)?, accepted: reader.option(read_vote)? })
+            }
+            1 => read_ballot(reader).map(PaxosReply::Accepted),
+            2 => read_ballot(reader).map(PaxosReply::Rejected),
+            3 => read_decision(reader).map(PaxosReply::Decided),
             4 => Ok(PaxosReply::Abstained),
             _ => Err(Malformed),
         }
@@ -158,7 +160,7 @@ impl PaxosReply {
 }
 
 /// Appends `tag`, the byte that identifies an enum variant, and returns `out` for appending the fields.
-fn tagged(out: &mut Vec<u8>, tag: u8) -> &mut Vec<u8> {
+fn put_tag(out: &mut Vec<u8>, tag: u8) -> &mut Vec<u8> {
     out.push(tag);
     out
 }
@@ -168,7 +170,7 @@ fn put_ballot(out: &mut Vec<u8>, ballot: Ballot) {
     out.extend_from_slice(&ballot.node.to_le_bytes());
 }
 
-fn ballot(reader: &mut Reader<'_>) -> Result<Ballot, Malformed> {
+fn read_ballot(reader: &mut Reader<'_>) -> Result<Ballot, Malformed> {
     Ok(Ballot { round: reader.u32()?, node: reader.u64()? })
 }
 
@@ -176,7 +178,7 @@ fn put_decision(out: &mut Vec<u8>, decision: Decision) {
     out.push(u8::from(decision == Decision::Commit));
 }
 
-fn decision(reader: &mut Reader<'_>) -> Result<Decision, Malformed> {
+fn read_decision(reader: &mut Reader<'_>) -> Result<Decision, Malformed> {
     Ok(if reader.bool()? { Decision::Commit } else { Decision::Abort })
 }
 
@@ -185,8 +187,8 @@ fn put_vote(out: &mut Vec<u8>, vote: Vote) {
     put_decision(out, vote.decision);
 }
 
-fn vote(reader: &mut Reader<'_>) -> Result<Vote, Malformed> {
-    Ok(Vote { ballot: ballot(reader)?, decision: decision(reader)? })
+fn read_vote(reader: &mut Reader<'_>) -> Result<Vote, Malformed> {
+    Ok(Vote { ballot: read_ballot(reader)?, decision: read_decision(reader)? })
 }
 
 fn put_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {

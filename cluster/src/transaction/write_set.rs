@@ -13,7 +13,7 @@ use crate::topology::DatabaseRange;
 /// The records of all keys that a transaction has read or written, with the transaction's own writes applied.
 #[derive(Debug, Default)]
 pub struct WriteSet {
-    keys: HashTable<Entry>,
+    entries: HashTable<Entry>,
     /// The total size of the rows that the transaction has written.
     written_bytes: usize,
     /// The extra bytes that long key names add to the transaction's writes, because on disk the row of every
@@ -31,7 +31,7 @@ struct Entry {
     /// The record with the transaction's own rows applied.
     current: Record,
     /// The rows that the transaction has written.
-    rows: Record,
+    written_rows: Record,
 }
 
 /// The context in which a transaction applies a read-modify-write.
@@ -47,7 +47,7 @@ pub struct WriteSetEnv<'a> {
     /// write that is missing locally.
     pub writer_id: u64,
     /// A function that takes a version, and returns a new, later version from this node's clock.
-    pub stamp: &'a dyn Fn(Version) -> Version,
+    pub version_after: &'a dyn Fn(Version) -> Version,
 }
 
 impl Entry {
@@ -63,20 +63,20 @@ impl Entry {
 impl WriteSet {
     /// The transaction's view of `key`; `None` if the key must be read first.
     pub fn get(&self, key: KeyRef<'_>) -> Option<&Record> {
-        self.keys.find(key.hash64(), |entry| entry.has_key(key)).map(|entry| &entry.current)
+        self.entries.find(key.hash64(), |entry| entry.has_key(key)).map(|entry| &entry.current)
     }
 
     /// Adds `record` to the read set, unless `key` is already in it.
-    pub fn read(&mut self, key: KeyRef<'_>, record: Record) {
+    pub fn add_to_read_set(&mut self, key: KeyRef<'_>, record: Record) {
         if self.get(key).is_none() {
             let (original, rows) = (record.clone(), Record::ABSENT);
             let entry = Entry {
                 key: KeyBuf::of(key.with_projection(Projection::Whole)),
                 original,
                 current: record,
-                rows,
+                written_rows: rows,
             };
-            self.keys.insert_unique(key.hash64(), entry, Entry::hash);
+            self.entries.insert_unique(key.hash64(), entry, Entry::hash);
         }
     }
 
@@ -92,7 +92,7 @@ impl WriteSet {
         rmw: &Rmw<'_>,
         env: &WriteSetEnv<'_>,
     ) -> Result<RmwReply, RmwError> {
-        let entry = self.keys.find_mut(key.hash64(), |entry| entry.has_key(key));
+        let entry = self.entries.find_mut(key.hash64(), |entry| entry.has_key(key));
         let entry = entry.ok_or(RmwError::BadContext)?;
         let actor = match rmw {
             Rmw::Collection { .. } => env.writer_id,
@@ -104,23 +104,23 @@ impl WriteSet {
             Rmw::Add { .. } => env.writer_id.wrapping_add(1),
             _ => env.actor,
         };
-        let effect = rmw::apply(rmw, &entry.current.clone().detached(), env.now, actor)?;
+        let effect = rmw::apply(rmw, &entry.current.clone().detach_from_cache(), env.now, actor)?;
         if let Some(row) = effect.row {
             let repeated_name_bytes = self.repeated_name_bytes + limits::check_row(key, &row)?;
             limits::check_repeated_name_bytes(repeated_name_bytes)?;
             self.repeated_name_bytes = repeated_name_bytes;
-            self.written_bytes -= entry.rows.bytes();
-            let version = (env.stamp)(entry.current.newest_version());
+            self.written_bytes -= entry.written_rows.bytes();
+            let version = (env.version_after)(entry.current.newest_version());
             let row = row.to_row(key, version);
             if row.cell == Cell::Register {
                 // A register row supersedes all earlier rows, so they need not be stored.
-                entry.rows = Record::from_row(&row);
-                entry.current = entry.rows.clone();
+                entry.written_rows = Record::from_row(&row);
+                entry.current = entry.written_rows.clone();
             } else {
                 entry.current.add(&row);
-                entry.rows.add(&row);
+                entry.written_rows.add(&row);
             }
-            self.written_bytes += entry.rows.bytes();
+            self.written_bytes += entry.written_rows.bytes();
         }
         Ok(effect.reply)
     }
@@ -131,35 +131,36 @@ impl WriteSet {
     }
 
     /// Removes all keys of `databases` from the write set. Call it when those databases have been flushed.
-    pub fn flush(&mut self, databases: DatabaseRange) {
-        self.keys.retain(|entry| !databases.iter().any(|db| db == entry.key.key().db));
+    pub fn remove_databases(&mut self, databases: DatabaseRange) {
+        self.entries.retain(|entry| !databases.iter().any(|db| db == entry.key.key().db));
     }
 
     /// The written keys, each with its record before and after the transaction's writes.
-    pub fn written(&self) -> impl Iterator<Item = (&KeyBuf, &Record, &Record)> {
-        let written = self.keys.iter().filter(|entry| !entry.rows.is_absent());
-        written.map(|entry| (&entry.key, &entry.original, &entry.current))
+    pub fn written_keys(&self) -> impl Iterator<Item = (&KeyBuf, &Record, &Record)> {
+        let written_keys = self.entries.iter().filter(|entry| !entry.written_rows.is_absent());
+        written_keys.map(|entry| (&entry.key, &entry.original, &entry.current))
     }
 
     /// Converts the set into the input of the commit: one [`Part`] per key, with the digest of the record
     /// that was read and the rows to write.
     pub fn into_parts(self) -> Vec<Part> {
-        let part = |entry: Entry| Part::new(entry.key, entry.original.digest(), entry.rows);
-        self.keys.into_iter().map(part).collect()
+        let part = |entry: Entry| Part::new(entry.key, entry.original.digest(), entry.written_rows);
+        self.entries.into_iter().map(part).collect()
     }
 
     /// Adjusts `page`, one page of a key scan of database `db`, so that it reflects the transaction's writes.
     /// `range` is the range of ring positions ([`KeyRef::prefix`]) that was scanned.
     pub fn overlay_page(&self, db: u8, range: Range<u64>, page: &mut KeysPage, now: UnixMillis) {
         let position = |name: &[u8]| u64::from(KeyRef::new(db, name).prefix());
-        for (key, _, current) in self.written().filter(|(key, ..)| key.key().db == db) {
-            let (name, at) = (key.key().key, u64::from(key.key().prefix()));
-            if at < range.start || at >= page.next.unwrap_or(range.end) {
+        for (key, _, current) in self.written_keys().filter(|(key, ..)| key.key().db == db) {
+            let (name, key_position) = (key.key().key, u64::from(key.key().prefix()));
+            if key_position < range.start || key_position >= page.next.unwrap_or(range.end) {
                 continue;
             }
             page.keys.retain(|key| key.name != name);
             if current.is_live(now) {
-                let (digest, expiry, kind) = (current.digest(), current.expiry(now), current.kind(now));
+                let (digest, expiry, kind) =
+                    (current.digest(), current.expiry(now), current.collection_kind(now));
                 page.keys.push(LiveKey { name: name.to_vec(), digest, expiry, kind });
             }
         }
@@ -169,8 +170,8 @@ impl WriteSet {
     /// The net change that the transaction's writes make to the number of keys of database `db` in `slots`.
     pub fn key_count_delta(&self, db: u8, slots: &SlotSet, now: UnixMillis) -> i64 {
         let is_counted = |key: KeyRef<'_>| key.db == db && slots.contains(key.slot());
-        let written = self.written().filter(|(key, ..)| is_counted(key.key()));
-        written
+        let written_keys = self.written_keys().filter(|(key, ..)| is_counted(key.key()));
+        written_keys
             .map(|(_, original, current)| i64::from(current.is_live(now)) - i64::from(original.is_live(now)))
             .sum()
     }
@@ -188,15 +189,15 @@ mod tests {
     const NOW: UnixMillis = UnixMillis(1_000);
 
     fn run(write_set: &mut WriteSet, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, RmwError> {
-        let last = Cell::new(100);
-        let stamp = |after: Version| {
-            last.set(last.get().max(after.hlc.0) + 1);
-            Version { hlc: Hlc(last.get()), node: 1 }
+        let last_timestamp = Cell::new(100);
+        let version_after = |after: Version| {
+            last_timestamp.set(last_timestamp.get().max(after.hlc.0) + 1);
+            Version { hlc: Hlc(last_timestamp.get()), node: 1 }
         };
         write_set.apply_rmw(
             KeyRef::new(0, key),
             rmw,
-            &WriteSetEnv { now: NOW, actor: 7, writer_id: 8, stamp: &stamp },
+            &WriteSetEnv { now: NOW, actor: 7, writer_id: 8, version_after: &version_after },
         )
     }
 
@@ -217,7 +218,7 @@ mod tests {
         for (key, record) in
             [(&b"n"[..], record_of(b"5")), (b"s", Record::ABSENT), (b"only-read", record_of(b"x"))]
         {
-            write_set.read(key_ref(key), record);
+            write_set.add_to_read_set(key_ref(key), record);
         }
         assert_eq!(run(&mut write_set, b"n", &Rmw::Add { delta: 2 }), Ok(RmwReply::Integer(7)));
         let actors = write_set.get(key_ref(b"n")).unwrap().counters().map(|cell| cell.actor);
@@ -234,18 +235,18 @@ mod tests {
         let mut parts = write_set.into_parts();
         parts.sort_by(|part, other| part.key().key.cmp(other.key().key));
         let stored = [record_of(b"5"), record_of(b"x"), Record::ABSENT];
-        let after: Vec<Record> =
+        let merged: Vec<Record> =
             parts.iter().zip(&stored).map(|(part, stored)| stored.merge(&part.rows)).collect();
-        assert_eq!(after[0].view(NOW), Some(ValueView::Integer(3)));
-        assert_eq!(after[2].elements().unwrap().len(ElementKind::Set), 2);
-        assert!(after[1] == stored[1] && parts[1].rows.is_absent());
+        assert_eq!(merged[0].view(NOW), Some(ValueView::Integer(3)));
+        assert_eq!(merged[2].elements().unwrap().len(ElementKind::Set), 2);
+        assert!(merged[1] == stored[1] && parts[1].rows.is_absent());
         assert!(parts.iter().zip(&stored).all(|(part, stored)| part.read_digest == stored.digest()));
     }
 
     #[test]
     fn rows_overwritten_within_a_transaction_are_not_stored() {
         let (mut write_set, key) = (WriteSet::default(), KeyRef::new(0, b"n"));
-        write_set.read(key, record_of(b"5"));
+        write_set.add_to_read_set(key, record_of(b"5"));
         run(&mut write_set, b"n", &Rmw::Add { delta: 2 }).unwrap();
         run(&mut write_set, b"n", &set(b"1")).unwrap();
         let cells: Vec<_> = write_set.into_parts()[0].rows.rows(key).map(|row| row.cell).collect();
@@ -258,14 +259,14 @@ mod tests {
         for (key, record) in
             [(&b"gone"[..], record_of(b"1")), (b"new", Record::ABSENT), (b"same", record_of(b"1"))]
         {
-            write_set.read(KeyRef::new(0, key), record);
+            write_set.add_to_read_set(KeyRef::new(0, key), record);
         }
         run(&mut write_set, b"gone", &Rmw::Delete).unwrap();
         run(&mut write_set, b"new", &set(b"1")).unwrap();
         run(&mut write_set, b"same", &set(b"2")).unwrap();
-        let all = SlotSet::all();
+        let all_slots = SlotSet::all();
         assert_eq!(
-            (write_set.key_count_delta(0, &all, NOW), write_set.key_count_delta(1, &all, NOW)),
+            (write_set.key_count_delta(0, &all_slots, NOW), write_set.key_count_delta(1, &all_slots, NOW)),
             (0, 0)
         );
         let key = |name: &[u8]| LiveKey { name: name.to_vec(), digest: 1, expiry: None, kind: None };

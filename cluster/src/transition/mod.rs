@@ -69,7 +69,7 @@ pub struct TransitionProgress {
     pub epoch: u64,
     /// The node's HLC value when it set its fence, that is, when it began to reject requests from epochs
     /// before [`Plan::routing_epoch`]. `None` if it has not done so yet.
-    pub fence: Option<Hlc>,
+    pub fenced_at: Option<Hlc>,
     /// The units of work that the node has completed. One unit is to run anti-entropy for one slot with one
     /// of the slot's old owners.
     pub units_done: u32,
@@ -77,9 +77,9 @@ pub struct TransitionProgress {
     /// yet to hand off counts as one more unit.
     pub units_total: u32,
     /// Seconds since the node learned of the plan.
-    pub seconds: u32,
+    pub elapsed_seconds: u32,
     /// Bytes of anti-entropy traffic that the node has received since it learned of the plan.
-    pub bytes: u64,
+    pub bytes_received: u64,
 }
 
 impl TransitionProgress {
@@ -92,8 +92,8 @@ impl TransitionProgress {
     /// The completed share of the work, in percent.
     #[must_use]
     pub fn percent(&self) -> u8 {
-        let done = u64::from(self.units_done) * 100 / u64::from(self.units_total.max(1));
-        if self.units_total == 0 { 100 } else { u8::try_from(done).unwrap_or(100) }
+        let percent_done = u64::from(self.units_done) * 100 / u64::from(self.units_total.max(1));
+        if self.units_total == 0 { 100 } else { u8::try_from(percent_done).unwrap_or(100) }
     }
 
     /// The estimated remaining time in seconds, assuming that the work continues at its average rate so far,
@@ -102,7 +102,7 @@ impl TransitionProgress {
     pub fn seconds_left(&self) -> Option<u64> {
         let (done, remaining) =
             (u64::from(self.units_done), u64::from(self.units_total.saturating_sub(self.units_done)));
-        (u64::from(self.seconds) * remaining).checked_div(done)
+        (u64::from(self.elapsed_seconds) * remaining).checked_div(done)
     }
 }
 
@@ -118,7 +118,7 @@ pub struct MemberView {
     pub progress: TransitionProgress,
 }
 
-/// The inputs to [`Transition::step`].
+/// The inputs to [`TransitionCore::step`].
 #[derive(Clone, Copy)]
 pub struct TransitionContext<'a> {
     /// The current monotonic time.
@@ -134,22 +134,22 @@ pub struct TransitionContext<'a> {
     pub joint_ring: &'a Ring,
     /// For each slot and peer, the start time of the last anti-entropy session that this node has completed
     /// with the peer.
-    pub verified: &'a VerifiedTimes,
+    pub verified_times: &'a VerifiedTimes,
     /// Number of keys for which this node holds hints.
-    pub hints: u64,
+    pub hinted_key_count: u64,
     /// Anti-entropy bytes received since startup.
     pub bytes_received: u64,
     /// An owner that is down for longer than this is replaced. Zero disables replacement.
     pub replace_after: Duration,
     /// The other members.
-    pub others: &'a BTreeMap<NodeId, MemberView>,
+    pub other_members: &'a BTreeMap<NodeId, MemberView>,
 }
 
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransitionEffect {
     /// Make every worker of this node reject requests that were routed by the ring of an epoch before
-    /// `epoch`, then call [`Transition::on_fenced`]. Unless `is_forced` is set, first wait until no peer can
+    /// `epoch`, then call [`TransitionCore::on_fenced`]. Unless `is_forced` is set, first wait until no peer can
     /// still send such requests.
     Fence {
         /// The lowest epoch that remains accepted.
@@ -165,7 +165,7 @@ pub enum TransitionEffect {
 
 /// One node's ring transition state machine. See the [module](self).
 #[derive(Debug)]
-pub struct Transition {
+pub struct TransitionCore {
     /// The epoch of the current plan.
     epoch: u64,
     /// When this node learned of `epoch`, by the monotonic clock.
@@ -173,7 +173,7 @@ pub struct Transition {
     /// When this node learned of `epoch`, by the HLC.
     learned_at_hlc: Hlc,
     /// The anti-entropy bytes that this node had received when it learned of the current epoch.
-    bytes_received: u64,
+    bytes_received_at_epoch_start: u64,
     /// The lowest epoch that this node's latest fence accepts, and the time at which the fence was set.
     fence: Option<(u64, Hlc)>,
     /// The desired layout, and since when it has been unchanged.
@@ -186,15 +186,15 @@ pub struct Transition {
     obstacle: Option<Obstacle>,
 }
 
-impl Transition {
+impl TransitionCore {
     /// Creates a state machine that knows no epoch yet.
     #[must_use]
-    pub fn new(now: MonoMicros) -> Transition {
-        Transition {
+    pub fn new(now: MonoMicros) -> TransitionCore {
+        TransitionCore {
             epoch: 0,
             learned_at: now,
             learned_at_hlc: Hlc::ZERO,
-            bytes_received: 0,
+            bytes_received_at_epoch_start: 0,
             fence: None,
             desired_layout: None,
             down_since: BTreeMap::new(),
@@ -231,28 +231,28 @@ impl Transition {
         let mut effects = Vec::new();
         if plan.epoch != self.epoch {
             (self.epoch, self.learned_at, self.learned_at_hlc) = (plan.epoch, now, context.clock);
-            self.bytes_received = context.bytes_received;
+            self.bytes_received_at_epoch_start = context.bytes_received;
             self.ready_plan = None;
         }
         self.update_down_since(context);
-        let is_fenced = self.fence.is_some_and(|(epoch, _)| epoch >= plan.routed_since);
+        let is_fenced = self.fence.is_some_and(|(epoch, _)| epoch >= plan.routing_epoch);
         // No fence is needed while the cluster's first ring still routes requests: no earlier ring exists.
-        if !is_fenced && plan.routed_since > 1 {
+        if !is_fenced && plan.routing_epoch > 1 {
             let is_forced = now.since(self.learned_at) >= FENCE_FORCED_AFTER;
-            effects.push(TransitionEffect::Fence { epoch: plan.routed_since, is_forced });
+            effects.push(TransitionEffect::Fence { epoch: plan.routing_epoch, is_forced });
         }
-        let fence = self.fence.filter(|_| is_fenced).map(|(_, clock)| clock);
-        let (work, unfinished_slots) = streaming::streaming_progress(context, self.learned_at_hlc, fence);
+        let fenced_at = self.fence.filter(|_| is_fenced).map(|(_, clock)| clock);
+        let (work, unfinished_slots) = streaming::streaming_progress(context, self.learned_at_hlc, fenced_at);
         self.progress = TransitionProgress {
             epoch: plan.epoch,
-            fence,
-            seconds: u32::try_from(now.since(self.learned_at).as_secs()).unwrap_or(u32::MAX),
-            bytes: context.bytes_received.saturating_sub(self.bytes_received),
+            fenced_at,
+            elapsed_seconds: u32::try_from(now.since(self.learned_at).as_secs()).unwrap_or(u32::MAX),
+            bytes_received: context.bytes_received.saturating_sub(self.bytes_received_at_epoch_start),
             ..work
         };
         if next::is_leaving(plan, context.node) {
             // A departing node must hand off its hints before the transition can advance.
-            self.progress.units_total += u32::try_from(context.hints).unwrap_or(u32::MAX);
+            self.progress.units_total += u32::try_from(context.hinted_key_count).unwrap_or(u32::MAX);
         }
         if !unfinished_slots.is_empty() {
             effects.push(TransitionEffect::Repair(unfinished_slots));
@@ -265,10 +265,10 @@ impl Transition {
     /// [`PROPOSAL_STAGGER`]).
     fn propose(&mut self, context: &TransitionContext<'_>) -> Option<TransitionEffect> {
         let desired = self.desired_layout(context);
-        let next = next::next_plan(context, self.progress, &desired);
-        self.obstacle = next.as_ref().err().cloned();
+        let next_plan = next::next_plan(context, self.progress, &desired);
+        self.obstacle = next_plan.as_ref().err().cloned();
         let now = context.now;
-        let Ok(Some(plan)) = next else {
+        let Ok(Some(plan)) = next_plan else {
             self.ready_plan = None;
             return None;
         };
@@ -284,7 +284,7 @@ impl Transition {
         self.ready_plan = Some((plan.clone(), since));
         let owners = &context.topology.plan.layout.owners;
         let is_up = |owner: &&NodeId| {
-            **owner == context.node || context.others.get(owner).is_some_and(|other| other.is_up)
+            **owner == context.node || context.other_members.get(owner).is_some_and(|other| other.is_up)
         };
         let rank = owners.keys().filter(is_up).take_while(|&&owner| owner != context.node).count();
         if rank >= MINORITY_PROPOSERS_MAX && 2 * owners.keys().filter(is_up).count() <= owners.len() {
@@ -313,13 +313,13 @@ impl Transition {
 
     /// Updates `down_since` with the members that are currently down.
     fn update_down_since(&mut self, context: &TransitionContext<'_>) {
-        for (&id, member) in context.others {
+        for (&id, member) in context.other_members {
             if member.is_up {
                 self.down_since.remove(&id);
             } else {
                 self.down_since.entry(id).or_insert(context.now);
             }
         }
-        self.down_since.retain(|id, _| context.others.contains_key(id));
+        self.down_since.retain(|id, _| context.other_members.contains_key(id));
     }
 }

@@ -40,10 +40,10 @@ pub enum Obstacle {
     JoiningNodesDown(Vec<NodeId>),
     /// These owners must hand off data but are down.
     #[error("{} must hand off data but is unreachable: start it, or declare it dead", format_nodes(.0))]
-    SourceDown(Vec<NodeId>),
+    HandoffOwnersDown(Vec<NodeId>),
     /// These nodes have not yet reported that they have finished the current phase.
     #[error("waiting for {}", format_nodes(.0))]
-    Waiting(Vec<NodeId>),
+    WaitingForNodes(Vec<NodeId>),
 }
 
 fn format_nodes(nodes: &[NodeId]) -> String {
@@ -58,8 +58,8 @@ pub(super) fn next_plan(
     desired: &Layout,
 ) -> Result<Option<Plan>, Obstacle> {
     let plan = &context.topology.plan;
-    if let Some(updated) = update_disk_ids(context) {
-        return Ok(Some(Plan { epoch: plan.epoch + 1, layout: updated, ..plan.clone() }));
+    if let Some(updated_layout) = update_disk_ids(context) {
+        return Ok(Some(Plan { epoch: plan.epoch + 1, layout: updated_layout, ..plan.clone() }));
     }
     let Some(transition) = &plan.transition else { return start_transition(context, desired) };
     if must_roll_back(context, transition, desired) {
@@ -70,42 +70,43 @@ pub(super) fn next_plan(
     }
     let is_done = |id: &NodeId| {
         let own_view = MemberView { is_up: true, downtime: Duration::ZERO, progress };
-        let member = if *id == context.node { Some(&own_view) } else { context.others.get(id) };
+        let member = if *id == context.node { Some(&own_view) } else { context.other_members.get(id) };
         member.is_some_and(|member| member.progress.epoch == plan.epoch && member.progress.is_complete())
     };
     // Wait only for the nodes that have data to stream or hand off. Any other node may be down without
     // blocking the transition.
     let leaving = plan.layout.owners.keys().copied().filter(|&id| is_leaving(plan, id));
-    let involved: BTreeSet<NodeId> =
+    let involved_nodes: BTreeSet<NodeId> =
         streaming::nodes_that_stream(context.joint_ring).into_iter().chain(leaving).collect();
-    let unfinished: Vec<NodeId> = involved.into_iter().filter(|id| !is_done(id)).collect();
-    if !unfinished.is_empty() {
-        let is_down = |id: &NodeId| context.others.get(id).is_some_and(|member| !member.is_up);
-        let down_sources = streaming::nodes_that_hand_off(context.joint_ring).into_iter().filter(is_down);
-        let down_sources: Vec<NodeId> =
-            down_sources.filter(|id| !transition.dead_owners.contains(id)).collect();
-        return Err(if down_sources.is_empty() {
-            Obstacle::Waiting(unfinished)
+    let unfinished_nodes: Vec<NodeId> = involved_nodes.into_iter().filter(|id| !is_done(id)).collect();
+    if !unfinished_nodes.is_empty() {
+        let is_down = |id: &NodeId| context.other_members.get(id).is_some_and(|member| !member.is_up);
+        let down_handoff_owners =
+            streaming::nodes_that_hand_off(context.joint_ring).into_iter().filter(is_down);
+        let down_handoff_owners: Vec<NodeId> =
+            down_handoff_owners.filter(|id| !transition.dead_owners.contains(id)).collect();
+        return Err(if down_handoff_owners.is_empty() {
+            Obstacle::WaitingForNodes(unfinished_nodes)
         } else {
-            Obstacle::SourceDown(down_sources)
+            Obstacle::HandoffOwnersDown(down_handoff_owners)
         });
     }
     let epoch = plan.epoch + 1;
     Ok(Some(if plan.phase() == Some(TransitionPhase::Streaming) {
         let transition = Some(RingTransition { phase: TransitionPhase::Bridge, ..transition.clone() });
-        Plan { epoch, routed_since: epoch, layout: plan.layout.clone(), transition }
+        Plan { epoch, routing_epoch: epoch, layout: plan.layout.clone(), transition }
     } else {
-        Plan { epoch, routed_since: epoch, layout: transition.layout.clone(), transition: None }
+        Plan { epoch, routing_epoch: epoch, layout: transition.target_layout.clone(), transition: None }
     }))
 }
 
 /// Whether `node` is a departing owner that must hand off its data.
 pub(super) fn is_leaving(plan: &Plan, node: NodeId) -> bool {
     let is_owner = plan.layout.owners.contains_key(&node);
-    let has_no_handoff = |transition: &RingTransition| {
-        transition.layout.owners.contains_key(&node) || transition.dead_owners.contains(&node)
+    let stays_or_is_dead = |transition: &RingTransition| {
+        transition.target_layout.owners.contains_key(&node) || transition.dead_owners.contains(&node)
     };
-    is_owner && plan.transition.as_ref().is_some_and(|transition| !has_no_handoff(transition))
+    is_owner && plan.transition.as_ref().is_some_and(|transition| !stays_or_is_dead(transition))
 }
 
 /// The current layout, updated with the owners' present disk IDs, or `None` if no disk ID has changed. An
@@ -123,59 +124,67 @@ fn update_disk_ids(context: &TransitionContext<'_>) -> Option<Layout> {
 /// The plan that starts a transition to `desired`, or `None` if the ring already matches `desired`.
 fn start_transition(context: &TransitionContext<'_>, desired: &Layout) -> Result<Option<Plan>, Obstacle> {
     let plan = &context.topology.plan;
-    let mut layout = desired.clone();
+    let mut target = desired.clone();
     // A joining node that is down cannot stream data.
-    let is_absent = |id: &NodeId| {
-        let is_up = *id == context.node || context.others.get(id).is_some_and(|other| other.is_up);
+    let is_joining_and_down = |id: &NodeId| {
+        let is_up = *id == context.node || context.other_members.get(id).is_some_and(|other| other.is_up);
         !is_up && !plan.layout.owners.contains_key(id)
     };
-    let absent: Vec<NodeId> = layout.owners.keys().copied().filter(is_absent).collect();
-    layout.owners.retain(|id, _| !absent.contains(id));
-    if layout.is_same_ring(&plan.layout) {
-        return if absent.is_empty() { Ok(None) } else { Err(Obstacle::JoiningNodesDown(absent)) };
+    let down_joining_nodes: Vec<NodeId> = target.owners.keys().copied().filter(is_joining_and_down).collect();
+    target.owners.retain(|id, _| !down_joining_nodes.contains(id));
+    if target.is_same_ring(&plan.layout) {
+        return if down_joining_nodes.is_empty() {
+            Ok(None)
+        } else {
+            Err(Obstacle::JoiningNodesDown(down_joining_nodes))
+        };
     }
-    let (owners, replication_factor) = (layout.owners.len(), layout.replication_factor);
+    let (owners, replication_factor) = (target.owners.len(), target.replication_factor);
     if owners < usize::from(replication_factor) && owners < plan.layout.owners.len() {
         return Err(Obstacle::TooFewOwners { owners, replication_factor });
     }
-    inherit_tokens(&plan.layout, &mut layout);
+    inherit_tokens(&plan.layout, &mut target);
     let ring = plan.layout.ring();
-    if !ring.can_transition_to(&layout.ring()) {
+    if !ring.can_transition_to(&target.ring()) {
         // Some slot would have too many old and new owners at once, so make only one of the changes now.
-        layout = change_one_node(&plan.layout, &layout).ok_or(Obstacle::TooManyChanges)?;
-        if !ring.can_transition_to(&layout.ring()) {
+        target = change_one_node(&plan.layout, &target).ok_or(Obstacle::TooManyChanges)?;
+        if !ring.can_transition_to(&target.ring()) {
             return Err(Obstacle::TooManyChanges);
         }
     }
     let is_dead = |id: &NodeId| {
         let is_decommissioning =
             matches!(context.topology.directives.get(*id), Some(Directive::Leave { is_dead: false }));
-        !is_decommissioning && !layout.owners.contains_key(id)
+        !is_decommissioning && !target.owners.contains_key(id)
     };
     let dead_owners: BTreeSet<NodeId> = plan.layout.owners.keys().copied().filter(is_dead).collect();
-    let transition = Some(RingTransition { phase: TransitionPhase::Streaming, layout, dead_owners });
+    let transition =
+        Some(RingTransition { phase: TransitionPhase::Streaming, target_layout: target, dead_owners });
     Ok(Some(Plan { epoch: plan.epoch + 1, transition, ..plan.clone() }))
 }
 
 /// Gives each joining node the tokens of a departing node, if there is one. Then only the departing node's
 /// slots move, and they move directly to the joining node.
-fn inherit_tokens(from: &Layout, to: &mut Layout) {
-    let in_use: BTreeSet<NodeId> = from
+fn inherit_tokens(current: &Layout, target: &mut Layout) {
+    let used_token_sources: BTreeSet<NodeId> = current
         .owners
         .iter()
-        .filter(|(id, _)| to.owners.contains_key(id))
+        .filter(|(id, _)| target.owners.contains_key(id))
         .map(|(_, share)| share.token_source)
         .collect();
-    let departing = from.owners.iter().filter(|(id, _)| !to.owners.contains_key(id));
-    let mut departing_tokens: Vec<NodeId> = departing.map(|(_, share)| share.token_source).rev().collect();
+    let departing = current.owners.iter().filter(|(id, _)| !target.owners.contains_key(id));
+    let mut departing_token_sources: Vec<NodeId> =
+        departing.map(|(_, share)| share.token_source).rev().collect();
     // A joining node with no departing node to inherit from uses the tokens derived from its own ID. But if
     // the joining node was an owner before, another node may have inherited those tokens. In that case the
     // joining node needs tokens that are not in use. An owner that has inherited tokens does not use the ones
     // derived from its own ID, so the joining node takes those.
-    let mut unused: Vec<NodeId> = from.owners.keys().copied().filter(|id| !in_use.contains(id)).collect();
-    for (id, share) in to.owners.iter_mut().filter(|(id, _)| !from.owners.contains_key(id)) {
-        let own_or_unused_tokens = || if in_use.contains(id) { unused.pop().unwrap_or(*id) } else { *id };
-        share.token_source = departing_tokens.pop().unwrap_or_else(own_or_unused_tokens);
+    let mut unused_token_sources: Vec<NodeId> =
+        current.owners.keys().copied().filter(|id| !used_token_sources.contains(id)).collect();
+    for (id, share) in target.owners.iter_mut().filter(|(id, _)| !current.owners.contains_key(id)) {
+        let own_or_unused_source =
+            || if used_token_sources.contains(id) { unused_token_sources.pop().unwrap_or(*id) } else { *id };
+        share.token_source = departing_token_sources.pop().unwrap_or_else(own_or_unused_source);
     }
 }
 
@@ -186,8 +195,9 @@ fn inherit_tokens(from: &Layout, to: &mut Layout) {
 /// needlessly. The result is also empty if fewer owners than the replication factor would remain.
 pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layout) -> BTreeSet<NodeId> {
     let owners = &context.topology.plan.layout.owners;
-    let downtime =
-        |id: &NodeId| context.others.get(id).filter(|member| !member.is_up).map(|member| member.downtime);
+    let downtime = |id: &NodeId| {
+        context.other_members.get(id).filter(|member| !member.is_up).map(|member| member.downtime)
+    };
     // Returns two counts for `rack`: its owners that are down, and all of its owners. If `rack` is `None`,
     // the counts cover the whole cluster.
     let down = |rack: Option<&str>| {
@@ -203,43 +213,43 @@ pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layou
         is_rack_down || (total_down >= MASS_OUTAGE_OWNERS_MIN && total_down * MASS_OUTAGE_DIVISOR > total);
     let is_overdue = |id: &NodeId| downtime(id).is_some_and(|downtime| downtime >= context.replace_after);
     let overdue: BTreeSet<NodeId> = owners.keys().copied().filter(is_overdue).collect();
-    let remaining = desired.owners.keys().filter(|id| !overdue.contains(id)).count();
+    let remaining_count = desired.owners.keys().filter(|id| !overdue.contains(id)).count();
     let may_replace = !context.replace_after.is_zero()
         && !is_mass_outage
-        && remaining >= usize::from(desired.replication_factor);
+        && remaining_count >= usize::from(desired.replication_factor);
     if may_replace { overdue } else { BTreeSet::new() }
 }
 
 /// A copy of `current` in which the share of a single node is changed to match `target`. `None` if all shares
 /// already match.
-fn change_one_node(from: &Layout, to: &Layout) -> Option<Layout> {
-    let ids: BTreeSet<NodeId> = from.owners.keys().chain(to.owners.keys()).copied().collect();
-    let changed = ids.into_iter().find(|id| from.owners.get(id) != to.owners.get(id))?;
-    let mut layout = from.clone();
-    match to.owners.get(&changed) {
-        Some(share) => layout.owners.insert(changed, share.clone()),
-        None => layout.owners.remove(&changed),
+fn change_one_node(current: &Layout, target: &Layout) -> Option<Layout> {
+    let ids: BTreeSet<NodeId> = current.owners.keys().chain(target.owners.keys()).copied().collect();
+    let changed_id = ids.into_iter().find(|id| current.owners.get(id) != target.owners.get(id))?;
+    let mut layout = current.clone();
+    match target.owners.get(&changed_id) {
+        Some(share) => layout.owners.insert(changed_id, share.clone()),
+        None => layout.owners.remove(&changed_id),
     };
     Some(layout)
 }
 
 /// Whether any part of the transition is no longer desired, so that it must be rolled back.
 fn must_roll_back(context: &TransitionContext<'_>, transition: &RingTransition, desired: &Layout) -> bool {
-    let (layout, next) = (&context.topology.plan.layout, &transition.layout);
+    let (layout, target) = (&context.topology.plan.layout, &transition.target_layout);
     let placement = |share: Option<&OwnerShare>| share.map(|share| (share.rack.clone(), share.vnodes));
-    let is_reverted = |id: &NodeId| {
-        let [old, new, desired] = [layout, next, desired].map(|layout| placement(layout.owners.get(id)));
-        let is_still_dead =
-            transition.dead_owners.contains(id) && !context.others.get(id).is_some_and(|member| member.is_up);
+    let is_change_unwanted = |id: &NodeId| {
+        let [old, new, desired] = [layout, target, desired].map(|layout| placement(layout.owners.get(id)));
+        let is_still_dead = transition.dead_owners.contains(id)
+            && !context.other_members.get(id).is_some_and(|member| member.is_up);
         old != new && desired != new && !is_still_dead
     };
     let is_dead = |id: &NodeId| {
-        !desired.owners.contains_key(id) && context.others.get(id).is_some_and(|member| !member.is_up)
+        !desired.owners.contains_key(id) && context.other_members.get(id).is_some_and(|member| !member.is_up)
     };
     let [old_factor, new_factor, desired_factor] =
-        [layout, next, desired].map(|layout| layout.replication_factor);
+        [layout, target, desired].map(|layout| layout.replication_factor);
     // If a node of the target layout has died, roll back, so that a new transition can proceed without it.
-    next.owners.keys().any(is_dead)
-        || layout.owners.keys().chain(next.owners.keys()).any(is_reverted)
+    target.owners.keys().any(is_dead)
+        || layout.owners.keys().chain(target.owners.keys()).any(is_change_unwanted)
         || (old_factor != new_factor && desired_factor != new_factor)
 }

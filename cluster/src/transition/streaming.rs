@@ -26,7 +26,7 @@ use crate::topology::{Directive, Directives, RingTransition, TransitionPhase};
 pub(super) fn streaming_progress(
     context: &TransitionContext<'_>,
     learned_at: Hlc,
-    fence: Option<Hlc>,
+    own_fenced_at: Option<Hlc>,
 ) -> (TransitionProgress, SlotSet) {
     let (mut progress, mut unfinished_slots) = (TransitionProgress::default(), SlotSet::default());
     let plan = &context.topology.plan;
@@ -38,22 +38,24 @@ pub(super) fn streaming_progress(
         if !must_stream(replica_index, masks) {
             continue;
         }
-        let mut sources = sources(masks, replicas, transition, &context.topology.directives);
-        let mut synced = 0;
+        let mut source_quorum = source_quorum(masks, replicas, transition, &context.topology.directives);
+        let mut synced_source_count = 0;
         for (index, &node) in replicas.iter().enumerate() {
-            let since = if is_bridge { fence_of(context, node, fence) } else { Some(learned_at) };
-            let is_synced = since.is_some_and(|since| context.verified.get(slot, node) > since);
-            if is_synced || (node == context.node && since.is_some()) {
-                sources.ack(index);
-                synced += u32::from(masks.old & bit(index) != 0);
+            let counts_after =
+                if is_bridge { fenced_at(context, node, own_fenced_at) } else { Some(learned_at) };
+            let is_synced = counts_after
+                .is_some_and(|counts_after| context.verified_times.get(slot, node) > counts_after);
+            if is_synced || (node == context.node && counts_after.is_some()) {
+                source_quorum.ack(index);
+                synced_source_count += u32::from(masks.old & bit(index) != 0);
             }
         }
-        let needed = u32::try_from(sources.needed()).unwrap_or_default().max(1);
-        progress.units_total += needed;
-        if sources.is_met_with(0) {
-            progress.units_done += needed;
+        let sessions_needed = u32::try_from(source_quorum.needed()).unwrap_or_default().max(1);
+        progress.units_total += sessions_needed;
+        if source_quorum.is_met_with(0) {
+            progress.units_done += sessions_needed;
         } else {
-            progress.units_done += synced.min(needed - 1);
+            progress.units_done += synced_source_count.min(sessions_needed - 1);
             unfinished_slots.insert(slot);
         }
     }
@@ -76,27 +78,27 @@ fn nodes_where(joint_ring: &Ring, predicate: impl Fn(usize, OwnerMasks) -> bool)
     let mut nodes = BTreeSet::new();
     for slot in 0..SLOTS {
         let (replicas, masks) = (joint_ring.replicas(slot), joint_ring.owner_masks(slot));
-        let chosen = replicas.iter().enumerate().filter(|&(index, _)| predicate(index, masks));
-        nodes.extend(chosen.map(|(_, &node)| node));
+        let matching = replicas.iter().enumerate().filter(|&(index, _)| predicate(index, masks));
+        nodes.extend(matching.map(|(_, &node)| node));
     }
     nodes
 }
 
 /// The timestamp at which `node` set its fence. `own_fenced_at` is the timestamp at which this node set its
 /// own fence.
-fn fence_of(context: &TransitionContext<'_>, node: NodeId, own_fence: Option<Hlc>) -> Option<Hlc> {
+fn fenced_at(context: &TransitionContext<'_>, node: NodeId, own_fenced_at: Option<Hlc>) -> Option<Hlc> {
     if node == context.node {
-        return own_fence;
+        return own_fenced_at;
     }
-    let reported = context.others.get(&node)?.progress;
-    reported.fence.filter(|_| reported.epoch == context.topology.plan.epoch)
+    let reported_progress = context.other_members.get(&node)?.progress;
+    reported_progress.fenced_at.filter(|_| reported_progress.epoch == context.topology.plan.epoch)
 }
 
 /// Whether the node at `replica_index` in a slot's preference list must run anti-entropy for that slot.
 /// `masks` gives the slot's old and new owners.
 fn must_stream(replica_index: usize, masks: OwnerMasks) -> bool {
     let OwnerMasks { old, new } = masks;
-    let majority = |owners: u8| Consistency::Quorum.needed(owners.count_ones() as usize);
+    let majority = |owner_mask: u8| Consistency::Quorum.needed(owner_mask.count_ones() as usize);
     let is_new_owner = old & bit(replica_index) == 0;
     let majority_shrinks = majority(new) < majority(old);
     // If the slot loses owners but gains none, the first of the remaining owners copies the data of the
@@ -108,23 +110,24 @@ fn must_stream(replica_index: usize, masks: OwnerMasks) -> bool {
 
 /// The old owners with which a node must complete anti-entropy for a slot, expressed as a [`Quorum`] in which
 /// each completed session counts as an acknowledgment.
-fn sources(
+fn source_quorum(
     masks: OwnerMasks,
     replicas: &[NodeId],
     transition: &RingTransition,
     directives: &Directives,
 ) -> Quorum {
     let OwnerMasks { old, new } = masks;
-    let owners = old.count_ones() as usize;
+    let old_owner_count = old.count_ones() as usize;
     // Owners that an operator has declared dead cannot supply data, so never require more sessions than there
     // are surviving owners. But always require at least one.
     let is_dead = |node: &NodeId| matches!(directives.get(*node), Some(Directive::Leave { is_dead: true }));
-    let dead = replicas.iter().take(owners).filter(|node| is_dead(node)).count();
-    let needed = (owners - Consistency::Quorum.needed(owners) + 1).min((owners - dead).max(1));
-    let is_awaited = |&(index, node): &(usize, &NodeId)| {
+    let dead_count = replicas.iter().take(old_owner_count).filter(|node| is_dead(node)).count();
+    let sessions_needed = (old_owner_count - Consistency::Quorum.needed(old_owner_count) + 1)
+        .min((old_owner_count - dead_count).max(1));
+    let must_hand_off = |&(index, node): &(usize, &NodeId)| {
         old & !new & bit(index) != 0 && !transition.dead_owners.contains(node)
     };
-    let leaving =
-        replicas.iter().enumerate().filter(is_awaited).fold(0, |mask, (index, _)| mask | bit(index));
-    Quorum::of(old, needed).joint_with(Quorum::of(leaving, leaving.count_ones() as usize))
+    let handoff_mask =
+        replicas.iter().enumerate().filter(must_hand_off).fold(0, |mask, (index, _)| mask | bit(index));
+    Quorum::of(old, sessions_needed).joint_with(Quorum::of(handoff_mask, handoff_mask.count_ones() as usize))
 }

@@ -11,14 +11,26 @@ use stateright::{Checker, HasDiscoveries, Model};
 /// node's attempt to finish the transaction in place of the coordinator. The model allows at most
 /// `recoveries_max` recoveries.
 fn three_nodes(recoveries_max: u8) -> CommitModel {
-    CommitModel { nodes: 3, keys: vec![0b111], acceptors: vec![0, 1, 2], recoveries_max, bug: None }
+    CommitModel {
+        node_count: 3,
+        replicas_by_key: vec![0b111],
+        acceptors: vec![0, 1, 2],
+        recoveries_max,
+        bug: None,
+    }
 }
 
 /// A model with four nodes, and two keys that have different replicas. The coordinator (node 0) is not one of
 /// the Paxos acceptors that vote on the outcome, so its proposal to commit needs the votes of two other nodes
 /// instead of one.
 fn four_nodes(recoveries_max: u8) -> CommitModel {
-    CommitModel { nodes: 4, keys: vec![0b0111, 0b1110], acceptors: vec![1, 2, 3], recoveries_max, bug: None }
+    CommitModel {
+        node_count: 4,
+        replicas_by_key: vec![0b0111, 0b1110],
+        acceptors: vec![1, 2, 3],
+        recoveries_max,
+        bug: None,
+    }
 }
 
 /// Explores all states of `model`, and asserts that all of its properties hold.
@@ -52,15 +64,18 @@ fn every_planted_bug_is_found() {
     let bugs = [
         (Bug::IntentInMemory, three_nodes(0)),
         (Bug::IntentTimesOut, three_nodes(0)),
-        (Bug::CoordinatorRegistersLate, three_nodes(1)),
-        (Bug::DecisionMissed, three_nodes(1)),
+        (Bug::CoordinatorCreatesEntryLate, three_nodes(1)),
+        (Bug::CoordinatorIgnoresDecision, three_nodes(1)),
         (Bug::RecordsDeletedEarly, three_nodes(1)),
         (Bug::DecisionNotPersisted, four_nodes(1)),
     ];
     for (bug, model) in bugs {
         let checker = CommitModel { bug: Some(bug), ..model }.checker();
-        let found = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join().discoveries();
+        let violations = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join().discoveries();
         println!("finished the search for the planted bug {bug:?}");
-        assert!(found.contains_key("atomic") || found.contains_key("recoverable"), "{bug:?} was not found");
+        assert!(
+            violations.contains_key("atomic") || violations.contains_key("recoverable"),
+            "{bug:?} was not found"
+        );
     }
 }

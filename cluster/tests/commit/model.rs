@@ -25,13 +25,13 @@ pub(crate) enum Bug {
     IntentTimesOut,
     /// The coordinator creates its own [`Entry`] only when it proposes *commit*, instead of when it sends the
     /// prepare requests. It therefore does not notice that a recovery has already aborted the transaction.
-    CoordinatorRegistersLate,
+    CoordinatorCreatesEntryLate,
     /// A node without a transaction record acknowledges a decision without persisting it.
     DecisionNotPersisted,
     /// The coordinator ignores a decision that a recovery has announced to the coordinator's node. In
     /// addition, the coordinator requests votes even from acceptors that had not yet prepared when it
     /// proposed *commit*.
-    DecisionMissed,
+    CoordinatorIgnoresDecision,
     /// Transaction records are deleted as soon as a majority of the nodes knows the decision, instead of only
     /// when all nodes know it.
     RecordsDeletedEarly,
@@ -42,9 +42,9 @@ pub(crate) enum Bug {
 #[derive(Clone, Debug)]
 pub(crate) struct CommitModel {
     /// The number of nodes.
-    pub(crate) nodes: usize,
+    pub(crate) node_count: usize,
     /// For each key, the set of its replicas.
-    pub(crate) keys: Vec<u8>,
+    pub(crate) replicas_by_key: Vec<u8>,
     /// The nodes that are the transaction's Paxos acceptors.
     pub(crate) acceptors: Vec<usize>,
     /// The maximum number of recoveries that may start. The recoveries that `is_recoverable` simulates in
@@ -63,9 +63,9 @@ struct Entry {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Node {
     /// The node's current entry. A crash replaces it with `disk_entry`.
-    memory: Option<Entry>,
+    memory_entry: Option<Entry>,
     /// The entry that the node has persisted.
-    disk: Option<Entry>,
+    disk_entry: Option<Entry>,
     /// Whether the node has applied the transaction's writes.
     has_applied: bool,
     /// The recovery that the node is running, if any.
@@ -86,10 +86,10 @@ enum Recovery {
 /// `Applying`, `is_announced` says whether it has sent out the decision to commit, and `applied_nodes` is the
 /// set of nodes that have acknowledged that decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Phase {
+enum CoordinatorPhase {
     Preparing,
-    Proposing { proposer: Proposer, requested: u8, learned: Option<Decision> },
-    Applying { is_announced: bool, applied: u8 },
+    Proposing { proposer: Proposer, asked_nodes: u8, learned_decision: Option<Decision> },
+    Applying { is_announced: bool, applied_nodes: u8 },
     Ended,
 }
 
@@ -110,16 +110,16 @@ pub(crate) struct State {
     nodes: Vec<Node>,
     /// The messages in flight, each with the index of its receiver.
     network: BTreeSet<(usize, NetworkMessage)>,
-    phase: Phase,
+    phase: CoordinatorPhase,
     /// The nodes that the coordinator knows to have prepared.
-    prepared: u8,
+    prepared_nodes: u8,
     /// The value of `prepared_nodes` at the time when the coordinator proposed *commit*.
     prepared_at_proposal: u8,
     /// The outcome as known to the coordinator. After an abort, a real coordinator runs the transaction's
     /// commands again, so no write of the aborted attempt may ever become visible.
     outcome: Option<Decision>,
     /// The number of recoveries that have started.
-    recoveries: u8,
+    recovery_count: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,11 +134,11 @@ pub(crate) enum Action {
     /// The coordinator proposes *commit*.
     Propose,
     /// The coordinator, which has already proposed *commit*, takes its next step.
-    Coordinate,
+    AdvanceCoordinator,
     /// The given node starts a recovery.
-    Recover(usize),
+    StartRecovery(usize),
     /// The recovery on the given node takes its next step.
-    Advance(usize),
+    AdvanceRecovery(usize),
     Crash(usize),
     /// The given node drops its intent. This happens only with [`Bug::IntentTimesOut`].
     TimeOut(usize),
@@ -154,13 +154,13 @@ impl CommitModel {
     }
 
     /// The indexes of the bits that are set in `mask`, up to the number of nodes.
-    fn nodes_in(&self, nodes: u8) -> impl Iterator<Item = usize> + use<> {
-        (0..self.nodes).filter(move |node| nodes & bit(*node) != 0)
+    fn nodes_in(&self, mask: u8) -> impl Iterator<Item = usize> + use<> {
+        (0..self.node_count).filter(move |node| mask & bit(*node) != 0)
     }
 
     /// Handles a request and persists the result, as `coordinator/transaction/participant.rs` does.
-    fn handle(&self, node: &mut Node, request: PaxosRequest) -> PaxosReply {
-        if node.memory.is_none() {
+    fn handle_request(&self, node: &mut Node, request: PaxosRequest) -> PaxosReply {
+        if node.memory_entry.is_none() {
             match request {
                 PaxosRequest::Decide(decision) if self.has_bug(Bug::DecisionNotPersisted) => {
                     return PaxosReply::Decided(decision);
@@ -169,12 +169,12 @@ impl CommitModel {
                 _ => {}
             }
         }
-        let entry = node.memory.get_or_insert_default();
+        let entry = node.memory_entry.get_or_insert_default();
         let reply = entry.record.handle(request, entry.is_prepared, true);
         if let Some(decision) = entry.record.decision {
             node.has_applied |= std::mem::take(&mut entry.is_prepared) && decision == Decision::Commit;
         }
-        node.disk = node.memory;
+        node.disk_entry = node.memory_entry;
         reply
     }
 
@@ -182,34 +182,37 @@ impl CommitModel {
         let node = &mut state.nodes[to];
         let acceptor = self.acceptors.iter().position(|acceptor| *acceptor == to);
         match message {
-            NetworkMessage::Prepare if node.memory.is_none() => {
-                node.memory = Some(Entry { is_prepared: true, ..Entry::default() });
-                node.disk = node.memory;
-                state.prepared |= if is_reply_lost || state.phase == Phase::Ended { 0 } else { bit(to) };
+            NetworkMessage::Prepare if node.memory_entry.is_none() => {
+                node.memory_entry = Some(Entry { is_prepared: true, ..Entry::default() });
+                node.disk_entry = node.memory_entry;
+                state.prepared_nodes |=
+                    if is_reply_lost || state.phase == CoordinatorPhase::Ended { 0 } else { bit(to) };
             }
             NetworkMessage::Prepare => {}
             // A deletion reaches the disk only later, so a crash may undo it. These two messages have no
             // reply, so `is_reply_lost` is reused to mean that the deletion does not reach the disk.
             NetworkMessage::Cancel | NetworkMessage::Forget => {
                 let remaining = node
-                    .memory
+                    .memory_entry
                     .filter(|entry| message == NetworkMessage::Cancel && entry.record != Default::default());
-                node.memory = remaining.map(|entry| Entry { is_prepared: false, ..entry });
+                node.memory_entry = remaining.map(|entry| Entry { is_prepared: false, ..entry });
                 node.recovery = node.recovery.filter(|_| remaining.is_some());
-                node.disk = if is_reply_lost { node.disk } else { node.memory };
+                node.disk_entry = if is_reply_lost { node.disk_entry } else { node.memory_entry };
             }
             NetworkMessage::FromCoordinator(request) => {
-                match (self.handle(node, request), &mut state.phase, acceptor) {
+                match (self.handle_request(node, request), &mut state.phase, acceptor) {
                     _ if is_reply_lost => {}
-                    (reply, Phase::Proposing { proposer, .. }, Some(index)) => {
+                    (reply, CoordinatorPhase::Proposing { proposer, .. }, Some(index)) => {
                         proposer.on_reply(index, Some(reply));
                     }
-                    (PaxosReply::Decided(_), Phase::Applying { applied, .. }, _) => *applied |= bit(to),
+                    (PaxosReply::Decided(_), CoordinatorPhase::Applying { applied_nodes, .. }, _) => {
+                        *applied_nodes |= bit(to);
+                    }
                     _ => {}
                 }
             }
             NetworkMessage::FromRecovery(from, request) => {
-                match (self.handle(node, request), &mut state.nodes[from].recovery, acceptor) {
+                match (self.handle_request(node, request), &mut state.nodes[from].recovery, acceptor) {
                     _ if is_reply_lost => {}
                     (PaxosReply::Decided(_), Some(Recovery::Announcing { acknowledged }), _) => {
                         *acknowledged |= bit(to);
@@ -228,19 +231,21 @@ impl CommitModel {
     /// proposal, the coordinator aborts instead.
     fn propose(&self, state: &mut State) {
         let node = &mut state.nodes[COORDINATOR];
-        if self.has_bug(Bug::CoordinatorRegistersLate) {
-            node.memory.get_or_insert(Entry { is_prepared: true, ..Entry::default() });
+        if self.has_bug(Bug::CoordinatorCreatesEntryLate) {
+            node.memory_entry.get_or_insert(Entry { is_prepared: true, ..Entry::default() });
         }
-        let reply = self.handle(node, PaxosRequest::Commit { is_decisive: false });
+        let reply = self.handle_request(node, PaxosRequest::Commit { is_decisive: false });
         let mut proposer = Proposer::new(Ballot::ZERO, self.acceptors.len());
         if let Some(index) = self.acceptors.iter().position(|acceptor| *acceptor == COORDINATOR) {
             proposer.on_reply(index, Some(reply));
         }
-        state.prepared_at_proposal = state.prepared;
+        state.prepared_at_proposal = state.prepared_nodes;
         state.phase = match reply {
-            PaxosReply::Accepted(_) => {
-                Phase::Proposing { proposer, requested: bit(COORDINATOR), learned: None }
-            }
+            PaxosReply::Accepted(_) => CoordinatorPhase::Proposing {
+                proposer,
+                asked_nodes: bit(COORDINATOR),
+                learned_decision: None,
+            },
             _ => return self.abort(state),
         };
     }
@@ -248,50 +253,54 @@ impl CommitModel {
     fn abort(&self, state: &mut State) {
         state.network.extend(self.nodes_in(!bit(COORDINATOR)).map(|node| (node, NetworkMessage::Cancel)));
         self.deliver(state, COORDINATOR, NetworkMessage::Cancel, false);
-        (state.phase, state.outcome) = (Phase::Ended, Some(Decision::Abort));
+        (state.phase, state.outcome) = (CoordinatorPhase::Ended, Some(Decision::Abort));
     }
 
     /// Takes the coordinator's next step after it has proposed *commit*.
-    fn coordinate(&self, state: &mut State) {
+    fn advance_coordinator(&self, state: &mut State) {
         match state.phase {
-            Phase::Proposing { mut proposer, requested, learned } => match (learned, proposer.advance()) {
-                (Some(decision), _) | (_, NextStep::Decided(decision)) => {
-                    state.outcome = Some(decision);
-                    let applying = Phase::Applying { is_announced: false, applied: 0 };
-                    state.phase = if decision == Decision::Commit { applying } else { Phase::Ended };
+            CoordinatorPhase::Proposing { mut proposer, asked_nodes, learned_decision } => {
+                match (learned_decision, proposer.advance()) {
+                    (Some(decision), _) | (_, NextStep::Decided(decision)) => {
+                        state.outcome = Some(decision);
+                        let applying = CoordinatorPhase::Applying { is_announced: false, applied_nodes: 0 };
+                        state.phase =
+                            if decision == Decision::Commit { applying } else { CoordinatorPhase::Ended };
+                    }
+                    _ => {
+                        let message = NetworkMessage::FromCoordinator(PaxosRequest::Commit {
+                            is_decisive: proposer.is_one_vote_short(),
+                        });
+                        let voters = if self.has_bug(Bug::CoordinatorIgnoresDecision) {
+                            state.prepared_nodes
+                        } else {
+                            state.prepared_at_proposal
+                        };
+                        let unasked_acceptors =
+                            self.nodes_in(voters & !asked_nodes).filter(|node| self.acceptors.contains(node));
+                        state.network.extend(unasked_acceptors.map(|node| (node, message)));
+                        state.phase =
+                            CoordinatorPhase::Proposing { proposer, asked_nodes: voters, learned_decision };
+                    }
                 }
-                _ => {
-                    let message = NetworkMessage::FromCoordinator(PaxosRequest::Commit {
-                        is_decisive: proposer.is_one_vote_short(),
-                    });
-                    let voters = if self.has_bug(Bug::DecisionMissed) {
-                        state.prepared
-                    } else {
-                        state.prepared_at_proposal
-                    };
-                    let not_requested =
-                        self.nodes_in(voters & !requested).filter(|node| self.acceptors.contains(node));
-                    state.network.extend(not_requested.map(|node| (node, message)));
-                    state.phase = Phase::Proposing { proposer, requested: voters, learned };
-                }
-            },
-            Phase::Applying { applied, .. }
-                if applied & state.prepared_at_proposal == state.prepared_at_proposal =>
+            }
+            CoordinatorPhase::Applying { applied_nodes, .. }
+                if applied_nodes & state.prepared_at_proposal == state.prepared_at_proposal =>
             {
                 state.network.extend(
                     self.nodes_in(state.prepared_at_proposal).map(|node| (node, NetworkMessage::Forget)),
                 );
-                state.phase = Phase::Ended;
+                state.phase = CoordinatorPhase::Ended;
             }
-            Phase::Applying { is_announced: false, applied } => {
-                let message = |node| match state.prepared & bit(node) {
+            CoordinatorPhase::Applying { is_announced: false, applied_nodes } => {
+                let message = |node| match state.prepared_nodes & bit(node) {
                     0 => NetworkMessage::Cancel,
                     _ => NetworkMessage::FromCoordinator(PaxosRequest::Decide(Decision::Commit)),
                 };
                 state
                     .network
                     .extend(Vec::from_iter(self.nodes_in(u8::MAX).map(|node| (node, message(node)))));
-                state.phase = Phase::Applying { is_announced: true, applied };
+                state.phase = CoordinatorPhase::Applying { is_announced: true, applied_nodes };
             }
             _ => {}
         }
@@ -322,9 +331,9 @@ impl CommitModel {
     }
 
     /// Takes the next step of the recovery on node `from`. Returns `None` if no step is possible.
-    fn advance(&self, state: &mut State, from: usize) -> Option<()> {
+    fn advance_recovery(&self, state: &mut State, from: usize) -> Option<()> {
         let node = &mut state.nodes[from];
-        match (node.recovery.as_mut()?, node.memory?.record.decision) {
+        match (node.recovery.as_mut()?, node.memory_entry?.record.decision) {
             (Recovery::Proposing(_), Some(decision)) => self.announce(state, from, decision),
             (Recovery::Proposing(proposer), None) => match proposer.advance() {
                 NextStep::Propose { vote, acceptors } => {
@@ -335,8 +344,11 @@ impl CommitModel {
                 NextStep::Pending | NextStep::Failed => return None,
             },
             (Recovery::Announcing { acknowledged }, _) => {
-                let needed =
-                    if self.has_bug(Bug::RecordsDeletedEarly) { self.nodes / 2 + 1 } else { self.nodes };
+                let needed = if self.has_bug(Bug::RecordsDeletedEarly) {
+                    self.node_count / 2 + 1
+                } else {
+                    self.node_count
+                };
                 (acknowledged.count_ones() as usize >= needed).then_some(())?;
                 node.recovery = None;
                 state.network.extend(self.nodes_in(u8::MAX).map(|node| (node, NetworkMessage::Forget)));
@@ -355,29 +367,35 @@ impl CommitModel {
     /// applied the transaction or hold its intent, which makes reads of the key wait.
     fn is_atomic(&self, state: &State) -> bool {
         let has_rows_or_intent = |node: &usize| {
-            let Node { has_applied, memory, disk, .. } = state.nodes[*node];
-            has_applied || [memory, disk].iter().all(|entry| entry.is_some_and(|entry| entry.is_prepared))
+            let Node { has_applied, memory_entry, disk_entry, .. } = state.nodes[*node];
+            has_applied
+                || [memory_entry, disk_entry].iter().all(|entry| entry.is_some_and(|entry| entry.is_prepared))
         };
         let has_majority = |replicas: &u8| {
             2 * self.nodes_in(*replicas).filter(has_rows_or_intent).count() > replicas.count_ones() as usize
         };
         !CommitModel::is_visible(state)
-            || state.outcome != Some(Decision::Abort) && self.keys.iter().all(has_majority)
+            || state.outcome != Some(Decision::Abort) && self.replicas_by_key.iter().all(has_majority)
     }
 
     /// The property "recoverable": while some node holds an intent, a recovery arrives at a decision no
     /// matter which majority of the acceptors responds, and that decision preserves atomicity.
     fn is_recoverable(&self, state: &State) -> bool {
-        let count = self.acceptors.len();
-        let majorities = (0..1_u8 << count).filter(|set| set.count_ones() as usize == count / 2 + 1);
-        let holds_intent = |node: &usize| state.nodes[*node].memory.is_some_and(|entry| entry.is_prepared);
-        let recovers = |majority: u8| {
+        let acceptor_count = self.acceptors.len();
+        let majorities =
+            (0..1_u8 << acceptor_count).filter(|set| set.count_ones() as usize == acceptor_count / 2 + 1);
+        let holds_intent =
+            |node: &usize| state.nodes[*node].memory_entry.is_some_and(|entry| entry.is_prepared);
+        let recovers_atomically = |majority: u8| {
             let (mut state, ballot) = (state.clone(), Ballot { round: u32::MAX, node: 0 });
-            let (mut proposer, mut request) = (Proposer::new(ballot, count), PaxosRequest::Promise(ballot));
+            let (mut proposer, mut request) =
+                (Proposer::new(ballot, acceptor_count), PaxosRequest::Promise(ballot));
             let decision = loop {
                 for index in self.nodes_in(majority) {
-                    proposer
-                        .on_reply(index, Some(self.handle(&mut state.nodes[self.acceptors[index]], request)));
+                    proposer.on_reply(
+                        index,
+                        Some(self.handle_request(&mut state.nodes[self.acceptors[index]], request)),
+                    );
                 }
                 match proposer.advance() {
                     NextStep::Propose { vote, .. } => request = PaxosRequest::Accept(vote),
@@ -385,10 +403,14 @@ impl CommitModel {
                     NextStep::Pending | NextStep::Failed => return false,
                 }
             };
-            state.nodes.iter_mut().for_each(|node| _ = self.handle(node, PaxosRequest::Decide(decision)));
+            state
+                .nodes
+                .iter_mut()
+                .for_each(|node| _ = self.handle_request(node, PaxosRequest::Decide(decision)));
             self.is_atomic(&state)
         };
-        !self.nodes_in(u8::MAX).any(|node| holds_intent(&node)) || majorities.into_iter().all(recovers)
+        !self.nodes_in(u8::MAX).any(|node| holds_intent(&node))
+            || majorities.into_iter().all(recovers_atomically)
     }
 }
 
@@ -397,13 +419,21 @@ impl Model for CommitModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let mut nodes = vec![Node::default(); self.nodes];
-        if !self.has_bug(Bug::CoordinatorRegistersLate) {
-            nodes[COORDINATOR].memory = Some(Entry { is_prepared: true, ..Entry::default() });
+        let mut nodes = vec![Node::default(); self.node_count];
+        if !self.has_bug(Bug::CoordinatorCreatesEntryLate) {
+            nodes[COORDINATOR].memory_entry = Some(Entry { is_prepared: true, ..Entry::default() });
         }
         let network = self.nodes_in(!bit(COORDINATOR)).map(|node| (node, NetworkMessage::Prepare)).collect();
-        let (phase, prepared) = (Phase::Preparing, bit(COORDINATOR));
-        vec![State { nodes, network, phase, prepared, prepared_at_proposal: 0, outcome: None, recoveries: 0 }]
+        let (phase, prepared_nodes) = (CoordinatorPhase::Preparing, bit(COORDINATOR));
+        vec![State {
+            nodes,
+            network,
+            phase,
+            prepared_nodes,
+            prepared_at_proposal: 0,
+            outcome: None,
+            recovery_count: 0,
+        }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -411,19 +441,19 @@ impl Model for CommitModel {
             actions.extend([false, true].map(|is_reply_lost| Action::Deliver { to, message, is_reply_lost }));
         }
         let has_majority =
-            |replicas: &u8| 2 * (replicas & state.prepared).count_ones() > replicas.count_ones();
+            |replicas: &u8| 2 * (replicas & state.prepared_nodes).count_ones() > replicas.count_ones();
         match state.phase {
-            Phase::Preparing if self.keys.iter().all(has_majority) => {
+            CoordinatorPhase::Preparing if self.replicas_by_key.iter().all(has_majority) => {
                 actions.extend([Action::Propose, Action::Abort]);
             }
-            Phase::Preparing => actions.push(Action::Abort),
-            Phase::Ended => {}
-            _ => actions.push(Action::Coordinate),
+            CoordinatorPhase::Preparing => actions.push(Action::Abort),
+            CoordinatorPhase::Ended => {}
+            _ => actions.push(Action::AdvanceCoordinator),
         }
         for (index, node) in state.nodes.iter().enumerate() {
-            actions.extend([Action::Crash(index), Action::Advance(index)]);
-            if node.memory.is_some() && state.recoveries < self.recoveries_max {
-                actions.push(Action::Recover(index));
+            actions.extend([Action::Crash(index), Action::AdvanceRecovery(index)]);
+            if node.memory_entry.is_some() && state.recovery_count < self.recoveries_max {
+                actions.push(Action::StartRecovery(index));
             }
             if self.has_bug(Bug::IntentTimesOut) {
                 actions.push(Action::TimeOut(index));
@@ -440,10 +470,10 @@ impl Model for CommitModel {
             }
             Action::Abort => self.abort(&mut state),
             Action::Propose => self.propose(&mut state),
-            Action::Coordinate => self.coordinate(&mut state),
-            Action::Recover(node) => {
-                state.recoveries += 1;
-                let record = state.nodes[node].memory?.record;
+            Action::AdvanceCoordinator => self.advance_coordinator(&mut state),
+            Action::StartRecovery(node) => {
+                state.recovery_count += 1;
+                let record = state.nodes[node].memory_entry?.record;
                 if let Some(decision) = record.decision {
                     self.announce(&mut state, node, decision);
                 } else {
@@ -458,26 +488,27 @@ impl Model for CommitModel {
                     );
                 }
             }
-            Action::Advance(node) => self.advance(&mut state, node)?,
+            Action::AdvanceRecovery(node) => self.advance_recovery(&mut state, node)?,
             Action::Crash(index) => {
                 let node = &mut state.nodes[index];
-                node.disk
+                node.disk_entry
                     .iter_mut()
                     .for_each(|entry| entry.is_prepared &= !self.has_bug(Bug::IntentInMemory));
-                (node.memory, node.recovery) = (node.disk, None);
+                (node.memory_entry, node.recovery) = (node.disk_entry, None);
                 if index == COORDINATOR {
-                    state.phase = Phase::Ended;
+                    state.phase = CoordinatorPhase::Ended;
                 }
             }
             Action::TimeOut(node) => self.deliver(&mut state, node, NetworkMessage::Cancel, false),
         }
-        if let Phase::Proposing { learned, .. } = &mut state.phase
-            && !self.has_bug(Bug::DecisionMissed)
+        if let CoordinatorPhase::Proposing { learned_decision, .. } = &mut state.phase
+            && !self.has_bug(Bug::CoordinatorIgnoresDecision)
         {
-            *learned = learned.or(state.nodes[COORDINATOR].memory.and_then(|entry| entry.record.decision));
+            *learned_decision = learned_decision
+                .or(state.nodes[COORDINATOR].memory_entry.and_then(|entry| entry.record.decision));
         }
-        if state.phase == Phase::Ended {
-            (state.prepared, state.prepared_at_proposal) = (0, 0);
+        if state.phase == CoordinatorPhase::Ended {
+            (state.prepared_nodes, state.prepared_at_proposal) = (0, 0);
         }
         (state != *previous).then_some(state)
     }
@@ -489,7 +520,7 @@ impl Model for CommitModel {
             // In some state, all nodes have applied the transaction and deleted their entries. This shows
             // that the model does not satisfy the other properties merely by never committing.
             Property::sometimes("committed and forgotten", |_, state: &State| {
-                state.nodes.iter().all(|node| node.has_applied && node.disk.is_none())
+                state.nodes.iter().all(|node| node.has_applied && node.disk_entry.is_none())
             }),
         ]
     }

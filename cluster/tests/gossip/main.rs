@@ -11,21 +11,23 @@ use gyre_cluster::time::MonoMicros;
 use world::{Verdict, World};
 
 /// The number of random seeds with which each test runs.
-const SEEDS: u64 = 5;
+const SEED_COUNT: u64 = 5;
 
 /// Runs `check` on clusters of 10 and 50 nodes, with several random seeds. Each cluster first runs for
 /// `warmup_ms` of simulated time.
 fn for_each_cluster(warmup_ms: u64, check: impl Fn(&mut World) + std::panic::RefUnwindSafe) {
-    let chosen = std::env::var("GYRE_SEED").ok().and_then(|text| text.parse::<u64>().ok());
-    let seeds = chosen.map_or(0..SEEDS, |seed| seed..seed + 1);
-    for (count, seed) in [10, 50].into_iter().flat_map(|count| seeds.clone().map(move |seed| (count, seed))) {
+    let chosen_seed = std::env::var("GYRE_SEED").ok().and_then(|text| text.parse::<u64>().ok());
+    let seeds = chosen_seed.map_or(0..SEED_COUNT, |seed| seed..seed + 1);
+    for (node_count, seed) in
+        [10, 50].into_iter().flat_map(|node_count| seeds.clone().map(move |seed| (node_count, seed)))
+    {
         let outcome = std::panic::catch_unwind(|| {
-            let mut world = World::new(count, seed, GossipSettings::default());
-            world.run_for(warmup_ms);
+            let mut world = World::new(node_count, seed, GossipSettings::default());
+            world.run_for_ms(warmup_ms);
             check(&mut world);
         });
         if let Err(panic) = outcome {
-            eprintln!("the test failed with {count} nodes and GYRE_SEED={seed}");
+            eprintln!("the test failed with {node_count} nodes and GYRE_SEED={seed}");
             std::panic::resume_unwind(panic);
         }
     }
@@ -38,8 +40,8 @@ fn is_up(world: &World, observer: usize, peer: usize) -> bool {
 
 /// All ordered pairs of distinct nodes.
 fn pairs(world: &World) -> impl Iterator<Item = (usize, usize)> + use<> {
-    let count = world.count();
-    (0..count).flat_map(move |a| (0..count).map(move |b| (a, b))).filter(|(a, b)| a != b)
+    let node_count = world.node_count();
+    (0..node_count).flat_map(move |a| (0..node_count).map(move |b| (a, b))).filter(|(a, b)| a != b)
 }
 
 /// Every occasion so far on which a node has marked a peer down.
@@ -62,14 +64,14 @@ fn nodes_that_start_together_mark_each_other_up_within_seconds() {
 fn every_node_detects_the_crash_of_a_peer_after_17_to_27_seconds() {
     for_each_cluster(120_000, |world| {
         world.run_for_random_offset();
-        let (dead, at_us) = (world.random_node(), world.now_us());
-        world.crash(dead);
-        world.run_for(30_000);
+        let (crashed, crashed_at_us) = (world.random_node(), world.now_us());
+        world.crash(crashed);
+        world.run_for_ms(30_000);
         let verdicts = down_verdicts(world);
-        assert_eq!(verdicts.len(), world.count() - 1, "each surviving node marks one peer down");
+        assert_eq!(verdicts.len(), world.node_count() - 1, "each surviving node marks one peer down");
         for verdict in verdicts {
-            assert_eq!(verdict.peer, dead);
-            let after_ms = (verdict.at_us - at_us) / 1_000;
+            assert_eq!(verdict.peer, crashed);
+            let after_ms = (verdict.at_us - crashed_at_us) / 1_000;
             assert!((17_000..27_000).contains(&after_ms), "detected after {after_ms} ms");
         }
     });
@@ -78,12 +80,12 @@ fn every_node_detects_the_crash_of_a_peer_after_17_to_27_seconds() {
 #[test]
 fn a_crashed_node_is_marked_up_again_within_seconds_of_its_restart() {
     for_each_cluster(60_000, |world| {
-        let dead = world.random_node();
-        world.crash(dead);
-        world.run_for(60_000);
-        assert!(pairs(world).filter(|(_, b)| *b == dead).all(|(a, b)| !is_up(world, a, b)));
-        world.restart(dead);
-        world.run_for(8_000);
+        let crashed = world.random_node();
+        world.crash(crashed);
+        world.run_for_ms(60_000);
+        assert!(pairs(world).filter(|(_, b)| *b == crashed).all(|(a, b)| !is_up(world, a, b)));
+        world.restart(crashed);
+        world.run_for_ms(8_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b)));
     });
 }
@@ -91,19 +93,19 @@ fn a_crashed_node_is_marked_up_again_within_seconds_of_its_restart() {
 #[test]
 fn a_restarted_node_does_not_mark_a_peer_up_that_crashed_before_the_restart() {
     for_each_cluster(60_000, |world| {
-        let (dead, restarted) = (0, 1);
-        world.crash(dead);
-        world.run_for(60_000);
+        let (crashed, restarted) = (0, 1);
+        world.crash(crashed);
+        world.run_for_ms(60_000);
         world.crash(restarted);
         world.restart(restarted);
-        let before = world.verdicts.len();
-        world.run_for(60_000);
-        let verdicts = &world.verdicts[before..];
-        assert!(!verdicts.iter().any(|verdict| verdict.observer == restarted && verdict.peer == dead));
+        let verdict_count = world.verdicts.len();
+        world.run_for_ms(60_000);
+        let verdicts = &world.verdicts[verdict_count..];
+        assert!(!verdicts.iter().any(|verdict| verdict.observer == restarted && verdict.peer == crashed));
         assert!(
             pairs(world)
-                .filter(|(_, b)| *b != dead)
-                .filter(|(a, _)| *a != dead)
+                .filter(|(_, b)| *b != crashed)
+                .filter(|(a, _)| *a != crashed)
                 .all(|(a, b)| is_up(world, a, b))
         );
     });
@@ -114,9 +116,9 @@ fn a_node_that_was_paused_for_a_minute_is_marked_up_again_and_marks_no_peer_down
     for_each_cluster(60_000, |world| {
         let paused = world.random_node();
         world.pause(paused, 60_000);
-        world.run_for(59_000);
-        assert_eq!(down_verdicts(world).len(), world.count() - 1, "all peers have marked the node down");
-        world.run_for(9_000);
+        world.run_for_ms(59_000);
+        assert_eq!(down_verdicts(world).len(), world.node_count() - 1, "all peers have marked the node down");
+        world.run_for_ms(9_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b)));
         assert!(down_verdicts(world).iter().all(|verdict| verdict.observer != paused));
     });
@@ -125,12 +127,12 @@ fn a_node_that_was_paused_for_a_minute_is_marked_up_again_and_marks_no_peer_down
 #[test]
 fn nodes_on_opposite_sides_of_a_partition_consider_each_other_down_until_it_heals() {
     for_each_cluster(60_000, |world| {
-        let half = world.count() / 2;
+        let half = world.node_count() / 2;
         world.partition(|node| node < half);
-        world.run_for(60_000);
+        world.run_for_ms(60_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b) == ((a < half) == (b < half))));
         world.partition(|_| false);
-        world.run_for(10_000);
+        world.run_for_ms(10_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b)));
     });
 }
@@ -139,7 +141,7 @@ fn nodes_on_opposite_sides_of_a_partition_consider_each_other_down_until_it_heal
 fn no_node_is_marked_down_when_twenty_percent_of_messages_are_lost() {
     for_each_cluster(20_000, |world| {
         world.loss_per_mille = 200;
-        world.run_for(300_000);
+        world.run_for_ms(300_000);
         assert_eq!(down_verdicts(world), []);
     });
 }
@@ -151,7 +153,7 @@ fn a_change_in_the_state_of_one_node_reaches_all_nodes_within_six_seconds() {
             world.run_for_random_offset();
             let node = world.random_node();
             let change = world.change_state(node);
-            world.run_for(10_000);
+            world.run_for_ms(10_000);
             let delays_us =
                 world.propagation_delays_us(change).expect("the change reaches all nodes in ten seconds");
             assert!(delays_us[delays_us.len() - 1] < 6_000_000, "{delays_us:?}");
@@ -162,13 +164,13 @@ fn a_change_in_the_state_of_one_node_reaches_all_nodes_within_six_seconds() {
 #[test]
 fn a_new_topology_reaches_all_nodes() {
     for_each_cluster(20_000, |world| {
-        let before = TopologyFingerprint::of(world.topology(0));
-        let mut newer = world.topology(0).clone();
-        newer.plan.epoch += 1;
-        world.install_topology(0, newer.clone());
-        world.run_for(10_000);
-        assert_ne!(TopologyFingerprint::of(&newer), before);
-        assert!((0..world.count()).all(|node| *world.topology(node) == newer));
+        let old_fingerprint = TopologyFingerprint::of(world.topology(0));
+        let mut new_topology = world.topology(0).clone();
+        new_topology.plan.epoch += 1;
+        world.install_topology(0, new_topology.clone());
+        world.run_for_ms(10_000);
+        assert_ne!(TopologyFingerprint::of(&new_topology), old_fingerprint);
+        assert!((0..world.node_count()).all(|node| *world.topology(node) == new_topology));
     });
 }
 
@@ -177,9 +179,9 @@ fn the_same_seed_gives_the_same_run() {
     let run = |seed| {
         let mut world = World::new(20, seed, GossipSettings::default());
         world.loss_per_mille = 100;
-        world.run_for(30_000);
+        world.run_for_ms(30_000);
         world.crash(3);
-        world.run_for(30_000);
+        world.run_for_ms(30_000);
         (world.verdicts.clone(), world.take_sent_bytes())
     };
     assert!(run(1) == run(1));

@@ -16,7 +16,7 @@ use gyre_cluster::topology::{Endpoint, Member, Topology};
 use gyre_cluster::transition::TransitionProgress;
 
 /// The bounds of a message's delay, in microseconds. Delays are uniformly distributed between 0.5 and 10 ms.
-const DELAY_US: (u64, u64) = (500, 10_000);
+const DELAY_BOUNDS_US: (u64, u64) = (500, 10_000);
 
 /// [`Verdict`]s that mark a peer up are recorded only if the cluster has at most this many nodes. At the
 /// start, every node marks every other node up, so in a larger cluster these verdicts would take too much
@@ -49,29 +49,29 @@ enum SimEvent {
     Topology { to: usize, topology: Rc<Topology> },
 }
 
-struct Scheduled {
+struct ScheduledEvent {
     at_us: u64,
     sequence: u64,
     event: SimEvent,
 }
 
-impl PartialEq for Scheduled {
-    fn eq(&self, other: &Scheduled) -> bool {
+impl PartialEq for ScheduledEvent {
+    fn eq(&self, other: &ScheduledEvent) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Scheduled {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Scheduled {
-    fn partial_cmp(&self, other: &Scheduled) -> Option<Ordering> {
+impl PartialOrd for ScheduledEvent {
+    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Scheduled {
+impl Ord for ScheduledEvent {
     /// Reversed, so that the max-heap pops the earliest event first.
-    fn cmp(&self, other: &Scheduled) -> Ordering {
+    fn cmp(&self, other: &ScheduledEvent) -> Ordering {
         (other.at_us, other.sequence).cmp(&(self.at_us, self.sequence))
     }
 }
@@ -86,7 +86,7 @@ struct Node {
     paused_until_us: u64,
     /// The side of a network partition that the node is on: 0 or 1. Only nodes on the same side can exchange
     /// messages.
-    side: u8,
+    partition_side: u8,
     sent_bytes: u64,
 }
 
@@ -97,9 +97,9 @@ pub(crate) struct World {
     settings: GossipSettings,
     ids: Vec<NodeId>,
     /// The index of the node with each ID.
-    index: HashMap<NodeId, usize>,
+    index_by_id: HashMap<NodeId, usize>,
     nodes: Vec<Node>,
-    queue: BinaryHeap<Scheduled>,
+    queue: BinaryHeap<ScheduledEvent>,
     now_us: u64,
     /// The number of events scheduled so far. It orders events that are due at the same time.
     sequence: u64,
@@ -118,19 +118,19 @@ pub(crate) struct World {
 impl World {
     /// Creates `node_count` nodes that start within one gossip interval and initially know nothing about each
     /// other except what the topology says.
-    pub(crate) fn new(count: usize, seed: u64, settings: GossipSettings) -> World {
+    pub(crate) fn new(node_count: usize, seed: u64, settings: GossipSettings) -> World {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let mut ids: Vec<NodeId> = (0..count).map(|_| NodeId::from_random(rng.u64(..))).collect();
+        let mut ids: Vec<NodeId> = (0..node_count).map(|_| NodeId::from_random(rng.u64(..))).collect();
         ids.sort_unstable();
         let members = ids.iter().map(|id| member(*id));
         let topology = Rc::new(Topology::bootstrap(1, "simulated", 3, members));
-        let index = ids.iter().enumerate().map(|(node_index, id)| (*id, node_index)).collect();
+        let index_by_id = ids.iter().enumerate().map(|(node_index, id)| (*id, node_index)).collect();
         let mut world = World {
             rng,
             settings,
             ids,
-            index,
-            nodes: Vec::with_capacity(count),
+            index_by_id,
+            nodes: Vec::with_capacity(node_count),
             queue: BinaryHeap::new(),
             now_us: 1_000_000_000,
             sequence: 0,
@@ -140,7 +140,7 @@ impl World {
             changes: Vec::new(),
             effects: Vec::new(),
         };
-        for node_index in 0..count {
+        for node_index in 0..node_count {
             // Start each node at a random offset within the gossip interval. If the nodes ran in lockstep,
             // all messages would be in flight at the same time.
             let delay_us = world.rng.u64(..settings.interval_ms * 1_000);
@@ -151,7 +151,7 @@ impl World {
         world
     }
 
-    pub(crate) fn count(&self) -> usize {
+    pub(crate) fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
@@ -161,11 +161,11 @@ impl World {
 
     /// The index of a random node.
     pub(crate) fn random_node(&mut self) -> usize {
-        let count = self.nodes.len();
-        self.rng.usize(..count)
+        let node_count = self.nodes.len();
+        self.rng.usize(..node_count)
     }
 
-    pub(crate) fn run_for(&mut self, ms: u64) {
+    pub(crate) fn run_for_ms(&mut self, ms: u64) {
         let end_us = self.now_us + ms * 1_000;
         while self.queue.peek().is_some_and(|scheduled| scheduled.at_us <= end_us) {
             let Some(scheduled) = self.queue.pop() else { break };
@@ -179,7 +179,7 @@ impl World {
     /// with any node's gossip rounds.
     pub(crate) fn run_for_random_offset(&mut self) {
         let ms = self.rng.u64(..self.settings.interval_ms);
-        self.run_for(ms);
+        self.run_for_ms(ms);
     }
 
     pub(crate) fn crash(&mut self, node: usize) {
@@ -205,7 +205,7 @@ impl World {
         self.nodes
             .iter_mut()
             .enumerate()
-            .for_each(|(node_index, node)| node.side = u8::from(is_separated(node_index)));
+            .for_each(|(node_index, node)| node.partition_side = u8::from(is_separated(node_index)));
     }
 
     /// Changes the state that the node gossips about itself, by giving it a new weight. Returns an index that
@@ -215,13 +215,13 @@ impl World {
         let weight = u32::try_from(self.changes.len()).unwrap_or(0) + 1_000;
         let gossip = &mut self.nodes[node].gossip;
         gossip.set_node_state(now, NodeState { weight, ..node_state() });
-        let own = gossip.peer(self.ids[node], now).expect("a node knows itself");
+        let own_view = gossip.peer(self.ids[node], now).expect("a node knows itself");
         let mut received_at_us = vec![None; self.nodes.len()];
         received_at_us[node] = Some(self.now_us);
         self.changes.push(StateChange {
-            node: own.id,
-            incarnation: own.heartbeat.incarnation,
-            version: own.version,
+            node: own_view.id,
+            incarnation: own_view.heartbeat.incarnation,
+            version: own_view.version,
             changed_at_us: self.now_us,
             received_at_us,
         });
@@ -283,14 +283,14 @@ impl World {
             is_alive: true,
             incarnation,
             paused_until_us: 0,
-            side: 0,
+            partition_side: 0,
             sent_bytes: 0,
         }
     }
 
     fn schedule(&mut self, delay_us: u64, event: SimEvent) {
         self.sequence += 1;
-        self.queue.push(Scheduled { at_us: self.now_us + delay_us, sequence: self.sequence, event });
+        self.queue.push(ScheduledEvent { at_us: self.now_us + delay_us, sequence: self.sequence, event });
     }
 
     fn handle_event(&mut self, event: SimEvent) {
@@ -312,7 +312,7 @@ impl World {
             SimEvent::Tick { incarnation, .. } if incarnation != node.incarnation => {}
             SimEvent::Tick { incarnation, .. } => {
                 node.gossip.tick(now, &mut effects);
-                let delay_us = node.gossip.due_at().0 - self.now_us;
+                let delay_us = node.gossip.next_round_at().0 - self.now_us;
                 self.schedule(delay_us, SimEvent::Tick { node: node_index, incarnation });
             }
             SimEvent::Message { from, message, .. } => {
@@ -347,18 +347,22 @@ impl World {
                     let bytes = message.encoded_bytes();
                     self.longest_message_bytes = self.longest_message_bytes.max(bytes);
                     self.nodes[node_index].sent_bytes += bytes as u64;
-                    let to = self.index[&to];
+                    let to = self.index_by_id[&to];
                     let message = Box::new(message);
                     self.send(node_index, to, SimEvent::Message { from: self.ids[node_index], to, message });
                 }
                 GossipEffect::SendTopology { to } => {
-                    let (to, topology) = (self.index[&to], Rc::clone(&self.nodes[node_index].topology));
+                    let (to, topology) = (self.index_by_id[&to], Rc::clone(&self.nodes[node_index].topology));
                     self.send(node_index, to, SimEvent::Topology { to, topology });
                 }
                 GossipEffect::Up { peer } => self.record_verdict(node_index, peer, true),
                 GossipEffect::Down { peer, .. } => self.record_verdict(node_index, peer, false),
-                GossipEffect::DiskSpace { peer, .. } => panic!("unexpected `DiskSpace` effect: {peer}"),
-                GossipEffect::HintTargets { peer, .. } => panic!("unexpected `HintTargets` effect: {peer}"),
+                GossipEffect::DiskSpaceChanged { peer, .. } => {
+                    panic!("unexpected `DiskSpace` effect: {peer}")
+                }
+                GossipEffect::HintTargetsChanged { peer, .. } => {
+                    panic!("unexpected `HintTargets` effect: {peer}")
+                }
             }
         }
         assert!(self.longest_message_bytes <= MESSAGE_BYTES_MAX);
@@ -368,16 +372,16 @@ impl World {
         if is_up && self.nodes.len() > UP_VERDICT_NODES_MAX {
             return;
         }
-        let peer = self.index[&peer];
+        let peer = self.index_by_id[&peer];
         self.verdicts.push(Verdict { at_us: self.now_us, observer, peer, is_up });
     }
 
     fn send(&mut self, from: usize, to: usize, event: SimEvent) {
-        let is_partitioned = self.nodes[from].side != self.nodes[to].side;
+        let is_partitioned = self.nodes[from].partition_side != self.nodes[to].partition_side;
         if is_partitioned || !self.nodes[to].is_alive || self.rng.u64(..1_000) < self.loss_per_mille {
             return;
         }
-        let delay_us = DELAY_US.0 + self.rng.u64(..DELAY_US.1 - DELAY_US.0);
+        let delay_us = DELAY_BOUNDS_US.0 + self.rng.u64(..DELAY_BOUNDS_US.1 - DELAY_BOUNDS_US.0);
         self.schedule(delay_us, event);
     }
 }
@@ -404,14 +408,14 @@ pub(crate) fn node_state() -> NodeState {
         peer_addr: Endpoint::new("10.0.0.1", 16379),
         rack: Some("r1".into()),
         weight: 150,
-        topology: TopologyFingerprint::default(),
+        topology_fingerprint: TopologyFingerprint::default(),
         build: "0.1.0".into(),
         load: 0,
-        oldest_hint: None,
+        oldest_hint_at: None,
         hint_targets: HintTargetSet::default(),
         retention_floor: None,
         expiry_votes: Vec::new(),
-        store: StoreHealth::Healthy,
+        store_health: StoreHealth::Healthy,
         is_incomplete: false,
         progress: TransitionProgress::default(),
     }

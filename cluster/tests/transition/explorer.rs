@@ -2,7 +2,7 @@
 //! single write, and the search looks for a read that wrongly misses that write (see `main.rs`).
 
 use crate::rules::Model;
-use crate::state::{Event, Read, START};
+use crate::state::{Event, INITIAL_STATE, Read};
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hasher};
 
@@ -14,10 +14,10 @@ const STATES_MAX: usize = 55_000_000;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// No read misses the write in any reachable state. `state_count` is the number of those states.
-    Safe { states: usize },
+    Safe { state_count: usize },
     /// No read misses the write in the first [`STATES_MAX`] states, but the model has more states, which were
     /// not explored.
-    Unfinished,
+    StateLimitReached,
     /// A counterexample: these events end with a read that misses the write.
     Counterexample(Vec<Event>),
 }
@@ -25,30 +25,31 @@ pub(crate) enum Outcome {
 /// Explores every possible sequence of events. Each sequence is followed until no further event is possible,
 /// or until it reaches a state that was already visited.
 pub(crate) fn explore(model: &Model) -> Outcome {
-    let mut seen: HashSet<u128, BuildHasherDefault<PackedHasher>> = HashSet::from_iter([START.packed()]);
+    let mut visited: HashSet<u128, BuildHasherDefault<PackedHasher>> =
+        HashSet::from_iter([INITIAL_STATE.packed()]);
     // `path` is the sequence of events from the start to the current state. `stack` holds the states whose
     // successors have yet to be explored. Each state is stored with the event that led to it, and with the
     // length that `path` had before that event.
-    let mut stack = vec![(START, None, 0)];
+    let mut stack = vec![(INITIAL_STATE, None, 0)];
     let mut path = Vec::new();
-    let mut next = Vec::new();
+    let mut successors = Vec::new();
     while let Some((state, event, depth)) = stack.pop() {
         path.truncate(depth);
         path.extend(event);
         if state.read == Read::Missed {
             return Outcome::Counterexample(path);
         }
-        if seen.len() > STATES_MAX {
-            return Outcome::Unfinished;
+        if visited.len() > STATES_MAX {
+            return Outcome::StateLimitReached;
         }
-        model.events(&state, &mut next);
-        for (event, state) in next.drain(..) {
-            if seen.insert(state.packed()) {
+        model.push_events(&state, &mut successors);
+        for (event, state) in successors.drain(..) {
+            if visited.insert(state.packed()) {
                 stack.push((state, Some(event), path.len()));
             }
         }
     }
-    Outcome::Safe { states: seen.len() }
+    Outcome::Safe { state_count: visited.len() }
 }
 
 /// A hasher for a state that is packed into a `u128`. It is much faster than the standard hasher, whose

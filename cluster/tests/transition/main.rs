@@ -34,9 +34,13 @@ use state::PlantedBug;
 ///
 /// Also asserts that the number of reachable states is `expected_state_count`. Otherwise, a mistake in the
 /// rules that prevented some event from ever happening could make the check pass without testing that event.
-fn assert_safe(old: &str, new: &str, dead_owners: &str, states: usize) {
-    let outcome = explore(&Model::new(old, new, dead_owners, None));
-    assert_eq!(outcome, Outcome::Safe { states }, "{old} to {new}, declared dead: {dead_owners:?}");
+fn assert_safe(old_owners: &str, new_owners: &str, dead_owners: &str, expected_state_count: usize) {
+    let outcome = explore(&Model::new(old_owners, new_owners, dead_owners, None));
+    assert_eq!(
+        outcome,
+        Outcome::Safe { state_count: expected_state_count },
+        "{old_owners} to {new_owners}, declared dead: {dead_owners:?}"
+    );
 }
 
 #[test]
@@ -70,14 +74,18 @@ fn no_read_misses_the_write_while_two_of_three_owners_are_replaced() {
 #[test]
 #[ignore = "takes minutes: part of `make nightly`"]
 fn a_partial_search_finds_no_missed_write_when_three_owners_become_five_or_five_become_three() {
-    for (old, new) in [("ABC", "ABCDE"), ("ABCDE", "ABC")] {
-        assert_eq!(explore(&Model::new(old, new, "", None)), Outcome::Unfinished, "{old} to {new}");
+    for (old_owners, new_owners) in [("ABC", "ABCDE"), ("ABCDE", "ABC")] {
+        assert_eq!(
+            explore(&Model::new(old_owners, new_owners, "", None)),
+            Outcome::StateLimitReached,
+            "{old_owners} to {new_owners}"
+        );
     }
 }
 
 #[test]
 fn removing_any_single_rule_makes_a_read_miss_the_write() {
-    for (bug, old, new) in [
+    for (bug, old_owners, new_owners) in [
         (PlantedBug::NoFences, "ABC", "ABD"),
         (PlantedBug::BridgeReadsNeedOnlyOldQuorum, "ABC", "ABD"),
         (PlantedBug::BridgeWritesNeedOnlyOldQuorum, "ABC", "ABD"),
@@ -88,7 +96,10 @@ fn removing_any_single_rule_makes_a_read_miss_the_write() {
         // This bug matters only if a majority of the new owners is smaller than a majority of the old owners.
         (PlantedBug::RemainingOwnersSkipRepair, "ABC", "A"),
     ] {
-        let outcome = explore(&Model::new(old, new, "", Some(bug)));
-        assert!(matches!(outcome, Outcome::Counterexample(_)), "{bug:?}, {old} to {new}: {outcome:?}");
+        let outcome = explore(&Model::new(old_owners, new_owners, "", Some(bug)));
+        assert!(
+            matches!(outcome, Outcome::Counterexample(_)),
+            "{bug:?}, {old_owners} to {new_owners}: {outcome:?}"
+        );
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct Model {
     new_quorum: Quorum,
     /// The quorum of old owners (*sources*) with which a new owner must finish anti-entropy before the
     /// transition can complete.
-    sources: Quorum,
+    source_quorum: Quorum,
 }
 
 impl Model {
@@ -29,14 +29,14 @@ impl Model {
         // Any set of `sources_needed` old owners intersects every majority of the old owners.
         let sources_needed = old.count() - majority(old) + 1;
         // The sources must also include every old owner that loses the key, unless it was declared dead.
-        let leaving = old.without(new | dead_owners);
-        let sources = if bug == Some(PlantedBug::OneSourceFewer) {
+        let leaving_owners = old.without(new | dead_owners);
+        let source_quorum = if bug == Some(PlantedBug::OneSourceFewer) {
             Quorum::of(old.0, sources_needed - 1)
         } else {
-            Quorum::of(old.0, sources_needed).joint_with(Quorum::of(leaving.0, leaving.count()))
+            Quorum::of(old.0, sources_needed).joint_with(Quorum::of(leaving_owners.0, leaving_owners.count()))
         };
         let [old_quorum, new_quorum] = [old, new].map(|owners| Quorum::of(owners.0, majority(owners)));
-        Model { old, new, dead_owners, bug, old_quorum, new_quorum, sources }
+        Model { old, new, dead_owners, bug, old_quorum, new_quorum, source_quorum }
     }
 
     fn has_bug(&self, bug: PlantedBug) -> bool {
@@ -45,38 +45,39 @@ impl Model {
 
     /// Appends every event that can happen in `state`, with the state that the event leads to, to
     /// `successors`.
-    pub(crate) fn events(&self, state: &State, next: &mut Vec<(Event, State)>) {
-        self.decide(state, next);
-        self.anti_entropy(state, next);
-        self.delete_key(state, next);
-        self.write(state, next);
-        self.read(state, next);
+    pub(crate) fn push_events(&self, state: &State, successors: &mut Vec<(Event, State)>) {
+        self.push_decision_events(state, successors);
+        self.push_anti_entropy_events(state, successors);
+        self.push_deletion_events(state, successors);
+        self.push_write_events(state, successors);
+        self.push_read_events(state, successors);
     }
 
     /// Appends the events in which the next step of the transition is decided.
-    fn decide(&self, state: &State, next: &mut Vec<(Event, State)>) {
+    fn push_decision_events(&self, state: &State, successors: &mut Vec<(Event, State)>) {
         let steps: &[Step] = match state.step {
             Step::Streaming => &[Step::Bridge, Step::Canceled],
-            Step::Bridge if self.is_streaming_complete(state) => &[Step::Completed, Step::Canceled],
+            Step::Bridge if self.is_anti_entropy_complete(state) => &[Step::Completed, Step::Canceled],
             Step::Bridge => &[Step::Canceled],
             Step::Completed | Step::Canceled => &[],
         };
-        next.extend(steps.iter().map(|step| (Event::Decide(*step), State { step: *step, ..*state })));
+        successors.extend(steps.iter().map(|step| (Event::Decide(*step), State { step: *step, ..*state })));
     }
 
     /// Whether every new owner has completed anti-entropy with enough old owners. A node that is both an old
     /// and a new owner needs anti-entropy only if a majority of the new owners is smaller than a majority of
     /// the old owners. Once such a node is fenced, it counts itself as one of the required old owners.
-    fn is_streaming_complete(&self, state: &State) -> bool {
-        let shrinks = self.new_quorum.needed() < self.old_quorum.needed();
+    fn is_anti_entropy_complete(&self, state: &State) -> bool {
+        let majority_shrinks = self.new_quorum.needed() < self.old_quorum.needed();
         self.new.iter().all(|node| {
-            let is_required = if self.old.contains(node) {
-                shrinks && !self.has_bug(PlantedBug::RemainingOwnersSkipRepair)
+            let needs_anti_entropy = if self.old.contains(node) {
+                majority_shrinks && !self.has_bug(PlantedBug::RemainingOwnersSkipRepair)
             } else {
                 !self.has_bug(PlantedBug::NewOwnersSkipRepair)
             };
-            let itself = if state.fenced.contains(node) { node } else { NodeSet(0) };
-            !is_required || self.sources.is_met_with((state.synced_with[node.index()] | itself).0)
+            let self_as_source = if state.fenced_owners.contains(node) { node } else { NodeSet(0) };
+            !needs_anti_entropy
+                || self.source_quorum.is_met_with((state.synced_with[node.index()] | self_as_source).0)
         })
     }
 
@@ -84,30 +85,32 @@ impl Model {
     /// fenced old owner. Real anti-entropy copies rows in both directions. The model copies the row only to
     /// the new owner, because additional copies would make reads more likely to find the row, and so could
     /// hide a bug in the protocol.
-    fn anti_entropy(&self, state: &State, next: &mut Vec<(Event, State)>) {
+    fn push_anti_entropy_events(&self, state: &State, successors: &mut Vec<(Event, State)>) {
         if state.step != Step::Bridge {
             return;
         }
-        let reachable = self.old.without(self.dead_owners);
-        let sources = if self.has_bug(PlantedBug::NoFences) { reachable } else { state.fenced };
-        for node in reachable.without(sources).iter() {
-            next.push((Event::Fence(node), State { fenced: state.fenced | node, ..*state }));
+        let live_old_owners = self.old.without(self.dead_owners);
+        let available_sources =
+            if self.has_bug(PlantedBug::NoFences) { live_old_owners } else { state.fenced_owners };
+        for node in live_old_owners.without(available_sources).iter() {
+            successors
+                .push((Event::Fence(node), State { fenced_owners: state.fenced_owners | node, ..*state }));
         }
         for node in self.new.iter() {
-            for source in sources.without(node).iter() {
-                let mut after = *state;
-                after.synced_with[node.index()] = state.synced_with[node.index()] | source;
-                if state.holding.contains(source) {
-                    after.holding = state.holding | node;
+            for source in available_sources.without(node).iter() {
+                let mut successor = *state;
+                successor.synced_with[node.index()] = state.synced_with[node.index()] | source;
+                if state.holders.contains(source) {
+                    successor.holders = state.holders | node;
                 }
-                next.push((Event::AntiEntropy { node, source }, after));
+                successors.push((Event::AntiEntropy { node, source }, successor));
             }
         }
     }
 
     /// Appends the events in which a node deletes the key, because the transition has ended and the node is
     /// not an owner of the key.
-    fn delete_key(&self, state: &State, next: &mut Vec<(Event, State)>) {
+    fn push_deletion_events(&self, state: &State, successors: &mut Vec<(Event, State)>) {
         // Until the step `Completed`, every request needs a quorum of the old owners, and that alone ensures
         // that reads find the write. After a cancellation, the nodes that would have become owners can
         // therefore delete the key and still reply to later requests. After a completed transition, in
@@ -119,10 +122,14 @@ impl Model {
             Step::Canceled => (self.new.without(self.old), false),
         };
         for node in former_owners.iter() {
-            let deleted = if rejects_requests { state.deleted | node } else { state.deleted };
-            next.push((
+            let owners_that_deleted_key = if rejects_requests {
+                state.owners_that_deleted_key | node
+            } else {
+                state.owners_that_deleted_key
+            };
+            successors.push((
                 Event::DeleteKey(node),
-                State { deleted, holding: state.holding.without(node), ..*state },
+                State { owners_that_deleted_key, holders: state.holders.without(node), ..*state },
             ));
         }
     }
@@ -131,16 +138,18 @@ impl Model {
     /// current step and all earlier ones. `Completed` sorts before `Canceled` in `Step`, but a canceled
     /// transition never went through `Completed`, so that step is excluded after a cancellation.
     fn possible_views(state: &State) -> impl Iterator<Item = Step> {
-        let latest = state.step;
-        [Step::Streaming, Step::Bridge, Step::Completed, Step::Canceled]
-            .into_iter()
-            .filter(move |step| *step <= latest && (*step != Step::Completed || latest == Step::Completed))
+        let latest_step = state.step;
+        [Step::Streaming, Step::Bridge, Step::Completed, Step::Canceled].into_iter().filter(move |step| {
+            *step <= latest_step && (*step != Step::Completed || latest_step == Step::Completed)
+        })
     }
 
     /// Whether `node` replies to a coordinator whose latest known step is `view`.
     fn responds(&self, state: &State, node: NodeSet, view: Step) -> bool {
-        let deleted = state.deleted.contains(node) && !self.has_bug(PlantedBug::RespondsAfterDeletion);
-        !(state.fenced.contains(node) && view < Step::Bridge || deleted && view < Step::Completed)
+        let has_deleted_key =
+            state.owners_that_deleted_key.contains(node) && !self.has_bug(PlantedBug::RespondsAfterDeletion);
+        !(state.fenced_owners.contains(node) && view < Step::Bridge
+            || has_deleted_key && view < Step::Completed)
     }
 
     /// The quorum for a request from a coordinator whose latest known step is `view`. If `old_owners_suffice`
@@ -155,11 +164,11 @@ impl Model {
     }
 
     /// Appends the events that start or advance the write.
-    fn write(&self, state: &State, next: &mut Vec<(Event, State)>) {
+    fn push_write_events(&self, state: &State, successors: &mut Vec<(Event, State)>) {
         let (view, acked) = match state.write {
             Write::Visible => return,
             Write::Unsent => {
-                next.extend(Model::possible_views(state).map(|view| {
+                successors.extend(Model::possible_views(state).map(|view| {
                     let write = Write::Running { view, acked: NodeSet(0) };
                     (Event::BeginWrite { view }, State { write, ..*state })
                 }));
@@ -177,27 +186,28 @@ impl Model {
         };
         for node in targets.without(acked).iter().filter(|node| self.responds(state, *node, view)) {
             let write = Write::Running { view, acked: acked | node };
-            next.push((Event::Store(node), State { write, holding: state.holding | node, ..*state }));
+            successors.push((Event::Store(node), State { write, holders: state.holders | node, ..*state }));
         }
         if self.quorum_for(view, self.has_bug(PlantedBug::BridgeWritesNeedOnlyOldQuorum)).is_met_with(acked.0)
         {
-            next.push((Event::Acknowledge, State { write: Write::Visible, read: Read::Unsent, ..*state }));
+            successors
+                .push((Event::Acknowledge, State { write: Write::Visible, read: Read::Unsent, ..*state }));
         }
     }
 
     /// Appends the events that start or advance the current read.
-    fn read(&self, state: &State, next: &mut Vec<(Event, State)>) {
-        let (view, responded, holding, repaired) = match state.read {
+    fn push_read_events(&self, state: &State, successors: &mut Vec<(Event, State)>) {
+        let (view, responded, holders, repaired) = match state.read {
             Read::Ended | Read::Missed => return,
             Read::Unsent => {
-                next.extend(Model::possible_views(state).map(|view| {
-                    let [responded, holding, repaired] = [NodeSet(0); 3];
-                    let read = Read::Running { view, responded, holding, repaired };
+                successors.extend(Model::possible_views(state).map(|view| {
+                    let [responded, holders, repaired] = [NodeSet(0); 3];
+                    let read = Read::Running { view, responded, holders, repaired };
                     (Event::BeginRead { view }, State { read, ..*state })
                 }));
                 return;
             }
-            Read::Running { view, responded, holding, repaired } => (view, responded, holding, repaired),
+            Read::Running { view, responded, holders, repaired } => (view, responded, holders, repaired),
         };
         let queries_only_old_owners = self.has_bug(PlantedBug::BridgeReadsQueryOnlyOldOwners);
         let quorum = self.quorum_for(
@@ -211,24 +221,25 @@ impl Model {
                 Step::Completed => self.new,
             };
             for node in targets.without(responded).iter().filter(|node| self.responds(state, *node, view)) {
-                let holding = if state.holding.contains(node) { holding | node } else { holding };
-                let read = Read::Running { view, responded: responded | node, holding, repaired };
-                next.push((Event::Query(node), State { read, ..*state }));
+                let holders = if state.holders.contains(node) { holders | node } else { holders };
+                let read = Read::Running { view, responded: responded | node, holders, repaired };
+                successors.push((Event::Query(node), State { read, ..*state }));
             }
-        } else if holding == NodeSet(0) {
+        } else if holders == NodeSet(0) {
             let read = if state.write == Write::Visible { Read::Missed } else { Read::Ended };
-            next.push((Event::ReturnNothing, State { read, ..*state }));
+            successors.push((Event::ReturnNothing, State { read, ..*state }));
         } else {
             // Read repair: the read returns the row only once a quorum holds it, so that a later read cannot
             // miss a row that this read has returned.
-            let lacking = responded.without(holding | repaired);
-            for node in lacking.iter().filter(|node| self.responds(state, *node, view)) {
-                let read = Read::Running { view, responded, holding, repaired: repaired | node };
-                next.push((Event::Repair(node), State { read, holding: state.holding | node, ..*state }));
+            let nodes_without_row = responded.without(holders | repaired);
+            for node in nodes_without_row.iter().filter(|node| self.responds(state, *node, view)) {
+                let read = Read::Running { view, responded, holders, repaired: repaired | node };
+                successors
+                    .push((Event::Repair(node), State { read, holders: state.holders | node, ..*state }));
             }
-            if quorum.is_met_with((holding | repaired).0) {
+            if quorum.is_met_with((holders | repaired).0) {
                 let read = if state.write == Write::Visible { Read::Ended } else { Read::Unsent };
-                next.push((Event::ReturnRow, State { write: Write::Visible, read, ..*state }));
+                successors.push((Event::ReturnRow, State { write: Write::Visible, read, ..*state }));
             }
         }
     }

@@ -20,8 +20,8 @@ impl NodeSet {
         self.0 & node.0 != 0
     }
 
-    pub(crate) fn without(self, others: NodeSet) -> NodeSet {
-        NodeSet(self.0 & !others.0)
+    pub(crate) fn without(self, excluded_nodes: NodeSet) -> NodeSet {
+        NodeSet(self.0 & !excluded_nodes.0)
     }
 
     pub(crate) fn count(self) -> usize {
@@ -95,7 +95,7 @@ pub(crate) enum Read {
     Running {
         view: Step,
         responded: NodeSet,
-        holding: NodeSet,
+        holders: NodeSet,
         repaired: NodeSet,
     },
     /// The read has ended with a result that the protocol allows.
@@ -109,12 +109,12 @@ pub(crate) enum Read {
 pub(crate) struct State {
     pub(crate) step: Step,
     /// The nodes that hold the written row.
-    pub(crate) holding: NodeSet,
+    pub(crate) holders: NodeSet,
     /// Old owners that have set their fence, and so reject coordinators that have not learned of the step
     /// `Bridge`.
-    pub(crate) fenced: NodeSet,
+    pub(crate) fenced_owners: NodeSet,
     /// Old owners that have deleted the key after losing ownership of it.
-    pub(crate) deleted: NodeSet,
+    pub(crate) owners_that_deleted_key: NodeSet,
     /// For each node, the old owners with which it has completed anti-entropy after those owners were fenced.
     pub(crate) synced_with: [NodeSet; NODES_MAX],
     pub(crate) write: Write,
@@ -122,11 +122,11 @@ pub(crate) struct State {
 }
 
 /// The state before any event.
-pub(crate) const START: State = State {
+pub(crate) const INITIAL_STATE: State = State {
     step: Step::Streaming,
-    holding: NodeSet(0),
-    fenced: NodeSet(0),
-    deleted: NodeSet(0),
+    holders: NodeSet(0),
+    fenced_owners: NodeSet(0),
+    owners_that_deleted_key: NodeSet(0),
     synced_with: [NodeSet(0); NODES_MAX],
     write: Write::Unsent,
     read: Read::Unsent,
@@ -142,18 +142,32 @@ impl State {
             Write::Visible => [1, 0],
             Write::Running { view, acked } => [2 + view as u8, acked.0],
         };
-        let [read, responded, holding, repaired] = match self.read {
+        let [read, responded, read_holders, repaired] = match self.read {
             Read::Unsent => [0; 4],
             Read::Ended => [1, 0, 0, 0],
             Read::Missed => [2, 0, 0, 0],
-            Read::Running { view, responded, holding, repaired } => {
-                [3 + view as u8, responded.0, holding.0, repaired.0]
+            Read::Running { view, responded, holders: read_holders, repaired } => {
+                [3 + view as u8, responded.0, read_holders.0, repaired.0]
             }
         };
-        let [step, holders, fenced, deleted] =
-            [self.step as u8, self.holding.0, self.fenced.0, self.deleted.0];
+        let [step, holders, fenced_owners, owners_that_deleted_key] =
+            [self.step as u8, self.holders.0, self.fenced_owners.0, self.owners_that_deleted_key.0];
         u128::from_le_bytes([
-            step, holders, fenced, deleted, a, b, c, d, e, write, acked, read, responded, holding, repaired,
+            step,
+            holders,
+            fenced_owners,
+            owners_that_deleted_key,
+            a,
+            b,
+            c,
+            d,
+            e,
+            write,
+            acked,
+            read,
+            responded,
+            read_holders,
+            repaired,
             0,
         ])
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use gyre_storage::{Element, ElementId, ElementKind};
 
-use crate::args::{at_least, integer, is, magnitude, negatable};
+use crate::args::{is_keyword, magnitude, parse_at_least, parse_i64, parse_negatable_i64};
 use crate::{CollectionError, CollectionReply, End, KeyWriteSet, SingleKeyCommand, args};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
@@ -30,8 +30,8 @@ impl End {
     /// Parses `LEFT` or `RIGHT`.
     pub fn parse(arg: &[u8]) -> Result<End, CollectionError> {
         match arg {
-            _ if is(arg, "left") => Ok(End::Left),
-            _ if is(arg, "right") => Ok(End::Right),
+            _ if is_keyword(arg, "left") => Ok(End::Left),
+            _ if is_keyword(arg, "right") => Ok(End::Right),
             _ => Err(CollectionError::SYNTAX),
         }
     }
@@ -83,7 +83,7 @@ fn pop(
 ) -> Result<CollectionReply, CollectionError> {
     let count = match args {
         [] => None,
-        [count] => Some(args::count(count)?),
+        [count] => Some(args::parse_element_count(count)?),
         _ => return Err(CollectionError::text(arity_error)),
     };
     key.check_kind(KIND)?;
@@ -111,21 +111,21 @@ fn lindex(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
         return Ok(CollectionReply::Nil);
     }
     let &[index] = args else { return Err(CollectionError::SYNTAX) };
-    let resolved_index = args::rank(integer(index)?, key.len(KIND));
+    let resolved_index = args::index_to_rank(parse_i64(index)?, key.len(KIND));
     let element = resolved_index.and_then(|resolved_index| key.iter(KIND, resolved_index).next());
     Ok(element.map_or(CollectionReply::Nil, |element| CollectionReply::bytes(element.value())))
 }
 
 /// `LRANGE key start stop`.
 fn lrange(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let range = range(key, args)?;
+    let range = parse_index_range(key, args)?;
     let elements = key.iter(KIND, range.start).take(range.len());
     Ok(CollectionReply::Array(elements.map(|element| CollectionReply::bytes(element.value())).collect()))
 }
 
 /// `LTRIM key start stop`: keeps only the elements that `LRANGE key start stop` would return.
 fn ltrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let range = range(key, args)?;
+    let range = parse_index_range(key, args)?;
     let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
     let ids: Vec<ElementId> = left.chain(right).map(|element| element.id).collect();
     key.remove_all(ids);
@@ -139,8 +139,8 @@ fn lset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
         return Err(CollectionError::text("ERR no such key"));
     }
     let &[index, element] = args else { return Err(CollectionError::SYNTAX) };
-    let resolved_index = args::rank(integer(index)?, key.len(KIND));
-    if resolved_index.is_some_and(|resolved_index| key.set(resolved_index, element)) {
+    let resolved_index = args::index_to_rank(parse_i64(index)?, key.len(KIND));
+    if resolved_index.is_some_and(|resolved_index| key.set_in_list(resolved_index, element)) {
         Ok(CollectionReply::Ok)
     } else {
         Err(CollectionError::text("ERR index out of range"))
@@ -149,17 +149,17 @@ fn lset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
 
 /// `LINSERT key BEFORE|AFTER pivot element`: returns the new length, or -1 if the pivot is not found.
 fn linsert(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let &[side, pivot, element] = args else { return Err(CollectionError::SYNTAX) };
-    let is_after = is(side, "after");
-    if !is_after && !is(side, "before") {
+    let &[position_keyword, pivot, element] = args else { return Err(CollectionError::SYNTAX) };
+    let is_after = is_keyword(position_keyword, "after");
+    if !is_after && !is_keyword(position_keyword, "before") {
         return Err(CollectionError::SYNTAX);
     }
     key.check_kind(KIND)?;
-    let pivot_index = key.iter(KIND, 0).position(|other| other.value() == pivot);
+    let pivot_index = key.iter(KIND, 0).position(|candidate| candidate.value() == pivot);
     let Some(pivot_index) = pivot_index else {
         return Ok(CollectionReply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
     };
-    key.insert(pivot_index + usize::from(is_after), element);
+    key.insert_in_list(pivot_index + usize::from(is_after), element);
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
@@ -168,15 +168,15 @@ fn linsert(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
 /// the number of elements removed.
 fn lrem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[count, element] = args else { return Err(CollectionError::SYNTAX) };
-    let count = integer(count)?;
+    let count = parse_i64(count)?;
     key.check_kind(KIND)?;
     let (end, limit) = (if count < 0 { End::Right } else { End::Left }, magnitude(count));
     let limit = if limit == 0 { usize::MAX } else { limit };
-    let matching = enumerate_from(key, end).filter(|(_, other)| other.value() == element).take(limit);
-    let ids: Vec<ElementId> = matching.map(|(_, other)| other.id).collect();
-    let removed = ids.len();
+    let matching = enumerate_from(key, end).filter(|(_, candidate)| candidate.value() == element).take(limit);
+    let ids: Vec<ElementId> = matching.map(|(_, candidate)| candidate.id).collect();
+    let removed_count = ids.len();
     key.remove_all(ids);
-    Ok(CollectionReply::count(removed))
+    Ok(CollectionReply::count(removed_count))
 }
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the index of an occurrence of
@@ -186,23 +186,23 @@ fn lpos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     let (mut start_rank, mut count, mut max_len) = (1, None, 0);
     for option in options.chunks(2) {
         match option {
-            [name, value] if is(name, "rank") => start_rank = parse_match_rank(value)?,
-            [name, value] if is(name, "count") => {
-                count = Some(at_least(0, value, "ERR COUNT can't be negative")?);
+            [name, value] if is_keyword(name, "rank") => start_rank = parse_match_rank(value)?,
+            [name, value] if is_keyword(name, "count") => {
+                count = Some(parse_at_least(0, value, "ERR COUNT can't be negative")?);
             }
-            [name, value] if is(name, "maxlen") => {
-                max_len = at_least(0, value, "ERR MAXLEN can't be negative")?;
+            [name, value] if is_keyword(name, "maxlen") => {
+                max_len = parse_at_least(0, value, "ERR MAXLEN can't be negative")?;
             }
             _ => return Err(CollectionError::SYNTAX),
         }
     }
     key.check_kind(KIND)?;
     let max_len = if max_len == 0 { usize::MAX } else { max_len };
-    let found = enumerate_from(key, if start_rank < 0 { End::Right } else { End::Left })
+    let matches = enumerate_from(key, if start_rank < 0 { End::Right } else { End::Left })
         .take(max_len)
-        .filter(|(_, other)| other.value() == *element)
+        .filter(|(_, candidate)| candidate.value() == *element)
         .skip(magnitude(start_rank) - 1);
-    let mut indexes = found.map(|(index, _)| CollectionReply::count(index));
+    let mut indexes = matches.map(|(index, _)| CollectionReply::count(index));
     Ok(match count {
         None => indexes.next().unwrap_or(CollectionReply::Nil),
         Some(0) => CollectionReply::Array(indexes.collect()),
@@ -213,7 +213,7 @@ fn lpos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
 /// Parses the `RANK` option of `LPOS`, which selects the first match to return: 1 is the match nearest to the
 /// head of the list, and -1 is the match nearest to the tail.
 fn parse_match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
-    match negatable(arg)? {
+    match parse_negatable_i64(arg)? {
         0 => Err(CollectionError::text(
             "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start \
              from the end of the list",
@@ -224,11 +224,11 @@ fn parse_match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
 
 /// Parses the arguments `start stop`, and returns the list indexes that they select. `start` and `stop` are
 /// both inclusive.
-fn range(key: &KeyWriteSet, args: &[&[u8]]) -> Result<Range<usize>, CollectionError> {
+fn parse_index_range(key: &KeyWriteSet, args: &[&[u8]]) -> Result<Range<usize>, CollectionError> {
     let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
-    let (start, stop) = (integer(start)?, integer(stop)?);
+    let (start, stop) = (parse_i64(start)?, parse_i64(stop)?);
     key.check_kind(KIND)?;
-    Ok(args::ranks(start, stop, key.len(KIND)))
+    Ok(args::indexes_to_rank_range(start, stop, key.len(KIND)))
 }
 
 /// Iterates over all elements with their indexes, from the given `end` of the list to the opposite one.

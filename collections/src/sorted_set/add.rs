@@ -1,13 +1,13 @@
 //! `ZADD` and `ZINCRBY`.
 
-use crate::args::{double, is};
+use crate::args::{is_keyword, parse_double};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 use super::KIND;
 
 /// The flags of `ZADD`, named as in Redis.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Options {
+pub(crate) struct ZaddOptions {
     /// Only add new members.
     pub(crate) nx: bool,
     /// Only update existing members.
@@ -25,34 +25,34 @@ pub(crate) struct Options {
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member …`: returns the number of members added. With `CH`,
 /// the number also includes updated members. With `INCR`, the reply is the new score instead.
 pub(super) fn zadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    parse_and_add(key, args, Options::default())
+    parse_and_add(key, args, ZaddOptions::default())
 }
 
 /// `ZINCRBY key increment member`: returns the new score.
 pub(super) fn zincrby(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    parse_and_add(key, args, Options { incr: true, ..Options::default() })
+    parse_and_add(key, args, ZaddOptions { incr: true, ..ZaddOptions::default() })
 }
 
 fn parse_and_add(
     key: &mut KeyWriteSet,
     mut args: &[&[u8]],
-    mut options: Options,
+    mut options: ZaddOptions,
 ) -> Result<CollectionReply, CollectionError> {
-    while let Some((arg, rest)) = args.split_first() {
+    while let Some((arg, remaining_args)) = args.split_first() {
         match arg {
-            _ if is(arg, "NX") => options.nx = true,
-            _ if is(arg, "XX") => options.xx = true,
-            _ if is(arg, "GT") => options.gt = true,
-            _ if is(arg, "LT") => options.lt = true,
-            _ if is(arg, "CH") => options.ch = true,
-            _ if is(arg, "INCR") => options.incr = true,
+            _ if is_keyword(arg, "NX") => options.nx = true,
+            _ if is_keyword(arg, "XX") => options.xx = true,
+            _ if is_keyword(arg, "GT") => options.gt = true,
+            _ if is_keyword(arg, "LT") => options.lt = true,
+            _ if is_keyword(arg, "CH") => options.ch = true,
+            _ if is_keyword(arg, "INCR") => options.incr = true,
             _ => break,
         }
-        args = rest;
+        args = remaining_args;
     }
-    let Options { nx, xx, gt, lt, incr, .. } = options;
-    let (pairs, rest) = args.as_chunks::<2>();
-    if pairs.is_empty() || !rest.is_empty() {
+    let ZaddOptions { nx, xx, gt, lt, incr, .. } = options;
+    let (pairs, remaining_args) = args.as_chunks::<2>();
+    if pairs.is_empty() || !remaining_args.is_empty() {
         return Err(CollectionError::SYNTAX);
     }
     if nx && xx {
@@ -67,38 +67,43 @@ fn parse_and_add(
         return Err(CollectionError::text("ERR INCR option supports a single increment-element pair"));
     }
     let members: Result<Vec<(f64, &[u8])>, CollectionError> =
-        pairs.iter().map(|&[score, name]| Ok((double(score)?, name))).collect();
-    add(key, &members?, options)
+        pairs.iter().map(|&[score, name]| Ok((parse_double(score)?, name))).collect();
+    add_members(key, &members?, options)
 }
 
 /// Adds `members` or updates their scores, except where a flag in `options`, such as `NX` or `GT`, prevents
 /// the change. Returns the reply of `ZADD`.
-pub(crate) fn add(
+pub(crate) fn add_members(
     key: &mut KeyWriteSet,
     members: &[(f64, &[u8])],
-    options: Options,
+    options: ZaddOptions,
 ) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
-    let Options { nx, xx, gt, lt, ch, incr } = options;
-    let (mut added, mut updated, mut incr_reply) = (0, 0, CollectionReply::Nil);
+    let ZaddOptions { nx, xx, gt, lt, ch, incr } = options;
+    let (mut added_count, mut updated_count, mut incr_reply) = (0, 0, CollectionReply::Nil);
     for &(score, name) in members {
-        let old = key.score(name);
-        if nx && old.is_some() {
+        let old_score = key.score(name);
+        if nx && old_score.is_some() {
             continue;
         }
-        let score = if incr { old.unwrap_or(0.0) + score } else { score };
+        let score = if incr { old_score.unwrap_or(0.0) + score } else { score };
         if score.is_nan() {
             return Err(CollectionError::text("ERR resulting score is not a number (NaN)"));
         }
-        let is_skipped = old.map_or(xx, |old| gt && score <= old || lt && score >= old);
+        let is_skipped =
+            old_score.map_or(xx, |old_score| gt && score <= old_score || lt && score >= old_score);
         if is_skipped {
             continue;
         }
-        if old != Some(score) {
+        if old_score != Some(score) {
             key.set_score(name, score);
-            *(if old.is_none() { &mut added } else { &mut updated }) += 1;
+            *(if old_score.is_none() { &mut added_count } else { &mut updated_count }) += 1;
         }
         incr_reply = CollectionReply::Double(score);
     }
-    Ok(if incr { incr_reply } else { CollectionReply::Integer(if ch { added + updated } else { added }) })
+    Ok(if incr {
+        incr_reply
+    } else {
+        CollectionReply::Integer(if ch { added_count + updated_count } else { added_count })
+    })
 }

@@ -1,51 +1,55 @@
 //! Union, intersection and difference of sorted sets. A source key may also hold an unsorted set, which is
 //! treated as a sorted set in which every score is 1. This module also implements `ZRANGESTORE`.
 
-use gyre_storage::{Element, ElementKind, score_key};
+use gyre_storage::{Element, ElementKind, encode_score};
 
 use crate::algebra::{Source, diff, intersect, parse_limit};
-use crate::args::{double, integer, is};
+use crate::args::{is_keyword, parse_double, parse_i64};
 use crate::multi_key::destination_and_one_source;
 use crate::{
     CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult, score,
 };
 
-use super::{KIND, RangeForm, Scored, members_reply, scored, select};
+use super::{KIND, NameAndScore, RangeForm, members_reply, name_and_score, select_range};
 use Operation::{Difference, Intersection, Union};
 
 pub(crate) const MULTI_KEY_COMMANDS: &[MultiKeyCommand] = &[
     MultiKeyCommand {
         name: "zunion",
-        keys: |args| keys(args, "zunion", None),
+        key_positions: |args| keys(args, "zunion", None),
         run: |keys, args| combine_and_reply(keys, args, Union),
     },
     MultiKeyCommand {
         name: "zunionstore",
-        keys: |args| keys(args, "zunionstore", Some(0)),
-        run: |keys, args| store(keys, args, Union),
+        key_positions: |args| keys(args, "zunionstore", Some(0)),
+        run: |keys, args| combine_and_store(keys, args, Union),
     },
     MultiKeyCommand {
         name: "zinter",
-        keys: |args| keys(args, "zinter", None),
+        key_positions: |args| keys(args, "zinter", None),
         run: |keys, args| combine_and_reply(keys, args, Intersection),
     },
     MultiKeyCommand {
         name: "zinterstore",
-        keys: |args| keys(args, "zinterstore", Some(0)),
-        run: |keys, args| store(keys, args, Intersection),
+        key_positions: |args| keys(args, "zinterstore", Some(0)),
+        run: |keys, args| combine_and_store(keys, args, Intersection),
     },
-    MultiKeyCommand { name: "zintercard", keys: |args| keys(args, "zintercard", None), run: zintercard },
+    MultiKeyCommand {
+        name: "zintercard",
+        key_positions: |args| keys(args, "zintercard", None),
+        run: zintercard,
+    },
     MultiKeyCommand {
         name: "zdiff",
-        keys: |args| keys(args, "zdiff", None),
+        key_positions: |args| keys(args, "zdiff", None),
         run: |keys, args| combine_and_reply(keys, args, Difference),
     },
     MultiKeyCommand {
         name: "zdiffstore",
-        keys: |args| keys(args, "zdiffstore", Some(0)),
-        run: |keys, args| store(keys, args, Difference),
+        key_positions: |args| keys(args, "zdiffstore", Some(0)),
+        run: |keys, args| combine_and_store(keys, args, Difference),
     },
-    MultiKeyCommand { name: "zrangestore", keys: destination_and_one_source, run: zrangestore },
+    MultiKeyCommand { name: "zrangestore", key_positions: destination_and_one_source, run: zrangestore },
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,17 +62,21 @@ enum Operation {
 /// Finds the keys of a command whose arguments begin with `[destination] numkeys key …`. `command_name` is
 /// used only in an error message. `destination` is the position of the destination key, if the command has
 /// one.
-fn keys(args: &[&[u8]], name: &str, destination: Option<usize>) -> Result<KeyPositions, CollectionError> {
-    let first = destination.map_or(1, |at| at + 2);
-    let numkeys = integer(args.get(first - 1).ok_or(CollectionError::SYNTAX)?)?;
+fn keys(
+    args: &[&[u8]],
+    command_name: &str,
+    destination: Option<usize>,
+) -> Result<KeyPositions, CollectionError> {
+    let first_source_index = destination.map_or(1, |at| at + 2);
+    let numkeys = parse_i64(args.get(first_source_index - 1).ok_or(CollectionError::SYNTAX)?)?;
     if numkeys < 1 {
         return Err(CollectionError(
-            format!("ERR at least 1 input key is needed for '{name}' command").into(),
+            format!("ERR at least 1 input key is needed for '{command_name}' command").into(),
         ));
     }
-    let end = usize::try_from(numkeys).ok().and_then(|numkeys| first.checked_add(numkeys));
+    let end = usize::try_from(numkeys).ok().and_then(|numkeys| first_source_index.checked_add(numkeys));
     let end = end.filter(|end| *end <= args.len()).ok_or(CollectionError::SYNTAX)?;
-    Ok(KeyPositions { destination, sources: first..end })
+    Ok(KeyPositions { destination, sources: first_source_index..end })
 }
 
 /// `ZUNION numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`, `ZINTER` and `ZDIFF`.
@@ -78,14 +86,14 @@ fn combine_and_reply(
     operation: Operation,
 ) -> Result<MultiKeyResult, CollectionError> {
     let options = args.get(1 + keys.len()..).unwrap_or_default();
-    let (mut found, with_scores) = combine(keys, options, operation, true)?;
-    found.sort_by_key(|(name, score)| (score_key(*score), *name));
-    Ok(MultiKeyResult::reply_only(members_reply(found.into_iter(), with_scores)))
+    let (mut members, with_scores) = combine(keys, options, operation, true)?;
+    members.sort_by_key(|(name, score)| (encode_score(*score), *name));
+    Ok(MultiKeyResult::reply_only(members_reply(members.into_iter(), with_scores)))
 }
 
 /// `ZUNIONSTORE destination numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`, `ZINTERSTORE` and
 /// `ZDIFFSTORE`: returns the size of the result.
-fn store(
+fn combine_and_store(
     keys: &[KeyWriteSet],
     args: &[&[u8]],
     operation: Operation,
@@ -96,7 +104,7 @@ fn store(
 
 /// `ZINTERCARD numkeys key … [LIMIT limit]`: returns the size of the intersection.
 fn zintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    let sources = sources(keys)?;
+    let sources = to_sources(keys)?;
     let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
     Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&sources).take(limit).count())))
 }
@@ -105,13 +113,13 @@ fn zintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, Co
 /// of the result.
 fn zrangestore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     let ([source], [_, _, range @ ..]) = (keys, args) else { return Err(CollectionError::SYNTAX) };
-    let (found, _) = select(source, range, RangeForm::ZRANGESTORE)?;
-    Ok(store_as_sorted_set(found.into_iter().map(scored)))
+    let (members, _) = select_range(source, range, RangeForm::ZRANGESTORE)?;
+    Ok(store_as_sorted_set(members.into_iter().map(name_and_score)))
 }
 
 /// The result of a command that stores `members` as a sorted set at the destination key, and replies with the
 /// number of members.
-pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = Scored<'a>>) -> MultiKeyResult {
+pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = NameAndScore<'a>>) -> MultiKeyResult {
     MultiKeyResult::store_and_count(
         KIND,
         members.map(|(name, score)| (name.to_vec(), score::encode(score).to_vec())),
@@ -119,7 +127,7 @@ pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = Scored<'a>>)
 }
 
 /// Interprets each of `keys` as a sorted set or a set. Fails if a key holds another type.
-fn sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
+fn to_sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
     keys.iter().map(|key| Source::new(key, &[KIND, ElementKind::Set])).collect()
 }
 
@@ -130,32 +138,32 @@ fn combine<'a>(
     keys: &'a [KeyWriteSet],
     mut options: &[&[u8]],
     operation: Operation,
-    allows_scores: bool,
-) -> Result<(Vec<Scored<'a>>, bool), CollectionError> {
-    let sources = sources(keys)?;
+    allows_withscores: bool,
+) -> Result<(Vec<NameAndScore<'a>>, bool), CollectionError> {
+    let sources = to_sources(keys)?;
     let (mut weights, mut aggregate, mut with_scores): (_, Aggregate, _) =
         (vec![1.0; keys.len()], sum, false);
     let allows_weights = operation != Difference;
-    while let Some((option, rest)) = options.split_first() {
-        options = match rest {
-            _ if allows_weights && rest.len() >= keys.len() && is(option, "weights") => {
-                let (args, rest) = rest.split_at(keys.len());
-                let parsed: Result<_, _> = args.iter().map(|arg| double(arg)).collect();
+    while let Some((option, remaining_args)) = options.split_first() {
+        options = match remaining_args {
+            _ if allows_weights && remaining_args.len() >= keys.len() && is_keyword(option, "weights") => {
+                let (args, remaining_args) = remaining_args.split_at(keys.len());
+                let parsed: Result<_, _> = args.iter().map(|arg| parse_double(arg)).collect();
                 weights = parsed.map_err(|_| CollectionError::text("ERR weight value is not a float"))?;
-                rest
+                remaining_args
             }
-            [name, rest @ ..] if allows_weights && is(option, "aggregate") => {
+            [name, remaining_args @ ..] if allows_weights && is_keyword(option, "aggregate") => {
                 aggregate = match name {
-                    _ if is(name, "sum") => sum,
-                    _ if is(name, "min") => |one, other| if other < one { other } else { one },
-                    _ if is(name, "max") => |one, other| if other > one { other } else { one },
+                    _ if is_keyword(name, "sum") => sum,
+                    _ if is_keyword(name, "min") => |one, other| if other < one { other } else { one },
+                    _ if is_keyword(name, "max") => |one, other| if other > one { other } else { one },
                     _ => return Err(CollectionError::SYNTAX),
                 };
-                rest
+                remaining_args
             }
-            _ if allows_scores && is(option, "withscores") => {
+            _ if allows_withscores && is_keyword(option, "withscores") => {
                 with_scores = true;
-                rest
+                remaining_args
             }
             _ => return Err(CollectionError::SYNTAX),
         }
@@ -168,12 +176,12 @@ fn combine<'a>(
     // Sort the sources from smallest to largest, as Redis does. The order in which scores are summed affects
     // floating-point rounding, so another order could give a different result than in Redis.
     weighted.sort_by_key(|weighted| weighted.source.len());
-    let found = match operation {
+    let members = match operation {
         Union => union(&weighted, aggregate),
         Intersection => intersection(&weighted, aggregate),
         Difference => diff(&sources).map(|member| (member.name(), score_of(member))).collect(),
     };
-    Ok((found, with_scores))
+    Ok((members, with_scores))
 }
 
 /// Combines two scores of the same member.
@@ -211,26 +219,27 @@ impl<'a> WeightedSource<'a> {
     }
 }
 
-fn union<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<Scored<'a>> {
-    let mut all: Vec<(&Element, f64)> = sources.iter().copied().flat_map(WeightedSource::members).collect();
-    all.sort_by_key(|(member, _)| member.id.raw);
-    all.dedup_by(|(next, score), (member, aggregated)| {
-        let is_same = next.id.raw == member.id.raw;
-        if is_same {
-            *aggregated = aggregate(*aggregated, *score);
+fn union<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<NameAndScore<'a>> {
+    let mut weighted_members: Vec<(&Element, f64)> =
+        sources.iter().copied().flat_map(WeightedSource::members).collect();
+    weighted_members.sort_by_key(|(member, _)| member.id.raw);
+    weighted_members.dedup_by(|(next, score), (member, aggregated_score)| {
+        let is_same_member = next.id.raw == member.id.raw;
+        if is_same_member {
+            *aggregated_score = aggregate(*aggregated_score, *score);
         }
-        is_same
+        is_same_member
     });
-    all.into_iter().map(|(member, score)| (member.name(), score)).collect()
+    weighted_members.into_iter().map(|(member, score)| (member.name(), score)).collect()
 }
 
-fn intersection<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<Scored<'a>> {
-    let Some((smallest, others)) = sources.split_first() else { return Vec::new() };
-    let joined = |(member, score): (&'a Element, f64)| {
-        let join = |score, other: &WeightedSource| Some(aggregate(score, other.score(member)?));
-        Some((member.name(), others.iter().try_fold(score, join)?))
+fn intersection<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<NameAndScore<'a>> {
+    let Some((smallest_source, other_sources)) = sources.split_first() else { return Vec::new() };
+    let with_aggregated_score = |(member, score): (&'a Element, f64)| {
+        let aggregate_with = |score, other: &WeightedSource| Some(aggregate(score, other.score(member)?));
+        Some((member.name(), other_sources.iter().try_fold(score, aggregate_with)?))
     };
-    smallest.members().filter_map(joined).collect()
+    smallest_source.members().filter_map(with_aggregated_score).collect()
 }
 
 #[cfg(test)]

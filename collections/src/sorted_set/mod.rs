@@ -7,12 +7,12 @@ mod range;
 
 use gyre_storage::{Element, ElementKind};
 
-use crate::args::is;
+use crate::args::is_keyword;
 use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
 
-pub(crate) use add::{Options, add};
+pub(crate) use add::{ZaddOptions, add_members};
 pub(crate) use algebra::{MULTI_KEY_COMMANDS, store_as_sorted_set};
-use range::{RangeForm, select};
+use range::{RangeForm, select_range};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
     SingleKeyCommand { name: "zadd", run: add::zadd },
@@ -43,12 +43,18 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
         name: "zrevrangebylex",
         run: |key, args| range::zrange(key, args, RangeForm::ZREVRANGEBYLEX),
     },
-    SingleKeyCommand { name: "zremrangebyrank", run: |key, args| range::remove(key, args, range::By::Rank) },
+    SingleKeyCommand {
+        name: "zremrangebyrank",
+        run: |key, args| range::remove(key, args, range::RangeBy::Rank),
+    },
     SingleKeyCommand {
         name: "zremrangebyscore",
-        run: |key, args| range::remove(key, args, range::By::Score),
+        run: |key, args| range::remove(key, args, range::RangeBy::Score),
     },
-    SingleKeyCommand { name: "zremrangebylex", run: |key, args| range::remove(key, args, range::By::Lex) },
+    SingleKeyCommand {
+        name: "zremrangebylex",
+        run: |key, args| range::remove(key, args, range::RangeBy::Lex),
+    },
     SingleKeyCommand { name: "zpopmin", run: |key, args| pop::pop(key, args, false) },
     SingleKeyCommand { name: "zpopmax", run: |key, args| pop::pop(key, args, true) },
     SingleKeyCommand { name: "zrandmember", run: pop::zrandmember },
@@ -57,10 +63,10 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
 pub(crate) const KIND: ElementKind = ElementKind::SortedSet;
 
 /// The name and the score of a member.
-pub(crate) type Scored<'a> = (&'a [u8], f64);
+pub(crate) type NameAndScore<'a> = (&'a [u8], f64);
 
 /// A reply that lists members, optionally with their scores.
-fn members_reply<'a>(members: impl Iterator<Item = Scored<'a>>, with_scores: bool) -> CollectionReply {
+fn members_reply<'a>(members: impl Iterator<Item = NameAndScore<'a>>, with_scores: bool) -> CollectionReply {
     if with_scores {
         CollectionReply::Pairs(
             members
@@ -72,7 +78,7 @@ fn members_reply<'a>(members: impl Iterator<Item = Scored<'a>>, with_scores: boo
     }
 }
 
-pub(crate) fn scored(member: &Element) -> Scored<'_> {
+pub(crate) fn name_and_score(member: &Element) -> NameAndScore<'_> {
     (member.name(), member.score())
 }
 
@@ -106,7 +112,7 @@ fn zcard(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, Collecti
 fn rank(key: &KeyWriteSet, args: &[&[u8]], is_reversed: bool) -> Result<CollectionReply, CollectionError> {
     let (&name, with_score) = match args {
         [name] => (name, false),
-        [name, option] if is(option, "WITHSCORE") => (name, true),
+        [name, option] if is_keyword(option, "WITHSCORE") => (name, true),
         [_, _] | [] => return Err(CollectionError::SYNTAX),
         _ if is_reversed => {
             return Err(CollectionError::text("ERR wrong number of arguments for 'zrevrank' command"));
@@ -117,8 +123,12 @@ fn rank(key: &KeyWriteSet, args: &[&[u8]], is_reversed: bool) -> Result<Collecti
     let Some(score) = key.score(name) else {
         return Ok(if with_score { CollectionReply::NilArray } else { CollectionReply::Nil });
     };
-    let before = key.score_rank(|other, other_name| (other, other_name) < (score, name));
-    let rank = CollectionReply::count(if is_reversed { key.len(KIND) - before - 1 } else { before });
+    let preceding_count = key.score_rank(|other_score, other_name| (other_score, other_name) < (score, name));
+    let rank = CollectionReply::count(if is_reversed {
+        key.len(KIND) - preceding_count - 1
+    } else {
+        preceding_count
+    });
     Ok(if with_score { CollectionReply::Array(vec![rank, CollectionReply::Double(score)]) } else { rank })
 }
 

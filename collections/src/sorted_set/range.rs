@@ -5,14 +5,14 @@ use std::ops::Range;
 
 use gyre_storage::{Element, ElementId};
 
-use crate::args::{self, bound, integer, is};
+use crate::args::{self, is_keyword, parse_i64, parse_score_bound};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
-use super::{KIND, members_reply, scored};
+use super::{KIND, members_reply, name_and_score};
 
 /// What the `start` and `stop` arguments of a range are: ranks, scores, or member names (`Lex`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum By {
+pub(super) enum RangeBy {
     Rank,
     Score,
     Lex,
@@ -22,23 +22,23 @@ pub(super) enum By {
 /// `REV`. If a field is `None`, the command's arguments determine that option.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RangeForm {
-    by: Option<By>,
+    by: Option<RangeBy>,
     is_reversed: Option<bool>,
     /// Whether `WITHSCORES` is allowed.
-    allows_scores: bool,
+    allows_withscores: bool,
 }
 
 impl RangeForm {
-    pub(super) const ZRANGE: RangeForm = RangeForm { by: None, is_reversed: None, allows_scores: true };
-    pub(super) const ZRANGESTORE: RangeForm = RangeForm { allows_scores: false, ..RangeForm::ZRANGE };
-    pub(super) const ZREVRANGE: RangeForm = RangeForm::new(By::Rank, true);
-    pub(super) const ZRANGEBYSCORE: RangeForm = RangeForm::new(By::Score, false);
-    pub(super) const ZREVRANGEBYSCORE: RangeForm = RangeForm::new(By::Score, true);
-    pub(super) const ZRANGEBYLEX: RangeForm = RangeForm::new(By::Lex, false);
-    pub(super) const ZREVRANGEBYLEX: RangeForm = RangeForm::new(By::Lex, true);
+    pub(super) const ZRANGE: RangeForm = RangeForm { by: None, is_reversed: None, allows_withscores: true };
+    pub(super) const ZRANGESTORE: RangeForm = RangeForm { allows_withscores: false, ..RangeForm::ZRANGE };
+    pub(super) const ZREVRANGE: RangeForm = RangeForm::new(RangeBy::Rank, true);
+    pub(super) const ZRANGEBYSCORE: RangeForm = RangeForm::new(RangeBy::Score, false);
+    pub(super) const ZREVRANGEBYSCORE: RangeForm = RangeForm::new(RangeBy::Score, true);
+    pub(super) const ZRANGEBYLEX: RangeForm = RangeForm::new(RangeBy::Lex, false);
+    pub(super) const ZREVRANGEBYLEX: RangeForm = RangeForm::new(RangeBy::Lex, true);
 
-    const fn new(by: By, is_reversed: bool) -> RangeForm {
-        RangeForm { by: Some(by), is_reversed: Some(is_reversed), allows_scores: true }
+    const fn new(by: RangeBy, is_reversed: bool) -> RangeForm {
+        RangeForm { by: Some(by), is_reversed: Some(is_reversed), allows_withscores: true }
     }
 }
 
@@ -60,8 +60,12 @@ impl Boundary<'_> {
     /// The number of members before the boundary.
     fn rank(self, key: &KeyWriteSet) -> usize {
         key.score_rank(|score, name| match self {
-            Boundary::Score(at, is_after) => score < at || is_after && score == at,
-            Boundary::Lex(at, is_after) => name < at || is_after && name == at,
+            Boundary::Score(boundary_value, is_after) => {
+                score < boundary_value || is_after && score == boundary_value
+            }
+            Boundary::Lex(boundary_value, is_after) => {
+                name < boundary_value || is_after && name == boundary_value
+            }
             Boundary::First => false,
             Boundary::Last => true,
         })
@@ -78,14 +82,14 @@ enum Bounds<'a> {
 }
 
 impl<'a> Bounds<'a> {
-    fn parse(by: By, start: &'a [u8], stop: &'a [u8]) -> Result<Bounds<'a>, CollectionError> {
+    fn parse(by: RangeBy, start: &'a [u8], stop: &'a [u8]) -> Result<Bounds<'a>, CollectionError> {
         let boundaries = |parse_boundary: fn(&'a [u8], bool) -> Option<Boundary<'a>>, message| {
             parse_boundary(start, false).zip(parse_boundary(stop, true)).ok_or(CollectionError::text(message))
         };
         let (start, stop) = match by {
-            By::Rank => return Ok(Bounds::Ranks(integer(start)?, integer(stop)?)),
-            By::Score => boundaries(score_boundary, "ERR min or max is not a float")?,
-            By::Lex => boundaries(lex_boundary, "ERR min or max not valid string range item")?,
+            RangeBy::Rank => return Ok(Bounds::Ranks(parse_i64(start)?, parse_i64(stop)?)),
+            RangeBy::Score => boundaries(score_boundary, "ERR min or max is not a float")?,
+            RangeBy::Lex => boundaries(lex_boundary, "ERR min or max not valid string range item")?,
         };
         Ok(Bounds::Boundaries(start, stop))
     }
@@ -100,7 +104,7 @@ impl<'a> Bounds<'a> {
                 start..stop.rank(key).max(start)
             }
             Bounds::Ranks(start, stop) => {
-                let Range { start, end } = args::ranks(start, stop, length);
+                let Range { start, end } = args::indexes_to_rank_range(start, stop, length);
                 if is_reversed { length - end..length - start } else { start..end }
             }
         }
@@ -111,8 +115,8 @@ impl<'a> Bounds<'a> {
 /// range, and false for the lower bound.
 fn score_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
     match arg.strip_prefix(b"(") {
-        Some(score) => Some(Boundary::Score(bound(score)?, !is_stop)),
-        None => Some(Boundary::Score(bound(arg)?, is_stop)),
+        Some(score) => Some(Boundary::Score(parse_score_bound(score)?, !is_stop)),
+        None => Some(Boundary::Score(parse_score_bound(arg)?, is_stop)),
     }
 }
 
@@ -130,38 +134,38 @@ fn lex_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
 
 /// Returns the members that `args` select, in order, and whether `WITHSCORES` was given. The syntax of `args`
 /// is `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
-pub(super) fn select<'a>(
+pub(super) fn select_range<'a>(
     key: &'a KeyWriteSet,
     args: &[&[u8]],
     form: RangeForm,
 ) -> Result<(Vec<&'a Element>, bool), CollectionError> {
-    let RangeForm { mut by, mut is_reversed, allows_scores } = form;
+    let RangeForm { mut by, mut is_reversed, allows_withscores } = form;
     let (mut with_scores, mut offset, mut count) = (false, 0, -1);
     let &[start, stop, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
-    let mut rest = options;
-    while let Some((option, after)) = rest.split_first() {
-        rest = after;
-        match (option, after) {
-            _ if allows_scores && is(option, "WITHSCORES") => with_scores = true,
-            (_, [first, second, after @ ..]) if is(option, "LIMIT") => {
-                (offset, count, rest) = (integer(first)?, integer(second)?, after);
+    let mut unparsed_args = options;
+    while let Some((option, following_args)) = unparsed_args.split_first() {
+        unparsed_args = following_args;
+        match (option, following_args) {
+            _ if allows_withscores && is_keyword(option, "WITHSCORES") => with_scores = true,
+            (_, [first, second, following_args @ ..]) if is_keyword(option, "LIMIT") => {
+                (offset, count, unparsed_args) = (parse_i64(first)?, parse_i64(second)?, following_args);
             }
-            _ if is_reversed.is_none() && is(option, "REV") => is_reversed = Some(true),
-            _ if by.is_none() && is(option, "BYLEX") => by = Some(By::Lex),
-            _ if by.is_none() && is(option, "BYSCORE") => by = Some(By::Score),
+            _ if is_reversed.is_none() && is_keyword(option, "REV") => is_reversed = Some(true),
+            _ if by.is_none() && is_keyword(option, "BYLEX") => by = Some(RangeBy::Lex),
+            _ if by.is_none() && is_keyword(option, "BYSCORE") => by = Some(RangeBy::Score),
             _ => return Err(CollectionError::SYNTAX),
         }
     }
-    let (by, is_reversed) = (by.unwrap_or(By::Rank), is_reversed.unwrap_or(false));
-    if count != -1 && by == By::Rank {
+    let (by, is_reversed) = (by.unwrap_or(RangeBy::Rank), is_reversed.unwrap_or(false));
+    if count != -1 && by == RangeBy::Rank {
         let text = "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX";
         return Err(CollectionError::text(text));
     }
-    if with_scores && by == By::Lex {
+    if with_scores && by == RangeBy::Lex {
         let text = "ERR syntax error, WITHSCORES not supported in combination with BYLEX";
         return Err(CollectionError::text(text));
     }
-    let is_swapped = is_reversed && by != By::Rank;
+    let is_swapped = is_reversed && by != RangeBy::Rank;
     let (start, stop) = if is_swapped { (stop, start) } else { (start, stop) };
     let bounds = Bounds::parse(by, start, stop)?;
     key.check_kind(KIND)?;
@@ -169,11 +173,11 @@ pub(super) fn select<'a>(
     let Range { start, end } = bounds.ranks(key, is_reversed);
     // With `LIMIT`, a negative offset selects no members, and a negative count selects all members after the
     // offset. Ranges by rank ignore the offset.
-    let offset = if by == By::Rank { 0 } else { offset };
-    let skipped = usize::try_from(offset).unwrap_or(usize::MAX).min(end - start);
-    let taken = usize::try_from(count).unwrap_or(usize::MAX).min(end - start - skipped);
-    let first = if is_reversed { end - skipped - taken } else { start + skipped };
-    let mut members: Vec<&Element> = key.by_score(first).take(taken).collect();
+    let offset = if by == RangeBy::Rank { 0 } else { offset };
+    let skipped_count = usize::try_from(offset).unwrap_or(usize::MAX).min(end - start);
+    let taken_count = usize::try_from(count).unwrap_or(usize::MAX).min(end - start - skipped_count);
+    let first = if is_reversed { end - skipped_count - taken_count } else { start + skipped_count };
+    let mut members: Vec<&Element> = key.by_score(first).take(taken_count).collect();
     if is_reversed {
         members.reverse();
     }
@@ -186,8 +190,8 @@ pub(super) fn zrange(
     args: &[&[u8]],
     form: RangeForm,
 ) -> Result<CollectionReply, CollectionError> {
-    let (found, with_scores) = select(key, args, form)?;
-    Ok(members_reply(found.into_iter().map(scored), with_scores))
+    let (members, with_scores) = select_range(key, args, form)?;
+    Ok(members_reply(members.into_iter().map(name_and_score), with_scores))
 }
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`: returns the number of members
@@ -195,7 +199,7 @@ pub(super) fn zrange(
 pub(super) fn remove(
     key: &mut KeyWriteSet,
     args: &[&[u8]],
-    by: By,
+    by: RangeBy,
 ) -> Result<CollectionReply, CollectionError> {
     let ranks = ranks(key, args, by)?;
     let ids: Vec<ElementId> = key.by_score(ranks.start).take(ranks.len()).map(|member| member.id).collect();
@@ -204,16 +208,16 @@ pub(super) fn remove(
 
 /// `ZCOUNT key min max`.
 pub(super) fn zcount(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    Ok(CollectionReply::count(ranks(key, args, By::Score)?.len()))
+    Ok(CollectionReply::count(ranks(key, args, RangeBy::Score)?.len()))
 }
 
 /// `ZLEXCOUNT key min max`.
 pub(super) fn zlexcount(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    Ok(CollectionReply::count(ranks(key, args, By::Lex)?.len()))
+    Ok(CollectionReply::count(ranks(key, args, RangeBy::Lex)?.len()))
 }
 
 /// Parses the arguments `start stop`, and returns the ranks of the members in that range.
-fn ranks(key: &KeyWriteSet, args: &[&[u8]], by: By) -> Result<Range<usize>, CollectionError> {
+fn ranks(key: &KeyWriteSet, args: &[&[u8]], by: RangeBy) -> Result<Range<usize>, CollectionError> {
     let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
     let bounds = Bounds::parse(by, start, stop)?;
     key.check_kind(KIND)?;

@@ -28,10 +28,10 @@ pub(crate) fn to_rdb(key: &KeyWriteSet) -> rdb::StreamValue {
 
 fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
     let mut consumers = group.consumers(key);
-    let mut indexes: BTreeMap<Vec<u8>, usize> =
+    let mut consumer_indexes: BTreeMap<Vec<u8>, usize> =
         consumers.iter().map(|consumer| consumer.name.clone()).zip(0..).collect();
     let pending = group.all_pending(key, Id::ZERO).map(|pending| {
-        let consumer = *indexes.entry(pending.consumer).or_insert_with_key(|name| {
+        let consumer = *consumer_indexes.entry(pending.consumer).or_insert_with_key(|name| {
             // The pending entry's consumer no longer exists. This happens if one side of a network partition
             // deleted the consumer while the other side delivered the entry to that consumer. In an RDB file,
             // every pending entry needs a consumer, so recreate the consumer.
@@ -69,12 +69,9 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u
         let fields: Vec<&[u8]> = entry.fields_and_values.iter().map(Vec::as_slice).collect();
         entry::add(key, Id(entry.id), &fields);
     }
-    let last = entry::last(key).unwrap_or_default().max(Id(stream.last_id));
-    let head = Head {
-        last_id: last,
-        max_deleted_id: Id(stream.max_deleted_id),
-        entries_added: stream.entries_added,
-    };
+    let last_id = entry::last_id(key).unwrap_or_default().max(Id(stream.last_id));
+    let head =
+        Head { last_id, max_deleted_id: Id(stream.max_deleted_id), entries_added: stream.entries_added };
     Head::update(key, 0, |stored_head| *stored_head = head);
     for rdb_group in &stream.groups {
         let mut group = Group::new(&rdb_group.name);
@@ -88,10 +85,10 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u
         for pending in &rdb_group.pending {
             let consumer =
                 rdb_group.consumers.get(pending.consumer).map_or(&b""[..], |consumer| &consumer.name);
-            let mut delivered = group.new_pending(key, Id(pending.id), consumer);
-            (delivered.delivered_ms, delivered.delivery_count) =
+            let mut stored_pending = group.new_pending(key, Id(pending.id), consumer);
+            (stored_pending.delivered_ms, stored_pending.delivery_count) =
                 (pending.delivered_ms, pending.delivery_count);
-            delivered.write(key);
+            stored_pending.write(key);
         }
     }
     [ElementKind::Stream, ElementKind::StreamEntry]

@@ -38,11 +38,11 @@ pub(super) fn add(key: &mut KeyWriteSet, id: Id, fields_and_values: &[&[u8]]) {
 
 /// Iterates over the entry's first field, its value, the second field, its value, and so on.
 pub(super) fn fields_and_values(entry: &Element) -> impl Iterator<Item = &[u8]> {
-    let mut rest = entry.value();
+    let mut unread_bytes = entry.value();
     std::iter::from_fn(move || {
-        let (length, after) = varint::take(rest)?;
-        let (item, after) = after.split_at_checked(usize::try_from(length).ok()?)?;
-        rest = after;
+        let (length, following_bytes) = varint::take(unread_bytes)?;
+        let (item, following_bytes) = following_bytes.split_at_checked(usize::try_from(length).ok()?)?;
+        unread_bytes = following_bytes;
         Some(item)
     })
 }
@@ -59,7 +59,7 @@ pub(super) fn to_reply(entry: &Element) -> CollectionReply {
 
 /// The number of entries whose IDs are lower than `id`.
 pub(super) fn count_before(key: &KeyWriteSet, id: Id) -> usize {
-    key.rank_of(element_id(id))
+    key.index_of(element_id(id))
 }
 
 /// The number of entries whose IDs are lower than or equal to `id`.
@@ -68,12 +68,12 @@ pub(super) fn count_through(key: &KeyWriteSet, id: Id) -> usize {
 }
 
 /// The ID of the stream's first entry.
-pub(super) fn first(key: &KeyWriteSet) -> Option<Id> {
+pub(super) fn first_id(key: &KeyWriteSet) -> Option<Id> {
     key.iter(ElementKind::StreamEntry, 0).next().map(id_of)
 }
 
 /// The ID of the stream's last entry.
-pub(super) fn last(key: &KeyWriteSet) -> Option<Id> {
-    let last = key.len(ElementKind::StreamEntry).checked_sub(1)?;
-    key.iter(ElementKind::StreamEntry, last).next().map(id_of)
+pub(super) fn last_id(key: &KeyWriteSet) -> Option<Id> {
+    let last_index = key.len(ElementKind::StreamEntry).checked_sub(1)?;
+    key.iter(ElementKind::StreamEntry, last_index).next().map(id_of)
 }

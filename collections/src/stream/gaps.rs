@@ -15,7 +15,7 @@ use gyre_storage::{Element, ElementKind, varint};
 
 use super::entry::{count_through, id_of, writer_rank};
 use super::id::Id;
-use super::state::{Reader, gaps_element_id, put_id};
+use super::state::{VarintReader, gaps_element_id, put_id};
 use crate::KeyWriteSet;
 
 /// Maximum number of gaps that are kept for each primary rank. The oldest gaps are dropped first.
@@ -28,7 +28,7 @@ const SEARCHED_ENTRIES_MAX: usize = 16;
 /// The gaps of `rank`, each as a pair of exclusive bounds. They are stored in one element, whose value begins
 /// with the actor ID under which the rank's last entry was added. This function skips that actor ID.
 fn gaps(key: &KeyWriteSet, rank: u8) -> Vec<(Id, Id)> {
-    let mut reader = Reader(key.get_by_id(gaps_element_id(rank)).map_or(&[], Element::value));
+    let mut reader = VarintReader(key.get_by_id(gaps_element_id(rank)).map_or(&[], Element::value));
     reader.number();
     std::iter::from_fn(|| (!reader.0.is_empty()).then(|| (reader.id(), reader.id()))).collect()
 }
@@ -36,22 +36,23 @@ fn gaps(key: &KeyWriteSet, rank: u8) -> Vec<(Id, Id)> {
 /// Records a gap from `previous_id` to `new_id`. `previous_id` is the ID of the last entry that was added
 /// under this node's primary rank. Does nothing if that entry was added under the current actor ID. Call this
 /// function before adding the entry `new_id`.
-pub(super) fn record_gap(key: &mut KeyWriteSet, last: Id, id: Id) {
+pub(super) fn record_gap(key: &mut KeyWriteSet, previous_id: Id, new_id: Id) {
     let (rank, element_id) = (key.primary_rank(), gaps_element_id(key.primary_rank()));
-    if key.get_by_id(element_id).is_some_and(|element| Reader(element.value()).number() == key.actor()) {
+    if key.get_by_id(element_id).is_some_and(|element| VarintReader(element.value()).number() == key.actor())
+    {
         return;
     }
     let mut ranges = gaps(key, rank);
     // Entries of this rank that the stream already contains are not late, so the gap starts after them.
-    let present = key
-        .iter(ElementKind::StreamEntry, count_through(key, last))
+    let existing_entries = key
+        .iter(ElementKind::StreamEntry, count_through(key, previous_id))
         .filter(|entry| writer_rank(entry) == rank);
-    ranges.push((present.last().map_or(last, id_of), id));
+    ranges.push((existing_entries.last().map_or(previous_id, id_of), new_id));
     let mut value = Vec::new();
     varint::put(&mut value, key.actor());
-    for &(after, before) in ranges.iter().skip(ranges.len().saturating_sub(GAPS_MAX)) {
-        put_id(&mut value, after);
-        put_id(&mut value, before);
+    for &(gap_start, gap_end) in ranges.iter().skip(ranges.len().saturating_sub(GAPS_MAX)) {
+        put_id(&mut value, gap_start);
+        put_id(&mut value, gap_end);
     }
     key.put_by_id(element_id, b"", &value);
 }
@@ -63,17 +64,17 @@ pub(super) fn clear(key: &mut KeyWriteSet, rank: u8) {
 }
 
 /// The IDs of the entries that have appeared in the gaps of `ranks`, in ascending order.
-pub(super) fn late_entries(key: &KeyWriteSet, ranks: impl Iterator<Item = u8>) -> Vec<Id> {
-    let mut late = Vec::new();
+pub(super) fn late_entry_ids(key: &KeyWriteSet, ranks: impl Iterator<Item = u8>) -> Vec<Id> {
+    let mut late_ids = Vec::new();
     for rank in ranks {
-        for (after, before) in gaps(key, rank) {
+        for (gap_start, gap_end) in gaps(key, rank) {
             let entries =
-                key.iter(ElementKind::StreamEntry, count_through(key, after)).take(SEARCHED_ENTRIES_MAX);
-            let within = entries.take_while(|entry| id_of(entry) < before);
-            late.extend(within.filter(|entry| writer_rank(entry) == rank).map(id_of));
+                key.iter(ElementKind::StreamEntry, count_through(key, gap_start)).take(SEARCHED_ENTRIES_MAX);
+            let entries_in_gap = entries.take_while(|entry| id_of(entry) < gap_end);
+            late_ids.extend(entries_in_gap.filter(|entry| writer_rank(entry) == rank).map(id_of));
         }
     }
-    late.sort_unstable();
-    late.dedup();
-    late
+    late_ids.sort_unstable();
+    late_ids.dedup();
+    late_ids
 }

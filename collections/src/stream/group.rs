@@ -3,11 +3,11 @@
 use super::display_name;
 use super::id::Id;
 use super::state::{Consumer, Group, Head, check_stream};
-use crate::args::{integer, is};
+use crate::args::{is_keyword, parse_i64};
 use crate::limits::check_stream_name;
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
-const NO_KEY: CollectionError = CollectionError::text(
+const KEY_REQUIRED: CollectionError = CollectionError::text(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an \
      empty stream automatically.",
 );
@@ -27,12 +27,12 @@ impl Options {
         loop {
             rest = match rest {
                 [] => return Ok(options),
-                [name, rest @ ..] if is_create && is(name, "mkstream") => {
+                [name, rest @ ..] if is_create && is_keyword(name, "mkstream") => {
                     options.may_create = true;
                     rest
                 }
-                [name, count, rest @ ..] if is(name, "entriesread") => {
-                    let count = integer(count)?;
+                [name, count, rest @ ..] if is_keyword(name, "entriesread") => {
+                    let count = parse_i64(count)?;
                     if count < -1 {
                         return Err(CollectionError::text(
                             "ERR value for ENTRIESREAD must be positive or -1",
@@ -51,19 +51,19 @@ impl Options {
 pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [_, name, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     check_stream_name(name)?;
-    let (option_count, options) = (options.len(), Options::parse(options, true)?);
-    let exists = check_stream(key)?;
-    if !exists && !options.may_create {
-        return Err(NO_KEY);
+    let (option_arg_count, options) = (options.len(), Options::parse(options, true)?);
+    let stream_exists = check_stream(key)?;
+    if !stream_exists && !options.may_create {
+        return Err(KEY_REQUIRED);
     }
-    if option_count > 3 {
+    if option_arg_count > 3 {
         return Err(CollectionError::INVALID_OPTIONS);
     }
     let start = if *start == b"$" { Head::aggregate(key).last_id } else { Id::parse(start, 0)? };
     if Group::find(key, name).is_some() {
         return Err(CollectionError::text("BUSYGROUP Consumer Group name already exists"));
     }
-    if !exists {
+    if !stream_exists {
         // Create an empty stream by storing its metadata (a `Head`) with default values.
         Head::update(key, key.primary_rank(), |_| {});
     }
@@ -80,9 +80,9 @@ pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 /// `XGROUP SETID key group id|$ [ENTRIESREAD count]`.
 pub(super) fn set_id(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [key_name, group, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
-    let (option_count, options) = (options.len(), Options::parse(options, false)?);
+    let (option_arg_count, options) = (options.len(), Options::parse(options, false)?);
     let mut group = find(key, key_name, group)?;
-    if option_count > 2 {
+    if option_arg_count > 2 {
         return Err(CollectionError::INVALID_OPTIONS);
     }
     let start = if *start == b"$" { Head::aggregate(key).last_id } else { Id::parse_bound(start, 0)? };
@@ -96,7 +96,7 @@ pub(super) fn set_id(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 pub(super) fn destroy(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[_, group] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     if !check_stream(key)? {
-        return Err(NO_KEY);
+        return Err(KEY_REQUIRED);
     }
     let group = Group::find(key, group);
     if let Some(group) = &group {
@@ -132,19 +132,19 @@ pub(super) fn delete_consumer(
     if group.consumer(key, consumer).is_none() {
         return Ok(CollectionReply::Integer(0));
     }
-    let owned = group.all_pending(key, Id::ZERO).filter(|pending| pending.consumer == consumer);
-    let owned: Vec<Id> = owned.map(|pending| pending.id).collect();
-    for id in &owned {
+    let consumer_pending = group.all_pending(key, Id::ZERO).filter(|pending| pending.consumer == consumer);
+    let consumer_pending: Vec<Id> = consumer_pending.map(|pending| pending.id).collect();
+    for id in &consumer_pending {
         group.acknowledge(key, *id);
     }
     group.remove_consumer(key, consumer);
-    Ok(CollectionReply::count(owned.len()))
+    Ok(CollectionReply::count(consumer_pending.len()))
 }
 
 /// Looks up a group. Fails if the stream or the group does not exist.
 fn find(key: &KeyWriteSet, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
     if !check_stream(key)? {
-        return Err(NO_KEY);
+        return Err(KEY_REQUIRED);
     }
     Group::find(key, group).ok_or_else(|| no_group_error(key_name, group))
 }

@@ -4,7 +4,7 @@ use gyre_storage::{RANK_SHIFT, UnixMillis};
 
 use crate::CollectionError;
 
-const INVALID: CollectionError =
+const INVALID_ID: CollectionError =
     CollectionError::text("ERR Invalid stream ID specified as stream command argument");
 
 /// The ID of a stream entry. The upper 64 bits are the time and the lower 64 bits are the sequence number, so
@@ -39,40 +39,43 @@ impl Id {
     /// different sides of a partition never generate the same ID. If `now` is not later than the time of
     /// `last_id`, the new ID keeps that time and gets a higher sequence number from the rank's range. If the
     /// range has no higher sequence number, the new ID uses the next millisecond instead.
-    pub(super) fn generate(last: Id, now: UnixMillis, rank: u8) -> Option<Id> {
-        let (ms, sequence) = last.parts();
-        let first = first_sequence(rank);
+    pub(super) fn generate(last_id: Id, now: UnixMillis, rank: u8) -> Option<Id> {
+        let (ms, sequence) = last_id.parts();
+        let range_start = first_sequence(rank);
         if now.0 > ms {
-            return Some(Id::new(now.0, first));
+            return Some(Id::new(now.0, range_start));
         }
-        let next = sequence.checked_add(1).filter(|next| *next < first_sequence(rank + 1) || ms == u64::MAX);
-        match next {
-            Some(next) => Some(Id::new(ms, next.max(first))),
-            None => ms.checked_add(1).map(|ms| Id::new(ms, first)),
+        let next_sequence = sequence
+            .checked_add(1)
+            .filter(|next_sequence| *next_sequence < first_sequence(rank + 1) || ms == u64::MAX);
+        match next_sequence {
+            Some(next_sequence) => Some(Id::new(ms, next_sequence.max(range_start))),
+            None => ms.checked_add(1).map(|ms| Id::new(ms, range_start)),
         }
     }
 
     /// Generates an ID that has the time `ms` and is greater than `last_id`. Returns `None` if no such ID
     /// exists.
-    pub(super) fn generate_in_ms(last: Id, ms: u64, rank: u8) -> Option<Id> {
-        let (last_ms, sequence) = last.parts();
-        let first = first_sequence(rank);
-        let next = if last_ms == ms { sequence.checked_add(1)?.max(first) } else { first };
-        Some(Id::new(ms, next)).filter(|id| *id > last)
+    pub(super) fn generate_in_ms(last_id: Id, ms: u64, rank: u8) -> Option<Id> {
+        let (last_ms, sequence) = last_id.parts();
+        let range_start = first_sequence(rank);
+        let next_sequence =
+            if last_ms == ms { sequence.checked_add(1)?.max(range_start) } else { range_start };
+        Some(Id::new(ms, next_sequence)).filter(|id| *id > last_id)
     }
 
     /// Parses `ms-sequence`, or `ms` alone, in which case the sequence number is `default_sequence`.
     pub(super) fn parse(arg: &[u8], default_sequence: u64) -> Result<Id, CollectionError> {
         let (ms, sequence) = split_at_dash(arg);
         let sequence = sequence.map_or(Some(default_sequence), parse_number);
-        parse_number(ms).zip(sequence).map(|(ms, sequence)| Id::new(ms, sequence)).ok_or(INVALID)
+        parse_number(ms).zip(sequence).map(|(ms, sequence)| Id::new(ms, sequence)).ok_or(INVALID_ID)
     }
 
     /// Like [`Id::parse`], but also accepts `ms-*`, which specifies the time and lets the server choose the
     /// sequence number.
     pub(super) fn parse_requested(arg: &[u8]) -> Result<RequestedId, CollectionError> {
         match split_at_dash(arg) {
-            (ms, Some(b"*")) => parse_number(ms).map(RequestedId::AutoSequence).ok_or(INVALID),
+            (ms, Some(b"*")) => parse_number(ms).map(RequestedId::AutoSequence).ok_or(INVALID_ID),
             _ => Id::parse(arg, 0).map(RequestedId::Explicit),
         }
     }
@@ -100,8 +103,8 @@ impl Id {
     pub(super) fn parse_end(arg: &[u8]) -> Result<Id, CollectionError> {
         match strip_exclusive_prefix(arg) {
             Some(arg) => {
-                let before = Id::parse(arg, u64::MAX)?.0.checked_sub(1).map(Id);
-                before.ok_or(CollectionError::text("ERR invalid end ID for the interval"))
+                let previous_id = Id::parse(arg, u64::MAX)?.0.checked_sub(1).map(Id);
+                previous_id.ok_or(CollectionError::text("ERR invalid end ID for the interval"))
             }
             None => Id::parse_bound(arg, u64::MAX),
         }
@@ -137,7 +140,7 @@ fn strip_exclusive_prefix(arg: &[u8]) -> Option<&[u8]> {
 
 fn split_at_dash(arg: &[u8]) -> (&[u8], Option<&[u8]>) {
     match arg.iter().position(|byte| *byte == b'-') {
-        Some(at) => (arg.get(..at).unwrap_or_default(), arg.get(at + 1..)),
+        Some(dash_index) => (arg.get(..dash_index).unwrap_or_default(), arg.get(dash_index + 1..)),
         None => (arg, None),
     }
 }

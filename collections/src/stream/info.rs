@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use gyre_storage::ElementKind;
 
-use super::entry::{first, to_reply};
+use super::entry::{first_id, to_reply};
 use super::group::no_group_error;
 use super::id::Id;
 use super::pending::integer_reply;
-use super::state::{Consumer, Group, Head, Pending, check_stream};
+use super::state::{Consumer, Group, Head, PendingEntry, check_stream};
 use super::{NO_SUCH_KEY, trim};
-use crate::args::{integer, is};
+use crate::args::{is_keyword, parse_i64};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 /// Default `COUNT` of `XINFO STREAM … FULL`.
@@ -24,33 +24,36 @@ pub(super) struct StreamStats {
     /// The number of entries that the stream currently has.
     length: u64,
     /// The ID of the first entry, or `0-0` if the stream is empty.
-    first: Id,
+    first_id: Id,
 }
 
 impl StreamStats {
     pub(super) fn of(key: &KeyWriteSet) -> StreamStats {
         let length = key.len(ElementKind::StreamEntry) as u64;
-        StreamStats { head: Head::aggregate(key), length, first: first(key).unwrap_or_default() }
+        StreamStats { head: Head::aggregate(key), length, first_id: first_id(key).unwrap_or_default() }
     }
 
     /// Whether `XDEL` may have deleted an entry whose ID is `start` or higher.
     fn has_deletions_from(&self, start: Id) -> bool {
-        let deleted = self.head.max_deleted_id;
-        self.length > 0 && deleted != Id::ZERO && self.first <= deleted && start <= deleted
+        let max_deleted_id = self.head.max_deleted_id;
+        self.length > 0
+            && max_deleted_id != Id::ZERO
+            && self.first_id <= max_deleted_id
+            && start <= max_deleted_id
     }
 
     /// The number of entries with IDs up to and including `id` that have ever been added, or `None` if that
     /// number cannot be determined.
     fn added_up_to(&self, id: Id) -> Option<u64> {
-        let Head { last_id: last, max_deleted_id: deleted, entries_added: added } = self.head;
-        if added == 0 || id == last || self.length == 0 && id < last {
-            return Some(added);
+        let Head { last_id, max_deleted_id, entries_added } = self.head;
+        if entries_added == 0 || id == last_id || self.length == 0 && id < last_id {
+            return Some(entries_added);
         }
-        let has_no_deletions = deleted == Id::ZERO || deleted < self.first;
+        let has_no_deletions = max_deleted_id == Id::ZERO || max_deleted_id < self.first_id;
         match () {
-            () if id > last || !has_no_deletions || id > self.first => None,
-            () if id < self.first => Some(added.wrapping_sub(self.length)),
-            () => Some(added.wrapping_sub(self.length).wrapping_add(1)),
+            () if id > last_id || !has_no_deletions || id > self.first_id => None,
+            () if id < self.first_id => Some(entries_added.wrapping_sub(self.length)),
+            () => Some(entries_added.wrapping_sub(self.length).wrapping_add(1)),
         }
     }
 
@@ -97,11 +100,11 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         return Err(NO_SUCH_KEY);
     }
     // For the `FULL` form, this is the maximum number of entries to list. Otherwise it is `None`.
-    let full_count = match options {
+    let full_entries_max = match options {
         [] => None,
-        [full] if is(full, "full") => Some(FULL_COUNT_DEFAULT),
-        [full, option, count] if is(full, "full") && is(option, "count") => {
-            Some(match usize::try_from(integer(count)?) {
+        [full] if is_keyword(full, "full") => Some(FULL_COUNT_DEFAULT),
+        [full, option, count] if is_keyword(full, "full") && is_keyword(option, "count") => {
+            Some(match usize::try_from(parse_i64(count)?) {
                 Ok(0) => usize::MAX,
                 Ok(count) => count,
                 Err(_) => FULL_COUNT_DEFAULT,
@@ -112,30 +115,30 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
     let (stats, groups) = (StreamStats::of(key), Group::all(key));
     // Redis stores entries in blocks that a radix tree indexes. Gyre has no such tree, so it derives the two
     // `radix-tree-*` fields from the number of blocks that Redis would use.
-    let blocks = trim::block_count(key);
+    let block_count = trim::block_count(key);
     let mut fields = vec![
         ("length", CollectionReply::count(key.len(ElementKind::StreamEntry))),
-        ("radix-tree-keys", CollectionReply::count(blocks)),
-        ("radix-tree-nodes", CollectionReply::count(blocks + 1)),
+        ("radix-tree-keys", CollectionReply::count(block_count)),
+        ("radix-tree-nodes", CollectionReply::count(block_count + 1)),
         ("last-generated-id", id_reply(stats.head.last_id)),
         ("max-deleted-entry-id", id_reply(stats.head.max_deleted_id)),
         ("entries-added", integer_reply(stats.head.entries_added)),
-        ("recorded-first-entry-id", id_reply(stats.first)),
+        ("recorded-first-entry-id", id_reply(stats.first_id)),
     ];
-    if let Some(count) = full_count {
+    if let Some(count) = full_entries_max {
         let entries = key.iter(ElementKind::StreamEntry, 0).take(count).map(to_reply);
         fields.push(("entries", CollectionReply::Array(entries.collect())));
         let groups = groups.iter().map(|group| describe_group(key, group, &stats, count));
         fields.push(("groups", CollectionReply::Array(groups.collect())));
     } else {
-        let at = |index: Option<usize>| {
+        let entry_reply_at = |index: Option<usize>| {
             index
                 .and_then(|index| key.iter(ElementKind::StreamEntry, index).next())
                 .map_or(CollectionReply::Nil, to_reply)
         };
         fields.push(("groups", CollectionReply::count(groups.len())));
-        fields.push(("first-entry", at(Some(0))));
-        fields.push(("last-entry", at(key.len(ElementKind::StreamEntry).checked_sub(1))));
+        fields.push(("first-entry", entry_reply_at(Some(0))));
+        fields.push(("last-entry", entry_reply_at(key.len(ElementKind::StreamEntry).checked_sub(1))));
     }
     Ok(CollectionReply::Map(fields.into_iter().flat_map(|(key, value)| [name_reply(key), value]).collect()))
 }
@@ -143,7 +146,7 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 /// Describes a group for `XINFO STREAM … FULL`, with up to `count` pending entries for the group and for each
 /// consumer.
 fn describe_group(key: &KeyWriteSet, group: &Group, stats: &StreamStats, count: usize) -> CollectionReply {
-    let pending: Vec<Pending> = group.all_pending(key, Id::ZERO).collect();
+    let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
     let by_consumer = by_consumer(&pending);
     let group_entries = pending.iter().take(count).map(|pending| {
         let consumer = CollectionReply::bytes(&pending.consumer);
@@ -155,8 +158,8 @@ fn describe_group(key: &KeyWriteSet, group: &Group, stats: &StreamStats, count: 
         ])
     });
     let consumers = group.consumers(key).into_iter().map(|consumer| {
-        let owned = by_consumer.get(&consumer.name[..]).map_or(&[][..], Vec::as_slice);
-        let owned_entries = owned.iter().take(count).map(|pending| {
+        let consumer_pending = by_consumer.get(&consumer.name[..]).map_or(&[][..], Vec::as_slice);
+        let consumer_entries = consumer_pending.iter().take(count).map(|pending| {
             CollectionReply::Array(vec![
                 id_reply(pending.id),
                 integer_reply(pending.delivered_ms),
@@ -167,8 +170,8 @@ fn describe_group(key: &KeyWriteSet, group: &Group, stats: &StreamStats, count: 
             ("name", CollectionReply::bytes(&consumer.name)),
             ("seen-time", integer_reply(consumer.seen_ms)),
             ("active-time", consumer.active_ms.map_or(CollectionReply::Integer(-1), integer_reply)),
-            ("pel-count", CollectionReply::count(owned.len())),
-            ("pending", CollectionReply::Array(owned_entries.collect())),
+            ("pel-count", CollectionReply::count(consumer_pending.len())),
+            ("pending", CollectionReply::Array(consumer_entries.collect())),
         ])
     });
     map_reply([
@@ -183,8 +186,8 @@ fn describe_group(key: &KeyWriteSet, group: &Group, stats: &StreamStats, count: 
 }
 
 /// Groups the pending entries by consumer.
-fn by_consumer(pending: &[Pending]) -> BTreeMap<&[u8], Vec<&Pending>> {
-    let mut by_consumer = BTreeMap::<&[u8], Vec<&Pending>>::new();
+fn by_consumer(pending: &[PendingEntry]) -> BTreeMap<&[u8], Vec<&PendingEntry>> {
+    let mut by_consumer = BTreeMap::<&[u8], Vec<&PendingEntry>>::new();
     pending.iter().for_each(|pending| by_consumer.entry(&pending.consumer).or_default().push(pending));
     by_consumer
 }
@@ -215,7 +218,7 @@ pub(super) fn consumers(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collect
         return Err(NO_SUCH_KEY);
     }
     let group = Group::find(key, group).ok_or_else(|| no_group_error(key_name, group))?;
-    let pending: Vec<Pending> = group.all_pending(key, Id::ZERO).collect();
+    let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
     let (by_consumer, now) = (by_consumer(&pending), key.now().0);
     let consumers = group.consumers(key).into_iter().map(|Consumer { name, seen_ms, active_ms }| {
         map_reply([

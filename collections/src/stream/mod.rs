@@ -27,7 +27,7 @@ mod trim;
 
 use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
 
-use crate::args::integer;
+use crate::args::parse_i64;
 use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
 use id::{Id, RequestedId};
 use state::{Head, check_stream};
@@ -62,31 +62,31 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
 /// `XADD key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value …`: returns the ID of
 /// the new entry.
 fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let (mut trim, mut may_create, mut rest) = (trim::Options::default(), true, args);
-    let requested = loop {
-        match rest {
-            [] => return Err(XADD_ARITY),
-            [b"*", after @ ..] => {
-                rest = after;
+    let (mut trim, mut may_create, mut unparsed_args) = (trim::Options::default(), true, args);
+    let requested_id = loop {
+        match unparsed_args {
+            [] => return Err(XADD_ARITY_ERROR),
+            [b"*", following_args @ ..] => {
+                unparsed_args = following_args;
                 break RequestedId::Auto;
             }
-            [arg, after @ ..] if arg.eq_ignore_ascii_case(b"nomkstream") => {
-                (may_create, rest) = (false, after);
+            [arg, following_args @ ..] if arg.eq_ignore_ascii_case(b"nomkstream") => {
+                (may_create, unparsed_args) = (false, following_args);
             }
-            [arg, after @ ..] => match trim.parse_option(rest)? {
-                Some(after) => rest = after,
+            [arg, following_args @ ..] => match trim.parse_option(unparsed_args)? {
+                Some(following_args) => unparsed_args = following_args,
                 None => {
-                    rest = after;
+                    unparsed_args = following_args;
                     break Id::parse_requested(arg)?;
                 }
             },
         }
     };
     let trim = trim.finish(false)?;
-    if rest.is_empty() || rest.len() % 2 == 1 {
-        return Err(XADD_ARITY);
+    if unparsed_args.is_empty() || unparsed_args.len() % 2 == 1 {
+        return Err(XADD_ARITY_ERROR);
     }
-    if requested == RequestedId::Explicit(Id::ZERO) {
+    if requested_id == RequestedId::Explicit(Id::ZERO) {
         return Err(CollectionError::text("ERR The ID specified in XADD must be greater than 0-0"));
     }
     if !check_stream(key)? && !may_create {
@@ -95,16 +95,16 @@ fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     // Read the stream's last ID and entry count before the first write. Reading them requires iterating over
     // the key's elements, and once `key` has uncommitted changes, iterating requires an expensive copy of
     // those elements.
-    let (Head { last_id: last, entries_added: added, .. }, rank) = (Head::aggregate(key), key.primary_rank());
-    if last == Id::MAX {
+    let (Head { last_id, entries_added, .. }, rank) = (Head::aggregate(key), key.primary_rank());
+    if last_id == Id::MAX {
         return Err(CollectionError::text(
             "ERR The stream has exhausted the last possible ID, unable to add more items",
         ));
     }
-    let id = match requested {
-        RequestedId::Auto => Id::generate(last, key.now(), rank),
-        RequestedId::AutoSequence(ms) => Id::generate_in_ms(last, ms, rank),
-        RequestedId::Explicit(id) => Some(id).filter(|id| *id > last),
+    let id = match requested_id {
+        RequestedId::Auto => Id::generate(last_id, key.now(), rank),
+        RequestedId::AutoSequence(ms) => Id::generate_in_ms(last_id, ms, rank),
+        RequestedId::Explicit(id) => Some(id).filter(|id| *id > last_id),
     };
     let id = id.ok_or(CollectionError::text(
         "ERR The ID specified in XADD is equal or smaller than the target stream top item",
@@ -115,14 +115,15 @@ fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
         head.last_id = id;
         head.entries_added = head.entries_added.wrapping_add(1);
     });
-    entry::add(key, id, rest);
+    entry::add(key, id, unparsed_args);
     if let Some(trim) = trim {
-        trim.run(key, added.wrapping_add(1));
+        trim.run(key, entries_added.wrapping_add(1));
     }
     Ok(CollectionReply::Bytes(id.text()))
 }
 
-const XADD_ARITY: CollectionError = CollectionError::text("ERR wrong number of arguments for 'xadd' command");
+const XADD_ARITY_ERROR: CollectionError =
+    CollectionError::text("ERR wrong number of arguments for 'xadd' command");
 
 /// `XLEN key`.
 fn xlen(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
@@ -154,7 +155,7 @@ fn range(
     for option in options.chunks(2) {
         match option {
             [name, count] if name.eq_ignore_ascii_case(b"count") => {
-                limit = Some(usize::try_from(integer(count)?).unwrap_or(0));
+                limit = Some(usize::try_from(parse_i64(count)?).unwrap_or(0));
             }
             _ => return Err(CollectionError::SYNTAX),
         }
@@ -165,11 +166,11 @@ fn range(
     if limit == Some(0) {
         return Ok(CollectionReply::NilArray);
     }
-    let (first, end) = (entry::count_before(key, start), entry::count_through(key, end));
-    let count = end.saturating_sub(first).min(limit.unwrap_or(usize::MAX));
-    let from = if is_reversed { end - count } else { first };
+    let (first_index, end) = (entry::count_before(key, start), entry::count_through(key, end));
+    let count = end.saturating_sub(first_index).min(limit.unwrap_or(usize::MAX));
+    let start_index = if is_reversed { end - count } else { first_index };
     let mut entries: Vec<CollectionReply> =
-        key.iter(ElementKind::StreamEntry, from).take(count).map(entry::to_reply).collect();
+        key.iter(ElementKind::StreamEntry, start_index).take(count).map(entry::to_reply).collect();
     if is_reversed {
         entries.reverse();
     }
@@ -182,20 +183,21 @@ fn xdel(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
         return Ok(CollectionReply::Integer(0));
     }
     let ids: Vec<Id> = args.iter().map(|arg| Id::parse(arg, 0)).collect::<Result<_, _>>()?;
-    let deleted: Vec<Id> = ids.into_iter().filter(|id| key.remove_by_id(entry::element_id(*id))).collect();
-    if let Some(greatest) =
-        deleted.iter().max().filter(|greatest| **greatest > Head::aggregate(key).max_deleted_id)
+    let deleted_ids: Vec<Id> =
+        ids.into_iter().filter(|id| key.remove_by_id(entry::element_id(*id))).collect();
+    if let Some(greatest_id) =
+        deleted_ids.iter().max().filter(|greatest_id| **greatest_id > Head::aggregate(key).max_deleted_id)
     {
-        Head::update(key, key.primary_rank(), |head| head.max_deleted_id = *greatest);
+        Head::update(key, key.primary_rank(), |head| head.max_deleted_id = *greatest_id);
     }
-    Ok(CollectionReply::count(deleted.len()))
+    Ok(CollectionReply::count(deleted_ids.len()))
 }
 
 /// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`: returns the number of entries removed.
 fn xtrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let (mut options, mut rest) = (trim::Options::default(), args);
-    while !rest.is_empty() {
-        rest = options.parse_option(rest)?.ok_or(CollectionError::SYNTAX)?;
+    let (mut options, mut unparsed_args) = (trim::Options::default(), args);
+    while !unparsed_args.is_empty() {
+        unparsed_args = options.parse_option(unparsed_args)?.ok_or(CollectionError::SYNTAX)?;
     }
     let trim = options.finish(true)?;
     if !check_stream(key)? {
@@ -207,16 +209,17 @@ fn xtrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.
 fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [id, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
-    let (id, mut added, mut deleted) = (Id::parse(id, 0)?, None, Id::ZERO);
+    let (id, mut entries_added, mut max_deleted_id) = (Id::parse(id, 0)?, None, Id::ZERO);
     for option in options.chunks(2) {
         match option {
             [name, count] if name.eq_ignore_ascii_case(b"entriesadded") => {
-                let count = u64::try_from(integer(count)?);
-                added = Some(count.map_err(|_| CollectionError::text("ERR entries_added must be positive"))?);
+                let count = u64::try_from(parse_i64(count)?);
+                entries_added =
+                    Some(count.map_err(|_| CollectionError::text("ERR entries_added must be positive"))?);
             }
             [name, arg] if name.eq_ignore_ascii_case(b"maxdeletedid") => {
-                deleted = Id::parse(arg, 0)?;
-                if id < deleted {
+                max_deleted_id = Id::parse(arg, 0)?;
+                if id < max_deleted_id {
                     return Err(CollectionError::text(
                         "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
                     ));
@@ -228,19 +231,19 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
     if !check_stream(key)? {
         return Err(NO_SUCH_KEY);
     }
-    let current = Head::aggregate(key);
-    if id < current.max_deleted_id {
+    let stream_head = Head::aggregate(key);
+    if id < stream_head.max_deleted_id {
         return Err(CollectionError::text(
             "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
         ));
     }
     let length = key.len(ElementKind::StreamEntry);
-    if entry::last(key).is_some_and(|last| id < last) {
+    if entry::last_id(key).is_some_and(|last_id| id < last_id) {
         return Err(CollectionError::text(
             "ERR The ID specified in XSETID is smaller than the target stream top item",
         ));
     }
-    if added.is_some_and(|added| length as u64 > added) {
+    if entries_added.is_some_and(|entries_added| length as u64 > entries_added) {
         return Err(CollectionError::text(
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         ));
@@ -254,11 +257,12 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
     Head::update(key, key.primary_rank(), |head| {
         // The stream's number of entries added is the sum over all primary ranks, so this rank stores the
         // requested number minus what the other ranks have counted.
-        let added_by_others = current.entries_added.wrapping_sub(head.entries_added);
+        let added_by_other_ranks = stream_head.entries_added.wrapping_sub(head.entries_added);
         *head = Head {
             last_id: id,
-            max_deleted_id: if deleted == Id::ZERO { head.max_deleted_id } else { deleted },
-            entries_added: added.map_or(head.entries_added, |added| added.wrapping_sub(added_by_others)),
+            max_deleted_id: if max_deleted_id == Id::ZERO { head.max_deleted_id } else { max_deleted_id },
+            entries_added: entries_added
+                .map_or(head.entries_added, |entries_added| entries_added.wrapping_sub(added_by_other_ranks)),
         };
     });
     Ok(CollectionReply::Ok)

@@ -8,13 +8,13 @@ use gyre_storage::{Element, parse_integer};
 use super::display_name;
 use super::entry::{element_id, fields_and_values, to_reply};
 use super::id::Id;
-use super::state::{Consumer, Group, Pending, check_stream};
-use crate::args::{integer, is};
-use crate::limits::{check_pending, check_repetitions, check_stream_name, pending_entries_max};
+use super::state::{Consumer, Group, PendingEntry, check_stream};
+use crate::args::{is_keyword, parse_i64};
+use crate::limits::{check_pending_name_bytes, check_repetitions, check_stream_name, pending_entries_max};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 /// `XAUTOCLAIM` examines up to this many pending entries for each entry that its `COUNT` requests.
-const ATTEMPTS_PER_ENTRY: usize = 10;
+const CANDIDATES_PER_ENTRY: usize = 10;
 
 /// `XACK key group id …`: returns the number of entries that were pending.
 pub(super) fn xack(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
@@ -49,23 +49,23 @@ pub(super) fn xpending(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collecti
     if range.is_empty() {
         return Ok(summary(key, &find(key, key_name, group)?));
     }
-    let (idle, range) = match range {
-        [arg, idle, range @ ..] if is(arg, "idle") => {
-            let idle = integer(idle)?;
-            (idle, if range.len() < 3 { return Err(CollectionError::SYNTAX) } else { range })
+    let (min_idle_ms, range) = match range {
+        [arg, min_idle_ms, range @ ..] if is_keyword(arg, "idle") => {
+            let min_idle_ms = parse_i64(min_idle_ms)?;
+            (min_idle_ms, if range.len() < 3 { return Err(CollectionError::SYNTAX) } else { range })
         }
         range => (0, range),
     };
     let [start, end, count, consumer @ ..] = range else { return Err(CollectionError::SYNTAX) };
-    let count = usize::try_from(integer(count)?).unwrap_or(0);
+    let count = usize::try_from(parse_i64(count)?).unwrap_or(0);
     let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
     let group = find(key, key_name, group)?;
-    let matches_filter = |pending: &Pending| {
+    let matches_filter = |pending: &PendingEntry| {
         consumer.first().is_none_or(|consumer| pending.consumer == **consumer)
-            && u64::try_from(idle).map_or(true, |idle| pending.idle_ms(key) >= idle)
+            && u64::try_from(min_idle_ms).map_or(true, |min_idle_ms| pending.idle_ms(key) >= min_idle_ms)
     };
-    let all = group.all_pending(key, start).take_while(|pending| pending.id <= end);
-    let entries = all.filter(matches_filter).take(count).map(|pending| {
+    let pending_in_range = group.all_pending(key, start).take_while(|pending| pending.id <= end);
+    let entries = pending_in_range.filter(matches_filter).take(count).map(|pending| {
         CollectionReply::Array(vec![
             CollectionReply::Bytes(pending.id.text()),
             CollectionReply::bytes(&pending.consumer),
@@ -156,41 +156,43 @@ impl ClaimOptions {
 
     fn parse_options(&mut self, key: &KeyWriteSet, args: &[&[u8]]) -> Result<(), CollectionError> {
         let now = i64::try_from(key.now().0).unwrap_or(i64::MAX);
-        let number = |arg, error_text| parse_integer(arg).ok_or(CollectionError::text(error_text));
+        let parse_number = |arg, error_text| parse_integer(arg).ok_or(CollectionError::text(error_text));
         // As in Redis, a time that is negative or in the future is replaced with the current time.
-        let time = |ms: i64| u64::try_from(ms).unwrap_or(key.now().0).min(key.now().0);
-        let mut rest = args;
+        let clamp_time = |ms: i64| u64::try_from(ms).unwrap_or(key.now().0).min(key.now().0);
+        let mut remaining_args = args;
         loop {
-            rest = match rest {
+            remaining_args = match remaining_args {
                 [] => return Ok(()),
-                [name, rest @ ..] if is(name, "force") => {
+                [name, remaining_args @ ..] if is_keyword(name, "force") => {
                     self.is_forced = true;
-                    rest
+                    remaining_args
                 }
-                [name, rest @ ..] if is(name, "justid") => {
+                [name, remaining_args @ ..] if is_keyword(name, "justid") => {
                     self.is_just_id = true;
-                    rest
+                    remaining_args
                 }
-                [name, ms, rest @ ..] if is(name, "idle") => {
+                [name, ms, remaining_args @ ..] if is_keyword(name, "idle") => {
+                    self.delivered_ms = clamp_time(
+                        now.wrapping_sub(parse_number(ms, "ERR Invalid IDLE option argument for XCLAIM")?),
+                    );
+                    remaining_args
+                }
+                [name, ms, remaining_args @ ..] if is_keyword(name, "time") => {
                     self.delivered_ms =
-                        time(now.wrapping_sub(number(ms, "ERR Invalid IDLE option argument for XCLAIM")?));
-                    rest
+                        clamp_time(parse_number(ms, "ERR Invalid TIME option argument for XCLAIM")?);
+                    remaining_args
                 }
-                [name, ms, rest @ ..] if is(name, "time") => {
-                    self.delivered_ms = time(number(ms, "ERR Invalid TIME option argument for XCLAIM")?);
-                    rest
-                }
-                [name, retry_count, rest @ ..] if is(name, "retrycount") => {
-                    self.retry_count = u64::try_from(number(
+                [name, retry_count, remaining_args @ ..] if is_keyword(name, "retrycount") => {
+                    self.retry_count = u64::try_from(parse_number(
                         retry_count,
                         "ERR Invalid RETRYCOUNT option argument for XCLAIM",
                     )?)
                     .ok();
-                    rest
+                    remaining_args
                 }
-                [name, id, rest @ ..] if is(name, "lastid") => {
+                [name, id, remaining_args @ ..] if is_keyword(name, "lastid") => {
                     self.last_id = Id::parse(id, 0)?;
-                    rest
+                    remaining_args
                 }
                 [name, ..] => {
                     return Err(CollectionError(
@@ -206,7 +208,7 @@ impl ClaimOptions {
     fn assign_if_idle(
         &self,
         key: &mut KeyWriteSet,
-        mut pending: Pending,
+        mut pending: PendingEntry,
         consumer: &mut Consumer,
     ) -> Option<CollectionReply> {
         if pending.idle_ms(key) < self.min_idle_ms {
@@ -219,12 +221,12 @@ impl ClaimOptions {
     fn assign(
         &self,
         key: &mut KeyWriteSet,
-        pending: &mut Pending,
+        pending: &mut PendingEntry,
         consumer: &mut Consumer,
     ) -> CollectionReply {
-        let incremented = pending.delivery_count.saturating_add(u64::from(!self.is_just_id));
+        let next_delivery_count = pending.delivery_count.saturating_add(u64::from(!self.is_just_id));
         (pending.delivered_ms, pending.delivery_count) =
-            (self.delivered_ms, self.retry_count.unwrap_or(incremented));
+            (self.delivered_ms, self.retry_count.unwrap_or(next_delivery_count));
         pending.consumer.clone_from(&consumer.name);
         pending.write(key);
         consumer.active_ms = Some(key.now().0);
@@ -238,25 +240,28 @@ impl ClaimOptions {
 /// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID]
 /// [LASTID id]`. `args` begins with the key's name.
 pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let [key_name, group, consumer, min_idle, rest @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let [key_name, group, consumer, min_idle, remaining_args @ ..] = args else {
+        return Err(CollectionError::SYNTAX);
+    };
     let mut group = find(key, key_name, group)?;
-    let mut claim = ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
-    let ids: Vec<Id> = rest.iter().map_while(|arg| Id::parse(arg, 0).ok()).collect();
-    claim.parse_options(key, rest.get(ids.len()..).unwrap_or_default())?;
+    let mut claim_options =
+        ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
+    let ids: Vec<Id> = remaining_args.iter().map_while(|arg| Id::parse(arg, 0).ok()).collect();
+    claim_options.parse_options(key, remaining_args.get(ids.len()..).unwrap_or_default())?;
     check_stream_name(consumer)?;
-    check_pending(ids.iter().map(|_| *consumer))?;
-    if !claim.is_just_id {
+    check_pending_name_bytes(ids.iter().map(|_| *consumer))?;
+    if !claim_options.is_just_id {
         let reply_bytes = |entry: &Element| {
             entry.value().len() + fields_and_values(entry).count() * size_of::<CollectionReply>()
         };
         check_repetitions(ids.iter().filter_map(|id| key.get_by_id(element_id(*id))), reply_bytes)?;
     }
-    if claim.last_id > group.last_delivered_id {
-        group.set_start(key, claim.last_id);
+    if claim_options.last_id > group.last_delivered_id {
+        group.set_start(key, claim_options.last_id);
         group.write(key);
     }
     let mut consumer = touch_consumer(key, &group, consumer);
-    let mut claimed = Vec::new();
+    let mut claimed_entries = Vec::new();
     for id in ids {
         let pending = group.pending(key, id);
         if key.get_by_id(element_id(id)).is_none() {
@@ -265,38 +270,41 @@ pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
             continue;
         }
         match pending {
-            Some(pending) => claimed.extend(claim.assign_if_idle(key, pending, &mut consumer)),
-            None if claim.is_forced => {
+            Some(pending) => {
+                claimed_entries.extend(claim_options.assign_if_idle(key, pending, &mut consumer));
+            }
+            None if claim_options.is_forced => {
                 let mut pending = group.new_pending(key, id, &consumer.name);
-                claimed.push(claim.assign(key, &mut pending, &mut consumer));
+                claimed_entries.push(claim_options.assign(key, &mut pending, &mut consumer));
             }
             None => {}
         }
     }
     group.write_consumer(key, &consumer);
-    Ok(CollectionReply::Array(claimed))
+    Ok(CollectionReply::Array(claimed_entries))
 }
 
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`: returns the next cursor, the
 /// claimed entries, and the IDs of pending entries that have been deleted from the stream. `args` begins with
 /// the key's name.
 pub(super) fn xautoclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    const BAD_COUNT: CollectionError = CollectionError::text("ERR COUNT must be > 0");
+    const INVALID_COUNT: CollectionError = CollectionError::text("ERR COUNT must be > 0");
     let [key_name, group, consumer, min_idle, start, options @ ..] = args else {
         return Err(CollectionError::SYNTAX);
     };
-    let mut claim = ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
-    let (start, mut count, mut rest) = (Id::parse_start(start)?, 100, options);
-    while !rest.is_empty() {
-        rest = match rest {
-            [name, limit, rest @ ..] if is(name, "count") => {
+    let mut claim_options =
+        ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
+    let (start, mut count, mut remaining_args) = (Id::parse_start(start)?, 100, options);
+    while !remaining_args.is_empty() {
+        remaining_args = match remaining_args {
+            [name, limit, remaining_args @ ..] if is_keyword(name, "count") => {
                 let limit = parse_integer(limit).filter(|limit| (1..=i64::MAX / 16).contains(limit));
-                count = limit.and_then(|limit| usize::try_from(limit).ok()).ok_or(BAD_COUNT)?;
-                rest
+                count = limit.and_then(|limit| usize::try_from(limit).ok()).ok_or(INVALID_COUNT)?;
+                remaining_args
             }
-            [name, rest @ ..] if is(name, "justid") => {
-                claim.is_just_id = true;
-                rest
+            [name, remaining_args @ ..] if is_keyword(name, "justid") => {
+                claim_options.is_just_id = true;
+                remaining_args
             }
             _ => return Err(CollectionError::SYNTAX),
         }
@@ -305,27 +313,28 @@ pub(super) fn xautoclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
     check_stream_name(consumer)?;
     let count = count.min(pending_entries_max(consumer));
     let mut consumer = touch_consumer(key, &group, consumer);
-    let (mut claimed, mut deleted, mut attempts) =
-        (Vec::new(), Vec::new(), count.saturating_mul(ATTEMPTS_PER_ENTRY));
-    let candidates: Vec<Pending> = group.all_pending(key, start).take(attempts.saturating_add(1)).collect();
-    let mut all = candidates.into_iter().peekable();
-    while attempts > 0
-        && claimed.len() + deleted.len() < count
-        && let Some(pending) = all.next()
+    let (mut claimed_entries, mut deleted_ids, mut attempts_left) =
+        (Vec::new(), Vec::new(), count.saturating_mul(CANDIDATES_PER_ENTRY));
+    let candidates: Vec<PendingEntry> =
+        group.all_pending(key, start).take(attempts_left.saturating_add(1)).collect();
+    let mut remaining_candidates = candidates.into_iter().peekable();
+    while attempts_left > 0
+        && claimed_entries.len() + deleted_ids.len() < count
+        && let Some(pending) = remaining_candidates.next()
     {
-        attempts -= 1;
+        attempts_left -= 1;
         if key.get_by_id(element_id(pending.id)).is_none() {
             group.acknowledge(key, pending.id);
-            deleted.push(CollectionReply::Bytes(pending.id.text()));
+            deleted_ids.push(CollectionReply::Bytes(pending.id.text()));
         } else {
-            claimed.extend(claim.assign_if_idle(key, pending, &mut consumer));
+            claimed_entries.extend(claim_options.assign_if_idle(key, pending, &mut consumer));
         }
     }
     group.write_consumer(key, &consumer);
-    let next = all.peek().map_or(Id::ZERO, |next| next.id);
+    let next = remaining_candidates.peek().map_or(Id::ZERO, |next| next.id);
     Ok(CollectionReply::Array(vec![
         CollectionReply::Bytes(next.text()),
-        CollectionReply::Array(claimed),
-        CollectionReply::Array(deleted),
+        CollectionReply::Array(claimed_entries),
+        CollectionReply::Array(deleted_ids),
     ]))
 }

@@ -7,16 +7,16 @@ use gyre_storage::{Element, ElementKind};
 use super::entry::{count_through, fields_reply, id_of, to_reply, writer_rank};
 use super::id::Id;
 use super::info::StreamStats;
-use super::state::{Consumer, Group, Head, Pending, check_stream};
+use super::state::{Consumer, Group, Head, PendingEntry, check_stream};
 use super::{display_name, entry, gaps};
-use crate::args::{integer, is};
+use crate::args::{is_keyword, parse_i64};
 use crate::limits::{check_stream_name, pending_entries_max};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 /// A read that returns no entries updates the consumer's `seen-time` (the time of its last request) only if
 /// the stored time is at least this old. A consumer that polls an idle stream therefore rarely causes a
 /// write.
-const SEEN_UPDATE_INTERVAL_MS: u64 = 1_000;
+const SEEN_TIME_UPDATE_INTERVAL_MS: u64 = 1_000;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,18 +38,18 @@ impl<'a> StreamReadRequest<'a> {
     pub fn parse(args: &[&'a [u8]], is_xreadgroup: bool) -> Result<StreamReadRequest<'a>, CollectionError> {
         let mut request =
             StreamReadRequest { group: None, block_ms: None, count: 0, is_noack: false, streams: Vec::new() };
-        let mut rest = args;
+        let mut remaining_args = args;
         loop {
-            rest = match rest {
-                [name, ms, rest @ ..] if is(name, "block") => {
+            remaining_args = match remaining_args {
+                [name, ms, remaining_args @ ..] if is_keyword(name, "block") => {
                     request.block_ms = Some(parse_timeout(ms)?);
-                    rest
+                    remaining_args
                 }
-                [name, count, rest @ ..] if is(name, "count") => {
-                    request.count = usize::try_from(integer(count)?).unwrap_or(0);
-                    rest
+                [name, count, remaining_args @ ..] if is_keyword(name, "count") => {
+                    request.count = usize::try_from(parse_i64(count)?).unwrap_or(0);
+                    remaining_args
                 }
-                [name, streams @ ..] if is(name, "streams") && !streams.is_empty() => {
+                [name, streams @ ..] if is_keyword(name, "streams") && !streams.is_empty() => {
                     if streams.len() % 2 == 1 {
                         return Err(CollectionError::text(
                             "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
@@ -59,25 +59,25 @@ impl<'a> StreamReadRequest<'a> {
                     request.streams = keys.iter().copied().zip(starts.iter().copied()).collect();
                     break;
                 }
-                [name, _, _, ..] if is(name, "group") && !is_xreadgroup => {
+                [name, _, _, ..] if is_keyword(name, "group") && !is_xreadgroup => {
                     return Err(CollectionError::text(
                         "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.",
                     ));
                 }
-                [name, group, consumer, rest @ ..] if is(name, "group") => {
+                [name, group, consumer, remaining_args @ ..] if is_keyword(name, "group") => {
                     check_stream_name(group)?;
                     check_stream_name(consumer)?;
                     request.group = Some((group, consumer));
-                    rest
+                    remaining_args
                 }
-                [name, ..] if is(name, "noack") && !is_xreadgroup => {
+                [name, ..] if is_keyword(name, "noack") && !is_xreadgroup => {
                     return Err(CollectionError::text(
                         "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.",
                     ));
                 }
-                [name, rest @ ..] if is(name, "noack") => {
+                [name, remaining_args @ ..] if is_keyword(name, "noack") => {
                     request.is_noack = true;
-                    rest
+                    remaining_args
                 }
                 _ => return Err(CollectionError::SYNTAX),
             }
@@ -91,7 +91,7 @@ impl<'a> StreamReadRequest<'a> {
 
 fn parse_timeout(arg: &[u8]) -> Result<u64, CollectionError> {
     let ms =
-        integer(arg).map_err(|_| CollectionError::text("ERR timeout is not an integer or out of range"))?;
+        parse_i64(arg).map_err(|_| CollectionError::text("ERR timeout is not an integer or out of range"))?;
     u64::try_from(ms).map_err(|_| CollectionError::text("ERR timeout is negative"))
 }
 
@@ -146,7 +146,7 @@ fn find_group(
     start: &[u8],
 ) -> Result<(Group, Option<Id>), CollectionError> {
     check_stream(key)?;
-    let found = Group::find(key, group).ok_or_else(|| {
+    let consumer_group = Group::find(key, group).ok_or_else(|| {
         let (key_name, group) = (display_name(key_name), display_name(group));
         let text = format!(
             "NOGROUP No such key '{key_name}' or consumer group '{group}' in XREADGROUP with GROUP option"
@@ -154,12 +154,12 @@ fn find_group(
         CollectionError(text.into())
     })?;
     match start {
-        b">" => Ok((found, None)),
+        b">" => Ok((consumer_group, None)),
         b"$" => Err(CollectionError::text(
             "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying \
              a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
         )),
-        _ => Ok((found, Some(Id::parse(start, 0)?))),
+        _ => Ok((consumer_group, Some(Id::parse(start, 0)?))),
     }
 }
 
@@ -172,28 +172,32 @@ pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
     };
     let (mut group, start) = find_group(key, key_name, group, start)?;
     let (count, now) = (parse_count(count)?, key.now().0);
-    let existing = group.consumer(key, consumer);
-    let mut consumer =
-        existing.clone().unwrap_or(Consumer { name: consumer.to_vec(), seen_ms: 0, active_ms: None });
+    let existing_consumer = group.consumer(key, consumer);
+    let mut consumer = existing_consumer.clone().unwrap_or(Consumer {
+        name: consumer.to_vec(),
+        seen_ms: 0,
+        active_ms: None,
+    });
     let reply = match start {
         Some(start) => CollectionReply::Array(redeliver_pending(key, &group, &consumer.name, start, count)),
         None => {
-            let delivered = deliver(key, &mut group, count.min(pending_entries_max(&consumer.name)));
-            if !is(ack_mode, "noack") && !delivered.is_empty() {
+            let delivered_entries =
+                deliver_new_entries(key, &mut group, count.min(pending_entries_max(&consumer.name)));
+            if !is_keyword(ack_mode, "noack") && !delivered_entries.is_empty() {
                 consumer.active_ms = Some(now);
-                for (id, _) in &delivered {
+                for (id, _) in &delivered_entries {
                     // If `XGROUP SETID` has moved the group back, the entry may still be pending from an
                     // earlier delivery. Remove that pending entry before creating the new one.
                     group.acknowledge(key, *id);
                     group.new_pending(key, *id, &consumer.name).write(key);
                 }
             }
-            array_or_nil(delivered.into_iter().map(|(_, entry)| entry).collect())
+            array_or_nil(delivered_entries.into_iter().map(|(_, entry)| entry).collect())
         }
     };
-    if existing.is_none()
+    if existing_consumer.is_none()
         || reply != CollectionReply::Nil
-        || now.saturating_sub(consumer.seen_ms) >= SEEN_UPDATE_INTERVAL_MS
+        || now.saturating_sub(consumer.seen_ms) >= SEEN_TIME_UPDATE_INTERVAL_MS
     {
         consumer.seen_ms = now;
         group.write_consumer(key, &consumer);
@@ -206,7 +210,7 @@ pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
 /// The group has one *cursor* for each primary rank (the position in the key's preference list of the node
 /// that added an entry). An entry is new if its ID is above the cursor of its rank (see [`Group::cursors`]),
 /// or if it reached this node only after the cursor had passed its ID (see [`gaps`]).
-fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
+fn deliver_new_entries(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
     let cursors = group.cursors(key);
     let cursor_of = |rank: u8| {
         cursors
@@ -215,40 +219,45 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
             .map_or(group.last_delivered_id, |(_, cursor)| *cursor)
     };
     let lowest_cursor = cursors.iter().map(|(_, cursor)| *cursor).min().unwrap_or(group.last_delivered_id);
-    let is_new = |entry: &&Element| id_of(entry) > cursor_of(writer_rank(entry));
+    let is_after_cursor = |entry: &&Element| id_of(entry) > cursor_of(writer_rank(entry));
     // First deliver the entries that arrived late, after the group's cursor had passed their IDs.
-    let late = gaps::late_entries(key, cursors.iter().map(|(rank, _)| *rank));
-    group.delivered_late_ids.retain(|id| late.contains(id));
-    let missed = late.iter().filter(|id| **id > group.start && !group.delivered_late_ids.contains(id));
-    let missed = missed
+    let late_ids = gaps::late_entry_ids(key, cursors.iter().map(|(rank, _)| *rank));
+    group.delivered_late_ids.retain(|id| late_ids.contains(id));
+    let undelivered_late_entries =
+        late_ids.iter().filter(|id| **id > group.start_id && !group.delivered_late_ids.contains(id));
+    let undelivered_late_entries = undelivered_late_entries
         .filter_map(|id| key.get_by_id(entry::element_id(*id)))
-        .filter(|entry| !is_new(entry))
+        .filter(|entry| !is_after_cursor(entry))
         .take(count);
-    let mut delivered: Vec<(Id, CollectionReply)> =
-        missed.map(|entry| (id_of(entry), to_reply(entry))).collect();
-    let (missed_count, count) = (delivered.len(), count - delivered.len());
+    let mut delivered_entries: Vec<(Id, CollectionReply)> =
+        undelivered_late_entries.map(|entry| (id_of(entry), to_reply(entry))).collect();
+    let (late_count, count) = (delivered_entries.len(), count - delivered_entries.len());
     // Then deliver the entries after the cursors.
-    let entries =
-        key.iter(ElementKind::StreamEntry, count_through(key, lowest_cursor)).filter(is_new).take(count);
-    delivered.extend(entries.map(|entry| (id_of(entry), to_reply(entry))));
-    group.delivered_late_ids.extend(delivered.iter().map(|(id, _)| *id).filter(|id| late.contains(id)));
+    let entries = key
+        .iter(ElementKind::StreamEntry, count_through(key, lowest_cursor))
+        .filter(is_after_cursor)
+        .take(count);
+    delivered_entries.extend(entries.map(|entry| (id_of(entry), to_reply(entry))));
+    group
+        .delivered_late_ids
+        .extend(delivered_entries.iter().map(|(id, _)| *id).filter(|id| late_ids.contains(id)));
     let stats = StreamStats::of(key);
-    for (id, _) in delivered.iter().filter(|(id, _)| *id > group.last_delivered_id) {
+    for (id, _) in delivered_entries.iter().filter(|(id, _)| *id > group.last_delivered_id) {
         group.entries_read = stats.entries_read_after(group.entries_read, *id);
     }
-    let is_behind = cursors.iter().any(|(_, cursor)| *cursor < group.last_delivered_id);
-    if let Some((last, _)) = delivered.iter().skip(missed_count).next_back() {
-        group.advance(key, &cursors, *last, delivered.len() - missed_count == count);
+    let has_lagging_cursor = cursors.iter().any(|(_, cursor)| *cursor < group.last_delivered_id);
+    if let Some((last_id, _)) = delivered_entries.iter().skip(late_count).next_back() {
+        group.advance(key, &cursors, *last_id, delivered_entries.len() - late_count == count);
         group.write(key);
-    } else if missed_count > 0 {
+    } else if late_count > 0 {
         group.write(key);
-    } else if is_behind {
+    } else if has_lagging_cursor {
         // There was nothing to deliver, but some cursors are below the last delivered ID. Advance them, so
         // that the next read does not scan the same entries again.
         group.advance(key, &cursors, group.last_delivered_id, false);
         group.write(key);
     }
-    delivered
+    delivered_entries
 }
 
 /// Returns up to `count` of the consumer's pending entries after `start`. This counts as another delivery of
@@ -261,10 +270,10 @@ fn redeliver_pending(
     count: usize,
 ) -> Vec<CollectionReply> {
     let Some(start) = start.next() else { return Vec::new() };
-    let owned = group.all_pending(key, start).filter(|pending| pending.consumer == consumer);
-    let owned: Vec<Pending> = owned.take(count).collect();
+    let consumer_pending = group.all_pending(key, start).filter(|pending| pending.consumer == consumer);
+    let consumer_pending: Vec<PendingEntry> = consumer_pending.take(count).collect();
     let now = key.now().0;
-    let entries = owned.into_iter().map(|mut pending| {
+    let entries = consumer_pending.into_iter().map(|mut pending| {
         let entry = key.get_by_id(entry::element_id(pending.id)).map(fields_reply);
         if entry.is_some() {
             (pending.delivered_ms, pending.delivery_count) = (now, pending.delivery_count.saturating_add(1));
@@ -284,7 +293,7 @@ fn array_or_nil(entries: Vec<CollectionReply>) -> CollectionReply {
 
 /// Parses the maximum number of entries to return. Zero or a negative number means no limit.
 fn parse_count(count: &[u8]) -> Result<usize, CollectionError> {
-    Ok(match usize::try_from(integer(count)?).unwrap_or(0) {
+    Ok(match usize::try_from(parse_i64(count)?).unwrap_or(0) {
         0 => usize::MAX,
         count => count,
     })

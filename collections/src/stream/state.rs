@@ -52,7 +52,7 @@ fn element_id(group: u128, section: u128, item: u128, rank: u8) -> ElementId {
 
 /// The hash of `name`, truncated to a length of `bits` by keeping the most significant bits.
 fn hash(name: &[u8], bits: u32) -> u128 {
-    ElementId::named(KIND, name).raw >> (u128::BITS - bits)
+    ElementId::from_name(KIND, name).raw >> (u128::BITS - bits)
 }
 
 pub(super) fn gaps_element_id(rank: u8) -> ElementId {
@@ -67,9 +67,9 @@ pub(super) fn put_id(out: &mut Vec<u8>, id: Id) {
 }
 
 /// Reads varints from an element's value. Reading past the end of the value yields 0.
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(super) struct VarintReader<'a>(pub(super) &'a [u8]);
 
-impl Reader<'_> {
+impl VarintReader<'_> {
     pub(super) fn number(&mut self) -> u64 {
         let (number, rest) = varint::take(self.0).unwrap_or_default();
         self.0 = rest;
@@ -102,10 +102,10 @@ impl Head {
 
     /// Iterates over the stored heads, each with its primary rank.
     pub(super) fn all(key: &KeyWriteSet) -> impl Iterator<Item = (u8, Head)> + Clone {
-        let end = Head::element_id(SHARED_RANK);
-        let heads = key.iter(KIND, 0).take_while(move |element| element.id <= end);
+        let last_head_id = Head::element_id(SHARED_RANK);
+        let heads = key.iter(KIND, 0).take_while(move |element| element.id <= last_head_id);
         heads.map(|element| {
-            let mut reader = Reader(element.value());
+            let mut reader = VarintReader(element.value());
             let head =
                 Head { last_id: reader.id(), max_deleted_id: reader.id(), entries_added: reader.number() };
             (u8::try_from(element.id.raw).unwrap_or(SHARED_RANK), head)
@@ -114,10 +114,10 @@ impl Head {
 
     /// Combines the heads of all ranks: takes the maximum of each ID, and the sum of the counts.
     pub(super) fn aggregate(key: &KeyWriteSet) -> Head {
-        Head::all(key).fold(Head::default(), |all, (_, head)| Head {
-            last_id: all.last_id.max(head.last_id),
-            max_deleted_id: all.max_deleted_id.max(head.max_deleted_id),
-            entries_added: all.entries_added.wrapping_add(head.entries_added),
+        Head::all(key).fold(Head::default(), |combined, (_, head)| Head {
+            last_id: combined.last_id.max(head.last_id),
+            max_deleted_id: combined.max_deleted_id.max(head.max_deleted_id),
+            entries_added: combined.entries_added.wrapping_add(head.entries_added),
         })
     }
 
@@ -141,7 +141,7 @@ pub(super) struct Group {
     number: u128,
     /// The position that a client has set, for example with `XGROUP CREATE` or `XGROUP SETID`. Only entries
     /// with higher IDs are delivered.
-    pub(super) start: Id,
+    pub(super) start_id: Id,
     /// The highest ID that has been delivered to the group, or `start_id` if there has been no delivery since
     /// `start_id` was set.
     pub(super) last_delivered_id: Id,
@@ -171,7 +171,7 @@ impl Group {
         Group {
             name: name.to_vec(),
             number,
-            start: Id::ZERO,
+            start_id: Id::ZERO,
             last_delivered_id: Id::ZERO,
             entries_read: None,
             scanned_ids: Vec::new(),
@@ -180,8 +180,8 @@ impl Group {
     }
 
     fn decode(element: &Element) -> Group {
-        let mut reader = Reader(element.value());
-        let (start, last_delivered_id, entries_read) =
+        let mut reader = VarintReader(element.value());
+        let (start_id, last_delivered_id, entries_read) =
             (reader.id(), reader.id(), reader.number().checked_sub(1));
         let delivered_late_ids =
             (0..reader.number()).map_while(|_| (!reader.0.is_empty()).then(|| reader.id())).collect();
@@ -194,7 +194,7 @@ impl Group {
         Group {
             name: element.name().to_vec(),
             number,
-            start,
+            start_id,
             last_delivered_id,
             entries_read,
             scanned_ids,
@@ -213,7 +213,7 @@ impl Group {
         // Stop after the highest possible group number. A larger one would overflow the element ID, and the
         // search would start over.
         while number <= u128::MAX >> GROUP_SHIFT
-            && let Some(element) = key.iter(KIND, key.rank_of(element_id(number, 0, 0, 0))).next()
+            && let Some(element) = key.iter(KIND, key.index_of(element_id(number, 0, 0, 0))).next()
         {
             number = element.id.raw >> GROUP_SHIFT;
             if element.id == element_id(number, 0, 0, SHARED_RANK) {
@@ -227,7 +227,7 @@ impl Group {
 
     pub(super) fn write(&self, key: &mut KeyWriteSet) {
         let mut value = Vec::new();
-        put_id(&mut value, self.start);
+        put_id(&mut value, self.start_id);
         put_id(&mut value, self.last_delivered_id);
         varint::put(
             &mut value,
@@ -244,17 +244,17 @@ impl Group {
 
     /// Removes the group with its consumers and pending entries.
     pub(super) fn remove(&self, key: &mut KeyWriteSet) {
-        let elements = key.iter(KIND, key.rank_of(element_id(self.number, 0, 0, 0)));
-        let owned = elements
+        let elements = key.iter(KIND, key.index_of(element_id(self.number, 0, 0, 0)));
+        let element_ids = elements
             .map(|element| element.id)
             .take_while(|element_id| element_id.raw >> GROUP_SHIFT == self.number);
-        let owned: Vec<ElementId> = owned.collect();
-        key.remove_all(owned);
+        let element_ids: Vec<ElementId> = element_ids.collect();
+        key.remove_all(element_ids);
     }
 
     /// Positions the group so that exactly the entries after `start_id` are delivered.
-    pub(super) fn set_start(&mut self, key: &KeyWriteSet, start: Id) {
-        (self.start, self.last_delivered_id) = (start, start);
+    pub(super) fn set_start(&mut self, key: &KeyWriteSet, start_id: Id) {
+        (self.start_id, self.last_delivered_id) = (start_id, start_id);
         self.delivered_late_ids.clear();
         self.mark_all_scanned(key);
     }
@@ -279,7 +279,7 @@ impl Group {
             } else {
                 self.last_delivered_id.min(scanned_id)
             };
-            (rank, delivered_up_to.max(self.start))
+            (rank, delivered_up_to.max(self.start_id))
         };
         Head::all(key).map(cursor).collect()
     }
@@ -287,17 +287,19 @@ impl Group {
     /// Records that a read which started at `cursors` (from [`Group::cursors`]) has delivered all entries up
     /// to and including `end_id`. `has_more` is true if the read stopped because it reached its `COUNT`, so
     /// that undelivered entries may remain.
-    pub(super) fn advance(&mut self, key: &KeyWriteSet, cursors: &[(u8, Id)], end: Id, has_more: bool) {
-        if has_more && end < self.last_delivered_id {
+    pub(super) fn advance(&mut self, key: &KeyWriteSet, cursors: &[(u8, Id)], end_id: Id, has_more: bool) {
+        if has_more && end_id < self.last_delivered_id {
             // This read reached its `COUNT` while it was still catching up on entries below
             // `last_delivered_id`. Advance the cursors that are below `last_delivered_id` only as far as
             // `end_id`, so that the next read continues from there.
-            let lagging = cursors.iter().filter(|(_, cursor)| *cursor < self.last_delivered_id);
-            let lagging: Vec<(u8, Id)> = lagging.map(|(rank, cursor)| (*rank, end.max(*cursor))).collect();
-            self.scanned_ids.retain(|(rank, _)| lagging.iter().all(|(other_rank, _)| other_rank != rank));
-            self.scanned_ids.extend(lagging);
+            let lagging_cursors = cursors.iter().filter(|(_, cursor)| *cursor < self.last_delivered_id);
+            let lagging_cursors: Vec<(u8, Id)> =
+                lagging_cursors.map(|(rank, cursor)| (*rank, end_id.max(*cursor))).collect();
+            self.scanned_ids
+                .retain(|(rank, _)| lagging_cursors.iter().all(|(other_rank, _)| other_rank != rank));
+            self.scanned_ids.extend(lagging_cursors);
         } else {
-            self.last_delivered_id = self.last_delivered_id.max(end);
+            self.last_delivered_id = self.last_delivered_id.max(end_id);
             self.mark_all_scanned(key);
         }
     }
@@ -325,11 +327,12 @@ impl Group {
 
     /// All consumers, sorted by name.
     pub(super) fn consumers(&self, key: &KeyWriteSet) -> Vec<Consumer> {
-        let (first, end) = (
+        let (first_element_id, end_element_id) = (
             element_id(self.number, CONSUMERS_SECTION, 0, 0),
             element_id(self.number, PENDING_SECTION, 0, 0),
         );
-        let elements = key.iter(KIND, key.rank_of(first)).take_while(|element| element.id < end);
+        let elements =
+            key.iter(KIND, key.index_of(first_element_id)).take_while(|element| element.id < end_element_id);
         let mut consumers: Vec<Consumer> = elements.map(Consumer::decode).collect();
         consumers.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         consumers
@@ -349,7 +352,7 @@ impl Group {
 
 impl Consumer {
     fn decode(element: &Element) -> Consumer {
-        let mut reader = Reader(element.value());
+        let mut reader = VarintReader(element.value());
         Consumer {
             name: element.name().to_vec(),
             seen_ms: reader.number(),
@@ -360,7 +363,7 @@ impl Consumer {
 
 /// A pending entry: an entry that has been delivered to a consumer, but not yet acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Pending {
+pub(super) struct PendingEntry {
     /// The ID of the stream entry.
     pub(super) id: Id,
     /// The ID of the element in which this pending entry is stored.
@@ -372,19 +375,20 @@ pub(super) struct Pending {
     pub(super) consumer: Vec<u8>,
 }
 
-impl Pending {
-    fn decode(element: &Element) -> Pending {
+impl PendingEntry {
+    fn decode(element: &Element) -> PendingEntry {
         let id = match element.name().first_chunk() {
             Some(id) => Id(u128::from_be_bytes(*id)),
             None => {
                 let raw = element.id.raw >> RANK_BITS;
-                let low = |bits: u32, raw: u128| u64::try_from(raw & ((1 << bits) - 1)).unwrap_or_default();
-                Id::new(low(MS_BITS, raw >> SEQUENCE_BITS), low(SEQUENCE_BITS, raw))
+                let low_bits =
+                    |bits: u32, raw: u128| u64::try_from(raw & ((1 << bits) - 1)).unwrap_or_default();
+                Id::new(low_bits(MS_BITS, raw >> SEQUENCE_BITS), low_bits(SEQUENCE_BITS, raw))
             }
         };
-        let mut reader = Reader(element.value());
+        let mut reader = VarintReader(element.value());
         let (delivered_ms, delivery_count) = (reader.number(), reader.number());
-        Pending { id, element_id: element.id, delivered_ms, delivery_count, consumer: reader.0.to_vec() }
+        PendingEntry { id, element_id: element.id, delivered_ms, delivery_count, consumer: reader.0.to_vec() }
     }
 
     /// Milliseconds since the last delivery.
@@ -416,58 +420,69 @@ impl Group {
 
     /// Creates a pending entry which records that the entry `id` is now being delivered for the first time,
     /// to `consumer`. The caller must store it with [`PendingEntry::write`].
-    pub(super) fn new_pending(&self, key: &KeyWriteSet, id: Id, consumer: &[u8]) -> Pending {
+    pub(super) fn new_pending(&self, key: &KeyWriteSet, id: Id, consumer: &[u8]) -> PendingEntry {
         let element_id = self.pending_element_id(id, key.primary_rank());
-        Pending { id, element_id, delivered_ms: key.now().0, delivery_count: 1, consumer: consumer.to_vec() }
+        PendingEntry {
+            id,
+            element_id,
+            delivered_ms: key.now().0,
+            delivery_count: 1,
+            consumer: consumer.to_vec(),
+        }
     }
 
     /// Looks up the pending entry `id`, under whichever primary rank it is stored.
-    pub(super) fn pending(&self, key: &KeyWriteSet, id: Id) -> Option<Pending> {
-        let first = self.pending_element_id(id, 0);
-        let found = key.iter(KIND, key.rank_of(first)).next();
-        found.filter(|element| element.id.raw >> RANK_BITS == first.raw >> RANK_BITS).map(Pending::decode)
+    pub(super) fn pending(&self, key: &KeyWriteSet, id: Id) -> Option<PendingEntry> {
+        let first_element_id = self.pending_element_id(id, 0);
+        let candidate = key.iter(KIND, key.index_of(first_element_id)).next();
+        candidate
+            .filter(|element| element.id.raw >> RANK_BITS == first_element_id.raw >> RANK_BITS)
+            .map(PendingEntry::decode)
     }
 
     /// Removes `id` from the pending entries. Returns whether it was pending.
     pub(super) fn acknowledge(&self, key: &mut KeyWriteSet, id: Id) -> bool {
-        let mut existed = false;
+        let mut was_pending = false;
         // If both sides of a partition have delivered the entry, it is pending under more than one rank.
         while let Some(pending) = self.pending(key, id) {
-            existed |= key.remove_by_id(pending.element_id);
+            was_pending |= key.remove_by_id(pending.element_id);
         }
-        existed
+        was_pending
     }
 
     /// Iterates over the pending entries whose IDs are `start_id` or higher, in ascending order of ID.
     pub(super) fn all_pending<'a>(
         &self,
         key: &'a KeyWriteSet,
-        start: Id,
-    ) -> Box<dyn Iterator<Item = Pending> + 'a> {
+        start_id: Id,
+    ) -> Box<dyn Iterator<Item = PendingEntry> + 'a> {
         let is_in_group = |group: u128| move |element: &&Element| element.id.raw >> GROUP_SHIFT == group;
-        let pending_from = |first: ElementId| {
-            key.iter(KIND, key.rank_of(first)).take_while(is_in_group(self.number)).map(Pending::decode)
+        let pending_from = |first_element_id: ElementId| {
+            key.iter(KIND, key.index_of(first_element_id))
+                .take_while(is_in_group(self.number))
+                .map(PendingEntry::decode)
         };
-        let mut hashed = pending_from(element_id(self.number, HASHED_PENDING_SECTION, 0, 0)).peekable();
+        let mut large_id_entries =
+            pending_from(element_id(self.number, HASHED_PENDING_SECTION, 0, 0)).peekable();
         // Pending entries with large IDs are stored in the order of their hashes. If there are any, all
         // pending entries must be collected and sorted.
-        if hashed.peek().is_some() {
-            let mut all: Vec<Pending> =
+        if large_id_entries.peek().is_some() {
+            let mut entries: Vec<PendingEntry> =
                 pending_from(element_id(self.number, PENDING_SECTION, 0, 0)).collect();
-            all.retain(|pending| pending.id >= start);
-            all.sort_by_key(|pending| pending.id);
-            all.dedup_by_key(|pending| pending.id);
-            return Box::new(all.into_iter());
+            entries.retain(|pending| pending.id >= start_id);
+            entries.sort_by_key(|pending| pending.id);
+            entries.dedup_by_key(|pending| pending.id);
+            return Box::new(entries.into_iter());
         }
-        let (ms, sequence) = start.parts();
-        let first = if ms >> MS_BITS != 0 {
+        let (ms, sequence) = start_id.parts();
+        let first_element_id = if ms >> MS_BITS != 0 {
             element_id(self.number, HASHED_PENDING_SECTION, 0, 0)
         } else {
             self.pending_element_id(Id::new(ms, sequence.min((1 << SEQUENCE_BITS) - 1)), 0)
         };
         let mut previous_id = None;
-        Box::new(pending_from(first).filter(move |pending| {
-            pending.id >= start && previous_id.replace(pending.id) != Some(pending.id)
+        Box::new(pending_from(first_element_id).filter(move |pending| {
+            pending.id >= start_id && previous_id.replace(pending.id) != Some(pending.id)
         }))
     }
 }

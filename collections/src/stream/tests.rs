@@ -121,20 +121,20 @@ impl Side {
 
     fn apply(&mut self, clock: u64, patch: &[u8]) {
         let version = self.version(clock);
-        for row in Patch::read(patch, version).unwrap() {
+        for row in Patch::decode(patch, version).unwrap() {
             self.elements.put(row.id, row.version, row.content);
         }
     }
 
-    fn merge(&mut self, other: &Elements) {
-        for (element_id, version, content) in other.rows() {
+    fn merge(&mut self, other_elements: &Elements) {
+        for (element_id, version, content) in other_elements.rows() {
             self.elements.put(element_id, version, content);
         }
     }
 }
 
 /// The IDs of the entries that `reply` lists.
-fn ids(reply: &CollectionReply) -> Vec<Vec<u8>> {
+fn entry_ids(reply: &CollectionReply) -> Vec<Vec<u8>> {
     let CollectionReply::Array(entries) = reply else { return Vec::new() };
     let id = |entry: &CollectionReply| match entry {
         CollectionReply::Array(parts) => match &parts[..] {
@@ -157,63 +157,63 @@ proptest! {
     ) {
         let mut sides = [Side::new(0), Side::new(1)];
         sides[0].run(1, "xgroup|create s g 0 mkstream");
-        let created = sides[0].elements.clone();
-        sides[1].merge(&created);
-        let (mut added, mut deleted, mut delivered, mut acknowledged) =
+        let initial_elements = sides[0].elements.clone();
+        sides[1].merge(&initial_elements);
+        let (mut added_ids, mut deleted_ids, mut delivered_ids, mut acknowledged_ids) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         // Steps are 32 clock ticks apart, so that each command within a step can have its own timestamp.
-        for (clock, (side, step)) in (2u64..).step_by(32).zip(steps) {
-            match step {
+        for (clock, (side, action)) in (2u64..).step_by(32).zip(steps) {
+            match action {
                 0..4 => {
                     // With `has_explicit_ids`, the clients on both sides choose the entry IDs themselves.
                     for clock in clock..clock + 5 {
                         let id = if has_explicit_ids { format!("{clock}-1") } else { "*".to_owned() };
-                        let added_now = sides[side].run(clock, &format!("xadd {id} a b")).0;
-                        let CollectionReply::Bytes(id) = added_now else { panic!("{added_now:?}") };
-                        prop_assert!(added.insert(id), "an ID was generated twice");
+                        let reply = sides[side].run(clock, &format!("xadd {id} a b")).0;
+                        let CollectionReply::Bytes(id) = reply else { panic!("{reply:?}") };
+                        prop_assert!(added_ids.insert(id), "an ID was generated twice");
                     }
                 }
                 4..8 => {
-                    let count = (step - 4) * 5;
-                    let read = sides[side].run(clock, &format!("xreadgroup s g c {count} ack >")).0;
-                    for id in ids(&read) {
-                        delivered.insert(id);
+                    let count = (action - 4) * 5;
+                    let reply = sides[side].run(clock, &format!("xreadgroup s g c {count} ack >")).0;
+                    for id in entry_ids(&reply) {
+                        delivered_ids.insert(id);
                     }
                 }
                 8 | 9 => {
                     let pending = sides[side].run(clock, "xpending s g - + 9").0;
-                    for (clock, id) in (clock + 1..).step_by(2).zip(ids(&pending)) {
+                    for (clock, id) in (clock + 1..).step_by(2).zip(entry_ids(&pending)) {
                         let id = String::from_utf8(id).unwrap();
                         sides[side].run(clock, &format!("xack g {id}"));
-                        acknowledged.insert(id.clone().into_bytes());
-                        if step == 9 {
+                        acknowledged_ids.insert(id.clone().into_bytes());
+                        if action == 9 {
                             sides[side].run(clock + 1, &format!("xdel {id}"));
-                            deleted.insert(id.into_bytes());
+                            deleted_ids.insert(id.into_bytes());
                         }
                     }
                 }
                 _ => {
-                    let all = [sides[0].elements.clone(), sides[1].elements.clone()];
-                    sides[0].merge(&all[1]);
-                    sides[1].merge(&all[0]);
+                    let snapshots = [sides[0].elements.clone(), sides[1].elements.clone()];
+                    sides[0].merge(&snapshots[1]);
+                    sides[1].merge(&snapshots[0]);
                     prop_assert_eq!(sides[0].elements.digest(), sides[1].elements.digest());
                 }
             }
         }
-        let other = sides[1].elements.clone();
-        sides[0].merge(&other);
-        let remaining = ids(&sides[0].run(100_000, "xrange - +").0);
-        prop_assert_eq!(remaining, sorted(added.difference(&deleted)));
-        delivered.extend(ids(&sides[0].run(100_001, "xreadgroup s g c 0 ack >").0));
+        let other_elements = sides[1].elements.clone();
+        sides[0].merge(&other_elements);
+        let remaining_ids = entry_ids(&sides[0].run(100_000, "xrange - +").0);
+        prop_assert_eq!(remaining_ids, sorted_by_id(added_ids.difference(&deleted_ids)));
+        delivered_ids.extend(entry_ids(&sides[0].run(100_001, "xreadgroup s g c 0 ack >").0));
         let text = |id: &Vec<u8>| String::from_utf8(id.clone()).unwrap();
-        let lost: Vec<String> = added.difference(&delivered).map(text).collect();
-        prop_assert!(lost.is_empty(), "{lost:?} were never delivered");
+        let missing_ids: Vec<String> = added_ids.difference(&delivered_ids).map(text).collect();
+        prop_assert!(missing_ids.is_empty(), "{missing_ids:?} were never delivered");
         // Every entry that was delivered but not acknowledged must still be pending, so that it can be
         // claimed.
-        let pending: BTreeSet<Vec<u8>> = ids(&sides[0].run(100_002, "xpending s g - + 999").0).into_iter().collect();
-        let unacknowledged = delivered.difference(&acknowledged);
-        let lost: Vec<String> = unacknowledged.filter(|id| !pending.contains(*id)).map(text).collect();
-        prop_assert!(lost.is_empty(), "{lost:?} are missing from the pending list");
+        let pending: BTreeSet<Vec<u8>> = entry_ids(&sides[0].run(100_002, "xpending s g - + 999").0).into_iter().collect();
+        let unacknowledged_ids = delivered_ids.difference(&acknowledged_ids);
+        let missing_ids: Vec<String> = unacknowledged_ids.filter(|id| !pending.contains(*id)).map(text).collect();
+        prop_assert!(missing_ids.is_empty(), "{missing_ids:?} are missing from the pending list");
     }
 
     #[test]
@@ -222,20 +222,20 @@ proptest! {
     ) {
         let mut sides = [Side::new(0), Side::new(1)];
         sides[0].run(1, "xgroup|create s g 0 mkstream");
-        let (mut added, mut delivered) = (Vec::new(), Vec::new());
-        for (clock, (side, step)) in (2u64..).zip(steps) {
-            let other = sides[1 - side].elements.clone();
-            sides[side].merge(&other);
-            if step < 4 {
+        let (mut added_ids, mut delivered_ids) = (Vec::new(), Vec::new());
+        for (clock, (side, action)) in (2u64..).zip(steps) {
+            let other_elements = sides[1 - side].elements.clone();
+            sides[side].merge(&other_elements);
+            if action < 4 {
                 let CollectionReply::Bytes(id) = sides[side].run(clock, "xadd * a b").0 else { panic!() };
-                added.push(id);
+                added_ids.push(id);
             } else {
-                let read = sides[side].run(clock, &format!("xreadgroup s g c {} noack >", step - 4)).0;
-                delivered.extend(ids(&read));
+                let reply = sides[side].run(clock, &format!("xreadgroup s g c {} noack >", action - 4)).0;
+                delivered_ids.extend(entry_ids(&reply));
             }
         }
-        prop_assert_eq!(&delivered, &added[..delivered.len()]);
-        prop_assert_eq!(sorted(added.iter()), added);
+        prop_assert_eq!(&delivered_ids, &added_ids[..delivered_ids.len()]);
+        prop_assert_eq!(sorted_by_id(added_ids.iter()), added_ids);
     }
 
     /// Replicas that receive all changes converge, whatever the order in which the changes arrive.
@@ -244,30 +244,30 @@ proptest! {
         steps in prop::collection::vec((0usize..2, 0u8..6), 0..200)
     ) {
         let (mut sides, mut log) = ([Side::new(0), Side::new(1)], Vec::new());
-        for (clock, (side, step)) in (1u64..).zip(steps) {
-            let line = match step {
+        for (clock, (side, action)) in (1u64..).zip(steps) {
+            let line = match action {
                 0..3 => "xadd * a b",
                 3 => "xadd maxlen 3 * a b",
                 4 => "xgroup|create s g 0 mkstream",
                 _ => "xtrim maxlen 1",
             };
-            if step == 4 && sides[side].elements.len(ElementKind::Stream) > 0 {
+            if action == 4 && sides[side].elements.len(ElementKind::Stream) > 0 {
                 continue;
             }
             log.push((side, clock, sides[side].run(clock, line).1));
         }
         // `Side::apply` takes the node ID in a change's version from `rank`, so set it to the writer's rank.
-        let apply = |all: &mut Side, (side, clock, patch): &(usize, u64, Vec<u8>)| {
-            all.rank = *side;
-            all.apply(*clock, patch);
+        let apply = |replica: &mut Side, (side, clock, patch): &(usize, u64, Vec<u8>)| {
+            replica.rank = *side;
+            replica.apply(*clock, patch);
         };
         let (mut forward, mut backward) = (Side::new(0), Side::new(0));
         log.iter().for_each(|change| apply(&mut forward, change));
         log.iter().rev().for_each(|change| apply(&mut backward, change));
         prop_assert_eq!(forward.elements.digest(), backward.elements.digest());
-        let (one, other) = (sides[0].elements.clone(), sides[1].elements.clone());
-        sides[0].merge(&other);
-        sides[1].merge(&one);
+        let (first_elements, other_elements) = (sides[0].elements.clone(), sides[1].elements.clone());
+        sides[0].merge(&other_elements);
+        sides[1].merge(&first_elements);
         prop_assert_eq!(sides[0].elements.digest(), forward.elements.digest());
         prop_assert_eq!(sides[1].elements.digest(), forward.elements.digest());
     }
@@ -282,28 +282,28 @@ fn an_entry_that_arrives_after_newer_entries_from_the_same_primary_is_delivered_
         // The next `XADD` is stored only on another replica. Its outcome is unknown to the primary, which
         // therefore changes its `writer_id`.
         let mut replica = Side { elements: side.elements.clone(), ..Side::new(0) };
-        let CollectionReply::Bytes(late) = replica.run(3, "xadd * a b").0 else { panic!("no ID") };
+        let CollectionReply::Bytes(late_id) = replica.run(3, "xadd * a b").0 else { panic!("no ID") };
         side.writer_id += 1;
         side.run(4, "xadd * a b");
-        let read = |side: &mut Side, clock| ids(&side.run(clock, "xreadgroup s g c 0 noack >").0);
-        let mut delivered = if reads_before_merge { read(&mut side, 5) } else { Vec::new() };
+        let read = |side: &mut Side, clock| entry_ids(&side.run(clock, "xreadgroup s g c 0 noack >").0);
+        let mut delivered_ids = if reads_before_merge { read(&mut side, 5) } else { Vec::new() };
         side.merge(&replica.elements);
-        delivered.extend(read(&mut side, 6));
-        delivered.extend(read(&mut side, 7));
-        assert!(delivered.len() == 3 && delivered.contains(&late), "{delivered:?}");
+        delivered_ids.extend(read(&mut side, 6));
+        delivered_ids.extend(read(&mut side, 7));
+        assert!(delivered_ids.len() == 3 && delivered_ids.contains(&late_id), "{delivered_ids:?}");
     }
 }
 
 /// Sorts entry IDs, given as text, in numeric order.
-fn sorted<'a>(ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
-    let number = |id: &Vec<u8>| {
+fn sorted_by_id<'a>(sorted_ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
+    let numeric_id = |id: &Vec<u8>| {
         let text = String::from_utf8(id.clone()).unwrap();
         let (ms, sequence) = text.split_once('-').unwrap();
         (ms.parse::<u64>().unwrap(), sequence.parse::<u64>().unwrap())
     };
-    let mut ids: Vec<Vec<u8>> = ids.cloned().collect();
-    ids.sort_by_key(number);
-    ids
+    let mut sorted_ids: Vec<Vec<u8>> = sorted_ids.cloned().collect();
+    sorted_ids.sort_by_key(numeric_id);
+    sorted_ids
 }
 
 /// Every ten minutes for a year, an entry is added, read, acknowledged and removed. The test runs with each
@@ -311,7 +311,7 @@ fn sorted<'a>(ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
 #[test]
 fn a_stream_that_has_run_for_a_year_does_not_accumulate_tombstones() {
     const STEPS: u64 = 365 * 24 * 6;
-    for (add, uses_xdel, has_stuck_entry) in [
+    for (xadd_line, uses_xdel, has_stuck_entry) in [
         ("xadd maxlen 10 * a b", false, true),
         ("xadd maxlen ~ 10 * a b", false, false),
         ("xadd * a b", true, false),
@@ -322,8 +322,8 @@ fn a_stream_that_has_run_for_a_year_does_not_accumulate_tombstones() {
         let mut rows_max = 0;
         // Ten minutes are 1,200,000 clock ticks.
         for clock in (1..=STEPS).map(|step| step * 1_200_000) {
-            side.run(clock, add);
-            for id in ids(&side.run(clock + 1, "xreadgroup s g c 0 ack >").0) {
+            side.run(clock, xadd_line);
+            for id in entry_ids(&side.run(clock + 1, "xreadgroup s g c 0 ack >").0) {
                 // If `has_stuck_entry` is true, the first entry is never acknowledged, and stays pending
                 // forever.
                 if has_stuck_entry && clock == 1_200_000 {
@@ -337,7 +337,10 @@ fn a_stream_that_has_run_for_a_year_does_not_accumulate_tombstones() {
             }
             rows_max = rows_max.max(side.elements.rows().count());
         }
-        let bound = if add.contains('~') { 350 } else { 200 };
-        assert!(rows_max <= bound, "{add}, XDEL {uses_xdel}, stuck entry {has_stuck_entry}: {rows_max} rows");
+        let row_limit = if xadd_line.contains('~') { 350 } else { 200 };
+        assert!(
+            rows_max <= row_limit,
+            "{xadd_line}, XDEL {uses_xdel}, stuck entry {has_stuck_entry}: {rows_max} rows"
+        );
     }
 }

@@ -4,7 +4,7 @@ use gyre_storage::{ElementId, ElementKind};
 
 use super::id::Id;
 use super::state::Head;
-use crate::args::integer;
+use crate::args::parse_i64;
 use crate::{CollectionError, KeyWriteSet};
 
 /// Redis stores a stream in *blocks* of this many entries by default (`stream-node-max-entries`), and
@@ -52,7 +52,7 @@ impl Options {
         }
         if name.eq_ignore_ascii_case(b"limit") {
             let [limit, rest @ ..] = rest else { return Ok(None) };
-            let limit = usize::try_from(integer(limit)?);
+            let limit = usize::try_from(parse_i64(limit)?);
             self.limit =
                 Some(limit.map_err(|_| CollectionError::text("ERR The LIMIT argument must be >= 0."))?);
             return Ok(Some(rest));
@@ -67,15 +67,15 @@ impl Options {
             ));
         }
         let (threshold, rest) = match rest {
-            [sign @ (b"~" | b"="), threshold, rest @ ..] => {
-                self.is_approximate = *sign == b"~";
+            [operator @ (b"~" | b"="), threshold, rest @ ..] => {
+                self.is_approximate = *operator == b"~";
                 (threshold, rest)
             }
             [threshold, rest @ ..] => (threshold, rest),
             [] => return Ok(None),
         };
         self.strategy = Some(if is_maxlen {
-            let length = usize::try_from(integer(threshold)?);
+            let length = usize::try_from(parse_i64(threshold)?);
             Strategy::MaxLen(
                 length.map_err(|_| CollectionError::text("ERR The MAXLEN argument must be >= 0."))?,
             )
@@ -87,13 +87,13 @@ impl Options {
 
     /// Validates the parsed options. Returns `None` if they request no trimming. `requires_strategy` is true
     /// for `XTRIM`, which requires `MAXLEN` or `MINID`.
-    pub(super) fn finish(self, must_trim: bool) -> Result<Option<Trim>, CollectionError> {
+    pub(super) fn finish(self, requires_strategy: bool) -> Result<Option<Trim>, CollectionError> {
         if self.strategy.is_none() && self.limit.is_some_and(|limit| limit > 0) {
             return Err(CollectionError::text(
                 "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy",
             ));
         }
-        if self.strategy.is_none() && must_trim {
+        if self.strategy.is_none() && requires_strategy {
             return Err(CollectionError::text(
                 "ERR syntax error, XTRIM must be called with a trimming strategy",
             ));
@@ -115,15 +115,15 @@ impl Options {
 impl Trim {
     /// Trims the stream, and returns the number of entries removed. `entries_added` is the number of entries
     /// that have ever been added to the stream.
-    pub(super) fn run(self, key: &mut KeyWriteSet, added: u64) -> usize {
+    pub(super) fn run(self, key: &mut KeyWriteSet, entries_added: u64) -> usize {
         let length = key.len(ElementKind::StreamEntry);
-        let surplus = match self.strategy {
-            Strategy::MaxLen(max) => length.saturating_sub(max),
+        let excess_count = match self.strategy {
+            Strategy::MaxLen(max_count) => length.saturating_sub(max_count),
             Strategy::MinId(id) => super::entry::count_before(key, id),
         };
         let count = match self.approximate_limit {
-            None => surplus,
-            Some(max) => entries_in_whole_blocks(added, length, surplus.min(max)),
+            None => excess_count,
+            Some(max_count) => entries_in_whole_blocks(entries_added, length, excess_count.min(max_count)),
         };
         if count == 0 {
             return 0;
@@ -137,19 +137,19 @@ impl Trim {
 
 /// The number of entries that the first block would still hold in Redis, if the stream has received a total
 /// of `entries_added` entries and `length` of them remain.
-fn first_block_len(added: u64, length: usize) -> usize {
-    let removed = added.saturating_sub(length as u64) % ENTRIES_PER_BLOCK as u64;
-    ENTRIES_PER_BLOCK - usize::try_from(removed).unwrap_or(0)
+fn first_block_len(entries_added: u64, length: usize) -> usize {
+    let removed_from_block = entries_added.saturating_sub(length as u64) % ENTRIES_PER_BLOCK as u64;
+    ENTRIES_PER_BLOCK - usize::try_from(removed_from_block).unwrap_or(0)
 }
 
 /// The number of entries that an approximate trim removes in Redis, which removes only whole blocks.
 /// `removable_count` is the maximum number of entries that the trim may remove. `entries_added` and `length`
 /// have the same meaning as in [`first_block_len`].
-fn entries_in_whole_blocks(added: u64, length: usize, surplus: usize) -> usize {
-    let first = first_block_len(added, length);
-    match surplus.checked_sub(first) {
-        _ if surplus == length => length,
-        Some(more) => first + more / ENTRIES_PER_BLOCK * ENTRIES_PER_BLOCK,
+fn entries_in_whole_blocks(entries_added: u64, length: usize, removable_count: usize) -> usize {
+    let first_len = first_block_len(entries_added, length);
+    match removable_count.checked_sub(first_len) {
+        _ if removable_count == length => length,
+        Some(beyond_first_block) => first_len + beyond_first_block / ENTRIES_PER_BLOCK * ENTRIES_PER_BLOCK,
         None => 0,
     }
 }

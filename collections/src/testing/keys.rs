@@ -55,15 +55,15 @@ impl Keyspace {
         command: MultiKeyCommand,
         args: &[&[u8]],
     ) -> Result<CollectionReply, CollectionError> {
-        let keys = (command.keys)(args)?;
+        let keys = (command.key_positions)(args)?;
         let sources = args.get(keys.sources).unwrap_or_default();
         let sources: Vec<KeyWriteSet> = sources.iter().map(|key| self.write_set(key)).collect();
         let result = (command.run)(&sources, args)?;
-        let destination = keys.destination.and_then(|at| args.get(at));
-        if let (Some(stored), Some(destination)) = (result.store, destination) {
+        let destination = keys.destination.and_then(|index| args.get(index));
+        if let (Some(collection), Some(destination)) = (result.new_collection, destination) {
             let mut patch = Patch::default();
-            for (name, value) in &stored.elements {
-                patch.put(ElementId::named(stored.kind, name), name, value);
+            for (name, value) in &collection.elements {
+                patch.put(ElementId::from_name(collection.kind, name), name, value);
             }
             self.keys.remove(*destination);
             self.commit(destination, patch);
@@ -74,7 +74,7 @@ impl Keyspace {
     fn commit(&mut self, key: &[u8], patch: Patch) {
         let (patch, version) = (patch.into_bytes(), Version { hlc: Hlc(self.clock), node: 1 });
         let elements = self.keys.entry(key.to_vec()).or_default();
-        for element in Patch::read(&patch, version).unwrap_or_default() {
+        for element in Patch::decode(&patch, version).unwrap_or_default() {
             elements.put(element.id, version, element.content);
         }
     }

@@ -43,13 +43,13 @@ pub(crate) fn split_args(line: &str) -> Vec<&[u8]> {
 /// Formats a reply as text. The items of sets and maps are sorted, so that the text does not depend on their
 /// order.
 pub(crate) fn format_reply(result: Result<CollectionReply, CollectionError>) -> String {
-    let texts = |items: Vec<CollectionReply>| {
+    let item_texts = |items: Vec<CollectionReply>| {
         items.into_iter().map(|item| format_reply(Ok(item))).collect::<Vec<String>>()
     };
-    let pairs = |items| texts(items).chunks(2).map(|pair| pair.join(": ")).collect::<Vec<String>>();
-    let sorted = |mut texts: Vec<String>| {
-        texts.sort();
-        texts
+    let pair_texts = |items| item_texts(items).chunks(2).map(|pair| pair.join(": ")).collect::<Vec<String>>();
+    let sorted = |mut item_texts: Vec<String>| {
+        item_texts.sort();
+        item_texts
     };
     match result {
         Err(error) => error.0.into_owned(),
@@ -64,9 +64,9 @@ pub(crate) fn format_reply(result: Result<CollectionReply, CollectionError>) -> 
         Ok(CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes)) => {
             String::from_utf8_lossy(&bytes).into_owned()
         }
-        Ok(CollectionReply::Array(items)) => format!("[{}]", texts(items).join(" ")),
-        Ok(CollectionReply::Set(items)) => format!("{{{}}}", sorted(texts(items)).join(" ")),
-        Ok(CollectionReply::Map(items)) => format!("{{{}}}", sorted(pairs(items)).join(", ")),
-        Ok(CollectionReply::Pairs(items)) => format!("[{}]", pairs(items).join(", ")),
+        Ok(CollectionReply::Array(items)) => format!("[{}]", item_texts(items).join(" ")),
+        Ok(CollectionReply::Set(items)) => format!("{{{}}}", sorted(item_texts(items)).join(" ")),
+        Ok(CollectionReply::Map(items)) => format!("{{{}}}", sorted(pair_texts(items)).join(", ")),
+        Ok(CollectionReply::Pairs(items)) => format!("[{}]", pair_texts(items).join(", ")),
     }
 }

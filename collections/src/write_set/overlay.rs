@@ -34,7 +34,7 @@ pub(super) struct Overlay {
     /// it. An entry holds the positions that limit how far a trim watermark can advance on that side. Each
     /// entry is computed once and never updated, so the overlay must not be changed after the first call to
     /// [`Overlay::trim_watermark_for`].
-    sides: [OnceCell<ListSide>; 2],
+    list_sides: [OnceCell<ListSide>; 2],
 }
 
 impl Overlay {
@@ -47,12 +47,12 @@ impl Overlay {
             removed_from_end: BTreeMap::new(),
             outermost_position: BTreeMap::new(),
             merged: OnceCell::new(),
-            sides: [OnceCell::new(), OnceCell::new()],
+            list_sides: [OnceCell::new(), OnceCell::new()],
         }
     }
 
     /// All elements, with the changes merged in.
-    pub(super) fn all(&self) -> &Elements {
+    pub(super) fn with_changes(&self) -> &Elements {
         if self.changed.is_empty() {
             return &self.original;
         }
@@ -107,7 +107,7 @@ impl Overlay {
     pub(super) fn kind(&self) -> Option<ElementKind> {
         // `original` may be a partial copy of a large collection. If that copy omits elements, the collection
         // is not empty, even if its length here is 0.
-        let has_any = |kind: &ElementKind| self.len(*kind) > 0 || self.original.has_omitted(*kind);
+        let has_any = |kind: &ElementKind| self.len(*kind) > 0 || self.original.omits_kind(*kind);
         ElementKind::TYPES.into_iter().find(has_any)
     }
 
@@ -119,7 +119,7 @@ impl Overlay {
     /// The element at one end of a list, or the lowest or highest member of a sorted set.
     pub(super) fn outermost(&mut self, kind: ElementKind, end: End) -> Option<&Element> {
         if !self.has_only_unmerged_removals() {
-            return nth(self.all(), kind, end, 0);
+            return nth(self.with_changes(), kind, end, 0);
         }
         let removed_from_end = self.removed_from_end.entry((kind, end)).or_default();
         while let Some(element) = nth(&self.original, kind, end, *removed_from_end)
@@ -133,11 +133,11 @@ impl Overlay {
     /// Finds a trim watermark that can record the removal of the list element `removed_id`. Returns the
     /// watermark's element ID, and the position up to which the watermark trims. Returns `None` if the
     /// removal needs a tombstone instead. See [`Elements::list_watermark_after_pop`].
-    pub(super) fn trim_watermark_for(&self, removed: ElementId) -> Option<(ElementId, u64)> {
-        let is_right = removed.halves().0 >= LIST_MIDDLE;
-        let side = self.sides.get(usize::from(is_right))?;
+    pub(super) fn trim_watermark_for(&self, removed_id: ElementId) -> Option<(ElementId, u64)> {
+        let is_right = removed_id.halves().0 >= LIST_MIDDLE;
+        let side = self.list_sides.get(usize::from(is_right))?;
         self.original.list_watermark_after_pop(
-            removed,
+            removed_id,
             *side.get_or_init(|| self.original.list_side(is_right, &self.changed)),
         )
     }
@@ -148,7 +148,7 @@ impl Overlay {
         if let Some(outermost_position) = self.outermost_position.get(&end) {
             return *outermost_position;
         }
-        let outermost_position = self.all().outermost_position(end == End::Right, actor);
+        let outermost_position = self.with_changes().outermost_position(end == End::Right, actor);
         self.outermost_position.insert(end, outermost_position);
         outermost_position
     }

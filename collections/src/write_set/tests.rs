@@ -40,7 +40,7 @@ fn write_set(elements: Elements, now: u64, actor: u64) -> KeyWriteSet {
 /// Applies the write set to `elements` with the timestamp `clock`, and returns the number of rows written.
 fn commit(write_set: KeyWriteSet, elements: &mut Elements, clock: u64) -> usize {
     let patch = write_set.into_patch().into_bytes();
-    let rows = Patch::read(&patch, Version::ZERO).unwrap();
+    let rows = Patch::decode(&patch, Version::ZERO).unwrap();
     for row in &rows {
         elements.put(row.id, Version { hlc: Hlc(clock), node: 1 }, row.content);
     }
@@ -65,12 +65,12 @@ proptest! {
                 }
                 Step::Insert(index) => {
                     let index = index % (model.len() + 1);
-                    list.insert(index, &value);
+                    list.insert_in_list(index, &value);
                     model.insert(index, value);
                 }
                 Step::Set(index) if !model.is_empty() => {
                     let index = index % model.len();
-                    assert!(list.set(index, &value));
+                    assert!(list.set_in_list(index, &value));
                     model[index] = value;
                 }
                 Step::Remove(index) if !model.is_empty() => {
@@ -79,7 +79,7 @@ proptest! {
                     assert!(list.remove_by_id(id) && !list.remove_by_id(id));
                     model.remove(index);
                 }
-                Step::Set(_) | Step::Remove(_) => assert!(!list.set(0, &value)),
+                Step::Set(_) | Step::Remove(_) => assert!(!list.set_in_list(0, &value)),
                 Step::Commit => {
                     commit(list, &mut elements, clock);
                     clock += 1;
@@ -104,26 +104,26 @@ proptest! {
         steps in prop::collection::vec((0usize..2, 0u8..7, any::<bool>()), 0..200), ms_per_command in 0u64..3
     ) {
         let mut sides = [Elements::default(), Elements::default()];
-        let (mut log, mut pushed, mut popped) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-        for (number, (side, step, is_left)) in (1u64..).zip(steps) {
+        let (mut log, mut pushed_values, mut popped_values) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        for (number, (side, action, is_left)) in (1u64..).zip(steps) {
             let end = if is_left { End::Left } else { End::Right };
             let mut list = write_set(sides[side].clone(), 1_000 + number * ms_per_command, 70 + side as u64);
-            match step {
+            match action {
                 0..3 => {
                     list.push(end, &number.to_be_bytes());
-                    pushed.insert(number.to_be_bytes().to_vec());
+                    pushed_values.insert(number.to_be_bytes().to_vec());
                 }
                 3..6 => {
-                    let next = if is_left { list.iter(LIST, 0).next() } else { list.iter_back(LIST).next() };
-                    let Some((id, value)) = next.map(|next| (next.id, next.value().to_vec())) else { continue };
+                    let outermost = if is_left { list.iter(LIST, 0).next() } else { list.iter_back(LIST).next() };
+                    let Some((id, value)) = outermost.map(|outermost| (outermost.id, outermost.value().to_vec())) else { continue };
                     list.remove_by_id(id);
-                    popped.insert(value);
+                    popped_values.insert(value);
                 }
                 _ => {
                     // The nodes exchange their rows and merge them by element ID.
-                    let all = sides.clone();
-                    for (side, other) in [(0, 1), (1, 0)] {
-                        for (id, version, content) in all[other].rows() {
+                    let snapshots = sides.clone();
+                    for (side, other_side) in [(0, 1), (1, 0)] {
+                        for (id, version, content) in snapshots[other_side].rows() {
                             sides[side].put(id, version, content);
                         }
                     }
@@ -133,20 +133,20 @@ proptest! {
             }
             let patch = list.into_patch().into_bytes();
             let version = Version { hlc: Hlc(number), node: side as u64 };
-            for row in Patch::read(&patch, version).unwrap() {
+            for row in Patch::decode(&patch, version).unwrap() {
                 sides[side].put(row.id, version, row.content);
             }
             log.push((version, patch));
         }
         // Applying all rows gives the same state in any order.
         let replayed = log.iter().rev().fold(Elements::default(), |mut elements, (version, patch)| {
-            for row in Patch::read(patch, *version).unwrap().into_iter().rev() {
+            for row in Patch::decode(patch, *version).unwrap().into_iter().rev() {
                 elements.put(row.id, *version, row.content);
             }
             elements
         });
-        let remaining: BTreeSet<Vec<u8>> = replayed.iter(LIST, 0).map(|element| element.value().to_vec()).collect();
-        prop_assert_eq!(remaining, pushed.difference(&popped).cloned().collect::<BTreeSet<_>>());
+        let remaining_values: BTreeSet<Vec<u8>> = replayed.iter(LIST, 0).map(|element| element.value().to_vec()).collect();
+        prop_assert_eq!(remaining_values, pushed_values.difference(&popped_values).cloned().collect::<BTreeSet<_>>());
         for side in &sides {
             let mut merged = replayed.clone();
             for (id, version, content) in side.rows() {
@@ -161,22 +161,25 @@ proptest! {
 fn a_queue_that_has_run_for_a_year_does_not_accumulate_tombstones() {
     const STEPS: u64 = 365 * 24 * 60;
     const STEP_MS: u64 = 60_000;
-    for (push, pop) in [(End::Left, End::Right), (End::Right, End::Left), (End::Left, End::Left)] {
+    for (push_end, pop_end) in [(End::Left, End::Right), (End::Right, End::Left), (End::Left, End::Left)] {
         let mut elements = Elements::default();
         for number in 0..STEPS {
             // Commands run in bursts of 1,000 within one millisecond, with long pauses between the bursts.
             let now = number / 1_000 * 1_000 * STEP_MS;
             let mut list = write_set(elements.clone(), now, 7);
             if number % 20 < 10 {
-                list.push(push, b"job");
+                list.push(push_end, b"job");
             } else {
-                let next =
-                    if pop == End::Left { list.iter(LIST, 0).next() } else { list.iter_back(LIST).next() };
-                let id = next.unwrap().id;
+                let outermost = if pop_end == End::Left {
+                    list.iter(LIST, 0).next()
+                } else {
+                    list.iter_back(LIST).next()
+                };
+                let id = outermost.unwrap().id;
                 list.remove_by_id(id);
             }
             commit(list, &mut elements, number + 1);
-            assert!(elements.rows().count() <= 12, "push {push:?}, pop {pop:?}, command {number}");
+            assert!(elements.rows().count() <= 12, "push {push_end:?}, pop {pop_end:?}, command {number}");
         }
     }
 }
@@ -185,8 +188,8 @@ fn a_queue_that_has_run_for_a_year_does_not_accumulate_tombstones() {
 /// rewrites them with new IDs.
 #[test]
 fn repeated_inserts_at_one_position_relabel_few_elements() {
-    for (name, actor, step) in [("after", 1, 1), ("before", u64::MAX, 0), ("alternating", 1 << 40, 2)] {
-        let (mut elements, mut rows, mut index) = (Elements::default(), 0, 50);
+    for (name, actor, pattern) in [("after", 1, 1), ("before", u64::MAX, 0), ("alternating", 1 << 40, 2)] {
+        let (mut elements, mut rows_written, mut index) = (Elements::default(), 0, 50);
         let mut list = write_set(Elements::default(), 1_000, actor);
         (0..100).for_each(|_| list.push(End::Right, b"old"));
         commit(list, &mut elements, 1);
@@ -194,14 +197,14 @@ fn repeated_inserts_at_one_position_relabel_few_elements() {
         for number in 0..5_000u32 {
             let value = number.to_string().into_bytes();
             let mut list = write_set(elements.clone(), 1_000, actor);
-            list.insert(index, &value);
+            list.insert_in_list(index, &value);
             model.insert(index, value);
-            rows += commit(list, &mut elements, 2 + u64::from(number));
+            rows_written += commit(list, &mut elements, 2 + u64::from(number));
             // The next element is inserted after this one if `pattern` is 1, before it if `pattern` is 0, and
             // alternately before and after it if `pattern` is 2.
-            index += if step == 2 { (number % 2) as usize } else { step };
+            index += if pattern == 2 { (number % 2) as usize } else { pattern };
         }
         assert_eq!(values(&write_set(elements, 0, 0)), model, "{name}");
-        assert!(rows < 5_000 * 20, "{name}: {rows} rows");
+        assert!(rows_written < 5_000 * 20, "{name}: {rows_written} rows");
     }
 }

@@ -12,7 +12,7 @@ pub enum Reply {
     /// A simple string, such as `OK`, or a bulk string.
     Text(Vec<u8>),
     /// An array of replies.
-    List(Vec<Reply>),
+    Array(Vec<Reply>),
 }
 
 impl Reply {
@@ -42,7 +42,7 @@ pub enum Expiry {
     /// A Unix time in milliseconds.
     PxAt(u64),
     /// The key's current expiry time, unchanged (KEEPTTL).
-    Keep,
+    KeepTtl,
 }
 
 /// The condition of SET.
@@ -62,13 +62,13 @@ pub struct SetOptions {
     /// NX or XX.
     pub condition: Option<Condition>,
     /// Whether to return the key's previous value (the GET option).
-    pub get: bool,
+    pub return_previous: bool,
 }
 
 /// A connected client of one library in one of its modes, such as blocking, async or cluster.
 pub trait Adapter: Sized {
     /// Whether this is a Redis Cluster client, which routes each command to a node by its key.
-    const CLUSTER: bool;
+    const IS_CLUSTER_CLIENT: bool;
     /// Whether all keys in a pipeline must be in the same slot.
     const PIPELINE_NEEDS_ONE_SLOT: bool = false;
     /// Whether a pipeline returns a separate result for each command even if one command fails. If this is
@@ -102,7 +102,7 @@ pub trait Adapter: Sized {
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String>;
     /// Sends a raw command to the entry node, even if a cluster client would normally route the command
     /// elsewhere. The entry node (`Job::entry`) is the node to which the client first connected.
-    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult;
+    async fn call_entry_node(&mut self, args: &[&str]) -> ReplyResult;
     /// Closes the client.
     async fn close(self) {}
 }

@@ -168,8 +168,8 @@ pub async fn fred(c: &Client, job: &Job) -> CaseResult {
     expect_eq(c.zadd(zset, None, None, false, false, scores).await, 3, "ZADD")?;
     let scores = vec![(1, 1.0), (2, 2.0), (3, 3.5)];
     expect_eq(c.zrange(zset, 0_i64, -1_i64, None, false, None, true).await, scores, "ZRANGE WITHSCORES")?;
-    let above = ZRange { kind: ZRangeKind::Exclusive, range: ZRangeBound::Score(1.0) };
-    expect_eq(c.zrangebyscore(zset, above, "+inf", false, None).await, vec![2, 3], "ZRANGEBYSCORE")?;
+    let exclusive_min = ZRange { kind: ZRangeKind::Exclusive, range: ZRangeBound::Score(1.0) };
+    expect_eq(c.zrangebyscore(zset, exclusive_min, "+inf", false, None).await, vec![2, 3], "ZRANGEBYSCORE")?;
     expect_eq(c.zincrby(zset, 0.5, 1).await, 1.5, "ZINCRBY")?;
     expect_eq(c.zscore(zset, 1).await, Some(1.5), "ZSCORE")?;
     expect_eq(c.zrank(zset, 3, false).await, Some(2), "ZRANK")?;

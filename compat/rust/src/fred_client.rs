@@ -13,7 +13,7 @@ use futures_util::{Stream, StreamExt};
 
 use crate::adapter::{Adapter, Condition, Expiry, Reply, ReplyResult, SetOptions};
 use crate::collections;
-use crate::job::{Job, split};
+use crate::job::{Job, split_address};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SCAN_COUNT: u32 = 1000;
@@ -22,7 +22,7 @@ const SCAN_COUNT: u32 = 1000;
 pub struct Fred<const CLUSTER: bool, const RESP3: bool> {
     client: Client,
     /// The address of the entry node, which is the node to which the client first connected.
-    entry: String,
+    entry_address: String,
 }
 
 /// The standalone client with RESP2, which is fred's default.
@@ -33,10 +33,10 @@ pub type Resp3 = Fred<false, true>;
 pub type Cluster = Fred<true, false>;
 
 impl<const CLUSTER: bool, const RESP3: bool> Adapter for Fred<CLUSTER, RESP3> {
-    const CLUSTER: bool = CLUSTER;
+    const IS_CLUSTER_CLIENT: bool = CLUSTER;
 
     async fn open(job: &Job, address: &str, db: u8) -> Result<Self, String> {
-        let (host, port) = split(address);
+        let (host, port) = split_address(address);
         let server = if CLUSTER {
             ServerConfig::new_clustered(vec![(host, port)])
         } else {
@@ -50,18 +50,18 @@ impl<const CLUSTER: bool, const RESP3: bool> Adapter for Fred<CLUSTER, RESP3> {
             .with_performance_config(|config| config.default_command_timeout = TIMEOUT)
             .set_policy(ReconnectPolicy::new_constant(20, 50))
             .build()
-            .map_err(text)?;
-        client.init().await.map_err(text)?;
-        Ok(Fred { client, entry: job.entry.clone() })
+            .map_err(error_message)?;
+        client.init().await.map_err(error_message)?;
+        Ok(Fred { client, entry_address: job.entry.clone() })
     }
 
     async fn set(&mut self, key: &[u8], value: &[u8], options: SetOptions) -> ReplyResult {
-        let expiry = options.expiry.map(expiration);
+        let expiry = options.expiry.map(to_fred_expiration);
         let condition = options.condition.map(|condition| match condition {
             Condition::Nx => fred::types::SetOptions::NX,
             Condition::Xx => fred::types::SetOptions::XX,
         });
-        to_reply(self.client.set(key, value, expiry, condition, options.get).await)
+        to_reply(self.client.set(key, value, expiry, condition, options.return_previous).await)
     }
 
     async fn get(&mut self, key: &[u8]) -> ReplyResult {
@@ -70,7 +70,7 @@ impl<const CLUSTER: bool, const RESP3: bool> Adapter for Fred<CLUSTER, RESP3> {
 
     async fn mset(&mut self, pairs: &[(String, String)]) -> ReplyResult {
         let map: HashMap<String, String> = pairs.iter().cloned().collect();
-        self.client.mset(map).await.map(|()| Reply::ok()).map_err(text)
+        self.client.mset(map).await.map(|()| Reply::ok()).map_err(error_message)
     }
 
     async fn mget(&mut self, keys: &[String]) -> ReplyResult {
@@ -94,35 +94,35 @@ impl<const CLUSTER: bool, const RESP3: bool> Adapter for Fred<CLUSTER, RESP3> {
     }
 
     async fn call(&mut self, args: &[&[u8]]) -> ReplyResult {
-        let (name, arguments) = custom(args);
+        let (name, arguments) = to_custom_command(args);
         to_reply(self.client.custom(name, arguments).await)
     }
 
     async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
-        let queue = self.client.pipeline();
+        let pipeline = self.client.pipeline();
         for args in &commands {
             let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
-            let (name, arguments) = custom(&args);
-            queue.custom::<Value, _>(name, arguments).await.map_err(text)?;
+            let (name, arguments) = to_custom_command(&args);
+            pipeline.custom::<Value, _>(name, arguments).await.map_err(error_message)?;
         }
-        Ok(queue.try_all::<Value>().await.into_iter().map(to_reply).collect())
+        Ok(pipeline.try_all::<Value>().await.into_iter().map(to_reply).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
         if CLUSTER {
-            collect(self.client.scan_cluster(pattern.to_owned(), Some(SCAN_COUNT), None)).await
+            collect_keys(self.client.scan_cluster(pattern.to_owned(), Some(SCAN_COUNT), None)).await
         } else {
-            collect(self.client.scan(pattern.to_owned(), Some(SCAN_COUNT), None)).await
+            collect_keys(self.client.scan(pattern.to_owned(), Some(SCAN_COUNT), None)).await
         }
     }
 
-    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
+    async fn call_entry_node(&mut self, args: &[&str]) -> ReplyResult {
         let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
-        let (name, arguments) = custom(&args);
+        let (name, arguments) = to_custom_command(&args);
         if !CLUSTER {
             return to_reply(self.client.custom(name, arguments).await);
         }
-        let (host, port) = split(&self.entry);
+        let (host, port) = split_address(&self.entry_address);
         to_reply(self.client.with_cluster_node(Server::new(host, port)).custom(name, arguments).await)
     }
 
@@ -132,57 +132,57 @@ impl<const CLUSTER: bool, const RESP3: bool> Adapter for Fred<CLUSTER, RESP3> {
 }
 
 /// Collects the keys of all SCAN pages.
-async fn collect<S: Scanner>(pages: impl Stream<Item = Result<S, Error>>) -> Result<Vec<String>, String>
+async fn collect_keys<S: Scanner>(pages: impl Stream<Item = Result<S, Error>>) -> Result<Vec<String>, String>
 where
     S::Page: IntoIterator<Item = Key>,
 {
     let mut pages = std::pin::pin!(pages);
-    let mut found = Vec::new();
+    let mut keys = Vec::new();
     while let Some(page) = pages.next().await {
-        let mut page = page.map_err(text)?;
+        let mut page = page.map_err(error_message)?;
         for key in page.take_results().into_iter().flatten() {
-            found.push(key.into_string().ok_or("SCAN returned a key that is not UTF-8")?);
+            keys.push(key.into_string().ok_or("SCAN returned a key that is not UTF-8")?);
         }
         page.next(); // makes fred request the next page
     }
-    Ok(found)
+    Ok(keys)
 }
 
 /// Splits `args` into a command and its arguments, in the form required by fred's `custom` method, which
 /// sends a raw command.
-fn custom(args: &[&[u8]]) -> (CustomCommand, Vec<Value>) {
+fn to_custom_command(args: &[&[u8]]) -> (CustomCommand, Vec<Value>) {
     let name = String::from_utf8_lossy(args[0]).into_owned();
     let arguments = args[1..].iter().map(|arg| Value::Bytes(arg.to_vec().into())).collect();
     (CustomCommand::new(name, ClusterHash::FirstKey, false), arguments)
 }
 
 /// Converts `expiry` to fred's corresponding type.
-fn expiration(expiry: Expiry) -> Expiration {
-    let signed = |n: u64| i64::try_from(n).expect("the expiry overflows i64");
+fn to_fred_expiration(expiry: Expiry) -> Expiration {
+    let to_signed = |n: u64| i64::try_from(n).expect("the expiry overflows i64");
     match expiry {
-        Expiry::Ex(n) => Expiration::EX(signed(n)),
-        Expiry::Px(n) => Expiration::PX(signed(n)),
-        Expiry::ExAt(n) => Expiration::EXAT(signed(n)),
-        Expiry::PxAt(n) => Expiration::PXAT(signed(n)),
-        Expiry::Keep => Expiration::KEEPTTL,
+        Expiry::Ex(n) => Expiration::EX(to_signed(n)),
+        Expiry::Px(n) => Expiration::PX(to_signed(n)),
+        Expiry::ExAt(n) => Expiration::EXAT(to_signed(n)),
+        Expiry::PxAt(n) => Expiration::PXAT(to_signed(n)),
+        Expiry::KeepTtl => Expiration::KEEPTTL,
     }
 }
 
 fn to_reply(value: Result<Value, Error>) -> ReplyResult {
-    Ok(match value.map_err(text)? {
+    Ok(match value.map_err(error_message)? {
         Value::Null => Reply::Nil,
         Value::Integer(n) => Reply::Int(n),
         Value::Boolean(value) => Reply::Int(i64::from(value)),
         Value::String(text) => Reply::text(text.as_bytes()),
         Value::Bytes(bytes) => Reply::text(bytes),
         Value::Array(values) => {
-            Reply::List(values.into_iter().map(|item| to_reply(Ok(item))).collect::<Result<_, _>>()?)
+            Reply::Array(values.into_iter().map(|item| to_reply(Ok(item))).collect::<Result<_, _>>()?)
         }
         other => return Err(format!("an unexpected kind of reply: {other:?}")),
     })
 }
 
 /// Converts an error to its message.
-fn text(error: Error) -> String {
+fn error_message(error: Error) -> String {
     error.to_string()
 }

@@ -18,31 +18,31 @@ pub struct Job {
     /// The prefix of every key in this run.
     pub prefix: String,
     /// The number of keys in the `scan` case, and of commands in the `pipeline` case.
-    pub many: usize,
+    pub item_count: usize,
     /// Whether a case may flush a database. This is allowed only if `compat/run.py` has started the servers
     /// itself.
-    pub flush: bool,
+    pub may_flush: bool,
 }
 
 impl Job {
     /// Parses `--name value` pairs and `--may-flush`. Ignores unknown options, because `compat/run.py` also
     /// passes options that only the programs for the Python and Node.js clients need.
     pub fn from_arguments(mut arguments: impl Iterator<Item = String>) -> Job {
-        let mut job = Job { many: 10_000, ..Job::default() };
-        let list = |value: String| value.split(',').map(str::to_owned).collect();
+        let mut job = Job { item_count: 10_000, ..Job::default() };
+        let split_list = |value: String| value.split(',').map(str::to_owned).collect();
         while let Some(name) = arguments.next() {
             if name == "--may-flush" {
-                job.flush = true;
+                job.may_flush = true;
                 continue;
             }
             let value = arguments.next().unwrap_or_else(|| panic!("{name} needs a value"));
             match name.as_str() {
                 "--client" => job.client = value,
                 "--entry" => job.entry = value,
-                "--nodes" => job.nodes = list(value),
-                "--cases" => job.cases = list(value),
+                "--nodes" => job.nodes = split_list(value),
+                "--cases" => job.cases = split_list(value),
                 "--prefix" => job.prefix = value,
-                "--item-count" => job.many = value.parse().expect("--item-count must be a number"),
+                "--item-count" => job.item_count = value.parse().expect("--item-count must be a number"),
                 _ => {}
             }
         }
@@ -55,7 +55,7 @@ impl Job {
     }
 
     /// Builds a key name like [`Job::key`], but without a hash tag, so the keys are spread over many slots.
-    pub fn spread(&self, case: &str, name: impl std::fmt::Display) -> String {
+    pub fn untagged_key(&self, case: &str, name: impl std::fmt::Display) -> String {
         format!("{}:{case}:{name}", self.prefix)
     }
 
@@ -66,20 +66,20 @@ impl Job {
         println!(
             r#"{{"client": "{}", "case": "{case}", "ok": {ok}, "detail": "{}", "ms": {}}}"#,
             self.client,
-            escape(&detail),
+            escape_json(&detail),
             elapsed.as_millis()
         );
     }
 }
 
 /// Splits `host:port` into host and port.
-pub fn split(address: &str) -> (&str, u16) {
+pub fn split_address(address: &str) -> (&str, u16) {
     let (host, port) = address.rsplit_once(':').expect("an address must be host:port");
     (host, port.parse().expect("a port must be a number"))
 }
 
 /// Escapes `text` for use in a JSON string.
-fn escape(text: &str) -> String {
+fn escape_json(text: &str) -> String {
     text.chars()
         .flat_map(|c| match c {
             '"' | '\\' => vec!['\\', c],

@@ -12,7 +12,7 @@ use redis::{RedisError, RedisResult, SetExpiry, Value, pipe};
 
 use crate::adapter::{Adapter, Condition, Expiry, Reply, ReplyResult, SetOptions};
 use crate::collections;
-use crate::job::{Job, split};
+use crate::job::{Job, split_address};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -70,12 +70,12 @@ pub struct Blocking {
 }
 
 impl Adapter for Blocking {
-    const CLUSTER: bool = false;
+    const IS_CLUSTER_CLIENT: bool = false;
 
     shared_commands!(blocking;);
 
     async fn open(_: &Job, address: &str, db: u8) -> Result<Self, String> {
-        let client = Client::open(format!("redis://{address}/{db}")).map_err(text)?;
+        let client = Client::open(format!("redis://{address}/{db}")).map_err(error_message)?;
         let connection = connect(&client)?;
         Ok(Blocking { client, connection })
     }
@@ -89,24 +89,25 @@ impl Adapter for Blocking {
     }
 
     async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
-        let replies: Vec<RedisResult<Value>> = queue(&commands).query(&mut self.connection).map_err(text)?;
+        let replies: Vec<RedisResult<Value>> =
+            build_pipeline(&commands).query(&mut self.connection).map_err(error_message)?;
         Ok(replies.into_iter().map(convert_result).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
         let options = redis::ScanOptions::default().with_pattern(pattern).with_count(1000);
-        let keys = self.connection.scan_options(options).map_err(text)?;
-        keys.collect::<RedisResult<Vec<String>>>().map_err(text)
+        let keys = self.connection.scan_options(options).map_err(error_message)?;
+        keys.collect::<RedisResult<Vec<String>>>().map_err(error_message)
     }
 
-    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
-        self.call(&bytes(args)).await
+    async fn call_entry_node(&mut self, args: &[&str]) -> ReplyResult {
+        self.call(&to_byte_slices(args)).await
     }
 }
 
 fn connect(client: &Client) -> Result<Connection, String> {
-    let connection = client.get_connection_with_timeout(TIMEOUT).map_err(text)?;
-    connection.set_read_timeout(Some(TIMEOUT)).map_err(text)?;
+    let connection = client.get_connection_with_timeout(TIMEOUT).map_err(error_message)?;
+    connection.set_read_timeout(Some(TIMEOUT)).map_err(error_message)?;
     Ok(connection)
 }
 
@@ -116,17 +117,17 @@ pub struct Async {
 }
 
 impl Adapter for Async {
-    const CLUSTER: bool = false;
+    const IS_CLUSTER_CLIENT: bool = false;
 
     shared_commands!(asynchronous; .await);
 
     async fn open(_: &Job, address: &str, db: u8) -> Result<Self, String> {
-        let client = Client::open(format!("redis://{address}/{db}")).map_err(text)?;
+        let client = Client::open(format!("redis://{address}/{db}")).map_err(error_message)?;
         let config = ConnectionManagerConfig::new()
             .set_number_of_retries(10)
             .set_connection_timeout(Some(TIMEOUT))
             .set_response_timeout(Some(TIMEOUT));
-        let connection = client.get_connection_manager_with_config(config).await.map_err(text)?;
+        let connection = client.get_connection_manager_with_config(config).await.map_err(error_message)?;
         Ok(Async { connection })
     }
 
@@ -135,43 +136,44 @@ impl Adapter for Async {
     }
 
     async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
-        let queue = queue(&commands);
-        let replies: Vec<RedisResult<Value>> = queue.query_async(&mut self.connection).await.map_err(text)?;
+        let pipeline = build_pipeline(&commands);
+        let replies: Vec<RedisResult<Value>> =
+            pipeline.query_async(&mut self.connection).await.map_err(error_message)?;
         Ok(replies.into_iter().map(convert_result).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
         let options = redis::ScanOptions::default().with_pattern(pattern).with_count(1000);
-        let mut keys = self.connection.scan_options::<String>(options).await.map_err(text)?;
-        let mut found = Vec::new();
+        let mut keys = self.connection.scan_options::<String>(options).await.map_err(error_message)?;
+        let mut found_keys = Vec::new();
         while let Some(key) = keys.next_item().await {
-            found.push(key.map_err(text)?);
+            found_keys.push(key.map_err(error_message)?);
         }
-        Ok(found)
+        Ok(found_keys)
     }
 
-    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
-        self.call(&bytes(args)).await
+    async fn call_entry_node(&mut self, args: &[&str]) -> ReplyResult {
+        self.call(&to_byte_slices(args)).await
     }
 }
 
 /// The blocking cluster client.
 pub struct Cluster {
     nodes: Vec<String>,
-    entry: String,
+    entry_address: String,
     connection: ClusterConnection,
 }
 
 impl Adapter for Cluster {
-    const CLUSTER: bool = true;
+    const IS_CLUSTER_CLIENT: bool = true;
     const PIPELINE_REPORTS_EACH_ERROR: bool = false;
 
     shared_commands!(blocking;);
 
     async fn open(job: &Job, address: &str, _: u8) -> Result<Self, String> {
-        let connection = cluster_client(address)?.get_connection().map_err(text)?;
-        connection.set_read_timeout(Some(TIMEOUT)).map_err(text)?;
-        Ok(Cluster { nodes: job.nodes.clone(), entry: job.entry.clone(), connection })
+        let connection = cluster_client(address)?.get_connection().map_err(error_message)?;
+        connection.set_read_timeout(Some(TIMEOUT)).map_err(error_message)?;
+        Ok(Cluster { nodes: job.nodes.clone(), entry_address: job.entry.clone(), connection })
     }
 
     async fn call(&mut self, args: &[&[u8]]) -> ReplyResult {
@@ -179,50 +181,52 @@ impl Adapter for Cluster {
     }
 
     async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
-        let mut queue = cluster_pipe();
+        let mut pipeline = cluster_pipe();
         for args in &commands {
-            queue.cmd(&args[0]).arg(&args[1..]);
+            pipeline.cmd(&args[0]).arg(&args[1..]);
         }
-        let replies: Vec<Value> = queue.query(&mut self.connection).map_err(text)?;
+        let replies: Vec<Value> = pipeline.query(&mut self.connection).map_err(error_message)?;
         Ok(replies.into_iter().map(to_reply).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
-        let mut found = Vec::new();
+        let mut found_keys = Vec::new();
         for node in self.nodes.clone() {
             let mut cursor = "0".to_owned();
             loop {
-                let page = self.connection.route_command(&scan_page(&cursor, pattern), route_to(&node));
-                cursor = take_page(convert_result(page)?, &mut found)?;
+                let page = self.connection.route_command(&scan_command(&cursor, pattern), route_to(&node));
+                cursor = append_scan_page(convert_result(page)?, &mut found_keys)?;
                 if cursor == "0" {
                     break;
                 }
             }
         }
-        Ok(found)
+        Ok(found_keys)
     }
 
-    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
-        convert_result(self.connection.route_command(&command(&bytes(args)), route_to(&self.entry)))
+    async fn call_entry_node(&mut self, args: &[&str]) -> ReplyResult {
+        convert_result(
+            self.connection.route_command(&command(&to_byte_slices(args)), route_to(&self.entry_address)),
+        )
     }
 }
 
 /// The async cluster client.
 pub struct ClusterAsync {
     nodes: Vec<String>,
-    entry: String,
+    entry_address: String,
     connection: AsyncClusterConnection,
 }
 
 impl Adapter for ClusterAsync {
-    const CLUSTER: bool = true;
+    const IS_CLUSTER_CLIENT: bool = true;
     const PIPELINE_NEEDS_ONE_SLOT: bool = true;
 
     shared_commands!(asynchronous; .await);
 
     async fn open(job: &Job, address: &str, _: u8) -> Result<Self, String> {
-        let connection = cluster_client(address)?.get_async_connection().await.map_err(text)?;
-        Ok(ClusterAsync { nodes: job.nodes.clone(), entry: job.entry.clone(), connection })
+        let connection = cluster_client(address)?.get_async_connection().await.map_err(error_message)?;
+        Ok(ClusterAsync { nodes: job.nodes.clone(), entry_address: job.entry.clone(), connection })
     }
 
     async fn call(&mut self, args: &[&[u8]]) -> ReplyResult {
@@ -230,56 +234,62 @@ impl Adapter for ClusterAsync {
     }
 
     async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
-        let queue = queue(&commands);
-        let replies: Vec<RedisResult<Value>> = queue.query_async(&mut self.connection).await.map_err(text)?;
+        let pipeline = build_pipeline(&commands);
+        let replies: Vec<RedisResult<Value>> =
+            pipeline.query_async(&mut self.connection).await.map_err(error_message)?;
         Ok(replies.into_iter().map(convert_result).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
-        let mut found = Vec::new();
+        let mut found_keys = Vec::new();
         for node in self.nodes.clone() {
             let mut cursor = "0".to_owned();
             loop {
-                let page = self.connection.route_command(scan_page(&cursor, pattern), route_to(&node)).await;
-                cursor = take_page(convert_result(page)?, &mut found)?;
+                let page =
+                    self.connection.route_command(scan_command(&cursor, pattern), route_to(&node)).await;
+                cursor = append_scan_page(convert_result(page)?, &mut found_keys)?;
                 if cursor == "0" {
                     break;
                 }
             }
         }
-        Ok(found)
+        Ok(found_keys)
     }
 
-    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
-        convert_result(self.connection.route_command(command(&bytes(args)), route_to(&self.entry)).await)
+    async fn call_entry_node(&mut self, args: &[&str]) -> ReplyResult {
+        convert_result(
+            self.connection
+                .route_command(command(&to_byte_slices(args)), route_to(&self.entry_address))
+                .await,
+        )
     }
 }
 
 fn cluster_client(address: &str) -> Result<ClusterClient, String> {
     let builder = ClusterClient::builder([format!("redis://{address}")]);
-    builder.connection_timeout(TIMEOUT).response_timeout(TIMEOUT).build().map_err(text)
+    builder.connection_timeout(TIMEOUT).response_timeout(TIMEOUT).build().map_err(error_message)
 }
 
 /// Returns the routing instruction that makes a cluster client send a command to the node at `address`.
 fn route_to(address: &str) -> RoutingInfo {
-    let (host, port) = split(address);
+    let (host, port) = split_address(address);
     RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host: host.to_owned(), port })
 }
 
 /// Builds the SCAN command that requests the page of keys at `cursor`.
-fn scan_page(cursor: &str, pattern: &str) -> Cmd {
-    command(&bytes(&["SCAN", cursor, "MATCH", pattern, "COUNT", "1000"]))
+fn scan_command(cursor: &str, pattern: &str) -> Cmd {
+    command(&to_byte_slices(&["SCAN", cursor, "MATCH", pattern, "COUNT", "1000"]))
 }
 
 /// Adds the keys of a SCAN reply to `found` and returns the next cursor.
-fn take_page(reply: Reply, found: &mut Vec<String>) -> Result<String, String> {
-    let Reply::List(parts) = reply else { return Err(format!("not a SCAN reply: {reply:?}")) };
-    let [Reply::Text(cursor), Reply::List(keys)] = parts.as_slice() else {
+fn append_scan_page(reply: Reply, found_keys: &mut Vec<String>) -> Result<String, String> {
+    let Reply::Array(parts) = reply else { return Err(format!("not a SCAN reply: {reply:?}")) };
+    let [Reply::Text(cursor), Reply::Array(keys)] = parts.as_slice() else {
         return Err(format!("not a SCAN reply: {parts:?}"));
     };
     for key in keys {
         let Reply::Text(key) = key else { return Err(format!("not a key: {key:?}")) };
-        found.push(String::from_utf8_lossy(key).into_owned());
+        found_keys.push(String::from_utf8_lossy(key).into_owned());
     }
     Ok(String::from_utf8_lossy(cursor).into_owned())
 }
@@ -294,22 +304,22 @@ fn command(args: &[&[u8]]) -> Cmd {
 }
 
 /// Builds a pipeline that returns a result for each of `commands`, even if some of them fail.
-fn queue(commands: &[Vec<String>]) -> Pipeline {
-    let mut queue = pipe();
+fn build_pipeline(commands: &[Vec<String>]) -> Pipeline {
+    let mut pipeline = pipe();
     for args in commands {
-        queue.cmd(&args[0]).arg(&args[1..]);
+        pipeline.cmd(&args[0]).arg(&args[1..]);
     }
-    queue.ignore_errors();
-    queue
+    pipeline.ignore_errors();
+    pipeline
 }
 
-fn bytes<'a>(args: &[&'a str]) -> Vec<&'a [u8]> {
+fn to_byte_slices<'a>(args: &[&'a str]) -> Vec<&'a [u8]> {
     args.iter().map(|arg| arg.as_bytes()).collect()
 }
 
 /// Converts `options` to the type that redis-rs uses for the options of SET.
 fn native(options: SetOptions) -> redis::SetOptions {
-    let mut native = redis::SetOptions::default().get(options.get);
+    let mut native = redis::SetOptions::default().get(options.return_previous);
     if let Some(condition) = options.condition {
         native = native.conditional_set(match condition {
             Condition::Nx => ExistenceCheck::NX,
@@ -322,14 +332,14 @@ fn native(options: SetOptions) -> redis::SetOptions {
             Expiry::Px(n) => SetExpiry::PX(n),
             Expiry::ExAt(n) => SetExpiry::EXAT(n),
             Expiry::PxAt(n) => SetExpiry::PXAT(n),
-            Expiry::Keep => SetExpiry::KEEPTTL,
+            Expiry::KeepTtl => SetExpiry::KEEPTTL,
         });
     }
     native
 }
 
 fn convert_result(reply: RedisResult<Value>) -> ReplyResult {
-    reply.map_err(text).and_then(to_reply)
+    reply.map_err(error_message).and_then(to_reply)
 }
 
 fn to_reply(value: Value) -> ReplyResult {
@@ -341,14 +351,14 @@ fn to_reply(value: Value) -> ReplyResult {
         Value::BulkString(bytes) => Reply::Text(bytes),
         Value::SimpleString(text) | Value::VerbatimString { text, .. } => Reply::text(text),
         Value::Array(values) | Value::Set(values) => {
-            Reply::List(values.into_iter().map(to_reply).collect::<Result<_, _>>()?)
+            Reply::Array(values.into_iter().map(to_reply).collect::<Result<_, _>>()?)
         }
-        Value::ServerError(error) => return Err(text(error.into())),
+        Value::ServerError(error) => return Err(error_message(error.into())),
         other => return Err(format!("an unexpected kind of reply: {other:?}")),
     })
 }
 
 /// Converts an error to its message.
-fn text(error: RedisError) -> String {
+fn error_message(error: RedisError) -> String {
     error.to_string()
 }

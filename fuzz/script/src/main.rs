@@ -49,8 +49,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
         1 if mode & 3 == 0 => ScriptCode::Library(library(b"", &text, b"")),
         _ => ScriptCode::Script(ScriptSource::new(&*text)),
     };
-    let is_printing = std::env::var_os("GYRE_FUZZ_PRINT").is_some();
-    if is_printing {
+    let should_print = std::env::var_os("GYRE_FUZZ_PRINT").is_some();
+    if should_print {
         println!("{}", String::from_utf8_lossy(&text));
     }
 
@@ -61,19 +61,19 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let call =
         ScriptCall { keys: vec![b"key".to_vec()], arguments: vec![input.to_vec()], ..ScriptCall::new(code) };
     let ScriptOutput { interpreter, result, .. } = run_to_completion(interpreter, call);
-    let peak = PEAK_BYTES.load(Relaxed) - before;
-    assert!(peak <= BUDGET_BYTES + UNCOUNTED_BYTES_MAX, "the script allocated {peak} bytes");
+    let peak_bytes = PEAK_BYTES.load(Relaxed) - before;
+    assert!(peak_bytes <= BUDGET_BYTES + UNCOUNTED_BYTES_MAX, "the script allocated {peak_bytes} bytes");
     assert_eq!(budget.used_bytes(), 0, "an idle interpreter must not use the budget");
-    if is_printing {
+    if should_print {
         println!("=> {:.200}", format!("{result:?}"));
     }
 
     // Check that the program has not corrupted the interpreter: the next script must give the right result.
     if let Some(interpreter) = interpreter {
-        let next = ScriptCall::new(ScriptCode::Script(ScriptSource::new(
+        let probe_call = ScriptCall::new(ScriptCode::Script(ScriptSource::new(
             *b"return cjson.encode({#KEYS, ('a'):rep(2), #_G, #string})",
         )));
-        assert_eq!(run_to_completion(interpreter, next).result, Ok(Reply::text(r#"[0,"aa",0,0]"#)));
+        assert_eq!(run_to_completion(interpreter, probe_call).result, Ok(Reply::text(r#"[0,"aa",0,0]"#)));
     }
 });
 
@@ -84,24 +84,24 @@ fn library(before: &[u8], text: &[u8], after: &[u8]) -> ScriptSource {
 
 fn run_to_completion(interpreter: Interpreter, call: ScriptCall) -> ScriptOutput {
     let mut execution = interpreter.begin(call);
-    let (mut input, mut pauses, mut calls) = (ScriptInput::Continue, 0, 0);
+    let (mut input, mut pause_count, mut call_count) = (ScriptInput::Continue, 0, 0);
     loop {
-        let is_stopped = pauses >= PAUSES_MAX || calls >= CALLS_MAX;
-        let started = cpu_time();
+        let is_stopped = pause_count >= PAUSES_MAX || call_count >= CALLS_MAX;
+        let cpu_time_at_start = cpu_time();
         let step =
             execution.resume(if is_stopped { ScriptInput::Stop("ERR killed".to_string()) } else { input });
-        let elapsed = cpu_time() - started;
+        let elapsed = cpu_time() - cpu_time_at_start;
         assert!(elapsed <= STEP_TIME_MAX, "a step took {elapsed:?}");
         input = match step {
             ScriptStep::Done(output) => return *output,
             ScriptStep::Command(args) => {
                 assert!(!is_stopped, "a stopped script called a command");
-                calls += 1;
-                ScriptInput::Reply(reply(args, calls))
+                call_count += 1;
+                ScriptInput::Reply(fake_reply(args, call_count))
             }
             ScriptStep::Pause => {
-                pauses += 1;
-                assert!(pauses <= PAUSES_MAX + PAUSES_AFTER_STOP_MAX, "a stopped script kept running");
+                pause_count += 1;
+                assert!(pause_count <= PAUSES_MAX + PAUSES_AFTER_STOP_MAX, "a stopped script kept running");
                 ScriptInput::Continue
             }
         };
@@ -110,8 +110,8 @@ fn run_to_completion(interpreter: Interpreter, call: ScriptCall) -> ScriptOutput
 
 /// Builds a fake reply to a command from the command's arguments. The reply's type varies with the number of
 /// arguments and with the number of commands that the script has called so far.
-fn reply(args: Vec<Vec<u8>>, calls: usize) -> Reply {
-    let kind = args.len() + calls;
+fn fake_reply(args: Vec<Vec<u8>>, call_count: usize) -> Reply {
+    let kind = args.len() + call_count;
     let mut items = args.into_iter().map(Reply::Bulk);
     match kind % 8 {
         0 => Reply::error("ERR failed"),
@@ -148,8 +148,8 @@ const POISONED_BYTES_MAX: usize = 4096;
 
 /// Updates [`USED_BYTES`] and [`PEAK_BYTES`] with the number of bytes that one allocator call allocates and
 /// frees.
-fn count(added: usize, removed: usize) {
-    let delta = added.wrapping_sub(removed);
+fn record_allocation(allocated_bytes: usize, freed_bytes: usize) {
+    let delta = allocated_bytes.wrapping_sub(freed_bytes);
     PEAK_BYTES.fetch_max(USED_BYTES.fetch_add(delta, Relaxed).wrapping_add(delta), Relaxed);
 }
 
@@ -157,12 +157,12 @@ fn count(added: usize, removed: usize) {
 // overwritten.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(layout.size(), 0);
+        record_allocation(layout.size(), 0);
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        count(0, layout.size());
+        record_allocation(0, layout.size());
         unsafe {
             block.write_bytes(0xdb, layout.size().min(POISONED_BYTES_MAX));
             System.dealloc(std::hint::black_box(block), layout);
@@ -170,7 +170,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        count(size, layout.size());
+        record_allocation(size, layout.size());
         unsafe { System.realloc(block, layout, size) }
     }
 }

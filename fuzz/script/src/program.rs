@@ -136,12 +136,12 @@ struct Generator<'a> {
 }
 
 impl Generator<'_> {
-    fn byte(&mut self) -> u8 {
+    fn next_byte(&mut self) -> u8 {
         self.input.split_off_first().copied().unwrap_or(0)
     }
 
     fn choose(&mut self, alternatives: &[&'static str]) -> &'static str {
-        alternatives[usize::from(self.byte()) % alternatives.len()]
+        alternatives[usize::from(self.next_byte()) % alternatives.len()]
     }
 
     fn expand(&mut self, template: &str, depth: usize) {
@@ -156,10 +156,10 @@ impl Generator<'_> {
 
     fn nonterminal(&mut self, name: char, depth: usize) {
         // Whether the recursion must end here. If so, the first alternative is taken, which is the simplest.
-        let must_end = depth >= DEPTH_MAX || self.input.is_empty();
+        let must_end_recursion = depth >= DEPTH_MAX || self.input.is_empty();
         let alternatives = match name {
-            'D' | 'Q' | 'L' => return self.terminal(name),
-            'X' if must_end => &["a = a"],
+            'D' | 'Q' | 'L' => return self.append_terminal(name),
+            'X' if must_end_recursion => &["a = a"],
             'A' => ARGUMENTS,
             'B' => BLOCKS,
             'C' => CALLS,
@@ -174,17 +174,18 @@ impl Generator<'_> {
             'X' => STATEMENTS,
             _ => unreachable!("the grammar has no ${name}"),
         };
-        let alternative = if must_end { alternatives[0] } else { self.choose(alternatives) };
+        let alternative = if must_end_recursion { alternatives[0] } else { self.choose(alternatives) };
         self.expand(alternative, depth + 1);
     }
 
     /// Appends a number (`$D`), a quoted string (`$Q`) or the name of a library function (`$L`), as
     /// determined by the next bytes of the input.
-    fn terminal(&mut self, name: char) {
+    fn append_terminal(&mut self, name: char) {
         let text = match name {
-            'D' => self.byte().to_string(),
+            'D' => self.next_byte().to_string(),
             'Q' => {
-                let bytes: String = (0..self.byte() % 16).map(|_| format!("\\{:03}", self.byte())).collect();
+                let bytes: String =
+                    (0..self.next_byte() % 16).map(|_| format!("\\{:03}", self.next_byte())).collect();
                 format!("'{bytes}'")
             }
             _ => function_name(self.choose(CALLS)).to_string(),

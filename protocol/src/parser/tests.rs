@@ -1,10 +1,10 @@
 //! Tests of [`Parser`](super::Parser).
 
-use super::{Limits, Parsed, Parser, Stage, integer};
+use super::{Limits, Parsed, Parser, Stage, parse_i64};
 use crate::error::ProtocolError;
 
 /// The arguments of the first request in `bytes`, and the number of bytes consumed.
-fn request(bytes: &[u8]) -> (Vec<Vec<u8>>, usize) {
+fn parse_request(bytes: &[u8]) -> (Vec<Vec<u8>>, usize) {
     let mut parser = Parser::new();
     match parser.parse(bytes, &Limits::DEFAULT) {
         Ok(Parsed::Request { consumed }) => {
@@ -18,7 +18,7 @@ fn parse(bytes: &[u8]) -> Result<Parsed, ProtocolError> {
     Parser::new().parse(bytes, &Limits::DEFAULT)
 }
 
-fn error(bytes: &[u8]) -> String {
+fn error_message(bytes: &[u8]) -> String {
     parse(bytes).expect_err("the input should be rejected").to_string()
 }
 
@@ -38,13 +38,16 @@ fn long_binary_arguments_are_parsed_unchanged() {
     let mut bytes = format!("*2\r\n$4\r\nECHO\r\n${}\r\n", value.len()).into_bytes();
     bytes.extend_from_slice(&value);
     bytes.extend_from_slice(b"\r\n");
-    assert_eq!(request(&bytes), (vec![b"ECHO".to_vec(), value], bytes.len()));
+    assert_eq!(parse_request(&bytes), (vec![b"ECHO".to_vec(), value], bytes.len()));
 }
 
 #[test]
 fn inline_commands_end_at_a_line_feed_with_or_without_a_carriage_return() {
-    assert_eq!(request(b"PING\r\nX"), (vec![b"PING".to_vec()], 6));
-    assert_eq!(request(b"SET k \"a b\"\n"), (vec![b"SET".to_vec(), b"k".to_vec(), b"a b".to_vec()], 12));
+    assert_eq!(parse_request(b"PING\r\nX"), (vec![b"PING".to_vec()], 6));
+    assert_eq!(
+        parse_request(b"SET k \"a b\"\n"),
+        (vec![b"SET".to_vec(), b"k".to_vec(), b"a b".to_vec()], 12)
+    );
     assert_eq!(parse(b"PING"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
 }
 
@@ -60,8 +63,11 @@ fn blank_lines_and_empty_arrays_are_empty_requests() {
 #[test]
 fn the_parser_reports_how_many_bytes_of_an_incomplete_argument_are_missing() {
     let mut parser = Parser::new();
-    let header = b"*2\r\n$3\r\nGET\r\n$67108864\r\nab";
-    assert_eq!(parser.parse(header, &Limits::DEFAULT), Ok(Parsed::Incomplete { missing_bytes: 67_108_864 }));
+    let partial_request = b"*2\r\n$3\r\nGET\r\n$67108864\r\nab";
+    assert_eq!(
+        parser.parse(partial_request, &Limits::DEFAULT),
+        Ok(Parsed::Incomplete { missing_bytes: 67_108_864 })
+    );
     assert!(parser.stage != Stage::Start);
     assert_eq!(parse(b"*2\r\n$3\r\nGE"), Ok(Parsed::Incomplete { missing_bytes: 3 }));
 }
@@ -69,37 +75,42 @@ fn the_parser_reports_how_many_bytes_of_an_incomplete_argument_are_missing() {
 /// Parses the incomplete request `prefix`, overwrites each of its bytes with `junk`, appends `suffix`, and
 /// returns the result of parsing again. The junk affects the result only if the parser scans the bytes of
 /// `prefix` a second time.
-fn after_overwriting(first: &[u8], junk: u8, rest: &[u8]) -> Result<Parsed, ProtocolError> {
+fn parse_after_overwriting(prefix: &[u8], junk: u8, suffix: &[u8]) -> Result<Parsed, ProtocolError> {
     let mut parser = Parser::new();
-    assert!(matches!(parser.parse(first, &Limits::DEFAULT), Ok(Parsed::Incomplete { .. })));
-    parser.parse(&[&vec![junk; first.len()], rest].concat(), &Limits::DEFAULT)
+    assert!(matches!(parser.parse(prefix, &Limits::DEFAULT), Ok(Parsed::Incomplete { .. })));
+    parser.parse(&[&vec![junk; prefix.len()], suffix].concat(), &Limits::DEFAULT)
 }
 
 #[test]
 fn bytes_are_scanned_only_once() {
     assert_eq!(
-        after_overwriting(b"*2\r\n$3\r\nGET\r\n$5\r\nab", b'?', b"cde\r\n"),
+        parse_after_overwriting(b"*2\r\n$3\r\nGET\r\n$5\r\nab", b'?', b"cde\r\n"),
         Ok(Parsed::Request { consumed: 24 })
     );
     // Rescanning would find a line end in the overwritten bytes, and end the line too early.
-    assert_eq!(after_overwriting(b"SET k v", b'\n', b"w"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
-    assert_eq!(after_overwriting(b"*000000", b'\r', b"0"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
-    let argument = after_overwriting(b"*1\r\n", b'\r', b"$1\r\nx\r\n");
-    assert_eq!(argument, Ok(Parsed::Request { consumed: 11 }));
+    assert_eq!(parse_after_overwriting(b"SET k v", b'\n', b"w"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
+    assert_eq!(parse_after_overwriting(b"*000000", b'\r', b"0"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
+    let result = parse_after_overwriting(b"*1\r\n", b'\r', b"$1\r\nx\r\n");
+    assert_eq!(result, Ok(Parsed::Request { consumed: 11 }));
 }
 
 #[test]
 fn one_parser_handles_consecutive_requests() {
     let stream = b"*1\r\n$4\r\nPING\r\nECHO 'x y'\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n";
-    let (mut parser, mut rest, mut seen) = (Parser::new(), &stream[..], Vec::new());
-    while let Ok(Parsed::Request { consumed }) = parser.parse(rest, &Limits::DEFAULT) {
-        seen.push(
-            parser.args(rest).iter().map(|arg| arg.escape_ascii().to_string()).collect::<Vec<_>>().join(","),
+    let (mut parser, mut unparsed, mut requests) = (Parser::new(), &stream[..], Vec::new());
+    while let Ok(Parsed::Request { consumed }) = parser.parse(unparsed, &Limits::DEFAULT) {
+        requests.push(
+            parser
+                .args(unparsed)
+                .iter()
+                .map(|arg| arg.escape_ascii().to_string())
+                .collect::<Vec<_>>()
+                .join(","),
         );
-        rest = &rest[consumed..];
+        unparsed = &unparsed[consumed..];
     }
-    assert_eq!(seen, ["PING", "ECHO,x y", "GET,k"]);
-    assert!(rest.is_empty() && parser.stage == Stage::Start);
+    assert_eq!(requests, ["PING", "ECHO,x y", "GET,k"]);
+    assert!(unparsed.is_empty() && parser.stage == Stage::Start);
 }
 
 #[test]
@@ -122,7 +133,7 @@ fn error_messages_match_those_of_redis() {
         (b"*1\r\n$blabla\r\n", "invalid bulk length"),
         (b"SET \"a\r\n", "unbalanced quotes in request"),
     ] {
-        assert_eq!(error(bytes), format!("ERR Protocol error: {text}"), "{}", bytes.escape_ascii());
+        assert_eq!(error_message(bytes), format!("ERR Protocol error: {text}"), "{}", bytes.escape_ascii());
     }
 }
 
@@ -132,15 +143,18 @@ fn an_http_request_is_detected_before_its_body_is_read() {
         assert_eq!(parse(line.as_bytes()), Err(ProtocolError::Http), "{line}");
     }
     // In a RESP array, which a web page cannot send, the same strings are ordinary data.
-    assert_eq!(request(b"*2\r\n$4\r\nECHO\r\n$4\r\nPOST\r\n").1, 24);
+    assert_eq!(parse_request(b"*2\r\n$4\r\nECHO\r\n$4\r\nPOST\r\n").1, 24);
 }
 
 #[test]
 fn unterminated_lines_longer_than_64_kib_are_rejected() {
-    let endless = |start: &[u8]| [start, &vec![b'1'; 64 << 10]].concat();
-    assert_eq!(error(&endless(b"*")), "ERR Protocol error: too big mbulk count string");
-    assert_eq!(error(&endless(b"*1\r\n$")), "ERR Protocol error: too big bulk count string");
-    assert_eq!(error(&endless(b"x")), "ERR Protocol error: too big inline request");
+    let unterminated_line = |start: &[u8]| [start, &vec![b'1'; 64 << 10]].concat();
+    assert_eq!(error_message(&unterminated_line(b"*")), "ERR Protocol error: too big mbulk count string");
+    assert_eq!(
+        error_message(&unterminated_line(b"*1\r\n$")),
+        "ERR Protocol error: too big bulk count string"
+    );
+    assert_eq!(error_message(&unterminated_line(b"x")), "ERR Protocol error: too big inline request");
     assert_eq!(parse(&vec![b'x'; 64 << 10]), Ok(Parsed::Incomplete { missing_bytes: 1 }));
 }
 
@@ -174,7 +188,7 @@ fn only_canonical_integers_are_accepted() {
         ("9223372036854775807", i64::MAX),
         ("-9223372036854775808", i64::MIN),
     ] {
-        assert_eq!(integer(text.as_bytes()), Some(value));
+        assert_eq!(parse_i64(text.as_bytes()), Some(value));
     }
     for text in [
         "",
@@ -190,6 +204,6 @@ fn only_canonical_integers_are_accepted() {
         "-9223372036854775809",
         "0x1",
     ] {
-        assert_eq!(integer(text.as_bytes()), None, "{text}");
+        assert_eq!(parse_i64(text.as_bytes()), None, "{text}");
     }
 }

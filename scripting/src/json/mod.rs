@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use mlua::{Lua, Table, Value};
 
-use crate::native::{Arguments, NativeError, lossy_string, register};
+use crate::native::{Arguments, NativeError, register, to_truncated_string};
 
 /// Maximum nesting depth, regardless of the settings. Redis has no such fixed limit, but fails when Lua's
 /// stack is full.
@@ -68,9 +68,9 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
     let with_settings = |function: fn(&Arguments<'_>, &mut Settings) -> Result<Vec<Value>, NativeError>| {
         let settings = Rc::clone(settings);
         move |args: &Arguments<'_>| {
-            let mut changed = settings.get();
-            let results = function(args, &mut changed);
-            settings.set(changed);
+            let mut updated_settings = settings.get();
+            let results = function(args, &mut updated_settings);
+            settings.set(updated_settings);
             results.map(mlua::MultiValue::from_vec)
         }
     };
@@ -101,12 +101,18 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         "encode_sparse_array",
         with_settings(|args, settings| {
             expect_args_at_most(args, 3)?;
-            let converts = boolean_setting(args, 1, &mut settings.encodes_sparse_as_object)?;
-            let ratio = integer_setting(args, 2, &mut settings.sparse_ratio, 0, i64::from(i32::MAX))?;
+            let sparse_as_object = update_boolean_setting(args, 1, &mut settings.encodes_sparse_as_object)?;
+            let ratio = update_integer_setting(args, 2, &mut settings.sparse_ratio, 0, i64::from(i32::MAX))?;
             Ok(vec![
-                converts,
+                sparse_as_object,
                 ratio,
-                integer_setting(args, 3, &mut settings.never_sparse_length_max, 0, i64::from(i32::MAX))?,
+                update_integer_setting(
+                    args,
+                    3,
+                    &mut settings.never_sparse_length_max,
+                    0,
+                    i64::from(i32::MAX),
+                )?,
             ])
         }),
     )?;
@@ -116,7 +122,7 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         "encode_max_depth",
         with_settings(|args, settings| {
             expect_args_at_most(args, 1)?;
-            Ok(vec![integer_setting(args, 1, &mut settings.encode_depth_max, 1, i64::from(i32::MAX))?])
+            Ok(vec![update_integer_setting(args, 1, &mut settings.encode_depth_max, 1, i64::from(i32::MAX))?])
         }),
     )?;
     register(
@@ -125,7 +131,7 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         "decode_max_depth",
         with_settings(|args, settings| {
             expect_args_at_most(args, 1)?;
-            Ok(vec![integer_setting(args, 1, &mut settings.decode_depth_max, 1, i64::from(i32::MAX))?])
+            Ok(vec![update_integer_setting(args, 1, &mut settings.decode_depth_max, 1, i64::from(i32::MAX))?])
         }),
     )?;
     register(
@@ -134,7 +140,7 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         "encode_number_precision",
         with_settings(|args, settings| {
             expect_args_at_most(args, 1)?;
-            Ok(vec![integer_setting(args, 1, &mut settings.precision, 1, 14)?])
+            Ok(vec![update_integer_setting(args, 1, &mut settings.precision, 1, 14)?])
         }),
     )?;
     register(
@@ -143,7 +149,7 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         "encode_keep_buffer",
         with_settings(|args, settings| {
             expect_args_at_most(args, 1)?;
-            Ok(vec![boolean_setting(args, 1, &mut settings.keeps_buffer)?])
+            Ok(vec![update_boolean_setting(args, 1, &mut settings.keeps_buffer)?])
         }),
     )?;
     register(
@@ -152,7 +158,7 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         "decode_invalid_numbers",
         with_settings(|args, settings| {
             expect_args_at_most(args, 1)?;
-            Ok(vec![boolean_setting(args, 1, &mut settings.decodes_invalid_numbers)?])
+            Ok(vec![update_boolean_setting(args, 1, &mut settings.decodes_invalid_numbers)?])
         }),
     )?;
     register(lua, &table, "encode_invalid_numbers", with_settings(encode_invalid_numbers))?;
@@ -172,17 +178,17 @@ fn expect_args_at_most(args: &Arguments<'_>, count: usize) -> Result<(), NativeE
 
 /// If the script has passed an argument at `position`, checks that it is between `min` and `max`, and stores
 /// it in `setting`. Returns the resulting value of `setting`.
-fn integer_setting(
+fn update_integer_setting(
     args: &Arguments<'_>,
     position: usize,
     setting: &mut i64,
-    low: i64,
-    high: i64,
+    min: i64,
+    max: i64,
 ) -> Result<Value, NativeError> {
     if !args.get(position).is_nil() {
         let value = args.integer(position)?;
-        if !(low..=high).contains(&value) {
-            return Err(args.bad_argument(1, &format!("expected integer between {low} and {high}")));
+        if !(min..=max).contains(&value) {
+            return Err(args.bad_argument(1, &format!("expected integer between {min} and {max}")));
         }
         *setting = value;
     }
@@ -190,21 +196,25 @@ fn integer_setting(
 }
 
 /// Like [`update_integer_setting`], for an argument that is a boolean, `"on"` or `"off"`.
-fn boolean_setting(args: &Arguments<'_>, position: usize, setting: &mut bool) -> Result<Value, NativeError> {
+fn update_boolean_setting(
+    args: &Arguments<'_>,
+    position: usize,
+    setting: &mut bool,
+) -> Result<Value, NativeError> {
     match args.get(position) {
         Value::Nil => {}
         Value::Boolean(value) => *setting = *value,
-        _ => *setting = option(args, position, &["off", "on"])? == 1,
+        _ => *setting = option_index(args, position, &["off", "on"])? == 1,
     }
     Ok(Value::Boolean(*setting))
 }
 
 /// Looks up the string argument at `position` in `options`, and returns its index there.
-fn option(args: &Arguments<'_>, position: usize, options: &[&str]) -> Result<usize, NativeError> {
+fn option_index(args: &Arguments<'_>, position: usize, options: &[&str]) -> Result<usize, NativeError> {
     let text = args.text(position)?;
-    let found = options.iter().position(|option| option.as_bytes() == &*text.as_bytes());
-    found.ok_or_else(|| {
-        args.bad_argument(position, &format!("invalid option '{}'", lossy_string(&text.as_bytes())))
+    let index = options.iter().position(|option| option.as_bytes() == &*text.as_bytes());
+    index.ok_or_else(|| {
+        args.bad_argument(position, &format!("invalid option '{}'", to_truncated_string(&text.as_bytes())))
     })
 }
 
@@ -216,7 +226,7 @@ fn encode_invalid_numbers(args: &Arguments<'_>, settings: &mut Settings) -> Resu
         Value::Nil => settings.encode_invalid_numbers,
         Value::Boolean(false) => InvalidNumbers::Error,
         Value::Boolean(true) => InvalidNumbers::Literal,
-        _ => match option(args, 1, &["off", "on", "null"])? {
+        _ => match option_index(args, 1, &["off", "on", "null"])? {
             0 => InvalidNumbers::Error,
             1 => InvalidNumbers::Literal,
             _ => InvalidNumbers::Null,

@@ -13,18 +13,18 @@ const NUMBER_BYTES_MAX: usize = 64 << 10;
 /// The error text that the tokenizer uses if a method of [`Work`] (which counts the script's CPU time) or of
 /// [`Buffer`] (which counts the script's memory) fails. Those methods fail only if the script was killed or
 /// has run out of memory. In both cases the script ends, so it can never catch an error with this text.
-const STOPPED: &str = "the script was stopped";
+const SCRIPT_STOPPED_MESSAGE: &str = "the script was stopped";
 
 pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value, NativeError> {
     if text.len() >= 2 && text.iter().take(2).any(|byte| *byte == 0) {
         return Err(NativeError::new("JSON parser does not support UTF-16 or UTF-32"));
     }
     let mut reader = Reader { lua, text, offset: 0, settings, depth: 0, work: Work::new() };
-    let first = reader.next();
-    let value = reader.value(first)?;
-    match reader.next() {
+    let first_token = reader.next_token();
+    let value = reader.value(first_token)?;
+    match reader.next_token() {
         (Token::End, _) => Ok(value),
-        other => Err(unexpected("the end", &other)),
+        other => Err(unexpected_token_error("the end", &other)),
     }
 }
 
@@ -47,8 +47,8 @@ enum Token {
 type PositionedToken = (Token, usize);
 
 /// The error for an unexpected token. The message and the token names are those of Lua CJSON.
-fn unexpected(expected: &str, (token, offset): &PositionedToken) -> NativeError {
-    let found = match token {
+fn unexpected_token_error(expected: &str, (token, offset): &PositionedToken) -> NativeError {
+    let token_name = match token {
         Token::ObjectBegin => "T_OBJ_BEGIN",
         Token::ObjectEnd => "T_OBJ_END",
         Token::ArrayBegin => "T_ARR_BEGIN",
@@ -62,7 +62,7 @@ fn unexpected(expected: &str, (token, offset): &PositionedToken) -> NativeError 
         Token::End => "T_END",
         Token::Invalid(message) => message,
     };
-    NativeError::new(format!("Expected {expected} but found {found} at character {}", offset + 1))
+    NativeError::new(format!("Expected {expected} but found {token_name} at character {}", offset + 1))
 }
 
 struct Reader<'a> {
@@ -75,21 +75,21 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn byte(&self, offset: usize) -> u8 {
+    fn byte_at(&self, offset: usize) -> u8 {
         self.text.get(offset).copied().unwrap_or(0)
     }
 
-    fn rest(&self) -> &'a [u8] {
+    fn unread(&self) -> &'a [u8] {
         self.text.get(self.offset..).unwrap_or_default()
     }
 
-    fn next(&mut self) -> PositionedToken {
-        while matches!(self.byte(self.offset), b' ' | b'\t' | b'\n' | b'\r') {
+    fn next_token(&mut self) -> PositionedToken {
+        while matches!(self.byte_at(self.offset), b' ' | b'\t' | b'\n' | b'\r') {
             self.work.charge(1);
             self.offset += 1;
         }
         let offset = self.offset;
-        let punctuation = match self.byte(offset) {
+        let punctuation = match self.byte_at(offset) {
             b'{' => Token::ObjectBegin,
             b'}' => Token::ObjectEnd,
             b'[' => Token::ArrayBegin,
@@ -115,20 +115,20 @@ impl<'a> Reader<'a> {
         for (literal, token) in
             [(&b"true"[..], Token::Boolean(true)), (b"false", Token::Boolean(false)), (b"null", Token::Null)]
         {
-            if self.rest().starts_with(literal) {
+            if self.unread().starts_with(literal) {
                 self.offset += literal.len();
                 return token;
             }
         }
-        let starts_like_json_number = matches!(self.byte(self.offset), b'-' | b'0'..=b'9');
-        let is_invalid = self.is_invalid_number();
-        if !(starts_like_json_number || is_invalid && self.settings.decodes_invalid_numbers) {
+        let starts_like_json_number = matches!(self.byte_at(self.offset), b'-' | b'0'..=b'9');
+        let is_invalid_number = self.is_invalid_number();
+        if !(starts_like_json_number || is_invalid_number && self.settings.decodes_invalid_numbers) {
             return Token::Invalid("invalid token");
         }
-        if is_invalid && !self.settings.decodes_invalid_numbers {
+        if is_invalid_number && !self.settings.decodes_invalid_numbers {
             return Token::Invalid("invalid number");
         }
-        match number::parse_prefix(self.rest().get(..NUMBER_BYTES_MAX).unwrap_or(self.rest())) {
+        match number::parse_prefix(self.unread().get(..NUMBER_BYTES_MAX).unwrap_or(self.unread())) {
             Some((number, length)) => {
                 self.work.charge(length);
                 self.offset += length;
@@ -141,10 +141,10 @@ impl<'a> Reader<'a> {
     /// Whether the input continues with a number that C's `strtod` accepts but JSON does not: one with a
     /// leading `+` or leading zeros, a hexadecimal one, infinity or NaN.
     fn is_invalid_number(&self) -> bool {
-        let rest = self.rest();
-        let digits = rest.strip_prefix(b"-").unwrap_or(rest);
+        let unread = self.unread();
+        let digits = unread.strip_prefix(b"-").unwrap_or(unread);
         match digits {
-            _ if rest.starts_with(b"+") => true,
+            _ if unread.starts_with(b"+") => true,
             [b'0', b'x' | b'X' | b'0'..=b'9', ..] => true,
             [b'0'..=b'9', ..] => false,
             _ => digits.get(..3).is_some_and(|literal| {
@@ -158,13 +158,14 @@ impl<'a> Reader<'a> {
         self.offset += 1;
         loop {
             // Copy all bytes up to the next quote, backslash or NUL in one piece.
-            let plain = self
+            let plain_len = self
                 .work
-                .prefix_len(self.rest(), |byte| !matches!(byte, b'"' | b'\\' | 0))
-                .or(Err(STOPPED))?;
-            text.extend(self.rest().get(..plain).unwrap_or_default()).or(Err(STOPPED))?;
-            self.offset += plain;
-            match self.byte(self.offset) {
+                .prefix_len(self.unread(), |byte| !matches!(byte, b'"' | b'\\' | 0))
+                .or(Err(SCRIPT_STOPPED_MESSAGE))?;
+            text.extend(self.unread().get(..plain_len).unwrap_or_default())
+                .or(Err(SCRIPT_STOPPED_MESSAGE))?;
+            self.offset += plain_len;
+            match self.byte_at(self.offset) {
                 b'"' => {
                     self.offset += 1;
                     return Ok(Token::String(text));
@@ -173,8 +174,8 @@ impl<'a> Reader<'a> {
                 _ => {}
             }
             self.work.charge(10);
-            let unescaped = match self.byte(self.offset + 1) {
-                same @ (b'"' | b'\\' | b'/') => same,
+            let unescaped = match self.byte_at(self.offset + 1) {
+                literal_byte @ (b'"' | b'\\' | b'/') => literal_byte,
                 b'b' => 0x08,
                 b't' => b'\t',
                 b'n' => b'\n',
@@ -182,13 +183,13 @@ impl<'a> Reader<'a> {
                 b'r' => b'\r',
                 b'u' => {
                     let (character, length) = self.unicode_escape().ok_or("invalid unicode escape code")?;
-                    text.extend(&character).or(Err(STOPPED))?;
+                    text.extend(&character).or(Err(SCRIPT_STOPPED_MESSAGE))?;
                     self.offset += length;
                     continue;
                 }
                 _ => return Err("invalid escape code"),
             };
-            text.push(unescaped).or(Err(STOPPED))?;
+            text.push(unescaped).or(Err(SCRIPT_STOPPED_MESSAGE))?;
             self.offset += 2;
         }
     }
@@ -196,58 +197,59 @@ impl<'a> Reader<'a> {
     /// Decodes the `\uXXXX` escape or surrogate pair at the current offset. Returns the character in UTF-8,
     /// and the length of the escape.
     fn unicode_escape(&self) -> Option<(Vec<u8>, usize)> {
-        let unit = |offset: usize| {
+        let code_unit_at = |offset: usize| {
             let digits = self
                 .text
                 .get(offset + 2..offset + 6)
-                .filter(|_| self.byte(offset) == b'\\' && self.byte(offset + 1) == b'u')?;
+                .filter(|_| self.byte_at(offset) == b'\\' && self.byte_at(offset + 1) == b'u')?;
             let digits = str::from_utf8(digits).ok().filter(|_| digits.iter().all(u8::is_ascii_hexdigit))?;
             u32::from_str_radix(digits, 16).ok()
         };
-        let first = unit(self.offset)?;
-        let (code, length) = match first {
+        let first_unit = code_unit_at(self.offset)?;
+        let (code_point, length) = match first_unit {
             0xd800..0xdc00 => {
-                let second = unit(self.offset + 6).filter(|second| (0xdc00..0xe000).contains(second))?;
-                (0x10000 + ((first & 0x3ff) << 10 | second & 0x3ff), 12)
+                let second_unit = code_unit_at(self.offset + 6)
+                    .filter(|second_unit| (0xdc00..0xe000).contains(second_unit))?;
+                (0x10000 + ((first_unit & 0x3ff) << 10 | second_unit & 0x3ff), 12)
             }
             other => (other, 6),
         };
-        char::from_u32(code).map(|character| (character.to_string().into_bytes(), length))
+        char::from_u32(code_point).map(|character| (character.to_string().into_bytes(), length))
     }
 
-    fn value(&mut self, found: PositionedToken) -> Result<Value, NativeError> {
-        self.work.charge_checked(20)?;
-        Ok(match found {
+    fn value(&mut self, token: PositionedToken) -> Result<Value, NativeError> {
+        self.work.charge_and_check(20)?;
+        Ok(match token {
             (Token::String(text), _) => Value::String(self.lua.create_string(&*text)?),
             (Token::Number(number), _) => Value::Number(number),
             (Token::Boolean(value), _) => Value::Boolean(value),
             (Token::Null, _) => Value::NULL,
             (Token::ObjectBegin, _) => self.object()?,
             (Token::ArrayBegin, _) => self.array()?,
-            other => return Err(unexpected("value", &other)),
+            other => return Err(unexpected_token_error("value", &other)),
         })
     }
 
     fn object(&mut self) -> Result<Value, NativeError> {
-        self.descend()?;
+        self.enter_container()?;
         let table = self.lua.create_table()?;
-        let mut found = self.next();
-        if !matches!(found.0, Token::ObjectEnd) {
+        let mut token = self.next_token();
+        if !matches!(token.0, Token::ObjectEnd) {
             loop {
-                let (Token::String(key), _) = found else {
-                    return Err(unexpected("object key string", &found));
+                let (Token::String(key), _) = token else {
+                    return Err(unexpected_token_error("object key string", &token));
                 };
-                let colon = self.next();
+                let colon = self.next_token();
                 if !matches!(colon.0, Token::Colon) {
-                    return Err(unexpected("colon", &colon));
+                    return Err(unexpected_token_error("colon", &colon));
                 }
-                let first_token = self.next();
+                let first_token = self.next_token();
                 let value = self.value(first_token)?;
                 table.raw_set(self.lua.create_string(&*key)?, value)?;
-                match self.next() {
+                match self.next_token() {
                     (Token::ObjectEnd, _) => break,
-                    (Token::Comma, _) => found = self.next(),
-                    other => return Err(unexpected("comma or object end", &other)),
+                    (Token::Comma, _) => token = self.next_token(),
+                    other => return Err(unexpected_token_error("comma or object end", &other)),
                 }
             }
         }
@@ -256,17 +258,17 @@ impl<'a> Reader<'a> {
     }
 
     fn array(&mut self) -> Result<Value, NativeError> {
-        self.descend()?;
+        self.enter_container()?;
         let table = self.lua.create_table()?;
-        let mut found = self.next();
-        if !matches!(found.0, Token::ArrayEnd) {
+        let mut token = self.next_token();
+        if !matches!(token.0, Token::ArrayEnd) {
             for index in 1.. {
-                let value = self.value(found)?;
+                let value = self.value(token)?;
                 table.raw_set(index, value)?;
-                match self.next() {
+                match self.next_token() {
                     (Token::ArrayEnd, _) => break,
-                    (Token::Comma, _) => found = self.next(),
-                    other => return Err(unexpected("comma or array end", &other)),
+                    (Token::Comma, _) => token = self.next_token(),
+                    other => return Err(unexpected_token_error("comma or array end", &other)),
                 }
             }
         }
@@ -275,7 +277,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Enters an object or array. Fails if that exceeds the maximum nesting depth.
-    fn descend(&mut self) -> Result<(), NativeError> {
+    fn enter_container(&mut self) -> Result<(), NativeError> {
         self.depth += 1;
         if self.depth > self.settings.decode_depth_max.min(DEPTH_MAX) {
             return Err(NativeError::new(format!(

@@ -29,7 +29,7 @@ fn serialize_error(value: &Value, reason: &str) -> NativeError {
 
 impl Writer<'_> {
     fn value(&mut self, value: &Value) -> Result<(), NativeError> {
-        self.work.charge_checked(20)?;
+        self.work.charge_and_check(20)?;
         match value {
             Value::String(text) => self.text(&text.as_bytes())?,
             Value::Integer(_) | Value::Number(_) => self.number(value)?,
@@ -59,9 +59,9 @@ impl Writer<'_> {
     /// encoded as an object. That is the case if it has a key that is not a positive integer, or if it is a
     /// sparse array and `encodes_sparse_as_object` is set.
     fn array_length(&mut self, table: &Table) -> Result<Option<i64>, NativeError> {
-        let (mut largest, mut items) = (0, 0_i64);
+        let (mut largest_index, mut item_count) = (0, 0_i64);
         for pair in table.pairs::<Value, Value>() {
-            self.work.charge_checked(10)?;
+            self.work.charge_and_check(10)?;
             let index = match pair?.0 {
                 Value::Integer(index) => index,
                 // mlua represents a whole number as `Value::Number` if it does not fit in an `i64`.
@@ -71,20 +71,20 @@ impl Writer<'_> {
             if index < 1 {
                 return Ok(None);
             }
-            largest = largest.max(index);
-            items += 1;
+            largest_index = largest_index.max(index);
+            item_count += 1;
         }
         let Settings { sparse_ratio, never_sparse_length_max, encodes_sparse_as_object, .. } = *self.settings;
         if sparse_ratio > 0
-            && largest > items.saturating_mul(sparse_ratio)
-            && largest > never_sparse_length_max
+            && largest_index > item_count.saturating_mul(sparse_ratio)
+            && largest_index > never_sparse_length_max
         {
             if !encodes_sparse_as_object {
                 return Err(serialize_error(&Value::Table(table.clone()), "excessively sparse array"));
             }
             return Ok(None);
         }
-        Ok(Some(largest))
+        Ok(Some(largest_index))
     }
 
     fn array(&mut self, table: &Table, length: i64) -> Result<(), NativeError> {
@@ -151,15 +151,15 @@ impl Writer<'_> {
 
     fn text(&mut self, text: &[u8]) -> Result<(), NativeError> {
         self.out.push(b'"')?;
-        let mut rest = text;
+        let mut unwritten = text;
         loop {
             // Find the longest prefix that needs no escaping, and copy it in one piece.
             let is_special = |byte: u8| matches!(byte, b'"' | b'\\' | b'/' | 0..0x20 | 0x7f);
-            let plain = self.work.prefix_len(rest, |byte| !is_special(byte))?;
-            let (copied, other) = rest.split_at(plain);
-            self.out.extend(copied)?;
-            let Some((byte, after)) = other.split_first() else { break };
-            rest = after;
+            let plain_len = self.work.prefix_len(unwritten, |byte| !is_special(byte))?;
+            let (plain_prefix, remainder) = unwritten.split_at(plain_len);
+            self.out.extend(plain_prefix)?;
+            let Some((byte, after_special_byte)) = remainder.split_first() else { break };
+            unwritten = after_special_byte;
             self.work.charge(10);
             match byte {
                 b'"' | b'\\' | b'/' => self.out.extend(&[b'\\', *byte])?,

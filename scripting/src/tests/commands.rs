@@ -2,8 +2,8 @@
 
 use gyre_protocol::Reply;
 
-use crate::ACL_CHECK;
-use crate::testing::{eval, eval_error, eval_string, eval_with, interpreter, run, script};
+use crate::ACL_CHECK_COMMAND;
+use crate::testing::{eval, eval_error, eval_string, eval_with_reply, interpreter, run, script};
 
 #[test]
 fn command_arguments_are_formatted_as_in_redis() {
@@ -39,50 +39,51 @@ fn a_call_with_invalid_arguments_is_an_error() {
         ("redis.call('get', nil)", "ERR Lua redis lib command arguments must be strings or integers"),
     ] {
         assert_eq!(eval_error(&format!("return {call}")), expected);
-        let returned = eval(&format!("return {}", call.replace("call", "pcall")));
-        assert_eq!(returned, Ok(Reply::error(expected)));
+        let pcall_result = eval(&format!("return {}", call.replace("call", "pcall")));
+        assert_eq!(pcall_result, Ok(Reply::error(expected)));
     }
 }
 
 #[test]
 fn command_errors_are_raised_by_redis_call_and_returned_by_redis_pcall() {
     let wrong_type = Reply::error("WRONGTYPE Operation against a key");
-    let raised = eval_with("local x = 1\nreturn redis.call('get')", &wrong_type).unwrap_err();
-    let (text, location) = raised.split_once(" script: ").unwrap();
+    let raised_error = eval_with_reply("local x = 1\nreturn redis.call('get')", &wrong_type).unwrap_err();
+    let (text, location) = raised_error.split_once(" script: ").unwrap();
     assert_eq!(text, "WRONGTYPE Operation against a key");
     assert!(location.len() > 40 && location.ends_with(", on @user_script:2."), "{location}");
-    assert_eq!(eval_with("return redis.pcall('get')", &wrong_type), Ok(wrong_type.clone()));
+    assert_eq!(eval_with_reply("return redis.pcall('get')", &wrong_type), Ok(wrong_type.clone()));
     assert_eq!(
-        eval_with("local ok, text = pcall(redis.call, 'get') return text", &wrong_type),
+        eval_with_reply("local ok, text = pcall(redis.call, 'get') return text", &wrong_type),
         Ok(Reply::text("WRONGTYPE Operation against a key"))
     );
 }
 
 #[test]
 fn replies_convert_to_lua_values_according_to_the_resp_version() {
-    let one = || Reply::text("1");
+    let text_one = || Reply::text("1");
     for (reply, resp2, resp3) in [
         (Reply::Ok, r#"{"ok":"OK"}"#, r#"{"ok":"OK"}"#),
         (Reply::Integer(-5), "-5", "-5"),
         (Reply::Null, "false", "null"),
         (Reply::NullArray, "false", "null"),
-        (Reply::Array(vec![one(), Reply::Null, one()]), r#"["1",false,"1"]"#, r#"["1",null,"1"]"#),
-        (Reply::Map(vec![(one(), Reply::Integer(2))]), r#"["1",2]"#, r#"{"map":{"1":2}}"#),
-        (Reply::Set(vec![one()]), r#"["1"]"#, r#"{"set":{"1":true}}"#),
+        (Reply::Array(vec![text_one(), Reply::Null, text_one()]), r#"["1",false,"1"]"#, r#"["1",null,"1"]"#),
+        (Reply::Map(vec![(text_one(), Reply::Integer(2))]), r#"["1",2]"#, r#"{"map":{"1":2}}"#),
+        (Reply::Set(vec![text_one()]), r#"["1"]"#, r#"{"set":{"1":true}}"#),
         (Reply::Double(1.5), r#""1.5""#, r#"{"double":1.5}"#),
         (Reply::Decimal(b"2.5".to_vec()), r#""2.5""#, r#"{"double":2.5}"#),
         (Reply::Boolean(true), "1", "true"),
         (Reply::BigNumber("12".to_string()), r#""12""#, r#"{"big_number":"12"}"#),
-        (Reply::Pairs(vec![(one(), Reply::Double(1.0))]), r#"["1","1"]"#, r#"[["1",{"double":1}]]"#),
+        (Reply::Pairs(vec![(text_one(), Reply::Double(1.0))]), r#"["1","1"]"#, r#"[["1",{"double":1}]]"#),
     ] {
         for (resp, expected) in [(2, resp2), (3, resp3)] {
             let text = format!("redis.setresp({resp}) return cjson.encode(redis.call('x'))");
-            assert_eq!(eval_with(&text, &reply), Ok(Reply::text(expected)), "{reply:?}");
+            assert_eq!(eval_with_reply(&text, &reply), Ok(Reply::text(expected)), "{reply:?}");
         }
     }
     let verbatim = Reply::verbatim("abc");
-    let fields = "redis.setresp(3) local v = redis.call('x').verbatim_string return v.format .. v.string";
-    assert_eq!(eval_with(fields, &verbatim), Ok(Reply::text("txtabc")));
+    let read_fields_script =
+        "redis.setresp(3) local v = redis.call('x').verbatim_string return v.format .. v.string";
+    assert_eq!(eval_with_reply(read_fields_script, &verbatim), Ok(Reply::text("txtabc")));
 }
 
 #[test]
@@ -128,8 +129,8 @@ fn a_cyclic_table_converts_to_a_reply_of_bounded_depth() {
 
 #[test]
 fn an_oversized_reply_is_rejected() {
-    let too_large = Err("ERR the reply of the script is too large".to_string());
-    assert_eq!(eval("local t = {} for i = 1, 60 do t = {t, t} end return t"), too_large);
+    let too_large_error = Err("ERR the reply of the script is too large".to_string());
+    assert_eq!(eval("local t = {} for i = 1, 60 do t = {t, t} end return t"), too_large_error);
     let message = eval("local s = ('x'):rep(1e8) return {s, s, s, s, s, s, s}").unwrap_err();
     assert!(message.contains("result of the script exceed 256 MiB"), "{message}");
 }
@@ -138,14 +139,14 @@ fn an_oversized_reply_is_rejected() {
 fn acl_checks_are_sent_to_the_server_as_a_pseudo_command() {
     let evaluate = |source: &str| {
         run(interpreter(), script(source), |args| match args[..] {
-            [ref name, ref command] if name == ACL_CHECK && command == b"get" => Reply::Integer(1),
-            [ref name, ref command, _] if name == ACL_CHECK && command == b"set" => Reply::Null,
+            [ref name, ref command] if name == ACL_CHECK_COMMAND && command == b"get" => Reply::Integer(1),
+            [ref name, ref command, _] if name == ACL_CHECK_COMMAND && command == b"set" => Reply::Null,
             _ => Reply::error("ERR Invalid command"),
         })
         .result
     };
-    let both = "return {redis.acl_check_cmd('get'), tostring(redis.acl_check_cmd('set', 1))}";
-    assert_eq!(evaluate(both), Ok(Reply::Array(vec![Reply::Integer(1), Reply::bulk("false")])));
+    let check_get_and_set = "return {redis.acl_check_cmd('get'), tostring(redis.acl_check_cmd('set', 1))}";
+    assert_eq!(evaluate(check_get_and_set), Ok(Reply::Array(vec![Reply::Integer(1), Reply::bulk("false")])));
     assert!(evaluate("return redis.acl_check_cmd('foo')").unwrap_err().contains("ERR Invalid command"));
     assert!(
         evaluate("return redis.acl_check_cmd()")
@@ -182,7 +183,7 @@ fn redis_api_functions_that_call_no_command_behave_as_in_redis() {
 
 #[test]
 fn raised_errors_and_syntax_errors_are_formatted_as_in_redis() {
-    for (raised, expected) in [
+    for (failing_script, expected) in [
         ("error('text')", "ERR user_script:1: text"),
         ("error({err = 'MY text'})", "MY text"),
         ("error()", "ERR nil"),
@@ -191,7 +192,7 @@ fn raised_errors_and_syntax_errors_are_formatted_as_in_redis() {
             "ERR user_script:1: Script attempted to access nonexistent global variable 'nosuch'",
         ),
     ] {
-        assert_eq!(eval_error(raised), expected);
+        assert_eq!(eval_error(failing_script), expected);
     }
     assert_eq!(
         eval_error("x x"),

@@ -26,14 +26,14 @@ fn loading_a_library_returns_its_functions() {
         }",
     );
     assert_eq!(output.result, Ok(Reply::Ok));
-    let full = FunctionInfo {
+    let full_info = FunctionInfo {
         name: "full".to_string(),
         description: Some("what it does".to_string()),
         flags: ScriptFlags::NO_WRITES.with(ScriptFlags::ALLOW_OOM),
     };
-    let simple =
+    let simple_info =
         FunctionInfo { name: "simple".to_string(), description: None, flags: ScriptFlags::default() };
-    assert_eq!(output.functions, [full, simple]);
+    assert_eq!(output.functions, [full_info, simple_info]);
 }
 
 #[test]
@@ -114,8 +114,11 @@ fn call(name: &str) -> Result<Reply, String> {
         if command == [b"bad"] { Reply::error("ERR bad") } else { Reply::simple("PONG") }
     };
     let output = run(interpreter(), call.clone(), handle_command);
-    let second = run(output.interpreter.unwrap(), call, handle_command);
-    assert_eq!(output.result, second.result, "the first call must leave no state that affects the second");
+    let second_output = run(output.interpreter.unwrap(), call, handle_command);
+    assert_eq!(
+        output.result, second_output.result,
+        "the first call must leave no state that affects the second"
+    );
     output.result
 }
 

@@ -24,8 +24,11 @@ fn exhausting_the_stack_is_an_error() {
     ] {
         assert!(!eval_error(text).is_empty(), "{text}");
     }
-    for nested in ["(", "{", "function() return ", "- ", "not ", "a.b[", "'x' .. "] {
-        assert!(eval_error(&format!("return {}", nested.repeat(100_000))).contains("compiling"), "{nested}");
+    for nesting_prefix in ["(", "{", "function() return ", "- ", "not ", "a.b[", "'x' .. "] {
+        assert!(
+            eval_error(&format!("return {}", nesting_prefix.repeat(100_000))).contains("compiling"),
+            "{nesting_prefix}"
+        );
     }
 }
 

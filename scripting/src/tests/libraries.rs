@@ -70,8 +70,9 @@ fn cjson_settings_are_reset_for_each_script() {
             Reply::Null
         });
     assert_eq!(output.result, Ok(Reply::text("1.23")));
-    let next = run(output.interpreter.unwrap(), script("return cjson.encode(1.23456)"), |_| Reply::Null);
-    assert_eq!(next.result, Ok(Reply::text("1.23456")));
+    let next_output =
+        run(output.interpreter.unwrap(), script("return cjson.encode(1.23456)"), |_| Reply::Null);
+    assert_eq!(next_output.result, Ok(Reply::text("1.23456")));
 }
 
 /// Generates Lua expressions whose values both `cjson` and `cmsgpack` can encode and decode without loss.

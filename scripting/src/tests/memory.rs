@@ -22,7 +22,7 @@ fn interpreter_with(budget: &Arc<MemoryBudget>) -> Interpreter {
 
 /// Runs the script `text` under `budget`. Each command that the script calls returns a different string of
 /// 512 KiB.
-fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> ScriptOutput {
+fn run_with_budget(budget: &Arc<MemoryBudget>, text: &str) -> ScriptOutput {
     let mut count = 0_u64;
     run(interpreter_with(budget), script(text), |_| {
         count += 1;
@@ -31,9 +31,9 @@ fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> ScriptOutput {
 }
 
 /// Resumes the script until it calls a command. The script stays suspended there, and keeps its memory.
-fn run_until_command(mut running: ScriptExecution) -> ScriptExecution {
-    while matches!(running.resume(ScriptInput::Continue), ScriptStep::Pause) {}
-    running
+fn run_until_command(mut execution: ScriptExecution) -> ScriptExecution {
+    while matches!(execution.resume(ScriptInput::Continue), ScriptStep::Pause) {}
+    execution
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn every_allocation_of_a_script_counts_against_the_budget() {
         "pcall(string.rep, s, 100) return 1",
         "coroutine.resume(coroutine.create(function() return table.concat(t) end)) return 1",
     ] {
-        let output = run_within(&budget, &format!("{DEFINE_LARGE_VALUES} {text}"));
+        let output = run_with_budget(&budget, &format!("{DEFINE_LARGE_VALUES} {text}"));
         assert_eq!(output.result.err().as_deref(), Some(BUDGET_EXHAUSTED_ERROR), "{text}");
         assert_eq!(budget.used_bytes(), 0, "{text}");
     }
@@ -92,7 +92,7 @@ fn temporary_large_strings_are_collected_before_they_exhaust_the_budget() {
     for text in ["local _ = redis.call('get')", "local _ = s .. i", "pcall(function() return _G[s .. i] end)"]
     {
         let output =
-            run_within(&budget, &format!("{DEFINE_LARGE_VALUES} for i = 1, 100 do {text} end return 1"));
+            run_with_budget(&budget, &format!("{DEFINE_LARGE_VALUES} for i = 1, 100 do {text} end return 1"));
         assert_eq!(output.result, Ok(Reply::Integer(1)), "{text}");
     }
 }
@@ -105,38 +105,42 @@ fn concurrent_scripts_share_the_budget_and_a_small_script_runs_even_if_the_budge
     // A script's first 512 KiB do not count against the budget. The script on the next line leaves more
     // garbage than that in `used_interpreter`. Despite the garbage, that interpreter must be able to run
     // `small_script` below, while the budget is exhausted.
-    let used_interpreter = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
-    let first = run_until_command(interpreter_with(&budget).begin(script(large_script)));
+    let used_interpreter = run_with_budget(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
+    let suspended_script = run_until_command(interpreter_with(&budget).begin(script(large_script)));
     assert!(budget.used_bytes() > 9 * MIB);
-    assert_eq!(run_within(&budget, large_script).result, Err(BUDGET_EXHAUSTED_ERROR.to_string()));
+    assert_eq!(run_with_budget(&budget, large_script).result, Err(BUDGET_EXHAUSTED_ERROR.to_string()));
 
     let mut remaining_budget = budget.reservation();
     while remaining_budget.grow(1024).is_ok() {}
-    let small = "local t = {} for i = 1, 1e4 do t[i % 100] = cjson.encode({i}) end return redis.call('get')";
+    let small_script =
+        "local t = {} for i = 1, 1e4 do t[i % 100] = cjson.encode({i}) end return redis.call('get')";
     for interpreter in [used_interpreter, interpreter_with(&budget)] {
-        assert_eq!(run(interpreter, script(small), |_| Reply::Integer(1)).result, Ok(Reply::Integer(1)));
+        assert_eq!(
+            run(interpreter, script(small_script), |_| Reply::Integer(1)).result,
+            Ok(Reply::Integer(1))
+        );
     }
-    drop((first, remaining_budget));
+    drop((suspended_script, remaining_budget));
     assert_eq!(budget.used_bytes(), 0);
-    assert_eq!(run_within(&budget, large_script).result, Ok(Reply::Integer(20)));
+    assert_eq!(run_with_budget(&budget, large_script).result, Ok(Reply::Integer(20)));
 }
 
 #[test]
 fn an_idle_interpreter_keeps_neither_arguments_nor_garbage() {
     let budget = MemoryBudget::new(64 * MIB);
     let call = ScriptCall { arguments: vec![vec![b'x'; 8 * MIB]], ..script("return #(ARGV[1] .. 'y')") };
-    let idle = run(interpreter_with(&budget), call, |_| Reply::Null).interpreter.unwrap();
+    let idle_interpreter = run(interpreter_with(&budget), call, |_| Reply::Null).interpreter.unwrap();
     assert_eq!(budget.used_bytes(), 0);
     // A running script reserves memory for the interpreter's whole heap, so the budget's usage now shows how
     // much the interpreter has retained from the previous script.
-    let _running = run_until_command(idle.begin(script("redis.call('wait')")));
+    let _execution = run_until_command(idle_interpreter.begin(script("redis.call('wait')")));
     assert!(budget.used_bytes() < MIB, "{}", budget.used_bytes());
 }
 
 #[test]
 fn logs_error_messages_status_replies_and_shebangs_are_limited_in_size() {
     let budget = MemoryBudget::new(16 * MIB);
-    let output = run_within(
+    let output = run_with_budget(
         &budget,
         &format!("{DEFINE_LARGE_VALUES} redis.log(0, unpack(t)) for _ = 1, 9 do redis.log(0, s) end"),
     );
@@ -149,7 +153,8 @@ fn logs_error_messages_status_replies_and_shebangs_are_limited_in_size() {
         "assert(loadstring('1' .. s))",
     ] {
         let message =
-            run_within(&MemoryBudget::new(64 * MIB), &format!("local s = ('x'):rep(2^21) {text}")).result;
+            run_with_budget(&MemoryBudget::new(64 * MIB), &format!("local s = ('x'):rep(2^21) {text}"))
+                .result;
         assert!((MIB..MIB + 200).contains(&message.unwrap_err().len()), "{text}");
     }
     assert!(eval_error("return {ok = ('x'):rep(2^21)}").contains("return a string instead"));
@@ -170,10 +175,11 @@ fn the_total_size_of_function_descriptions_is_limited() {
 
 #[test]
 fn a_script_continues_after_a_call_whose_arguments_nearly_fill_the_lua_stack() {
-    let strings = "local t = {} for i = 1, 7999 do t[i] = 'v' .. i end";
+    let define_strings = "local t = {} for i = 1, 7999 do t[i] = 'v' .. i end";
     for count in [7800, 7900, 7990, 7999] {
         for function in ["redis.call", "redis.log", "cmsgpack.pack", "bit.bor", "string.char"] {
-            let text = format!("{strings} pcall(function() {function}(unpack(t, 1, {count})) end) return 1");
+            let text =
+                format!("{define_strings} pcall(function() {function}(unpack(t, 1, {count})) end) return 1");
             assert_eq!(eval(&text), Ok(Reply::Integer(1)), "{function} with {count}");
         }
     }
@@ -183,15 +189,16 @@ fn a_script_continues_after_a_call_whose_arguments_nearly_fill_the_lua_stack() {
 /// its registry, a table that scripts must not reach. So no call may pass or return 10,000 values.
 #[test]
 fn a_call_with_ten_thousand_arguments_or_results_is_an_error() {
-    let spread = format!(
+    let define_spread = format!(
         "local function spread(n, f, ...) if n == 0 then return f(...) end return spread(n - 1, f, {} ...) end",
         "1, ".repeat(100)
     );
     assert!(
-        eval_error(&format!("{spread} return spread(101, cmsgpack.pack)")).ends_with("(too many arguments)")
+        eval_error(&format!("{define_spread} return spread(101, cmsgpack.pack)"))
+            .ends_with("(too many arguments)")
     );
     assert!(
-        eval_error(&format!("{spread} return spread(100, function(...) return 1, ... end)"))
+        eval_error(&format!("{define_spread} return spread(100, function(...) return 1, ... end)"))
             .ends_with("(too many results)")
     );
 }
@@ -200,7 +207,7 @@ fn a_call_with_ten_thousand_arguments_or_results_is_an_error() {
 fn memory_for_arguments_stays_reserved_if_the_script_pauses_while_copying_them_to_lua() {
     let budget = MemoryBudget::new(64 * MIB);
     let arguments = (0..32).map(|byte| vec![byte; MIB]).collect();
-    let mut running = interpreter_with(&budget).begin(ScriptCall { arguments, ..script("return 1") });
-    assert!(matches!(running.resume(ScriptInput::Continue), ScriptStep::Pause));
+    let mut execution = interpreter_with(&budget).begin(ScriptCall { arguments, ..script("return 1") });
+    assert!(matches!(execution.resume(ScriptInput::Continue), ScriptStep::Pause));
     assert!(budget.used_bytes() > 31 * MIB, "{}", budget.used_bytes());
 }

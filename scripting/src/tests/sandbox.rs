@@ -6,7 +6,7 @@ use crate::testing::{eval, eval_error, eval_string, interpreter, run, script};
 
 #[test]
 fn globals_and_libraries_are_read_only() {
-    for change in [
+    for modifying_script in [
         "a = 10",
         "_G.a = 10",
         "redis = 1",
@@ -30,30 +30,33 @@ fn globals_and_libraries_are_read_only() {
         "setmetatable(getmetatable(''), {})",
     ] {
         assert!(
-            eval_error(change).ends_with("Attempt to modify a readonly table"),
-            "{change}: {}",
-            eval_error(change)
+            eval_error(modifying_script).ends_with("Attempt to modify a readonly table"),
+            "{modifying_script}: {}",
+            eval_error(modifying_script)
         );
     }
 }
 
 #[test]
 fn table_insert_cannot_modify_read_only_tables() {
-    for change in
+    for modifying_script in
         ["table.insert(redis, 'x')", "table.insert(_G, 1, 'x')", "table.insert(getmetatable('').__index, 1)"]
     {
-        let output = run(interpreter(), script(change), |_| Reply::Null);
-        assert!(output.result.unwrap_err().contains("Attempt to modify a readonly table"), "{change}");
-        let probe =
+        let output = run(interpreter(), script(modifying_script), |_| Reply::Null);
+        assert!(
+            output.result.unwrap_err().contains("Attempt to modify a readonly table"),
+            "{modifying_script}"
+        );
+        let read_back_script =
             "return tostring(rawget(redis, 1)) .. tostring(rawget(_G, 1)) .. tostring(rawget(string, 1))";
-        let next = run(output.interpreter.unwrap(), script(probe), |_| Reply::Null);
-        assert_eq!(next.result, Ok(Reply::text("nilnilnil")));
+        let next_output = run(output.interpreter.unwrap(), script(read_back_script), |_| Reply::Null);
+        assert_eq!(next_output.result, Ok(Reply::text("nilnilnil")));
     }
 }
 
 #[test]
 fn every_table_that_scripts_share_is_read_only() {
-    let walk = "
+    let visit_tables_script = "
         local visited, count = {[KEYS] = true, [ARGV] = true}, 0
         local function visit(value)
           if type(value) ~= 'table' or visited[value] then return end
@@ -64,18 +67,18 @@ fn every_table_that_scripts_share_is_read_only() {
         end
         visit(_G) visit(getmetatable(''))
         return count";
-    assert_eq!(eval(walk), Ok(Reply::Integer(14)));
+    assert_eq!(eval(visit_tables_script), Ok(Reply::Integer(14)));
 }
 
 #[test]
 fn only_the_globals_that_redis_provides_exist() {
-    let names = "
+    let list_globals_script = "
         local names = {}
         for name in pairs(_G) do names[#names + 1] = name end
         table.sort(names)
         return table.concat(names, ' ')";
     assert_eq!(
-        eval_string(names),
+        eval_string(list_globals_script),
         "ARGV KEYS _G _VERSION assert bit cjson cmsgpack collectgarbage coroutine error gcinfo getmetatable ipairs load \
          loadstring math next os pairs pcall rawequal rawget rawset redis select server setmetatable string struct table \
          tonumber tostring type unpack xpcall"
@@ -92,10 +95,10 @@ fn bytecode_is_rejected() {
         eval_string("return select(2, loadstring(string.dump(function() end)))"),
         "attempt to load a binary chunk"
     );
-    let by_pieces = "
+    let load_from_reader_script = "
         local code, sent = string.dump(function() end), false
         return select(2, load(function() if not sent then sent = true return code end end))";
-    assert_eq!(eval_string(by_pieces), "attempt to load a binary chunk");
+    assert_eq!(eval_string(load_from_reader_script), "attempt to load a binary chunk");
     assert!(eval_error("\u{1b}Lua").contains("attempt to load a binary chunk"));
 }
 
@@ -138,21 +141,21 @@ fn unpack_rejects_a_range_with_too_many_results() {
     // The default end of the range is the table's length, which Lua finds by a binary search over the integer
     // keys. The following keys are chosen so that the search returns a length of nearly 2^31, although the
     // table has few entries.
-    let first = (1_u32 << 13) - 1;
-    let mut keys: Vec<u32> = (0..18).map(|shift| first << shift).collect();
-    let (mut low, high) = (first << 17, first << 18);
+    let first_key = (1_u32 << 13) - 1;
+    let mut keys: Vec<u32> = (0..18).map(|shift| first_key << shift).collect();
+    let (mut low, high) = (first_key << 17, first_key << 18);
     while high - low > 1 {
         low = low.midpoint(high);
         keys.push(low);
     }
     let fields: String = keys.iter().map(|key| format!("[{key}] = 1, ")).collect();
-    let sparse = format!(
+    let sparse_table_script = format!(
         "local function make(...) return {{{fields} ...}} end
          local function grow(n, ...) if n == 0 then return make(...) end return grow(n - 1, {} ...) end
          local t = grow(42) assert(#t == 2^31 - 2^18 - 1) return unpack(t, -2^18 - 7000)",
         "1, ".repeat(195)
     );
-    assert_eq!(eval_error(&sparse), "ERR user_script:3: too many results to unpack");
+    assert_eq!(eval_error(&sparse_table_script), "ERR user_script:3: too many results to unpack");
     assert_eq!(
         eval_string("return table.concat({unpack({'a', 'b', 'c'}, 2)}) .. select('#', unpack({}, 1, 7000))"),
         "bc7000"
@@ -162,13 +165,17 @@ fn unpack_rejects_a_range_with_too_many_results() {
 #[test]
 fn a_script_larger_than_16_mib_is_rejected() {
     // CVE-2025-46819: the 32-bit counters in Lua's lexer can overflow on a very large script.
-    let long = format!("return '{}'", "x".repeat(16 << 20));
-    assert!(eval_error(&long).ends_with("script too large"));
+    let oversized_script = format!("return '{}'", "x".repeat(16 << 20));
+    assert!(eval_error(&oversized_script).ends_with("script too large"));
     assert_eq!(eval_string("return select(2, loadstring(('x'):rep(2^24 + 1)))"), "script too large");
     assert_eq!(
         eval_string("local s = (' '):rep(2^20) return select(2, load(function() return s end))"),
         "script too large"
     );
-    let brackets = format!("return [{}[ x", "=".repeat(1 << 20));
-    assert!(eval_error(&brackets).contains("unfinished long string"), "{}", &eval_error(&brackets)[..100]);
+    let long_bracket_script = format!("return [{}[ x", "=".repeat(1 << 20));
+    assert!(
+        eval_error(&long_bracket_script).contains("unfinished long string"),
+        "{}",
+        &eval_error(&long_bracket_script)[..100]
+    );
 }

@@ -36,16 +36,16 @@ fn a_script_can_call_commands_from_any_context() {
 #[test]
 fn many_scripts_can_be_suspended_at_once() {
     let text = "local sum = 0 for i = 1, 10 do sum = sum + redis.call('next', ARGV[1]) end return sum";
-    let mut all: Vec<_> = (0..20).map(|_| interpreter().begin(script(text))).collect();
+    let mut executions: Vec<_> = (0..20).map(|_| interpreter().begin(script(text))).collect();
     for _ in 0..10 {
-        for (number, running) in (0..).zip(&mut all) {
-            let ScriptStep::Command(_) = running.resume(ScriptInput::Reply(Reply::Integer(number))) else {
+        for (number, execution) in (0..).zip(&mut executions) {
+            let ScriptStep::Command(_) = execution.resume(ScriptInput::Reply(Reply::Integer(number))) else {
                 panic!()
             };
         }
     }
-    for (number, running) in (0..).zip(&mut all) {
-        let ScriptStep::Done(output) = running.resume(ScriptInput::Reply(Reply::Integer(number))) else {
+    for (number, execution) in (0..).zip(&mut executions) {
+        let ScriptStep::Done(output) = execution.resume(ScriptInput::Reply(Reply::Integer(number))) else {
             panic!()
         };
         assert_eq!(output.result, Ok(Reply::Integer(10 * number)));
@@ -54,10 +54,10 @@ fn many_scripts_can_be_suspended_at_once() {
 
 #[test]
 fn a_long_script_pauses_and_resumes() {
-    let mut running = interpreter().begin(script("local n = 0 for i = 1, 1e6 do n = n + 1 end return n"));
+    let mut execution = interpreter().begin(script("local n = 0 for i = 1, 1e6 do n = n + 1 end return n"));
     let mut pauses = 0;
     let output = loop {
-        match running.resume(ScriptInput::Continue) {
+        match execution.resume(ScriptInput::Continue) {
             ScriptStep::Pause => pauses += 1,
             ScriptStep::Command(command) => panic!("{command:?}"),
             ScriptStep::Done(output) => break output,
@@ -84,19 +84,19 @@ fn a_script_cannot_avoid_being_stopped() {
         "local t = {} for i = 1, 15 do local s = {} for i = 1, 50 do s[i] = t end t = s end return cmsgpack.pack(t)",
         "setmetatable({}, {__index = function(t, k) while true do end end}).x()",
     ] {
-        let mut running = interpreter.begin(script(text));
+        let mut execution = interpreter.begin(script(text));
         for _ in 0..5 {
-            assert!(!matches!(running.resume(ScriptInput::Continue), ScriptStep::Done(_)), "{text}");
+            assert!(!matches!(execution.resume(ScriptInput::Continue), ScriptStep::Done(_)), "{text}");
         }
-        let ScriptStep::Done(output) = running.resume(ScriptInput::Stop("ERR killed".to_string())) else {
+        let ScriptStep::Done(output) = execution.resume(ScriptInput::Stop("ERR killed".to_string())) else {
             panic!("{text}")
         };
         assert_eq!(output.result, Err("ERR killed".to_string()), "{text}");
         interpreter = output.interpreter.unwrap();
-        let next =
+        let next_output =
             run(interpreter, script("local n = 0 for i = 1, 1e5 do n = n + 1 end return n"), |_| Reply::Null);
-        assert_eq!(next.result, Ok(Reply::Integer(100_000)), "after {text}");
-        interpreter = next.interpreter.unwrap();
+        assert_eq!(next_output.result, Ok(Reply::Integer(100_000)), "after {text}");
+        interpreter = next_output.interpreter.unwrap();
     }
 }
 
@@ -104,21 +104,23 @@ fn a_script_cannot_avoid_being_stopped() {
 fn a_script_can_be_dropped_at_any_step_and_resuming_a_finished_script_is_an_error() {
     drop(interpreter().begin(script("return 1")));
     for text in CALL_SITES.iter().chain(&["while true do pcall(function() while true do end end) end"]) {
-        let mut running = interpreter().begin(script(text));
-        assert!(!matches!(running.resume(ScriptInput::Continue), ScriptStep::Done(_)));
-        drop(running);
+        let mut execution = interpreter().begin(script(text));
+        assert!(!matches!(execution.resume(ScriptInput::Continue), ScriptStep::Done(_)));
+        drop(execution);
     }
-    let mut running = interpreter().begin(script("return 1"));
-    let ScriptStep::Done(output) = running.resume(ScriptInput::Continue) else { panic!() };
+    let mut execution = interpreter().begin(script("return 1"));
+    let ScriptStep::Done(output) = execution.resume(ScriptInput::Continue) else { panic!() };
     assert_eq!(output.result, Ok(Reply::Integer(1)));
-    let ScriptStep::Done(after_end) = running.resume(ScriptInput::Continue) else { panic!() };
-    assert!(after_end.result.is_err() && after_end.interpreter.is_none());
+    let ScriptStep::Done(output_after_end) = execution.resume(ScriptInput::Continue) else { panic!() };
+    assert!(output_after_end.result.is_err() && output_after_end.interpreter.is_none());
 }
 
 #[test]
 fn a_script_can_be_stopped_before_it_starts() {
-    let mut running = interpreter().begin(script("return 1"));
-    let ScriptStep::Done(output) = running.resume(ScriptInput::Stop("ERR no".to_string())) else { panic!() };
+    let mut execution = interpreter().begin(script("return 1"));
+    let ScriptStep::Done(output) = execution.resume(ScriptInput::Stop("ERR no".to_string())) else {
+        panic!()
+    };
     assert_eq!(output.result, Err("ERR no".to_string()));
     assert!(output.interpreter.is_some());
 }
@@ -136,12 +138,13 @@ fn execution_is_deterministic() {
         seed: 42,
         ..ScriptCall::new(ScriptCode::Script(ScriptSource::new(text.as_bytes())))
     };
-    let first = run(interpreter(), call.clone(), |_| Reply::Null);
-    let second = run(first.interpreter.unwrap(), call.clone(), |_| Reply::Null);
-    assert!(matches!(&first.result, Ok(Reply::Array(items)) if items.len() == 4));
-    assert_eq!(first.result, second.result);
-    let other = run(second.interpreter.unwrap(), ScriptCall { seed: 43, ..call }, |_| Reply::Null);
-    assert_ne!(first.result, other.result);
+    let first_output = run(interpreter(), call.clone(), |_| Reply::Null);
+    let second_output = run(first_output.interpreter.unwrap(), call.clone(), |_| Reply::Null);
+    assert!(matches!(&first_output.result, Ok(Reply::Array(items)) if items.len() == 4));
+    assert_eq!(first_output.result, second_output.result);
+    let other_seed_output =
+        run(second_output.interpreter.unwrap(), ScriptCall { seed: 43, ..call }, |_| Reply::Null);
+    assert_ne!(first_output.result, other_seed_output.result);
 }
 
 #[test]
@@ -150,7 +153,7 @@ fn log_lines_are_returned_with_the_result() {
     let output = run(interpreter(), script(text), |_| Reply::Null);
     let logs: Vec<_> = output.logs.iter().map(|log| (log.level, log.text.as_slice())).collect();
     assert_eq!(logs, [(ScriptLogLevel::Warning, &b"one 2 three"[..]), (ScriptLogLevel::Debug, b"")]);
-    let many =
+    let many_lines_output =
         run(output.interpreter.unwrap(), script("for i = 1, 1e5 do redis.log(3, 'x') end"), |_| Reply::Null);
-    assert_eq!(many.logs.len(), 1000);
+    assert_eq!(many_lines_output.logs.len(), 1000);
 }

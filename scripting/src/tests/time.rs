@@ -17,12 +17,12 @@ const SETUP: &str = "
 ";
 
 /// Runs `call` up to its first `redis.call`, with which the scripts in this file mark the end of their setup.
-fn after_setup(call: ScriptCall) -> ScriptExecution {
-    let mut running = interpreter().begin(call);
+fn run_until_setup_ends(call: ScriptCall) -> ScriptExecution {
+    let mut execution = interpreter().begin(call);
     loop {
-        match running.resume(ScriptInput::Continue) {
+        match execution.resume(ScriptInput::Continue) {
             ScriptStep::Pause => {}
-            ScriptStep::Command(_) => return running,
+            ScriptStep::Command(_) => return execution,
             ScriptStep::Done(output) => panic!("{:?}", output.result),
         }
     }
@@ -30,11 +30,11 @@ fn after_setup(call: ScriptCall) -> ScriptExecution {
 
 /// Resumes the script with `input` until the script ends. Returns the number of pauses and the result.
 fn pauses_until_done(
-    running: &mut ScriptExecution,
+    execution: &mut ScriptExecution,
     input: impl Fn() -> ScriptInput,
 ) -> (usize, Result<Reply, String>) {
     for pauses in 0..10_000 {
-        if let ScriptStep::Done(output) = running.resume(input()) {
+        if let ScriptStep::Done(output) = execution.resume(input()) {
             return (pauses, output.result);
         }
     }
@@ -82,11 +82,11 @@ fn a_script_pauses_within_a_single_expensive_operation() {
     // script repeats each operation until the test replies to `redis.call('again')` with null.
     let loops =
         operations.map(|operation| format!("while redis.call('again') do {operation} end\n")).concat();
-    let mut running = after_setup(script(&format!("{SETUP} {loops} redis.call('end')")));
+    let mut execution = run_until_setup_ends(script(&format!("{SETUP} {loops} redis.call('end')")));
     let mut pauses_until_command = |reply: Reply| {
-        let (mut step, mut pauses) = (running.resume(ScriptInput::Reply(reply)), 0);
+        let (mut step, mut pauses) = (execution.resume(ScriptInput::Reply(reply)), 0);
         while matches!(step, ScriptStep::Pause) {
-            (step, pauses) = (running.resume(ScriptInput::Continue), pauses + 1);
+            (step, pauses) = (execution.resume(ScriptInput::Continue), pauses + 1);
         }
         assert!(matches!(step, ScriptStep::Command(_)), "{step:?}");
         pauses
@@ -131,16 +131,17 @@ fn a_single_call_that_would_run_for_hours_can_be_stopped_in_any_context() {
     ];
     for call in calls {
         for call_site in call_sites {
-            let mut running =
-                after_setup(script(&format!("local function f() {call} end redis.call('go') {call_site}")));
+            let mut execution = run_until_setup_ends(script(&format!(
+                "local function f() {call} end redis.call('go') {call_site}"
+            )));
             for _ in 0..20 {
                 assert!(
-                    matches!(running.resume(ScriptInput::Continue), ScriptStep::Pause),
+                    matches!(execution.resume(ScriptInput::Continue), ScriptStep::Pause),
                     "{call} in {call_site}"
                 );
             }
             let (pauses, result) =
-                pauses_until_done(&mut running, || ScriptInput::Stop("ERR killed".to_string()));
+                pauses_until_done(&mut execution, || ScriptInput::Stop("ERR killed".to_string()));
             assert_eq!(result, Err("ERR killed".to_string()), "{call} in {call_site}");
             assert!(pauses < 20, "{call} in {call_site}: {pauses} pauses");
         }
@@ -157,22 +158,24 @@ fn a_script_pauses_during_lookups_in_a_table_of_colliding_keys() {
         local absent = key(0)
         redis.call('go')
         for _ = 1, 1000 do local _ = t[absent] end";
-    let (pauses, _) = pauses_until_done(&mut after_setup(script(text)), || ScriptInput::Continue);
+    let (pauses, _) = pauses_until_done(&mut run_until_setup_ends(script(text)), || ScriptInput::Continue);
     assert!(pauses >= 10, "{pauses}");
 }
 
 #[test]
 fn long_strings_that_differ_in_a_few_bytes_do_not_cause_hash_collisions() {
     // Each hash collision counts as work, so many collisions would show up as additional pauses.
-    let pauses = |argument: fn(usize) -> String| {
-        let arguments = (0..5000).map(|id| argument(id).into_bytes()).collect();
-        let mut running = interpreter().begin(ScriptCall { arguments, ..script("return #ARGV") });
-        pauses_until_done(&mut running, || ScriptInput::Continue).0
+    let count_pauses = |make_argument: fn(usize) -> String| {
+        let arguments = (0..5000).map(|id| make_argument(id).into_bytes()).collect();
+        let mut execution = interpreter().begin(ScriptCall { arguments, ..script("return #ARGV") });
+        pauses_until_done(&mut execution, || ScriptInput::Continue).0
     };
-    let pauses_for_dissimilar_strings = pauses(|id| format!("{id:08}").repeat(125));
-    assert!(pauses(|id| format!("{{id:{id:06},{}}}", "x".repeat(988))) <= pauses_for_dissimilar_strings + 1);
+    let pauses_for_dissimilar_strings = count_pauses(|id| format!("{id:08}").repeat(125));
     assert!(
-        pauses(|id| format!("{}{id:06}{}", "x".repeat(500), "x".repeat(494)))
+        count_pauses(|id| format!("{{id:{id:06},{}}}", "x".repeat(988))) <= pauses_for_dissimilar_strings + 1
+    );
+    assert!(
+        count_pauses(|id| format!("{}{id:06}{}", "x".repeat(500), "x".repeat(494)))
             <= pauses_for_dissimilar_strings + 1
     );
 }
@@ -183,7 +186,8 @@ fn a_script_pauses_while_its_result_is_converted_to_a_reply_and_while_its_heap_i
         "local t = {} for _ = 1, 17 do t = {t, t} end redis.call('go') return t",
         "local t = {} for i = 1, 3e5 do t[i] = {} end redis.call('go')",
     ] {
-        let (pauses, result) = pauses_until_done(&mut after_setup(script(text)), || ScriptInput::Continue);
+        let (pauses, result) =
+            pauses_until_done(&mut run_until_setup_ends(script(text)), || ScriptInput::Continue);
         assert!(result.is_ok() && pauses >= 5, "{text}: {pauses} pauses");
     }
 }

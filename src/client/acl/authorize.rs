@@ -4,7 +4,7 @@
 use gyre_protocol::Args;
 
 use super::log::{AclLog, AclViolation};
-use super::{Denied, User};
+use super::{DeniedPart, User};
 use crate::client::commands::CommandError;
 use crate::client::table::Command;
 use crate::worker::node::Node;
@@ -32,7 +32,7 @@ impl CommandOrigin {
 #[derive(Debug)]
 pub struct Denial {
     /// The part of the request that is not permitted.
-    pub denied: Denied,
+    pub denied_part: DeniedPart,
     /// The explanation for the client, without an error code.
     pub message: String,
 }
@@ -57,8 +57,9 @@ pub fn authorize(
     origin: CommandOrigin,
     describe_client: impl FnOnce() -> Vec<u8>,
 ) -> Result<(), Denial> {
-    let Err(denied) = user.check(command, args) else { return Ok(()) };
-    let violation = AclViolation::denied(origin, user, (command, args, denied), describe_client());
+    let Err(denied_part) = user.check(command, args) else { return Ok(()) };
+    let violation =
+        AclViolation::denied_request(origin, user, (command, args, denied_part), describe_client());
     log.record(node.config.load().acllog_max_len, violation, node.now().wall);
-    Err(Denial { denied, message: user.explain(command, denied) })
+    Err(Denial { denied_part, message: user.denial_message(command, denied_part) })
 }

@@ -7,7 +7,7 @@ use gyre_protocol::Args;
 use gyre_storage::UnixMillis;
 use parking_lot::Mutex;
 
-use super::{CommandOrigin, Denied, User};
+use super::{CommandOrigin, DeniedPart, User};
 use crate::client::table::Command;
 
 /// If an equal violation occurred at most this many milliseconds ago, a violation increments the count of the
@@ -36,28 +36,40 @@ pub struct AclViolation {
 impl AclViolation {
     /// Creates the violation for a request that `user` may not run. `args` is the request, `command` is its
     /// command, and `denied_part` is the part that is not permitted.
-    pub fn denied(
+    pub fn denied_request(
         origin: CommandOrigin,
         user: &User,
-        (command, args, denied): (&Command, Args<'_>, Denied),
+        (command, args, denied_part): (&Command, Args<'_>, DeniedPart),
         client: Vec<u8>,
     ) -> AclViolation {
-        let (reason, object) = match denied {
-            Denied::Command => ("command", command.name.as_bytes()),
-            Denied::Key(index) => ("key", args.arg(index)),
-            Denied::Channel(index) => ("channel", args.arg(index)),
+        let (reason, object) = match denied_part {
+            DeniedPart::Command => ("command", command.name.as_bytes()),
+            DeniedPart::Key(index) => ("key", args.arg(index)),
+            DeniedPart::Channel(index) => ("channel", args.arg(index)),
         };
-        AclViolation { reason, origin, object: truncated(object), user: truncated(&user.name), client }
+        AclViolation {
+            reason,
+            origin,
+            object: truncate_name(object),
+            user: truncate_name(&user.name),
+            client,
+        }
     }
 
     /// Creates the violation for a login that has failed because the password was wrong, or because `user` is
     /// unknown or disabled. `command` is the command that attempted the login: `AUTH` or `HELLO`.
     pub fn failed_login(origin: CommandOrigin, command: &[u8], user: &[u8], client: Vec<u8>) -> AclViolation {
-        AclViolation { reason: "auth", origin, object: truncated(command), user: truncated(user), client }
+        AclViolation {
+            reason: "auth",
+            origin,
+            object: truncate_name(command),
+            user: truncate_name(user),
+            client,
+        }
     }
 }
 
-fn truncated(name: &[u8]) -> Vec<u8> {
+fn truncate_name(name: &[u8]) -> Vec<u8> {
     name.get(..NAME_BYTES_MAX).unwrap_or(name).to_vec()
 }
 
@@ -68,9 +80,9 @@ pub struct AclLogEntry {
     pub count: u64,
     pub violation: AclViolation,
     /// The time of the first occurrence.
-    pub first: UnixMillis,
+    pub first_at: UnixMillis,
     /// The time of the latest occurrence.
-    pub last: UnixMillis,
+    pub last_at: UnixMillis,
 }
 
 /// A bounded log of this node's ACL violations, the newest first.
@@ -86,16 +98,16 @@ impl AclLog {
         let mut entries = self.entries.lock();
         let is_equal = |entry: &AclLogEntry| {
             let AclViolation { reason, origin, object, user, .. } = &entry.violation;
-            now.0.saturating_sub(entry.last.0) <= GROUPING_WINDOW_MS
+            now.0.saturating_sub(entry.last_at.0) <= GROUPING_WINDOW_MS
                 && (reason, origin, object, user)
                     == (&violation.reason, &violation.origin, &violation.object, &violation.user)
         };
-        let existing = entries.iter().take(GROUPING_ENTRIES_MAX).position(is_equal);
-        let entry = match existing.and_then(|at| entries.remove(at)) {
-            Some(entry) => AclLogEntry { count: entry.count + 1, violation, last: now, ..entry },
+        let existing_index = entries.iter().take(GROUPING_ENTRIES_MAX).position(is_equal);
+        let entry = match existing_index.and_then(|index| entries.remove(index)) {
+            Some(entry) => AclLogEntry { count: entry.count + 1, violation, last_at: now, ..entry },
             None => {
                 let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-                AclLogEntry { id, count: 1, violation, first: now, last: now }
+                AclLogEntry { id, count: 1, violation, first_at: now, last_at: now }
             }
         };
         entries.push_front(entry);
@@ -133,11 +145,11 @@ mod tests {
         let log = AclLog::default();
         [("a", 0), ("b", 1), ("a", 60_000), ("a", 120_001)]
             .into_iter()
-            .for_each(|(key, at)| record(&log, key, at));
+            .for_each(|(key, now_ms)| record(&log, key, now_ms));
         let entries: Vec<_> = log
             .latest(9)
             .into_iter()
-            .map(|entry| (entry.id, entry.count, entry.first.0, entry.last.0))
+            .map(|entry| (entry.id, entry.count, entry.first_at.0, entry.last_at.0))
             .collect();
         assert_eq!(entries, [(2, 1, 120_001, 120_001), (0, 2, 0, 60_000), (1, 1, 1, 1)]);
         assert_eq!(log.latest(2)[1].violation.client, b"60000");

@@ -15,7 +15,7 @@ pub mod user;
 pub mod users;
 
 pub use authorize::{CommandOrigin, Denial, authorize};
-pub use selector::Denied;
+pub use selector::DeniedPart;
 pub use user::{DEFAULT_USER_NAME, User, UserId};
 pub use users::Users;
 
@@ -23,7 +23,7 @@ pub use users::Users;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleError {
     /// The rule names a command or category that does not exist.
-    Unknown,
+    UnknownCommandOrCategory,
     Syntax,
     PatternAfterAllKeys,
     PatternAfterAllChannels,
@@ -37,7 +37,7 @@ impl RuleError {
     /// The error message that Redis uses.
     pub fn text(self) -> &'static str {
         match self {
-            RuleError::Unknown => "Unknown command or category name in ACL",
+            RuleError::UnknownCommandOrCategory => "Unknown command or category name in ACL",
             RuleError::Syntax => "Syntax error",
             RuleError::PatternAfterAllKeys => {
                 "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any effect. \

@@ -36,7 +36,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The consistency level at which the users are read. It is strict, so that only the key's own replicas are
 /// read: a fallback might not have the users.
-const LEVEL: Level = Level::strict(Consistency::Quorum);
+const READ_LEVEL: Level = Level::strict(Consistency::Quorum);
 
 /// Installs the copy that `node` persisted before it stopped, if there is one.
 ///
@@ -72,30 +72,31 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     if !node.is_bootstrapped() {
         return false;
     }
-    let _exclusive = users.refreshing.lock().await;
+    let _refresh_guard = users.refresh_lock.lock().await;
     let key = KeyRef::new(USERS_DB, USERS_KEY);
-    let read =
-        worker.execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, LEVEL));
-    let Outcome::Record(read) = read.await else { return false };
-    let local = users.record();
-    let earlier = match &local {
-        Some(local) => Some(local.clone()),
-        None => combine_copies(&rpc::users_of_peers(worker).await, &read),
+    let quorum_record =
+        worker.execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, READ_LEVEL));
+    let Outcome::Record(quorum_record) = quorum_record.await else { return false };
+    let local_copy = users.record();
+    let previous_copy = match &local_copy {
+        Some(local_copy) => Some(local_copy.clone()),
+        None => combine_copies(&rpc::users_of_peers(worker).await, &quorum_record),
     };
-    let Some(earlier) = earlier else { return false };
+    let Some(previous_copy) = previous_copy else { return false };
     let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
-    let merged = merge(&earlier, &read, Hlc::from_millis(node.now().wall.0.saturating_sub(grace_ms)));
-    if local.as_ref() != Some(&merged) {
+    let merged =
+        merge(&previous_copy, &quorum_record, Hlc::from_millis(node.now().wall.0.saturating_sub(grace_ms)));
+    if local_copy.as_ref() != Some(&merged) {
         install(node, users, merged.clone());
         notify_workers(worker).await;
         persist(node, merged.clone()).await;
     }
     node.are_users_loaded.store(true, Ordering::Relaxed);
-    if !encoded_users(&merged).eq(encoded_users(&read)) && merged.rows(key).next().is_some() {
+    if !encoded_users(&merged).eq(encoded_users(&quorum_record)) && merged.rows(key).next().is_some() {
         // Write the rows that the replicas lack back to them. If that fails, the next refresh tries again.
-        let written =
+        let write_outcome =
             worker.execute(|core, shell, now, tag| core.restore(shell, now, tag, key, merged)).await;
-        if let Outcome::Written(_) = written {
+        if let Outcome::Written(_) = write_outcome {
             tracing::warn!(
                 "the replicas of the ACL users had lost changes; restored them from this node's copy"
             );
@@ -110,11 +111,11 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
 /// Tombstone GC may have removed tombstones older than `purged_before` from the replicas. If such tombstones
 /// are the only rows of `previous_copy` that `quorum_record` lacks, the result is `quorum_record` itself, so
 /// that the tombstones of deleted users do not accumulate in the copy.
-fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
-    let (merged, key) = (earlier.merge(read), KeyRef::new(USERS_DB, USERS_KEY));
-    let lacks_only_old_tombstones = encoded_users(&merged).eq(encoded_users(read))
-        && merged.rows(key).all(|row| row.version.hlc < purged_before || read.covers(&row));
-    if lacks_only_old_tombstones { read.clone() } else { merged }
+fn merge(previous_copy: &Record, quorum_record: &Record, purged_before: Hlc) -> Record {
+    let (merged, key) = (previous_copy.merge(quorum_record), KeyRef::new(USERS_DB, USERS_KEY));
+    let lacks_only_old_tombstones = encoded_users(&merged).eq(encoded_users(quorum_record))
+        && merged.rows(key).all(|row| row.version.hlc < purged_before || quorum_record.covers(&row));
+    if lacks_only_old_tombstones { quorum_record.clone() } else { merged }
 }
 
 /// Another member's reply to a request for its copy of the users.
@@ -134,40 +135,42 @@ pub enum PeerCopy {
 /// Returns `None` if `quorum_record` contains no users, no member has sent a copy, and at least one member
 /// did not reply. In that case, the node cannot tell whether the cluster is new or the replicas have lost the
 /// users.
-fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
-    let known = copies.iter().filter_map(|copy| match copy {
+fn combine_copies(copies: &[PeerCopy], quorum_record: &Record) -> Option<Record> {
+    let received_copies = copies.iter().filter_map(|copy| match copy {
         PeerCopy::HasCopy(record) => Some(record.clone()),
         PeerCopy::NoCopy | PeerCopy::NoReply => None,
     });
-    let is_conclusive = encoded_users(read).next().is_some() || !copies.contains(&PeerCopy::NoReply);
-    known.reduce(|all, one| all.merge(&one)).or(is_conclusive.then_some(Record::ABSENT))
+    let is_conclusive = encoded_users(quorum_record).next().is_some() || !copies.contains(&PeerCopy::NoReply);
+    received_copies
+        .reduce(|merged_copy, copy| merged_copy.merge(&copy))
+        .or(is_conclusive.then_some(Record::ABSENT))
 }
 
-/// Makes `record` this node's copy of the users, and updates `Node::restricts_anonymous` to match.
+/// Makes `record` this node's copy of the users, and updates `Node::restricts_anonymous_clients` to match.
 fn install(node: &Node, users: &Users, record: Record) {
     users.install(record);
     let permits_everything_anonymously =
         |user: Arc<User>| user.allows_anonymous_login() && user.is_unrestricted();
-    node.restricts_anonymous
+    node.restricts_anonymous_clients
         .store(!users.get(DEFAULT_USER_NAME).is_some_and(permits_everything_anonymously), Ordering::Release);
 }
 
 /// Tells every worker that the users have changed, and returns once all workers have updated their
 /// connections.
 async fn notify_workers(worker: &Rc<Worker>) {
-    let (done, mut all_done) = tokio::sync::mpsc::unbounded_channel::<()>();
+    let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel::<()>();
     worker.node().on_every_worker(move |worker| {
         worker.clients().users_changed(worker);
         // Each worker's closure owns a clone of `sender`. The channel closes when the last closure has run
         // and is dropped, which ends the loop below.
-        let _keep_alive = &done;
+        let _keep_alive = &sender;
     });
-    while all_done.recv().await.is_some() {}
+    while receiver.recv().await.is_some() {}
 }
 
 async fn persist(node: &Node, record: Record) {
     let store = Arc::clone(&node.store);
-    if let Err(error) = blocking(move || store.meta_put_durably(META_USERS, record.encoded())).await {
+    if let Err(error) = blocking(move || store.meta_put_or_fail(META_USERS, record.encoded())).await {
         tracing::warn!(%error, "cannot persist the ACL users: after a restart this node will start with an older copy");
     }
 }

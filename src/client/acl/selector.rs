@@ -51,26 +51,26 @@ pub(super) const UNSUPPORTED_COMMANDS: &[&str] = &[
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
     /// Whether each command is permitted, by its [index](Command::index).
-    commands: Vec<bool>,
+    is_command_permitted: Vec<bool>,
     /// Whether commands are permitted unless a rule denies them, as after `+@all`.
     allows_by_default: bool,
     /// The command rules since the last `+@all` or `-@all`, in lowercase, except for those that later rules
     /// have replaced.
-    rules: Vec<String>,
+    command_rules: Vec<String>,
     /// Commands that are permitted only with a specific first argument, as in `+select|0`: the command's
     /// index and that argument.
     first_arguments: Vec<(usize, String)>,
     allows_all_keys: bool,
-    keys: Vec<KeyPattern>,
+    key_patterns: Vec<KeyPattern>,
     allows_all_channels: bool,
-    channels: Vec<Vec<u8>>,
+    channel_patterns: Vec<Vec<u8>>,
 }
 
 /// A glob pattern, and whether the keys that match it may be read, written, or both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyPattern {
-    reads: bool,
-    writes: bool,
+    allows_read: bool,
+    allows_write: bool,
     pattern: Vec<u8>,
 }
 
@@ -81,7 +81,7 @@ struct KeyPattern {
 /// according to the derived `Ord`. For example, if one selector denies the command and another denies only a
 /// key, the error is about the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Denied {
+pub enum DeniedPart {
     Command,
     Key(usize),
     Channel(usize),
@@ -91,47 +91,62 @@ impl Selector {
     /// A selector that permits nothing.
     pub fn deny_all() -> Selector {
         Selector {
-            commands: vec![false; table::all().len()],
+            is_command_permitted: vec![false; table::all().len()],
             allows_by_default: false,
-            rules: Vec::new(),
+            command_rules: Vec::new(),
             first_arguments: Vec::new(),
             allows_all_keys: false,
-            keys: Vec::new(),
+            key_patterns: Vec::new(),
             allows_all_channels: false,
-            channels: Vec::new(),
+            channel_patterns: Vec::new(),
         }
     }
 
     /// A selector that permits everything.
     pub fn allow_all() -> Selector {
-        let commands = vec![true; table::all().len()];
+        let is_command_permitted = vec![true; table::all().len()];
         let (allows_by_default, allows_all_keys, allows_all_channels) = (true, true, true);
-        Selector { commands, allows_by_default, allows_all_keys, allows_all_channels, ..Selector::deny_all() }
+        Selector {
+            is_command_permitted,
+            allows_by_default,
+            allows_all_keys,
+            allows_all_channels,
+            ..Selector::deny_all()
+        }
     }
 
     /// Whether the selector permits everything, so that no checks are needed.
     pub fn allows_everything(&self) -> bool {
-        self.allows_by_default && self.rules.is_empty() && self.allows_all_keys && self.allows_all_channels
+        self.allows_by_default
+            && self.command_rules.is_empty()
+            && self.allows_all_keys
+            && self.allows_all_channels
     }
 
     /// Applies one rule. If that fails, the selector is unchanged.
     pub fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule {
             _ if is(rule, "allkeys") || rule == b"~*" => {
-                (self.allows_all_keys, self.keys) = (true, Vec::new());
+                (self.allows_all_keys, self.key_patterns) = (true, Vec::new());
             }
-            _ if is(rule, "resetkeys") => (self.allows_all_keys, self.keys) = (false, Vec::new()),
+            _ if is(rule, "resetkeys") => (self.allows_all_keys, self.key_patterns) = (false, Vec::new()),
             _ if is(rule, "allchannels") || rule == b"&*" => {
-                (self.allows_all_channels, self.channels) = (true, Vec::new());
+                (self.allows_all_channels, self.channel_patterns) = (true, Vec::new());
             }
-            _ if is(rule, "resetchannels") => (self.allows_all_channels, self.channels) = (false, Vec::new()),
+            _ if is(rule, "resetchannels") => {
+                (self.allows_all_channels, self.channel_patterns) = (false, Vec::new());
+            }
             _ if is(rule, "allcommands") || is(rule, "+@all") => self.set_all_permissions(true),
             _ if is(rule, "nocommands") || is(rule, "-@all") => self.set_all_permissions(false),
             [b'~', pattern @ ..] => {
-                self.add_keys(KeyPattern { reads: true, writes: true, pattern: pattern.to_vec() })?;
+                self.add_key_pattern(KeyPattern {
+                    allows_read: true,
+                    allows_write: true,
+                    pattern: pattern.to_vec(),
+                })?;
             }
-            [b'%', rest @ ..] => self.add_keys(KeyPattern::parse(rest)?)?,
-            [b'&', channel @ ..] => self.add_channels(channel)?,
+            [b'%', suffix @ ..] => self.add_key_pattern(KeyPattern::parse(suffix)?)?,
+            [b'&', channel @ ..] => self.add_channel_pattern(channel)?,
             // When a user is stored, its rules are separated by whitespace. So if the single rule
             // `+select|1 +@all` were accepted, it would be read back as two rules, the second of which
             // permits every command.
@@ -151,18 +166,18 @@ impl Selector {
     /// version, but stays in the list of rules.
     pub fn apply_stored(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match (self.apply(rule), rule) {
-            (Err(RuleError::Unknown), [sign, name @ ..]) => {
+            (Err(RuleError::UnknownCommandOrCategory), [sign, name @ ..]) => {
                 self.record_rule(&String::from_utf8_lossy(name).to_ascii_lowercase(), *sign == b'+');
                 Ok(())
             }
-            (applied, _) => applied,
+            (result, _) => result,
         }
     }
 
     fn set_all_permissions(&mut self, is_permitted: bool) {
-        self.commands.fill(is_permitted);
+        self.is_command_permitted.fill(is_permitted);
         self.allows_by_default = is_permitted;
-        self.rules.clear();
+        self.command_rules.clear();
         self.first_arguments.clear();
     }
 
@@ -170,8 +185,9 @@ impl Selector {
     /// (`@read`), a command, a subcommand (`config|get`), or a command with its first argument (`select|0`).
     fn set_permission(&mut self, name: &str, is_permitted: bool) -> Result<(), RuleError> {
         if let Some(category) = name.strip_prefix('@') {
-            let members = table::in_category(category.as_bytes()).ok_or(RuleError::Unknown)?;
-            members.for_each(|command| self.set_command_permission(command, is_permitted));
+            let category_commands =
+                table::in_category(category.as_bytes()).ok_or(RuleError::UnknownCommandOrCategory)?;
+            category_commands.for_each(|command| self.set_command_permission(command, is_permitted));
             return Ok(());
         }
         if let Some(command) = table::by_full_name(name.as_bytes()) {
@@ -180,13 +196,14 @@ impl Selector {
         }
         match name.rsplit_once('|').filter(|_| is_permitted) {
             _ if UNSUPPORTED_COMMANDS.contains(&name) => Ok(()),
-            None => Err(RuleError::Unknown),
+            None => Err(RuleError::UnknownCommandOrCategory),
             Some((command, argument)) => {
-                let command = table::by_full_name(command.as_bytes()).ok_or(RuleError::Unknown)?;
+                let command =
+                    table::by_full_name(command.as_bytes()).ok_or(RuleError::UnknownCommandOrCategory)?;
                 match command {
                     _ if command.name.contains('|') => return Err(RuleError::ArgumentOfSubcommand),
                     _ if argument.is_empty() => return Err(RuleError::Syntax),
-                    _ if command.has_subcommands() => return Err(RuleError::Unknown),
+                    _ if command.has_subcommands() => return Err(RuleError::UnknownCommandOrCategory),
                     _ => self.first_arguments.push((command.index(), argument.to_owned())),
                 }
                 Ok(())
@@ -197,7 +214,7 @@ impl Selector {
     fn set_command_permission(&mut self, command: &Command, is_permitted: bool) {
         for command in command.with_subcommands() {
             self.first_arguments.retain(|(command_index, _)| *command_index != command.index());
-            if let Some(existing) = self.commands.get_mut(command.index()) {
+            if let Some(existing) = self.is_command_permitted.get_mut(command.index()) {
                 *existing = is_permitted;
             }
         }
@@ -206,86 +223,95 @@ impl Selector {
     /// Appends a command rule, and removes earlier rules for the same name or its subcommands.
     fn record_rule(&mut self, name: &str, is_permitted: bool) {
         let is_replaced = |rule: &str| {
-            let rest = rule.get(1..).and_then(|rule| rule.strip_prefix(name));
-            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('|'))
+            let suffix = rule.get(1..).and_then(|rule| rule.strip_prefix(name));
+            suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('|'))
         };
-        self.rules.retain(|rule| !is_replaced(rule));
-        self.rules.push(format!("{}{name}", if is_permitted { '+' } else { '-' }));
+        self.command_rules.retain(|rule| !is_replaced(rule));
+        self.command_rules.push(format!("{}{name}", if is_permitted { '+' } else { '-' }));
     }
 
-    fn add_keys(&mut self, added: KeyPattern) -> Result<(), RuleError> {
+    fn add_key_pattern(&mut self, new_pattern: KeyPattern) -> Result<(), RuleError> {
         if self.allows_all_keys {
             return Err(RuleError::PatternAfterAllKeys);
         }
-        if has_whitespace_or_nul(&added.pattern) {
+        if has_whitespace_or_nul(&new_pattern.pattern) {
             return Err(RuleError::Syntax);
         }
-        match self.keys.iter_mut().find(|existing| existing.pattern == added.pattern) {
+        match self.key_patterns.iter_mut().find(|existing| existing.pattern == new_pattern.pattern) {
             Some(existing) => {
-                existing.reads |= added.reads;
-                existing.writes |= added.writes;
+                existing.allows_read |= new_pattern.allows_read;
+                existing.allows_write |= new_pattern.allows_write;
             }
-            None => self.keys.push(added),
+            None => self.key_patterns.push(new_pattern),
         }
         Ok(())
     }
 
-    fn add_channels(&mut self, pattern: &[u8]) -> Result<(), RuleError> {
+    fn add_channel_pattern(&mut self, pattern: &[u8]) -> Result<(), RuleError> {
         if self.allows_all_channels {
             return Err(RuleError::PatternAfterAllChannels);
         }
         if has_whitespace_or_nul(pattern) {
             return Err(RuleError::Syntax);
         }
-        if !self.channels.iter().any(|existing| existing == pattern) {
-            self.channels.push(pattern.to_vec());
+        if !self.channel_patterns.iter().any(|existing| existing == pattern) {
+            self.channel_patterns.push(pattern.to_vec());
         }
         Ok(())
     }
 
     /// The selector's command rules.
     pub fn describe_commands(&self) -> Vec<u8> {
-        let first = if self.allows_by_default { "+@all" } else { "-@all" };
-        let rules = self.rules.iter().map(String::as_str);
-        [first].into_iter().chain(rules).collect::<Vec<_>>().join(" ").into_bytes()
+        let base_rule = if self.allows_by_default { "+@all" } else { "-@all" };
+        let command_rules = self.command_rules.iter().map(String::as_str);
+        [base_rule].into_iter().chain(command_rules).collect::<Vec<_>>().join(" ").into_bytes()
     }
 
     /// The selector's key rules.
     pub fn describe_keys(&self) -> Vec<u8> {
-        if self.allows_all_keys { b"~*".to_vec() } else { join(self.keys.iter().map(KeyPattern::describe)) }
+        if self.allows_all_keys {
+            b"~*".to_vec()
+        } else {
+            join(self.key_patterns.iter().map(KeyPattern::describe))
+        }
     }
 
     /// The selector's channel rules.
     pub fn describe_channels(&self) -> Vec<u8> {
-        let described = |pattern: &Vec<u8>| [b"&", pattern.as_slice()].concat();
-        if self.allows_all_channels { b"&*".to_vec() } else { join(self.channels.iter().map(described)) }
+        let describe_pattern = |pattern: &Vec<u8>| [b"&", pattern.as_slice()].concat();
+        if self.allows_all_channels {
+            b"&*".to_vec()
+        } else {
+            join(self.channel_patterns.iter().map(describe_pattern))
+        }
     }
 
     /// The rules that produce this selector when they are applied to [`Selector::deny_all`].
     pub fn describe(&self) -> Vec<u8> {
-        let reset = if self.allows_all_channels { Vec::new() } else { b"resetchannels".to_vec() };
-        let parts = [self.describe_keys(), reset, self.describe_channels(), self.describe_commands()];
+        let reset_rule = if self.allows_all_channels { Vec::new() } else { b"resetchannels".to_vec() };
+        let parts = [self.describe_keys(), reset_rule, self.describe_channels(), self.describe_commands()];
         join(parts.into_iter().filter(|part| !part.is_empty()))
     }
 
     /// Checks whether the selector permits running `command` with `args`.
-    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
+    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), DeniedPart> {
         if !self.permits_command(command, args) {
-            return Err(Denied::Command);
+            return Err(DeniedPart::Command);
         }
         if !self.allows_all_keys {
             for (index, flags) in command.keys_with_access(args) {
-                let reads = flags.contains("access");
-                let writes = flags.contains("insert") || flags.contains("delete") || flags.contains("update");
-                if !flags.contains("not_key") && !self.permits_key(args.arg(index), reads, writes) {
-                    return Err(Denied::Key(index));
+                let needs_read = flags.contains("access");
+                let needs_write =
+                    flags.contains("insert") || flags.contains("delete") || flags.contains("update");
+                if !flags.contains("not_key") && !self.permits_key(args.arg(index), needs_read, needs_write) {
+                    return Err(DeniedPart::Key(index));
                 }
             }
         }
-        let (channels, is_pattern) = channels_of(command, args.len());
-        for index in channels {
+        let (channel_indexes, is_pattern) = channel_arguments(command, args.len());
+        for index in channel_indexes {
             if !self.permits_channel(args.arg(index), is_pattern) {
-                return Err(Denied::Channel(index));
+                return Err(DeniedPart::Channel(index));
             }
         }
         Ok(())
@@ -296,14 +322,15 @@ impl Selector {
             *command_index == command.index() && args.len() > 1 && is(args.arg(1), argument)
         };
         command.flags.contains("no_auth")
-            || self.commands.get(command.index()) == Some(&true)
+            || self.is_command_permitted.get(command.index()) == Some(&true)
             || self.first_arguments.iter().any(matches_first_argument)
     }
 
-    fn permits_key(&self, key: &[u8], reads: bool, writes: bool) -> bool {
-        let has_needed_access =
-            |key_pattern: &KeyPattern| (key_pattern.reads || !reads) && (key_pattern.writes || !writes);
-        self.keys
+    fn permits_key(&self, key: &[u8], needs_read: bool, needs_write: bool) -> bool {
+        let has_needed_access = |key_pattern: &KeyPattern| {
+            (key_pattern.allows_read || !needs_read) && (key_pattern.allows_write || !needs_write)
+        };
+        self.key_patterns
             .iter()
             .any(|key_pattern| has_needed_access(key_pattern) && glob::matches(&key_pattern.pattern, key))
     }
@@ -316,46 +343,49 @@ impl Selector {
     /// Whether the selector's key patterns permit reading every key.
     pub fn may_read_all_keys(&self) -> bool {
         self.allows_all_keys
-            || self.keys.iter().any(|key_pattern| key_pattern.reads && key_pattern.pattern == b"*")
+            || self
+                .key_patterns
+                .iter()
+                .any(|key_pattern| key_pattern.allows_read && key_pattern.pattern == b"*")
     }
 
     /// Whether the selector permits access to `channel`. If `is_pattern` is set, `channel` is a subscription
     /// pattern. It is then compared literally: it must equal one of the selector's own patterns.
     pub fn permits_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
-        let is_permitted = |allowed: &Vec<u8>| {
-            if is_pattern { allowed == channel } else { glob::matches(allowed, channel) }
+        let is_permitted = |allowed_pattern: &Vec<u8>| {
+            if is_pattern { allowed_pattern == channel } else { glob::matches(allowed_pattern, channel) }
         };
-        self.allows_all_channels || self.channels.iter().any(is_permitted)
+        self.allows_all_channels || self.channel_patterns.iter().any(is_permitted)
     }
 }
 
 impl KeyPattern {
     /// Parses the part of a rule after the `%`: `R~…`, `W~…` or `RW~…`.
     fn parse(rule: &[u8]) -> Result<KeyPattern, RuleError> {
-        let tilde = rule.iter().position(|byte| *byte == b'~').ok_or(RuleError::Syntax)?;
-        let (kinds, pattern) = rule.split_at(tilde);
-        let (reads, writes) = match kinds.to_ascii_uppercase().as_slice() {
+        let tilde_index = rule.iter().position(|byte| *byte == b'~').ok_or(RuleError::Syntax)?;
+        let (access_letters, pattern) = rule.split_at(tilde_index);
+        let (allows_read, allows_write) = match access_letters.to_ascii_uppercase().as_slice() {
             b"R" => (true, false),
             b"W" => (false, true),
             b"RW" | b"WR" => (true, true),
             _ => return Err(RuleError::Syntax),
         };
-        Ok(KeyPattern { reads, writes, pattern: pattern.get(1..).unwrap_or_default().to_vec() })
+        Ok(KeyPattern { allows_read, allows_write, pattern: pattern.get(1..).unwrap_or_default().to_vec() })
     }
 
     fn describe(&self) -> Vec<u8> {
-        let kinds: &[u8] = match (self.reads, self.writes) {
+        let rule_prefix: &[u8] = match (self.allows_read, self.allows_write) {
             (true, false) => b"%R~",
             (false, true) => b"%W~",
             _ => b"~",
         };
-        [kinds, &self.pattern].concat()
+        [rule_prefix, &self.pattern].concat()
     }
 }
 
 /// Returns the indexes of the arguments of `command` that name channels, and whether those arguments are
 /// patterns. The range is empty for the commands that unsubscribe, because unsubscribing needs no permission.
-fn channels_of(command: &Command, argument_count: usize) -> (std::ops::Range<usize>, bool) {
+fn channel_arguments(command: &Command, argument_count: usize) -> (std::ops::Range<usize>, bool) {
     match command.name {
         "publish" | "spublish" => (1..2, false),
         "subscribe" | "ssubscribe" => (1..argument_count, false),

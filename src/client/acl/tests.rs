@@ -17,11 +17,11 @@ fn with_rules(user: &User, rules: &str) -> Result<User, String> {
     user.apply_all(rules.split(' ').map(str::as_bytes)).map(|()| user)
 }
 
-fn described(user: &User) -> String {
+fn description(user: &User) -> String {
     String::from_utf8(user.describe()).unwrap()
 }
 
-fn check(user: &User, request: &str) -> Result<(), Denied> {
+fn check(user: &User, request: &str) -> Result<(), DeniedPart> {
     let args: OwnedArgs = request.split(' ').collect();
     let command = table::find_by_args(args.args()).unwrap_or_else(|| panic!("no command: {request}"));
     user.check(command, args.args())
@@ -44,7 +44,7 @@ fn a_user_is_described_as_in_acl_list() {
         ("+select|0", "off sanitize-payload resetchannels -@all +select|0"),
         (" ", "off sanitize-payload resetchannels -@all"),
     ] {
-        assert_eq!(described(&user(rules)), expected, "{rules}");
+        assert_eq!(description(&user(rules)), expected, "{rules}");
     }
 }
 
@@ -66,62 +66,62 @@ fn a_later_rule_replaces_earlier_rules_for_the_same_name() {
 
 #[test]
 fn invalid_rules_are_rejected_with_redis_error_messages() {
-    let syntax = "Syntax error";
-    let unknown = "Unknown command or category name in ACL";
+    let syntax_error = "Syntax error";
+    let unknown_name_error = "Unknown command or category name in ACL";
     for (rules, rule, text) in [
-        ("on foo", "foo", syntax),
-        ("+foo", "+foo", unknown),
-        ("+@foo", "+@foo", unknown),
-        ("+config|foo", "+config|foo", unknown),
-        ("-get|a", "-get|a", unknown),
-        ("+get|a|b", "+get|a|b", unknown),
-        ("+get|", "+get|", syntax),
+        ("on foo", "foo", syntax_error),
+        ("+foo", "+foo", unknown_name_error),
+        ("+@foo", "+@foo", unknown_name_error),
+        ("+config|foo", "+config|foo", unknown_name_error),
+        ("-get|a", "-get|a", unknown_name_error),
+        ("+get|a|b", "+get|a|b", unknown_name_error),
+        ("+get|", "+get|", syntax_error),
         ("+config|get|a", "+config|get|a", "Allowing first-arg of a subcommand is not supported"),
-        ("%X~a", "%X~a", syntax),
-        ("%RR~a", "%RR~a", syntax),
-        (")", ")", syntax),
-        ("(foo)", "(foo)", syntax),
-        ("(on)", "(on)", syntax),
+        ("%X~a", "%X~a", syntax_error),
+        ("%RR~a", "%RR~a", syntax_error),
+        (")", ")", syntax_error),
+        ("(foo)", "(foo)", syntax_error),
+        ("(on)", "(on)", syntax_error),
         ("<p", "<p", "The password you are trying to remove from the user does not exist"),
         ("#12", "#12", RuleError::InvalidPasswordHash.text()),
         ("~* ~a", "~a", RuleError::PatternAfterAllKeys.text()),
         ("&* &a", "&a", RuleError::PatternAfterAllChannels.text()),
     ] {
-        let rejected = with_rules(&User::new(b"u"), rules).unwrap_err();
-        assert_eq!(rejected, format!("ERR Error in ACL SETUSER modifier '{rule}': {text}"), "{rules}");
+        let error = with_rules(&User::new(b"u"), rules).unwrap_err();
+        assert_eq!(error, format!("ERR Error in ACL SETUSER modifier '{rule}': {text}"), "{rules}");
     }
-    let unmatched = with_rules(&User::new(b"u"), "foo (+get ~a").unwrap_err();
-    assert_eq!(unmatched, "ERR Unmatched parenthesis in acl selector starting at '(+get'.");
-    let mut with_spaces = User::new(b"u");
-    assert!(with_spaces.apply_all([&b"~a b"[..]]).is_err() && with_spaces.apply_all([&b"&a\0"[..]]).is_err());
+    let unmatched_parenthesis_error = with_rules(&User::new(b"u"), "foo (+get ~a").unwrap_err();
+    assert_eq!(unmatched_parenthesis_error, "ERR Unmatched parenthesis in acl selector starting at '(+get'.");
+    let mut new_user = User::new(b"u");
+    assert!(new_user.apply_all([&b"~a b"[..]]).is_err() && new_user.apply_all([&b"&a\0"[..]]).is_err());
 }
 
 #[test]
 fn passwords_are_stored_as_hashes_and_a_user_can_log_in_with_any_of_its_passwords() {
-    let subject = user("on >secret >other >secret");
+    let test_user = user("on >secret >other >secret");
     let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
-    assert_eq!((subject.passwords().len(), subject.passwords()[0].as_str()), (2, hash));
+    assert_eq!((test_user.password_hashes().len(), test_user.password_hashes()[0].as_str()), (2, hash));
     assert!(
-        subject.accepts_password(b"secret")
-            && subject.accepts_password(b"other")
-            && !subject.accepts_password(b"")
-            && !subject.accepts_password(hash.as_bytes())
+        test_user.accepts_password(b"secret")
+            && test_user.accepts_password(b"other")
+            && !test_user.accepts_password(b"")
+            && !test_user.accepts_password(hash.as_bytes())
     );
-    assert_eq!(user(&format!("on #{hash} >other")), subject);
-    let subject = with_rules(&subject, &format!("!{hash} <other")).unwrap();
+    assert_eq!(user(&format!("on #{hash} >other")), test_user);
+    let test_user = with_rules(&test_user, &format!("!{hash} <other")).unwrap();
     assert!(
-        !subject.accepts_password(b"secret")
-            && !subject.accepts_password(b"other")
-            && !subject.allows_anonymous_login()
+        !test_user.accepts_password(b"secret")
+            && !test_user.accepts_password(b"other")
+            && !test_user.allows_anonymous_login()
     );
-    assert!(with_rules(&subject, "nopass").unwrap().accepts_password(b"anything"));
-    assert!(!with_rules(&subject, "nopass off").unwrap().accepts_password(b"anything"));
-    assert!(!with_rules(&subject, "nopass >p").unwrap().accepts_password(b"anything"));
+    assert!(with_rules(&test_user, "nopass").unwrap().accepts_password(b"anything"));
+    assert!(!with_rules(&test_user, "nopass off").unwrap().accepts_password(b"anything"));
+    assert!(!with_rules(&test_user, "nopass >p").unwrap().accepts_password(b"anything"));
 }
 
 #[test]
 fn rules_can_permit_or_deny_categories_commands_and_single_subcommands() {
-    for (rules, permitted, rejected) in [
+    for (rules, permitted_requests, denied_requests) in [
         ("+@all -client +client|id", vec!["client id", "get"], vec!["client list", "client"]),
         ("+config -config|set", vec!["config get a"], vec!["config set a b", "get"]),
         ("+select|0", vec!["select 0"], vec!["select 1", "select"]),
@@ -136,16 +136,18 @@ fn rules_can_permit_or_deny_categories_commands_and_single_subcommands() {
         ("+@all -shutdown -memory|doctor +monitor", vec!["get", "memory usage"], vec![]),
     ] {
         let user = user(&format!("~* {rules}"));
-        permitted.iter().for_each(|request| assert_eq!(check(&user, request), Ok(()), "{rules}: {request}"));
-        for request in rejected {
-            assert_eq!(check(&user, request), Err(Denied::Command), "{rules}: {request}");
+        permitted_requests
+            .iter()
+            .for_each(|request| assert_eq!(check(&user, request), Ok(()), "{rules}: {request}"));
+        for request in denied_requests {
+            assert_eq!(check(&user, request), Err(DeniedPart::Command), "{rules}: {request}");
         }
     }
 }
 
 #[test]
 fn a_command_needs_read_or_write_permission_depending_on_how_it_uses_each_key() {
-    let subject = user("+@all %R~read* %W~write* %RW~rw*");
+    let test_user = user("+@all %R~read* %W~write* %RW~rw*");
     for request in [
         "get read",
         "set write v",
@@ -166,8 +168,8 @@ fn a_command_needs_read_or_write_permission_depending_on_how_it_uses_each_key() 
     ] {
         // The channel of `SPUBLISH` is not checked against the key patterns. The request is denied only
         // because this user has no channel permissions.
-        let expected = if request.starts_with("spublish") { Err(Denied::Channel(1)) } else { Ok(()) };
-        assert_eq!(check(&subject, request), expected, "{request}");
+        let expected = if request.starts_with("spublish") { Err(DeniedPart::Channel(1)) } else { Ok(()) };
+        assert_eq!(check(&test_user, request), expected, "{request}");
     }
     for (request, index) in [
         ("get write", 1),
@@ -184,34 +186,34 @@ fn a_command_needs_read_or_write_permission_depending_on_how_it_uses_each_key() 
         ("georadius read 1 1 1 m STOREDIST read2", 7),
         ("xreadgroup GROUP STREAMS c STREAMS forbidden >", 5),
     ] {
-        assert_eq!(check(&subject, request), Err(Denied::Key(index)), "{request}");
+        assert_eq!(check(&test_user, request), Err(DeniedPart::Key(index)), "{request}");
     }
 }
 
 #[test]
 fn channel_names_are_glob_matched_but_a_subscription_pattern_must_equal_a_permitted_pattern() {
-    let subject = user("+@all &foo &bar:*");
+    let test_user = user("+@all &foo &bar:*");
     for request in
         ["publish foo m", "subscribe foo bar:1", "psubscribe foo bar:*", "ssubscribe bar:1", "unsubscribe x"]
     {
-        assert_eq!(check(&subject, request), Ok(()), "{request}");
+        assert_eq!(check(&test_user, request), Ok(()), "{request}");
     }
     for (request, index) in
         [("publish fo m", 1), ("subscribe foo x", 2), ("psubscribe bar:1", 1), ("spublish x m", 1)]
     {
-        assert_eq!(check(&subject, request), Err(Denied::Channel(index)), "{request}");
+        assert_eq!(check(&test_user, request), Err(DeniedPart::Channel(index)), "{request}");
     }
 }
 
 #[test]
 fn a_single_selector_must_permit_the_whole_request() {
-    let subject = user("+mget ~key (+mget ~key ~other) (+set %W~w) (+@all %R~*)");
-    assert_eq!(check(&subject, "mget key other"), Ok(()));
-    assert_eq!(check(&subject, "set w v"), Ok(()));
-    assert_eq!(check(&subject, "set w v GET"), Err(Denied::Key(1)));
-    let subject = user("+mget ~key (+mget ~key ~other)");
-    assert_eq!(check(&subject, "mget key other more"), Err(Denied::Key(3)));
-    assert_eq!(check(&subject, "get key"), Err(Denied::Command));
+    let test_user = user("+mget ~key (+mget ~key ~other) (+set %W~w) (+@all %R~*)");
+    assert_eq!(check(&test_user, "mget key other"), Ok(()));
+    assert_eq!(check(&test_user, "set w v"), Ok(()));
+    assert_eq!(check(&test_user, "set w v GET"), Err(DeniedPart::Key(1)));
+    let test_user = user("+mget ~key (+mget ~key ~other)");
+    assert_eq!(check(&test_user, "mget key other more"), Err(DeniedPart::Key(3)));
+    assert_eq!(check(&test_user, "get key"), Err(DeniedPart::Command));
 }
 
 #[test]
@@ -230,8 +232,8 @@ fn a_user_round_trips_through_encoding_and_unknown_stored_rules_have_no_effect()
         ">p ~a) &b) +get (~c( +@read) (&* +select|0)",
         "-shutdown +@all -save",
     ] {
-        let subject = user(rules);
-        assert_eq!(User::decode(b"u", &subject.encode()), subject, "{rules}");
+        let test_user = user(rules);
+        assert_eq!(User::decode(b"u", &test_user.encode()), test_user, "{rules}");
     }
     // Decode stored rules that this version does not know, because a later version of Gyre wrote them or
     // because they are corrupt.
@@ -243,9 +245,9 @@ fn a_user_round_trips_through_encoding_and_unknown_stored_rules_have_no_effect()
     assert_eq!(check(&decoded, "get k"), Ok(()));
     assert_eq!(
         check(&User::decode(b"u", b"\0\0\0\0\0\0\0\0on nopass ~* +@all -new -get"), "get k"),
-        Err(Denied::Command)
+        Err(DeniedPart::Command)
     );
-    assert!(described(&decoded).contains("+@all -newcommand -@new +config|new -get"));
+    assert!(description(&decoded).contains("+@all -newcommand -@new +config|new -get"));
     assert_eq!(User::decode(b"u", b""), User::new(b"u"));
 }
 
@@ -258,18 +260,18 @@ fn unsupported_redis_commands_are_not_in_the_command_table() {
 
 #[test]
 fn a_reset_user_keeps_its_id_but_a_recreated_user_gets_a_new_one() {
-    let first = User::create(b"u");
-    let reset = with_rules(&first, "on +@all reset").unwrap();
-    assert_eq!(User::decode(b"u", &reset.encode()).id, first.id);
-    assert_ne!(User::create(b"u").id, first.id);
+    let original_user = User::create(b"u");
+    let reset_user = with_rules(&original_user, "on +@all reset").unwrap();
+    assert_eq!(User::decode(b"u", &reset_user.encode()).id, original_user.id);
+    assert_ne!(User::create(b"u").id, original_user.id);
     assert_eq!(User::create(DEFAULT_USER_NAME).id, User::default_user().id);
 }
 
 #[test]
 fn a_rule_that_embeds_a_second_rule_after_whitespace_is_rejected() {
-    for start in ["+select|1", "-get", "+@read", "~a", "%R~a", "&a"] {
+    for first_rule in ["+select|1", "-get", "+@read", "~a", "%R~a", "&a"] {
         for separator in [" ", "\n"] {
-            let rule = format!("{start}{separator}+@all");
+            let rule = format!("{first_rule}{separator}+@all");
             assert!(User::new(b"u").apply_all([rule.as_bytes()]).is_err(), "{rule:?}");
         }
     }

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use super::RuleError;
-use super::selector::{Denied, Selector, join};
+use super::selector::{DeniedPart, Selector, join};
 use crate::client::commands::args::{is, printable};
 use crate::client::table::Command;
 
@@ -40,9 +40,9 @@ pub struct User {
     /// Gyre only stores and reports it.
     sanitize_flag: &'static str,
     /// SHA-256 of each password, in hexadecimal digits.
-    passwords: Vec<String>,
+    password_hashes: Vec<String>,
     /// The root selector, which holds the rules that are not in parentheses.
-    root: Selector,
+    root_selector: Selector,
     /// The additional selectors, one for each group of rules in parentheses.
     selectors: Vec<Selector>,
 }
@@ -70,8 +70,8 @@ impl User {
             is_enabled: false,
             accepts_any_password: false,
             sanitize_flag: "sanitize-payload",
-            passwords: Vec::new(),
-            root: Selector::deny_all(),
+            password_hashes: Vec::new(),
+            root_selector: Selector::deny_all(),
             selectors: Vec::new(),
         }
     }
@@ -79,12 +79,12 @@ impl User {
     /// The user `default` in its initial state: enabled, without a password, and with all permissions.
     pub fn default_user() -> Arc<User> {
         static USER: LazyLock<Arc<User>> = LazyLock::new(|| {
-            let root = Selector::allow_all();
+            let root_selector = Selector::allow_all();
             Arc::new(User {
                 id: UserId::DEFAULT,
                 is_enabled: true,
                 accepts_any_password: true,
-                root,
+                root_selector,
                 ..User::new(DEFAULT_USER_NAME)
             })
         });
@@ -107,8 +107,10 @@ impl User {
             [] => {}
             _ if is(rule, "on") => self.is_enabled = true,
             _ if is(rule, "off") => self.is_enabled = false,
-            _ if is(rule, "nopass") => (self.accepts_any_password, self.passwords) = (true, Vec::new()),
-            _ if is(rule, "resetpass") => (self.accepts_any_password, self.passwords) = (false, Vec::new()),
+            _ if is(rule, "nopass") => (self.accepts_any_password, self.password_hashes) = (true, Vec::new()),
+            _ if is(rule, "resetpass") => {
+                (self.accepts_any_password, self.password_hashes) = (false, Vec::new());
+            }
             _ if is(rule, "skip-sanitize-payload") => self.sanitize_flag = "skip-sanitize-payload",
             _ if is(rule, "sanitize-payload") => self.sanitize_flag = "sanitize-payload",
             _ if is(rule, "clearselectors") => self.selectors.clear(),
@@ -125,7 +127,7 @@ impl User {
                     .try_for_each(|rule| selector.apply(rule))?;
                 self.selectors.push(selector);
             }
-            _ => self.root.apply(rule)?,
+            _ => self.root_selector.apply(rule)?,
         }
         Ok(())
     }
@@ -133,14 +135,14 @@ impl User {
     /// Adds the password with the given `hash`, and clears `nopass`.
     fn add_password(&mut self, hash: String) {
         self.accepts_any_password = false;
-        if !self.passwords.contains(&hash) {
-            self.passwords.push(hash);
+        if !self.password_hashes.contains(&hash) {
+            self.password_hashes.push(hash);
         }
     }
 
     fn remove_password(&mut self, hash: &str) -> Result<(), RuleError> {
-        let at = self.passwords.iter().position(|existing| existing == hash);
-        self.passwords.remove(at.ok_or(RuleError::NoSuchPassword)?);
+        let index = self.password_hashes.iter().position(|existing| existing == hash);
+        self.password_hashes.remove(index.ok_or(RuleError::NoSuchPassword)?);
         Ok(())
     }
 
@@ -153,9 +155,9 @@ impl User {
 
     /// Whether a client can authenticate as this user with `password`.
     pub fn accepts_password(&self, password: &[u8]) -> bool {
-        let given = hash(password);
-        let is_known = |existing: &String| bool::from(existing.as_bytes().ct_eq(given.as_bytes()));
-        self.is_enabled && (self.accepts_any_password || self.passwords.iter().any(is_known))
+        let given_hash = hash(password);
+        let is_known = |existing: &String| bool::from(existing.as_bytes().ct_eq(given_hash.as_bytes()));
+        self.is_enabled && (self.accepts_any_password || self.password_hashes.iter().any(is_known))
     }
 
     /// Whether any password is accepted (`nopass`).
@@ -174,34 +176,34 @@ impl User {
     }
 
     fn all_selectors(&self) -> impl Iterator<Item = &Selector> {
-        [&self.root].into_iter().chain(&self.selectors)
+        [&self.root_selector].into_iter().chain(&self.selectors)
     }
 
     /// Checks whether the user may run `command` with `args`.
-    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
-        let mut denied = Denied::Command;
+    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), DeniedPart> {
+        let mut denied_part = DeniedPart::Command;
         for selector in self.all_selectors() {
             match selector.check(command, args) {
                 Ok(()) => return Ok(()),
-                Err(other) => denied = denied.max(other),
+                Err(selector_denied_part) => denied_part = denied_part.max(selector_denied_part),
             }
         }
-        Err(denied)
+        Err(denied_part)
     }
 
     /// The error message that Redis uses when a request to run `command` is denied. The message does not name
     /// the key, because a script may have derived the key's name from data that the user may not read.
-    pub fn explain(&self, command: &Command, denied: Denied) -> String {
-        match denied {
-            Denied::Command => {
+    pub fn denial_message(&self, command: &Command, denied_part: DeniedPart) -> String {
+        match denied_part {
+            DeniedPart::Command => {
                 format!(
                     "User {} has no permissions to run the '{}' command",
                     printable(&self.name),
                     command.name
                 )
             }
-            Denied::Key(_) => "No permissions to access a key".into(),
-            Denied::Channel(_) => "No permissions to access a channel".into(),
+            DeniedPart::Key(_) => "No permissions to access a key".into(),
+            DeniedPart::Channel(_) => "No permissions to access a channel".into(),
         }
     }
 
@@ -224,27 +226,27 @@ impl User {
 
     /// The user's flags, as `ACL GETUSER` shows them.
     pub fn flags(&self) -> impl Iterator<Item = &'static str> {
-        let no_password = self.accepts_any_password.then_some("nopass");
+        let nopass_flag = self.accepts_any_password.then_some("nopass");
         [if self.is_enabled { "on" } else { "off" }]
             .into_iter()
-            .chain(no_password)
+            .chain(nopass_flag)
             .chain([self.sanitize_flag])
     }
 
-    pub fn passwords(&self) -> &[String] {
-        &self.passwords
+    pub fn password_hashes(&self) -> &[String] {
+        &self.password_hashes
     }
 
     /// The root selector and the additional selectors.
     pub fn selectors(&self) -> (&Selector, &[Selector]) {
-        (&self.root, &self.selectors)
+        (&self.root_selector, &self.selectors)
     }
 
     /// The user's flags, its password hashes and the rules of its root selector, separated by spaces.
     fn describe_root(&self) -> Vec<u8> {
         let flags = self.flags().map(|flag| flag.as_bytes().to_vec());
-        let passwords = self.passwords.iter().map(|hash| format!("#{hash}").into_bytes());
-        join(flags.chain(passwords).chain([self.root.describe()]))
+        let password_hashes = self.password_hashes.iter().map(|hash| format!("#{hash}").into_bytes());
+        join(flags.chain(password_hashes).chain([self.root_selector.describe()]))
     }
 
     /// The user's rules, as `ACL LIST` shows them. Applying them to a new user reproduces this user.
@@ -269,12 +271,12 @@ impl User {
         let mut lines = rules.split(|byte| *byte == b'\n').map(|line| line.split(|byte| *byte == b' '));
         let warn = |error: RuleError| tracing::warn!(user = %String::from_utf8_lossy(name), "ignoring a stored ACL rule: {}", error.text());
         for rule in lines.next().into_iter().flatten() {
-            let applied = if matches!(rule, [b'+' | b'-', ..]) {
-                user.root.apply_stored(rule)
+            let result = if matches!(rule, [b'+' | b'-', ..]) {
+                user.root_selector.apply_stored(rule)
             } else {
                 user.apply(rule)
             };
-            applied.unwrap_or_else(warn);
+            result.unwrap_or_else(warn);
         }
         for line in lines {
             let mut selector = Selector::deny_all();
@@ -288,11 +290,11 @@ impl User {
 /// Joins the arguments of each parenthesized selector into one rule, because a selector may span several
 /// arguments.
 fn merge_selector_rules<'r>(rules: impl IntoIterator<Item = &'r [u8]>) -> Result<Vec<Vec<u8>>, String> {
-    let (mut merged, mut open) = (Vec::new(), None);
+    let (mut merged, mut unclosed_selector) = (Vec::new(), None);
     for rule in rules {
-        let Some((first, mut selector)) = open.take() else {
+        let Some((first_argument, mut selector)) = unclosed_selector.take() else {
             if rule.starts_with(b"(") && !rule.ends_with(b")") {
-                open = Some((rule, rule.to_vec()));
+                unclosed_selector = Some((rule, rule.to_vec()));
             } else {
                 merged.push(rule.to_vec());
             }
@@ -302,14 +304,15 @@ fn merge_selector_rules<'r>(rules: impl IntoIterator<Item = &'r [u8]>) -> Result
         if rule.ends_with(b")") {
             merged.push(selector);
         } else {
-            open = Some((first, selector));
+            unclosed_selector = Some((first_argument, selector));
         }
     }
-    match open {
+    match unclosed_selector {
         None => Ok(merged),
-        Some((first, _)) => {
-            Err(format!("ERR Unmatched parenthesis in acl selector starting at '{}'.", printable(first)))
-        }
+        Some((first_argument, _)) => Err(format!(
+            "ERR Unmatched parenthesis in acl selector starting at '{}'.",
+            printable(first_argument)
+        )),
     }
 }
 

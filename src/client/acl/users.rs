@@ -38,7 +38,7 @@ pub fn encoded_users(record: &Record) -> impl Iterator<Item = (&[u8], &[u8])> {
 pub struct Users {
     snapshot: ArcSwapOption<Snapshot>,
     /// Serializes refreshes, so that an older copy never replaces a newer one.
-    pub(super) refreshing: tokio::sync::Mutex<()>,
+    pub(super) refresh_lock: tokio::sync::Mutex<()>,
     pub log: AclLog,
 }
 
@@ -51,8 +51,8 @@ struct Snapshot {
 impl Users {
     /// Replaces the copy by `record`. `default` exists even if the record does not mention it.
     pub fn install(&self, record: Record) {
-        let decoded =
-            encoded_users(&record).map(|(name, rules)| (name.to_vec(), Arc::new(User::decode(name, rules))));
+        let decoded = encoded_users(&record)
+            .map(|(name, encoded_user)| (name.to_vec(), Arc::new(User::decode(name, encoded_user))));
         let mut by_name: BTreeMap<_, _> = decoded.collect();
         by_name.entry(DEFAULT_USER_NAME.to_vec()).or_insert_with(User::default_user);
         let by_id = by_name.values().map(|user| (user.id, Arc::clone(user))).collect();
@@ -83,7 +83,7 @@ impl Users {
     /// Returns the user `id` with its current rules, so that the caller can check requests against them.
     /// Returns `None` if the user may do everything, so that no check is needed. For a user that no longer
     /// exists, returns a placeholder without any permissions.
-    pub fn restrictions(&self, id: UserId) -> Option<Arc<User>> {
+    pub fn user_if_restricted(&self, id: UserId) -> Option<Arc<User>> {
         match self.snapshot.load().as_ref().and_then(|snapshot| snapshot.by_id.get(&id)) {
             Some(user) if user.is_unrestricted() => None,
             Some(user) => Some(Arc::clone(user)),
@@ -104,7 +104,7 @@ impl Users {
     }
 
     /// The user for clients that send no credentials; `None` if clients must authenticate.
-    pub fn anonymous(&self, config: &Config) -> Option<Arc<User>> {
+    pub fn anonymous_user(&self, config: &Config) -> Option<Arc<User>> {
         self.get(DEFAULT_USER_NAME)
             .filter(|user| user.allows_anonymous_login() && config.requirepass.is_empty())
     }
@@ -132,14 +132,14 @@ mod tests {
     #[test]
     fn no_user_exists_until_the_node_has_a_copy_of_the_users() {
         let (users, config) = (Users::default(), Config::default());
-        let default = User::default_user();
+        let default_user = User::default_user();
         assert_eq!(
-            (users.anonymous(&config), users.authenticate(DEFAULT_USER_NAME, b"", &config)),
+            (users.anonymous_user(&config), users.authenticate(DEFAULT_USER_NAME, b"", &config)),
             (None, None)
         );
-        assert!(users.restrictions(default.id).is_some_and(|user| !user.is_unrestricted()));
+        assert!(users.user_if_restricted(default_user.id).is_some_and(|user| !user.is_unrestricted()));
         users.install(Record::ABSENT);
-        assert_eq!(users.restrictions(default.id), None);
-        assert_eq!(users.anonymous(&config), Some(default));
+        assert_eq!(users.user_if_restricted(default_user.id), None);
+        assert_eq!(users.anonymous_user(&config), Some(default_user));
     }
 }

@@ -4,14 +4,14 @@
 use std::rc::Rc;
 
 use gyre_cluster::level::{Consistency, QuorumMode};
-use gyre_protocol::{Args, Reply, Resp, integer};
+use gyre_protocol::{Args, Reply, Resp, parse_i64};
 
 use crate::client::acl::log::AclLogEntry;
 use crate::client::acl::refresh::refresh;
 use crate::client::acl::selector::{Selector, has_whitespace_or_nul};
 use crate::client::acl::users::{USERS_DB, USERS_KEY, encoded_users};
-use crate::client::acl::{DEFAULT_USER_NAME, Denied, User};
-use crate::client::commands::args::{is, number, printable, text_error, too_many_options};
+use crate::client::acl::{DEFAULT_USER_NAME, DeniedPart, User};
+use crate::client::commands::args::{is, number, printable, text_error, too_many_arguments};
 use crate::client::commands::{
     Arguments, CommandContext, CommandError, CommandResult, ImmediateContext, collections,
 };
@@ -53,9 +53,9 @@ pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     }
     // Merge the result of the read with this node's in-memory copy of the users, because the replicas may
     // have lost rows that the copy still has.
-    let read = cx.read(USERS_DB, USERS_KEY).await?;
-    let merged = cx.shared().users.record().unwrap_or_default().merge(&read);
-    let stored = encoded_users(&merged).find(|(stored, _)| *stored == name);
+    let read_record = cx.read(USERS_DB, USERS_KEY).await?;
+    let merged_record = cx.shared().users.record().unwrap_or_default().merge(&read_record);
+    let stored = encoded_users(&merged_record).find(|(stored, _)| *stored == name);
     let mut user = stored.map_or_else(|| User::create(name), |(_, rules)| User::decode(name, rules));
     user.apply_all(args.from(3)).map_err(text_error)?;
     collections::write_in_db(cx, USERS_DB, USERS_KEY, b"hset", &[name, &user.encode()]).await?;
@@ -95,12 +95,15 @@ pub fn getuser(cx: &ImmediateContext<'_>, args: Args<'_>) -> Reply {
     let Some(user) = cx.shared.users.get_with_requirepass(args.arg(2), &cx.node.config.load()) else {
         return Reply::Null;
     };
-    let (root, selectors) = user.selectors();
+    let (root_selector, selectors) = user.selectors();
     let mut fields = vec![
         ("flags", Reply::Set(user.flags().map(Reply::text).collect())),
-        ("passwords", Reply::Array(user.passwords().iter().map(|hash| Reply::text(hash.clone())).collect())),
+        (
+            "passwords",
+            Reply::Array(user.password_hashes().iter().map(|hash| Reply::text(hash.clone())).collect()),
+        ),
     ];
-    fields.extend(permissions(root));
+    fields.extend(permissions(root_selector));
     let selectors = selectors.iter().map(|selector| Reply::map(permissions(selector)));
     fields.push(("selectors", Reply::Array(selectors.collect())));
     Reply::map(fields)
@@ -118,15 +121,15 @@ fn permissions(selector: &Selector) -> [(&'static str, Reply); 3] {
 
 /// `ACL LIST`: a line of rules for each user.
 pub fn list(cx: &ImmediateContext<'_>) -> Reply {
-    let line = |user: &User| [b"user ", user.name.as_slice(), b" ", &user.describe()].concat();
-    let all = cx.shared.users.all(&cx.node.config.load());
-    Reply::Array(all.iter().map(|user| Reply::Bulk(line(user))).collect())
+    let describe_user = |user: &User| [b"user ", user.name.as_slice(), b" ", &user.describe()].concat();
+    let all_users = cx.shared.users.all(&cx.node.config.load());
+    Reply::Array(all_users.iter().map(|user| Reply::Bulk(describe_user(user))).collect())
 }
 
 /// `ACL USERS`: the names of all users.
 pub fn users(cx: &ImmediateContext<'_>) -> Reply {
-    let all = cx.shared.users.all(&cx.node.config.load());
-    Reply::Array(all.iter().map(|user| Reply::bulk(user.name.as_slice())).collect())
+    let all_users = cx.shared.users.all(&cx.node.config.load());
+    Reply::Array(all_users.iter().map(|user| Reply::bulk(user.name.as_slice())).collect())
 }
 
 /// `ACL WHOAMI`.
@@ -140,10 +143,11 @@ pub fn cat(args: Args<'_>) -> CommandResult {
         2 => table::category_names().to_vec(),
         3 => {
             let commands = table::in_category(args.arg(2));
-            let unknown = || text_error(format!("ERR Unknown category '{}'", printable(args.arg(2))));
-            commands.ok_or_else(unknown)?.map(|command| command.name).collect()
+            let unknown_category =
+                || text_error(format!("ERR Unknown category '{}'", printable(args.arg(2))));
+            commands.ok_or_else(unknown_category)?.map(|command| command.name).collect()
         }
-        _ => return Err(too_many_options(args.arg(0), args.arg(1))),
+        _ => return Err(too_many_arguments(args.arg(0), args.arg(1))),
     };
     Ok(Reply::Array(names.into_iter().map(Reply::text).collect()))
 }
@@ -152,15 +156,17 @@ pub fn cat(args: Args<'_>) -> CommandResult {
 pub fn genpass(args: Args<'_>) -> CommandResult {
     let bits = match args.len() {
         2 => GENPASS_BITS_DEFAULT,
-        3 => integer(args.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?,
-        _ => return Err(too_many_options(args.arg(0), args.arg(1))),
+        3 => parse_i64(args.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?,
+        _ => return Err(too_many_arguments(args.arg(0), args.arg(1))),
     };
-    let digits = usize::try_from(bits)
+    let hex_digit_count = usize::try_from(bits)
         .ok()
         .filter(|_| (1..=GENPASS_BITS_MAX).contains(&bits))
         .ok_or(INVALID_BITS)?
         .div_ceil(4);
-    Ok(Reply::text((0..digits).map(|_| format!("{:x}", rand::random::<u8>() & 15)).collect::<String>()))
+    Ok(Reply::text(
+        (0..hex_digit_count).map(|_| format!("{:x}", rand::random::<u8>() & 15)).collect::<String>(),
+    ))
 }
 
 /// `ACL LOG [count | RESET]`.
@@ -172,14 +178,14 @@ pub fn log(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
             log.reset();
             return Ok(Reply::Ok);
         }
-        (3, count) => usize::try_from(integer(count).ok_or(CommandError::NOT_AN_INTEGER)?).unwrap_or(0),
-        _ => return Err(too_many_options(args.arg(0), args.arg(1))),
+        (3, count) => usize::try_from(parse_i64(count).ok_or(CommandError::NOT_AN_INTEGER)?).unwrap_or(0),
+        _ => return Err(too_many_arguments(args.arg(0), args.arg(1))),
     };
     Ok(Reply::Array(log.latest(count).into_iter().map(|entry| entry_reply(entry, cx.now.wall.0)).collect()))
 }
 
 fn entry_reply(entry: AclLogEntry, now_ms: u64) -> Reply {
-    let AclLogEntry { id, count, violation, first, last } = entry;
+    let AclLogEntry { id, count, violation, first_at: first, last_at: last } = entry;
     let age_seconds = now_ms.saturating_sub(last.0) as f64 / 1_000.0;
     Reply::map([
         ("count", number(count)),
@@ -209,9 +215,9 @@ pub fn dryrun(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     }
     let (kind, index) = match user.check(command, request) {
         Ok(()) => return Ok(Reply::Ok),
-        Err(denied @ Denied::Command) => return Ok(Reply::text(user.explain(command, denied))),
-        Err(Denied::Key(index)) => ("key", index),
-        Err(Denied::Channel(index)) => ("channel", index),
+        Err(denied @ DeniedPart::Command) => return Ok(Reply::text(user.denial_message(command, denied))),
+        Err(DeniedPart::Key(index)) => ("key", index),
+        Err(DeniedPart::Channel(index)) => ("channel", index),
     };
     let (name, object) = (printable(name), printable(request.arg(index)));
     Ok(Reply::text(format!("User {name} has no permissions to access the '{object}' {kind}")))

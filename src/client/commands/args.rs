@@ -8,7 +8,7 @@ use gyre_protocol::Reply;
 use crate::client::commands::CommandError;
 
 /// The maximum number of bytes of a client's argument that an error message quotes, as in Redis.
-pub const ECHO_BYTES_MAX: usize = 128;
+pub const QUOTED_BYTES_MAX: usize = 128;
 
 /// Whether `argument` equals `keyword`, ignoring case.
 pub fn is(argument: &[u8], keyword: &str) -> bool {
@@ -40,10 +40,10 @@ pub fn number(value: u64) -> Reply {
     Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-/// Converts `argument` to text for an error message: truncates it to [`ECHO_BYTES_MAX`] bytes, and replaces
+/// Converts `argument` to text for an error message: truncates it to [`QUOTED_BYTES_MAX`] bytes, and replaces
 /// invalid UTF-8.
 pub fn printable(argument: &[u8]) -> String {
-    printable_prefix(argument, ECHO_BYTES_MAX)
+    printable_prefix(argument, QUOTED_BYTES_MAX)
 }
 
 /// Like [`printable`], but truncated to `bytes_max` bytes. The text also ends at the first NUL byte, because
@@ -60,7 +60,7 @@ pub fn text_error(text: String) -> CommandError {
 
 /// The error for a subcommand that was given too many arguments. `name` is the subcommand, and `container` is
 /// the command that it belongs to. For `ACL LOG`, `container` is `ACL` and `name` is `LOG`.
-pub fn too_many_options(container: &[u8], name: &[u8]) -> CommandError {
+pub fn too_many_arguments(container: &[u8], name: &[u8]) -> CommandError {
     let (container, name) = (printable(container).to_ascii_uppercase(), printable(name));
     text_error(format!(
         "ERR unknown subcommand or wrong number of arguments for '{name}'. Try {container} HELP."
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn an_argument_in_an_error_message_is_truncated() {
-        assert_eq!(printable(&[b'a'; 500]).len(), ECHO_BYTES_MAX);
+        assert_eq!(printable(&[b'a'; 500]).len(), QUOTED_BYTES_MAX);
         assert_eq!(printable(b"\xff\0x"), "\u{fffd}");
     }
 }

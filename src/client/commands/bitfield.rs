@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use gyre_cluster::rmw::Rmw;
-use gyre_cluster::rmw::bitfield::{BitAction, BitField, BitStep, Overflow};
+use gyre_cluster::rmw::bitfield::{BitAction, BitField, BitSubcommand, Overflow};
 use gyre_protocol::Reply;
 use gyre_storage::{CHUNK_BYTES, parse_integer};
 
 use crate::client::commands::args::is;
 use crate::client::commands::options::{BAD_BIT_OFFSET, integer, parse_bit_offset};
-use crate::client::commands::value::{rmw, with_text};
+use crate::client::commands::value::{rmw, with_string};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
@@ -17,46 +17,47 @@ const BAD_TYPE: CommandError = CommandError::text(
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
 );
 const BAD_OVERFLOW: CommandError = CommandError::text("ERR Invalid OVERFLOW type specified");
-const ONLY_GET: CommandError = CommandError::text("ERR BITFIELD_RO only supports the GET subcommand");
+const BITFIELD_RO_NEEDS_GET: CommandError =
+    CommandError::text("ERR BITFIELD_RO only supports the GET subcommand");
 
 /// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET|INCRBY type offset value …]`. If all
 /// subcommands are `GET`, the command runs as a plain read rather than as a read-modify-write.
 pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let steps = parse(args, cx.string_bytes_max())?;
     if steps.iter().all(|step| step.action == BitAction::Get) {
-        return read(cx, args.get(1), &steps).await;
+        return read_fields(cx, args.get(1), &steps).await;
     }
     let footprint = Footprint::default();
     footprint.add_values(cx, memory_to_rewrite_chunks(&steps))?;
-    let mut bytes = Vec::new();
-    steps.iter().for_each(|step| step.encode(&mut bytes));
-    rmw(cx, args.get(1), Rmw::BitField { steps: &bytes }).await
+    let mut encoded_steps = Vec::new();
+    steps.iter().for_each(|step| step.encode(&mut encoded_steps));
+    rmw(cx, args.get(1), Rmw::BitField { subcommands: &encoded_steps }).await
 }
 
 /// The number of bytes to count against the memory budget for executing `steps`. A step is one `GET`, `SET`
 /// or `INCRBY` subcommand. A string is edited in chunks of [`CHUNK_BYTES`], and every chunk that a step
 /// touches is rewritten in full.
-fn memory_to_rewrite_chunks(steps: &[BitStep]) -> usize {
+fn memory_to_rewrite_chunks(steps: &[BitSubcommand]) -> usize {
     /// There are three copies of a rewritten chunk in memory: in the buffer in which it is edited, in the new
     /// row, and in the key's record.
     const COPIES: usize = 3;
-    let chunk = |bit: u64| bit / 8 / CHUNK_BYTES as u64;
-    let ends =
+    let chunk_index_of = |bit: u64| bit / 8 / CHUNK_BYTES as u64;
+    let first_and_last_bits =
         steps.iter().flat_map(|step| [step.field.offset, step.field.offset + u64::from(step.field.bits) - 1]);
-    ends.map(chunk).collect::<BTreeSet<u64>>().len() * CHUNK_BYTES * COPIES
+    first_and_last_bits.map(chunk_index_of).collect::<BTreeSet<u64>>().len() * CHUNK_BYTES * COPIES
 }
 
 /// `BITFIELD_RO key [GET type offset …]`.
 pub async fn bitfield_ro(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let steps = parse(args, cx.string_bytes_max())?;
     if steps.iter().any(|step| step.action != BitAction::Get) {
-        return Err(ONLY_GET);
+        return Err(BITFIELD_RO_NEEDS_GET);
     }
-    read(cx, args.get(1), &steps).await
+    read_fields(cx, args.get(1), &steps).await
 }
 
-async fn read(cx: &CommandContext, key: &[u8], steps: &[BitStep]) -> CommandResult {
-    with_text(cx, key, |text| {
+async fn read_fields(cx: &CommandContext, key: &[u8], steps: &[BitSubcommand]) -> CommandResult {
+    with_string(cx, key, |text| {
         let text = text.unwrap_or_default();
         Reply::Array(steps.iter().map(|step| Reply::Integer(step.field.get_chunked(text))).collect())
     })
@@ -64,7 +65,7 @@ async fn read(cx: &CommandContext, key: &[u8], steps: &[BitStep]) -> CommandResu
 }
 
 /// Parses the subcommands. Their offsets must lie within a string of `bytes_max` bytes.
-fn parse(args: &Arguments, bytes_max: u64) -> Result<Vec<BitStep>, CommandError> {
+fn parse(args: &Arguments, bytes_max: u64) -> Result<Vec<BitSubcommand>, CommandError> {
     let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
     let mut remaining_args = args.from(2);
     while let Some(keyword) = remaining_args.next() {
@@ -81,7 +82,7 @@ fn parse(args: &Arguments, bytes_max: u64) -> Result<Vec<BitStep>, CommandError>
         let field = parse_field(&mut remaining_args, bytes_max)?;
         let operand =
             if argument_count == 3 { integer(remaining_args.next().unwrap_or_default())? } else { 0 };
-        steps.push(BitStep { field, action, overflow, operand });
+        steps.push(BitSubcommand { field, action, overflow, operand });
     }
     Ok(steps)
 }
@@ -99,9 +100,9 @@ fn parse_field<'a>(
     remaining_args: &mut impl Iterator<Item = &'a [u8]>,
     bytes_max: u64,
 ) -> Result<BitField, CommandError> {
-    let (kind, offset_arg) =
+    let (type_arg, offset_arg) =
         (remaining_args.next().unwrap_or_default(), remaining_args.next().unwrap_or_default());
-    let (is_signed, width) = match kind {
+    let (is_signed, width) = match type_arg {
         [b'i', width @ ..] => (true, width),
         [b'u', width @ ..] => (false, width),
         _ => return Err(BAD_TYPE),
@@ -124,32 +125,33 @@ fn parse_field<'a>(
 mod tests {
     use super::*;
 
-    fn parsed(line: &str) -> Result<Vec<BitStep>, CommandError> {
+    fn parse_line(line: &str) -> Result<Vec<BitSubcommand>, CommandError> {
         parse(&format!("bitfield k {line}").split_whitespace().map(str::as_bytes).collect(), 100)
     }
 
     #[test]
     fn an_overflow_option_applies_only_to_the_subcommands_after_it() {
-        let steps = parsed("incrby i8 #2 -1 OVERFLOW sat SET u63 3 7 get i64 0").unwrap();
+        let steps = parse_line("incrby i8 #2 -1 OVERFLOW sat SET u63 3 7 get i64 0").unwrap();
         let field = BitField { is_signed: true, bits: 8, offset: 16 };
-        let first = BitStep { field, action: BitAction::Add, overflow: Overflow::Wrap, operand: -1 };
-        assert_eq!(steps[0], first);
+        let first_step =
+            BitSubcommand { field, action: BitAction::Add, overflow: Overflow::Wrap, operand: -1 };
+        assert_eq!(steps[0], first_step);
         assert_eq!((steps[1].overflow, steps[1].operand), (Overflow::Saturate, 7));
         assert_eq!((steps[2].action, steps[2].field.bits, steps.len()), (BitAction::Get, 64, 3));
-        assert_eq!(parsed(""), Ok(vec![]));
+        assert_eq!(parse_line(""), Ok(vec![]));
     }
 
     #[test]
     fn invalid_arguments_are_rejected_as_in_redis() {
         for line in ["get u64 0", "get i65 0", "get u0 0", "get x8 0", "get i 0", "get u08 0"] {
-            assert_eq!(parsed(line), Err(BAD_TYPE), "{line}");
+            assert_eq!(parse_line(line), Err(BAD_TYPE), "{line}");
         }
         for line in ["get u8 800", "get u8 #100", "get u8 -1", "get u8 #", "get i8 #9223372036854775807"] {
-            assert_eq!(parsed(line), Err(BAD_BIT_OFFSET), "{line}");
+            assert_eq!(parse_line(line), Err(BAD_BIT_OFFSET), "{line}");
         }
-        assert_eq!(parsed("overflow x"), Err(BAD_OVERFLOW));
+        assert_eq!(parse_line("overflow x"), Err(BAD_OVERFLOW));
         for line in ["get u8", "set u8 0", "overflow", "x u8 0 1"] {
-            assert_eq!(parsed(line), Err(CommandError::SYNTAX), "{line}");
+            assert_eq!(parse_line(line), Err(CommandError::SYNTAX), "{line}");
         }
     }
 }

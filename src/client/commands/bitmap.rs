@@ -28,15 +28,15 @@ impl BitRange {
 
     /// Resolves the inclusive range `start` to `end` in a string of `length` bytes. Negative offsets count
     /// from the end. Returns `None` if the range is empty.
-    pub fn of(length: usize, start: i64, end: i64, unit: RangeUnit) -> Option<BitRange> {
-        let scale = if unit == RangeUnit::Bit { 1 } else { 8 };
-        let (start, end) = clamp(length * 8 / scale, start, end)?;
-        Some(BitRange { start: start * scale, end: end * scale })
+    pub fn resolve(length: usize, start: i64, end: i64, unit: RangeUnit) -> Option<BitRange> {
+        let bits_per_unit = if unit == RangeUnit::Bit { 1 } else { 8 };
+        let (start, end) = clamp_range(length * 8 / bits_per_unit, start, end)?;
+        Some(BitRange { start: start * bits_per_unit, end: end * bits_per_unit })
     }
 
     /// Returns the indexes of the bytes that the range touches, and the same bit range counted from the start
     /// of the first of those bytes.
-    pub fn split_byte_range(self) -> (Range<usize>, BitRange) {
+    pub fn byte_indexes_and_bit_range(self) -> (Range<usize>, BitRange) {
         let bytes = self.start / 8..self.end.div_ceil(8);
         let skipped_bits = bytes.start * 8;
         (bytes, BitRange { start: self.start - skipped_bits, end: self.end - skipped_bits })
@@ -53,7 +53,7 @@ pub fn is_backward(start: i64, end: i64) -> bool {
 /// Converts the inclusive range `start` to `end` into a half-open range in a sequence of `length` elements.
 /// Negative offsets count from the end, and an offset that lies before the first element is clamped to 0.
 /// Returns `None` if the range is empty.
-pub fn clamp(length: usize, start: i64, end: i64) -> Option<(usize, usize)> {
+pub fn clamp_range(length: usize, start: i64, end: i64) -> Option<(usize, usize)> {
     let length = i64::try_from(length).ok()?;
     let resolve_index = |index: i64| if index < 0 { (index + length).max(0) } else { index };
     let (start, end) = (resolve_index(start), resolve_index(end).min(length - 1));
@@ -70,31 +70,31 @@ pub fn bit_at(bytes: &[u8], offset: u64) -> bool {
 }
 
 /// How many bits of `range` are set.
-pub fn count(bytes: &[u8], range: BitRange) -> u64 {
+pub fn count_ones(bytes: &[u8], range: BitRange) -> u64 {
     let (head, body, tail) = split_range(bytes, range);
-    let in_partial_bytes = head.map_or(0, count_masked_ones) + tail.map_or(0, count_masked_ones);
-    let (words, rest) = body.as_chunks::<8>();
-    let in_words: u64 = words.iter().map(|word| u64::from(u64::from_le_bytes(*word).count_ones())).sum();
-    let in_rest: u64 = rest.iter().map(|byte| u64::from(byte.count_ones())).sum();
-    in_partial_bytes + in_words + in_rest
+    let partial_byte_ones = head.map_or(0, count_masked_ones) + tail.map_or(0, count_masked_ones);
+    let (words, remaining_bytes) = body.as_chunks::<8>();
+    let word_ones: u64 = words.iter().map(|word| u64::from(u64::from_le_bytes(*word).count_ones())).sum();
+    let remaining_ones: u64 = remaining_bytes.iter().map(|byte| u64::from(byte.count_ones())).sum();
+    partial_byte_ones + word_ones + remaining_ones
 }
 
 /// The position of the first bit of `range` that equals `bit`.
-pub fn position(bytes: &[u8], range: BitRange, bit: bool) -> Option<u64> {
+pub fn find_bit(bytes: &[u8], range: BitRange, bit: bool) -> Option<u64> {
     let (head, body, tail) = split_range(bytes, range);
     let first_byte = range.start / 8;
     let find_in_byte = |index: usize, byte: u8, mask: u8| {
-        let hit = if bit { byte & mask } else { !byte & mask };
-        (hit != 0).then(|| index as u64 * 8 + u64::from(hit.leading_zeros()))
+        let matching_bits = if bit { byte & mask } else { !byte & mask };
+        (matching_bits != 0).then(|| index as u64 * 8 + u64::from(matching_bits.leading_zeros()))
     };
-    let body_from = first_byte + usize::from(head.is_some());
-    let skip = if bit { 0x00 } else { 0xff };
+    let body_start = first_byte + usize::from(head.is_some());
+    let byte_without_match = if bit { 0x00 } else { 0xff };
     head.and_then(|(byte, mask)| find_in_byte(first_byte, byte, mask))
         .or_else(|| {
-            let index = body.iter().position(|byte| *byte != skip)?;
-            find_in_byte(body_from + index, *body.get(index)?, 0xff)
+            let index = body.iter().position(|byte| *byte != byte_without_match)?;
+            find_in_byte(body_start + index, *body.get(index)?, 0xff)
         })
-        .or_else(|| tail.and_then(|(byte, mask)| find_in_byte(body_from + body.len(), byte, mask)))
+        .or_else(|| tail.and_then(|(byte, mask)| find_in_byte(body_start + body.len(), byte, mask)))
 }
 
 /// A byte that is only partly within a range, and a mask of its bits that are within the range. `None` if
@@ -104,17 +104,17 @@ type PartialByte = Option<(u8, u8)>;
 /// Splits the bits of `bytes` that are in `range` into a partial first byte, whole bytes, and a partial last
 /// byte.
 fn split_range(bytes: &[u8], range: BitRange) -> (PartialByte, &[u8], PartialByte) {
-    let at = |index: usize| bytes.get(index).copied().unwrap_or_default();
-    let (first, last) = (range.start / 8, range.end / 8);
+    let byte_at = |index: usize| bytes.get(index).copied().unwrap_or_default();
+    let (first_index, last_index) = (range.start / 8, range.end / 8);
     let front_mask = 0xffu8 >> (range.start % 8);
     let back_mask = !(0xffu8 >> (range.end % 8));
-    if first == last {
-        return (Some((at(first), front_mask & back_mask)), &[], None);
+    if first_index == last_index {
+        return (Some((byte_at(first_index), front_mask & back_mask)), &[], None);
     }
-    let whole_from = range.start.div_ceil(8);
-    let head = (!range.start.is_multiple_of(8)).then(|| (at(first), front_mask));
-    let tail = (!range.end.is_multiple_of(8)).then(|| (at(last), back_mask));
-    (head, bytes.get(whole_from..last).unwrap_or_default(), tail)
+    let body_start = range.start.div_ceil(8);
+    let head = (!range.start.is_multiple_of(8)).then(|| (byte_at(first_index), front_mask));
+    let tail = (!range.end.is_multiple_of(8)).then(|| (byte_at(last_index), back_mask));
+    (head, bytes.get(body_start..last_index).unwrap_or_default(), tail)
 }
 
 fn count_masked_ones((byte, mask): (u8, u8)) -> u64 {
@@ -151,7 +151,7 @@ pub struct BitopAccumulator {
     bytes: Vec<u8>,
     /// Used only by AND: the length of the shortest source so far. All bytes of the result beyond that length
     /// are already zero, so they need not be cleared again for later sources.
-    end: usize,
+    shortest_source_len: usize,
 }
 
 impl BitopAccumulator {
@@ -159,21 +159,23 @@ impl BitopAccumulator {
     /// an XOR with all ones.) `length` is the length of the longest source.
     pub fn new(operation: BitOperation, length: usize) -> BitopAccumulator {
         let identity = if matches!(operation, BitOperation::And | BitOperation::Not) { 0xff } else { 0 };
-        BitopAccumulator { operation, bytes: vec![identity; length], end: length }
+        BitopAccumulator { operation, bytes: vec![identity; length], shortest_source_len: length }
     }
 
     /// Combines the result with `source`, a string that the command names as a source `occurrences` times.
-    pub fn add(&mut self, source: &[u8], times: usize) {
+    pub fn add(&mut self, source: &[u8], occurrences: usize) {
         let pairs = self.bytes.iter_mut().zip(source);
         match self.operation {
             BitOperation::And => {
-                pairs.for_each(|(byte, other)| *byte &= other);
-                self.bytes.get_mut(source.len()..self.end).unwrap_or_default().fill(0);
-                self.end = self.end.min(source.len());
+                pairs.for_each(|(byte, source_byte)| *byte &= source_byte);
+                self.bytes.get_mut(source.len()..self.shortest_source_len).unwrap_or_default().fill(0);
+                self.shortest_source_len = self.shortest_source_len.min(source.len());
             }
-            BitOperation::Or => pairs.for_each(|(byte, other)| *byte |= other),
-            BitOperation::Xor if times.is_multiple_of(2) => {}
-            BitOperation::Xor | BitOperation::Not => pairs.for_each(|(byte, other)| *byte ^= other),
+            BitOperation::Or => pairs.for_each(|(byte, source_byte)| *byte |= source_byte),
+            BitOperation::Xor if occurrences.is_multiple_of(2) => {}
+            BitOperation::Xor | BitOperation::Not => {
+                pairs.for_each(|(byte, source_byte)| *byte ^= source_byte);
+            }
         }
     }
 
@@ -190,43 +192,47 @@ mod tests {
 
     #[test]
     fn ranges_are_clamped_as_in_redis() {
-        assert_eq!(clamp(5, 0, -1), Some((0, 5)));
-        assert_eq!(clamp(5, -3, -1), Some((2, 5)));
-        assert_eq!(clamp(5, -100, 100), Some((0, 5)));
-        assert_eq!(clamp(5, 1, 1), Some((1, 2)));
-        assert_eq!(clamp(5, -100, -50), Some((0, 1)), "Redis clamps both offsets to 0");
+        assert_eq!(clamp_range(5, 0, -1), Some((0, 5)));
+        assert_eq!(clamp_range(5, -3, -1), Some((2, 5)));
+        assert_eq!(clamp_range(5, -100, 100), Some((0, 5)));
+        assert_eq!(clamp_range(5, 1, 1), Some((1, 2)));
+        assert_eq!(clamp_range(5, -100, -50), Some((0, 1)), "Redis clamps both offsets to 0");
         for (start, end) in [(3, 2), (5, 9), (-1, -2), (i64::MAX, i64::MAX)] {
-            assert_eq!(clamp(5, start, end), None, "{start} {end}");
+            assert_eq!(clamp_range(5, start, end), None, "{start} {end}");
         }
-        assert_eq!(clamp(5, -50, -100), Some((0, 1)));
+        assert_eq!(clamp_range(5, -50, -100), Some((0, 1)));
         assert!(is_backward(-50, -100) && !is_backward(-100, -50) && !is_backward(1, 0));
-        assert_eq!(clamp(0, 0, -1), None);
-        assert_eq!(clamp(0, i64::MIN, i64::MAX), None);
+        assert_eq!(clamp_range(0, 0, -1), None);
+        assert_eq!(clamp_range(0, i64::MIN, i64::MAX), None);
     }
 
     #[test]
     fn bit_counts_match_the_redis_documentation() {
-        let count_range =
-            |start, end, unit| count(b"foobar", BitRange::of(b"foobar".len(), start, end, unit).unwrap());
-        assert_eq!(count(b"foobar", BitRange::all(b"foobar".len())), 26);
+        let count_range = |start, end, unit| {
+            count_ones(b"foobar", BitRange::resolve(b"foobar".len(), start, end, unit).unwrap())
+        };
+        assert_eq!(count_ones(b"foobar", BitRange::all(b"foobar".len())), 26);
         assert_eq!(count_range(0, 0, RangeUnit::Byte), 4);
         assert_eq!(count_range(1, 1, RangeUnit::Byte), 6);
         assert_eq!(count_range(5, 30, RangeUnit::Bit), 17);
-        assert_eq!(count(b"", BitRange::all(b"".len())), 0);
+        assert_eq!(count_ones(b"", BitRange::all(b"".len())), 0);
     }
 
     #[test]
     fn bit_positions_match_the_redis_documentation() {
         let bytes = b"\xff\xf0\x00";
-        assert_eq!(position(bytes, BitRange::all(bytes.len()), false), Some(12));
+        assert_eq!(find_bit(bytes, BitRange::all(bytes.len()), false), Some(12));
         let bytes = b"\x00\xff\xf0";
         assert_eq!(
-            position(bytes, BitRange::of(bytes.len(), 2, -1, RangeUnit::Byte).unwrap(), true),
+            find_bit(bytes, BitRange::resolve(bytes.len(), 2, -1, RangeUnit::Byte).unwrap(), true),
             Some(16)
         );
-        assert_eq!(position(bytes, BitRange::of(bytes.len(), 7, 15, RangeUnit::Bit).unwrap(), true), Some(8));
-        assert_eq!(position(b"\0\0", BitRange::all(b"\0\0".len()), true), None);
-        assert_eq!(position(b"\xff", BitRange::all(b"\xff".len()), false), None);
+        assert_eq!(
+            find_bit(bytes, BitRange::resolve(bytes.len(), 7, 15, RangeUnit::Bit).unwrap(), true),
+            Some(8)
+        );
+        assert_eq!(find_bit(b"\0\0", BitRange::all(b"\0\0".len()), true), None);
+        assert_eq!(find_bit(b"\xff", BitRange::all(b"\xff".len()), false), None);
     }
 
     fn combine(operation: BitOperation, sources: &[Vec<u8>]) -> Vec<u8> {
@@ -261,13 +267,13 @@ mod tests {
         ) {
             let last = i64::try_from(bytes.len()).unwrap() * 8 - 1;
             let (start, end) = (a.min(b).min(last), a.max(b).min(last));
-            let range = BitRange::of(bytes.len(), start, end, RangeUnit::Bit).unwrap();
+            let range = BitRange::resolve(bytes.len(), start, end, RangeUnit::Bit).unwrap();
             let start = start.unsigned_abs();
             let bits = naive_bits(&bytes, start, end.unsigned_abs());
-            prop_assert_eq!(count(&bytes, range), bits.iter().filter(|bit| **bit).count() as u64);
+            prop_assert_eq!(count_ones(&bytes, range), bits.iter().filter(|bit| **bit).count() as u64);
             for wanted in [false, true] {
                 let expected = bits.iter().position(|bit| *bit == wanted).map(|index| index as u64 + start);
-                prop_assert_eq!(position(&bytes, range, wanted), expected);
+                prop_assert_eq!(find_bit(&bytes, range, wanted), expected);
             }
         }
     }

@@ -10,7 +10,7 @@ use crate::client::commands::bitmap::{
 };
 use crate::client::commands::options::{self, integer};
 use crate::client::commands::records::Records;
-use crate::client::commands::value::{rmw, string_len, string_of, with_text};
+use crate::client::commands::value::{rmw, string_len, string_of, with_string};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
@@ -32,9 +32,9 @@ pub async fn setbit(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `GETBIT key offset`.
 pub async fn getbit(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let offset = options::parse_bit_offset(args.get(2), cx.string_bytes_max())?;
-    let byte = usize::try_from(offset / 8).unwrap_or(usize::MAX);
-    with_text(cx, args.get(1), |text| {
-        let bytes = text.unwrap_or_default().get(byte..byte.saturating_add(1));
+    let byte_index = usize::try_from(offset / 8).unwrap_or(usize::MAX);
+    with_string(cx, args.get(1), |text| {
+        let bytes = text.unwrap_or_default().get(byte_index..byte_index.saturating_add(1));
         Reply::Integer(i64::from(bitmap::bit_at(&bytes, offset % 8)))
     })
     .await
@@ -42,18 +42,18 @@ pub async fn getbit(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// `BITCOUNT key [start end [BYTE|BIT]]`. As in Redis, the range is not validated if the key does not exist.
 pub async fn bitcount(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    with_text(cx, args.get(1), |text| {
+    with_string(cx, args.get(1), |text| {
         let Some(text) = text else { return Ok(Reply::Integer(0)) };
         let range = match args.len() {
             2 => Some(BitRange::all(text.len())),
             4 | 5 => match (integer(args.get(2))?, integer(args.get(3))?) {
                 (start, end) if is_backward(start, end) => None,
-                (start, end) => BitRange::of(text.len(), start, end, unit(args, 4)?),
+                (start, end) => BitRange::resolve(text.len(), start, end, parse_unit(args, 4)?),
             },
             _ => return Err(CommandError::SYNTAX),
         };
-        let count = |(bytes, range)| bitmap::count(&text.get(bytes), range);
-        Ok(number(range.map(BitRange::split_byte_range).map_or(0, count)))
+        let count_ones = |(bytes, range)| bitmap::count_ones(&text.get(bytes), range);
+        Ok(number(range.map(BitRange::byte_indexes_and_bit_range).map_or(0, count_ones)))
     })
     .await?
 }
@@ -68,20 +68,20 @@ pub async fn bitpos(cx: &CommandContext, args: &Arguments) -> CommandResult {
         1 => true,
         _ => return Err(BAD_BIT_ARGUMENT),
     };
-    with_text(cx, args.get(1), |text| {
+    with_string(cx, args.get(1), |text| {
         let Some(text) = text else { return Ok(Reply::Integer(if bit { -1 } else { 0 })) };
         if args.len() > 6 {
             return Err(CommandError::SYNTAX);
         }
         let start = if args.len() > 3 { integer(args.get(3))? } else { 0 };
-        let unit = unit(args, 5)?;
+        let unit = parse_unit(args, 5)?;
         let end = if args.len() > 4 { Some(integer(args.get(4))?) } else { None };
-        let Some(range) = BitRange::of(text.len(), start, end.unwrap_or(-1), unit) else {
+        let Some(range) = BitRange::resolve(text.len(), start, end.unwrap_or(-1), unit) else {
             return Ok(Reply::Integer(-1));
         };
-        let (bytes, range) = range.split_byte_range();
+        let (bytes, range) = range.byte_indexes_and_bit_range();
         let skipped_bits = bytes.start as u64 * 8;
-        Ok(match bitmap::position(&text.get(bytes), range, bit) {
+        Ok(match bitmap::find_bit(&text.get(bytes), range, bit) {
             Some(position) => number(skipped_bits + position),
             None if !bit && end.is_none() => Reply::count(text.len() * 8),
             None => Reply::Integer(-1),
@@ -98,10 +98,12 @@ pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     }
     let footprint = Footprint::default();
     let sources = Records::read(cx, args.from(3), &footprint).await?;
-    let length = sources.distinct().iter().map(|source| string_len(source, cx.now())).max().unwrap_or(0);
+    let length =
+        sources.distinct_records().iter().map(|source| string_len(source, cx.now())).max().unwrap_or(0);
     // A sparse string is stored without its runs of zeros, so the result can be much larger than the records
     // of the sources. Count the difference against the memory budget.
-    let _expansion = Footprint::of_expansion(cx, length, sources.distinct().iter().map(Record::bytes).sum())?;
+    let _expansion =
+        Footprint::for_expansion(cx, length, sources.distinct_records().iter().map(Record::bytes).sum())?;
     let result = combine(cx, operation, sources, length).await?;
     let rmw = match result.as_slice() {
         [] => Rmw::Delete,
@@ -128,8 +130,8 @@ async fn combine(
     let footprint = Footprint::default();
     footprint.add_value(cx, length)?;
     let mut result = BitopAccumulator::new(operation, length);
-    for (source, times) in sources.into_counted() {
-        result.add(&string_of(&source, cx.now())?.unwrap_or_default(), times);
+    for (source, occurrences) in sources.into_records_with_counts() {
+        result.add(&string_of(&source, cx.now())?.unwrap_or_default(), occurrences);
         if length >= YIELD_THRESHOLD_BYTES {
             drop(source);
             tokio::task::yield_now().await;
@@ -139,7 +141,7 @@ async fn combine(
 }
 
 /// Parses the optional unit at argument `index`. The default is bytes.
-fn unit(args: &Arguments, index: usize) -> Result<RangeUnit, CommandError> {
+fn parse_unit(args: &Arguments, index: usize) -> Result<RangeUnit, CommandError> {
     match () {
         () if args.len() <= index || is(args.get(index), "byte") => Ok(RangeUnit::Byte),
         () if is(args.get(index), "bit") => Ok(RangeUnit::Bit),

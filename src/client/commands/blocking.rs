@@ -67,10 +67,10 @@ pub async fn pop_many(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (is_list, timeout) = (is(args.get(0), "blmpop"), parse_timeout(args.get(1))?);
     let (name, kind): (&[u8], _) =
         if is_list { (b"lmpop", ElementKind::List) } else { (b"zmpop", ElementKind::SortedSet) };
-    let non_blocking: Arguments = std::iter::once(name).chain(args.from(2)).collect();
-    let keys: Vec<&[u8]> = transaction_request::keys_of(&non_blocking);
+    let non_blocking_args: Arguments = std::iter::once(name).chain(args.from(2)).collect();
+    let keys: Vec<&[u8]> = transaction_request::keys_of(&non_blocking_args);
     let attempt =
-        async || Ok(Some(mpop(cx, &non_blocking).await?).filter(|reply| *reply != Reply::NullArray));
+        async || Ok(Some(mpop(cx, &non_blocking_args).await?).filter(|reply| *reply != Reply::NullArray));
     wait(cx, args, &keys, kind, timeout, attempt).await.map(|reply| reply.unwrap_or(Reply::NullArray))
 }
 
@@ -79,15 +79,18 @@ pub async fn lmove(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let timeout = parse_timeout(args.get(args.len().saturating_sub(1)))?;
     let (from, to) =
         if is(args.get(0), "blmove") { (args.get(3), args.get(4)) } else { (&b"right"[..], &b"left"[..]) };
-    let non_blocking: Arguments = [&b"lmove"[..], args.get(1), args.get(2), from, to].into_iter().collect();
+    let non_blocking_args: Arguments =
+        [&b"lmove"[..], args.get(1), args.get(2), from, to].into_iter().collect();
     let attempt = async || {
         let reply = match cx.transaction() {
-            Some(_) => collections::lmove(cx, &non_blocking).await?,
+            Some(_) => collections::lmove(cx, &non_blocking_args).await?,
             None => {
                 // Skip the ACL check of this internal `LMOVE`, because the user needs permission only for the
                 // blocking command that the client sent. `wait` checks that permission before each retry.
                 let cx = &cx.copy().with_user(None);
-                Rc::new(TransactionRequest::for_command(cx, Resp::Two, non_blocking.clone())).submit(cx).await
+                Rc::new(TransactionRequest::for_command(cx, Resp::Two, non_blocking_args.clone()))
+                    .submit(cx)
+                    .await
             }
         };
         Ok(Some(reply).filter(|reply| *reply != Reply::Null))
@@ -100,12 +103,12 @@ pub async fn lmove(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// Parses a timeout in seconds. Returns `None` for 0, which means no limit.
 fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     let seconds: Option<f64> = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-    let invalid = CommandError::text("ERR timeout is not a float or out of range");
+    let invalid_error = CommandError::text("ERR timeout is not a float or out of range");
     match seconds {
         Some(seconds) if seconds < 0.0 => Err(CommandError::text("ERR timeout is negative")),
         Some(0.0) => Ok(None),
-        Some(seconds) => Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| invalid),
-        None => Err(invalid),
+        Some(seconds) => Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| invalid_error),
+        None => Err(invalid_error),
     }
 }
 
@@ -131,8 +134,8 @@ pub async fn wait(
     }
     let Some(connection) = cx.connection().filter(|_| cx.transaction().is_none()) else { return Ok(None) };
     let deadline = timeout.filter(|timeout| *timeout < TIMEOUT_MAX).map(|timeout| Instant::now() + timeout);
-    let (_blocked, unblocked) =
-        (cx.shared().count_blocked_client(), connection.session.borrow().entry.block());
+    let (_blocked_guard, unblocked) =
+        (cx.shared().count_blocked_client(), connection.session.borrow().entry.mark_blocked());
     let mut unblocked = unblocked.fuse();
     // Keep reading from the socket while the client is blocked, because only a read detects a disconnect.
     connection.wake_reader();
@@ -156,7 +159,7 @@ pub async fn wait(
         conditions.resize(keys.len(), WaitCondition { kind, last_seen_entry: None });
         let waits = keys.iter().zip(conditions);
         let waits = waits.map(|(key, conditions)| {
-            rpc::wait_for(cx, cx.db(), key, conditions, waiting_since).boxed_local()
+            rpc::wait_for_key(cx, cx.db(), key, conditions, waiting_since).boxed_local()
         });
         let wait = async {
             match deadline {
@@ -177,7 +180,7 @@ pub async fn wait(
                 None => return Ok(None),
             }
         };
-        let is_stopping = cx.node().stopping.load(Ordering::Relaxed);
+        let is_stopping = cx.node().is_stopping.load(Ordering::Relaxed);
         if is_stopping || connection.has_disconnected() {
             // Do not retry, because a popped element would be lost: the client would not receive the reply.
             // Close the connection, since the replies to later requests would not arrive either.
@@ -207,7 +210,7 @@ pub async fn wait(
 async fn any_key_has_kind(cx: &CommandContext, keys: &[&[u8]], kind: ElementKind) -> bool {
     for key in keys {
         let record = cx.read_metadata(cx.db(), key).await;
-        if record.is_ok_and(|record| record.kind(cx.now()) == Some(kind)) {
+        if record.is_ok_and(|record| record.collection_kind(cx.now()) == Some(kind)) {
             return true;
         }
     }

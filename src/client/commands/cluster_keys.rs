@@ -1,7 +1,7 @@
 //! `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`, which count and list the keys of one slot in the
 //! connection's database, regardless of which nodes store those keys.
 
-use gyre_protocol::{Reply, integer};
+use gyre_protocol::{Reply, parse_i64};
 use gyre_storage::{SLOTS, Slot, SlotRun, SlotSet};
 
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
@@ -15,22 +15,22 @@ const BITS_AFTER_SLOT: u32 = 18;
 
 /// `CLUSTER COUNTKEYSINSLOT slot`.
 pub async fn count_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let number = integer(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
-    let slot = slot(number).ok_or(CommandError::text("ERR Invalid slot"))?;
-    cx.count_in_db(&SlotSet::of(&[SlotRun { first: slot, last: slot }])).await
+    let number = parse_i64(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
+    let slot = to_slot(number).ok_or(CommandError::text("ERR Invalid slot"))?;
+    cx.count_keys_in_db(&SlotSet::from_runs(&[SlotRun { first: slot, last: slot }])).await
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`.
 pub async fn get_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let number = integer(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
-    let count = integer(args.get(3)).ok_or(CommandError::NOT_AN_INTEGER)?;
-    let (Some(slot), Ok(count)) = (slot(number), usize::try_from(count)) else {
+    let number = parse_i64(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
+    let count = parse_i64(args.get(3)).ok_or(CommandError::NOT_AN_INTEGER)?;
+    let (Some(slot), Ok(count)) = (to_slot(number), usize::try_from(count)) else {
         return Err(CommandError::text("ERR Invalid slot or number of keys"));
     };
     let mut keys = Vec::new();
     for_each_page(cx, slot, |page| {
-        let wanted = count - keys.len();
-        keys.extend(page.into_iter().take(wanted).map(Reply::Bulk));
+        let remaining_count = count - keys.len();
+        keys.extend(page.into_iter().take(remaining_count).map(Reply::Bulk));
         keys.len() < count
     })
     .await?;
@@ -54,7 +54,7 @@ async fn for_each_page(
     }
 }
 
-fn slot(number: i64) -> Option<Slot> {
+fn to_slot(number: i64) -> Option<Slot> {
     Slot::try_from(number).ok().filter(|slot| *slot < SLOTS)
 }
 
@@ -73,17 +73,17 @@ mod tests {
     fn the_prefix_of_a_key_lies_only_in_the_range_of_its_own_slot() {
         for key in [&b"a"[..], b"{tag}b", b"", b"some key"] {
             let key_ref = KeyRef::new(0, key);
-            let inside = |slot: Slot| {
+            let is_in_range_of = |slot: Slot| {
                 (prefix_range(slot).0..prefix_range(slot).1).contains(&u64::from(key_ref.prefix()))
             };
-            assert!((0..SLOTS).all(|slot| inside(slot) == (slot == key_ref.slot())));
+            assert!((0..SLOTS).all(|slot| is_in_range_of(slot) == (slot == key_ref.slot())));
         }
         assert_eq!(prefix_range(SLOTS - 1).1, 1 << 32);
     }
 
     #[test]
     fn valid_slot_numbers_range_from_0_to_16383() {
-        assert_eq!((slot(0), slot(16383)), (Some(0), Some(16383)));
-        assert_eq!((slot(-1), slot(16384), slot(70_000)), (None, None, None));
+        assert_eq!((to_slot(0), to_slot(16383)), (Some(0), Some(16383)));
+        assert_eq!((to_slot(-1), to_slot(16384), to_slot(70_000)), (None, None, None));
     }
 }

@@ -59,14 +59,14 @@ pub async fn read(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) 
             // the primary's random seed changes only once per millisecond, so consecutive commands would pick
             // the same elements there.
             Err(CommandError::Cluster(Failure::LargeCollection))
-                if RANDOM_COMMANDS.iter().any(|random| is(name, random)) =>
+                if RANDOM_COMMANDS.iter().any(|random_command| is(name, random_command)) =>
             {
                 cx.read(cx.db(), key).await?
             }
             Err(CommandError::Cluster(Failure::LargeCollection)) => {
                 return read_on_primary(cx, key, name, args).await;
             }
-            read => read?,
+            result => result?,
         };
     read_from_record(&record, cx.now(), name, args).map(reply)
 }
@@ -174,9 +174,9 @@ fn pairs(items: Vec<CollectionReply>) -> Vec<(Reply, Reply)> {
 pub async fn run_multi_key(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let command = find_multi_key(args.get(0)).ok_or(CommandError::SYNTAX)?;
     let argv: Vec<&[u8]> = args.from(1).collect();
-    let keys = (command.keys)(&argv)?;
+    let keys = (command.key_positions)(&argv)?;
     let sources = argv.get(keys.sources).unwrap_or_default();
-    let combined = {
+    let output = {
         let footprint = Footprint::default();
         footprint.add_values(cx, sources.len() * size_of::<KeyWriteSet>())?;
         let records = Records::read(cx, sources.iter().copied(), &footprint).await?;
@@ -186,21 +186,23 @@ pub async fn run_multi_key(cx: &CommandContext, args: &Arguments) -> CommandResu
         (command.run)(&sources, &argv)?
     };
     let destination = keys.destination.and_then(|index| argv.get(index).copied());
-    if let (Some(destination), Some(collection)) = (destination, combined.store) {
+    if let (Some(destination), Some(collection)) = (destination, output.new_collection) {
         replace(cx, (cx.db(), destination), false, None, collection).await?;
     }
-    Ok(reply(combined.reply))
+    Ok(reply(output.reply))
 }
 
 /// Rejects a command that names the same source keys so often that most of its time and memory would be spent
 /// on the repetitions. See [`REPEATED_MEMBERS_MAX`].
 fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
-    let members = |record: &Record| {
-        record.elements().map_or(0, |all| all.len(ElementKind::Set) + all.len(ElementKind::SortedSet))
+    let member_count = |record: &Record| {
+        record
+            .elements()
+            .map_or(0, |elements| elements.len(ElementKind::Set) + elements.len(ElementKind::SortedSet))
     };
-    let distinct: usize = records.distinct().iter().map(members).sum();
-    let repeated = records.iter().map(members).sum::<usize>() - distinct;
-    if repeated > distinct.max(REPEATED_MEMBERS_MAX) {
+    let distinct_members: usize = records.distinct_records().iter().map(member_count).sum();
+    let repeated_members = records.iter().map(member_count).sum::<usize>() - distinct_members;
+    if repeated_members > distinct_members.max(REPEATED_MEMBERS_MAX) {
         return Err(CommandError::text(
             "ERR repeated keys add more than 4194304 members to the input: name each key once",
         ));
@@ -231,8 +233,8 @@ pub async fn replace(
     footprint.add_values(cx, collection.elements.len() * ELEMENT_OVERHEAD_BYTES)?;
     let args = replace_args(only_if_absent, expiry, collection);
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-    let replaced = write_in_db(cx, to.0, to.1, b"gyre.replace", &args).await;
-    let replaced = match replaced {
+    let result = write_in_db(cx, to.0, to.1, b"gyre.replace", &args).await;
+    let result = match result {
         // The key holds a string, which must be deleted first.
         Err(CommandError::WRONG_TYPE) => {
             cx.rmw(to.0, to.1, &Rmw::Delete).await?;
@@ -240,15 +242,16 @@ pub async fn replace(
         }
         other => other?,
     };
-    Ok(replaced == CollectionReply::Ok)
+    Ok(result == CollectionReply::Ok)
 }
 
 /// The elements of `record`, in the form that [`replace`] takes.
 pub fn contents(record: &Record, kind: ElementKind) -> NewCollection {
     if kind == ElementKind::Stream {
-        let both = [ElementKind::Stream, ElementKind::StreamEntry].into_iter();
-        let elements =
-            both.flat_map(|kind| record.elements().into_iter().flat_map(move |all| all.iter(kind, 0)));
+        let stream_kinds = [ElementKind::Stream, ElementKind::StreamEntry].into_iter();
+        let elements = stream_kinds.flat_map(|kind| {
+            record.elements().into_iter().flat_map(move |record_elements| record_elements.iter(kind, 0))
+        });
         return NewCollection { kind, elements: elements.map(stream::pack_element).collect() };
     }
     let elements = record.elements().into_iter().flat_map(|elements| elements.iter(kind, 0));
@@ -289,7 +292,7 @@ async fn move_element(
     (from, from_end): (&[u8], End),
     (to, to_end): (&[u8], End),
 ) -> CommandResult {
-    let (pop_index, pop): (&[u8], &[u8]) =
+    let (pop_index, pop_command): (&[u8], &[u8]) =
         if from_end == End::Left { (b"0", b"lpop") } else { (b"-1", b"rpop") };
     let source = &mut read_collection(cx, from).await?;
     let CollectionReply::Bytes(element) = run_on_collection(source, b"lindex", &[pop_index])? else {
@@ -298,7 +301,7 @@ async fn move_element(
     // Push before popping. Otherwise, if `from` and `to` are the same list and it has only one element, the
     // pop would delete the key, and the key's expiry would be lost.
     write(cx, to, if to_end == End::Left { b"lpush" } else { b"rpush" }, &[&element]).await?;
-    write(cx, from, pop, &[]).await?;
+    write(cx, from, pop_command, &[]).await?;
     Ok(Reply::Bulk(element))
 }
 
@@ -307,15 +310,16 @@ pub async fn mpop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let numkeys =
         integer(args.get(1)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
     let numkeys = numkeys.ok_or(CommandError::text("ERR numkeys should be greater than 0"))?;
-    let end = numkeys.checked_add(2).filter(|at| *at < args.len()).ok_or(CommandError::SYNTAX)?;
-    let name: &[u8] = match args.get(end) {
+    let direction_index =
+        numkeys.checked_add(2).filter(|index| *index < args.len()).ok_or(CommandError::SYNTAX)?;
+    let name: &[u8] = match args.get(direction_index) {
         arg if is(args.get(0), "lmpop") && is(arg, "left") => b"lpop",
         arg if is(args.get(0), "lmpop") && is(arg, "right") => b"rpop",
         arg if is(args.get(0), "zmpop") && is(arg, "min") => b"zpopmin",
         arg if is(args.get(0), "zmpop") && is(arg, "max") => b"zpopmax",
         _ => return Err(CommandError::SYNTAX),
     };
-    let count = match args.from(end + 1).collect::<Vec<&[u8]>>()[..] {
+    let count = match args.from(direction_index + 1).collect::<Vec<&[u8]>>()[..] {
         [] => b"1",
         [option, count, ..] if is(option, "count") && !integer(count).is_ok_and(|count| count > 0) => {
             return Err(CommandError::text("ERR count should be greater than 0"));

@@ -16,18 +16,18 @@ use crate::tls::{TlsCredentials, TlsState};
 /// `CONFIG GET pattern …`: returns each parameter once, however many patterns it matches. If a pattern has no
 /// wildcards, the reply spells the parameter's name as the request did, including its letter case.
 pub fn get(config: &Config, args: Args<'_>) -> Reply {
-    if let Err(error) = args.from(2).into_iter().try_for_each(glob::check) {
+    if let Err(error) = args.from(2).into_iter().try_for_each(glob::check_cost) {
         return CommandError::from(error).into();
     }
-    let mut found = BTreeMap::new();
+    let mut parameters = BTreeMap::new();
     for pattern in args.from(2).into_iter().map(String::from_utf8_lossy) {
-        let is_name = !pattern.contains(['[', '*', '?']);
+        let is_literal_name = !pattern.contains(['[', '*', '?']);
         for (name, value) in config.get(&pattern) {
-            let display_name = if is_name { Reply::text(&*pattern) } else { Reply::text(name) };
-            found.entry(name).or_insert((display_name, Reply::text(value)));
+            let display_name = if is_literal_name { Reply::text(&*pattern) } else { Reply::text(name) };
+            parameters.entry(name).or_insert((display_name, Reply::text(value)));
         }
     }
-    Reply::Map(found.into_values().collect())
+    Reply::Map(parameters.into_values().collect())
 }
 
 /// `CONFIG SET parameter value …`: changes either all of the parameters or none.
@@ -41,19 +41,20 @@ pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandR
         pairs.iter().map(|[name, value]| (name.as_ref(), value.as_ref())).collect();
     // The loop repeats only if another worker has changed a setting concurrently.
     loop {
-        let current = config.load_full();
-        let changed = current.with_parameters(&pairs).map_err(|error| text_error(error.reply_text()))?;
+        let current_config = config.load_full();
+        let new_config =
+            current_config.with_parameters(&pairs).map_err(|error| text_error(error.reply_text()))?;
         if !is_utf8 {
             return Err(CommandError::text("ERR CONFIG SET values must be valid UTF-8"));
         }
         // Setting any TLS parameter reloads the certificate files, even if their paths are unchanged.
         let affects_tls = pairs.iter().any(|(name, _)| name.to_ascii_lowercase().starts_with("tls-"));
-        let credentials = if affects_tls { Some(TlsCredentials::read(&changed)) } else { None };
+        let credentials = if affects_tls { Some(TlsCredentials::read(&new_config)) } else { None };
         let credentials = credentials
             .transpose()
             .map_err(|error| text_error(format!("ERR CONFIG SET failed - {error}")))?;
-        let before = config.compare_and_swap(&current, Arc::new(changed));
-        if Arc::ptr_eq(&before, &current) {
+        let previous_config = config.compare_and_swap(&current_config, Arc::new(new_config));
+        if Arc::ptr_eq(&previous_config, &current_config) {
             crate::logging::set_level(config.load().log_level);
             if let Some(credentials) = credentials {
                 tls.replace(credentials);
@@ -65,7 +66,7 @@ pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandR
 
 /// `CONFIG RESETSTAT`.
 pub fn resetstat(cx: &ImmediateContext<'_>) -> Reply {
-    cx.shared.metrics.reset_baseline(&cx.node.control.load());
+    cx.shared.metrics.reset_baseline(&cx.node.control_status.load());
     Reply::Ok
 }
 

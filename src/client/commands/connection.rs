@@ -1,7 +1,7 @@
 //! Connection commands: `PING`, `ECHO`, `QUIT`, `HELLO`, `AUTH`, `RESET` and `SELECT`.
 
 use gyre_cluster::pubsub::ByKind;
-use gyre_protocol::{Args, Reply, Resp, integer};
+use gyre_protocol::{Args, Reply, Resp, parse_i64};
 
 use crate::client::access::AuthState;
 use crate::client::acl::log::AclViolation;
@@ -55,7 +55,7 @@ pub fn quit(settings: &mut SessionSettings) -> Reply {
 /// `SELECT index`.
 pub fn select(settings: &mut SessionSettings, config: &Config, args: Args<'_>) -> CommandResult {
     settings.db = parse_database(args.arg(1), config.databases)?;
-    settings.selected_by = Some(settings.user.id);
+    settings.db_selected_by = Some(settings.user.id);
     Ok(Reply::Ok)
 }
 
@@ -68,7 +68,7 @@ pub fn reset(settings: &mut SessionSettings, users: &Users, config: &Config) -> 
     settings.name.clear();
     settings.levels = config.levels();
     settings.levels_before_readonly = None;
-    if settings.reply_mode != ReplyMode::Skip {
+    if settings.reply_mode != ReplyMode::SkipCurrent {
         settings.reply_mode = ReplyMode::On;
     }
     settings.no_evict = false;
@@ -179,7 +179,7 @@ impl<'a> Hello<'a> {
     fn parse(args: Args<'a>) -> Result<Hello<'a>, CommandError> {
         let mut hello = Hello::default();
         if let Some(version) = args.get(1) {
-            hello.resp = Some(match integer(version) {
+            hello.resp = Some(match parse_i64(version) {
                 Some(2) => Resp::Two,
                 Some(3) => Resp::Three,
                 Some(_) => return Err(CommandError::text("NOPROTO unsupported protocol version")),
@@ -188,20 +188,20 @@ impl<'a> Hello<'a> {
                 }
             });
         }
-        let mut at = 2;
-        while let Some(option) = args.get(at) {
+        let mut index = 2;
+        while let Some(option) = args.get(index) {
             if let (true, Some(user), Some(password)) =
-                (is(option, "AUTH"), args.get(at + 1), args.get(at + 2))
+                (is(option, "AUTH"), args.get(index + 1), args.get(index + 2))
             {
                 hello.auth = Some((user, password));
-                at += 3;
-            } else if let (true, Some(name)) = (is(option, "SETNAME"), args.get(at + 1)) {
+                index += 3;
+            } else if let (true, Some(name)) = (is(option, "SETNAME"), args.get(index + 1)) {
                 if !is_printable_word(name) {
                     return Err(BAD_CLIENT_NAME);
                 }
                 check_client_name_length(name)?;
                 hello.name = Some(name);
-                at += 2;
+                index += 2;
             } else {
                 return Err(text_error(format!("ERR Syntax error in HELLO option '{}'", printable(option))));
             }
@@ -236,7 +236,7 @@ mod tests {
         settings.auth_state != AuthState::Unauthenticated
     }
 
-    fn error(result: CommandResult) -> String {
+    fn error_text(result: CommandResult) -> String {
         match result {
             Err(CommandError::Text(text)) => text.into_owned(),
             other => panic!("not a text error: {other:?}"),
@@ -258,7 +258,10 @@ mod tests {
         let run_ping = |parts: &[&str]| ping(&settings(), parts.iter().collect::<OwnedArgs>().args());
         assert_eq!(run_ping(&["PING"]), Ok(Reply::simple("PONG")));
         assert_eq!(run_ping(&["PING", ""]), Ok(Reply::bulk("")));
-        assert_eq!(error(run_ping(&["PING", "a", "b"])), "ERR wrong number of arguments for 'ping' command");
+        assert_eq!(
+            error_text(run_ping(&["PING", "a", "b"])),
+            "ERR wrong number of arguments for 'ping' command"
+        );
     }
 
     #[test]
@@ -272,7 +275,7 @@ mod tests {
             ("SELECT 256", "ERR DB index is out of range"),
             ("SELECT one", "ERR value is not an integer or out of range"),
         ] {
-            assert_eq!(error(select(&mut settings, &config, request(line).args())), text);
+            assert_eq!(error_text(select(&mut settings, &config, request(line).args())), text);
         }
         assert_eq!(settings.db, 15);
     }
@@ -289,10 +292,10 @@ mod tests {
             ("HELLO 3 SETNAME a b", "ERR Syntax error in HELLO option 'b'"),
             ("HELLO 3 AUTH other x", "WRONGPASS invalid username-password pair or user is disabled."),
         ] {
-            assert_eq!(error(run(hello, &mut settings, &config, line)), text);
+            assert_eq!(error_text(run(hello, &mut settings, &config, line)), text);
         }
-        let spaced: OwnedArgs = ["HELLO", "3", "SETNAME", "a b"].into_iter().collect();
-        assert_eq!(hello(&mut settings, (&users(), &config), spaced.args()), Err(BAD_CLIENT_NAME));
+        let args_with_space: OwnedArgs = ["HELLO", "3", "SETNAME", "a b"].into_iter().collect();
+        assert_eq!(hello(&mut settings, (&users(), &config), args_with_space.args()), Err(BAD_CLIENT_NAME));
         assert_eq!((settings.resp, settings.name.as_slice()), (Resp::Two, &b""[..]));
     }
 
@@ -312,10 +315,12 @@ mod tests {
     fn hello_requires_authentication() {
         let (mut settings, config) = password_protected();
         assert!(
-            error(run(hello, &mut settings, &config, "HELLO 3")).starts_with("NOAUTH HELLO must be called")
+            error_text(run(hello, &mut settings, &config, "HELLO 3"))
+                .starts_with("NOAUTH HELLO must be called")
         );
         assert!(
-            error(run(hello, &mut settings, &config, "HELLO 3 AUTH default no")).starts_with("WRONGPASS")
+            error_text(run(hello, &mut settings, &config, "HELLO 3 AUTH default no"))
+                .starts_with("WRONGPASS")
         );
         assert!(!is_authenticated(&settings));
         assert!(run(hello, &mut settings, &config, "HELLO 3 AUTH default secret").is_ok());
@@ -326,10 +331,10 @@ mod tests {
     fn without_acl_users_auth_accepts_only_the_default_user_with_the_correct_password() {
         let (mut settings, config) = password_protected();
         for line in ["AUTH wrong", "AUTH other secret", "AUTH default wrong", "AUTH secre"] {
-            assert!(error(run(auth, &mut settings, &config, line)).starts_with("WRONGPASS"), "{line}");
+            assert!(error_text(run(auth, &mut settings, &config, line)).starts_with("WRONGPASS"), "{line}");
             assert!(!is_authenticated(&settings));
         }
-        assert_eq!(error(run(auth, &mut settings, &config, "AUTH a b c")), "ERR syntax error");
+        assert_eq!(error_text(run(auth, &mut settings, &config, "AUTH a b c")), "ERR syntax error");
         assert_eq!(run(auth, &mut settings, &config, "AUTH secret"), Ok(Reply::Ok));
         assert!(is_authenticated(&settings));
         let (mut settings, config) = password_protected();
@@ -339,7 +344,7 @@ mod tests {
     #[test]
     fn auth_without_a_user_name_fails_if_no_password_is_configured() {
         let (mut settings, config) = (settings(), Config::default());
-        let text = error(run(auth, &mut settings, &config, "AUTH x"));
+        let text = error_text(run(auth, &mut settings, &config, "AUTH x"));
         assert!(text.starts_with("ERR AUTH <password> called without any password configured"));
         assert_eq!(run(auth, &mut settings, &config, "AUTH default x"), Ok(Reply::Ok));
     }

@@ -12,7 +12,7 @@ use crate::client::settings::{Levels, SessionSettings};
 /// STRICT) always applies to both. Without arguments, returns the current settings.
 pub fn consistency(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     if args.len() < 2 {
-        return Ok(report(settings.levels));
+        return Ok(levels_reply(settings.levels));
     }
     let options = parse(args)?;
     if let Some(read) = options.read {
@@ -39,13 +39,13 @@ pub fn readonly(settings: &mut SessionSettings) -> Reply {
 
 /// `READWRITE`: restores the read level that applied before `READONLY`.
 pub fn readwrite(settings: &mut SessionSettings) -> Reply {
-    if let Some(before) = settings.levels_before_readonly.take() {
-        settings.levels.read = before.read;
+    if let Some(previous_levels) = settings.levels_before_readonly.take() {
+        settings.levels.read = previous_levels.read;
     }
     Reply::Ok
 }
 
-fn report(levels: Levels) -> Reply {
+fn levels_reply(levels: Levels) -> Reply {
     Reply::map([
         ("read", Reply::text(levels.read.name())),
         ("write", Reply::text(levels.write.name())),
@@ -63,29 +63,29 @@ struct LevelOptions {
 
 fn parse(args: Args<'_>) -> Result<LevelOptions, CommandError> {
     let mut options = LevelOptions::default();
-    let (mut read, mut write) = (false, false);
+    let (mut has_read_keyword, mut has_write_keyword) = (false, false);
     for arg in args.from(1) {
         if is(arg, "READ") {
-            read = true;
+            has_read_keyword = true;
         } else if is(arg, "WRITE") {
-            write = true;
+            has_write_keyword = true;
         } else if is(arg, QuorumMode::Sloppy.name()) {
             options.quorum_mode = Some(QuorumMode::Sloppy);
         } else if is(arg, QuorumMode::Strict.name()) {
             options.quorum_mode = Some(QuorumMode::Strict);
         } else {
             let level = parse_level(arg)?;
-            let both = !read && !write;
-            if read || both {
+            let applies_to_both = !has_read_keyword && !has_write_keyword;
+            if has_read_keyword || applies_to_both {
                 options.read = Some(level);
             }
-            if write || both {
+            if has_write_keyword || applies_to_both {
                 options.write = Some(level);
             }
-            (read, write) = (false, false);
+            (has_read_keyword, has_write_keyword) = (false, false);
         }
     }
-    if read || write { Err(CommandError::SYNTAX) } else { Ok(options) }
+    if has_read_keyword || has_write_keyword { Err(CommandError::SYNTAX) } else { Ok(options) }
 }
 
 #[cfg(test)]

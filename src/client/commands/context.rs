@@ -67,18 +67,18 @@ pub struct CommandContext {
     connection_index: u32,
     /// The client's ID. It distinguishes the client's connection from a later connection that reuses the same
     /// `connection_index`.
-    client: u64,
+    client_id: u64,
     db: Cell<u8>,
     levels: Levels,
     /// Whether the client caches what the command reads.
-    is_cached: bool,
+    is_result_cached: bool,
     /// Whether the client's invalidations are redirected to another connection.
-    is_redirected: bool,
+    redirects_invalidations: bool,
     effects: Rc<CommandEffects>,
     /// The transaction that the command is part of, if any.
     transaction: Option<Rc<Transaction>>,
     /// Whether a script called the command.
-    is_scripted: bool,
+    is_from_script: bool,
     /// The user that runs the command, or `None` if the command needs no authorization because the node
     /// itself issued it. The user's ACL rules are looked up again for each permission check.
     user: Cell<Option<UserId>>,
@@ -95,12 +95,13 @@ impl CommandContext {
         connections: Rc<Connections>,
         connection_index: u32,
         settings: &SessionSettings,
-        is_cached: bool,
+        is_result_cached: bool,
     ) -> CommandContext {
-        let SessionSettings { id: client, db, levels, .. } = *settings;
-        let is_redirected = settings.tracking.as_ref().is_some_and(|tracking| tracking.redirect.is_some());
+        let SessionSettings { id: client_id, db, levels, .. } = *settings;
+        let redirects_invalidations =
+            settings.tracking.as_ref().is_some_and(|tracking| tracking.redirect.is_some());
         let base = CommandContext::without_connection(worker, connections, db, levels);
-        CommandContext { connection_index, client, is_cached, is_redirected, ..base }
+        CommandContext { connection_index, client_id, is_result_cached, redirects_invalidations, ..base }
             .with_user(Some(settings.user.id))
     }
 
@@ -115,14 +116,14 @@ impl CommandContext {
             worker,
             connections,
             connection_index: u32::MAX,
-            client: 0,
+            client_id: 0,
             db: Cell::new(db),
             levels,
-            is_cached: false,
-            is_redirected: false,
+            is_result_cached: false,
+            redirects_invalidations: false,
             effects: Rc::default(),
             transaction: None,
-            is_scripted: false,
+            is_from_script: false,
             user: Cell::new(None),
             txn_id: 0,
         }
@@ -151,23 +152,23 @@ impl CommandContext {
     /// A copy of this context for commands that a script calls. Such commands cannot change the connection's
     /// state.
     pub fn for_script(&self) -> CommandContext {
-        CommandContext { is_scripted: true, ..self.copy() }
+        CommandContext { is_from_script: true, ..self.copy() }
     }
 
     /// A copy of this context in which the client is assumed to cache what it reads. The copy is for a
     /// transaction that contains a `CLIENT` command, which may turn caching on for the commands after it.
     pub fn with_caching(&self) -> CommandContext {
-        CommandContext { is_cached: true, ..self.copy() }
+        CommandContext { is_result_cached: true, ..self.copy() }
     }
 
     /// Whether a script called the command.
-    pub fn is_scripted(&self) -> bool {
-        self.is_scripted
+    pub fn is_from_script(&self) -> bool {
+        self.is_from_script
     }
 
     /// A copy of this context that is not part of any transaction, and whose reads are not tracked.
     pub fn outside_transaction(&self) -> CommandContext {
-        CommandContext { transaction: None, is_cached: false, ..self.copy() }
+        CommandContext { transaction: None, is_result_cached: false, ..self.copy() }
     }
 
     /// A copy of this context.
@@ -189,22 +190,22 @@ impl CommandContext {
     }
 
     /// The user that runs the command, with its current ACL rules; `None` if no ACL rule limits the command.
-    pub fn restrictions(&self) -> Option<Arc<User>> {
-        self.shared().users.restrictions(self.user()?)
+    pub fn restricted_user(&self) -> Option<Arc<User>> {
+        self.shared().users.user_if_restricted(self.user()?)
     }
 
     /// Checks the request `args` against the current rules of the user, as [`authorize`] does.
     pub fn authorize(&self, origin: CommandOrigin, args: Args<'_>) -> Result<(), Denial> {
-        let Some(user) = self.restrictions() else { return Ok(()) };
+        let Some(user) = self.restricted_user() else { return Ok(()) };
         // An unknown command passes this check, because the caller rejects it anyway.
         let Ok(command) = table::resolve(args) else { return Ok(()) };
-        let client = || {
+        let client_info = || {
             self.connection().map_or_else(Vec::new, |connection| {
                 let session = connection.session.borrow();
                 line::render(&session.entry, &session.settings, command.name, self.worker.now().mono)
             })
         };
-        authorize(self.node(), &self.shared().users.log, &user, (command, args), origin, client)
+        authorize(self.node(), &self.shared().users.log, &user, (command, args), origin, client_info)
     }
 
     /// The transaction that the command is part of, if any.
@@ -216,7 +217,7 @@ impl CommandContext {
     pub fn complete(&self, sequence: u32, reply: &Reply, arguments: &Arguments) {
         let (target, mut invalidations) =
             ((self.connection_index, sequence), self.effects.invalidations.take());
-        if self.is_redirected && !invalidations.is_empty() {
+        if self.redirects_invalidations && !invalidations.is_empty() {
             tracking::invalidate(&self.worker, self.shared(), None, |_| std::mem::take(&mut invalidations));
         }
         self.connections.complete_reply(&self.worker, target, reply, &invalidations, arguments);
@@ -233,8 +234,8 @@ impl CommandContext {
     }
 
     /// Whether the client caches what the command reads.
-    pub fn is_cached(&self) -> bool {
-        self.is_cached
+    pub fn is_result_cached(&self) -> bool {
+        self.is_result_cached
     }
 
     /// The connection's consistency levels.
@@ -305,21 +306,22 @@ impl CommandContext {
         (read_mode, level): (ReadMode, Level),
         element_ids: impl FnOnce() -> Option<Vec<ElementId>>,
     ) -> Result<Record, CommandError> {
-        if self.is_cached {
+        if self.is_result_cached {
             // A client that caches the result must be notified of a change to any part of the key, so the
             // whole record is read.
             return self.read_at_level(key, read_mode, level).await;
         }
-        let read = self.read_at_level(key.with_projection(Projection::WholeIfReady), read_mode, level).await;
-        let Err(CommandError::Cluster(Failure::LargeCollection)) = read else { return read };
-        let Some(element_ids) = element_ids() else { return read };
+        let result =
+            self.read_at_level(key.with_projection(Projection::WholeIfReady), read_mode, level).await;
+        let Err(CommandError::Cluster(Failure::LargeCollection)) = result else { return result };
+        let Some(element_ids) = element_ids() else { return result };
         let mut bytes = Vec::new();
         element_ids.into_iter().for_each(|element_id| element_id.put(&mut bytes));
         match self.read_at_level(key.with_projection(Projection::Elements(&bytes)), read_mode, level).await {
             Err(CommandError::Cluster(Failure::LargeCollection)) => {
                 self.read_at_level(key, read_mode, level).await
             }
-            read => read,
+            result => result,
         }
     }
 
@@ -329,9 +331,9 @@ impl CommandContext {
         read_mode: ReadMode,
         level: Level,
     ) -> Result<Record, CommandError> {
-        let tracked = self.caches_key(key).then(|| self.begin_tracking(key));
+        let tracking_handle = self.caches_key(key).then(|| self.begin_tracking(key));
         let outcome = self.fetch(key, read_mode, level).await;
-        if let Some(handle) = tracked {
+        if let Some(handle) = tracking_handle {
             let record = if let Outcome::Record(record) = &outcome { Some(record) } else { None };
             if !self.shared().tracking_table.lock().finish_read(key.hash64(), handle, record, self.now()) {
                 self.effects.invalidations.borrow_mut().push(Invalidation::key(handle, key.key.to_vec()));
@@ -419,7 +421,7 @@ impl CommandContext {
             }
         };
         match outcome {
-            Outcome::Modified(reply) => {
+            Outcome::RmwDone(reply) => {
                 if rmw.returns_old_value() {
                     self.connections.metrics.count_lookup(reply != RmwReply::Nil);
                 }
@@ -431,21 +433,21 @@ impl CommandContext {
 
     /// Whether the client caches what the command reads from `key`.
     fn caches_key(&self, key: KeyRef<'_>) -> bool {
-        let covers = |connection: Rc<Connection>| {
+        let tracks_key = |connection: Rc<Connection>| {
             connection
                 .session
                 .borrow()
                 .settings
                 .tracking
                 .as_ref()
-                .is_some_and(|tracking| tracking.covers(key.key))
+                .is_some_and(|tracking| tracking.matches_prefixes(key.key))
         };
-        self.is_cached && is_client_db(key.db) && self.connection().is_some_and(covers)
+        self.is_result_cached && is_client_db(key.db) && self.connection().is_some_and(tracks_key)
     }
 
     /// Registers in the tracking table that the client is about to read and cache `key`.
     fn begin_tracking(&self, key: KeyRef<'_>) -> ClientId {
-        let handle = self.handle();
+        let handle = self.client_handle();
         let entries_max = self.node().config.load().tracking_table_max_keys;
         tracking::invalidate(&self.worker, self.shared(), None, |tracking_table| {
             Vec::from_iter(tracking_table.begin_read(key, handle, entries_max))
@@ -471,14 +473,18 @@ impl CommandContext {
     /// this node, and waits until they have been sent.
     pub async fn invalidate(&self, find: impl FnOnce(&mut TrackingTable) -> Vec<Invalidation>) {
         if self.node().are_keys_tracked() {
-            tracking::invalidate(&self.worker, self.shared(), Some(self.client), find)
+            tracking::invalidate(&self.worker, self.shared(), Some(self.client_id), find)
                 .wait_until_sent()
                 .await;
         }
     }
 
     /// The state of `key` in database `db` on each of the key's replicas, starting with the primary.
-    pub async fn replicas(&self, db: u8, key: &[u8]) -> Result<Vec<(NodeId, ReplicaState)>, CommandError> {
+    pub async fn replica_states(
+        &self,
+        db: u8,
+        key: &[u8],
+    ) -> Result<Vec<(NodeId, ReplicaState)>, CommandError> {
         let outcome = self
             .worker
             .execute(|core, shell, now, tag| core.inspect_replicas(shell, now, tag, KeyRef::new(db, key)));
@@ -496,11 +502,11 @@ impl CommandContext {
             // Sending fails only if the client has disconnected, so that the receiver was dropped.
             let _ = sender.send(worker.step(|tick| tick.core.hot_keys(tick.now.mono)));
         });
-        let mut all = Vec::new();
+        let mut all_keys = Vec::new();
         while let Some(keys) = keys.recv().await {
-            all.extend(keys);
+            all_keys.extend(keys);
         }
-        all
+        all_keys
     }
 
     /// Calls `work` with an [`ImmediateContext`] for this command. If the command has no connection or was
@@ -508,7 +514,7 @@ impl CommandContext {
     /// `None` if the node is stopping.
     pub fn with_immediate_context<R>(&self, work: impl FnOnce(&mut ImmediateContext<'_>) -> R) -> Option<R> {
         let (node, shared, now) = (self.node(), self.shared(), Now { wall: self.now(), ..self.worker.now() });
-        if let Some(connection) = self.connection().filter(|_| !self.is_scripted) {
+        if let Some(connection) = self.connection().filter(|_| !self.is_from_script) {
             let session = &mut *connection.session.borrow_mut();
             let (settings, client) = (&mut session.settings, &*session.entry);
             let result = work(&mut ImmediateContext { settings, node, shared, client, now });
@@ -521,33 +527,33 @@ impl CommandContext {
         let settings =
             &mut SessionSettings { db: self.db(), auth_state: AuthState::Unrestricted, ..settings };
         let (no_address, mailbox) = (([0; 4], 0).into(), node.mailboxes.get(self.worker.index).cloned()?);
-        let accepted = AcceptedConnection {
+        let placeholder_connection = AcceptedConnection {
             address: no_address,
             local_address: no_address,
-            descriptor: -1,
+            file_descriptor: -1,
             mailbox,
             now: now.mono,
         };
-        let client = &ClientEntry::new(settings.clone(), accepted);
+        let client = &ClientEntry::new(settings.clone(), placeholder_connection);
         let result = work(&mut ImmediateContext { settings, node, shared, client, now });
         self.db.set(settings.db);
         Some(result)
     }
 
     /// The ID of the connection in the node's tracking and subscription tables.
-    pub fn handle(&self) -> ClientId {
-        tracking::client_handle(self.worker.index, self.connection_index, self.client)
+    pub fn client_handle(&self) -> ClientId {
+        tracking::client_handle(self.worker.index, self.connection_index, self.client_id)
     }
 
     /// The command's connection; `None` if it has closed or is not on this worker.
     pub fn connection(&self) -> Option<Rc<Connection>> {
         let connection = self.connections.get(self.connection_index)?;
-        let is_own = connection.session.borrow().settings.id == self.client;
-        is_own.then_some(connection)
+        let is_same_client = connection.session.borrow().settings.id == self.client_id;
+        is_same_client.then_some(connection)
     }
 
     /// Syncs this node's write-ahead log, and returns whether that succeeded.
-    pub async fn sync(&self) -> bool {
+    pub async fn sync_wal(&self) -> bool {
         let store = Arc::clone(&self.node().store);
         matches!(tokio::task::spawn_blocking(move || store.sync()).await, Ok(Ok(())))
     }
@@ -560,7 +566,7 @@ impl CommandContext {
         match self.await_write(outcome).await {
             Outcome::Written(_) => {
                 if let Some(transaction) = &self.transaction {
-                    transaction.write_set.borrow_mut().flush(databases);
+                    transaction.write_set.borrow_mut().remove_databases(databases);
                 }
                 self.invalidate(TrackingTable::invalidate_all).await;
                 Ok(())

@@ -31,7 +31,7 @@ const EXPANDED_BYTES_BASE: usize = 32 << 20;
 /// `DUMP key`.
 pub async fn dump(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let record = cx.read(cx.db(), args.get(1)).await?;
-    let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
+    let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
     let string = ValueView::text(view).map(|text| Value::String(text.into_owned()));
     let value = string.or_else(|| to_rdb(&collection_of(&record, cx.now())));
@@ -49,7 +49,7 @@ impl RestoreOptions {
     fn parse<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> Result<RestoreOptions, CommandError> {
         let (mut options, mut has_idletime_or_freq) = (RestoreOptions::default(), false);
         while let Some(arg) = args.next() {
-            let bounds = match () {
+            let max_and_error = match () {
                 () if is(arg, "replace") => {
                     options.may_replace = true;
                     continue;
@@ -62,7 +62,7 @@ impl RestoreOptions {
                 () if is(arg, "freq") && !has_idletime_or_freq => (255, BAD_FREQUENCY),
                 () => return Err(CommandError::SYNTAX),
             };
-            let (max, error) = bounds;
+            let (max, error) = max_and_error;
             let number = integer(args.next().ok_or(CommandError::SYNTAX)?)?;
             if !(0..=max).contains(&number) {
                 return Err(error);
@@ -97,11 +97,11 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     // Only a string is counted against the memory budget here, because a collection is counted inside
     // `replace`.
     let string_bytes = if let Value::String(string) = &value { string.len() } else { 0 };
-    let _expansion = Footprint::of_expansion(cx, string_bytes, args.get(3).len())?;
+    let _expansion = Footprint::for_expansion(cx, string_bytes, args.get(3).len())?;
     // `from_rdb` converts only collections. If the value is a string, `from_rdb` returns that string as its
     // `Err`.
     let is_written = match from_rdb(value, cx.now()) {
-        Ok(stored) => replace(cx, (cx.db(), key), only_if_absent, expiry, stored).await?,
+        Ok(collection) => replace(cx, (cx.db(), key), only_if_absent, expiry, collection).await?,
         Err(string) if only_if_absent => {
             let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
             let condition = SetCondition::Nx;
@@ -123,8 +123,8 @@ fn parse(
     options: RestoreOptions,
 ) -> Result<(Option<UnixMillis>, Value), CommandError> {
     let ttl = u64::try_from(integer(args.get(2))?).map_err(|_| BAD_TTL)?;
-    let start = if options.is_ttl_absolute { 0 } else { cx.now().0 };
-    let expiry = (ttl > 0).then(|| UnixMillis(start.saturating_add(ttl)));
+    let base_ms = if options.is_ttl_absolute { 0 } else { cx.now().0 };
+    let expiry = (ttl > 0).then(|| UnixMillis(base_ms.saturating_add(ttl)));
     match gyre_rdb::restore(args.get(3), decoded_bytes_max(cx, args.get(3))) {
         Err(Error::TooLarge { bytes_max }) => Err(CommandError::Text(
             format!(
@@ -145,8 +145,9 @@ fn decoded_bytes_max(cx: &CommandContext, payload: &[u8]) -> u64 {
     if payload.first() == Some(&STRING_TYPE) {
         return cx.string_bytes_max();
     }
-    let expanded = payload.len().saturating_mul(EXPANSION_FACTOR_MAX).saturating_add(EXPANDED_BYTES_BASE);
-    cx.string_bytes_max().min(expanded.min(cx.shared().request_memory.bytes_max() / 2) as u64)
+    let expanded_bytes_max =
+        payload.len().saturating_mul(EXPANSION_FACTOR_MAX).saturating_add(EXPANDED_BYTES_BASE);
+    cx.string_bytes_max().min(expanded_bytes_max.min(cx.shared().memory_budget.bytes_max() / 2) as u64)
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ pub fn connect(clients: &ClientRegistry, settings: SessionSettings, port: u16) -
     let accepted = AcceptedConnection {
         address: ([10, 0, 0, 1], port).into(),
         local_address: ([10, 0, 0, 2], 6379).into(),
-        descriptor: 8,
+        file_descriptor: 8,
         mailbox: mailbox().0,
         now: MonoMicros(1_000_000),
     };

@@ -8,7 +8,7 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 
 /// `DBSIZE`.
 pub async fn dbsize(cx: &CommandContext) -> CommandResult {
-    cx.count_in_db(&SlotSet::all()).await
+    cx.count_keys_in_db(&SlotSet::all()).await
 }
 
 /// `FLUSHDB [ASYNC|SYNC]`. `ASYNC` and `SYNC` behave the same: the command records a flush version, which
@@ -29,10 +29,10 @@ pub async fn flushall(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 fn check_mode(args: &Arguments) -> Result<(), CommandError> {
-    let is = |arg: &[u8]| args.get(1).eq_ignore_ascii_case(arg);
+    let is_mode = |arg: &[u8]| args.get(1).eq_ignore_ascii_case(arg);
     match args.len() {
         1 => Ok(()),
-        2 if is(b"ASYNC") || is(b"SYNC") => Ok(()),
+        2 if is_mode(b"ASYNC") || is_mode(b"SYNC") => Ok(()),
         _ => Err(CommandError::SYNTAX),
     }
 }

@@ -5,31 +5,36 @@ use gyre_collections::glob;
 use gyre_protocol::Reply;
 use gyre_scripting::{FunctionInfo, ScriptCode, ScriptSource, shebang};
 
-use crate::client::commands::args::{is, number, printable, text_error, too_many_options};
-use crate::client::commands::scripting::{as_transaction, check_mode, keys_and_arguments};
+use crate::client::commands::args::{is, number, printable, text_error, too_many_arguments};
+use crate::client::commands::scripting::{check_flush_mode, keys_and_arguments, run_as_transaction};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, collections};
 use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES_KEY, LoadedLibrary, ScriptRequest};
 
 /// `FCALL function numkeys key … arg …`, `FCALL_RO`.
 pub async fn fcall(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let split = keys_and_arguments(args).map_err(|error| match error {
+    let split_args = keys_and_arguments(args).map_err(|error| match error {
         error if error == CommandError::NOT_AN_INTEGER => {
             CommandError::text("ERR Bad number of keys provided")
         }
         other => other,
     });
-    let (keys, arguments) = split?;
+    let (keys, arguments) = split_args?;
     if cx.transaction().is_none() {
-        return Ok(as_transaction(cx, args).await);
+        return Ok(run_as_transaction(cx, args).await);
     }
     let libraries = scripts::libraries(cx).await?;
-    let find = |library: &LoadedLibrary| {
-        let is_named = |function: &&FunctionInfo| function.name.as_bytes().eq_ignore_ascii_case(args.get(1));
-        library.functions.iter().find(is_named).map(|function| (library.source.clone(), function.clone()))
+    let find_function = |library: &LoadedLibrary| {
+        let has_requested_name =
+            |function: &&FunctionInfo| function.name.as_bytes().eq_ignore_ascii_case(args.get(1));
+        library
+            .functions
+            .iter()
+            .find(has_requested_name)
+            .map(|function| (library.source.clone(), function.clone()))
     };
-    let found = libraries.all.iter().find_map(find);
+    let found_function = libraries.all.iter().find_map(find_function);
     let (library, FunctionInfo { name, flags, .. }) =
-        found.ok_or(CommandError::text("ERR Function not found"))?;
+        found_function.ok_or(CommandError::text("ERR Function not found"))?;
     let has_no_writes_flag = flags.contains(shebang::ScriptFlags::NO_WRITES);
     let is_read_only = is(args.get(0), "fcall_ro");
     if is_read_only && !has_no_writes_flag {
@@ -41,8 +46,8 @@ pub async fn fcall(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `FUNCTION LOAD [REPLACE] code`: returns the name of the library.
 pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options: Vec<&[u8]> = args.from(2).take(args.len() - 3).collect();
-    if let Some(unknown) = options.iter().find(|option| !is(option, "replace")) {
-        return Err(text_error(format!("ERR Unknown option given: {}", printable(unknown))));
+    if let Some(unknown_option) = options.iter().find(|option| !is(option, "replace")) {
+        return Err(text_error(format!("ERR Unknown option given: {}", printable(unknown_option))));
     }
     let code = args.get(args.len() - 1);
     let name = store_library(cx, code, !options.is_empty()).await?;
@@ -50,19 +55,19 @@ pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// Validates and stores the library with the source `code`, and returns its name.
-async fn store_library(cx: &CommandContext, code: &[u8], is_replacing: bool) -> Result<String, CommandError> {
+async fn store_library(cx: &CommandContext, code: &[u8], may_replace: bool) -> Result<String, CommandError> {
     let library =
         shebang::parse_library(code).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
-    let existing = scripts::libraries(cx).await?;
-    if !is_replacing && existing.all.iter().any(|other| other.name == library.name) {
+    let existing_libraries = scripts::libraries(cx).await?;
+    if !may_replace && existing_libraries.all.iter().any(|other| other.name == library.name) {
         return Err(text_error(format!("ERR Library '{}' already exists", library.name)));
     }
     let functions = scripts::functions_of(cx, ScriptSource::new(code)).await?;
     if functions.is_empty() {
         return Err(CommandError::text("ERR No functions registered"));
     }
-    let others = existing.all.iter().filter(|other| other.name != library.name);
-    let mut existing_functions = others.flat_map(|other| &other.functions);
+    let other_libraries = existing_libraries.all.iter().filter(|other| other.name != library.name);
+    let mut existing_functions = other_libraries.flat_map(|other| &other.functions);
     if let Some(duplicate) = existing_functions
         .find(|other| functions.iter().any(|function| function.name.eq_ignore_ascii_case(&other.name)))
     {
@@ -75,8 +80,9 @@ async fn store_library(cx: &CommandContext, code: &[u8], is_replacing: bool) -> 
 
 /// `FUNCTION DELETE library`.
 pub async fn delete(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let deleted = collections::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hdel", &[args.get(2)]).await?;
-    match deleted {
+    let deleted_count =
+        collections::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hdel", &[args.get(2)]).await?;
+    match deleted_count {
         gyre_collections::CollectionReply::Integer(1) => Ok(Reply::Ok),
         _ => Err(CommandError::text("ERR Library not found")),
     }
@@ -85,9 +91,9 @@ pub async fn delete(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `FUNCTION FLUSH [ASYNC|SYNC]`.
 pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if args.len() > 3 {
-        return Err(too_many_options(args.get(0), args.get(1)));
+        return Err(too_many_arguments(args.get(0), args.get(1)));
     }
-    check_mode(args, "ERR FUNCTION FLUSH only supports SYNC|ASYNC option")?;
+    check_flush_mode(args, "ERR FUNCTION FLUSH only supports SYNC|ASYNC option")?;
     cx.rmw(FUNCTIONS_DB, LIBRARIES_KEY, &Rmw::Delete).await?;
     Ok(Reply::Ok)
 }
@@ -111,8 +117,9 @@ pub async fn list(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let is_listed = |library: &&LoadedLibrary| {
         matcher.as_ref().is_none_or(|matcher| matcher.matches(library.name.as_bytes()))
     };
-    let listed = libraries.all.iter().filter(is_listed).map(|library| library_reply(library, with_code));
-    Ok(Reply::Array(listed.collect()))
+    let library_replies =
+        libraries.all.iter().filter(is_listed).map(|library| library_reply(library, with_code));
+    Ok(Reply::Array(library_replies.collect()))
 }
 
 fn library_reply(library: &LoadedLibrary, with_code: bool) -> Reply {
@@ -136,13 +143,13 @@ fn library_reply(library: &LoadedLibrary, with_code: bool) -> Reply {
 /// `FUNCTION STATS`. The reply's `running_script` field describes the script or function that has been
 /// running the longest, across all nodes.
 pub async fn stats(cx: &CommandContext) -> CommandResult {
-    let replies = ScriptRequest::Longest.broadcast(cx).await;
+    let replies = ScriptRequest::LongestRunning.broadcast(cx).await;
     // A reply consists of a script's running time as a big-endian `u64`, followed by the script's name. The
     // reply that is greatest in byte order therefore belongs to the script that has been running the longest.
-    let longest = replies.iter().filter_map(|reply| reply.split_first_chunk()).max();
+    let longest_running = replies.iter().filter_map(|reply| reply.split_first_chunk()).max();
     // The `command` field is left empty, because it would reveal keys and arguments that may belong to
     // another user.
-    let running = longest.map_or(Reply::Null, |(elapsed_ms, name)| {
+    let running_script = longest_running.map_or(Reply::Null, |(elapsed_ms, name)| {
         Reply::map([
             ("name", Reply::bulk(name)),
             ("command", Reply::Array(Vec::new())),
@@ -150,10 +157,10 @@ pub async fn stats(cx: &CommandContext) -> CommandResult {
         ])
     });
     let libraries = scripts::libraries(cx).await?;
-    let functions = libraries.all.iter().map(|library| library.functions.len()).sum();
+    let function_count = libraries.all.iter().map(|library| library.functions.len()).sum();
     let lua = Reply::map([
         ("libraries_count", Reply::count(libraries.all.len())),
-        ("functions_count", Reply::count(functions)),
+        ("functions_count", Reply::count(function_count)),
     ]);
-    Ok(Reply::map([("running_script", running), ("engines", Reply::map([("LUA", lua)]))]))
+    Ok(Reply::map([("running_script", running_script), ("engines", Reply::map([("LUA", lua)]))]))
 }

@@ -25,10 +25,10 @@ pub async fn pfmerge(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// The union of the HyperLogLogs at `keys`, encoded as a string in Redis's HyperLogLog format.
 async fn union(cx: &CommandContext, keys: ArgsIter<'_>) -> Result<Vec<u8>, CommandError> {
     let (footprint, mut union) = (Footprint::default(), None::<HyperLogLog>);
-    for (record, _) in Records::read(cx, keys, &footprint).await?.into_counted() {
-        let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
+    for (record, _) in Records::read(cx, keys, &footprint).await?.into_records_with_counts() {
+        let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
         let Some(string) = string_of(&record, cx.now())? else { continue };
-        let sketch = HyperLogLog::read(&string).map_err(CollectionError::from)?;
+        let sketch = HyperLogLog::parse(&string).map_err(CollectionError::from)?;
         match &mut union {
             Some(union) => drop(union.merge(&sketch)),
             None => union = Some(sketch),

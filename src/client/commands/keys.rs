@@ -8,7 +8,7 @@ use gyre_storage::{Record, ValueView};
 
 use crate::client::commands::gather::sum;
 use crate::client::commands::options;
-use crate::client::commands::value::{exists, rmw_count, type_name};
+use crate::client::commands::value::{exists, rmw_changed_key_count, type_name};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, collections};
 use crate::client::footprint::Footprint;
 
@@ -18,7 +18,7 @@ const SAME_KEY: CommandError = CommandError::text("ERR source and destination ob
 /// `DEL key …`, `UNLINK key …`: how many of the keys existed.
 pub async fn del(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let keys: HashSet<&[u8]> = args.from(1).collect();
-    sum(keys, |key| rmw_count(cx, key, Rmw::Delete)).await.map(Reply::Integer)
+    sum(keys, |key| rmw_changed_key_count(cx, key, Rmw::Delete)).await.map(Reply::Integer)
 }
 
 /// `EXISTS key …`, `TOUCH key …`: how many of the keys exist. A key that is named twice counts twice.
@@ -29,7 +29,11 @@ pub async fn count_existing(cx: &CommandContext, args: &Arguments) -> CommandRes
 /// `TYPE key`.
 pub async fn type_of(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let record = cx.read_metadata(cx.db(), args.get(1)).await?;
-    Ok(Reply::simple(if record.is_live(cx.now()) { type_name(record.kind(cx.now())) } else { "none" }))
+    Ok(Reply::simple(if record.is_live(cx.now()) {
+        type_name(record.collection_kind(cx.now()))
+    } else {
+        "none"
+    }))
 }
 
 /// `RENAME key newkey`.
@@ -58,7 +62,7 @@ pub async fn renamenx(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// `MOVE key db`.
-pub async fn move_to(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn move_to_db(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let db = options::parse_database(args.get(2), cx.node().config.load().databases)?;
     if db == cx.db() {
         return Err(SAME_KEY);
@@ -94,7 +98,7 @@ async fn write_copy(
     let expiry = record.expiry(now);
     // A sparse string is stored without its runs of zeros, so the full value can be much larger than its
     // record. Count the difference against the memory budget.
-    let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
+    let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let is_written = match record.view(now) {
         None => return Ok(TransferOutcome::NoSource),
         // Check for an existing destination first, to avoid copying a large value only to have the write

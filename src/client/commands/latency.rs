@@ -17,15 +17,15 @@ const GRAPH_ROWS: u64 = 4;
 /// `LATENCY LATEST`: for each event, returns its name, the time and duration of its latest spike, and the
 /// duration of its longest spike. Durations are in milliseconds.
 pub fn latest(monitor: &LatencyMonitor) -> Reply {
-    let event = |(name, spike, worst): (&'static str, Spike, u64)| {
+    let describe_event = |(name, spike, longest_ms): (&'static str, Spike, u64)| {
         Reply::Array(vec![
             Reply::text(name),
             number(spike.unix_seconds),
             number(spike.duration_ms),
-            number(worst),
+            number(longest_ms),
         ])
     };
-    Reply::Array(monitor.latest().into_iter().map(event).collect())
+    Reply::Array(monitor.latest().into_iter().map(describe_event).collect())
 }
 
 /// `LATENCY HISTORY event`: the time of each spike, and its duration in milliseconds.
@@ -50,13 +50,13 @@ pub fn graph(monitor: &LatencyMonitor, args: Args<'_>) -> CommandResult {
     let name = args.arg(2);
     let spikes = monitor.history(name);
     let first_index = spikes.len().saturating_sub(GRAPH_COLUMNS);
-    let millis: Vec<u64> = spikes.iter().skip(first_index).map(|spike| spike.duration_ms).collect();
-    let (Some(high), Some(low)) = (millis.iter().max(), millis.iter().min()) else {
+    let durations_ms: Vec<u64> = spikes.iter().skip(first_index).map(|spike| spike.duration_ms).collect();
+    let (Some(max_ms), Some(min_ms)) = (durations_ms.iter().max(), durations_ms.iter().min()) else {
         return Err(text_error(format!("ERR No samples available for event '{}'", printable(name))));
     };
     let heading =
-        format!("{} - high {high} ms, low {low} ms\n{}\n", printable(name), "-".repeat(GRAPH_COLUMNS));
-    Ok(Reply::verbatim(heading + &columns(&millis, *high)))
+        format!("{} - high {max_ms} ms, low {min_ms} ms\n{}\n", printable(name), "-".repeat(GRAPH_COLUMNS));
+    Ok(Reply::verbatim(heading + &draw_columns(&durations_ms, *max_ms)))
 }
 
 /// `LATENCY HISTOGRAM [command …]`: for each command, returns the number of calls, and how many of them took
@@ -71,8 +71,8 @@ pub fn histogram(commands: &[CommandStats], args: Args<'_>) -> Reply {
         command.calls > 0 && (names.is_empty() || names.iter().any(matches_name))
     };
     let entry = |command: &CommandStats| {
-        let bounds = command.latency.powers_of_two().into_iter();
-        let counts = bounds.map(|(micros, count)| (number(micros), number(count))).collect();
+        let buckets = command.latency.cumulative_counts().into_iter();
+        let counts = buckets.map(|(micros, count)| (number(micros), number(count))).collect();
         let fields = [("calls", number(command.calls)), ("histogram_usec", Reply::Map(counts))];
         (Reply::text(command.name), Reply::map(fields))
     };
@@ -81,11 +81,11 @@ pub fn histogram(commands: &[CommandStats], args: Args<'_>) -> Reply {
 
 /// Draws a column of `#` for each duration, scaled so that a duration of `max_ms` fills all rows. Every
 /// column is at least one row high.
-fn columns(millis: &[u64], high: u64) -> String {
-    let height = |value: u64| (value * GRAPH_ROWS).div_ceil(high.max(1)).max(1);
+fn draw_columns(durations_ms: &[u64], max_ms: u64) -> String {
+    let height = |value: u64| (value * GRAPH_ROWS).div_ceil(max_ms.max(1)).max(1);
     let row = |row: u64| -> String {
         let cells: String =
-            millis.iter().map(|&value| if height(value) >= row { '#' } else { ' ' }).collect();
+            durations_ms.iter().map(|&value| if height(value) >= row { '#' } else { ' ' }).collect();
         format!("{}\n", cells.trim_end())
     };
     (1..=GRAPH_ROWS).rev().map(row).collect()
@@ -161,8 +161,8 @@ mod tests {
         let text = String::from_utf8(text).unwrap();
         let rows: Vec<&str> = text.lines().skip(2).collect();
         assert_eq!(rows, [" #", " #", " #", "###"]);
-        let unknown = graph(&monitor(), args("LATENCY GRAPH fork").args());
-        let Err(CommandError::Text(text)) = unknown else { panic!("expected an error") };
+        let unknown_event_result = graph(&monitor(), args("LATENCY GRAPH fork").args());
+        let Err(CommandError::Text(text)) = unknown_event_result else { panic!("expected an error") };
         assert_eq!(text, "ERR No samples available for event 'fork'");
     }
 }

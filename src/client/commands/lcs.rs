@@ -6,14 +6,14 @@ use gyre_storage::Record;
 use crate::client::commands::args::is;
 use crate::client::commands::options::integer;
 use crate::client::commands::records::Records;
-use crate::client::commands::subsequence::{CommonSubsequence, is_too_large, longest_common, steps};
+use crate::client::commands::subsequence::{CommonSubsequence, is_too_large, longest_common, step_count};
 use crate::client::commands::value::string_of;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
-const LENGTH_AND_INDEXES: CommandError =
+const LEN_IDX_CONFLICT: CommandError =
     CommandError::text("ERR If you want both the length and indexes, please just use IDX.");
-const TOO_LARGE: CommandError =
+const TABLE_TOO_LARGE: CommandError =
     CommandError::text("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len");
 
 /// A computation with more steps than this runs in Tokio's blocking thread pool, so that it does not hold up
@@ -24,13 +24,13 @@ const STEPS_INLINE_MAX: u64 = 100_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct LcsOptions {
     /// `LEN`: reply with only the length of the subsequence.
-    length: bool,
+    is_length_only: bool,
     /// `IDX`: reply with the positions of the matches, which are runs of bytes that both strings contain.
-    indexes: bool,
+    with_indexes: bool,
     /// `MINMATCHLEN`: omit matches that are shorter than this.
     match_bytes_min: usize,
     /// `WITHMATCHLEN`: include the length of each match.
-    match_lengths: bool,
+    with_match_lengths: bool,
 }
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`.
@@ -40,24 +40,24 @@ pub async fn lcs(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let records = Records::read(cx, args.from(1).take(2), &footprint).await?;
     let (assembled_bytes, stored_bytes) =
         (records.iter().map(Record::assembled_bytes).sum(), records.iter().map(Record::bytes).sum());
-    let _expansion = Footprint::of_expansion(cx, assembled_bytes, stored_bytes)?;
+    let _expansion = Footprint::for_expansion(cx, assembled_bytes, stored_bytes)?;
     let strings = records.iter().map(|record| string_of(record, cx.now())).collect::<Result<Vec<_>, _>>()?;
-    let string = |index: usize| strings.get(index).and_then(Option::as_deref).unwrap_or_default();
-    let (first, second) = (string(0), string(1));
+    let string_at = |index: usize| strings.get(index).and_then(Option::as_deref).unwrap_or_default();
+    let (first, second) = (string_at(0), string_at(1));
     if is_too_large(first, second, cx.string_bytes_max()) {
-        return Err(TOO_LARGE);
+        return Err(TABLE_TOO_LARGE);
     }
     let table_bytes =
-        usize::try_from(steps(first, second)).unwrap_or(usize::MAX).saturating_mul(size_of::<u32>());
+        usize::try_from(step_count(first, second)).unwrap_or(usize::MAX).saturating_mul(size_of::<u32>());
     footprint.add_value(cx, table_bytes)?;
     let (first, second) = (first.to_vec(), second.to_vec());
-    let common = if steps(&first, &second) <= STEPS_INLINE_MAX {
+    let subsequence = if step_count(&first, &second) <= STEPS_INLINE_MAX {
         longest_common(&first, &second)
     } else {
-        let work = tokio::task::spawn_blocking(move || longest_common(&first, &second));
-        work.await.map_err(|_| CommandError::text("ERR the server is stopping"))?
+        let task = tokio::task::spawn_blocking(move || longest_common(&first, &second));
+        task.await.map_err(|_| CommandError::text("ERR the server is stopping"))?
     };
-    Ok(render(common, lcs_options))
+    Ok(render(subsequence, lcs_options))
 }
 
 fn parse(args: &Arguments) -> Result<LcsOptions, CommandError> {
@@ -65,9 +65,9 @@ fn parse(args: &Arguments) -> Result<LcsOptions, CommandError> {
     let mut options = args.from(3);
     while let Some(option) = options.next() {
         match () {
-            () if is(option, "len") => lcs_options.length = true,
-            () if is(option, "idx") => lcs_options.indexes = true,
-            () if is(option, "withmatchlen") => lcs_options.match_lengths = true,
+            () if is(option, "len") => lcs_options.is_length_only = true,
+            () if is(option, "idx") => lcs_options.with_indexes = true,
+            () if is(option, "withmatchlen") => lcs_options.with_match_lengths = true,
             () if is(option, "minmatchlen") => {
                 let minimum = integer(options.next().ok_or(CommandError::SYNTAX)?)?;
                 lcs_options.match_bytes_min = usize::try_from(minimum).unwrap_or(0);
@@ -75,26 +75,30 @@ fn parse(args: &Arguments) -> Result<LcsOptions, CommandError> {
             () => return Err(CommandError::SYNTAX),
         }
     }
-    if lcs_options.length && lcs_options.indexes { Err(LENGTH_AND_INDEXES) } else { Ok(lcs_options) }
+    if lcs_options.is_length_only && lcs_options.with_indexes {
+        Err(LEN_IDX_CONFLICT)
+    } else {
+        Ok(lcs_options)
+    }
 }
 
-fn render(common: CommonSubsequence, lcs_options: LcsOptions) -> Reply {
-    if lcs_options.length {
-        return Reply::count(common.bytes.len());
+fn render(subsequence: CommonSubsequence, lcs_options: LcsOptions) -> Reply {
+    if lcs_options.is_length_only {
+        return Reply::count(subsequence.bytes.len());
     }
-    if !lcs_options.indexes {
-        return Reply::Bulk(common.bytes);
+    if !lcs_options.with_indexes {
+        return Reply::Bulk(subsequence.bytes);
     }
-    let pair = |(from, to): (usize, usize)| Reply::Array(vec![Reply::count(from), Reply::count(to)]);
-    let matches = common.matches.iter().filter(|run| run.length() >= lcs_options.match_bytes_min);
+    let range_reply = |(from, to): (usize, usize)| Reply::Array(vec![Reply::count(from), Reply::count(to)]);
+    let matches = subsequence.matches.iter().filter(|run| run.length() >= lcs_options.match_bytes_min);
     let match_replies = matches.map(|run| {
-        let mut match_reply = vec![pair(run.first), pair(run.second)];
-        match_reply.extend(lcs_options.match_lengths.then(|| Reply::count(run.length())));
+        let mut match_reply = vec![range_reply(run.first), range_reply(run.second)];
+        match_reply.extend(lcs_options.with_match_lengths.then(|| Reply::count(run.length())));
         Reply::Array(match_reply)
     });
     Reply::map([
         ("matches", Reply::Array(match_replies.collect())),
-        ("len", Reply::count(common.bytes.len())),
+        ("len", Reply::count(subsequence.bytes.len())),
     ])
 }
 
@@ -110,7 +114,7 @@ mod tests {
     fn valid_options_are_parsed_and_invalid_ones_are_rejected() {
         assert_eq!(lcs_options("LCS a b"), Ok(LcsOptions::default()));
         assert_eq!(lcs_options("LCS a b MINMATCHLEN -1"), Ok(LcsOptions::default()));
-        assert_eq!(lcs_options("LCS a b LEN IDX"), Err(LENGTH_AND_INDEXES));
+        assert_eq!(lcs_options("LCS a b LEN IDX"), Err(LEN_IDX_CONFLICT));
         assert_eq!(lcs_options("LCS a b MINMATCHLEN"), Err(CommandError::SYNTAX));
         assert_eq!(lcs_options("LCS a b MINMATCHLEN x"), Err(CommandError::NOT_AN_INTEGER));
         assert_eq!(lcs_options("LCS a b foo"), Err(CommandError::SYNTAX));
@@ -118,12 +122,12 @@ mod tests {
 
     #[test]
     fn the_options_select_the_form_of_the_reply() {
-        let common = longest_common(b"ohmytext", b"mynewtext");
-        let reply = |line| render(common.clone(), lcs_options(line).unwrap());
+        let subsequence = longest_common(b"ohmytext", b"mynewtext");
+        let reply = |line| render(subsequence.clone(), lcs_options(line).unwrap());
         assert_eq!(reply("LCS a b"), Reply::bulk(&b"mytext"[..]));
         assert_eq!(reply("LCS a b len"), Reply::Integer(6));
-        let numbers = |a, b| Reply::Array(vec![Reply::Integer(a), Reply::Integer(b)]);
-        let match_reply = Reply::Array(vec![numbers(4, 7), numbers(5, 8), Reply::Integer(4)]);
+        let range_reply = |a, b| Reply::Array(vec![Reply::Integer(a), Reply::Integer(b)]);
+        let match_reply = Reply::Array(vec![range_reply(4, 7), range_reply(5, 8), Reply::Integer(4)]);
         let expected = Reply::map([("matches", Reply::Array(vec![match_reply])), ("len", Reply::Integer(6))]);
         assert_eq!(reply("LCS a b idx minmatchlen 4 withmatchlen"), expected);
     }

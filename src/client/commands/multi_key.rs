@@ -23,13 +23,13 @@ pub async fn mget(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// `MSET key value …`.
 pub async fn mset(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    set_all(cx, pairs(args, MSET_ARITY)?).await?;
+    set_all(cx, key_value_pairs(args, MSET_ARITY_ERROR)?).await?;
     Ok(Reply::Ok)
 }
 
 /// `MSETNX key value …`: sets all of the keys if none of them exists, and otherwise sets none.
 pub async fn msetnx(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let pairs = pairs(args, MSETNX_ARITY)?;
+    let pairs = key_value_pairs(args, MSETNX_ARITY_ERROR)?;
     let any_exists = gather(pairs.clone(), |(key, _)| exists(cx, key)).await?.contains(&true);
     if !any_exists {
         set_all(cx, pairs).await?;
@@ -37,19 +37,20 @@ pub async fn msetnx(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Integer((!any_exists).into()))
 }
 
-const MSET_ARITY: CommandError = CommandError::text("ERR wrong number of arguments for 'mset' command");
-const MSETNX_ARITY: CommandError = CommandError::text("ERR wrong number of arguments for 'msetnx' command");
+const MSET_ARITY_ERROR: CommandError = CommandError::text("ERR wrong number of arguments for 'mset' command");
+const MSETNX_ARITY_ERROR: CommandError =
+    CommandError::text("ERR wrong number of arguments for 'msetnx' command");
 
 /// A key and its value.
 type Pair<'a> = (&'a [u8], &'a [u8]);
 
 /// The key-value pairs in `args`. Returns `arity_error` if the last key has no value.
-fn pairs(
+fn key_value_pairs(
     args: &Arguments,
-    wrong_arity: CommandError,
+    arity_error: CommandError,
 ) -> Result<impl Iterator<Item = Pair<'_>> + Clone, CommandError> {
     let pairs = args.from(1).step_by(2).zip(args.from(2).step_by(2));
-    if args.len().is_multiple_of(2) { Err(wrong_arity) } else { Ok(pairs) }
+    if args.len().is_multiple_of(2) { Err(arity_error) } else { Ok(pairs) }
 }
 
 /// Writes `pairs` in order, so the last value wins if a key occurs twice.

@@ -48,7 +48,7 @@ pub async fn object(cx: &CommandContext, args: &Arguments, subcommand: ObjectSub
             Reply::text("raw")
         }
         ObjectSubcommand::Encoding => Reply::text(match record.view(now).and_then(ValueView::text) {
-            Some(value) => encoding(&value, record.encoding(now)),
+            Some(value) => string_encoding(&value, record.encoding(now)),
             None => record.elements().map_or("", collection_encoding),
         }),
         ObjectSubcommand::Frequency => return Err(FREQUENCY_NOT_TRACKED),
@@ -73,10 +73,10 @@ pub async fn memory_usage(cx: &CommandContext, args: &Arguments) -> CommandResul
     Ok(Reply::count(record.bytes() + args.get(2).len() + CACHE_ENTRY_OVERHEAD_BYTES))
 }
 
-fn encoding(value: &[u8], stored_encoding: Option<StringEncoding>) -> &'static str {
+fn string_encoding(value: &[u8], stored_encoding: Option<StringEncoding>) -> &'static str {
     match stored_encoding {
         None if parse_integer(value).is_some() => "int",
-        None | Some(StringEncoding::Text) if value.len() <= EMBSTR_BYTES_MAX => "embstr",
+        None | Some(StringEncoding::Embstr) if value.len() <= EMBSTR_BYTES_MAX => "embstr",
         _ => "raw",
     }
 }
@@ -84,20 +84,22 @@ fn encoding(value: &[u8], stored_encoding: Option<StringEncoding>) -> &'static s
 /// The encoding that Redis would use for these elements, with its default `*-max-listpack-*` settings.
 fn collection_encoding(elements: &Elements) -> &'static str {
     let Some(kind) = elements.kind() else { return "" };
-    let longest = |element: &Element| element.name().len().max(element.value().len());
-    let is_short = |count_max, bytes_max| {
-        let mut all = elements.iter(kind, 0);
-        elements.len(kind) <= count_max && all.all(|element| longest(element) <= bytes_max)
+    let element_bytes = |element: &Element| element.name().len().max(element.value().len());
+    let fits_in_listpack = |count_max, bytes_max| {
+        let mut element_iter = elements.iter(kind, 0);
+        elements.len(kind) <= count_max && element_iter.all(|element| element_bytes(element) <= bytes_max)
     };
     match kind {
-        ElementKind::Hash if is_short(512, 64) => "listpack",
+        ElementKind::Hash if fits_in_listpack(512, 64) => "listpack",
         ElementKind::Hash => "hashtable",
         ElementKind::Set if elements.len(kind) <= 512 && all_integers(elements) => "intset",
-        ElementKind::Set if is_short(128, 64) => "listpack",
+        ElementKind::Set if fits_in_listpack(128, 64) => "listpack",
         ElementKind::Set => "hashtable",
-        ElementKind::SortedSet if is_short(128, 64) => "listpack",
+        ElementKind::SortedSet if fits_in_listpack(128, 64) => "listpack",
         ElementKind::SortedSet => "skiplist",
-        ElementKind::List if elements.iter(kind, 0).map(longest).sum::<usize>() <= LISTPACK_BYTES_MAX => {
+        ElementKind::List
+            if elements.iter(kind, 0).map(element_bytes).sum::<usize>() <= LISTPACK_BYTES_MAX =>
+        {
             "listpack"
         }
         ElementKind::List => "quicklist",
@@ -129,10 +131,10 @@ mod tests {
             (b"", None, "embstr"),
             (&[b'x'; 44], None, "embstr"),
             (&[b'x'; 45], None, "raw"),
-            (b"17", Some(StringEncoding::Text), "embstr"),
+            (b"17", Some(StringEncoding::Embstr), "embstr"),
             (b"17", Some(StringEncoding::Raw), "raw"),
         ] {
-            assert_eq!(encoding(value, stored_encoding), expected, "{value:?} {stored_encoding:?}");
+            assert_eq!(string_encoding(value, stored_encoding), expected, "{value:?} {stored_encoding:?}");
         }
     }
 

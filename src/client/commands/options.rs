@@ -35,32 +35,32 @@ pub struct SetOptions {
 
 /// How to interpret an expiry argument: its unit, and whether it is a duration or a Unix time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimeUnit {
+pub struct TimeFormat {
     /// Whether the time is in seconds rather than milliseconds.
-    pub seconds: bool,
+    pub is_seconds: bool,
     /// Whether the time counts from now rather than from the Unix epoch.
-    pub relative: bool,
+    pub is_relative: bool,
 }
 
-impl TimeUnit {
+impl TimeFormat {
     /// `EX`, `EXPIRE`, `SETEX`.
-    pub const SECONDS: TimeUnit = TimeUnit { seconds: true, relative: true };
+    pub const SECONDS: TimeFormat = TimeFormat { is_seconds: true, is_relative: true };
     /// `PX`, `PEXPIRE`, `PSETEX`.
-    pub const MILLIS: TimeUnit = TimeUnit { seconds: false, relative: true };
+    pub const MILLIS: TimeFormat = TimeFormat { is_seconds: false, is_relative: true };
     /// `EXAT`, `EXPIREAT`.
-    pub const AT_SECONDS: TimeUnit = TimeUnit { seconds: true, relative: false };
+    pub const AT_SECONDS: TimeFormat = TimeFormat { is_seconds: true, is_relative: false };
     /// `PXAT`, `PEXPIREAT`.
-    pub const AT_MILLIS: TimeUnit = TimeUnit { seconds: false, relative: false };
+    pub const AT_MILLIS: TimeFormat = TimeFormat { is_seconds: false, is_relative: false };
 
-    fn from_option(option: &[u8]) -> Option<TimeUnit> {
+    fn from_option(option: &[u8]) -> Option<TimeFormat> {
         [
-            ("ex", TimeUnit::SECONDS),
-            ("px", TimeUnit::MILLIS),
-            ("exat", TimeUnit::AT_SECONDS),
-            ("pxat", TimeUnit::AT_MILLIS),
+            ("ex", TimeFormat::SECONDS),
+            ("px", TimeFormat::MILLIS),
+            ("exat", TimeFormat::AT_SECONDS),
+            ("pxat", TimeFormat::AT_MILLIS),
         ]
         .into_iter()
-        .find_map(|(name, unit)| is(option, name).then_some(unit))
+        .find_map(|(name, format)| is(option, name).then_some(format))
     }
 }
 
@@ -74,25 +74,31 @@ pub fn parse_set<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
     now: UnixMillis,
 ) -> Result<SetOptions, CommandError> {
-    let mut out = SetOptions::default();
-    let mut time = None;
+    let mut parsed_options = SetOptions::default();
+    let mut time_option = None;
     while let Some(option) = options.next() {
-        match TimeUnit::from_option(option) {
-            Some(unit) if out.expiry != ExpiryChange::Keep => {
-                time = Some(expiry_option(time, unit, options.next())?);
+        match TimeFormat::from_option(option) {
+            Some(format) if parsed_options.expiry != ExpiryChange::Keep => {
+                time_option = Some(expiry_option(time_option, format, options.next())?);
             }
             Some(_) => return Err(CommandError::SYNTAX),
-            None if is(option, "nx") && out.condition != SetCondition::Xx => out.condition = SetCondition::Nx,
-            None if is(option, "xx") && out.condition != SetCondition::Nx => out.condition = SetCondition::Xx,
-            None if is(option, "get") => out.get = true,
-            None if is(option, "keepttl") && time.is_none() => out.expiry = ExpiryChange::Keep,
+            None if is(option, "nx") && parsed_options.condition != SetCondition::Xx => {
+                parsed_options.condition = SetCondition::Nx;
+            }
+            None if is(option, "xx") && parsed_options.condition != SetCondition::Nx => {
+                parsed_options.condition = SetCondition::Xx;
+            }
+            None if is(option, "get") => parsed_options.get = true,
+            None if is(option, "keepttl") && time_option.is_none() => {
+                parsed_options.expiry = ExpiryChange::Keep;
+            }
             None => return Err(CommandError::SYNTAX),
         }
     }
-    if let Some((unit, argument)) = time {
-        out.expiry = ExpiryChange::At(parse_expiry(argument, unit, now, "set")?);
+    if let Some((format, argument)) = time_option {
+        parsed_options.expiry = ExpiryChange::At(parse_expiry_time(argument, format, now, "set")?);
     }
-    Ok(out)
+    Ok(parsed_options)
 }
 
 /// Parses the options of `GETEX`, which follow the key. Without options, the expiry is unchanged.
@@ -101,16 +107,18 @@ pub fn parse_getex<'a>(
     now: UnixMillis,
 ) -> Result<ExpiryChange, CommandError> {
     let mut persist = false;
-    let mut time = None;
+    let mut time_option = None;
     while let Some(option) = options.next() {
-        match TimeUnit::from_option(option) {
-            Some(unit) if !persist => time = Some(expiry_option(time, unit, options.next())?),
-            None if is(option, "persist") && time.is_none() => persist = true,
+        match TimeFormat::from_option(option) {
+            Some(format) if !persist => {
+                time_option = Some(expiry_option(time_option, format, options.next())?);
+            }
+            None if is(option, "persist") && time_option.is_none() => persist = true,
             _ => return Err(CommandError::SYNTAX),
         }
     }
-    match time {
-        Some((unit, argument)) => Ok(ExpiryChange::At(parse_expiry(argument, unit, now, "getex")?)),
+    match time_option {
+        Some((format, argument)) => Ok(ExpiryChange::At(parse_expiry_time(argument, format, now, "getex")?)),
         None if persist => Ok(ExpiryChange::Clear),
         None => Ok(ExpiryChange::Keep),
     }
@@ -123,34 +131,34 @@ pub fn parse_expiry_only<'a>(
     now: UnixMillis,
     command: &'static str,
 ) -> Result<Option<UnixMillis>, CommandError> {
-    let mut time = None;
+    let mut time_option = None;
     while let Some(option) = options.next() {
-        let unit = TimeUnit::from_option(option).ok_or(CommandError::SYNTAX)?;
-        time = Some(expiry_option(time, unit, options.next())?);
+        let format = TimeFormat::from_option(option).ok_or(CommandError::SYNTAX)?;
+        time_option = Some(expiry_option(time_option, format, options.next())?);
     }
-    time.map(|(unit, argument)| parse_expiry(argument, unit, now, command)).transpose()
+    time_option.map(|(format, argument)| parse_expiry_time(argument, format, now, command)).transpose()
 }
 
 /// Returns the `format` of an expiry option together with its `argument`, which must be present.
 /// `previous_option` is the previous expiry option of the same command, if any. Repeating an option, as in
 /// `EX 5 EX 6`, replaces the earlier value, but mixing options, as in `EX 5 PX 6`, is a syntax error.
 fn expiry_option<'a>(
-    before: Option<(TimeUnit, &'a [u8])>,
-    unit: TimeUnit,
+    previous_option: Option<(TimeFormat, &'a [u8])>,
+    format: TimeFormat,
     argument: Option<&'a [u8]>,
-) -> Result<(TimeUnit, &'a [u8]), CommandError> {
-    match (before, argument) {
-        (Some((earlier, _)), _) if earlier != unit => Err(CommandError::SYNTAX),
-        (_, Some(argument)) => Ok((unit, argument)),
+) -> Result<(TimeFormat, &'a [u8]), CommandError> {
+    match (previous_option, argument) {
+        (Some((previous_format, _)), _) if previous_format != format => Err(CommandError::SYNTAX),
+        (_, Some(argument)) => Ok((format, argument)),
         (_, None) => Err(CommandError::SYNTAX),
     }
 }
 
 /// Parses the expiry time of `SET`, `SETEX`, `PSETEX` and `GETEX`. The argument must be positive, and the
 /// resulting time in milliseconds must fit in an `i64`.
-pub fn parse_expiry(
+pub fn parse_expiry_time(
     argument: &[u8],
-    unit: TimeUnit,
+    format: TimeFormat,
     now: UnixMillis,
     command: &'static str,
 ) -> Result<UnixMillis, CommandError> {
@@ -158,23 +166,24 @@ pub fn parse_expiry(
     if time_value <= 0 {
         return Err(invalid_expire_time(command));
     }
-    let at = absolute(time_value, unit, now).ok_or_else(|| invalid_expire_time(command))?;
-    u64::try_from(at).map(UnixMillis).map_err(|_| invalid_expire_time(command))
+    let unix_millis = to_unix_millis(time_value, format, now).ok_or_else(|| invalid_expire_time(command))?;
+    u64::try_from(unix_millis).map(UnixMillis).map_err(|_| invalid_expire_time(command))
 }
 
 /// Parses the time and the condition of `EXPIRE` and its variants. A time before the Unix epoch is clamped to
 /// the epoch. Clamping does not change the effect of the command, because any time in the past deletes the
 /// key.
-pub fn parse_expire<'a>(
+pub fn parse_expire_command<'a>(
     time: &[u8],
     options: impl Iterator<Item = &'a [u8]>,
-    unit: TimeUnit,
+    format: TimeFormat,
     now: UnixMillis,
     command: &'static str,
 ) -> Result<(UnixMillis, ExpireCondition), CommandError> {
     let condition = parse_expire_condition(options)?;
-    let at = absolute(integer(time)?, unit, now).ok_or_else(|| invalid_expire_time(command))?;
-    Ok((UnixMillis(u64::try_from(at).unwrap_or(0)), condition))
+    let unix_millis =
+        to_unix_millis(integer(time)?, format, now).ok_or_else(|| invalid_expire_time(command))?;
+    Ok((UnixMillis(u64::try_from(unix_millis).unwrap_or(0)), condition))
 }
 
 fn parse_expire_condition<'a>(
@@ -204,9 +213,9 @@ fn parse_expire_condition<'a>(
 }
 
 /// Converts `time_value` to milliseconds since the Unix epoch; `None` on overflow.
-fn absolute(time_value: i64, unit: TimeUnit, now: UnixMillis) -> Option<i64> {
-    let millis = if unit.seconds { time_value.checked_mul(1_000)? } else { time_value };
-    let start = if unit.relative { i64::try_from(now.0).ok()? } else { 0 };
+fn to_unix_millis(time_value: i64, format: TimeFormat, now: UnixMillis) -> Option<i64> {
+    let millis = if format.is_seconds { time_value.checked_mul(1_000)? } else { time_value };
+    let start = if format.is_relative { i64::try_from(now.0).ok()? } else { 0 };
     millis.checked_add(start)
 }
 
@@ -241,9 +250,9 @@ pub fn parse_bit(argument: &[u8]) -> Result<bool, CommandError> {
 }
 
 /// Parses the database number of `SELECT`, `COPY` and `MOVE`. It must be less than `database_count`.
-pub fn parse_database(argument: &[u8], databases: usize) -> Result<u8, CommandError> {
+pub fn parse_database(argument: &[u8], database_count: usize) -> Result<u8, CommandError> {
     let index = i32::try_from(integer(argument)?).map_err(|_| OUT_OF_I32_RANGE)?;
-    let exists = usize::try_from(index).is_ok_and(|index| index < databases);
+    let exists = usize::try_from(index).is_ok_and(|index| index < database_count);
     u8::try_from(index).ok().filter(|_| exists).ok_or(BAD_DATABASE)
 }
 
@@ -259,20 +268,20 @@ pub struct CopyOptions {
 /// Parses the options of `COPY`.
 pub fn parse_copy<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
-    databases: usize,
+    database_count: usize,
 ) -> Result<CopyOptions, CommandError> {
-    let mut out = CopyOptions::default();
+    let mut parsed_options = CopyOptions::default();
     while let Some(option) = options.next() {
         if is(option, "replace") {
-            out.replace = true;
+            parsed_options.replace = true;
         } else if is(option, "db") {
             let argument = options.next().ok_or(CommandError::SYNTAX)?;
-            out.db = Some(parse_database(argument, databases)?);
+            parsed_options.db = Some(parse_database(argument, database_count)?);
         } else {
             return Err(CommandError::SYNTAX);
         }
     }
-    Ok(out)
+    Ok(parsed_options)
 }
 
 /// The options that follow `SCAN cursor`.
@@ -289,7 +298,7 @@ pub struct ScanOptions<'a> {
 /// Parses the cursor of `SCAN` like C's `strtoul`: an empty string is 0, and -1 is `u64::MAX`.
 pub fn parse_cursor(argument: &[u8]) -> Result<u64, CommandError> {
     // Redis parses a C string, which ends at the first NUL.
-    let (negative, digits) = match argument.split(|byte| *byte == 0).next().unwrap_or_default() {
+    let (is_negative, digits) = match argument.split(|byte| *byte == 0).next().unwrap_or_default() {
         [] => return Ok(0),
         [b'-', digits @ ..] => (true, digits),
         [b'+', digits @ ..] => (false, digits),
@@ -298,25 +307,25 @@ pub fn parse_cursor(argument: &[u8]) -> Result<u64, CommandError> {
     let digits_only = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
     let text = std::str::from_utf8(digits).ok().filter(|_| digits_only).ok_or(BAD_CURSOR)?;
     let cursor: u64 = text.parse().map_err(|_| BAD_CURSOR)?;
-    Ok(if negative { cursor.wrapping_neg() } else { cursor })
+    Ok(if is_negative { cursor.wrapping_neg() } else { cursor })
 }
 
 /// Parses the options of `SCAN`, which follow the cursor.
 pub fn parse_scan<'a>(mut options: impl Iterator<Item = &'a [u8]>) -> Result<ScanOptions<'a>, CommandError> {
-    let mut out = ScanOptions { pattern: None, count: 10, type_name: None };
+    let mut parsed_options = ScanOptions { pattern: None, count: 10, type_name: None };
     while let Some(option) = options.next() {
         let argument = options.next().ok_or(CommandError::SYNTAX)?;
         match () {
-            () if is(option, "match") => out.pattern = Some(argument),
+            () if is(option, "match") => parsed_options.pattern = Some(argument),
             () if is(option, "count") => {
                 let count = usize::try_from(integer(argument)?).unwrap_or(0);
-                out.count = if count == 0 { return Err(CommandError::SYNTAX) } else { count };
+                parsed_options.count = if count == 0 { return Err(CommandError::SYNTAX) } else { count };
             }
-            () if is(option, "type") => out.type_name = Some(argument),
+            () if is(option, "type") => parsed_options.type_name = Some(argument),
             () => return Err(CommandError::SYNTAX),
         }
     }
-    Ok(out)
+    Ok(parsed_options)
 }
 
 #[cfg(test)]

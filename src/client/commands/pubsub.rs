@@ -8,7 +8,7 @@ use gyre_collections::glob;
 use gyre_protocol::Reply;
 
 use crate::client::channels::{self, subscription_reply};
-use crate::client::commands::args::{number, too_many_options};
+use crate::client::commands::args::{number, too_many_arguments};
 use crate::client::commands::gather::gather;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, ImmediateContext};
 use crate::client::fast_path::FastPathRequest;
@@ -24,7 +24,7 @@ const CHANNEL_TOO_LONG: CommandError = CommandError::text(
 /// `SUBSCRIBE`, `PSUBSCRIBE`, `SSUBSCRIBE`.
 pub async fn subscribe(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
     if kind == SubscriptionKind::Pattern {
-        args.from(1).try_for_each(glob::check)?;
+        args.from(1).try_for_each(glob::check_cost)?;
     }
     update_subscriptions(cx, kind, true, &args.from(1).collect::<Vec<_>>()).await
 }
@@ -34,8 +34,9 @@ pub async fn unsubscribe(cx: &CommandContext, args: &Arguments, kind: Subscripti
     if args.len() > 1 {
         return update_subscriptions(cx, kind, false, &args.from(1).collect::<Vec<_>>()).await;
     }
-    let all = cx.shared().channels.lock().subscriptions_of(cx.handle(), kind);
-    update_subscriptions(cx, kind, false, &all.iter().map(|name| &**name).collect::<Vec<_>>()).await
+    let subscribed_names = cx.shared().pubsub.lock().subscriptions_of(cx.client_handle(), kind);
+    update_subscriptions(cx, kind, false, &subscribed_names.iter().map(|name| &**name).collect::<Vec<_>>())
+        .await
 }
 
 /// Subscribes the client to `names`, or unsubscribes it, and then waits until the change has been confirmed
@@ -63,10 +64,10 @@ async fn update_subscriptions(
         let session = &mut *connection.session.borrow_mut();
         let mut replies = Vec::with_capacity(names.len());
         for name in names {
-            let changed = shared.channels.lock().set_subscription(cx.handle(), kind, name, is_subscribe);
+            let changed = shared.pubsub.lock().set_subscription(cx.client_handle(), kind, name, is_subscribe);
             if changed == Ok(true) {
-                let count = session.settings.subscriptions.get_mut(kind);
-                *count = if is_subscribe { *count + 1 } else { *count - 1 };
+                let count_of_kind = session.settings.subscriptions.get_mut(kind);
+                *count_of_kind = if is_subscribe { *count_of_kind + 1 } else { *count_of_kind - 1 };
                 nodes_to_confirm.extend(channels::announce_subscription_change(
                     tick,
                     shared,
@@ -76,12 +77,20 @@ async fn update_subscriptions(
                 ));
             }
             replies.push(match changed {
-                Ok(_) => subscription_reply(event, Some(name), count(&session.settings, kind)),
+                Ok(_) => subscription_reply(
+                    event,
+                    Some(name),
+                    reported_subscription_count(&session.settings, kind),
+                ),
                 Err(SubscriptionLimitError) => Reply::error(TOO_MANY_SUBSCRIPTIONS),
             });
         }
         if replies.is_empty() {
-            replies.push(subscription_reply(event, None, count(&session.settings, kind)));
+            replies.push(subscription_reply(
+                event,
+                None,
+                reported_subscription_count(&session.settings, kind),
+            ));
         }
         session.entry.publish_settings(&session.settings);
         replies
@@ -92,22 +101,23 @@ async fn update_subscriptions(
 
 /// The subscription count that is reported to the client. As in Redis, channels and patterns share one count,
 /// and shard channels have a count of their own.
-fn count(settings: &SessionSettings, kind: SubscriptionKind) -> usize {
-    let ByKind { channels, patterns, shards } = settings.subscriptions;
+fn reported_subscription_count(settings: &SessionSettings, kind: SubscriptionKind) -> usize {
+    let ByKind { channels, patterns, shard_channels: shards } = settings.subscriptions;
     if kind == SubscriptionKind::Shard { shards } else { channels + patterns }
 }
 
 /// `PUBLISH channel message`, `SPUBLISH shardchannel message`: returns the number of subscribers.
 pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
-    if cx.shared().channels.lock().matching_cost(kind, args.get(1)) > MATCHING_COST_MAX {
+    if cx.shared().pubsub.lock().matching_cost(kind, args.get(1)) > MATCHING_COST_MAX {
         return Err(CHANNEL_TOO_LONG);
     }
     if let Some(transaction) = cx.transaction() {
         transaction.queue_message(cx, kind, args.get(1), args.get(2));
-        return Ok(number(channels::receiver_count(cx.worker(), cx.shared(), kind, args.get(1)).await));
+        return Ok(number(channels::recipient_count(cx.worker(), cx.shared(), kind, args.get(1)).await));
     }
-    let clients = channels::publish(cx.worker(), cx.shared(), (kind, args.get(1)), args.get(2)).await?;
-    Ok(number(clients))
+    let subscriber_count =
+        channels::publish(cx.worker(), cx.shared(), (kind, args.get(1)), args.get(2)).await?;
+    Ok(number(subscriber_count))
 }
 
 /// The fast path of `PUBLISH`, which publishes the message at once instead of spawning a task. Returns `None`
@@ -119,11 +129,11 @@ pub fn publish_now(
     kind: SubscriptionKind,
 ) -> Option<Dispatch> {
     if !session.pipeline.may_start(0, Access::Barrier) {
-        return Some(Dispatch::Blocked);
+        return Some(Dispatch::MustWait);
     }
     let shared = &session.connections.shared;
-    let clients = channels::publish_now(tick, shared, (kind, args.arg(1)), args.arg(2))?;
-    Some(session.reply_now(command, &number(clients), tick))
+    let subscriber_count = channels::try_publish(tick, shared, (kind, args.arg(1)), args.arg(2))?;
+    Some(session.reply_now(command, &number(subscriber_count), tick))
 }
 
 /// `PUBSUB CHANNELS [pattern]`, `PUBSUB SHARDCHANNELS [pattern]`.
@@ -131,9 +141,9 @@ pub async fn channels(cx: &CommandContext, args: &Arguments, kind: SubscriptionK
     let pattern = match args.len() {
         0..=2 => b"*",
         3 => args.get(2),
-        _ => return Err(too_many_options(args.get(0), args.get(1))),
+        _ => return Err(too_many_arguments(args.get(0), args.get(1))),
     };
-    glob::check(pattern)?;
+    glob::check_cost(pattern)?;
     let names = channels::active_channels(cx.worker(), cx.shared(), kind, pattern).await;
     Ok(Reply::Array(names.into_iter().map(Reply::Bulk).collect()))
 }
@@ -141,14 +151,14 @@ pub async fn channels(cx: &CommandContext, args: &Arguments, kind: SubscriptionK
 /// `PUBSUB NUMSUB [channel …]`, `PUBSUB SHARDNUMSUB [shardchannel …]`: each name, followed by its number of
 /// subscribers.
 pub async fn numsub(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
-    let counted = gather(args.from(2), |name| async move {
-        let clients = channels::subscriber_count(cx.worker(), cx.shared(), kind, name).await;
-        Ok([Reply::bulk(name), number(clients)])
+    let names_and_counts = gather(args.from(2), |name| async move {
+        let subscriber_count = channels::subscriber_count(cx.worker(), cx.shared(), kind, name).await;
+        Ok([Reply::bulk(name), number(subscriber_count)])
     });
-    Ok(Reply::Array(counted.await?.into_iter().flatten().collect()))
+    Ok(Reply::Array(names_and_counts.await?.into_iter().flatten().collect()))
 }
 
 /// `PUBSUB NUMPAT`.
 pub fn numpat(cx: &ImmediateContext<'_>) -> Reply {
-    Reply::count(cx.shared.channels.lock().pattern_count())
+    Reply::count(cx.shared.pubsub.lock().pattern_count())
 }

@@ -50,7 +50,7 @@ struct Remainder {
     scan: ScanSpec,
     keys: VecDeque<LiveKey>,
     /// The ring position prefix at which the next page begins; `None` if this is the last page.
-    next: Option<u64>,
+    next_page_position: Option<u64>,
 }
 
 /// The remainders that are cached on this node, the newest first.
@@ -68,11 +68,13 @@ impl ReadAheadCache {
     /// the scan. Returns `None` if no such remainder is cached.
     pub fn take(&self, scan: ScanSpec, cursor: u64, keys_max: usize) -> Option<(Vec<LiveKey>, u64)> {
         let remainder = {
-            let mut all = self.0.lock();
-            let at = all.iter().position(|remainder| remainder.cursor == cursor && remainder.scan == scan)?;
-            all.remove(at)?
+            let mut remainders = self.0.lock();
+            let index = remainders
+                .iter()
+                .position(|remainder| remainder.cursor == cursor && remainder.scan == scan)?;
+            remainders.remove(index)?
         };
-        Some(self.split(scan, remainder.keys, remainder.next, keys_max))
+        Some(self.split(scan, remainder.keys, remainder.next_page_position, keys_max))
     }
 
     /// Like [`ReadAheadCache::take`], but takes the keys from a newly read `page`, and caches the rest of the
@@ -85,27 +87,29 @@ impl ReadAheadCache {
         &self,
         scan: ScanSpec,
         mut keys: VecDeque<LiveKey>,
-        next: Option<u64>,
+        next_page_position: Option<u64>,
         keys_max: usize,
     ) -> (Vec<LiveKey>, u64) {
-        let mut taken: Vec<LiveKey> = keys.drain(..keys_max.min(keys.len())).collect();
+        let mut taken_keys: Vec<LiveKey> = keys.drain(..keys_max.min(keys.len())).collect();
         // A cursor cannot point between keys with the same position prefix, so such keys are returned
         // together.
-        while let (Some(last), Some(following)) = (taken.last(), keys.front())
-            && prefix_of(last) == prefix_of(following)
+        while let (Some(last_key), Some(next_key)) = (taken_keys.last(), keys.front())
+            && prefix_of(last_key) == prefix_of(next_key)
         {
-            taken.extend(keys.pop_front());
+            taken_keys.extend(keys.pop_front());
         }
-        let Some(position) = keys.front().map(prefix_of) else { return (taken, next.unwrap_or(0)) };
+        let Some(position) = keys.front().map(prefix_of) else {
+            return (taken_keys, next_page_position.unwrap_or(0));
+        };
         let bytes: usize = keys.iter().map(|key| key.name.len() + size_of::<LiveKey>()).sum();
         if bytes > REMAINDER_BYTES_MAX {
-            return (taken, position);
+            return (taken_keys, position);
         }
         let cursor = rand::random_range(1..REMAINDER_ID_COUNT) << POSITION_BITS | position;
-        let mut all = self.0.lock();
-        all.truncate(REMAINDERS_MAX - 1);
-        all.push_front(Remainder { cursor, scan, keys, next });
-        (taken, cursor)
+        let mut remainders = self.0.lock();
+        remainders.truncate(REMAINDERS_MAX - 1);
+        remainders.push_front(Remainder { cursor, scan, keys, next_page_position });
+        (taken_keys, cursor)
     }
 }
 
@@ -121,37 +125,39 @@ mod tests {
 
     const SCAN: ScanSpec = ScanSpec { db: 0, end: 1 << 32, level: Level::strict(Consistency::One) };
 
-    fn page_of(keys: u64, next: Option<u64>) -> KeysPage {
+    fn page_of(keys: u64, next_page_position: Option<u64>) -> KeysPage {
         let name = |number: u64| number.to_string().into_bytes();
         let mut keys: Vec<LiveKey> =
             (0..keys).map(|key| LiveKey { name: name(key), digest: key, expiry: None, kind: None }).collect();
         keys.sort_by_key(prefix_of);
-        KeysPage { keys, next }
+        KeysPage { keys, next: next_page_position }
     }
 
     #[test]
     fn successive_scan_calls_return_every_key() {
-        let (cache, whole) = (ReadAheadCache::default(), page_of(100, None));
-        let (mut found, mut cursor) = cache.split_page(SCAN, whole.clone(), 7);
-        let mut pages = 1;
+        let (cache, full_page) = (ReadAheadCache::default(), page_of(100, None));
+        let (mut returned_keys, mut cursor) = cache.split_page(SCAN, full_page.clone(), 7);
+        let mut call_count = 1;
         while cursor != 0 {
-            assert!(cursor < 1 << 53 && position_of(cursor) == prefix_of(&whole.keys[found.len()]));
-            let (keys, next) = cache.take(SCAN, cursor, 7).unwrap();
+            assert!(
+                cursor < 1 << 53 && position_of(cursor) == prefix_of(&full_page.keys[returned_keys.len()])
+            );
+            let (keys, next_cursor) = cache.take(SCAN, cursor, 7).unwrap();
             assert!(cache.take(SCAN, cursor, 7).is_none(), "a reused cursor is not served from the cache");
-            found.extend(keys);
-            cursor = next;
-            pages += 1;
+            returned_keys.extend(keys);
+            cursor = next_cursor;
+            call_count += 1;
         }
-        assert_eq!((found, pages), (whole.keys, 15));
+        assert_eq!((returned_keys, call_count), (full_page.keys, 15));
     }
 
     #[test]
     fn a_remainder_is_used_only_by_the_scan_that_read_it() {
         let cache = ReadAheadCache::default();
         let (_, cursor) = cache.split_page(SCAN, page_of(20, Some(1 << 31)), 5);
-        let (_, other) = cache.split_page(SCAN, page_of(20, Some(1 << 31)), 5);
-        assert_eq!(position_of(cursor), position_of(other));
-        assert_ne!(cursor, other);
+        let (_, second_cursor) = cache.split_page(SCAN, page_of(20, Some(1 << 31)), 5);
+        assert_eq!(position_of(cursor), position_of(second_cursor));
+        assert_ne!(cursor, second_cursor);
         assert!(cache.take(SCAN, position_of(cursor), 5).is_none());
         assert!(cache.take(ScanSpec { db: 1, ..SCAN }, cursor, 5).is_none());
         assert!(cache.take(ScanSpec { level: Level::strict(Consistency::All), ..SCAN }, cursor, 5).is_none());
@@ -169,9 +175,9 @@ mod tests {
             (0..=REMAINDERS_MAX).map(|_| cache.split_page(SCAN, page_of(9, None), 1).1).collect();
         assert!(cache.take(SCAN, cursors[0], 1).is_none());
         assert!(cache.take(SCAN, cursors[1], 1).is_some());
-        let mut large = page_of(3, None);
-        large.keys[2].name = vec![b'x'; REMAINDER_BYTES_MAX];
-        let (_, cursor) = cache.split_page(SCAN, large, 1);
+        let mut page_with_long_key = page_of(3, None);
+        page_with_long_key.keys[2].name = vec![b'x'; REMAINDER_BYTES_MAX];
+        let (_, cursor) = cache.split_page(SCAN, page_with_long_key, 1);
         assert_eq!(cursor, position_of(cursor));
     }
 }

@@ -11,9 +11,9 @@ use crate::client::footprint::Footprint;
 /// The records of a command's keys.
 pub struct Records {
     /// One record per key, in the order in which the keys are first named.
-    distinct: Vec<Record>,
+    distinct_records: Vec<Record>,
     /// For each key argument, the index of its record in `distinct_records`.
-    indexes: Vec<usize>,
+    record_indexes: Vec<usize>,
 }
 
 impl Records {
@@ -27,15 +27,15 @@ impl Records {
         keys: impl Iterator<Item = &'a [u8]>,
         footprint: &Footprint,
     ) -> Result<Records, CommandError> {
-        let (mut names, mut known) = (Vec::new(), HashMap::with_capacity(keys.size_hint().0));
+        let (mut distinct_keys, mut index_by_key) = (Vec::new(), HashMap::with_capacity(keys.size_hint().0));
         let index_of = |key| {
-            *known.entry(key).or_insert_with(|| {
-                names.push(key);
-                names.len() - 1
+            *index_by_key.entry(key).or_insert_with(|| {
+                distinct_keys.push(key);
+                distinct_keys.len() - 1
             })
         };
-        let indexes = keys.map(index_of).collect();
-        let distinct = gather(names, async |key| {
+        let record_indexes = keys.map(index_of).collect();
+        let distinct_records = gather(distinct_keys, async |key| {
             let record = cx.read(cx.db(), key).await?;
             // A transaction already counts the memory of the records that it reads.
             if cx.transaction().is_none() {
@@ -43,27 +43,27 @@ impl Records {
             }
             Ok(record)
         });
-        Ok(Records { distinct: distinct.await?, indexes })
+        Ok(Records { distinct_records: distinct_records.await?, record_indexes })
     }
 
     /// The record for each key argument, in argument order. A key that was named twice appears twice.
     pub fn iter(&self) -> impl Iterator<Item = &Record> {
-        self.indexes.iter().filter_map(|index| self.distinct.get(*index))
+        self.record_indexes.iter().filter_map(|index| self.distinct_records.get(*index))
     }
 
     /// The records without duplicates: one per distinct key.
-    pub fn distinct(&self) -> &[Record] {
-        &self.distinct
+    pub fn distinct_records(&self) -> &[Record] {
+        &self.distinct_records
     }
 
     /// The record of each distinct key, with the number of times that the key was named.
-    pub fn into_counted(self) -> impl Iterator<Item = (Record, usize)> {
-        let mut counts = vec![0; self.distinct.len()];
-        for index in self.indexes {
+    pub fn into_records_with_counts(self) -> impl Iterator<Item = (Record, usize)> {
+        let mut counts = vec![0; self.distinct_records.len()];
+        for index in self.record_indexes {
             if let Some(count) = counts.get_mut(index) {
                 *count += 1;
             }
         }
-        self.distinct.into_iter().zip(counts)
+        self.distinct_records.into_iter().zip(counts)
     }
 }

@@ -13,7 +13,7 @@ use crate::client::commands::{Arguments, CommandContext, CommandResult};
 /// replica, starting with the primary. The command only reads, and triggers no read repair.
 pub async fn replicas(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let key = args.get(2);
-    let states = cx.replicas(cx.db(), key).await?;
+    let states = cx.replica_states(cx.db(), key).await?;
     let topology = cx.node().topology.load();
     let replicas = states.iter().map(|(id, state)| {
         let is_up = cx.node().peers.is_up(*id);
@@ -24,7 +24,7 @@ pub async fn replicas(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::map([
         ("key", Reply::bulk(key)),
         ("slot", Reply::Integer(KeyRef::new(cx.db(), key).slot().into())),
-        ("agree", Reply::Boolean(agree(&states))),
+        ("agree", Reply::Boolean(replicas_agree(&states))),
         ("replicas", Reply::Array(replicas.collect())),
     ]))
 }
@@ -72,7 +72,7 @@ fn state_name(record: &Record, now: UnixMillis) -> &'static str {
 }
 
 /// Whether all replicas responded with the same record.
-fn agree(states: &[(NodeId, ReplicaState)]) -> bool {
+fn replicas_agree(states: &[(NodeId, ReplicaState)]) -> bool {
     let digest = |state: &ReplicaState| match state {
         ReplicaState::Record(record) => Some((record.is_absent(), record.digest())),
         ReplicaState::Unresponsive => None,
@@ -122,15 +122,15 @@ mod tests {
 
     #[test]
     fn replicas_agree_when_all_return_the_same_record() {
-        let agreed = |states: &[ReplicaState]| {
-            agree(&states.iter().map(|state| (NodeId(1), state.clone())).collect::<Vec<_>>())
+        let states_agree = |states: &[ReplicaState]| {
+            replicas_agree(&states.iter().map(|state| (NodeId(1), state.clone())).collect::<Vec<_>>())
         };
         let absent = ReplicaState::Record(Record::ABSENT);
-        assert!(agreed(&[replica_with(5, None, Some(b"v")), replica_with(5, None, Some(b"v"))]));
-        assert!(agreed(&[absent.clone(), absent.clone()]));
-        assert!(!agreed(&[replica_with(5, None, Some(b"v")), replica_with(6, None, Some(b"v"))]));
-        assert!(!agreed(&[replica_with(5, None, Some(b"v")), absent]));
-        assert!(!agreed(&[replica_with(5, None, Some(b"v")), ReplicaState::Unresponsive]));
-        assert!(!agreed(&[ReplicaState::Unresponsive, ReplicaState::Unresponsive]));
+        assert!(states_agree(&[replica_with(5, None, Some(b"v")), replica_with(5, None, Some(b"v"))]));
+        assert!(states_agree(&[absent.clone(), absent.clone()]));
+        assert!(!states_agree(&[replica_with(5, None, Some(b"v")), replica_with(6, None, Some(b"v"))]));
+        assert!(!states_agree(&[replica_with(5, None, Some(b"v")), absent]));
+        assert!(!states_agree(&[replica_with(5, None, Some(b"v")), ReplicaState::Unresponsive]));
+        assert!(!states_agree(&[ReplicaState::Unresponsive, ReplicaState::Unresponsive]));
     }
 }

@@ -21,7 +21,7 @@ use crate::client::footprint::Footprint;
 /// One past the last ring position prefix.
 pub const RING_END: u64 = 1 << 32;
 /// The number of ring position prefixes in one slot.
-const SLOT_WIDTH: u64 = 1 << 18;
+const PREFIXES_PER_SLOT: u64 = 1 << 18;
 /// The maximum number of keys that one SCAN call examines, regardless of COUNT.
 const SCAN_KEYS_MAX: usize = 10_000;
 /// The number of keys that KEYS requests per page.
@@ -35,96 +35,97 @@ pub async fn scan(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options = options::parse_scan(args.from(2))?;
     let matcher = options.pattern.map(glob::Matcher::new).transpose()?;
     let (start, end) = options.pattern.map_or((0, RING_END), range_of_pattern);
-    let from = read_ahead::position_of(cursor).max(start);
-    if from >= end {
+    let resume_position = read_ahead::position_of(cursor).max(start);
+    if resume_position >= end {
         return Ok(page_reply(0, Vec::new()));
     }
     let (count, cache) = (options.count.min(SCAN_KEYS_MAX), &cx.shared().scan_read_ahead);
     let scan = ScanSpec { db: cx.db(), end, level: cx.levels().read_level() };
-    let (mut keys, next) = match cache.take(scan, cursor, count) {
-        Some(taken) => taken,
+    let (mut keys, next_cursor) = match cache.take(scan, cursor, count) {
+        Some(keys_and_cursor) => keys_and_cursor,
         None => {
-            let mut page = cx.scan(cx.db(), from, end, count.max(read_ahead::READ_AHEAD_KEYS)).await?;
-            page.next = next_position(&page, from, end);
+            let mut page =
+                cx.scan(cx.db(), resume_position, end, count.max(read_ahead::READ_AHEAD_KEYS)).await?;
+            page.next = next_position(&page, resume_position, end);
             cache.split_page(scan, page, count)
         }
     };
     let (now, type_name) = (cx.now(), options.type_name);
     keys.retain(|key| key.expiry.is_none_or(|at| at > now));
     keys.retain(|key| type_name.is_none_or(|name| is(name, value::type_name(key.kind))));
-    let matching =
+    let matching_keys =
         keys.into_iter().filter(|key| matcher.as_ref().is_none_or(|matcher| matcher.matches(&key.name)));
-    Ok(page_reply(next, matching.map(|key| Reply::Bulk(key.name)).collect()))
+    Ok(page_reply(next_cursor, matching_keys.map(|key| Reply::Bulk(key.name)).collect()))
 }
 
 /// `KEYS pattern`.
 pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let pattern = args.get(1);
     if glob::is_literal(pattern) {
-        let found = exists(cx, pattern).await?.then(|| Reply::bulk(pattern));
-        return Ok(Reply::Array(found.into_iter().collect()));
+        let key_replies = exists(cx, pattern).await?.then(|| Reply::bulk(pattern));
+        return Ok(Reply::Array(key_replies.into_iter().collect()));
     }
     let matcher = glob::Matcher::new(pattern)?;
     let (start, end) = range_of_pattern(pattern);
-    let (mut found, footprint) = (Vec::new(), Footprint::default());
-    let mut from = Some(start);
-    while let Some(start) = from {
+    let (mut key_replies, footprint) = (Vec::new(), Footprint::default());
+    let mut next_start = Some(start);
+    while let Some(start) = next_start {
         let page = cx.scan(cx.db(), start, end, KEYS_COMMAND_PAGE_SIZE).await?;
-        from = next_position(&page, start, end);
+        next_start = next_position(&page, start, end);
         let names = page.keys.into_iter().map(|key| key.name);
-        let matching: Vec<Reply> = names.filter(|name| matcher.matches(name)).map(Reply::Bulk).collect();
-        footprint.add_values(cx, matching.iter().map(Reply::memory_bytes).sum())?;
-        found.extend(matching);
+        let matching_keys: Vec<Reply> = names.filter(|name| matcher.matches(name)).map(Reply::Bulk).collect();
+        footprint.add_values(cx, matching_keys.iter().map(Reply::memory_bytes).sum())?;
+        key_replies.extend(matching_keys);
     }
-    Ok(Reply::Array(found))
+    Ok(Reply::Array(key_replies))
 }
 
 /// `RANDOMKEY`: picks a random ring position, and returns one of the first few keys that follow it. The
 /// choice is nearly uniform, because keys are spread evenly over the ring.
 pub async fn randomkey(cx: &CommandContext) -> CommandResult {
-    let origin = rand::random_range(0..RING_END);
-    let found = match random_key_in(cx, origin, RING_END).await? {
+    let random_position = rand::random_range(0..RING_END);
+    let key_name = match random_key_in(cx, random_position, RING_END).await? {
         Some(key) => Some(key),
-        None => random_key_in(cx, 0, origin).await?,
+        None => random_key_in(cx, 0, random_position).await?,
     };
-    Ok(found.map_or(Reply::Null, Reply::Bulk))
+    Ok(key_name.map_or(Reply::Null, Reply::Bulk))
 }
 
 /// Reads the first few keys whose position prefixes are in `start..end`, and picks one of them at random.
 async fn random_key_in(cx: &CommandContext, start: u64, end: u64) -> Result<Option<Vec<u8>>, CommandError> {
-    let mut from = (start < end).then_some(start);
-    while let Some(start) = from {
+    let mut next_start = (start < end).then_some(start);
+    while let Some(start) = next_start {
         let mut page = cx.scan(cx.db(), start, end, RANDOMKEY_PAGE_SIZE).await?;
         if !page.keys.is_empty() {
             return Ok(Some(page.keys.swap_remove(rand::random_range(0..page.keys.len())).name));
         }
-        from = next_position(&page, start, end);
+        next_start = next_position(&page, start, end);
     }
     Ok(None)
 }
 
 /// The position at which to continue after a page that began at `page_start`. That position is always after
 /// `page_start` and before `end`. Returns `None` if the scan is complete.
-pub fn next_position(page: &KeysPage, from: u64, end: u64) -> Option<u64> {
-    page.next.filter(|next| *next > from && *next < end)
+pub fn next_position(page: &KeysPage, page_start: u64, end: u64) -> Option<u64> {
+    page.next.filter(|next| *next > page_start && *next < end)
 }
 
 /// The range of positions of the keys that can match `pattern`: one slot if the pattern has a literal hash
 /// tag, and otherwise the whole ring.
 fn range_of_pattern(pattern: &[u8]) -> (u64, u64) {
     let Some(slot) = literal_hash_tag(pattern).map(slot_of) else { return (0, RING_END) };
-    let start = u64::from(slot) * SLOT_WIDTH;
-    (start, start + SLOT_WIDTH)
+    let start = u64::from(slot) * PREFIXES_PER_SLOT;
+    (start, start + PREFIXES_PER_SLOT)
 }
 
 /// The hash tag that is common to all keys that match `pattern`. `None` if the pattern has no hash tag, or
 /// has a wildcard anywhere before the end of the tag.
 fn literal_hash_tag(pattern: &[u8]) -> Option<&[u8]> {
-    let open = pattern.iter().position(|byte| *byte == b'{')?;
-    let inside = pattern.get(open + 1..)?;
-    let close = inside.iter().position(|byte| *byte == b'}')?;
-    let is_literal = glob::is_literal(pattern.get(..open + 1 + close)?);
-    inside.get(..close).filter(|tag| is_literal && !tag.is_empty())
+    let open_brace_index = pattern.iter().position(|byte| *byte == b'{')?;
+    let after_open_brace = pattern.get(open_brace_index + 1..)?;
+    let tag_len = after_open_brace.iter().position(|byte| *byte == b'}')?;
+    let is_literal = glob::is_literal(pattern.get(..open_brace_index + 1 + tag_len)?);
+    after_open_brace.get(..tag_len).filter(|tag| is_literal && !tag.is_empty())
 }
 
 fn page_reply(cursor: u64, keys: Vec<Reply>) -> Reply {
@@ -140,11 +141,11 @@ mod tests {
     #[test]
     fn a_literal_hash_tag_narrows_the_scan_to_its_slot() {
         let (start, end) = range_of_pattern(b"x{user}*");
-        assert_eq!(end - start, SLOT_WIDTH);
+        assert_eq!(end - start, PREFIXES_PER_SLOT);
         for key in [&b"x{user}"[..], b"x{user}:1", b"x{user}{other}"] {
             assert!((start..end).contains(&u64::from(KeyRef::new(0, key).prefix())));
         }
-        assert_eq!(range_of_pattern(&[b"{", &b"a"[..], b"}*"].concat()).1 % SLOT_WIDTH, 0);
+        assert_eq!(range_of_pattern(&[b"{", &b"a"[..], b"}*"].concat()).1 % PREFIXES_PER_SLOT, 0);
     }
 
     #[test]

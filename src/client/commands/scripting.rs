@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use gyre_cluster::topology::DatabaseRange;
-use gyre_protocol::{Reply, Resp, integer};
+use gyre_protocol::{Reply, Resp, parse_i64};
 use gyre_scripting::{ScriptCode, shebang};
 
 use crate::client::commands::args::is;
@@ -15,15 +15,17 @@ const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No matching script.
 
 /// `EVAL script numkeys key … arg …`, `EVALSHA sha1 …`, and their read-only variants.
 pub async fn eval(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let (is_sha, is_read_only) =
-        (is_one_of(args, ["evalsha", "evalsha_ro"]), is_one_of(args, ["eval_ro", "evalsha_ro"]));
+    let (is_evalsha, is_read_only) = (
+        command_is_one_of(args, ["evalsha", "evalsha_ro"]),
+        command_is_one_of(args, ["eval_ro", "evalsha_ro"]),
+    );
     let (keys, arguments) = keys_and_arguments(args)?;
     if cx.transaction().is_none() {
-        return Ok(as_transaction(cx, args).await);
+        return Ok(run_as_transaction(cx, args).await);
     }
-    let source = match is_sha {
+    let source = match is_evalsha {
         true => sources::find(cx, args.get(1)).await?.ok_or(NO_SCRIPT)?,
-        false => sources::cache_evaluated(cx, args.get(1)).await?,
+        false => sources::cache_eval_script(cx, args.get(1)).await?,
     };
     let header = shebang::parse_script(source.text())
         .map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
@@ -34,12 +36,12 @@ pub async fn eval(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// Whether the name of the command in `args` is one of `names`.
-fn is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
+fn command_is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
     names.iter().any(|name| is(args.get(0), name))
 }
 
 /// Runs the command in a new transaction that contains only this command.
-pub async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
+pub async fn run_as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let resp = cx.connection().map_or(Resp::Two, |connection| connection.session.borrow().settings.resp);
     Rc::new(TransactionRequest::for_command(cx, resp, args.clone())).submit(cx).await
 }
@@ -49,15 +51,15 @@ type ByteStrings = Vec<Vec<u8>>;
 /// Splits the values that follow `numkeys` in `EVAL`, `FCALL` and their variants into keys and arguments. The
 /// first `numkeys` values are the keys.
 pub fn keys_and_arguments(args: &Arguments) -> Result<(ByteStrings, ByteStrings), CommandError> {
-    let count = integer(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
-    let count =
-        usize::try_from(count).map_err(|_| CommandError::text("ERR Number of keys can't be negative"))?;
-    if count > args.len().saturating_sub(3) {
+    let key_count = parse_i64(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
+    let key_count =
+        usize::try_from(key_count).map_err(|_| CommandError::text("ERR Number of keys can't be negative"))?;
+    if key_count > args.len().saturating_sub(3) {
         return Err(CommandError::text("ERR Number of keys can't be greater than number of args"));
     }
-    let mut rest: ByteStrings = args.from(3).map(<[u8]>::to_vec).collect();
-    let arguments = rest.split_off(count);
-    Ok((rest, arguments))
+    let mut keys: ByteStrings = args.from(3).map(<[u8]>::to_vec).collect();
+    let arguments = keys.split_off(key_count);
+    Ok((keys, arguments))
 }
 
 /// `SCRIPT LOAD script`: makes the script available on every node, and returns its SHA-1.
@@ -67,27 +69,27 @@ pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// `SCRIPT EXISTS sha1 …`.
 pub async fn exists(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let mut found = Vec::new();
+    let mut replies = Vec::new();
     for sha in args.from(2) {
-        found.push(Reply::Integer(sources::find(cx, sha).await?.is_some().into()));
+        replies.push(Reply::Integer(sources::find(cx, sha).await?.is_some().into()));
     }
-    Ok(Reply::Array(found))
+    Ok(Reply::Array(replies))
 }
 
 /// `SCRIPT FLUSH [ASYNC|SYNC]`: removes the loaded scripts from all nodes.
 pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    check_mode(args, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")?;
+    check_flush_mode(args, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")?;
     cx.flush(DatabaseRange::single(SCRIPTS_DB)).await?;
     Ok(Reply::Ok)
 }
 
 /// Validates the optional `ASYNC` or `SYNC` argument of `SCRIPT FLUSH` and `FUNCTION FLUSH`. Any other
 /// argument is rejected with `error_message`.
-pub fn check_mode(args: &Arguments, error: &'static str) -> Result<(), CommandError> {
+pub fn check_flush_mode(args: &Arguments, error_message: &'static str) -> Result<(), CommandError> {
     match (args.len(), args.get(2)) {
         (2, _) => Ok(()),
         (3, mode) if is(mode, "SYNC") || is(mode, "ASYNC") => Ok(()),
-        _ => Err(CommandError::text(error)),
+        _ => Err(CommandError::text(error_message)),
     }
 }
 
@@ -103,24 +105,28 @@ pub async fn kill(cx: &CommandContext) -> CommandResult {
 mod tests {
     use super::*;
 
-    fn split(line: &str) -> Result<(usize, usize), CommandError> {
+    fn key_and_argument_counts(line: &str) -> Result<(usize, usize), CommandError> {
         let args: Arguments = line.split(' ').collect();
         keys_and_arguments(&args).map(|(keys, arguments)| (keys.len(), arguments.len()))
     }
 
     #[test]
     fn numkeys_separates_keys_from_arguments() {
-        assert_eq!(split("EVAL s 2 a b c"), Ok((2, 1)));
-        assert_eq!(split("EVAL s 0"), Ok((0, 0)));
-        assert_eq!(split("EVAL s x"), Err(CommandError::NOT_AN_INTEGER));
-        assert_eq!(split("EVAL s -1"), Err(CommandError::text("ERR Number of keys can't be negative")));
-        let greater = CommandError::text("ERR Number of keys can't be greater than number of args");
-        assert_eq!(split("EVAL s 2 a"), Err(greater));
+        assert_eq!(key_and_argument_counts("EVAL s 2 a b c"), Ok((2, 1)));
+        assert_eq!(key_and_argument_counts("EVAL s 0"), Ok((0, 0)));
+        assert_eq!(key_and_argument_counts("EVAL s x"), Err(CommandError::NOT_AN_INTEGER));
+        assert_eq!(
+            key_and_argument_counts("EVAL s -1"),
+            Err(CommandError::text("ERR Number of keys can't be negative"))
+        );
+        let too_many_keys_error =
+            CommandError::text("ERR Number of keys can't be greater than number of args");
+        assert_eq!(key_and_argument_counts("EVAL s 2 a"), Err(too_many_keys_error));
     }
 
     #[test]
     fn flush_accepts_at_most_one_of_async_and_sync() {
-        let check = |line: &str| check_mode(&line.split(' ').collect(), "no");
+        let check = |line: &str| check_flush_mode(&line.split(' ').collect(), "no");
         for line in ["SCRIPT FLUSH", "SCRIPT FLUSH async", "FUNCTION FLUSH SYNC"] {
             assert_eq!(check(line), Ok(()), "{line}");
         }

@@ -1,8 +1,8 @@
 //! The `SLOWLOG` subcommands.
 
-use gyre_protocol::{Args, Reply, integer};
+use gyre_protocol::{Args, Reply, parse_i64};
 
-use crate::client::commands::args::{number, too_many_options};
+use crate::client::commands::args::{number, too_many_arguments};
 use crate::client::commands::{CommandError, CommandResult};
 use crate::client::slowlog::{SlowEntry, SlowLog};
 
@@ -12,16 +12,16 @@ const COUNT_DEFAULT: usize = 10;
 /// `SLOWLOG GET [count]`. A count of -1 returns all entries.
 pub fn get(log: &SlowLog, args: Args<'_>) -> CommandResult {
     if args.len() > 3 {
-        return Err(too_many_options(args.arg(0), args.arg(1)));
+        return Err(too_many_arguments(args.arg(0), args.arg(1)));
     }
-    let count = match args.get(2).map(integer) {
+    let count = match args.get(2).map(parse_i64) {
         None => COUNT_DEFAULT,
         Some(Some(-1)) => usize::MAX,
-        Some(given) => given
+        Some(parsed_count) => parsed_count
             .and_then(|count| usize::try_from(count).ok())
             .ok_or(CommandError::text("ERR count should be greater than or equal to -1"))?,
     };
-    Ok(Reply::Array(log.latest(count).into_iter().map(entry).collect()))
+    Ok(Reply::Array(log.latest(count).into_iter().map(entry_reply).collect()))
 }
 
 /// `SLOWLOG LEN`.
@@ -37,11 +37,11 @@ pub fn reset(log: &SlowLog) -> Reply {
 
 /// Formats one entry with the same fields as Redis: ID, Unix time in seconds, duration in microseconds,
 /// arguments, client address and client name.
-fn entry(entry: SlowEntry) -> Reply {
+fn entry_reply(entry: SlowEntry) -> Reply {
     Reply::Array(vec![
         number(entry.id),
         number(entry.unix_seconds),
-        number(entry.micros),
+        number(entry.duration_us),
         Reply::Array(entry.arguments.into_iter().map(Reply::Bulk).collect()),
         Reply::text(entry.address.to_string()),
         Reply::Bulk(entry.client_name),
@@ -54,9 +54,9 @@ mod tests {
 
     use super::*;
 
-    fn log(entries: usize) -> SlowLog {
+    fn log(entry_count: usize) -> SlowLog {
         let log = SlowLog::default();
-        for _ in 0..entries {
+        for _ in 0..entry_count {
             let args = [&b"get"[..], b"k"];
             log.record(128, 42, 1_700_000_000, args.into_iter(), ([127, 0, 0, 1], 5000).into(), b"app");
         }
@@ -67,7 +67,7 @@ mod tests {
         get(log, line.split_whitespace().collect::<OwnedArgs>().args())
     }
 
-    fn length(result: CommandResult) -> usize {
+    fn entry_count(result: CommandResult) -> usize {
         match result {
             Ok(Reply::Array(entries)) => entries.len(),
             other => panic!("not an array: {other:?}"),
@@ -77,9 +77,9 @@ mod tests {
     #[test]
     fn get_returns_ten_entries_by_default() {
         let log = log(12);
-        assert_eq!(length(run_get(&log, "SLOWLOG GET")), 10);
-        assert_eq!(length(run_get(&log, "SLOWLOG GET 3")), 3);
-        assert_eq!(length(run_get(&log, "SLOWLOG GET -1")), 12);
+        assert_eq!(entry_count(run_get(&log, "SLOWLOG GET")), 10);
+        assert_eq!(entry_count(run_get(&log, "SLOWLOG GET 3")), 3);
+        assert_eq!(entry_count(run_get(&log, "SLOWLOG GET -1")), 12);
         for line in ["SLOWLOG GET -2", "SLOWLOG GET many"] {
             let error = CommandError::text("ERR count should be greater than or equal to -1");
             assert_eq!(run_get(&log, line), Err(error), "{line}");

@@ -16,15 +16,15 @@ use crate::client::table;
 /// The maximum number of lookups that are performed at a time, which limits the number of records in memory.
 /// A *lookup* reads a string or a hash field whose name is derived from the pattern of a `BY` or `GET`
 /// option.
-const LOOKUPS_AT_ONCE: usize = 512;
+const LOOKUPS_PER_BATCH: usize = 512;
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
 pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let argv: Vec<&[u8]> = args.from(2).collect();
     let mut options = SortOptions::parse(&argv, is(args.get(0), "sort"))?;
-    options.is_for_script = cx.is_scripted();
+    options.is_for_script = cx.is_from_script();
     if let Some(option) = option_reading_other_keys(&argv)
-        && let Some(user) = cx.restrictions()
+        && let Some(user) = cx.restricted_user()
         && !table::lookup(args.get(0))
             .is_some_and(|command| user.may_run_and_read_all_keys(command, args.args()))
     {
@@ -34,11 +34,13 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let source = read_collection(cx, args.get(1)).await?;
     let footprint = Footprint::default();
     footprint.add_values(cx, options.lookups_bytes(&source))?;
-    let sorted = options.run(&source, &look_up(cx, options.lookups(&source), &footprint).await?)?;
-    footprint.add_values(cx, sorted.bytes_for_get_options())?;
-    let looked_up = look_up(cx, sorted.lookups(), &footprint).await?;
-    let Some(destination) = &options.store else { return Ok(reply(sorted.into_reply(looked_up))) };
-    let values = sorted.values(looked_up);
+    let sort_result = options.run(&source, &look_up(cx, options.lookups(&source), &footprint).await?)?;
+    footprint.add_values(cx, sort_result.bytes_for_get_options())?;
+    let get_option_values = look_up(cx, sort_result.lookups(), &footprint).await?;
+    let Some(destination) = &options.destination else {
+        return Ok(reply(sort_result.into_reply(get_option_values)));
+    };
+    let values = sort_result.values(get_option_values);
     // `replace` counts the values against the memory budget itself, so release them from `footprint` to avoid
     // counting them twice.
     drop(footprint);
@@ -53,15 +55,17 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `BY` with a wildcard. The names of those keys are not known in advance, so ACL rules cannot be checked for
 /// each of them.
 fn option_reading_other_keys(args: &[&[u8]]) -> Option<&'static str> {
-    let mut rest = args.iter();
-    while let Some(option) = rest.next() {
+    let mut remaining_args = args.iter();
+    while let Some(option) = remaining_args.next() {
         match () {
             () if is(option, "GET") => return Some("GET"),
-            () if is(option, "BY") && rest.next().is_some_and(|pattern| pattern.contains(&b'*')) => {
+            () if is(option, "BY")
+                && remaining_args.next().is_some_and(|pattern| pattern.contains(&b'*')) =>
+            {
                 return Some("BY");
             }
-            () if is(option, "STORE") => _ = rest.next(),
-            () if is(option, "LIMIT") => _ = rest.nth(1),
+            () if is(option, "STORE") => _ = remaining_args.next(),
+            () if is(option, "LIMIT") => _ = remaining_args.nth(1),
             () => {}
         }
     }
@@ -75,7 +79,7 @@ async fn look_up(
     footprint: &Footprint,
 ) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
     let mut values = Vec::with_capacity(lookups.len());
-    for lookups in lookups.chunks(LOOKUPS_AT_ONCE) {
+    for lookups in lookups.chunks(LOOKUPS_PER_BATCH) {
         let records_footprint = Footprint::default();
         let records =
             Records::read(cx, lookups.iter().map(|lookup| &lookup.key[..]), &records_footprint).await?;

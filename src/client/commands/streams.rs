@@ -11,7 +11,7 @@ use gyre_collections::{CollectionError, KeyWriteSet};
 use gyre_protocol::Reply;
 use gyre_storage::ElementKind;
 
-use crate::client::commands::args::{text_error, too_many_options};
+use crate::client::commands::args::{text_error, too_many_arguments};
 use crate::client::commands::blocking;
 use crate::client::commands::collections::{collection_of, read, write};
 use crate::client::commands::gather::gather;
@@ -23,28 +23,30 @@ use crate::client::footprint::Footprint;
 /// the name of their key, because their error messages include it. The key's name is therefore passed to
 /// their implementations as the first argument.
 pub async fn run_with_key_argument(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let (name, key) = (args.get(0), args.get(1));
+    let (command_name, key) = (args.get(0), args.get(1));
     let argv: Vec<&[u8]> = args.from(1).collect();
-    if name.eq_ignore_ascii_case(b"xpending") {
-        read(cx, key, name, &argv).await
+    if command_name.eq_ignore_ascii_case(b"xpending") {
+        read(cx, key, command_name, &argv).await
     } else {
-        write(cx, key, name, &argv).await
+        write(cx, key, command_name, &argv).await
     }
 }
 
 /// `XGROUP subcommand key …` and `XINFO subcommand key …`.
 pub async fn subcommand(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let (container, name, key) = (args.get(0), args.get(1), args.get(2));
-    let full_name = [container, b"|", name].concat();
+    let (command_name, subcommand_name, key) = (args.get(0), args.get(1), args.get(2));
+    let full_name = [command_name, b"|", subcommand_name].concat();
     let argv: Vec<&[u8]> = args.from(2).collect();
-    let result = if container.eq_ignore_ascii_case(b"xinfo") {
+    let result = if command_name.eq_ignore_ascii_case(b"xinfo") {
         read(cx, key, &full_name, &argv).await
     } else {
         write(cx, key, &full_name, &argv).await
     };
     let is_option_error =
         |error: &CommandError| *error == CommandError::from(CollectionError::INVALID_OPTIONS);
-    result.map_err(|error| if is_option_error(&error) { too_many_options(container, name) } else { error })
+    result.map_err(|error| {
+        if is_option_error(&error) { too_many_arguments(command_name, subcommand_name) } else { error }
+    })
 }
 
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key … id …`.
@@ -82,11 +84,11 @@ async fn attempt_or_block(
     request: &StreamReadRequest<'_>,
     attempt: impl AsyncFn() -> Result<Option<Reply>, CommandError>,
 ) -> CommandResult {
-    if cx.is_scripted() && request.block_ms.is_some() {
+    if cx.is_from_script() && request.block_ms.is_some() {
         let name = if request.group.is_some() { "xreadgroup" } else { "xread" };
         return Err(text_error(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
     }
-    let read = match request.block_ms {
+    let reply = match request.block_ms {
         None => attempt().await?,
         Some(ms) => {
             let keys: Vec<&[u8]> = request.streams.iter().map(|(key, _)| *key).collect();
@@ -94,7 +96,7 @@ async fn attempt_or_block(
             blocking::wait(cx, args, &keys, ElementKind::Stream, timeout, attempt).await?
         }
     };
-    Ok(read.unwrap_or(Reply::NullArray))
+    Ok(reply.unwrap_or(Reply::NullArray))
 }
 
 /// Reads the entries after `starts` without blocking; `None` if there are none.
@@ -105,12 +107,12 @@ async fn read_once(
 ) -> Result<Option<Reply>, CommandError> {
     let count = request.count.to_string().into_bytes();
     let (streams, footprint) = (request.streams.iter().zip(starts), Footprint::default());
-    let found = gather(streams, async |((key, _), start)| {
+    let entries_by_key = gather(streams, async |((key, _), start)| {
         let entries = read(cx, key, b"xread", &[&start.text(), &count]).await?;
         footprint.add_value(cx, entries.memory_bytes())?;
         Ok((*key, entries))
     });
-    Ok(by_key(found.await?))
+    Ok(reply_by_key(entries_by_key.await?))
 }
 
 /// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id …`.
@@ -133,7 +135,7 @@ async fn deliver_once(
     let (group, consumer) = request.group.ok_or(CommandError::SYNTAX)?;
     let count = request.count.to_string().into_bytes();
     let ack_mode: &[u8] = if request.is_noack { b"noack" } else { b"ack" };
-    let (mut found, footprint) = (Vec::new(), Footprint::default());
+    let (mut entries_by_key, footprint) = (Vec::new(), Footprint::default());
     for (key, start) in &request.streams {
         let args = [key, group, consumer, &count, ack_mode, start];
         let entries = write(cx, key, b"xreadgroup", &args).await?;
@@ -143,15 +145,16 @@ async fn deliver_once(
         if *start != b">" {
             footprint.add_value(cx, entries.memory_bytes())?;
         }
-        found.push((*key, entries));
+        entries_by_key.push((*key, entries));
     }
-    Ok(by_key(found))
+    Ok(reply_by_key(entries_by_key))
 }
 
 /// The reply that maps each key to its entries, omitting the streams for which no entries were found. `None`
 /// if all streams are omitted.
-fn by_key(found: Vec<(&[u8], Reply)>) -> Option<Reply> {
-    let found = found.into_iter().filter(|(_, entries)| *entries != Reply::Null);
-    let found: Vec<(Reply, Reply)> = found.map(|(key, entries)| (Reply::bulk(key), entries)).collect();
-    (!found.is_empty()).then_some(Reply::ByKey(found))
+fn reply_by_key(entries_by_key: Vec<(&[u8], Reply)>) -> Option<Reply> {
+    let entries_by_key = entries_by_key.into_iter().filter(|(_, entries)| *entries != Reply::Null);
+    let entries_by_key: Vec<(Reply, Reply)> =
+        entries_by_key.map(|(key, entries)| (Reply::bulk(key), entries)).collect();
+    (!entries_by_key.is_empty()).then_some(Reply::ByKey(entries_by_key))
 }

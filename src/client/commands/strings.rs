@@ -3,9 +3,9 @@
 use gyre_cluster::rmw::{ExpiryChange, Rmw, SetCondition};
 use gyre_protocol::Reply;
 
-use crate::client::commands::bitmap::{clamp, is_backward};
-use crate::client::commands::options::{self, SetOptions, TimeUnit};
-use crate::client::commands::value::{exists, rmw, rmw_count, value_reply, with_text};
+use crate::client::commands::bitmap::{clamp_range, is_backward};
+use crate::client::commands::options::{self, SetOptions, TimeFormat};
+use crate::client::commands::value::{exists, rmw, rmw_changed_key_count, value_reply, with_string};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
 const DECREMENT_OVERFLOW: CommandError = CommandError::text("ERR decrement would overflow");
@@ -25,8 +25,8 @@ pub async fn set(cx: &CommandContext, args: &Arguments) -> CommandResult {
             cx.write(cx.db(), key, Some(value), None).await?;
             Ok(Reply::Ok)
         }
-        SetOptions { condition: SetCondition::Always, expiry: ExpiryChange::At(at), get: false } => {
-            cx.write(cx.db(), key, Some(value), Some(at)).await?;
+        SetOptions { condition: SetCondition::Always, expiry: ExpiryChange::At(expiry_time), get: false } => {
+            cx.write(cx.db(), key, Some(value), Some(expiry_time)).await?;
             Ok(Reply::Ok)
         }
         SetOptions { condition, expiry, get } => {
@@ -44,18 +44,18 @@ pub async fn setnx(cx: &CommandContext, args: &Arguments) -> CommandResult {
         expiry: ExpiryChange::Clear,
         get: false,
     };
-    rmw_count(cx, args.get(1), set).await.map(Reply::Integer)
+    rmw_changed_key_count(cx, args.get(1), set).await.map(Reply::Integer)
 }
 
 /// `SETEX key seconds value` and `PSETEX key milliseconds value`.
 pub async fn setex(
     cx: &CommandContext,
     args: &Arguments,
-    unit: TimeUnit,
+    format: TimeFormat,
     command: &'static str,
 ) -> CommandResult {
-    let at = options::parse_expiry(args.get(2), unit, cx.now(), command)?;
-    cx.write(cx.db(), args.get(1), Some(args.get(3)), Some(at)).await?;
+    let expiry_time = options::parse_expiry_time(args.get(2), format, cx.now(), command)?;
+    cx.write(cx.db(), args.get(1), Some(args.get(3)), Some(expiry_time)).await?;
     Ok(Reply::Ok)
 }
 
@@ -83,7 +83,7 @@ pub async fn getex(cx: &CommandContext, args: &Arguments) -> CommandResult {
         Ok(expiry) => rmw(cx, args.get(1), Rmw::GetExpire { expiry }).await,
         Err(error) if error == CommandError::SYNTAX => Err(error),
         // The expiry time is invalid. Like Redis, report that only if the key exists.
-        Err(bad_time) if exists(cx, args.get(1)).await? => Err(bad_time),
+        Err(invalid_time_error) if exists(cx, args.get(1)).await? => Err(invalid_time_error),
         Err(_) => Ok(Reply::Null),
     }
 }
@@ -96,7 +96,7 @@ pub async fn append(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// `STRLEN key`.
 pub async fn strlen(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    with_text(cx, args.get(1), |text| Reply::count(text.map_or(0, |text| text.len()))).await
+    with_string(cx, args.get(1), |text| Reply::count(text.map_or(0, |text| text.len()))).await
 }
 
 /// `SETRANGE key offset value`.
@@ -108,9 +108,9 @@ pub async fn setrange(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `GETRANGE key start end`, and `SUBSTR`, its old name.
 pub async fn getrange(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (start, end) = (options::integer(args.get(2))?, options::integer(args.get(3))?);
-    with_text(cx, args.get(1), |text| {
+    with_string(cx, args.get(1), |text| {
         let text = text.unwrap_or_default();
-        let range = clamp(text.len(), start, end).filter(|_| !is_backward(start, end));
+        let range = clamp_range(text.len(), start, end).filter(|_| !is_backward(start, end));
         Reply::Bulk(range.map(|(start, end)| text.get(start..end).into_owned()).unwrap_or_default())
     })
     .await

@@ -28,36 +28,36 @@ pub struct CommonSubsequence {
 }
 
 /// How many steps [`longest_common`] takes: the number of entries in its dynamic programming table.
-pub fn steps(first: &[u8], second: &[u8]) -> u64 {
+pub fn step_count(first: &[u8], second: &[u8]) -> u64 {
     (first.len() as u64 + 1).saturating_mul(second.len() as u64 + 1)
 }
 
 /// Whether the dynamic programming table for these strings would take more than `bytes_max` bytes.
 pub fn is_too_large(first: &[u8], second: &[u8], bytes_max: u64) -> bool {
-    steps(first, second).saturating_mul(4) > bytes_max
+    step_count(first, second).saturating_mul(4) > bytes_max
 }
 
 /// The longest common subsequence of two strings. The caller must check [`is_too_large`] first.
 pub fn longest_common(first: &[u8], second: &[u8]) -> CommonSubsequence {
-    let table = Table::new(first, second);
+    let table = LengthTable::new(first, second);
     let mut common = CommonSubsequence::default();
     let mut run: Option<Match> = None;
     let (mut i, mut j) = (first.len(), second.len());
-    while let (Some(above), Some(left)) = (i.checked_sub(1), j.checked_sub(1)) {
-        match (first.get(above), second.get(left)) {
+    while let (Some(previous_i), Some(previous_j)) = (i.checked_sub(1), j.checked_sub(1)) {
+        match (first.get(previous_i), second.get(previous_j)) {
             (Some(a), Some(b)) if a == b => {
                 common.bytes.push(*a);
                 // `run` is cleared at every mismatch. If it is set, it is therefore adjacent to this pair of
                 // equal bytes, and can be extended.
-                let last = run.map_or((above, left), |run| (run.first.1, run.second.1));
-                run = Some(Match { first: (above, last.0), second: (left, last.1) });
-                (i, j) = (above, left);
+                let run_ends = run.map_or((previous_i, previous_j), |run| (run.first.1, run.second.1));
+                run = Some(Match { first: (previous_i, run_ends.0), second: (previous_j, run_ends.1) });
+                (i, j) = (previous_i, previous_j);
             }
             _ => {
-                if table.at(above, j) > table.at(i, left) {
-                    i = above;
+                if table.at(previous_i, j) > table.at(i, previous_j) {
+                    i = previous_i;
                 } else {
-                    j = left;
+                    j = previous_j;
                 }
                 common.matches.extend(run.take());
             }
@@ -70,31 +70,32 @@ pub fn longest_common(first: &[u8], second: &[u8]) -> CommonSubsequence {
 
 /// The dynamic programming table. The entry at `(i, j)` is the length of the longest common subsequence of
 /// the first `i` bytes of the first string and the first `j` bytes of the second string.
-struct Table {
+struct LengthTable {
     lengths: Vec<u32>,
-    columns: usize,
+    column_count: usize,
 }
 
-impl Table {
-    fn new(first: &[u8], second: &[u8]) -> Table {
-        let columns = second.len() + 1;
-        let mut lengths = vec![0u32; columns * (first.len() + 1)];
-        let mut rows = lengths.chunks_exact_mut(columns);
-        let mut above: &mut [u32] = rows.next().unwrap_or_default();
+impl LengthTable {
+    fn new(first: &[u8], second: &[u8]) -> LengthTable {
+        let column_count = second.len() + 1;
+        let mut lengths = vec![0u32; column_count * (first.len() + 1)];
+        let mut rows = lengths.chunks_exact_mut(column_count);
+        let mut previous_row: &mut [u32] = rows.next().unwrap_or_default();
         for (a, row) in first.iter().zip(rows) {
             let mut left = 0;
-            let corners = above.iter().zip(above.iter().skip(1));
-            for ((b, cell), (diagonal, up)) in second.iter().zip(row.iter_mut().skip(1)).zip(corners) {
+            let diagonal_and_up = previous_row.iter().zip(previous_row.iter().skip(1));
+            for ((b, cell), (diagonal, up)) in second.iter().zip(row.iter_mut().skip(1)).zip(diagonal_and_up)
+            {
                 left = if a == b { diagonal + 1 } else { left.max(*up) };
                 *cell = left;
             }
-            above = row;
+            previous_row = row;
         }
-        Table { lengths, columns }
+        LengthTable { lengths, column_count }
     }
 
     fn at(&self, i: usize, j: usize) -> u32 {
-        self.lengths.get(i * self.columns + j).copied().unwrap_or_default()
+        self.lengths.get(i * self.column_count + j).copied().unwrap_or_default()
     }
 }
 
@@ -130,8 +131,8 @@ mod tests {
     }
 
     fn is_subsequence(part: &[u8], whole: &[u8]) -> bool {
-        let mut rest = whole.iter();
-        part.iter().all(|byte| rest.any(|other| other == byte))
+        let mut remaining_bytes = whole.iter();
+        part.iter().all(|byte| remaining_bytes.any(|other| other == byte))
     }
 
     /// The length of the LCS by naive recursion, which takes exponential time and is therefore usable only

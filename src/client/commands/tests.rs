@@ -49,8 +49,8 @@ impl Client {
         self.run_immediately(|cx| run(cx, args.args()).unwrap_or_else(Reply::from))
     }
 
-    fn run_immediately(&mut self, work: impl FnOnce(&mut ImmediateContext<'_>) -> Reply) -> Reply {
-        work(&mut ImmediateContext {
+    fn run_immediately(&mut self, handler: impl FnOnce(&mut ImmediateContext<'_>) -> Reply) -> Reply {
+        handler(&mut ImmediateContext {
             settings: &mut self.settings,
             node: &self.node,
             shared: &self.shared,
@@ -68,16 +68,16 @@ impl Client {
 
     /// The output of `INFO` on a node without keys.
     fn info(&mut self, sections: &str) -> String {
-        let selected =
+        let selected_sections =
             info::sections::selected(&sections.split_whitespace().map(str::as_bytes).collect::<Vec<_>>());
-        match self.run_immediately(|cx| info::render(cx, &selected, &[])) {
+        match self.run_immediately(|cx| info::render(cx, &selected_sections, &[])) {
             Reply::Verbatim { text, .. } => String::from_utf8(text).unwrap(),
             other => panic!("not a text reply: {other:?}"),
         }
     }
 
     /// Sends `line`, and returns the contents of its bulk or verbatim reply.
-    fn text(&mut self, line: &str) -> String {
+    fn text_reply(&mut self, line: &str) -> String {
         match self.send(line) {
             Reply::Verbatim { text, .. } | Reply::Bulk(text) => String::from_utf8(text).unwrap(),
             other => panic!("not a text reply: {other:?}"),
@@ -145,13 +145,13 @@ fn error_messages_match_redis() {
 #[test]
 fn a_node_without_a_cluster_advertises_the_address_that_the_client_connected_to() {
     let mut client = Client::new();
-    let id = client.text("CLUSTER MYID");
+    let id = client.text_reply("CLUSTER MYID");
     assert_eq!(
-        client.text("CLUSTER NODES"),
+        client.text_reply("CLUSTER NODES"),
         format!("{id} 10.0.0.2:6379@16379 myself,master - 0 0 0 connected\n")
     );
     assert_eq!(client.send("CLUSTER SLOTS"), Reply::Array(Vec::new()));
-    let info = client.text("CLUSTER INFO");
+    let info = client.text_reply("CLUSTER INFO");
     assert!(info.contains("cluster_state:fail\r\n") && info.contains("cluster_slots_assigned:0\r\n"));
     assert_eq!(client.send(&format!("CLUSTER COUNT-FAILURE-REPORTS {id}")), Reply::Integer(0));
 }
@@ -189,10 +189,10 @@ fn client_list_shows_the_current_settings_of_the_calling_client() {
     let mut client = Client::new();
     client.send("CLIENT SETNAME me");
     client.send("SELECT 4");
-    let list = client.text("CLIENT LIST");
+    let list = client.text_reply("CLIENT LIST");
     assert_eq!(list.lines().count(), 1);
     assert!(list.contains(" name=me ") && list.contains(" db=4 ") && list.contains(" cmd=client|list "));
-    assert!(client.text("CLIENT INFO").contains(" cmd=client|info "));
+    assert!(client.text_reply("CLIENT INFO").contains(" cmd=client|info "));
 }
 
 #[test]

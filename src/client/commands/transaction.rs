@@ -41,14 +41,14 @@ pub async fn watch(cx: &CommandContext, args: &Arguments) -> CommandResult {
         return Err(CommandError::text("ERR WATCH inside MULTI is not allowed"));
     }
     for key in args.from(1) {
-        let name = (cx.db(), key.to_vec());
-        if connection.session.borrow().queue.watched_names.contains(&name) {
+        let db_and_key = (cx.db(), key.to_vec());
+        if connection.session.borrow().queue.watched_names.contains(&db_and_key) {
             continue;
         }
         let record = cx.read_for_digest(cx.db(), key).await?;
         let session = &mut *connection.session.borrow_mut();
         session.queue.watched_memory.add_values(cx, size_of::<WatchedKey>() + key.len())?;
-        session.queue.watched_names.insert(name);
+        session.queue.watched_names.insert(db_and_key);
         session.queue.watched.push(WatchedKey::new(cx.db(), key, &record, cx.now()));
         session.settings.watched_count = session.queue.watched.len();
     }
@@ -58,7 +58,7 @@ pub async fn watch(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `EXEC`.
 pub async fn exec(cx: &CommandContext) -> CommandResult {
     let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
-    let (executing, resp) = {
+    let (queued_transaction, resp) = {
         let session = &mut *connection.session.borrow_mut();
         if session.running_exec.is_some() {
             session.settings.watched_count = 0;
@@ -66,7 +66,7 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
         }
         (session.running_exec.take(), session.settings.resp)
     };
-    match executing {
+    match queued_transaction {
         None => Err(CommandError::text("ERR EXEC without MULTI")),
         Some((MultiState { is_aborted: true, .. }, _)) => Err(ABORTED),
         Some((_, MultiQueue { commands, watched, .. })) => {
@@ -79,13 +79,13 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
                 cx
             };
             let cx = if commands.iter().any(acl::changes_users) { &acl::with_strict_quorum(cx) } else { cx };
-            let txn = TransactionRequest {
+            let request = TransactionRequest {
                 is_exec: true,
                 watched,
                 commands,
                 ..TransactionRequest::for_command(cx, resp, Arguments::default())
             };
-            Ok(Rc::new(txn).submit(cx).await)
+            Ok(Rc::new(request).submit(cx).await)
         }
     }
 }

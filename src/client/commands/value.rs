@@ -17,8 +17,8 @@ pub fn string_of(record: &Record, now: UnixMillis) -> Result<Option<Cow<'_, [u8]
 /// The length of the string in `record` at `now`; 0 if there is none. A long string that was modified in
 /// place is stored in chunks, and this function finds its length without concatenating them.
 pub fn string_len(record: &Record, now: UnixMillis) -> usize {
-    let assembled = || record.view(now).and_then(ValueView::text).map_or(0, |text| text.len());
-    record.text(now).map_or_else(assembled, |text| text.len())
+    let len_from_view = || record.view(now).and_then(ValueView::text).map_or(0, |text| text.len());
+    record.text(now).map_or_else(len_from_view, |text| text.len())
 }
 
 /// The size in bytes of the value that a client would read from `record` at `now`.
@@ -56,7 +56,7 @@ pub async fn exists(cx: &CommandContext, key: &[u8]) -> Result<bool, CommandErro
 
 /// Reads the string at `key` in the connection's database, and calls `inspect` with it. If the string is
 /// stored in chunks, the chunks are not concatenated, because `inspect` may need only a few of them.
-pub async fn with_text<R>(
+pub async fn with_string<R>(
     cx: &CommandContext,
     key: &[u8],
     inspect: impl FnOnce(Option<ChunkedString<'_>>) -> R,
@@ -80,7 +80,11 @@ pub async fn rmw(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> CommandResult
 }
 
 /// Runs a read-modify-write on `key`, and returns the number of keys that were changed: 1 or 0.
-pub async fn rmw_count(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> Result<i64, CommandError> {
+pub async fn rmw_changed_key_count(
+    cx: &CommandContext,
+    key: &[u8],
+    rmw: Rmw<'_>,
+) -> Result<i64, CommandError> {
     Ok(match cx.rmw(cx.db(), key, &rmw).await? {
         RmwReply::Integer(number) => number,
         RmwReply::Nil => 0,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use gyre_cluster::receipt::LedgerId;
-use gyre_protocol::{Reply, integer};
+use gyre_protocol::{Reply, parse_i64};
 use gyre_storage::FsyncPolicy;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -29,10 +29,11 @@ const OPTIONAL_REFRESH_TIMEOUT: Duration = Duration::from_millis(10);
 /// this connection, and returns the number of replicas that have done so. The count includes this node if it
 /// is one of the replicas, whereas Redis does not count its master.
 pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let wanted = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
+    let required_acks = parse_i64(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let time_limit = parse_timeout(args.get(2))?;
-    let acked = wait_for_acknowledgments(cx, usize::try_from(wanted).unwrap_or(0), time_limit).await;
-    Ok(Reply::count(acked))
+    let ack_count =
+        wait_for_acknowledgments(cx, usize::try_from(required_acks).unwrap_or(0), time_limit).await;
+    Ok(Reply::count(ack_count))
 }
 
 /// `WAITAOF local replicas milliseconds`: returns whether this node has synced its write-ahead log to disk,
@@ -40,27 +41,28 @@ pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// replica sync a write before acknowledging it. With any other value of that setting, the reported number of
 /// replicas is therefore 0.
 pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let local = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
-    if !(0..=1).contains(&local) {
+    let local_syncs_required = parse_i64(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
+    if !(0..=1).contains(&local_syncs_required) {
         return Err(CommandError::text("ERR value is out of range, value must between 0 and 1"));
     }
-    let wanted = integer(args.get(2))
+    let required_acks = parse_i64(args.get(2))
         .and_then(|replicas| usize::try_from(replicas).ok())
         .ok_or(CommandError::text("ERR value is out of range, must be positive"))?;
     let time_limit = parse_timeout(args.get(3))?;
     let replicas = match cx.node().config.load().appendfsync {
         FsyncPolicy::Always => {
-            wait_for_acknowledgments(cx, wanted.saturating_add(1), time_limit).await.saturating_sub(1)
+            wait_for_acknowledgments(cx, required_acks.saturating_add(1), time_limit).await.saturating_sub(1)
         }
         FsyncPolicy::EverySecond | FsyncPolicy::No => 0,
     };
-    let synced = local == 1 && cx.sync().await;
-    Ok(Reply::Array(vec![Reply::Integer(synced.into()), Reply::count(replicas)]))
+    let is_synced_locally = local_syncs_required == 1 && cx.sync_wal().await;
+    Ok(Reply::Array(vec![Reply::Integer(is_synced_locally.into()), Reply::count(replicas)]))
 }
 
 /// Parses a timeout in milliseconds. Returns `None` for 0, which means no limit.
 fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
-    let millis = integer(text).ok_or(CommandError::text("ERR timeout is not an integer or out of range"))?;
+    let millis =
+        parse_i64(text).ok_or(CommandError::text("ERR timeout is not an integer or out of range"))?;
     let millis = u64::try_from(millis).map_err(|_| CommandError::text("ERR timeout is negative"))?;
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
 }
@@ -69,45 +71,56 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 /// counts. Waits until the lowest count reaches `required_acks` or `time_limit` has passed, but never for
 /// longer than twice the request timeout, after which no more acknowledgments can arrive. If the connection
 /// has not written anything, returns the number of live replicas.
-async fn wait_for_acknowledgments(cx: &CommandContext, wanted: usize, time_limit: Option<Duration>) -> usize {
+async fn wait_for_acknowledgments(
+    cx: &CommandContext,
+    required_acks: usize,
+    time_limit: Option<Duration>,
+) -> usize {
     // Return 0 at once in two cases. The first is a transaction that has written something, because its
     // writes are not replicated yet. The second is a script that was forwarded from another node, because the
     // receipts are stored in the client's connection, which is on that other node.
-    let has_uncommitted =
-        cx.transaction().is_some_and(|txn| txn.write_set.borrow().written().next().is_some());
-    let Some(client) = cx.connection().filter(|_| !has_uncommitted) else { return 0 };
+    let has_uncommitted_writes =
+        cx.transaction().is_some_and(|txn| txn.write_set.borrow().written_keys().next().is_some());
+    let Some(connection) = cx.connection().filter(|_| !has_uncommitted_writes) else { return 0 };
     let ack_timeout = Duration::from_millis(cx.node().config.load().request_timeout_ms.saturating_mul(2));
     let deadline = Instant::now() + time_limit.unwrap_or(ack_timeout).min(ack_timeout);
-    let count = || client.session.borrow().acknowledgments.count().unwrap_or_else(|| live_replicas(cx));
-    let _blocked = (count() < wanted).then(|| cx.shared().count_blocked_client());
-    let ledgers = client.session.borrow().acknowledgments.ledgers();
-    join_all(ledgers.into_iter().map(|ledger| timeout_at(deadline, poll(cx, &client, ledger, wanted)))).await;
-    while count() < wanted && Instant::now() < deadline && !client.is_closed() {
+    let lowest_ack_count =
+        || connection.session.borrow().acknowledgments.min_acked().unwrap_or_else(|| live_replica_count(cx));
+    let _blocked_client_guard =
+        (lowest_ack_count() < required_acks).then(|| cx.shared().count_blocked_client());
+    let ledgers = connection.session.borrow().acknowledgments.ledgers();
+    join_all(
+        ledgers
+            .into_iter()
+            .map(|ledger| timeout_at(deadline, poll_ledger(cx, &connection, ledger, required_acks))),
+    )
+    .await;
+    while lowest_ack_count() < required_acks && Instant::now() < deadline && !connection.is_closed() {
         let _ = timeout_at(deadline, sleep(POLL_PAUSE_MAX)).await;
     }
-    count()
+    lowest_ack_count()
 }
 
 /// Refreshes the receipts that `connection` has from `ledger`, until they show `required_acks`
 /// acknowledgments or their counts can no longer rise. Each ledger is polled separately, so that a ledger on
 /// an unresponsive node does not delay the polling of the other ledgers.
-async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wanted: usize) {
-    let pending = || connection.session.borrow().acknowledgments.of_ledger(ledger);
-    let is_enough = || pending().count().is_none_or(|acked| acked >= wanted);
+async fn poll_ledger(cx: &CommandContext, connection: &Connection, ledger: LedgerId, required_acks: usize) {
+    let pending_receipts = || connection.session.borrow().acknowledgments.of_ledger(ledger);
+    let is_finished = || pending_receipts().min_acked().is_none_or(|ack_count| ack_count >= required_acks);
     let refresh = async || {
-        let receipts = pending();
-        if let Some(refreshed) = rpc::refresh_receipts(cx.worker(), ledger, &receipts).await {
-            connection.session.borrow_mut().acknowledgments.replace(&receipts, &refreshed);
+        let receipts = pending_receipts();
+        if let Some(refreshed_receipts) = rpc::refresh_receipts(cx.worker(), ledger, &receipts).await {
+            connection.session.borrow_mut().acknowledgments.replace(&receipts, &refreshed_receipts);
         }
     };
-    if is_enough() {
+    if is_finished() {
         let _ = tokio::time::timeout(OPTIONAL_REFRESH_TIMEOUT, refresh()).await;
         return;
     }
     let mut pause = POLL_PAUSE_MIN;
     loop {
         refresh().await;
-        if is_enough() {
+        if is_finished() {
             return;
         }
         sleep(pause).await;
@@ -116,10 +129,10 @@ async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wa
 }
 
 /// An upper bound on the number of live replicas of any key.
-fn live_replicas(cx: &CommandContext) -> usize {
+fn live_replica_count(cx: &CommandContext) -> usize {
     let ring = cx.node().ring();
-    let live = ring.members().iter().filter(|id| cx.node().peers.is_up(**id)).count();
-    live.min(ring.replicas_per_slot())
+    let live_node_count = ring.members().iter().filter(|id| cx.node().peers.is_up(**id)).count();
+    live_node_count.min(ring.replicas_per_slot())
 }
 
 #[cfg(test)]

@@ -28,9 +28,9 @@ const CONTEXT_HEADER: HeaderName = HeaderName::from_static("gyre-context");
 /// The maximum number of pages of keys that one `GET /kv` request reads from the replicas. The request keeps
 /// reading pages until it has enough keys that match the `prefix` parameter, so this limit bounds the work if
 /// few keys match.
-const SCANS_MAX: usize = 10;
+const SCAN_PAGES_MAX: usize = 10;
 /// The `Content-Type` with which stored values are returned.
-const VALUE_TYPE: &str = "application/octet-stream";
+const VALUE_CONTENT_TYPE: &str = "application/octet-stream";
 
 impl Caller<'_> {
     /// Parses the query string of `request`, which may contain only the parameters in `allowed_names`, and
@@ -44,11 +44,11 @@ impl Caller<'_> {
         let (worker, connections) = (&self.session.worker, &self.session.connections);
         let (node, config) = (worker.node(), worker.config());
         if !node.is_bootstrapped() {
-            return Err(Problem::bootstrapping(&node.control.load().bootstrap_wait_reason));
+            return Err(Problem::bootstrapping(&node.control_status.load().bootstrap_wait_reason));
         }
         let params =
             QueryParams::parse(request.uri().query(), allowed_names, config.levels(), config.databases)?;
-        self.authorize_with(&params, command)?;
+        self.authorize_with_params(&params, command)?;
         let cx =
             CommandContext::without_connection(worker.clone(), connections.clone(), params.db, params.levels);
         Ok((cx, params))
@@ -57,7 +57,7 @@ impl Caller<'_> {
     /// Checks that the user may run `command`. If `params` has a database or consistency levels other than
     /// the defaults, also checks that the user may run `SELECT` or `CONSISTENCY`, which a Redis client would
     /// have to send first.
-    fn authorize_with(&self, params: &QueryParams, command: &[&[u8]]) -> Result<(), Problem> {
+    fn authorize_with_params(&self, params: &QueryParams, command: &[&[u8]]) -> Result<(), Problem> {
         if params.db != 0 {
             self.authorize(&[b"select", params.db.to_string().as_bytes()])?;
         }
@@ -70,23 +70,23 @@ impl Caller<'_> {
 
 /// `GET /kv`: returns one page of percent-encoded keys, and the cursor of the next page.
 pub async fn list_keys<B>(caller: &Caller<'_>, request: &Request<B>) -> Result<HttpResponse, Problem> {
-    let names = ["prefix", "cursor", "limit", "db", "consistency", "mode"];
-    let (cx, params) = caller.parse_and_authorize(request, &names, &[b"scan", b"0"])?;
-    let (mut body, mut count, mut next_cursor) = (BudgetedBody::new(&cx), 0, Some(params.cursor));
+    let allowed_names = ["prefix", "cursor", "limit", "db", "consistency", "mode"];
+    let (cx, params) = caller.parse_and_authorize(request, &allowed_names, &[b"scan", b"0"])?;
+    let (mut body, mut key_count, mut next_cursor) = (BudgetedBody::new(&cx), 0, Some(params.cursor));
     // Percent-encoded names need no JSON escapes.
     body.append(br#"{"keys":["#)?;
-    for _ in 0..SCANS_MAX {
-        let Some(start) = next_cursor.filter(|_| count < params.keys_max) else { break };
+    for _ in 0..SCAN_PAGES_MAX {
+        let Some(start) = next_cursor.filter(|_| key_count < params.keys_max) else { break };
         let page = cx.scan(params.db, start, RING_END, params.keys_max).await?;
         next_cursor = next_position(&page, start, RING_END);
         let now = cx.now();
-        let live = page.keys.iter().filter(|key| key.expiry.is_none_or(|at| at > now));
-        for key in live.filter(|key| key.name.starts_with(&params.prefix)) {
-            let separator = if count == 0 { "" } else { "," };
+        let live_keys = page.keys.iter().filter(|key| key.expiry.is_none_or(|at| at > now));
+        for key in live_keys.filter(|key| key.name.starts_with(&params.prefix)) {
+            let separator = if key_count == 0 { "" } else { "," };
             body.append(
                 format!(r#"{separator}"{}""#, percent_encode(&key.name, NON_ALPHANUMERIC)).as_bytes(),
             )?;
-            count += 1;
+            key_count += 1;
         }
     }
     let cursor = serde_json::json!(next_cursor.map(|cursor| cursor.to_string()));
@@ -108,7 +108,7 @@ pub async fn handle_key(caller: &Caller<'_>, request: Request<Incoming>) -> Resu
 async fn get<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result<HttpResponse, Problem> {
     let (cx, params) = caller.parse_and_authorize(request, &["consistency", "mode", "db"], &[b"get", key])?;
     let record = cx.read(params.db, key).await?;
-    if record.kind(cx.now()).is_some() {
+    if record.collection_kind(cx.now()).is_some() {
         return Err(Problem::new(
             StatusCode::CONFLICT,
             "the key holds a collection, which only the Redis protocol can read",
@@ -118,7 +118,9 @@ async fn get<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result
     let mut response = match siblings[..] {
         [] => Problem::new(StatusCode::NOT_FOUND, "the key does not exist").into_response(),
         [ref sibling] => value_response(&cx, request, &record, sibling)?,
-        ref all => caller.authorize(&[b"vc.get", key]).and_then(|()| siblings_response(&cx, all))?,
+        ref all_siblings => {
+            caller.authorize(&[b"vc.get", key]).and_then(|()| siblings_response(&cx, all_siblings))?
+        }
     };
     let context = CausalContext::of(&record).token(cluster_id(&cx), KeyRef::new(params.db, key));
     response.headers_mut().insert(CONTEXT_HEADER, header_value(context)?);
@@ -139,7 +141,7 @@ fn value_response<B>(
     } else {
         let mut body = BudgetedBody::new(cx);
         body.append(&sibling.value.text().unwrap_or_default())?;
-        ok_response(VALUE_TYPE, Bytes::from_owner(body))
+        ok_response(VALUE_CONTENT_TYPE, Bytes::from_owner(body))
     };
     let headers = response.headers_mut();
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -156,12 +158,12 @@ fn siblings_response(cx: &CommandContext, siblings: &[LiveSibling<'_>]) -> Resul
     let boundary = format!("gyre-{:032x}", rand::random::<u128>());
     let mut body = BudgetedBody::new(cx);
     for sibling in siblings {
-        body.append(format!("--{boundary}\r\nContent-Type: {VALUE_TYPE}\r\n\r\n").as_bytes())?;
+        body.append(format!("--{boundary}\r\nContent-Type: {VALUE_CONTENT_TYPE}\r\n\r\n").as_bytes())?;
         body.append(&sibling.value.text().unwrap_or_default())?;
         body.append(b"\r\n")?;
     }
     body.append(format!("--{boundary}--\r\n").as_bytes())?;
-    let mut response = ok_response(VALUE_TYPE, Bytes::from_owner(body));
+    let mut response = ok_response(VALUE_CONTENT_TYPE, Bytes::from_owner(body));
     *response.status_mut() = StatusCode::MULTIPLE_CHOICES;
     let content_type = header_value(format!("multipart/mixed; boundary={boundary}"))?;
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
@@ -180,27 +182,27 @@ async fn put(caller: &Caller<'_>, request: Request<Incoming>, key: &[u8]) -> Res
         return Err(Problem::bad_request("Content-Range is not supported: send the whole value"));
     }
     let condition = request::precondition(request.headers())?;
-    let context = context(&cx, &request, condition, params.db, key)?;
+    let context = parse_context_header(&cx, &request, condition, params.db, key)?;
     let value = read_body(&cx, request).await?;
     // The user's ACL rules may have changed during the upload.
-    caller.authorize_with(&params, &[command_name, key])?;
+    caller.authorize_with_params(&params, &[command_name, key])?;
     if cx.node().is_over_max_data.load(Ordering::Relaxed) {
         return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, MAX_DATA_EXCEEDED));
     }
     let expiry = params.expiry(cx.now())?;
-    let set = |condition| {
+    let conditional_set = |condition| {
         let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
         Rmw::Set { value: &value, encoding: None, condition, expiry, get: false }
     };
     let rmw = match (&context, condition) {
         (Some(context), _) => Rmw::SetSibling { context, value: &value, expiry },
-        (None, Precondition::Always) => {
+        (None, Precondition::Unconditional) => {
             let version = cx.write(params.db, key, Some(&value), expiry).await?;
             return no_content(Some(version));
         }
-        (None, Precondition::Absent) => set(SetCondition::Nx),
-        (None, Precondition::Present) => set(SetCondition::Xx),
-        (None, Precondition::Unchanged(version)) => Rmw::SetIfVersion { version, value: &value, expiry },
+        (None, Precondition::KeyAbsent) => conditional_set(SetCondition::Nx),
+        (None, Precondition::KeyExists) => conditional_set(SetCondition::Xx),
+        (None, Precondition::KeyHasVersion(version)) => Rmw::SetIfVersion { version, value: &value, expiry },
     };
     match cx.rmw(params.db, key, &rmw).await? {
         RmwReply::Nil => Err(precondition_failed()),
@@ -213,12 +215,12 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
     let (cx, params) =
         caller.parse_and_authorize(request, &["consistency", "mode", "db"], &[command_name, key])?;
     let condition = request::precondition(request.headers())?;
-    let context = context(&cx, request, condition, params.db, key)?;
+    let context = parse_context_header(&cx, request, condition, params.db, key)?;
     let rmw = match (&context, condition) {
         (Some(context), _) => Rmw::DeleteSiblings { context },
-        (None, Precondition::Always | Precondition::Present) => Rmw::Delete,
-        (None, Precondition::Unchanged(version)) => Rmw::DeleteIfVersion { version },
-        (None, Precondition::Absent) => {
+        (None, Precondition::Unconditional | Precondition::KeyExists) => Rmw::Delete,
+        (None, Precondition::KeyHasVersion(version)) => Rmw::DeleteIfVersion { version },
+        (None, Precondition::KeyAbsent) => {
             return Err(Problem::bad_request("DELETE does not support If-None-Match"));
         }
     };
@@ -226,7 +228,7 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
         // A delete with a context removes only the siblings that the client has seen. It succeeds even if
         // none of those siblings still exists.
         _ if context.is_some() => no_content(None),
-        RmwReply::Integer(0) if condition == Precondition::Always => {
+        RmwReply::Integer(0) if condition == Precondition::Unconditional => {
             Err(Problem::new(StatusCode::NOT_FOUND, "the key does not exist"))
         }
         RmwReply::Integer(0) => Err(precondition_failed()),
@@ -236,7 +238,7 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
 
 /// Validates and decodes the causal context in the `Gyre-Context` header of a write. Returns `None` if there
 /// is no such header.
-fn context<B>(
+fn parse_context_header<B>(
     cx: &CommandContext,
     request: &Request<B>,
     condition: Precondition,
@@ -244,12 +246,12 @@ fn context<B>(
     key: &[u8],
 ) -> Result<Option<Vec<u8>>, Problem> {
     match request.headers().get(CONTEXT_HEADER) {
-        Some(_) if condition != Precondition::Always => {
+        Some(_) if condition != Precondition::Unconditional => {
             Err(Problem::bad_request("Gyre-Context cannot be combined with If-Match or If-None-Match"))
         }
-        Some(token) => {
-            Ok(Some(parse_context(cx, token.as_bytes(), KeyRef::new(db, key)).map_err(CommandError::from)?))
-        }
+        Some(context_text) => Ok(Some(
+            parse_context(cx, context_text.as_bytes(), KeyRef::new(db, key)).map_err(CommandError::from)?,
+        )),
         None => Ok(None),
     }
 }
@@ -275,21 +277,21 @@ fn reject_forms<B>(request: &Request<B>) -> Result<(), Problem> {
 /// Receives the request body, and counts its bytes against the node's memory budget as they arrive.
 async fn read_body(cx: &CommandContext, request: Request<Incoming>) -> Result<Bytes, Problem> {
     let bytes_max = cx.string_bytes_max();
-    let too_long = || {
+    let too_long_error = || {
         let detail = format!("the value exceeds {bytes_max} bytes (proto-max-bulk-len)");
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
     };
     let length =
         request.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     if length.is_some_and(|length: u64| length > bytes_max) {
-        return Err(too_long());
+        return Err(too_long_error());
     }
     let (mut body, mut value) = (request.into_body(), BudgetedBody::new(cx));
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Problem::bad_request(format!("cannot read the body: {error}")))?;
         let data = frame.into_data().unwrap_or_default();
         if (value.bytes.len() + data.len()) as u64 > bytes_max {
-            return Err(too_long());
+            return Err(too_long_error());
         }
         value.append(&data)?;
     }
@@ -304,7 +306,7 @@ struct BudgetedBody {
 
 impl BudgetedBody {
     fn new(cx: &CommandContext) -> BudgetedBody {
-        BudgetedBody { bytes: Vec::new(), memory: cx.shared().request_memory.reservation() }
+        BudgetedBody { bytes: Vec::new(), memory: cx.shared().memory_budget.reservation() }
     }
 
     fn append(&mut self, bytes: &[u8]) -> Result<(), Problem> {
@@ -336,8 +338,8 @@ fn precondition_failed() -> Problem {
 /// Formats `at` as an HTTP date. The format supports no year after 9999, so any later time is clamped to the
 /// end of that year.
 fn http_date(at: UnixMillis) -> String {
-    const LAST_MS: u64 = 253_402_300_799_000;
-    let since_epoch = std::time::Duration::from_millis(at.0.min(LAST_MS));
+    const END_OF_YEAR_9999_MS: u64 = 253_402_300_799_000;
+    let since_epoch = std::time::Duration::from_millis(at.0.min(END_OF_YEAR_9999_MS));
     httpdate::fmt_http_date(std::time::UNIX_EPOCH + since_epoch)
 }
 

@@ -46,7 +46,7 @@ use crate::worker::clients::{ClientPermit, MetricsRenderer};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The maximum size of the request line and headers: enough for the longest path that hyper accepts (64 KiB)
 /// and the longest causal context.
-const HEAD_BYTES_MAX: usize = 96 << 10;
+const REQUEST_HEAD_BYTES_MAX: usize = 96 << 10;
 const OPENAPI: &str = include_str!("openapi.json");
 
 type HttpResponse = Response<Full<Bytes>>;
@@ -101,7 +101,7 @@ pub async fn serve(
     server.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).half_close(true);
     // Without `writev`, hyper copies each body into a buffer of its own, which the memory budget does not
     // count.
-    server.max_buf_size(HEAD_BYTES_MAX).writev(true);
+    server.max_buf_size(REQUEST_HEAD_BYTES_MAX).writev(true);
     let mut stream = TimeoutStream::new(stream);
     stream.set_read_timeout(Some(IDLE_TIMEOUT));
     stream.set_write_timeout(Some(IDLE_TIMEOUT));
@@ -114,7 +114,7 @@ impl HttpSession {
     async fn respond(&self, request: Request<Incoming>) -> HttpResponse {
         let _in_flight = InFlightGuard::new(&self.connections.http.requests_in_flight);
         let has_body = *request.method() == Method::PUT;
-        let is_stopping = self.worker.node().stopping.load(Ordering::Acquire);
+        let is_stopping = self.worker.node().is_stopping.load(Ordering::Acquire);
         let response = if is_stopping { Err(Problem::stopping()) } else { self.route(request).await };
         let mut response = response.unwrap_or_else(Problem::into_response);
         // Close the connection if a request was rejected before its body was read completely, because the
@@ -140,8 +140,8 @@ impl HttpSession {
                 keys::list_keys(&self.authenticate(&request)?, &request).await
             }
             Some(key) if key.starts_with('/') => {
-                const ALL: [Method; 4] = [Method::GET, Method::HEAD, Method::PUT, Method::DELETE];
-                require_method(request.method(), &ALL, "GET, HEAD, PUT, DELETE")?;
+                const KEY_METHODS: [Method; 4] = [Method::GET, Method::HEAD, Method::PUT, Method::DELETE];
+                require_method(request.method(), &KEY_METHODS, "GET, HEAD, PUT, DELETE")?;
                 keys::handle_key(&self.authenticate(&request)?, request).await
             }
             _ => {
@@ -154,7 +154,7 @@ impl HttpSession {
                 }
                 require_method(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD")?;
                 Ok(match path {
-                    "/healthz" => healthz(&health::of(self.worker.node())),
+                    "/healthz" => healthz(&health::check(self.worker.node())),
                     "/openapi.json" => ok_response("application/json", OPENAPI),
                     "/overview" => {
                         self.authenticate(&request)?.authorize(&[b"gyre", b"overview"])?;
@@ -177,8 +177,8 @@ impl HttpSession {
             let _guard = guard;
             render_metrics()
         };
-        let rendered = tokio::task::spawn_blocking(render).await;
-        ok_response(prometheus::TEXT_FORMAT, rendered.unwrap_or_default())
+        let metrics_text = tokio::task::spawn_blocking(render).await;
+        ok_response(prometheus::TEXT_FORMAT, metrics_text.unwrap_or_default())
     }
 
     /// Authenticates the sender of `request`, by the same rules as on the RESP port.
@@ -187,8 +187,8 @@ impl HttpSession {
         if protected_mode_denies(&config, self.client_ip) {
             return Err(Problem::new(StatusCode::FORBIDDEN, crate::config::rules::PROTECTED_MODE_TEXT));
         }
-        let site = request.headers().get("sec-fetch-site").map(HeaderValue::as_bytes);
-        if site.is_some_and(|site| site != b"same-origin" && site != b"none") {
+        let fetch_site = request.headers().get("sec-fetch-site").map(HeaderValue::as_bytes);
+        if fetch_site.is_some_and(|fetch_site| fetch_site != b"same-origin" && fetch_site != b"none") {
             return Err(Problem::new(
                 StatusCode::FORBIDDEN,
                 "cross-site requests from browsers are not allowed",
@@ -199,19 +199,19 @@ impl HttpSession {
             return Err(Problem::unavailable(users_not_loaded_reason(self.worker.node())));
         }
         let user = match request.headers().get(header::AUTHORIZATION) {
-            None => users.anonymous(&config),
+            None => users.anonymous_user(&config),
             Some(header) => {
                 let (name, password) =
                     request::credentials(header).unwrap_or((DEFAULT_USER_NAME.to_vec(), Vec::new()));
                 let user = users.authenticate(&name, &password, &config);
                 if user.is_none() {
-                    let entry = AclViolation::failed_login(
+                    let violation = AclViolation::failed_login(
                         CommandOrigin::TopLevel,
                         b"AUTH",
                         &name,
                         self.client_info(),
                     );
-                    users.log.record(config.acllog_max_len, entry, self.worker.now().wall);
+                    users.log.record(config.acllog_max_len, violation, self.worker.now().wall);
                 }
                 user
             }
@@ -248,21 +248,25 @@ struct Caller<'a> {
 impl Caller<'_> {
     /// Checks that the user's current ACL rules allow `command_args`, the name and arguments of the Redis
     /// command that is equivalent to the HTTP request.
-    fn authorize(&self, request: &[&[u8]]) -> Result<(), Problem> {
+    fn authorize(&self, command_args: &[&[u8]]) -> Result<(), Problem> {
         let (node, users) = (self.session.worker.node(), &self.session.connections.shared.users);
-        let Some(user) = users.restrictions(self.user) else { return Ok(()) };
-        let request: Arguments = request.iter().collect();
-        let command = table::find_by_args(request.args())
+        let Some(user) = users.user_if_restricted(self.user) else { return Ok(()) };
+        let command_args: Arguments = command_args.iter().collect();
+        let command = table::find_by_args(command_args.args())
             .expect("every HTTP request maps to a command in the command table");
-        authorize(node, &users.log, &user, (command, request.args()), CommandOrigin::TopLevel, || {
+        authorize(node, &users.log, &user, (command, command_args.args()), CommandOrigin::TopLevel, || {
             self.session.client_info()
         })
         .map_err(|denial| Problem::new(StatusCode::FORBIDDEN, denial.message))
     }
 }
 
-fn require_method(method: &Method, allowed: &[Method], allow_header: &'static str) -> Result<(), Problem> {
-    if allowed.contains(method) { Ok(()) } else { Err(Problem::method_not_allowed(allow_header)) }
+fn require_method(
+    method: &Method,
+    allowed_methods: &[Method],
+    allow_header: &'static str,
+) -> Result<(), Problem> {
+    if allowed_methods.contains(method) { Ok(()) } else { Err(Problem::method_not_allowed(allow_header)) }
 }
 
 fn healthz(Health { state, reason, .. }: &Health) -> HttpResponse {

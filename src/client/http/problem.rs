@@ -36,10 +36,10 @@ impl Problem {
         Problem { header, ..Problem::new(StatusCode::UNAUTHORIZED, "missing or wrong user name or password") }
     }
 
-    pub fn method_not_allowed(allowed: &'static str) -> Problem {
-        let detail = format!("this path allows only {allowed}");
+    pub fn method_not_allowed(allowed_methods: &'static str) -> Problem {
+        let detail = format!("this path allows only {allowed_methods}");
         Problem {
-            header: Some((header::ALLOW, allowed)),
+            header: Some((header::ALLOW, allowed_methods)),
             ..Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail)
         }
     }
@@ -54,8 +54,8 @@ impl Problem {
         Problem::unavailable("this node is shutting down; the request was not executed")
     }
 
-    pub fn bootstrapping(waiting_for: &str) -> Problem {
-        Problem::unavailable(format!("the cluster has not formed yet: {waiting_for}"))
+    pub fn bootstrapping(wait_reason: &str) -> Problem {
+        Problem::unavailable(format!("the cluster has not formed yet: {wait_reason}"))
     }
 
     pub fn into_response(self) -> HttpResponse {
@@ -93,7 +93,7 @@ impl From<CommandError> for Problem {
                     _ => Problem::unavailable(format!("{detail}: the request was not executed")),
                 }
             }
-            CommandError::Rmw(error @ (RmwError::TooLong | RmwError::SiblingTooLong)) => {
+            CommandError::Rmw(error @ (RmwError::StringTooLong | RmwError::SiblingTooLong)) => {
                 Problem::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string())
             }
             CommandError::Rmw(error) => Problem::bad_request(error.to_string()),

@@ -25,7 +25,7 @@ const PAGE_KEYS_DEFAULT: usize = 1_000;
 pub struct QueryParams {
     pub db: u8,
     /// The number of databases. `db` must be less than this number.
-    databases: usize,
+    database_count: usize,
     pub levels: Levels,
     /// The value's time to live, in milliseconds.
     pub ttl_ms: Option<u64>,
@@ -40,13 +40,13 @@ pub struct QueryParams {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Precondition {
     /// The request has no precondition, so the write is always executed.
-    Always,
+    Unconditional,
     /// `If-None-Match: *`: the key must not exist.
-    Absent,
+    KeyAbsent,
     /// `If-Match: *`: the key must exist.
-    Present,
+    KeyExists,
     /// `If-Match` with an entity tag (ETag): the key must still have this version.
-    Unchanged(Version),
+    KeyHasVersion(Version),
 }
 
 impl QueryParams {
@@ -56,11 +56,18 @@ impl QueryParams {
         query: Option<&str>,
         allowed_names: &[&str],
         levels: Levels,
-        databases: usize,
+        database_count: usize,
     ) -> Result<QueryParams, Problem> {
         let (db, ttl_ms, prefix) = (0, None, Vec::new());
-        let mut params =
-            QueryParams { db, databases, levels, ttl_ms, prefix, cursor: 0, keys_max: PAGE_KEYS_DEFAULT };
+        let mut params = QueryParams {
+            db,
+            database_count,
+            levels,
+            ttl_ms,
+            prefix,
+            cursor: 0,
+            keys_max: PAGE_KEYS_DEFAULT,
+        };
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             // As in form encoding, `+` stands for a space.
@@ -73,9 +80,9 @@ impl QueryParams {
                     allowed_names.join(", ")
                 )));
             }
-            params
-                .set(name, text, &value)
-                .ok_or_else(|| Problem::bad_request(format!("{name} must be {}", expected(name))))?;
+            params.set(name, text, &value).ok_or_else(|| {
+                Problem::bad_request(format!("{name} must be {}", describe_valid_values(name)))
+            })?;
         }
         Ok(params)
     }
@@ -92,7 +99,7 @@ impl QueryParams {
                 let modes = [QuorumMode::Sloppy, QuorumMode::Strict];
                 self.levels.quorum_mode = modes.into_iter().find(|mode| is(value, mode.name()))?;
             }
-            "db" => self.db = text.parse().ok().filter(|db| usize::from(*db) < self.databases)?,
+            "db" => self.db = text.parse().ok().filter(|db| usize::from(*db) < self.database_count)?,
             "ttl" => self.ttl_ms = Some(text.parse::<u64>().ok().filter(|&ttl| ttl > 0)?.checked_mul(1_000)?),
             "px" => self.ttl_ms = Some(text.parse().ok().filter(|&ttl| ttl > 0)?),
             "prefix" => self.prefix = value.to_vec(),
@@ -116,7 +123,7 @@ impl QueryParams {
 }
 
 /// A description of the valid values of the parameter `name`, for error messages.
-fn expected(name: &str) -> &'static str {
+fn describe_valid_values(name: &str) -> &'static str {
     match name {
         "consistency" => "one, quorum or all",
         "mode" => "sloppy or strict",
@@ -151,12 +158,12 @@ fn parse_etag(etag: &str) -> Option<Version> {
 
 /// Whether `If-None-Match` is `*` or lists the ETag of `current_version`, which means that the client's
 /// cached value is up to date.
-pub fn is_not_modified(headers: &HeaderMap, current: Version) -> bool {
+pub fn is_not_modified(headers: &HeaderMap, current_version: Version) -> bool {
     let etags = headers.get(header::IF_NONE_MATCH).and_then(|etags| etags.to_str().ok()).unwrap_or_default();
     etags
         .split(',')
         .map(str::trim)
-        .any(|etag| etag == "*" || parse_etag(etag.trim_start_matches("W/")) == Some(current))
+        .any(|etag| etag == "*" || parse_etag(etag.trim_start_matches("W/")) == Some(current_version))
 }
 
 /// The precondition that `headers` specify for a write.
@@ -169,12 +176,13 @@ pub fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
     let header_text =
         |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default().trim());
     match (header_text(header::IF_MATCH), header_text(header::IF_NONE_MATCH)) {
-        (None, None) => Ok(Precondition::Always),
-        (None, Some("*")) => Ok(Precondition::Absent),
-        (Some("*"), None) => Ok(Precondition::Present),
+        (None, None) => Ok(Precondition::Unconditional),
+        (None, Some("*")) => Ok(Precondition::KeyAbsent),
+        (Some("*"), None) => Ok(Precondition::KeyExists),
         (Some(etag), None) => {
-            let invalid = || Problem::bad_request("If-Match must be * or one ETag returned by GET");
-            parse_etag(etag).map(Precondition::Unchanged).ok_or_else(invalid)
+            let invalid_etag_error =
+                || Problem::bad_request("If-Match must be * or one ETag returned by GET");
+            parse_etag(etag).map(Precondition::KeyHasVersion).ok_or_else(invalid_etag_error)
         }
         (None, Some(_)) => Err(Problem::bad_request("If-None-Match must be * in a write")),
         (Some(_), Some(_)) => Err(Problem::bad_request("If-Match and If-None-Match cannot be combined")),
@@ -222,8 +230,15 @@ mod tests {
         let levels =
             Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorum_mode: QuorumMode::Strict };
         let prefix = b"a\0\xff+ ".to_vec();
-        let expected =
-            QueryParams { db: 3, databases: 16, levels, ttl_ms: Some(2_000), prefix, cursor: 7, keys_max: 5 };
+        let expected = QueryParams {
+            db: 3,
+            database_count: 16,
+            levels,
+            ttl_ms: Some(2_000),
+            prefix,
+            cursor: 7,
+            keys_max: 5,
+        };
         assert_eq!(params, expected);
         assert_eq!(parse("px=12").unwrap().expiry(UnixMillis(5)).unwrap(), Some(UnixMillis(17)));
         assert_eq!(parse("").unwrap().levels.write, Consistency::All);
@@ -251,8 +266,8 @@ mod tests {
 
     #[test]
     fn an_etag_identifies_its_version_in_conditional_requests() {
-        let current = Version { hlc: Hlc(u64::MAX - 1), node: 7 };
-        assert_eq!(parse_etag(&etag(current)), Some(current));
+        let current_version = Version { hlc: Hlc(u64::MAX - 1), node: 7 };
+        assert_eq!(parse_etag(&etag(current_version)), Some(current_version));
         for etag in
             ["", "\"\"", "x", "\"+0000000000000000000000000000000\"", "\"é00000000000000000000000000000\""]
         {
@@ -262,16 +277,19 @@ mod tests {
             HeaderMap::from_iter([(name, HeaderValue::from_str(value).unwrap())])
         };
         assert!(is_not_modified(
-            &headers(header::IF_NONE_MATCH, &format!("\"x\", W/{}", etag(current))),
-            current
+            &headers(header::IF_NONE_MATCH, &format!("\"x\", W/{}", etag(current_version))),
+            current_version
         ));
-        assert!(!is_not_modified(&HeaderMap::new(), current));
+        assert!(!is_not_modified(&HeaderMap::new(), current_version));
         assert_eq!(
-            precondition(&headers(header::IF_MATCH, &etag(current))).unwrap(),
-            Precondition::Unchanged(current)
+            precondition(&headers(header::IF_MATCH, &etag(current_version))).unwrap(),
+            Precondition::KeyHasVersion(current_version)
         );
-        assert_eq!(precondition(&headers(header::IF_NONE_MATCH, "*")).unwrap(), Precondition::Absent);
-        assert_eq!(precondition(&headers(header::IF_NONE_MATCH, &etag(current))).unwrap_err().status, 400);
+        assert_eq!(precondition(&headers(header::IF_NONE_MATCH, "*")).unwrap(), Precondition::KeyAbsent);
+        assert_eq!(
+            precondition(&headers(header::IF_NONE_MATCH, &etag(current_version))).unwrap_err().status,
+            400
+        );
     }
 
     #[test]
@@ -284,8 +302,8 @@ mod tests {
             (expected("default", "a:b"), expected("default", "a:b"))
         );
         assert_eq!((basic("me:a:b"), basic(":a")), (expected("me", "a:b"), expected("default", "a")));
-        for wrong in ["Basic a:b", "Digest a:b", "a:b", "", "Basic YTpi=", "Digest YTpi"] {
-            assert_eq!(parse_header(wrong), None, "{wrong}");
+        for invalid_header in ["Basic a:b", "Digest a:b", "a:b", "", "Basic YTpi=", "Digest YTpi"] {
+            assert_eq!(parse_header(invalid_header), None, "{invalid_header}");
         }
     }
 

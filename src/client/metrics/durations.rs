@@ -90,18 +90,18 @@ impl DurationHistogram {
     }
 
     /// The number of calls that took at most 2^`exponent` microseconds.
-    pub fn at_most_power_of_two(&self, exponent: u32) -> u64 {
-        let within = self.0.iter().take_while(|bucket| bucket.end() < 1 << exponent);
-        within.map(|bucket| bucket.count()).sum()
+    pub fn count_up_to_power_of_two(&self, exponent: u32) -> u64 {
+        let buckets_within_bound = self.0.iter().take_while(|bucket| bucket.end() < 1 << exponent);
+        buckets_within_bound.map(|bucket| bucket.count()).sum()
     }
 
     /// The cumulative counts for `LATENCY HISTOGRAM`: `(2^k, calls that took at most 2^k microseconds)`, for
     /// each power of two whose count is greater than that of the previous power.
-    pub fn powers_of_two(&self) -> Vec<(u64, u64)> {
-        let counts = (0..=32).map(|exponent| (1 << exponent, self.at_most_power_of_two(exponent)));
-        let mut out: Vec<(u64, u64)> = counts.filter(|(_, count)| *count > 0).collect();
-        out.dedup_by_key(|(_, count)| *count);
-        out
+    pub fn cumulative_counts(&self) -> Vec<(u64, u64)> {
+        let counts = (0..=32).map(|exponent| (1 << exponent, self.count_up_to_power_of_two(exponent)));
+        let mut increasing_counts: Vec<(u64, u64)> = counts.filter(|(_, count)| *count > 0).collect();
+        increasing_counts.dedup_by_key(|(_, count)| *count);
+        increasing_counts
     }
 }
 
@@ -138,18 +138,18 @@ mod tests {
     #[test]
     fn the_counts_by_power_of_two_are_cumulative_and_the_last_one_includes_all_durations() {
         assert_eq!(
-            histogram_of(&[0, 1, 2, 3, 1024, 1025]).powers_of_two(),
+            histogram_of(&[0, 1, 2, 3, 1024, 1025]).cumulative_counts(),
             [(1, 2), (2, 3), (4, 4), (1024, 5), (2048, 6)]
         );
-        assert_eq!(histogram_of(&[]).powers_of_two(), []);
-        assert_eq!(histogram_of(&[u64::MAX]).powers_of_two(), [(1 << 32, 1)]);
+        assert_eq!(histogram_of(&[]).cumulative_counts(), []);
+        assert_eq!(histogram_of(&[u64::MAX]).cumulative_counts(), [(1 << 32, 1)]);
     }
 
     #[test]
     fn histograms_can_be_subtracted_and_merged() {
-        let (before, more) = (histogram_of(&[5, 100]), histogram_of(&[100, 7]));
+        let (before, added_durations) = (histogram_of(&[5, 100]), histogram_of(&[100, 7]));
         let after = histogram_of(&[5, 100, 100, 7]);
-        assert_eq!(after.since(&before), more);
-        assert_eq!(before.merged(&more), after);
+        assert_eq!(after.since(&before), added_durations);
+        assert_eq!(before.merged(&added_durations), after);
     }
 }

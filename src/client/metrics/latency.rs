@@ -17,7 +17,7 @@ pub struct Spike {
 
 /// The latency history of one kind of event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LatencyEvent {
+pub struct EventHistory {
     /// Oldest first.
     pub spikes: VecDeque<Spike>,
     /// The highest latency since the last reset.
@@ -28,7 +28,7 @@ pub struct LatencyEvent {
 /// `latency-monitor-threshold`.
 #[derive(Debug, Default)]
 pub struct LatencyMonitor {
-    events: Mutex<BTreeMap<&'static str, LatencyEvent>>,
+    events: Mutex<BTreeMap<&'static str, EventHistory>>,
 }
 
 impl LatencyMonitor {
@@ -61,7 +61,7 @@ impl LatencyMonitor {
     /// LATENCY LATEST: the name, latest spike and maximum latency of each event, sorted by name.
     pub fn latest(&self) -> Vec<(&'static str, Spike, u64)> {
         let events = self.events.lock();
-        let latest = |(name, event): (&&'static str, &LatencyEvent)| {
+        let latest = |(name, event): (&&'static str, &EventHistory)| {
             event.spikes.back().map(|spike| (*name, *spike, event.max_ms))
         };
         events.iter().filter_map(latest).collect()
@@ -78,9 +78,9 @@ impl LatencyMonitor {
     /// removed events.
     pub fn reset(&self, names: &[&[u8]]) -> usize {
         let mut events = self.events.lock();
-        let before = events.len();
+        let count_before = events.len();
         events.retain(|event, _| !names.is_empty() && !names.contains(&event.as_bytes()));
-        before - events.len()
+        count_before - events.len()
     }
 
     /// LATENCY DOCTOR: a human-readable report. `threshold_ms` is the value of the setting
@@ -98,9 +98,9 @@ impl LatencyMonitor {
         }
         let mut report = format!("Events of {threshold_ms} ms or more, by type:\n\n");
         for (name, event) in events.iter() {
-            let total: u64 = event.spikes.iter().map(|spike| spike.duration_ms).sum();
+            let total_ms: u64 = event.spikes.iter().map(|spike| spike.duration_ms).sum();
             let count = event.spikes.len() as u64;
-            let mean = total.checked_div(count).unwrap_or(0);
+            let mean = total_ms.checked_div(count).unwrap_or(0);
             report += &format!("{name}: {count} spikes, mean {mean} ms, worst {} ms.\n", event.max_ms);
         }
         report += "\nCheck SLOWLOG GET for slow commands, the disk for slow commits, and GYRE STATUS for slow \

@@ -147,7 +147,7 @@ pub struct WorkerMetrics {
 /// Adds to a counter that only one thread writes. With a single writer, a plain load and store is enough, and
 /// is cheaper than an atomic `fetch_add`.
 #[inline]
-fn add(counter: &AtomicU64, amount: u64) {
+fn add_to_counter(counter: &AtomicU64, amount: u64) {
     counter.store(counter.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
 }
 
@@ -156,8 +156,8 @@ impl WorkerMetrics {
     #[inline]
     pub fn record(&self, command: &Command, micros: u64) {
         let Some(command_counters) = self.counters.commands.get(command.index()) else { return };
-        add(&command_counters.calls, 1);
-        add(&command_counters.micros, micros);
+        add_to_counter(&command_counters.calls, 1);
+        add_to_counter(&command_counters.micros, micros);
         command_counters.latency.get_or_init(DurationRecorder::default).record(micros);
     }
 
@@ -165,39 +165,39 @@ impl WorkerMetrics {
     /// authenticated or the cluster had not bootstrapped yet.
     pub fn count_rejected(&self, command: &Command) {
         if let Some(command_counters) = self.counters.commands.get(command.index()) {
-            add(&command_counters.rejected, 1);
+            add_to_counter(&command_counters.rejected, 1);
         }
     }
 
     /// Counts a command that returned an error. The call itself is counted by [`WorkerMetrics::record`].
     pub fn count_failed(&self, command: &Command) {
         if let Some(command_counters) = self.counters.commands.get(command.index()) {
-            add(&command_counters.failed, 1);
+            add_to_counter(&command_counters.failed, 1);
         }
     }
 
     /// Counts bytes received from a client.
     #[inline]
     pub fn add_bytes_in(&self, bytes: usize) {
-        add(&self.counters.bytes_in, bytes as u64);
+        add_to_counter(&self.counters.bytes_in, bytes as u64);
     }
 
     /// Counts bytes sent to a client.
     #[inline]
     pub fn add_bytes_out(&self, bytes: usize) {
-        add(&self.counters.bytes_out, bytes as u64);
+        add_to_counter(&self.counters.bytes_out, bytes as u64);
     }
 
     /// Counts the read of a key as a hit or a miss.
     #[inline]
     pub fn count_lookup(&self, is_hit: bool) {
-        add(if is_hit { &self.counters.hits } else { &self.counters.misses }, 1);
+        add_to_counter(if is_hit { &self.counters.hits } else { &self.counters.misses }, 1);
     }
 }
 
 impl Metrics {
     /// Creates the statistics of a node with `worker_count` workers.
-    pub fn new(workers: usize) -> Metrics {
+    pub fn new(worker_count: usize) -> Metrics {
         let new_counters = || {
             Arc::new(WorkerCounters {
                 is_claimed: AtomicBool::new(false),
@@ -209,7 +209,7 @@ impl Metrics {
             })
         };
         Metrics {
-            per_worker: (0..workers).map(|_| new_counters()).collect(),
+            per_worker: (0..worker_count).map(|_| new_counters()).collect(),
             errors: Mutex::default(),
             latency: LatencyMonitor::default(),
             reset_baseline: Mutex::default(),
@@ -257,8 +257,8 @@ impl Metrics {
     pub fn public_errors(&self) -> BTreeMap<&'static str, u64> {
         let mut counts = BTreeMap::new();
         for (code, count) in &*self.errors.lock() {
-            let known = SERVER_ERROR_CODES.iter().find(|known| *known == code);
-            *counts.entry(*known.unwrap_or(&"OTHER")).or_default() += count;
+            let server_code = SERVER_ERROR_CODES.iter().find(|server_code| *server_code == code);
+            *counts.entry(*server_code.unwrap_or(&"OTHER")).or_default() += count;
         }
         counts
     }
@@ -268,7 +268,7 @@ impl Metrics {
     pub fn commands(&self) -> Vec<CommandStats> {
         let baseline = self.reset_baseline.lock();
         let current = self.commands_since_start();
-        let mut changed: Vec<CommandStats> = match baseline.commands.is_empty() {
+        let mut stats: Vec<CommandStats> = match baseline.commands.is_empty() {
             true => current,
             false => current
                 .iter()
@@ -276,9 +276,9 @@ impl Metrics {
                 .map(|(current, earlier)| current.since(earlier))
                 .collect(),
         };
-        changed.retain(|command| command.calls + command.rejected > 0);
-        changed.sort_unstable_by_key(|command| command.name);
-        changed
+        stats.retain(|command| command.calls + command.rejected > 0);
+        stats.sort_unstable_by_key(|command| command.name);
+        stats
     }
 
     /// The totals of all workers since the last CONFIG RESETSTAT.
@@ -298,16 +298,16 @@ impl Metrics {
     pub fn expired_and_evicted(&self, ControlStatus { sweep, eviction, .. }: &ControlStatus) -> (u64, u64) {
         let baseline = self.reset_baseline.lock();
         (
-            sweep.swept.saturating_sub(baseline.expired_keys),
-            eviction.evicted.saturating_sub(baseline.evicted_keys),
+            sweep.rows_swept.saturating_sub(baseline.expired_keys),
+            eviction.evicted_keys.saturating_sub(baseline.evicted_keys),
         )
     }
 
     /// The per-second rates, averaged over the time since the previous computation. If that computation was
     /// less than a second ago, returns the previous result. `now_ms` may come from any monotonic clock.
     pub fn rates(&self, now_ms: u64) -> ClientRates {
-        let mut last = self.rates.lock();
-        let (earlier_ms, earlier, rates) = *last;
+        let mut last_computation = self.rates.lock();
+        let (earlier_ms, earlier, rates) = *last_computation;
         let elapsed_ms = now_ms.saturating_sub(earlier_ms);
         if elapsed_ms < RATE_INTERVAL_MS_MIN {
             return rates;
@@ -320,7 +320,7 @@ impl Metrics {
             bytes_in: rate(current.bytes_in, earlier.bytes_in),
             bytes_out: rate(current.bytes_out, earlier.bytes_out),
         };
-        *last = (now_ms, current, rates);
+        *last_computation = (now_ms, current, rates);
         rates
     }
 
@@ -330,8 +330,8 @@ impl Metrics {
         let mut baseline = self.reset_baseline.lock();
         baseline.commands = self.commands_since_start();
         baseline.totals = self.totals_since_start();
-        baseline.expired_keys = status.sweep.swept;
-        baseline.evicted_keys = status.eviction.evicted;
+        baseline.expired_keys = status.sweep.rows_swept;
+        baseline.evicted_keys = status.eviction.evicted_keys;
         self.errors.lock().clear();
     }
 
@@ -454,8 +454,8 @@ mod tests {
         (0..500).for_each(|kind| metrics.count_error(&format!("E{kind} x")));
         assert_eq!(metrics.errors().len(), ERROR_CODES_MAX);
         metrics.count_error("TIMEOUT is counted although scripts have filled the table");
-        let other = ERROR_CODES_MAX as u64 - 1;
-        assert_eq!(metrics.public_errors(), [("ERR", 2), ("OTHER", other), ("TIMEOUT", 1)].into());
+        let other_count = ERROR_CODES_MAX as u64 - 1;
+        assert_eq!(metrics.public_errors(), [("ERR", 2), ("OTHER", other_count), ("TIMEOUT", 1)].into());
     }
 
     #[test]

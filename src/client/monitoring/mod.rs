@@ -65,7 +65,7 @@ async fn query_all_nodes(cx: &CommandContext, request: &[&[u8]]) -> Vec<(Member,
     let local_node = cx.node();
     let mut members = match (**local_node.topology.load()).as_ref() {
         Some(topology) => topology.current_members().cloned().collect(),
-        None => vec![local_node.member()],
+        None => vec![local_node.local_member()],
     };
     members.sort_by_cached_key(|member| member.client_addr.to_string());
     let query = async |member: Member| {
@@ -103,7 +103,7 @@ pub async fn handle_request(
             let resp = if request.arg(2) == b"3" { Resp::Three } else { Resp::Two };
             let (command, mut out) = (request.from(3).to_owned(), Vec::new());
             let reply = match table::resolve(command.args()) {
-                Ok(resolved) => transaction_request::run_command(&cx, resolved, &command).await,
+                Ok(table_entry) => transaction_request::run_command(&cx, table_entry, &command).await,
                 Err(error) => error,
             };
             reply.write(&mut Writer::new(&mut out, resp));

@@ -45,16 +45,17 @@ pub struct Monitors {
 struct MonitorBuffer {
     last_poll: MonoMicros,
     lines: Vec<u8>,
-    dropped: u64,
+    dropped_line_count: u64,
 }
 
 impl Monitors {
     /// Removes and returns the RESP-encoded lines that were buffered for `monitor_id` since its last poll.
     pub(super) fn take_lines(&self, monitor_id: &[u8], node: &Node) -> Vec<u8> {
-        let MonitorBuffer { mut lines, dropped, .. } = self.swap_buffer(monitor_id, node.now().mono);
-        if dropped > 0 {
-            let note = format!("({dropped} commands not shown)");
-            lines.extend(line(wall_us(), 0, node.member().client_addr, &[note.into()]));
+        let MonitorBuffer { mut lines, dropped_line_count, .. } =
+            self.swap_buffer(monitor_id, node.now().mono);
+        if dropped_line_count > 0 {
+            let note = format!("({dropped_line_count} commands not shown)");
+            lines.extend(format_line(wall_us(), 0, node.local_member().client_addr, &[note.into()]));
         }
         lines
     }
@@ -63,14 +64,14 @@ impl Monitors {
     /// buffers of other monitors whose polls have stopped.
     fn swap_buffer(&self, monitor_id: &[u8], now: MonoMicros) -> MonitorBuffer {
         let mut buffers = self.buffers.lock();
-        buffers.retain(|other, buffer| other == monitor_id || now.since(buffer.last_poll) < IDLE_TIMEOUT);
+        buffers.retain(|id, buffer| id == monitor_id || now.since(buffer.last_poll) < IDLE_TIMEOUT);
         self.is_active.store(true, Ordering::Relaxed);
         buffers
             .insert(monitor_id.into(), MonitorBuffer { last_poll: now, ..MonitorBuffer::default() })
             .unwrap_or_default()
     }
 
-    fn add(&self, line: &[u8], now: MonoMicros) {
+    fn add_line(&self, line: &[u8], now: MonoMicros) {
         let mut buffers = self.buffers.lock();
         buffers.retain(|_, buffer| now.since(buffer.last_poll) < IDLE_TIMEOUT);
         self.is_active.store(!buffers.is_empty(), Ordering::Relaxed);
@@ -78,7 +79,7 @@ impl Monitors {
             if buffer.lines.len() < BUFFER_BYTES_MAX {
                 buffer.lines.extend_from_slice(line);
             } else {
-                buffer.dropped += 1;
+                buffer.dropped_line_count += 1;
             }
         }
     }
@@ -137,7 +138,7 @@ impl Session {
     pub(in crate::client) fn dispatch_monitored(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
         let dispatch = self.dispatch(args, tick);
         if self.connections.shared.monitors.is_active.load(Ordering::Relaxed)
-            && matches!(dispatch, Dispatch::Started)
+            && matches!(dispatch, Dispatch::Handled)
         {
             self.send_to_monitors(args, tick.now.mono);
         }
@@ -153,15 +154,19 @@ impl Session {
         let is_allowed =
             settings.auth_state != AuthState::Unauthenticated && settings.user.check(command, args).is_ok();
         if is_allowed && !command.flags.contains("admin") {
-            let line =
-                line(wall_us(), settings.db, self.entry.address, &slowlog::shorten_arguments(args.iter()));
-            self.connections.shared.monitors.add(&line, now);
+            let line = format_line(
+                wall_us(),
+                settings.db,
+                self.entry.address,
+                &slowlog::shorten_arguments(args.iter()),
+            );
+            self.connections.shared.monitors.add_line(&line, now);
         }
     }
 }
 
 /// Formats a command as a RESP simple string, like Redis's `MONITOR`.
-fn line(unix_us: u64, db: u8, client: impl Display, args: &[Vec<u8>]) -> Vec<u8> {
+fn format_line(unix_us: u64, db: u8, client: impl Display, args: &[Vec<u8>]) -> Vec<u8> {
     let mut line =
         format!("+{}.{:06} [{db} {client}]", unix_us / 1_000_000, unix_us % 1_000_000).into_bytes();
     for arg in args {
@@ -184,7 +189,7 @@ mod tests {
 
     #[test]
     fn special_bytes_are_escaped_so_that_a_command_takes_one_line() {
-        let line = line(7_000_042, 3, "a:1", &[b"get".into(), b"'\"\\\r\n\xff".into()]);
+        let line = format_line(7_000_042, 3, "a:1", &[b"get".into(), b"'\"\\\r\n\xff".into()]);
         assert_eq!(line.strip_suffix(b"\r\n").unwrap(), br#"+7.000042 [3 a:1] "get" "'\"\\\r\n\xff""#);
     }
 
@@ -192,11 +197,11 @@ mod tests {
     fn the_buffer_is_bounded_and_is_freed_when_the_polls_stop() {
         let (monitors, now) = (Monitors::default(), MonoMicros(0));
         monitors.swap_buffer(b"m", now);
-        (0..5).for_each(|_| monitors.add(&vec![b'x'; BUFFER_BYTES_MAX / 2], now));
+        (0..5).for_each(|_| monitors.add_line(&vec![b'x'; BUFFER_BYTES_MAX / 2], now));
         let buffer = monitors.swap_buffer(b"m", now);
-        assert_eq!((buffer.lines.len(), buffer.dropped), (BUFFER_BYTES_MAX, 3));
+        assert_eq!((buffer.lines.len(), buffer.dropped_line_count), (BUFFER_BYTES_MAX, 3));
         assert!(monitors.is_active.load(Ordering::Relaxed));
-        monitors.add(b"x", MonoMicros(IDLE_TIMEOUT.as_secs() * 1_000_000));
+        monitors.add_line(b"x", MonoMicros(IDLE_TIMEOUT.as_secs() * 1_000_000));
         assert!(!monitors.is_active.load(Ordering::Relaxed));
     }
 }

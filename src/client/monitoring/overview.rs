@@ -81,7 +81,7 @@ pub async fn overview(cx: &CommandContext) -> CommandResult {
 /// Queries all nodes, and returns an [`Overview`] as JSON.
 pub async fn json(cx: &CommandContext) -> Vec<u8> {
     let responses = query_all_nodes(cx, &[MONITORING_RPC, REPORT_REQUEST]).await;
-    let (local_node, ring, health) = (cx.node(), cx.node().ring(), health::of(cx.node()));
+    let (local_node, ring, health) = (cx.node(), cx.node().ring(), health::check(cx.node()));
     let ranges = ring.primary_ranges().into_iter().filter_map(|range| {
         let primary = responses.iter().position(|(member, _)| Some(member.id) == range.primary())?;
         Some((range.first, range.last, primary))
@@ -121,11 +121,11 @@ impl NodeOverview {
             (None, _) => "down",
             (_, Some(health)) if health != "ok" => health,
             _ => membership
-                .and_then(|membership| membership.state(member.id))
+                .and_then(|membership| membership.member_state(member.id))
                 .map_or("bootstrapping", MemberState::name),
         };
         let epoch = membership.map_or(0, |membership| membership.plan.epoch);
-        let progress = topology::progress(local_node, &local_node.control.load(), epoch, member.id);
+        let progress = topology::progress(local_node, &local_node.control_status.load(), epoch, member.id);
         NodeOverview {
             id: member.id.to_string(),
             address: member.client_addr.to_string(),
@@ -143,15 +143,15 @@ impl NodeOverview {
 impl TrafficStats {
     /// Sums the rates, and computes the percentiles from the merged histograms, because percentiles cannot be
     /// added. Commands that wait on purpose, such as `BLPOP` and `WAIT`, are excluded from the percentiles.
-    fn aggregate<'a>(all: impl IntoIterator<Item = &'a CommandTraffic>) -> TrafficStats {
+    fn aggregate<'a>(command_traffic: impl IntoIterator<Item = &'a CommandTraffic>) -> TrafficStats {
         let (mut sum, mut durations) = (TrafficStats::default(), DurationHistogram::default());
-        for calls in all {
-            sum.per_second += calls.per_second;
-            sum.errors_per_second += calls.errors_per_second;
-            if table::by_full_name(calls.name.as_bytes())
+        for traffic in command_traffic {
+            sum.per_second += traffic.per_second;
+            sum.errors_per_second += traffic.errors_per_second;
+            if table::by_full_name(traffic.name.as_bytes())
                 .is_none_or(|command| !command.is_latency_exempt && !command.flags.contains("blocking"))
             {
-                durations = durations.merged(&calls.durations);
+                durations = durations.merged(&traffic.durations);
             }
         }
         let quantile = |fraction| (durations.count() > 0).then(|| durations.quantile(fraction));
@@ -161,13 +161,13 @@ impl TrafficStats {
 
 fn commands(reports: &[NodeReport]) -> Vec<(String, TrafficStats)> {
     let mut by_name = BTreeMap::<&str, Vec<&CommandTraffic>>::new();
-    for calls in reports.iter().flat_map(|report| &report.commands) {
-        by_name.entry(&calls.name).or_default().push(calls);
+    for traffic in reports.iter().flat_map(|report| &report.commands) {
+        by_name.entry(&traffic.name).or_default().push(traffic);
     }
-    let mut all: Vec<_> =
-        by_name.into_iter().map(|(name, calls)| (name.into(), TrafficStats::aggregate(calls))).collect();
-    all.sort_by(|(_, left), (_, right)| right.per_second.total_cmp(&left.per_second));
-    all
+    let mut stats: Vec<_> =
+        by_name.into_iter().map(|(name, traffic)| (name.into(), TrafficStats::aggregate(traffic))).collect();
+    stats.sort_by(|(_, left), (_, right)| right.per_second.total_cmp(&left.per_second));
+    stats
 }
 
 fn hot_keys(reports: &[NodeReport]) -> Vec<HotKeyStats> {
@@ -179,16 +179,17 @@ fn hot_keys(reports: &[NodeReport]) -> Vec<HotKeyStats> {
         };
         by_key.entry((hot_key.db, hash)).and_modify(add).or_insert_with(|| hot_key.clone());
     }
-    let mut all: Vec<HotKeyStats> = by_key.into_values().collect();
-    all.sort_by_key(|hot_key| Reverse(hot_key.reads_per_second.saturating_add(hot_key.writes_per_second)));
-    all.truncate(ENTRIES_MAX);
-    all
+    let mut summed_hot_keys: Vec<HotKeyStats> = by_key.into_values().collect();
+    summed_hot_keys
+        .sort_by_key(|hot_key| Reverse(hot_key.reads_per_second.saturating_add(hot_key.writes_per_second)));
+    summed_hot_keys.truncate(ENTRIES_MAX);
+    summed_hot_keys
 }
 
 fn slow_commands(reports: &[NodeReport]) -> Vec<SlowCommand> {
-    let mut all: Vec<&SlowCommand> = reports.iter().flat_map(|report| &report.slow_commands).collect();
-    all.sort_by_key(|entry| (entry.age_seconds, Reverse(entry.duration_us)));
-    all.into_iter().take(ENTRIES_MAX).cloned().collect()
+    let mut entries: Vec<&SlowCommand> = reports.iter().flat_map(|report| &report.slow_commands).collect();
+    entries.sort_by_key(|entry| (entry.age_seconds, Reverse(entry.duration_us)));
+    entries.into_iter().take(ENTRIES_MAX).cloned().collect()
 }
 
 #[cfg(test)]
@@ -196,7 +197,7 @@ mod tests {
     use super::*;
     use crate::client::metrics::Metrics;
 
-    fn calls(name: &str, count: u32, micros: u64) -> CommandTraffic {
+    fn command_traffic(name: &str, count: u32, micros: u64) -> CommandTraffic {
         let metrics = Metrics::new(1);
         let worker = metrics.worker(0);
         (0..count).for_each(|_| worker.record(table::lookup(name.as_bytes()).unwrap(), micros));
@@ -207,9 +208,9 @@ mod tests {
     #[test]
     fn percentiles_cover_all_nodes_and_exclude_blocking_commands() {
         let sum = TrafficStats::aggregate(&[
-            calls("get", 90, 8),
-            calls("get", 10, 1024),
-            calls("blpop", 50, 9_000_000),
+            command_traffic("get", 90, 8),
+            command_traffic("get", 10, 1024),
+            command_traffic("blpop", 50, 9_000_000),
         ]);
         assert_eq!(
             sum,

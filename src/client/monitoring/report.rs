@@ -92,16 +92,16 @@ impl NodeReport {
         let (node, shared) = (cx.node(), cx.shared());
         let NodeRates { cpu_percent, memory_bytes, commands } = shared.rate_meter.read(&shared.metrics).await;
         let hot_keys =
-            hotkeys::hottest(cx, ENTRIES_MAX).await.into_iter().map(|((db, key), (reads, writes))| {
+            hotkeys::hottest_keys(cx, ENTRIES_MAX).await.into_iter().map(|((db, key), (reads, writes))| {
                 let (hash, key) = (KeyRef::new(db, &key).hash64(), printable(&slowlog::truncate(&key)));
                 (hash, HotKeyStats { key, db, reads_per_second: reads, writes_per_second: writes })
             });
-        let (store, now, address) = (node.store.stats(), cx.now(), node.member().client_addr);
+        let (store_stats, now, address) = (node.store.stats(), cx.now(), node.local_member().client_addr);
         let slow_commands = shared.slowlog.latest(ENTRIES_MAX).into_iter().map(|entry| SlowCommand {
             node: address.to_string(),
             client: entry.address.to_string(),
             age_seconds: (now.0 / 1_000).saturating_sub(entry.unix_seconds),
-            duration_us: entry.micros,
+            duration_us: entry.duration_us,
             command: printable(&slowlog::truncate(&entry.arguments.join(&b' '))),
         });
         let load = NodeLoad {
@@ -109,11 +109,11 @@ impl NodeReport {
             clients: shared.clients.len(),
             cpu_percent,
             memory_bytes,
-            data_bytes: store.engine.table_bytes + store.engine.memtable_bytes,
-            disk_free_bytes: store.disk.free,
+            data_bytes: store_stats.engine.table_bytes + store_stats.engine.memtable_bytes,
+            disk_free_bytes: store_stats.disk.free_bytes,
             hints: node.store.hint_stats().iter().map(|target| target.keys).sum(),
             repair_age_seconds: repair::oldest_unverified_seconds(
-                &node.control.load().repair,
+                &node.control_status.load().repair,
                 now,
                 node.started_at,
             ),
@@ -135,7 +135,7 @@ impl NodeReport {
 pub struct RateMeter(Mutex<Option<(Arc<Sample>, NodeRates)>>);
 
 struct Sample {
-    at: Instant,
+    taken_at: Instant,
     process: ProcessStats,
     commands: Vec<CommandStats>,
 }
@@ -149,40 +149,46 @@ struct NodeRates {
 
 impl RateMeter {
     async fn read(&self, metrics: &Metrics) -> NodeRates {
-        let last = self.0.lock().clone();
-        let earlier = match last {
-            Some((earlier, rates)) if earlier.at.elapsed() < WINDOW_MIN => return rates,
-            Some((earlier, _)) if earlier.at.elapsed() < WINDOW_MAX => earlier,
+        let previous_reading = self.0.lock().clone();
+        let earlier = match previous_reading {
+            Some((earlier, rates)) if earlier.taken_at.elapsed() < WINDOW_MIN => return rates,
+            Some((earlier, _)) if earlier.taken_at.elapsed() < WINDOW_MAX => earlier,
             _ => {
                 let earlier = Arc::new(Sample::take(metrics));
                 tokio::time::sleep(INITIAL_WINDOW).await;
                 earlier
             }
         };
-        let now = Sample::take(metrics);
-        let rates = now.since(&earlier);
-        *self.0.lock() = Some((Arc::new(now), rates.clone()));
+        let current = Sample::take(metrics);
+        let rates = current.since(&earlier);
+        *self.0.lock() = Some((Arc::new(current), rates.clone()));
         rates
     }
 }
 
 impl Sample {
     fn take(metrics: &Metrics) -> Sample {
-        Sample { at: Instant::now(), process: ProcessStats::read(), commands: metrics.commands_since_start() }
+        Sample {
+            taken_at: Instant::now(),
+            process: ProcessStats::read(),
+            commands: metrics.commands_since_start(),
+        }
     }
 
     fn since(&self, earlier: &Sample) -> NodeRates {
-        let rate = |count: u64| count as f64 / self.at.duration_since(earlier.at).as_secs_f64();
+        let rate = |count: u64| count as f64 / self.taken_at.duration_since(earlier.taken_at).as_secs_f64();
         let cpu_ms = |sample: &Sample| sample.process.user_millis + sample.process.system_millis;
         // Exclude `GYRE OVERVIEW`, so that monitoring does not show up as traffic.
-        let changed = self.commands.iter().zip(&earlier.commands);
-        let changed = changed.filter(|(now, earlier)| now != earlier && now.name != "gyre|overview");
-        let commands = changed.map(|(now, earlier)| now.since(earlier)).map(|stats| CommandTraffic {
-            name: stats.name.into(),
-            per_second: rate(stats.calls + stats.rejected),
-            errors_per_second: rate(stats.failed + stats.rejected),
-            durations: stats.latency,
-        });
+        let changed_commands = self.commands.iter().zip(&earlier.commands);
+        let changed_commands = changed_commands
+            .filter(|(current, earlier)| current != earlier && current.name != "gyre|overview");
+        let commands =
+            changed_commands.map(|(current, earlier)| current.since(earlier)).map(|stats| CommandTraffic {
+                name: stats.name.into(),
+                per_second: rate(stats.calls + stats.rejected),
+                errors_per_second: rate(stats.failed + stats.rejected),
+                durations: stats.latency,
+            });
         NodeRates {
             cpu_percent: rate(cpu_ms(self).saturating_sub(cpu_ms(earlier))) / 10.0,
             memory_bytes: self.process.resident_bytes,
@@ -213,8 +219,9 @@ mod tests {
         let earlier = Sample::take(&metrics);
         (0..10).for_each(|_| worker.record(get, 8));
         worker.count_failed(get);
-        let now = Sample { at: earlier.at + Duration::from_secs(2), ..Sample::take(&metrics) };
-        let [calls] = &now.since(&earlier).commands[..] else { panic!("expected one command") };
+        let current =
+            Sample { taken_at: earlier.taken_at + Duration::from_secs(2), ..Sample::take(&metrics) };
+        let [calls] = &current.since(&earlier).commands[..] else { panic!("expected one command") };
         assert_eq!((calls.per_second, calls.errors_per_second, calls.durations.quantile(1.0)), (5.0, 0.5, 8));
     }
 

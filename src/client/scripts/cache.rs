@@ -6,7 +6,7 @@ use lru::LruCache;
 
 /// The maximum number of scripts from EVAL that a node caches. Redis 7.4 has the
 /// same limit.
-pub const EVALUATED_MAX: usize = 500;
+pub const EVAL_SCRIPTS_MAX: usize = 500;
 /// The maximum total size of the scripts in each of the cache's two partitions. One partition holds the
 /// scripts that clients sent with EVAL, and the other holds those that they sent with SCRIPT LOAD.
 const PARTITION_BYTES_MAX: usize = 64 << 20;
@@ -16,16 +16,16 @@ const PARTITION_BYTES_MAX: usize = 64 << 20;
 pub enum Provenance {
     /// EVAL. The script exists only in the caches of nodes, and is lost once all of those caches have evicted
     /// it.
-    Evaluated,
+    Eval,
     /// SCRIPT LOAD. The script is stored in the cluster as a replicated key, so a node that has evicted it
     /// from its cache can read it again.
-    Loaded,
+    ScriptLoad,
 }
 
 /// An LRU cache of scripts that have compiled successfully, with one partition for each [`Provenance`].
 pub struct ScriptCache {
-    evaluated: Partition,
-    loaded: Partition,
+    from_eval: Partition,
+    from_script_load: Partition,
     /// The time of the latest SCRIPT FLUSH that has been applied to this cache.
     flushed_at: Hlc,
     /// How many scripts from EVAL have been evicted.
@@ -41,8 +41,8 @@ struct Partition {
 impl Default for ScriptCache {
     fn default() -> Self {
         ScriptCache {
-            evaluated: Partition::new(),
-            loaded: Partition::new(),
+            from_eval: Partition::new(),
+            from_script_load: Partition::new(),
             flushed_at: Hlc(0),
             evictions: 0,
         }
@@ -65,7 +65,7 @@ impl ScriptCache {
 
     /// Returns the script whose SHA-1 is `sha`, and marks it as the most recently used one.
     pub fn get(&mut self, sha: Sha) -> Option<ScriptSource> {
-        self.loaded.sources.get(&sha).or_else(|| self.evaluated.sources.get(&sha)).cloned()
+        self.from_script_load.sources.get(&sha).or_else(|| self.from_eval.sources.get(&sha)).cloned()
     }
 
     /// Adds `source`. `flushed_at` is the time of the latest SCRIPT FLUSH that was known when the caller
@@ -75,18 +75,18 @@ impl ScriptCache {
         self.apply_flush(flushed_at);
         match provenance {
             _ if flushed_at < self.flushed_at => {}
-            Provenance::Evaluated if self.loaded.sources.contains(&source.sha()) => {}
-            Provenance::Evaluated => self.evictions += self.evaluated.insert(source, EVALUATED_MAX),
-            Provenance::Loaded => {
-                self.evaluated.remove(source.sha());
-                self.loaded.insert(source, usize::MAX);
+            Provenance::Eval if self.from_script_load.sources.contains(&source.sha()) => {}
+            Provenance::Eval => self.evictions += self.from_eval.insert(source, EVAL_SCRIPTS_MAX),
+            Provenance::ScriptLoad => {
+                self.from_eval.remove(source.sha());
+                self.from_script_load.insert(source, usize::MAX);
             }
         }
     }
 
     /// The number of cached scripts.
     pub fn len(&self) -> usize {
-        self.evaluated.sources.len() + self.loaded.sources.len()
+        self.from_eval.sources.len() + self.from_script_load.sources.len()
     }
 
     /// How many scripts from EVAL have been evicted since the node started.
@@ -106,14 +106,14 @@ impl Partition {
         if self.sources.put(source.sha(), source.clone()).is_none() {
             self.bytes += size_bytes(source);
         }
-        let mut evicted = 0;
+        let mut evicted_count = 0;
         while (self.sources.len() > count_max || self.bytes > PARTITION_BYTES_MAX)
             && let Some((_, oldest)) = self.sources.pop_lru()
         {
             self.bytes -= size_bytes(&oldest);
-            evicted += 1;
+            evicted_count += 1;
         }
-        evicted
+        evicted_count
     }
 
     fn remove(&mut self, sha: Sha) {
@@ -131,29 +131,29 @@ fn size_bytes(source: &ScriptSource) -> usize {
 mod tests {
     use super::*;
 
-    fn script(number: usize, bytes: usize) -> ScriptSource {
-        ScriptSource::new(format!("return {number}{}", " ".repeat(bytes)).into_bytes())
+    fn script(number: usize, padding_bytes: usize) -> ScriptSource {
+        ScriptSource::new(format!("return {number}{}", " ".repeat(padding_bytes)).into_bytes())
     }
 
     #[test]
     fn a_script_from_eval_evicts_the_least_recently_used_one_but_never_one_from_script_load() {
         let mut cache = ScriptCache::default();
-        let (loaded, busy, idle) = (script(0, 0), script(1, 0), script(2, 0));
-        cache.insert(&loaded, Provenance::Evaluated, Hlc(0));
-        cache.insert(&loaded, Provenance::Loaded, Hlc(0));
-        for number in 1..=EVALUATED_MAX + 1 {
-            cache.insert(&script(number, 0), Provenance::Evaluated, Hlc(0));
-            assert_eq!(cache.get(busy.sha()).as_ref(), Some(&busy));
+        let (loaded_script, recently_used, unused) = (script(0, 0), script(1, 0), script(2, 0));
+        cache.insert(&loaded_script, Provenance::Eval, Hlc(0));
+        cache.insert(&loaded_script, Provenance::ScriptLoad, Hlc(0));
+        for number in 1..=EVAL_SCRIPTS_MAX + 1 {
+            cache.insert(&script(number, 0), Provenance::Eval, Hlc(0));
+            assert_eq!(cache.get(recently_used.sha()).as_ref(), Some(&recently_used));
         }
-        assert_eq!((cache.len(), cache.evictions()), (EVALUATED_MAX + 1, 1));
-        assert_eq!((cache.get(idle.sha()), cache.get(loaded.sha())), (None, Some(loaded)));
+        assert_eq!((cache.len(), cache.evictions()), (EVAL_SCRIPTS_MAX + 1, 1));
+        assert_eq!((cache.get(unused.sha()), cache.get(loaded_script.sha())), (None, Some(loaded_script)));
     }
 
     #[test]
     fn the_total_size_of_a_partition_is_bounded() {
         let mut cache = ScriptCache::default();
         (0..5).for_each(|number| {
-            cache.insert(&script(number, PARTITION_BYTES_MAX / 4), Provenance::Evaluated, Hlc(0));
+            cache.insert(&script(number, PARTITION_BYTES_MAX / 4), Provenance::Eval, Hlc(0));
         });
         assert_eq!(cache.len(), 3);
     }
@@ -161,9 +161,9 @@ mod tests {
     #[test]
     fn a_script_obtained_before_a_flush_is_not_cached_after_it() {
         let mut cache = ScriptCache::default();
-        cache.insert(&script(0, 0), Provenance::Loaded, Hlc(0));
+        cache.insert(&script(0, 0), Provenance::ScriptLoad, Hlc(0));
         cache.apply_flush(Hlc(5));
-        cache.insert(&script(1, 0), Provenance::Evaluated, Hlc(4));
+        cache.insert(&script(1, 0), Provenance::Eval, Hlc(4));
         assert_eq!(cache.len(), 0);
     }
 }

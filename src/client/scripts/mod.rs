@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gyre_protocol::Reply;
-use gyre_scripting::{ACL_CHECK, FunctionInfo, ScriptCall, ScriptCode, ScriptOutput, ScriptSource};
+use gyre_scripting::{ACL_CHECK_COMMAND, FunctionInfo, ScriptCall, ScriptCode, ScriptOutput, ScriptSource};
 use gyre_storage::KeyRef;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -44,10 +44,10 @@ pub fn is_client_db(db: u8) -> bool {
 }
 
 /// The time limit for loading a library, which means running its top-level code to register its functions.
-const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
+const LIBRARY_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The error for a command that scripts may not call.
-const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
+const NOT_ALLOWED_ERROR: &str = "ERR This Redis command is not allowed from script";
 
 /// A node's cached and running scripts.
 #[derive(Default)]
@@ -93,8 +93,8 @@ pub async fn functions_of(
     library: ScriptSource,
 ) -> Result<Vec<FunctionInfo>, CommandError> {
     let loading = run_to_completion(cx, ScriptCall::new(ScriptCode::Library(library)), reject_call);
-    let loaded = tokio::time::timeout(LOAD_TIMEOUT, loading).await;
-    let mut output = loaded.map_err(|_| CommandError::text("ERR FUNCTION LOAD timeout"))??;
+    let result = tokio::time::timeout(LIBRARY_LOAD_TIMEOUT, loading).await;
+    let mut output = result.map_err(|_| CommandError::text("ERR FUNCTION LOAD timeout"))??;
     let functions = std::mem::take(&mut output.functions);
     into_reply(output).map(|_| functions)
 }
@@ -124,13 +124,13 @@ async fn reject_call(_: Vec<Vec<u8>>) -> Reply {
 
 /// Implements `redis.acl_check_cmd`, which returns whether the ACL user who started the script may run the
 /// command in `args`.
-fn may_call(cx: &CommandContext, args: &[Vec<u8>]) -> Reply {
+fn acl_check_cmd(cx: &CommandContext, args: &[Vec<u8>]) -> Reply {
     let arguments: Arguments = args.iter().collect();
     let Some(command) = table::find_by_args(arguments.args()) else {
         return Reply::error("ERR Invalid command passed to redis.acl_check_cmd()");
     };
-    let may_call = cx.restrictions().is_none_or(|user| user.check(command, arguments.args()).is_ok());
-    if may_call { Reply::Integer(1) } else { Reply::Null }
+    let is_allowed = cx.restricted_user().is_none_or(|user| user.check(command, arguments.args()).is_ok());
+    if is_allowed { Reply::Integer(1) } else { Reply::Null }
 }
 
 /// Executes a command that a script calls.
@@ -140,10 +140,10 @@ async fn call_command(
     is_read_only: bool,
     has_written: &Cell<bool>,
 ) -> Reply {
-    if let Some((name, request)) = args.split_first()
-        && name == ACL_CHECK
+    if let Some((name, checked_command)) = args.split_first()
+        && name == ACL_CHECK_COMMAND
     {
-        return may_call(cx, request);
+        return acl_check_cmd(cx, checked_command);
     }
     let arguments = Arguments::from_slices(args.iter().map(Vec::as_slice));
     let command = match table::resolve(arguments.args()) {
@@ -155,14 +155,14 @@ async fn call_command(
                 Some(container)
                     if matches!(container.handler, Handler::Subcommands) && arguments.len() > 1 =>
                 {
-                    NOT_ALLOWED
+                    NOT_ALLOWED_ERROR
                 }
                 Some(_) => "ERR Wrong number of args calling Redis command from script",
             });
         }
     };
     if command.flags.contains("noscript") {
-        return Reply::error(NOT_ALLOWED);
+        return Reply::error(NOT_ALLOWED_ERROR);
     }
     if let Err(denial) = cx.authorize(CommandOrigin::Script, arguments.args()) {
         return Reply::Error(format!("ERR ACL failure in script: {}", denial.message).into());
@@ -208,25 +208,28 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
         Some(record) => record,
         None => outside_cx.read(FUNCTIONS_DB, LIBRARIES_KEY).await?,
     };
-    let cached = Rc::clone(&cx.connections().libraries.borrow());
-    if cached.digest == record.digest() {
-        return Ok(cached);
+    let cached_libraries = Rc::clone(&cx.connections().libraries.borrow());
+    if cached_libraries.digest == record.digest() {
+        return Ok(cached_libraries);
     }
-    let mut all = Vec::new();
-    let elements = record.elements().into_iter().flat_map(|all| all.iter(gyre_storage::ElementKind::Hash, 0));
+    let mut all_libraries = Vec::new();
+    let elements = record
+        .elements()
+        .into_iter()
+        .flat_map(|all_libraries| all_libraries.iter(gyre_storage::ElementKind::Hash, 0));
     for element in elements {
         let source = ScriptSource::new(element.value());
         let functions = functions_of(&outside_cx, source.clone()).await?;
-        all.push(LoadedLibrary {
+        all_libraries.push(LoadedLibrary {
             name: String::from_utf8_lossy(element.name()).into_owned(),
             source,
             functions,
         });
     }
-    all.sort_by(|one, other| one.name.cmp(&other.name));
-    let loaded = Rc::new(Libraries { digest: record.digest(), all });
-    *cx.connections().libraries.borrow_mut() = Rc::clone(&loaded);
-    Ok(loaded)
+    all_libraries.sort_by(|left, right| left.name.cmp(&right.name));
+    let parsed_libraries = Rc::new(Libraries { digest: record.digest(), all: all_libraries });
+    *cx.connections().libraries.borrow_mut() = Rc::clone(&parsed_libraries);
+    Ok(parsed_libraries)
 }
 
 /// The key of the hash that maps library names to source code.

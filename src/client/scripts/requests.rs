@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use gyre_cluster::node::NodeId;
-use gyre_protocol::{Args, integer};
+use gyre_protocol::{Args, parse_i64};
 use gyre_scripting::{ScriptSource, Sha};
 use gyre_storage::Hlc;
 
@@ -32,17 +32,17 @@ pub enum ScriptRequest {
     /// Asks for the [longest-running](super::running::RunningScripts::longest_running) script. The reply is
     /// the number of milliseconds since the script started, as 8 big-endian bytes, followed by the script's
     /// name.
-    Longest,
+    LongestRunning,
 }
 
 impl ScriptRequest {
     /// The first argument of every encoded `ScriptRequest`, which distinguishes it from other RPCs.
-    pub const NAME: &[u8] = b"script";
+    pub const RPC_NAME: &[u8] = b"script";
 
     /// Sends the request to `node`. Returns `None` if the node is down or does not reply.
     pub async fn send(&self, worker: &Rc<Worker>, node: NodeId) -> Option<Vec<u8>> {
         let sha_hex;
-        let (kind, bytes, number): (&[u8], &[u8], _) = match self {
+        let (kind, payload, number): (&[u8], &[u8], _) = match self {
             Self::Cache { source, flushed_at } => (b"cache", source.text(), flushed_at.0),
             Self::Fetch { sha, flushed_at } => {
                 sha_hex = sha.to_string();
@@ -50,20 +50,20 @@ impl ScriptRequest {
             }
             Self::KillAll => (b"kill-all", b"", 0),
             Self::KillAbandoned { txn_id } => (b"kill-abandoned", b"", *txn_id),
-            Self::Longest => (b"longest", b"", 0),
+            Self::LongestRunning => (b"longest", b"", 0),
         };
-        rpc::call(worker, node, &[Self::NAME, kind, bytes], [number]).await
+        rpc::call(worker, node, &[Self::RPC_NAME, kind, payload], [number]).await
     }
 
     /// Decodes a request that [`ScriptRequest::send`] has sent. Returns `None` if it is malformed.
     pub fn decode(args: Args<'_>) -> Option<ScriptRequest> {
-        let (bytes, number) = (args.arg(2), integer(args.arg(3))?.cast_unsigned());
+        let (payload, number) = (args.arg(2), parse_i64(args.arg(3))?.cast_unsigned());
         match args.arg(1) {
-            b"cache" => Some(Self::Cache { source: ScriptSource::new(bytes), flushed_at: Hlc(number) }),
-            b"fetch" => Some(Self::Fetch { sha: Sha::parse(bytes)?, flushed_at: Hlc(number) }),
+            b"cache" => Some(Self::Cache { source: ScriptSource::new(payload), flushed_at: Hlc(number) }),
+            b"fetch" => Some(Self::Fetch { sha: Sha::parse(payload)?, flushed_at: Hlc(number) }),
             b"kill-all" => Some(Self::KillAll),
             b"kill-abandoned" => Some(Self::KillAbandoned { txn_id: number }),
-            b"longest" => Some(Self::Longest),
+            b"longest" => Some(Self::LongestRunning),
             _ => None,
         }
     }
@@ -72,7 +72,7 @@ impl ScriptRequest {
     pub fn serve(&self, node: &Node, scripts: &Scripts) -> Vec<u8> {
         match self {
             Self::Cache { source, flushed_at } => {
-                scripts.cache(node).insert(source, Provenance::Evaluated, *flushed_at);
+                scripts.cache(node).insert(source, Provenance::Eval, *flushed_at);
                 Vec::new()
             }
             Self::Fetch { sha, flushed_at } => {
@@ -85,23 +85,25 @@ impl ScriptRequest {
                 scripts.running.kill_abandoned(*txn_id);
                 Vec::new()
             }
-            Self::Longest => scripts.running.longest().map_or_else(Vec::new, |(elapsed, name)| {
-                let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-                [&elapsed_ms.to_be_bytes(), name.as_bytes()].concat()
-            }),
+            Self::LongestRunning => {
+                scripts.running.longest_running().map_or_else(Vec::new, |(elapsed, name)| {
+                    let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+                    [&elapsed_ms.to_be_bytes(), name.as_bytes()].concat()
+                })
+            }
         }
     }
 
     /// Executes the request on this node and on all other nodes that are up. Returns the replies that are not
     /// empty.
     pub async fn broadcast(&self, cx: &CommandContext) -> Vec<Vec<u8>> {
-        let local = self.serve(cx.node(), &cx.shared().scripts);
-        let others = rpc::peers(cx.node()).into_iter().map(|node| self.send(cx.worker(), node));
-        join_all(others)
+        let local_reply = self.serve(cx.node(), &cx.shared().scripts);
+        let peer_requests = rpc::peers(cx.node()).into_iter().map(|node| self.send(cx.worker(), node));
+        join_all(peer_requests)
             .await
             .into_iter()
             .flatten()
-            .chain([local])
+            .chain([local_reply])
             .filter(|reply| !reply.is_empty())
             .collect()
     }

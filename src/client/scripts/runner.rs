@@ -13,9 +13,9 @@ use super::running::{RunningScript, SLOW_AFTER, StopReason};
 use crate::client::commands::{CommandContext, CommandError, REDIS_VERSION};
 
 /// The maximum number of scripts that a worker runs at a time. Additional scripts wait until one ends.
-const RUNNING_MAX: usize = 64;
+const RUNNING_SCRIPTS_MAX: usize = 64;
 /// The maximum number of idle interpreters that a worker keeps for reuse.
-const IDLE_MAX: usize = 8;
+const IDLE_INTERPRETERS_MAX: usize = 8;
 /// A script that keeps calling commands yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
@@ -34,7 +34,7 @@ impl Default for Interpreters {
     fn default() -> Self {
         Interpreters {
             idle: RefCell::default(),
-            permits: Semaphore::new(RUNNING_MAX),
+            permits: Semaphore::new(RUNNING_SCRIPTS_MAX),
             yield_lock: Mutex::new(()),
         }
     }
@@ -43,20 +43,22 @@ impl Default for Interpreters {
 impl Interpreters {
     /// Takes an idle interpreter, or creates one if none is idle.
     fn take(&self, cx: &CommandContext) -> Result<Interpreter, CommandError> {
-        let new = || Interpreter::new(REDIS_VERSION, &cx.shared().request_memory);
-        let idle = self.idle.borrow_mut().pop();
-        idle.map_or_else(new, Ok).map_err(|error| CommandError::Text(format!("ERR {error}").into()))
+        let create_interpreter = || Interpreter::new(REDIS_VERSION, &cx.shared().memory_budget);
+        let idle_interpreter = self.idle.borrow_mut().pop();
+        idle_interpreter
+            .map_or_else(create_interpreter, Ok)
+            .map_err(|error| CommandError::Text(format!("ERR {error}").into()))
     }
 
     fn put_back(&self, interpreter: Option<Interpreter>) {
         let mut idle = self.idle.borrow_mut();
-        if idle.len() < IDLE_MAX {
+        if idle.len() < IDLE_INTERPRETERS_MAX {
             idle.extend(interpreter);
         }
     }
 
-    async fn yield_to_others(&self) {
-        let _queued = self.yield_lock.lock().await;
+    async fn yield_to_event_loop(&self) {
+        let _yield_guard = self.yield_lock.lock().await;
         tokio::task::yield_now().await;
     }
 }
@@ -77,27 +79,27 @@ pub async fn run_to_completion(
     let registration = cx.shared().scripts.running.register(&call.code, cx.txn_id());
     let script = &*registration.script;
     let _permit = interpreters.permits.acquire().await;
-    let mut running = interpreters.take(cx)?.begin(call);
-    let (mut input, mut slice_started, mut has_warned) = (ScriptInput::Continue, script.started, false);
+    let mut execution = interpreters.take(cx)?.begin(call);
+    let (mut input, mut slice_started_at, mut has_warned) = (ScriptInput::Continue, script.started_at, false);
     loop {
         if let Some(reason) = script.stop_reason.get() {
             if let Some(transaction) = cx.transaction() {
-                transaction.mark_killed();
+                transaction.mark_script_killed();
             }
             input = ScriptInput::Stop(reason.error().into());
         }
-        input = match running.resume(input) {
+        input = match execution.resume(input) {
             ScriptStep::Command(args) => ScriptInput::Reply(execute(args).await),
             ScriptStep::Pause => ScriptInput::Continue,
             ScriptStep::Done(mut output) => {
                 interpreters.put_back(output.interpreter.take());
-                output.logs.iter().for_each(log);
+                output.logs.iter().for_each(write_log_line);
                 return Ok(*output);
             }
         };
-        if matches!(input, ScriptInput::Continue) || slice_started.elapsed() >= TIME_SLICE {
-            interpreters.yield_to_others().await;
-            slice_started = Instant::now();
+        if matches!(input, ScriptInput::Continue) || slice_started_at.elapsed() >= TIME_SLICE {
+            interpreters.yield_to_event_loop().await;
+            slice_started_at = Instant::now();
             supervise(cx, script, &mut has_warned);
         }
     }
@@ -107,7 +109,7 @@ pub async fn run_to_completion(
 /// function does two more things: it logs a warning (only once), and it stops the script if the ACL user who
 /// started the script has been deleted.
 fn supervise(cx: &CommandContext, script: &RunningScript, has_warned: &mut bool) {
-    let (elapsed, timeout_ms) = (script.started.elapsed(), cx.node().config.load().script_timeout_ms);
+    let (elapsed, timeout_ms) = (script.started_at.elapsed(), cx.node().config.load().script_timeout_ms);
     if timeout_ms > 0 && elapsed >= Duration::from_millis(timeout_ms) {
         _ = script.stop_reason.set(StopReason::TimedOut);
     } else if elapsed >= SLOW_AFTER {
@@ -121,7 +123,7 @@ fn supervise(cx: &CommandContext, script: &RunningScript, has_warned: &mut bool)
     }
 }
 
-fn log(line: &ScriptLogLine) {
+fn write_log_line(line: &ScriptLogLine) {
     let text = String::from_utf8_lossy(&line.text);
     match line.level {
         ScriptLogLevel::Debug | ScriptLogLevel::Verbose => tracing::debug!("script: {text}"),

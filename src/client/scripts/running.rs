@@ -48,10 +48,10 @@ impl StopReason {
 pub struct RunningScript {
     sha: Sha,
     /// The name of the function that FCALL has called; `None` for a plain script.
-    function: Option<String>,
+    function_name: Option<String>,
     /// The ID of the [`TransactionRequest`] that the script is part of.
     txn_id: u64,
-    pub started: Instant,
+    pub started_at: Instant,
     /// Any thread can set this to stop the script. The script stops the next time that it is resumed.
     pub stop_reason: OnceLock<StopReason>,
 }
@@ -59,7 +59,7 @@ pub struct RunningScript {
 impl RunningScript {
     /// The name of the function, or the SHA-1 of the script.
     pub fn name(&self) -> String {
-        self.function.clone().unwrap_or_else(|| self.sha.to_string())
+        self.function_name.clone().unwrap_or_else(|| self.sha.to_string())
     }
 }
 
@@ -69,21 +69,21 @@ pub struct RunningScripts(Mutex<Slab<Arc<RunningScript>>>);
 
 /// Keeps a script in [`RunningScripts`] until this guard is dropped.
 pub struct Registration<'a> {
-    all: &'a RunningScripts,
+    running_scripts: &'a RunningScripts,
     index: usize,
     pub script: Arc<RunningScript>,
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        self.all.0.lock().remove(self.index);
+        self.running_scripts.0.lock().remove(self.index);
     }
 }
 
 impl RunningScripts {
     /// Records that the script or function in `code` starts now, as part of the transaction `txn_id`.
     pub fn register(&self, code: &ScriptCode, txn_id: u64) -> Registration<'_> {
-        let (sha, function) = match code {
+        let (sha, function_name) = match code {
             ScriptCode::Script(source) | ScriptCode::CompileOnly(source) | ScriptCode::Library(source) => {
                 (source.sha(), None)
             }
@@ -91,19 +91,19 @@ impl RunningScripts {
         };
         let script = Arc::new(RunningScript {
             sha,
-            function,
+            function_name,
             txn_id,
-            started: Instant::now(),
+            started_at: Instant::now(),
             stop_reason: OnceLock::new(),
         });
-        Registration { all: self, index: self.0.lock().insert(Arc::clone(&script)), script }
+        Registration { running_scripts: self, index: self.0.lock().insert(Arc::clone(&script)), script }
     }
 
     /// Stops all scripts, and returns whether there were any.
     pub fn kill_all(&self) -> bool {
-        let all = self.0.lock();
-        all.iter().for_each(|(_, script)| _ = script.stop_reason.set(StopReason::Killed));
-        !all.is_empty()
+        let running_scripts = self.0.lock();
+        running_scripts.iter().for_each(|(_, script)| _ = script.stop_reason.set(StopReason::Killed));
+        !running_scripts.is_empty()
     }
 
     /// Stops the script of the transaction `txn_id`, provided that the script has run for at least
@@ -111,17 +111,17 @@ impl RunningScripts {
     /// disconnected.
     pub fn kill_abandoned(&self, txn_id: u64) {
         for (_, script) in &*self.0.lock() {
-            if script.txn_id == txn_id && script.started.elapsed() >= SLOW_AFTER {
+            if script.txn_id == txn_id && script.started_at.elapsed() >= SLOW_AFTER {
                 _ = script.stop_reason.set(StopReason::ClientDisconnected);
             }
         }
     }
 
     /// The elapsed time and the name of the script that has been running longest.
-    pub fn longest(&self) -> Option<(Duration, String)> {
-        let all = self.0.lock();
-        let (_, first) = all.iter().min_by_key(|(_, script)| script.started)?;
-        Some((first.started.elapsed(), first.name()))
+    pub fn longest_running(&self) -> Option<(Duration, String)> {
+        let running_scripts = self.0.lock();
+        let (_, oldest_script) = running_scripts.iter().min_by_key(|(_, script)| script.started_at)?;
+        Some((oldest_script.started_at.elapsed(), oldest_script.name()))
     }
 }
 

@@ -24,14 +24,14 @@ use crate::client::rpc;
 ///
 /// # Errors
 /// Fails if the script does not compile. In that case, nothing is cached.
-pub async fn cache_evaluated(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
-    let flushed_at = match lookup(cx, Sha::of(text)) {
+pub async fn cache_eval_script(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
+    let flushed_at = match lookup_in_cache(cx, Sha::of(text)) {
         Ok(source) => return Ok(source),
         Err(flushed_at) => flushed_at,
     };
     let source = ScriptSource::new(text);
     Box::pin(check_syntax(cx, &source)).await?;
-    cx.shared().scripts.cache(cx.node()).insert(&source, Provenance::Evaluated, flushed_at);
+    cx.shared().scripts.cache(cx.node()).insert(&source, Provenance::Eval, flushed_at);
     let request = Rc::new(ScriptRequest::Cache { source: source.clone(), flushed_at });
     let slot = KeyRef::new(SCRIPTS_DB, source.sha().to_string().as_bytes()).slot();
     for &node in cx.node().ring().replicas(slot).iter().filter(|node| **node != cx.node().id) {
@@ -57,7 +57,7 @@ pub async fn load(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, Comm
     }
     let flushed_at = cx.shared().scripts.cache(cx.node()).flushed_at();
     cx.outside_transaction().write(SCRIPTS_DB, source.sha().to_string().as_bytes(), Some(text), None).await?;
-    cx.shared().scripts.cache(cx.node()).insert(&source, Provenance::Loaded, flushed_at);
+    cx.shared().scripts.cache(cx.node()).insert(&source, Provenance::ScriptLoad, flushed_at);
     Ok(source)
 }
 
@@ -67,7 +67,7 @@ pub async fn load(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, Comm
 /// Fails if the read from [`SCRIPTS_DB`] fails and no node has the script in its cache.
 pub async fn find(cx: &CommandContext, sha_hex: &[u8]) -> Result<Option<ScriptSource>, CommandError> {
     let Some(sha) = Sha::parse(sha_hex) else { return Ok(None) };
-    match lookup(cx, sha) {
+    match lookup_in_cache(cx, sha) {
         Ok(source) => Ok(Some(source)),
         Err(flushed_at) => Box::pin(fetch(cx, sha, flushed_at)).await,
     }
@@ -75,7 +75,7 @@ pub async fn find(cx: &CommandContext, sha_hex: &[u8]) -> Result<Option<ScriptSo
 
 /// Looks up a script in this node's cache. On a miss, the `Err` holds the time of the latest SCRIPT FLUSH,
 /// which the caller needs in order to insert the script into the cache later.
-fn lookup(cx: &CommandContext, sha: Sha) -> Result<ScriptSource, Hlc> {
+fn lookup_in_cache(cx: &CommandContext, sha: Sha) -> Result<ScriptSource, Hlc> {
     let mut cache = cx.shared().scripts.cache(cx.node());
     cache.get(sha).ok_or(cache.flushed_at())
 }
@@ -84,9 +84,9 @@ fn lookup(cx: &CommandContext, sha: Sha) -> Result<ScriptSource, Hlc> {
 /// is added to this node's cache.
 async fn fetch(cx: &CommandContext, sha: Sha, flushed_at: Hlc) -> Result<Option<ScriptSource>, CommandError> {
     let (source, provenance) = match read_stored(cx, sha).await {
-        Ok(Some(source)) => (source, Provenance::Loaded),
+        Ok(Some(source)) => (source, Provenance::ScriptLoad),
         missing_or_error => match fetch_from_peers(cx, sha, flushed_at).await {
-            Some(source) => (source, Provenance::Evaluated),
+            Some(source) => (source, Provenance::Eval),
             None => return missing_or_error,
         },
     };

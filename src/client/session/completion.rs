@@ -27,10 +27,10 @@ impl Session {
         if let Some(read) = self.take_collection_read(first_sequence) {
             return self.complete_collection_read(read, outcome, tick);
         }
-        for index in 0..self.take_batch_size(first_sequence) {
+        for index_in_batch in 0..self.take_batch_size(first_sequence) {
             let (sequence, receipt) =
-                (first_sequence.wrapping_add(index.into()), receipt.filter(|_| index == 0));
-            self.complete_one(sequence, usize::from(index), outcome, receipt, tick);
+                (first_sequence.wrapping_add(index_in_batch.into()), receipt.filter(|_| index_in_batch == 0));
+            self.complete_one(sequence, usize::from(index_in_batch), outcome, receipt, tick);
         }
     }
 
@@ -39,7 +39,7 @@ impl Session {
     fn complete_one(
         &mut self,
         sequence: u32,
-        index: usize,
+        index_in_batch: usize,
         outcome: &Outcome,
         receipt: Option<Receipt>,
         tick: &mut Tick<'_>,
@@ -51,12 +51,12 @@ impl Session {
             if let Some(receipt) = receipt {
                 self.acknowledgments.add(receipt);
             }
-            let micros = self.record_metrics(command, started_us, tick);
-            if slowlog::is_slow(tick.config, micros) {
+            let duration_us = self.record_metrics(command, started_us, tick);
+            if slowlog::is_slow(tick.config, duration_us) {
                 // This command ran on the fast path (without a task), which does not keep the arguments.
                 // Copying the arguments would slow down every command, although few commands are ever logged.
                 let args = [command.name.to_uppercase().into_bytes(), slowlog::ARGUMENTS_OMITTED.to_vec()];
-                self.log_slow(micros, args.iter().map(Vec::as_slice), tick);
+                self.add_to_slow_log(duration_us, args.iter().map(Vec::as_slice), tick);
             }
             match outcome {
                 Outcome::Record(record) => {
@@ -64,8 +64,8 @@ impl Session {
                 }
                 Outcome::Failed(failure) => self.count_failure(command, &failure.to_string()),
                 Outcome::Rejected(error) => self.count_failure(command, &error.to_string()),
-                Outcome::Modified(RmwReply::Replies(replies)) => {
-                    if let Some(Err(error)) = replies.get(index) {
+                Outcome::RmwDone(RmwReply::Replies(replies)) => {
+                    if let Some(Err(error)) = replies.get(index_in_batch) {
                         self.count_failure(command, &error.0);
                     }
                 }
@@ -76,7 +76,7 @@ impl Session {
 
     /// Completes the command with the number `sequence`, which ran as a task. The client receives `reply`,
     /// followed in RESP3 by the `invalidations` for its client-side cache.
-    pub fn complete_reply(
+    pub fn complete_task(
         &mut self,
         sequence: u32,
         reply: &Reply,
@@ -86,7 +86,7 @@ impl Session {
     ) {
         // It is safe to clear `is_changing_subscriptions` unconditionally. A command that sets the flag runs
         // alone on its connection, so if the flag is set, that command is the one that is completing now.
-        self.is_subscribing = false;
+        self.is_changing_subscriptions = false;
         let write = |writer: &mut Writer<'_>| {
             reply.write(writer);
             if !invalidations.is_empty() && writer.resp() == Resp::Three {
@@ -110,24 +110,24 @@ impl Session {
         let completed =
             self.pipeline.complete_with(sequence, |out, resp, _| write(&mut Writer::new(out, resp)));
         if let Some((command, started_us)) = completed {
-            let micros = self.record_metrics(command, started_us, tick);
+            let duration_us = self.record_metrics(command, started_us, tick);
             if let Some(text) = error {
                 self.count_failure(command, text);
             }
-            if !command.is_latency_exempt && slowlog::is_slow(tick.config, micros) {
-                self.log_slow(micros, arguments.from(0), tick);
+            if !command.is_latency_exempt && slowlog::is_slow(tick.config, duration_us) {
+                self.add_to_slow_log(duration_us, arguments.from(0), tick);
             }
         }
     }
 
     /// Records a completed command in the metrics, and returns its duration in microseconds.
     pub(super) fn record_metrics(&self, command: &Command, started_us: u64, tick: &Tick<'_>) -> u64 {
-        let micros = tick.now.mono.0.saturating_sub(started_us);
-        self.connections.metrics.record(command, micros);
+        let duration_us = tick.now.mono.0.saturating_sub(started_us);
+        self.connections.metrics.record(command, duration_us);
         let threshold_ms = tick.config.latency_monitor_threshold_ms;
         let latency = &self.connections.shared.metrics.latency;
-        latency.record(threshold_ms, "command", micros, tick.now.wall.0 / 1_000);
-        micros
+        latency.record(threshold_ms, "command", duration_us, tick.now.wall.0 / 1_000);
+        duration_us
     }
 
     /// Counts a command that returned the error `text`.
@@ -137,9 +137,14 @@ impl Session {
     }
 
     #[cold]
-    fn log_slow<'w>(&self, micros: u64, args: impl ExactSizeIterator<Item = &'w [u8]>, tick: &Tick<'_>) {
-        let (entries_max, seconds) = (tick.config.slowlog_max_len, tick.now.wall.0 / 1_000);
+    fn add_to_slow_log<'w>(
+        &self,
+        duration_us: u64,
+        args: impl ExactSizeIterator<Item = &'w [u8]>,
+        tick: &Tick<'_>,
+    ) {
+        let (entries_max, unix_seconds) = (tick.config.slowlog_max_len, tick.now.wall.0 / 1_000);
         let (address, name) = (self.entry.address, &self.settings.name);
-        self.connections.shared.slowlog.record(entries_max, micros, seconds, args, address, name);
+        self.connections.shared.slowlog.record(entries_max, duration_us, unix_seconds, args, address, name);
     }
 }

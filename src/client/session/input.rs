@@ -5,12 +5,12 @@ use gyre_cluster::time::MonoMicros;
 use gyre_protocol::{BudgetExhausted, Writer};
 
 use super::Session;
-use crate::client::footprint::{OUT_OF_MEMORY, resize};
+use crate::client::footprint::{OUT_OF_MEMORY, resize_reservation};
 
 /// The minimum free buffer space for a read.
 const READ_BYTES_MIN: usize = 4 << 10;
 /// The initial capacity of a connection's read buffer.
-const READ_BYTES_START: usize = 16 << 10;
+const READ_BUFFER_BYTES_INITIAL: usize = 16 << 10;
 /// An empty read buffer larger than this is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
 /// Determines when the buffer grows to the full size of a large request in one step: as soon as the ratio of
@@ -28,14 +28,14 @@ impl Session {
     /// # Errors
     /// Fails if the memory budget is exhausted. The caller must then not read from the connection.
     pub(in crate::client) fn reserve_input(&mut self) -> Result<(), BudgetExhausted> {
-        let (needed_free_bytes, counted) = (self.needed_free_bytes(), self.counted_input_bytes());
-        resize(&mut self.input_memory, counted)?;
+        let (needed_free_bytes, counted_bytes) = (self.needed_free_bytes(), self.counted_input_bytes());
+        resize_reservation(&mut self.input_memory, counted_bytes)?;
         let buffer = &mut self.buffer;
         if buffer.is_empty() && buffer.capacity() > IDLE_BUFFER_BYTES_MAX {
             *buffer = BytesMut::new();
         }
         if buffer.capacity() == 0 {
-            buffer.reserve(READ_BYTES_START.max(needed_free_bytes));
+            buffer.reserve(READ_BUFFER_BYTES_INITIAL.max(needed_free_bytes));
         } else if buffer.capacity() - buffer.len() < needed_free_bytes {
             buffer.reserve(needed_free_bytes);
         }
@@ -69,16 +69,20 @@ impl Session {
         // A client must not be able to make the node allocate a lot of memory just by announcing a long
         // argument. The buffer therefore grows only by doubling until enough of the request has arrived (see
         // `PREALLOCATE_RATIO_MAX`).
-        let received = self.buffer.len();
-        if self.missing_bytes / PREALLOCATE_RATIO_MAX <= received { self.missing_bytes } else { received }
-            .max(READ_BYTES_MIN)
+        let received_bytes = self.buffer.len();
+        if self.missing_bytes / PREALLOCATE_RATIO_MAX <= received_bytes {
+            self.missing_bytes
+        } else {
+            received_bytes
+        }
+        .max(READ_BYTES_MIN)
     }
 
     /// The number of input bytes that count toward the node's memory budget.
     fn counted_input_bytes(&self) -> usize {
-        let waiting = self.large_request.as_ref().map_or(0, |request| request.len());
-        let queued = self.settings.multi.map_or(0, |multi| multi.bytes);
-        (self.buffer.len() + self.needed_free_bytes() + waiting + queued)
+        let large_request_bytes = self.large_request.as_ref().map_or(0, |request| request.len());
+        let multi_queue_bytes = self.settings.multi.map_or(0, |multi| multi.bytes);
+        (self.buffer.len() + self.needed_free_bytes() + large_request_bytes + multi_queue_bytes)
             .saturating_sub(UNCOUNTED_INPUT_BYTES)
     }
 }

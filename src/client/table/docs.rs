@@ -19,7 +19,7 @@ pub fn docs(names: Args<'_>) -> Reply {
     } else {
         names.iter().filter_map(introspect::by_full_name).collect()
     };
-    Reply::Map(commands.into_iter().map(entry).collect())
+    Reply::Map(commands.into_iter().map(docs_entry).collect())
 }
 
 /// The reply to a `HELP` subcommand, as an array of lines. The first element of `args` names the container,
@@ -46,7 +46,7 @@ fn container_help(container: &Command) -> Reply {
 }
 
 /// The name and the documentation of `command`, as one entry of the map that `COMMAND DOCS` returns.
-fn entry(command: &Command) -> (Reply, Reply) {
+fn docs_entry(command: &Command) -> (Reply, Reply) {
     let mut pairs = vec![
         ("summary", Reply::text(command.summary)),
         ("since", Reply::text(command.since)),
@@ -62,11 +62,11 @@ fn entry(command: &Command) -> (Reply, Reply) {
     }
     let tree = syntax::parse(command.arguments).unwrap_or_default();
     if !tree.is_empty() {
-        let mut keys = KeySpecAssigner { assigned_count: 0, specs: command.keys };
-        pairs.push(("arguments", arguments(&tree, &mut keys)));
+        let mut spec_assigner = KeySpecAssigner { assigned_count: 0, specs: command.keys };
+        pairs.push(("arguments", arguments(&tree, &mut spec_assigner)));
     }
     if !command.subcommands().is_empty() {
-        pairs.push(("subcommands", Reply::Map(command.subcommands().iter().map(entry).collect())));
+        pairs.push(("subcommands", Reply::Map(command.subcommands().iter().map(docs_entry).collect())));
     }
     (Reply::text(command.name), Reply::map(pairs))
 }
@@ -83,7 +83,7 @@ struct KeySpecAssigner {
 
 impl KeySpecAssigner {
     /// Returns the index of the spec for the next key argument.
-    fn next(&mut self) -> usize {
+    fn next_spec_index(&mut self) -> usize {
         self.assigned_count += 1;
         let explicit_specs =
             self.specs.iter().enumerate().filter(|(_, spec)| spec.location != KeyLocation::Derived);
@@ -97,11 +97,11 @@ impl KeySpecAssigner {
     }
 }
 
-fn arguments(tree: &[Argument<'_>], keys: &mut KeySpecAssigner) -> Reply {
-    Reply::Array(tree.iter().map(|argument| argument_map(argument, keys)).collect())
+fn arguments(tree: &[Argument<'_>], spec_assigner: &mut KeySpecAssigner) -> Reply {
+    Reply::Array(tree.iter().map(|argument| argument_map(argument, spec_assigner)).collect())
 }
 
-fn argument_map(argument: &Argument<'_>, keys: &mut KeySpecAssigner) -> Reply {
+fn argument_map(argument: &Argument<'_>, spec_assigner: &mut KeySpecAssigner) -> Reply {
     let kind = match &argument.kind {
         ArgumentKind::Value(kind) => kind,
         ArgumentKind::PureToken => "pure-token",
@@ -114,8 +114,8 @@ fn argument_map(argument: &Argument<'_>, keys: &mut KeySpecAssigner) -> Reply {
         pairs.push(("display_text", Reply::text(argument.name.to_ascii_lowercase())));
     }
     let key_spec = match kind {
-        "key" => Some(keys.next()),
-        "pattern" => keys.pattern_spec_index(),
+        "key" => Some(spec_assigner.next_spec_index()),
+        "pattern" => spec_assigner.pattern_spec_index(),
         _ => None,
     };
     if let Some(index) = key_spec {
@@ -124,14 +124,14 @@ fn argument_map(argument: &Argument<'_>, keys: &mut KeySpecAssigner) -> Reply {
     if let Some(token) = argument.token {
         pairs.push(("token", Reply::text(token)));
     }
-    let flags = [(argument.optional, "optional"), (argument.multiple, "multiple")];
+    let flags = [(argument.is_optional, "optional"), (argument.is_repeatable, "multiple")];
     let flags: Vec<Reply> =
         flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, name)| Reply::simple(name)).collect();
     if !flags.is_empty() {
         pairs.push(("flags", Reply::Array(flags)));
     }
     if let ArgumentKind::OneOf(children) | ArgumentKind::Block(children) = &argument.kind {
-        pairs.push(("arguments", arguments(children, keys)));
+        pairs.push(("arguments", arguments(children, spec_assigner)));
     }
     Reply::map(pairs)
 }
@@ -158,11 +158,12 @@ mod tests {
         for command in all() {
             let tree =
                 syntax::parse(command.arguments).unwrap_or_else(|| panic!("bad syntax in {}", command.name));
-            let names = command.name.split('|').count();
-            let required: usize = tree.iter().filter(|argument| !argument.optional).map(min_arg_count).sum();
+            let name_count = command.name.split('|').count();
+            let required_arg_count: usize =
+                tree.iter().filter(|argument| !argument.is_optional).map(min_arg_count).sum();
             if command.subcommands().is_empty() && command.name != "debug" {
                 assert!(
-                    command.accepts_arg_count(names + required),
+                    command.accepts_arg_count(name_count + required_arg_count),
                     "{}: {}",
                     command.name,
                     command.arguments
@@ -170,7 +171,7 @@ mod tests {
             }
             if command.arity > 0 {
                 assert!(
-                    tree.iter().all(|a| !a.optional && !a.multiple),
+                    tree.iter().all(|a| !a.is_optional && !a.is_repeatable),
                     "{} has a fixed arity, but its syntax has optional or repeated arguments",
                     command.name
                 );
@@ -185,7 +186,7 @@ mod tests {
             syntax::ArgumentKind::Value(_) => 1,
             syntax::ArgumentKind::OneOf(choices) => choices.iter().map(min_arg_count).min().unwrap_or(0),
             syntax::ArgumentKind::Block(items) => {
-                items.iter().filter(|item| !item.optional).map(min_arg_count).sum()
+                items.iter().filter(|item| !item.is_optional).map(min_arg_count).sum()
             }
         };
         count + usize::from(argument.token.is_some())

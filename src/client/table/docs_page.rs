@@ -41,8 +41,8 @@ fn command_lists() -> String {
             commands.iter().filter(|command| command.group == group).map(|command| line(command)).collect();
         text += &format!("\n## {title}\n\n{}", lines.concat());
     }
-    let listed = text.lines().filter(|line| line.starts_with("- ")).count();
-    assert_eq!(listed, commands.len(), "a command group has no section");
+    let listed_count = text.lines().filter(|line| line.starts_with("- ")).count();
+    assert_eq!(listed_count, commands.len(), "a command group has no section");
     text
 }
 

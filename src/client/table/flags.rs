@@ -14,14 +14,14 @@ impl FlagSet {
     /// evaluated at compile time, so an unknown flag there is a compile error.
     #[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
     const fn parse(text: &str, names: &'static [&'static str]) -> FlagSet {
-        let (mut rest, mut bits, mut index) = (text.as_bytes(), 0, 0);
-        while !rest.is_empty() {
+        let (mut unparsed, mut bits, mut index) = (text.as_bytes(), 0, 0);
+        while !unparsed.is_empty() {
             assert!(index < names.len(), "unknown flag name");
-            match rest.split_at_checked(names[index].len()) {
-                Some((name, after @ ([] | [b' ', ..])))
+            match unparsed.split_at_checked(names[index].len()) {
+                Some((name, after_name @ ([] | [b' ', ..])))
                     if name.eq_ignore_ascii_case(names[index].as_bytes()) =>
                 {
-                    (rest, bits, index) = (after.trim_ascii_start(), bits | 1 << index, 0);
+                    (unparsed, bits, index) = (after_name.trim_ascii_start(), bits | 1 << index, 0);
                 }
                 _ => index += 1,
             }

@@ -63,49 +63,49 @@ fn info(command: &Command) -> Reply {
 /// command's keys with only these three numbers before it had key specs ([`KeySpec`]). If a command has
 /// several ranges of keys, the ranges are always adjacent, so they can be merged into one.
 fn legacy_range(specs: &[KeySpec]) -> (isize, isize, isize) {
-    let position = |index: usize| isize::try_from(index).unwrap_or(0);
-    let mut combined = (0, 0, 0);
+    let to_signed = |index: usize| isize::try_from(index).unwrap_or(0);
+    let mut merged_range = (0, 0, 0);
     for spec in specs {
         if let KeyLocation::Range { start, last, step } = spec.location {
-            let first = if combined.0 == 0 { position(start) } else { combined.0 };
-            combined = (first, if last < 0 { last } else { position(start) + last }, position(step));
+            let first = if merged_range.0 == 0 { to_signed(start) } else { merged_range.0 };
+            merged_range = (first, if last < 0 { last } else { to_signed(start) + last }, to_signed(step));
         }
     }
-    combined
+    merged_range
 }
 
 /// One key spec as `COMMAND INFO` shows it.
 fn key_spec(spec: &KeySpec) -> Reply {
-    let typed = |kind: &'static str, fields: Vec<(&str, Reply)>| {
+    let typed_map = |kind: &'static str, fields: Vec<(&str, Reply)>| {
         Reply::map([("type", Reply::text(kind)), ("spec", Reply::map(fields))])
     };
-    let index = |index: usize| typed("index", vec![("index", Reply::count(index))]);
-    let range_of = |last: isize, step: usize, limit: i64| {
+    let index = |index: usize| typed_map("index", vec![("index", Reply::count(index))]);
+    let range_with_limit = |last: isize, step: usize, limit: i64| {
         let fields = vec![
             ("lastkey", integer_reply(last)),
             ("keystep", Reply::count(step)),
             ("limit", Reply::Integer(limit)),
         ];
-        typed("range", fields)
+        typed_map("range", fields)
     };
-    let range = |last, step| range_of(last, step, 0);
+    let range = |last, step| range_with_limit(last, step, 0);
     let (begin_search, find_keys) = match spec.location {
         KeyLocation::Range { start, last, step } => (index(start), range(last, step)),
-        KeyLocation::Counted { count } => {
+        KeyLocation::Counted { count_index } => {
             let fields = [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)];
             let fields = fields.map(|(name, value)| (name, Reply::Integer(value)));
-            (index(count), typed("keynum", fields.into()))
+            (index(count_index), typed_map("keynum", fields.into()))
         }
         KeyLocation::AfterKeyword { keyword, from } => {
             let fields = vec![("keyword", Reply::text(keyword)), ("startfrom", Reply::count(from))];
-            (typed("keyword", fields), range(0, 1))
+            (typed_map("keyword", fields), range(0, 1))
         }
         KeyLocation::FirstHalfAfterKeyword { keyword, from } => {
             let fields = vec![("keyword", Reply::text(keyword)), ("startfrom", Reply::count(from))];
-            (typed("keyword", fields), range_of(-1, 1, 2))
+            (typed_map("keyword", fields), range_with_limit(-1, 1, 2))
         }
         KeyLocation::AfterKeywordAnywhere { .. } | KeyLocation::Derived => {
-            (typed("unknown", Vec::new()), typed("unknown", Vec::new()))
+            (typed_map("unknown", Vec::new()), typed_map("unknown", Vec::new()))
         }
     };
     Reply::map([
@@ -119,14 +119,14 @@ fn key_spec(spec: &KeySpec) -> Reply {
 pub fn list(args: Args<'_>) -> Reply {
     let is_keyword = |index: usize, keyword: &[u8]| args.arg(index).eq_ignore_ascii_case(keyword);
     let filter_value = args.arg(2);
-    let matching: Vec<&Command> = match args.len() {
+    let matching_commands: Vec<&Command> = match args.len() {
         0 => all().iter().collect(),
         3 if is_keyword(0, b"FILTERBY") && is_keyword(1, b"MODULE") => Vec::new(),
         3 if is_keyword(0, b"FILTERBY") && is_keyword(1, b"ACLCAT") => {
             in_category(filter_value).into_iter().flatten().collect()
         }
         3 if is_keyword(0, b"FILTERBY") && is_keyword(1, b"PATTERN") => {
-            if let Err(error) = glob::check(filter_value) {
+            if let Err(error) = glob::check_cost(filter_value) {
                 return Reply::Error(error.0);
             }
             let pattern = filter_value.to_ascii_lowercase();
@@ -134,7 +134,7 @@ pub fn list(args: Args<'_>) -> Reply {
         }
         _ => return Reply::error("ERR syntax error"),
     };
-    Reply::Set(matching.into_iter().map(|command| Reply::text(command.name)).collect())
+    Reply::Set(matching_commands.into_iter().map(|command| Reply::text(command.name)).collect())
 }
 
 /// The command or subcommand that `args` name, without checking the number of arguments.
@@ -181,17 +181,17 @@ impl Command {
 fn variable_flags(args: Args<'_>) -> FlagSet {
     let is_get = |token: &[u8]| token.eq_ignore_ascii_case(b"GET");
     if args.arg(0).eq_ignore_ascii_case(b"SET") {
-        let is_reading = args.from(3).iter().any(is_get);
-        return key_flags(if is_reading { "RW access update" } else { "OW update" });
+        let has_get_option = args.from(3).iter().any(is_get);
+        return key_flags(if has_get_option { "RW access update" } else { "OW update" });
     }
-    let mut rest = args.from(2).iter();
-    while let Some(token) = rest.next() {
-        let operands = match rest.len() {
+    let mut remaining_args = args.from(2).iter();
+    while let Some(token) = remaining_args.next() {
+        let operand_count = match remaining_args.len() {
             2.. if is_get(token) => 2,
             1.. if token.eq_ignore_ascii_case(b"OVERFLOW") => 1,
             _ => return key_flags("RW access update"),
         };
-        rest.nth(operands - 1);
+        remaining_args.nth(operand_count - 1);
     }
     key_flags("RO access")
 }
@@ -207,8 +207,8 @@ mod tests {
     use super::*;
 
     fn call(tokens: &[&str]) -> Reply {
-        let owned: OwnedArgs = tokens.iter().collect();
-        let args = owned.args();
+        let owned_args: OwnedArgs = tokens.iter().collect();
+        let args = owned_args.args();
         match resolve(args).expect("a known command").short_name() {
             "command" => commands(),
             "count" => count(),

@@ -1,6 +1,6 @@
 //! Key specs, which say which arguments of a command are keys.
 
-use gyre_protocol::{Args, integer};
+use gyre_protocol::{Args, parse_i64};
 
 use super::flags::{FlagSet, key_flags};
 use crate::client::commands::args::is;
@@ -20,7 +20,7 @@ pub enum KeyLocation {
     /// `start + last`. A negative `last` counts from the end of the request, where -1 is the last argument.
     Range { start: usize, last: isize, step: usize },
     /// The argument at `count_index` gives the number of keys. The keys directly follow that argument.
-    Counted { count: usize },
+    Counted { count_index: usize },
     /// One key, which directly follows `keyword`. The search for the keyword starts at index `from`.
     AfterKeyword { keyword: &'static str, from: usize },
     /// One key, after a `keyword` that may be anywhere among the options, as in `SORT … STORE key`. The
@@ -48,10 +48,12 @@ impl KeySpec {
                 };
                 (start, last.map_or(0, |last| last + 1), step)
             }
-            KeyLocation::Counted { count } => {
-                let keys = integer(args.arg(count)).and_then(|keys| usize::try_from(keys).ok()).unwrap_or(0);
-                let end = (count + 1).saturating_add(keys);
-                (count + 1, if end <= args.len() { end } else { 0 }, 1)
+            KeyLocation::Counted { count_index } => {
+                let key_count = parse_i64(args.arg(count_index))
+                    .and_then(|key_count| usize::try_from(key_count).ok())
+                    .unwrap_or(0);
+                let end = (count_index + 1).saturating_add(key_count);
+                (count_index + 1, if end <= args.len() { end } else { 0 }, 1)
             }
             KeyLocation::AfterKeyword { keyword, from } => key_range_after(args, keyword, from),
             KeyLocation::AfterKeywordAnywhere { keyword } => key_range_after(args, keyword, 2),
@@ -59,8 +61,8 @@ impl KeySpec {
                 // The search starts at index 1 instead of at `from`, whose value is copied from Redis. For
                 // XREADGROUP, that value assumes that `GROUP group consumer` comes first. The options may be
                 // in any order, however, so a search that started at `from` could miss the keyword.
-                let found = options(args, 1).find(|index| is(args.arg(*index), keyword));
-                let first = found.map_or(args.len(), |index| index + 1);
+                let keyword_index = option_indexes(args, 1).find(|index| is(args.arg(*index), keyword));
+                let first = keyword_index.map_or(args.len(), |index| index + 1);
                 (first, first + (args.len() - first) / 2, 1)
             }
             KeyLocation::Derived => (0, 0, 1),
@@ -86,7 +88,7 @@ const OPERAND_COUNTS: &[(&str, usize)] = &[
 
 /// The indexes of the option keywords, starting at the index `from`. Operands are skipped, because an operand
 /// such as a consumer name, a pattern or a key may be spelled like a keyword.
-fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
+fn option_indexes(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
     let next = move |index: &usize| {
         let operands = OPERAND_COUNTS.iter().find(|(option, _)| is(args.arg(*index), option));
         Some(index + 1 + operands.map_or(0, |(_, count)| *count))
@@ -97,9 +99,10 @@ fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
 /// Finds the key that follows the last occurrence of the option `keyword`. Returns a range
 /// `(start, end, step)` that contains only the index of that key. The range is empty if the option is absent.
 fn key_range_after(args: Args<'_>, keyword: &str, from: usize) -> (usize, usize, usize) {
-    let found =
-        options(args, from).filter(|index| index + 1 < args.len() && is(args.arg(*index), keyword)).last();
-    found.map_or((0, 0, 1), |index| (index + 1, index + 2, 1))
+    let keyword_index = option_indexes(args, from)
+        .filter(|index| index + 1 < args.len() && is(args.arg(*index), keyword))
+        .last();
+    keyword_index.map_or((0, 0, 1), |index| (index + 1, index + 2, 1))
 }
 
 /// A key spec with [`KeyLocation::Range`]. In this function and the following ones, `flags` is a list of key
@@ -109,8 +112,8 @@ pub(super) const fn keys(start: usize, last: isize, step: usize, flags: &'static
 }
 
 /// A key spec with [`KeyLocation::Counted`].
-pub(super) const fn counted_keys(count: usize, flags: &'static str) -> KeySpec {
-    KeySpec { location: KeyLocation::Counted { count }, flags: key_flags(flags) }
+pub(super) const fn counted_keys(count_index: usize, flags: &'static str) -> KeySpec {
+    KeySpec { location: KeyLocation::Counted { count_index }, flags: key_flags(flags) }
 }
 
 /// A key spec with [`KeyLocation::AfterKeyword`].
@@ -196,32 +199,35 @@ mod tests {
 
     /// Every request that consists of `prefix`, followed by one to `count_max` words from `tokens`. Words may
     /// repeat.
-    fn requests(start: &str, tokens: &[&str], count_max: usize) -> Vec<String> {
-        let (mut all, mut longest) = (Vec::new(), vec![start.to_owned()]);
+    fn requests(prefix: &str, tokens: &[&str], count_max: usize) -> Vec<String> {
+        let (mut all_requests, mut longest_requests) = (Vec::new(), vec![prefix.to_owned()]);
         for _ in 0..count_max {
-            let longer = |request: &String| {
+            let extend_by_one_word = |request: &String| {
                 tokens.iter().map(|token| format!("{request} {token}")).collect::<Vec<_>>()
             };
-            longest = longest.iter().flat_map(longer).collect();
-            all.extend_from_slice(&longest);
+            longest_requests = longest_requests.iter().flat_map(extend_by_one_word).collect();
+            all_requests.extend_from_slice(&longest_requests);
         }
-        all
+        all_requests
     }
 
     /// Asserts that the key specs find every key that each of the `requests` accesses. A key that the specs
     /// missed would escape the ACL check. `accessed_keys` finds the keys with the command's own parser, and
     /// returns `None` for a request that is invalid or has none of the keys that the test looks for.
-    fn assert_all_keys_are_found(requests: &[String], accessed: impl Fn(&[&[u8]]) -> Option<Vec<Vec<u8>>>) {
-        let mut valid = 0;
+    fn assert_all_keys_are_found(
+        requests: &[String],
+        accessed_keys: impl Fn(&[&[u8]]) -> Option<Vec<Vec<u8>>>,
+    ) {
+        let mut valid_request_count = 0;
         for request in requests {
             let tokens: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-            let Some(accessed) = accessed(&tokens) else { continue };
+            let Some(accessed_keys) = accessed_keys(&tokens) else { continue };
             let args: OwnedArgs = tokens.iter().collect();
             let keys = crate::client::transaction_request::keys_of(&args);
-            assert!(accessed.iter().all(|key| keys.contains(&&key[..])), "{request}");
-            valid += 1;
+            assert!(accessed_keys.iter().all(|key| keys.contains(&&key[..])), "{request}");
+            valid_request_count += 1;
         }
-        assert!(valid > 0);
+        assert!(valid_request_count > 0);
     }
 
     #[test]
@@ -242,7 +248,7 @@ mod tests {
         });
         assert_all_keys_are_found(
             &requests("sort k", &["store", "by", "get", "limit", "alpha", "1"], 5),
-            |tokens| Some(vec![SortOptions::parse(&tokens[2..], true).ok()?.store?]),
+            |tokens| Some(vec![SortOptions::parse(&tokens[2..], true).ok()?.destination?]),
         );
         for start in ["georadius k 1 1 1 m", "georadiusbymember k store 1 m"] {
             assert_all_keys_are_found(
@@ -257,7 +263,7 @@ mod tests {
                         &tokens[1..],
                     )
                     .ok()?;
-                    Some(vec![tokens[1 + (command.keys)(&tokens[1..]).ok()?.destination?].to_vec()])
+                    Some(vec![tokens[1 + (command.key_positions)(&tokens[1..]).ok()?.destination?].to_vec()])
                 },
             );
         }

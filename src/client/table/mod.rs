@@ -170,12 +170,12 @@ const NAME_BYTES_MAX: usize = 20;
 static TABLE: LazyLock<Vec<Command>> = LazyLock::new(|| {
     let entries: Vec<&Command> = definitions::SECTIONS.iter().copied().flatten().collect();
     let is_subcommand = |entry: &&&Command| entry.name.contains('|');
-    let numbered = entries.iter().enumerate().map(|(index, entry)| {
-        let following = entries.iter().skip(index + 1).take_while(is_subcommand).count();
-        let subcommands = if is_subcommand(&entry) { 0 } else { following };
+    let indexed_entries = entries.iter().enumerate().map(|(index, entry)| {
+        let following_subcommand_count = entries.iter().skip(index + 1).take_while(is_subcommand).count();
+        let subcommands = if is_subcommand(&entry) { 0 } else { following_subcommand_count };
         Command { index, subcommands, ..**entry }
     });
-    numbered.collect()
+    indexed_entries.collect()
 });
 
 static BY_NAME: LazyLock<HashMap<&[u8], &Command>> =
@@ -184,11 +184,11 @@ static BY_NAME: LazyLock<HashMap<&[u8], &Command>> =
 /// Finds a top-level command by name, ignoring case. Use [`resolve`] for subcommands.
 #[inline]
 pub fn lookup(name: &[u8]) -> Option<&'static Command> {
-    let mut lower = [0; NAME_BYTES_MAX];
-    let lower = lower.get_mut(..name.len())?;
-    lower.copy_from_slice(name);
-    lower.make_ascii_lowercase();
-    BY_NAME.get(&*lower).copied()
+    let mut lowercase_name = [0; NAME_BYTES_MAX];
+    let lowercase_name = lowercase_name.get_mut(..name.len())?;
+    lowercase_name.copy_from_slice(name);
+    lowercase_name.make_ascii_lowercase();
+    BY_NAME.get(&*lowercase_name).copied()
 }
 
 /// All commands. Each container is followed by its subcommands.
@@ -269,8 +269,8 @@ impl Command {
 
     /// Whether `arg_count`, which includes the command's name, satisfies the arity.
     pub fn accepts_arg_count(&self, arg_count: usize) -> bool {
-        let required = self.arity.unsigned_abs();
-        if self.arity < 0 { arg_count >= required } else { arg_count == required }
+        let required_count = self.arity.unsigned_abs();
+        if self.arity < 0 { arg_count >= required_count } else { arg_count == required_count }
     }
 
     /// The name without the container: `get` for `config|get`.
@@ -301,17 +301,20 @@ impl Command {
 
     /// All of the command's ACL categories. As in Redis, most follow from the flags.
     fn categories(&self) -> impl Iterator<Item = &'static str> {
-        let (flags, explicit) = (self.flags, self.categories);
+        let (flags, explicit_categories) = (self.flags, self.categories);
         let is_implied = move |category: &str| match category {
             // `EVAL_RO` and the other read-only scripting commands are not in `@read`, because each command
             // that a script calls gets its own ACL check.
-            "read" => flags.contains("readonly") && !explicit.contains("scripting"),
+            "read" => flags.contains("readonly") && !explicit_categories.contains("scripting"),
             "dangerous" => flags.contains("admin"),
             "slow" => !flags.contains("fast"),
             "write" | "admin" | "pubsub" | "blocking" | "fast" => flags.contains(category),
             _ => false,
         };
-        CATEGORIES.iter().copied().filter(move |category| explicit.contains(category) || is_implied(category))
+        CATEGORIES
+            .iter()
+            .copied()
+            .filter(move |category| explicit_categories.contains(category) || is_implied(category))
     }
 
     /// The indexes of the arguments that are keys, each with its key flags.

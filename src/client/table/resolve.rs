@@ -3,7 +3,7 @@
 use gyre_protocol::{Args, Reply};
 
 use super::{Command, lookup, unsupported};
-use crate::client::commands::args::{ECHO_BYTES_MAX, printable, printable_prefix};
+use crate::client::commands::args::{QUOTED_BYTES_MAX, printable, printable_prefix};
 
 /// Finds the command or subcommand that `args` name, and checks the number of arguments.
 ///
@@ -18,7 +18,7 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Command, Reply> {
     if command.subcommands > 0 && args.len() > 1 {
         command = match command.subcommand(args.arg(1)) {
             Some(subcommand) => subcommand,
-            None => return Err(unsupported::explain(args).unwrap_or_else(|| unknown_subcommand(args))),
+            None => return Err(unsupported::specific_error(args).unwrap_or_else(|| unknown_subcommand(args))),
         };
     }
     if command.accepts_arg_count(args.len()) { Ok(command) } else { Err(wrong_arity(command)) }
@@ -28,10 +28,10 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Command, Reply> {
 fn unknown_command(args: Args<'_>) -> Reply {
     let mut arguments = String::new();
     for arg in args.from(1) {
-        if arguments.len() >= ECHO_BYTES_MAX {
+        if arguments.len() >= QUOTED_BYTES_MAX {
             break;
         }
-        let echo = printable_prefix(arg, ECHO_BYTES_MAX - arguments.len());
+        let echo = printable_prefix(arg, QUOTED_BYTES_MAX - arguments.len());
         arguments.push('\'');
         arguments.push_str(&echo);
         arguments.push_str("' ");
@@ -55,8 +55,8 @@ pub const EXEC_ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of:
 pub fn wrong_arity(command: &Command) -> Reply {
     // When EXEC is rejected, the queued commands are discarded. The error then starts with `EXECABORT`
     // instead of `ERR`, so that the client knows that they were discarded.
-    let code = if command.name == "exec" { EXEC_ABORT_PREFIX } else { "ERR" };
-    Reply::Error(format!("{code} wrong number of arguments for '{}' command", command.name).into())
+    let prefix = if command.name == "exec" { EXEC_ABORT_PREFIX } else { "ERR" };
+    Reply::Error(format!("{prefix} wrong number of arguments for '{}' command", command.name).into())
 }
 
 #[cfg(test)]
@@ -65,9 +65,9 @@ mod tests {
 
     use super::*;
 
-    fn resolved(args: &[&str]) -> Result<&'static str, String> {
-        let owned: OwnedArgs = args.iter().collect();
-        resolve(owned.args()).map(|command| command.name).map_err(|reply| match reply {
+    fn resolve_to_name(args: &[&str]) -> Result<&'static str, String> {
+        let owned_args: OwnedArgs = args.iter().collect();
+        resolve(owned_args.args()).map(|command| command.name).map_err(|reply| match reply {
             Reply::Error(text) => text.into_owned(),
             other => panic!("{other:?} is not an error"),
         })
@@ -75,33 +75,39 @@ mod tests {
 
     #[test]
     fn commands_and_subcommands_are_found() {
-        assert_eq!(resolved(&["get", "k"]), Ok("get"));
-        assert_eq!(resolved(&["Config", "GeT", "*"]), Ok("config|get"));
-        assert_eq!(resolved(&["COMMAND"]), Ok("command"));
-        assert_eq!(resolved(&["CLIENT", "no-evict", "on"]), Ok("client|no-evict"));
+        assert_eq!(resolve_to_name(&["get", "k"]), Ok("get"));
+        assert_eq!(resolve_to_name(&["Config", "GeT", "*"]), Ok("config|get"));
+        assert_eq!(resolve_to_name(&["COMMAND"]), Ok("command"));
+        assert_eq!(resolve_to_name(&["CLIENT", "no-evict", "on"]), Ok("client|no-evict"));
     }
 
     #[test]
     fn errors_have_the_same_text_as_in_redis() {
-        let text = |args: &[&str]| resolved(args).unwrap_err();
-        assert_eq!(text(&["foo", "a", "b"]), "ERR unknown command 'foo', with args beginning with: 'a' 'b' ");
-        assert_eq!(text(&["foo"]), "ERR unknown command 'foo', with args beginning with: ");
-        assert_eq!(text(&["get"]), "ERR wrong number of arguments for 'get' command");
-        assert_eq!(text(&["get", "a", "b"]), "ERR wrong number of arguments for 'get' command");
-        assert_eq!(text(&["config"]), "ERR wrong number of arguments for 'config' command");
-        assert_eq!(text(&["CONFIG", "SET", "a"]), "ERR wrong number of arguments for 'config|set' command");
-        assert_eq!(text(&["client", "Nope"]), "ERR unknown subcommand 'Nope'. Try CLIENT HELP.");
+        let error_text = |args: &[&str]| resolve_to_name(args).unwrap_err();
+        assert_eq!(
+            error_text(&["foo", "a", "b"]),
+            "ERR unknown command 'foo', with args beginning with: 'a' 'b' "
+        );
+        assert_eq!(error_text(&["foo"]), "ERR unknown command 'foo', with args beginning with: ");
+        assert_eq!(error_text(&["get"]), "ERR wrong number of arguments for 'get' command");
+        assert_eq!(error_text(&["get", "a", "b"]), "ERR wrong number of arguments for 'get' command");
+        assert_eq!(error_text(&["config"]), "ERR wrong number of arguments for 'config' command");
+        assert_eq!(
+            error_text(&["CONFIG", "SET", "a"]),
+            "ERR wrong number of arguments for 'config|set' command"
+        );
+        assert_eq!(error_text(&["client", "Nope"]), "ERR unknown subcommand 'Nope'. Try CLIENT HELP.");
     }
 
     #[test]
     fn the_error_for_an_unknown_command_truncates_the_name_and_the_argument_list_to_128_bytes_each() {
-        let long = "x".repeat(200);
+        let long_text = "x".repeat(200);
         let expected = format!(
             "ERR unknown command '{}', with args beginning with: '{}' '{}' ",
             "x".repeat(128),
             "y".repeat(100),
             "x".repeat(25)
         );
-        assert_eq!(resolved(&[&long, &"y".repeat(100), &long, "z"]).unwrap_err(), expected);
+        assert_eq!(resolve_to_name(&[&long_text, &"y".repeat(100), &long_text, "z"]).unwrap_err(), expected);
     }
 }

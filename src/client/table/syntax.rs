@@ -23,9 +23,9 @@ pub(crate) struct Argument<'s> {
     /// The keyword that precedes the argument, if any. For [`ArgumentKind::PureToken`], the keyword is the
     /// whole argument. `COMMAND DOCS` calls a keyword a token.
     pub(crate) token: Option<&'s str>,
-    pub(crate) optional: bool,
+    pub(crate) is_optional: bool,
     /// Whether the argument may be repeated.
-    pub(crate) multiple: bool,
+    pub(crate) is_repeatable: bool,
 }
 
 /// The kind of an argument.
@@ -43,42 +43,42 @@ pub(crate) enum ArgumentKind<'s> {
 
 /// Parses `text`; `None` if it is malformed. A test checks that every entry of the command table parses.
 pub(crate) fn parse(text: &str) -> Option<Vec<Argument<'_>>> {
-    let mut parser = Parser { rest: text };
+    let mut parser = Parser { remaining: text };
     let list = if text.is_empty() { Vec::new() } else { parser.list(" ")? };
-    parser.rest.is_empty().then_some(list)
+    parser.remaining.is_empty().then_some(list)
 }
 
 struct Parser<'s> {
-    rest: &'s str,
+    remaining: &'s str,
 }
 
 impl<'s> Parser<'s> {
     /// Consumes `prefix` if the remaining text starts with it, and returns whether it did.
-    fn eat(&mut self, prefix: &str) -> bool {
-        let rest = self.rest.strip_prefix(prefix);
-        self.rest = rest.unwrap_or(self.rest);
-        rest.is_some()
+    fn consume(&mut self, prefix: &str) -> bool {
+        let remaining = self.remaining.strip_prefix(prefix);
+        self.remaining = remaining.unwrap_or(self.remaining);
+        remaining.is_some()
     }
 
     fn list(&mut self, separator: &str) -> Option<Vec<Argument<'s>>> {
         let mut items = vec![self.item()?];
-        while self.eat(separator) {
+        while self.consume(separator) {
             items.push(self.item()?);
         }
         Some(items)
     }
 
     fn item(&mut self) -> Option<Argument<'s>> {
-        let mut argument = if self.eat("[") {
+        let mut argument = if self.consume("[") {
             let argument = self.item()?;
-            if !self.eat("]") {
+            if !self.consume("]") {
                 return None;
             }
-            Argument { optional: true, ..argument }
+            Argument { is_optional: true, ..argument }
         } else {
             self.value()?
         };
-        argument.multiple |= self.eat("...");
+        argument.is_repeatable |= self.consume("...");
         Some(argument)
     }
 
@@ -87,20 +87,20 @@ impl<'s> Parser<'s> {
         if is_token(word) {
             // If a lowercase word follows, it is the value that the keyword introduces.
             let has_value = self
-                .rest
+                .remaining
                 .strip_prefix(' ')
-                .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_lowercase()));
-            if has_value && self.eat(" ") {
+                .is_some_and(|remaining| remaining.starts_with(|c: char| c.is_ascii_lowercase()));
+            if has_value && self.consume(" ") {
                 let value = self.value()?;
                 return Some(Argument { token: Some(word), ..value });
             }
             return Some(argument(word, ArgumentKind::PureToken, Some(word)));
         }
-        let kind = if self.eat(":<") {
-            ArgumentKind::OneOf(self.list("|")?).closed(self.eat(">"))?
-        } else if self.eat(":(") {
-            ArgumentKind::Block(self.list(" ")?).closed(self.eat(")"))?
-        } else if self.eat(":") {
+        let kind = if self.consume(":<") {
+            ArgumentKind::OneOf(self.list("|")?).require_closing_bracket(self.consume(">"))?
+        } else if self.consume(":(") {
+            ArgumentKind::Block(self.list(" ")?).require_closing_bracket(self.consume(")"))?
+        } else if self.consume(":") {
             ArgumentKind::Value(self.word()?)
         } else {
             ArgumentKind::Value(if matches!(word, "key" | "pattern") { word } else { "string" })
@@ -109,23 +109,25 @@ impl<'s> Parser<'s> {
     }
 
     fn word(&mut self) -> Option<&'s str> {
-        let end =
-            self.rest.find([' ', ':', '|', '<', '>', '(', ')', '[', ']', '.']).unwrap_or(self.rest.len());
-        let (word, rest) = self.rest.split_at_checked(end)?;
-        self.rest = rest;
+        let end = self
+            .remaining
+            .find([' ', ':', '|', '<', '>', '(', ')', '[', ']', '.'])
+            .unwrap_or(self.remaining.len());
+        let (word, remaining) = self.remaining.split_at_checked(end)?;
+        self.remaining = remaining;
         (!word.is_empty()).then_some(word)
     }
 }
 
 impl ArgumentKind<'_> {
     /// Returns `self` if `has_closing_bracket` is set, and otherwise `None`, which makes the parse fail.
-    fn closed(self, has_closing_bracket: bool) -> Option<Self> {
+    fn require_closing_bracket(self, has_closing_bracket: bool) -> Option<Self> {
         has_closing_bracket.then_some(self)
     }
 }
 
 fn argument<'s>(name: &'s str, kind: ArgumentKind<'s>, token: Option<&'s str>) -> Argument<'s> {
-    Argument { name, kind, token, optional: false, multiple: false }
+    Argument { name, kind, token, is_optional: false, is_repeatable: false }
 }
 
 fn is_token(word: &str) -> bool {
@@ -145,7 +147,7 @@ fn display_one(argument: &Argument<'_>) -> String {
     let body = match &argument.kind {
         ArgumentKind::PureToken => String::new(),
         ArgumentKind::Value(_) => argument.name.to_owned(),
-        ArgumentKind::OneOf(choices) if argument.optional => join(choices, "|"),
+        ArgumentKind::OneOf(choices) if argument.is_optional => join(choices, "|"),
         ArgumentKind::OneOf(choices) => format!("<{}>", join(choices, "|")),
         ArgumentKind::Block(items) => display(items),
     };
@@ -154,7 +156,7 @@ fn display_one(argument: &Argument<'_>) -> String {
         Some(token) => format!("{token} {body}"),
         None => body,
     };
-    match (argument.multiple, argument.optional) {
+    match (argument.is_repeatable, argument.is_optional) {
         (false, false) => text,
         (false, true) => format!("[{text}]"),
         (true, false) => format!("{text} [{text} ...]"),
@@ -173,7 +175,8 @@ mod tests {
         assert_eq!((tree[0].name, &tree[0].kind), ("key", &ArgumentKind::Value("key")));
         assert_eq!((tree[1].name, &tree[1].kind), ("value", &ArgumentKind::Value("string")));
         assert!(
-            tree[2].optional && matches!(&tree[2].kind, ArgumentKind::OneOf(choices) if choices.len() == 2)
+            tree[2].is_optional
+                && matches!(&tree[2].kind, ArgumentKind::OneOf(choices) if choices.len() == 2)
         );
         assert_eq!((tree[3].token, &tree[3].kind), (Some("GET"), &ArgumentKind::PureToken));
         assert_eq!(
@@ -185,8 +188,8 @@ mod tests {
     #[test]
     fn an_ellipsis_applies_to_the_preceding_item() {
         let tree = parse("key... pair:(field value)... [word...]").unwrap();
-        assert!(tree.iter().all(|argument| argument.multiple));
-        assert!(tree[2].optional);
+        assert!(tree.iter().all(|argument| argument.is_repeatable));
+        assert!(tree[2].is_optional);
         assert_eq!(display(&tree), "key [key ...] field value [field value ...] [word ...]");
     }
 

@@ -12,10 +12,12 @@ use super::*;
 fn subcommands_follow_their_container_and_are_named_after_it() {
     for command in all() {
         assert!(std::ptr::eq(command, &raw const TABLE[command.index()]));
-        let container = format!("{}|", command.name);
-        let named_after_it = all().iter().filter(|other| other.name.starts_with(&container));
+        let name_prefix = format!("{}|", command.name);
+        let entries_with_prefix = all().iter().filter(|entry| entry.name.starts_with(&name_prefix));
         assert!(
-            named_after_it.map(|other| other.name).eq(command.subcommands().iter().map(|entry| entry.name))
+            entries_with_prefix
+                .map(|entry| entry.name)
+                .eq(command.subcommands().iter().map(|entry| entry.name))
         );
     }
 }
@@ -43,11 +45,13 @@ fn a_collection_command_may_add_data_if_and_only_if_it_has_the_denyoom_flag() {
 #[test]
 fn command_lookup_is_case_insensitive() {
     for command in top_level() {
-        let mixed = command.name.char_indices().map(|(position, letter)| match position % 2 {
+        let mixed_case_letters = command.name.char_indices().map(|(position, letter)| match position % 2 {
             0 => letter.to_ascii_uppercase(),
             _ => letter,
         });
-        for name in [command.name, &command.name.to_ascii_uppercase(), &mixed.collect::<String>()] {
+        for name in
+            [command.name, &command.name.to_ascii_uppercase(), &mixed_case_letters.collect::<String>()]
+        {
             assert_eq!(lookup(name.as_bytes()).map(|found| found.name), Some(command.name));
         }
     }
@@ -56,8 +60,8 @@ fn command_lookup_is_case_insensitive() {
 #[test]
 fn a_command_has_no_handler_of_its_own_if_and_only_if_it_requires_a_subcommand() {
     for command in all() {
-        let is_container = command.subcommands > 0 && command.arity == -2;
-        assert_eq!(matches!(command.handler, Handler::Subcommands), is_container, "{}", command.name);
+        let requires_subcommand = command.subcommands > 0 && command.arity == -2;
+        assert_eq!(matches!(command.handler, Handler::Subcommands), requires_subcommand, "{}", command.name);
     }
 }
 

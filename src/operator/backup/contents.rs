@@ -7,7 +7,7 @@ use std::{fs, io};
 use gyre_storage::{Checkpoint, KeyRef, PREFIX_END, Record, SLOTS, Slot, UnixMillis, Version};
 use serde_json::Value as Json;
 
-use super::{Backup, BackupError, file_error, file_name, list_field, number_field};
+use super::{Backup, BackupError, file_error, file_name_field, list_field, number_field};
 use crate::client::scripts::is_client_db;
 use crate::files;
 use crate::operator::import::progress_bar;
@@ -28,23 +28,24 @@ impl Backup {
         &self,
         mut visit: impl FnMut(u8, &[u8], Record) -> Result<(), BackupError>,
     ) -> Result<u64, BackupError> {
-        files::raise_limit();
+        files::raise_open_file_limit();
         let mut cursors = self
             .nodes()
             .iter()
             .map(|node| CheckpointCursor::open(self, node))
             .collect::<Result<Vec<_>, _>>()?;
         self.check_replicas(&cursors)?;
-        let (bar, mut keys) = (progress_bar(PREFIX_END, PROGRESS_TEMPLATE), 0);
+        let (bar, mut live_key_count) = (progress_bar(PREFIX_END, PROGRESS_TEMPLATE), 0);
         loop {
-            cursors.iter_mut().try_for_each(CheckpointCursor::fill)?;
-            let next = cursors.iter().filter_map(|cursor| Some(&cursor.page.last()?.0)).min();
-            let Some(sort_key) = next.cloned() else { break };
-            let matching =
-                cursors.iter_mut().filter_map(|cursor| cursor.page.pop_if(|(other, _)| *other == sort_key));
-            let merged = matching
+            cursors.iter_mut().try_for_each(CheckpointCursor::fill_page)?;
+            let smallest_key = cursors.iter().filter_map(|cursor| Some(&cursor.page.last()?.0)).min();
+            let Some(sort_key) = smallest_key.cloned() else { break };
+            let matching_entries = cursors
+                .iter_mut()
+                .filter_map(|cursor| cursor.page.pop_if(|(entry_key, _)| *entry_key == sort_key));
+            let merged_record = matching_entries
                 .map(|(_, record)| record)
-                .reduce(|merged, record| merged.merge(&record))
+                .reduce(|merged_record, record| merged_record.merge(&record))
                 .unwrap_or_default();
             let (prefix, db, key) = sort_key;
             // Use the highest flush version of all nodes: a `FLUSHDB` may have reached only a node that has
@@ -53,15 +54,15 @@ impl Backup {
                 .iter()
                 .map(|cursor| cursor.checkpoint.flush_version(db))
                 .fold(Version::ZERO, Version::max);
-            let record = merged.apply_flush_version(flush_version);
+            let record = merged_record.apply_flush_version(flush_version);
             if record.is_live(now()) {
-                keys += u64::from(is_client_db(db));
+                live_key_count += u64::from(is_client_db(db));
                 visit(db, &key, record)?;
             }
             bar.set_position(prefix.into());
         }
         bar.finish_and_clear();
-        Ok(keys)
+        Ok(live_key_count)
     }
 
     /// Checks that, for each slot, the backup has complete data from at least half of the replicas. Any
@@ -72,10 +73,10 @@ impl Backup {
         for slot in 0..SLOTS {
             ranges.next_if(|range| number_field(range, "last-slot").is_ok_and(|last| last < u64::from(slot)));
             let replicas = ranges.peek().map_or(&[][..], |range| list_field(range, "replicas"));
-            let complete = replicas
+            let complete_replicas = replicas
                 .iter()
                 .filter(|replica| cursors.iter().any(|cursor| cursor.has_complete_slot(replica, slot)));
-            if complete.count() < replicas.len().div_ceil(2).max(1) {
+            if complete_replicas.count() < replicas.len().div_ceil(2).max(1) {
                 return Err(BackupError::TooFewReplicas { slot });
             }
         }
@@ -90,7 +91,7 @@ pub(super) fn now() -> UnixMillis {
 /// A cursor over one node's checkpoint.
 struct CheckpointCursor {
     /// The ID of the node that took the checkpoint.
-    id: String,
+    node_id: String,
     path: PathBuf,
     checkpoint: Checkpoint,
     /// Buffered keys in descending order, so the next key is the last element.
@@ -105,15 +106,17 @@ impl CheckpointCursor {
         // Check the file sizes, because RocksDB would treat a truncated or missing write-ahead log as the
         // result of a crash, and report no error.
         for file in list_field(node, "files") {
-            let path = path.join(file_name(file, "name")?);
+            let path = path.join(file_name_field(file, "name")?);
             if fs::metadata(&path).map_err(file_error(&path))?.len() != number_field(file, "bytes")? {
                 return Err(file_error(&path)(io::Error::other(
                     "the file size does not match the backup's manifest",
                 )));
             }
         }
-        let expected = backup.manifest.get("sums").and_then(|sums| sums.get(field(node, "id")));
-        if *expected.ok_or(BackupError::Malformed { name: "sums" })? != backup.checksum(node)? {
+        let expected_checksum = backup.manifest.get("sums").and_then(|sums| sums.get(field(node, "id")));
+        if *expected_checksum.ok_or(BackupError::MalformedManifest { name: "sums" })?
+            != backup.checksum(node)?
+        {
             return Err(file_error(&path)(io::Error::other(
                 "a file is corrupt: the checksum does not match the backup's manifest",
             )));
@@ -121,7 +124,7 @@ impl CheckpointCursor {
         let checkpoint =
             Checkpoint::open(&path).map_err(|error| BackupError::Store { path: path.clone(), error })?;
         Ok(CheckpointCursor {
-            id: field(node, "id"),
+            node_id: field(node, "id"),
             path,
             checkpoint,
             page: Vec::new(),
@@ -131,11 +134,11 @@ impl CheckpointCursor {
 
     /// Whether this checkpoint belongs to `replica` and has complete data for `slot`.
     fn has_complete_slot(&self, replica: &Json, slot: Slot) -> bool {
-        replica.get("id").is_some_and(|id| *id == self.id) && self.checkpoint.is_complete(slot)
+        replica.get("id").is_some_and(|node_id| *node_id == self.node_id) && self.checkpoint.is_complete(slot)
     }
 
     /// Reads pages until a key is buffered or the checkpoint is exhausted.
-    fn fill(&mut self) -> Result<(), BackupError> {
+    fn fill_page(&mut self) -> Result<(), BackupError> {
         while let Some(from) = self.next_page_start.filter(|_| self.page.is_empty()) {
             let page = self
                 .checkpoint
@@ -144,7 +147,7 @@ impl CheckpointCursor {
             for (db, key, record) in page.entries {
                 self.page.push(((KeyRef::new(db, &key).prefix(), db, key), record));
             }
-            self.page.sort_by(|(one, _), (other, _)| other.cmp(one));
+            self.page.sort_by(|(left_key, _), (right_key, _)| right_key.cmp(left_key));
             self.next_page_start = page.next;
         }
         Ok(())

@@ -25,10 +25,10 @@ pub use take::take;
 
 use super::import::ImportError;
 use super::status::{CliError, field};
-use crate::client::commands::gyre::backup::is_plain_name;
-use crate::control::rejoin::STORE;
+use crate::client::commands::gyre::backup::is_plain_file_name;
+use crate::control::rejoin::STORE_DIR;
 
-const MANIFEST: &str = "backup.json";
+const MANIFEST_FILE: &str = "backup.json";
 /// The subdirectory that holds a backup until it is complete.
 const PARTIAL_DIR: &str = ".part";
 /// File name suffix of SST files, which are RocksDB's immutable data files.
@@ -48,11 +48,11 @@ pub enum BackupError {
     #[error("{}: no backup found", dir.display())]
     NoBackup { dir: PathBuf },
     #[error("{}: the destination must be a directory, not a URL", dir.display())]
-    Url { dir: PathBuf },
+    DestinationIsUrl { dir: PathBuf },
     #[error("{}: another backup to this directory is in progress", dir.display())]
-    Busy { dir: PathBuf },
+    BackupInProgress { dir: PathBuf },
     #[error("the backup's manifest has no valid `{name}`")]
-    Malformed { name: &'static str },
+    MalformedManifest { name: &'static str },
     #[error("the ring changed during the backup: try again")]
     RingChanged,
     #[error(
@@ -81,17 +81,18 @@ struct Backup {
 
 impl Backup {
     fn open(dir: &Path) -> Result<Backup, BackupError> {
-        let path = dir.join(MANIFEST);
+        let path = dir.join(MANIFEST_FILE);
         let manifest = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         Ok(Backup { dir: dir.to_path_buf(), manifest: manifest.map_err(file_error(&path))? })
     }
 
     /// The newest complete backup in `dir`.
     fn newest(dir: &Path) -> Result<Option<Backup>, BackupError> {
-        let all = fs::read_dir(dir).map_err(file_error(dir))?.filter_map(|entry| Some(entry.ok()?.path()));
-        let complete = all.filter(|path| !path.ends_with(PARTIAL_DIR) && path.join(MANIFEST).exists());
+        let paths = fs::read_dir(dir).map_err(file_error(dir))?.filter_map(|entry| Some(entry.ok()?.path()));
+        let complete_backup_dirs =
+            paths.filter(|path| !path.ends_with(PARTIAL_DIR) && path.join(MANIFEST_FILE).exists());
         // Compare the manifests' timestamps, not the names: a backup may have been renamed.
-        let backups = complete.map(|path| Backup::open(&path)).collect::<Result<Vec<_>, _>>()?;
+        let backups = complete_backup_dirs.map(|path| Backup::open(&path)).collect::<Result<Vec<_>, _>>()?;
         Ok(backups.into_iter().max_by_key(|backup| number_field(&backup.manifest, "taken-at-ms").ok()))
     }
 
@@ -102,7 +103,7 @@ impl Backup {
 
     /// The directory of `node`'s checkpoint.
     fn store_dir(&self, node: &Json) -> Result<PathBuf, BackupError> {
-        Ok(self.dir.join(file_name(node, "id")?).join(STORE))
+        Ok(self.dir.join(file_name_field(node, "id")?).join(STORE_DIR))
     }
 
     /// SHA-256 of `node`'s non-SST files. SST files have reliable checksums of their own. The other files
@@ -112,7 +113,7 @@ impl Backup {
         let mut checksum = Sha256::new();
         for file in list_field(node, "files").iter().filter(|file| !field(file, "name").ends_with(SST_SUFFIX))
         {
-            let path = self.store_dir(node)?.join(file_name(file, "name")?);
+            let path = self.store_dir(node)?.join(file_name_field(file, "name")?);
             checksum.update(fs::read(&path).map_err(file_error(&path))?);
         }
         Ok(Json::String(checksum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()))
@@ -131,8 +132,11 @@ impl Backup {
 
 /// The nodes in a `GYRE STATUS` reply that own slots and are down.
 fn down_owners(status: &Json) -> impl Iterator<Item = &Json> {
-    let owns = |node: &&Json| number_field(node, "replica-slots").is_ok_and(|slots| slots > 0);
-    list_field(status, "nodes").iter().filter(owns).filter(|node| node.get("up") != Some(&Json::Bool(true)))
+    let owns_slots = |node: &&Json| number_field(node, "replica-slots").is_ok_and(|slots| slots > 0);
+    list_field(status, "nodes")
+        .iter()
+        .filter(owns_slots)
+        .filter(|node| node.get("up") != Some(&Json::Bool(true)))
 }
 
 fn list_field<'a>(object: &'a Json, name: &str) -> &'a [Json] {
@@ -140,11 +144,13 @@ fn list_field<'a>(object: &'a Json, name: &str) -> &'a [Json] {
 }
 
 fn number_field(object: &Json, name: &'static str) -> Result<u64, BackupError> {
-    object.get(name).and_then(Json::as_u64).ok_or(BackupError::Malformed { name })
+    object.get(name).and_then(Json::as_u64).ok_or(BackupError::MalformedManifest { name })
 }
 
 /// Reads a field as a plain file name. Rejects paths, so that a malicious node cannot make this program write
 /// files outside the backup directory.
-fn file_name(object: &Json, name: &'static str) -> Result<String, BackupError> {
-    Some(field(object, name)).filter(|text| is_plain_name(text)).ok_or(BackupError::Malformed { name })
+fn file_name_field(object: &Json, name: &'static str) -> Result<String, BackupError> {
+    Some(field(object, name))
+        .filter(|text| is_plain_file_name(text))
+        .ok_or(BackupError::MalformedManifest { name })
 }

@@ -12,7 +12,7 @@ use indicatif::HumanCount;
 use redis::{Connection, RedisError, Value};
 
 use super::contents::now;
-use super::{Backup, BackupError, MANIFEST, down_owners, number_field};
+use super::{Backup, BackupError, MANIFEST_FILE, down_owners, number_field};
 use crate::client::acl::users::is_users_key;
 use crate::operator::import::server::databases;
 use crate::operator::import::sink::{self, Sink};
@@ -30,43 +30,45 @@ const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// that deleted keys may reappear.
 pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Result<(), BackupError> {
     let started = Instant::now();
-    let backup = if dir.join(MANIFEST).exists() { Some(Backup::open(dir)?) } else { Backup::newest(dir)? };
+    let backup =
+        if dir.join(MANIFEST_FILE).exists() { Some(Backup::open(dir)?) } else { Backup::newest(dir)? };
     let backup = backup.ok_or_else(|| BackupError::NoBackup { dir: dir.to_path_buf() })?;
     let status = json(&target.query(&["GYRE", "STATUS"])?);
-    let down: Vec<String> = down_owners(&status).map(|node| field(node, "address")).collect();
-    if !down.is_empty() {
-        return Err(BackupError::NodesDown { down_owners: down.join(", ") });
+    let down_addresses: Vec<String> = down_owners(&status).map(|node| field(node, "address")).collect();
+    if !down_addresses.is_empty() {
+        return Err(BackupError::NodesDown { down_owners: down_addresses.join(", ") });
     }
     let is_other_cluster = status.get("cluster-id") != backup.manifest.get("cluster-id");
-    let is_new_cluster =
-        is_other_cluster && is_empty(&mut sink::connect(target)?).map_err(|error| target.error(&error))?;
-    let (mut sink, mut users, mut check_at) = (Sink::open(target, false)?, None, started);
-    let keys = backup.for_each_key(|db, key, record| {
-        if !allow_resurrection && !is_new_cluster && Instant::now() >= check_at {
+    let is_new_cluster = is_other_cluster
+        && is_cluster_empty(&mut sink::connect(target)?).map_err(|error| target.error(&error))?;
+    let (mut sink, mut restore_users_command, mut next_age_check_at) =
+        (Sink::open(target, false)?, None, started);
+    let key_count = backup.for_each_key(|db, key, record| {
+        if !allow_resurrection && !is_new_cluster && Instant::now() >= next_age_check_at {
             check_age(target, &backup)?;
-            check_at = Instant::now() + AGE_CHECK_INTERVAL;
+            next_age_check_at = Instant::now() + AGE_CHECK_INTERVAL;
         }
         if is_users_key(db, key) {
-            users = Some(command(db, key, &record));
+            restore_users_command = Some(restore_command(db, key, &record));
             return Ok(());
         }
         send_in_chunks(KeyRef::new(db, key), &record, |rows| {
-            Ok(sink.send(0, key, &command(db, key, rows))?)
+            Ok(sink.queue_command(0, key, &restore_command(db, key, rows))?)
         })
     })?;
     let mut summary = sink.finish()?;
     // Restore the ACL users last, because they replace the cluster's current users. Afterward, the user that
     // runs the restore may no longer have access.
-    if let Some(users) = users {
+    if let Some(restore_users_command) = restore_users_command {
         let mut sink = Sink::open(target, false)?;
-        sink.send(0, b"ACL users", &users)?;
+        sink.queue_command(0, b"ACL users", &restore_users_command)?;
         summary.add(sink.finish()?);
     }
-    summary.check()?;
+    summary.check_no_failures()?;
     println!(
         "{}: {} keys in {:.1} s",
         backup.dir.display(),
-        HumanCount(keys),
+        HumanCount(key_count),
         started.elapsed().as_secs_f64()
     );
     if is_other_cluster && !is_new_cluster {
@@ -76,7 +78,7 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
         );
     }
     // The cluster skips a restored key only if the key's database was flushed after the backup.
-    if summary.existing > 0 {
+    if summary.keys_skipped > 0 {
         println!(
             "Some or all keys were not restored, because they were flushed after the backup. Restore into a new cluster to recover them."
         );
@@ -84,12 +86,12 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
     Ok(())
 }
 
-fn is_empty(connection: &mut Connection) -> Result<bool, RedisError> {
-    let mut sizes = redis::pipe();
+fn is_cluster_empty(connection: &mut Connection) -> Result<bool, RedisError> {
+    let mut pipeline = redis::pipe();
     for db in databases(connection)?.0 {
-        sizes.cmd("SELECT").arg(db).ignore().cmd("DBSIZE");
+        pipeline.cmd("SELECT").arg(db).ignore().cmd("DBSIZE");
     }
-    Ok(sizes.query::<Vec<u64>>(connection)?.iter().all(|keys| *keys == 0))
+    Ok(pipeline.query::<Vec<u64>>(connection)?.iter().all(|key_count| *key_count == 0))
 }
 
 /// Checks that the restore cannot bring back a deleted key: each tombstone must be in the backup or still in
@@ -109,10 +111,10 @@ fn check_age(target: &NodeClient, backup: &Backup) -> Result<(), BackupError> {
 
 /// Builds a `GYRE RESTORE` command. The database is an argument, because clients cannot SELECT the internal
 /// databases of scripts and users.
-fn command(db: u8, key: &[u8], rows: &Record) -> redis::Cmd {
-    let mut command = redis::cmd("GYRE");
-    command.arg("RESTORE").arg(key).arg(u32::from(db)).arg(rows.encoded());
-    command
+fn restore_command(db: u8, key: &[u8], rows: &Record) -> redis::Cmd {
+    let mut restore_command = redis::cmd("GYRE");
+    restore_command.arg("RESTORE").arg(key).arg(u32::from(db)).arg(rows.encoded());
+    restore_command
 }
 
 /// Splits `record` into chunks whose union is `record`, and calls `send` with each.
@@ -125,12 +127,15 @@ fn send_in_chunks(
     record: &Record,
     mut send: impl FnMut(&Record) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
-    let Some(kind) = record.kind(now()).filter(|_| record.bytes() > CHUNK_BYTES) else { return send(record) };
-    let shortest = record
+    let Some(kind) = record.collection_kind(now()).filter(|_| record.bytes() > CHUNK_BYTES) else {
+        return send(record);
+    };
+    let shortest_element = record
         .elements()
         .and_then(|elements| elements.iter(kind, 0).min_by_key(|element| element.value().len()));
-    let is_shortest =
-        |row: &Row<'_>| shortest.is_some_and(|shortest| row.cell == Cell::Element { id: shortest.id });
+    let is_shortest = |row: &Row<'_>| {
+        shortest_element.is_some_and(|shortest_element| row.cell == Cell::Element { id: shortest_element.id })
+    };
     let (live_row, mut rows) = (record.rows(key).find(is_shortest), record.rows(key).peekable());
     while rows.peek().is_some() {
         let (mut chunk, mut bytes) = (RecordBuilder::default(), 0);

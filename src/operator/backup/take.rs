@@ -13,8 +13,8 @@ use redis::Connection;
 use serde_json::Value as Json;
 
 use super::{
-    Backup, BackupError, MANIFEST, PARTIAL_DIR, SST_SUFFIX, down_owners, file_error, file_name, list_field,
-    number_field,
+    Backup, BackupError, MANIFEST_FILE, PARTIAL_DIR, SST_SUFFIX, down_owners, file_error, file_name_field,
+    list_field, number_field,
 };
 use crate::operator::import::{progress_bar, sink};
 use crate::operator::status::{NodeClient, field, json};
@@ -26,17 +26,17 @@ const NAME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3fZ";
 /// Takes a backup of the cluster that `client` connects to, and stores it in `dir`. The backup is written to
 /// the subdirectory [`PARTIAL_DIR`], and gets its final name only after it is complete and has been verified
 /// by reading every key.
-pub fn take(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
+pub fn take(client: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     if dir.to_string_lossy().contains("://") {
-        return Err(BackupError::Url { dir: dir.to_path_buf() });
+        return Err(BackupError::DestinationIsUrl { dir: dir.to_path_buf() });
     }
     let _lock = lock(dir)?;
     // Remove the files of a failed backup, which could fill the disk. If the removal fails, the next backup
     // tries again and reports the error.
-    take_under_lock(target, dir).inspect_err(|_| drop(fs::remove_dir_all(dir.join(PARTIAL_DIR))))
+    take_under_lock(client, dir).inspect_err(|_| drop(fs::remove_dir_all(dir.join(PARTIAL_DIR))))
 }
 
-fn take_under_lock(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
+fn take_under_lock(client: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     let (started, final_dir) =
         (Instant::now(), dir.join(jiff::Timestamp::now().strftime(NAME_FORMAT).to_string()));
     let partial_dir = dir.join(PARTIAL_DIR);
@@ -46,18 +46,18 @@ fn take_under_lock(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     // Only the directory's owner may access it, because the backup contains all keys, and ACLs do not protect
     // files.
     DirBuilder::new().mode(0o700).create(&partial_dir).map_err(file_error(&partial_dir))?;
-    let (mut sources, manifest) = create_checkpoints(target)?;
+    let (mut sources, manifest) = create_checkpoints(client)?;
     let (previous, mut backup) = (Backup::newest(dir)?, Backup { dir: partial_dir, manifest });
     let files = backup.nodes().iter().flat_map(|node| list_field(node, "files"));
-    let bytes = files.map(|file| number_field(file, "bytes")).sum::<Result<u64, _>>()?;
-    let bar = progress_bar(bytes, PROGRESS_TEMPLATE);
-    let downloaded: u64 =
-        in_parallel(&mut sources, |source| source.copy(&backup, previous.as_ref(), &bar))?.iter().sum();
+    let total_bytes = files.map(|file| number_field(file, "bytes")).sum::<Result<u64, _>>()?;
+    let bar = progress_bar(total_bytes, PROGRESS_TEMPLATE);
+    let downloaded_bytes: u64 =
+        in_parallel(&mut sources, |source| source.copy_files(&backup, previous.as_ref(), &bar))?.iter().sum();
     bar.finish_and_clear();
     drop(sources);
     backup.record_checksums()?;
-    let keys = backup.for_each_key(|_, _, _| Ok(()))?;
-    let path = backup.dir.join(MANIFEST);
+    let key_count = backup.for_each_key(|_, _, _| Ok(()))?;
+    let path = backup.dir.join(MANIFEST_FILE);
     fs::write(&path, backup.manifest.to_string()).map_err(file_error(&path))?;
     sync(&path)?;
     sync(&backup.dir)?;
@@ -66,21 +66,21 @@ fn take_under_lock(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     println!(
         "{}: keys: {}, nodes: {}, total size: {}, downloaded: {}, time: {:.1} s",
         final_dir.display(),
-        HumanCount(keys),
+        HumanCount(key_count),
         backup.nodes().len(),
-        HumanBytes(bytes),
-        HumanBytes(downloaded),
+        HumanBytes(total_bytes),
+        HumanBytes(downloaded_bytes),
         started.elapsed().as_secs_f64()
     );
     Ok(())
 }
 
 /// Takes a checkpoint on every node that is up. Returns those nodes and the manifest.
-fn create_checkpoints(target: &NodeClient) -> Result<(Vec<CheckpointSource>, Json), BackupError> {
-    let ring = json(&target.query(&["GYRE", "RING"])?);
-    let status = json(&target.query(&["GYRE", "STATUS"])?);
-    let sources = in_parallel(target.live_nodes()?, CheckpointSource::create_checkpoint)?;
-    if json(&target.query(&["GYRE", "STATUS"])?).get("epoch") != ring.get("epoch") {
+fn create_checkpoints(client: &NodeClient) -> Result<(Vec<CheckpointSource>, Json), BackupError> {
+    let ring = json(&client.query(&["GYRE", "RING"])?);
+    let status = json(&client.query(&["GYRE", "STATUS"])?);
+    let sources = in_parallel(client.live_nodes()?, CheckpointSource::create_checkpoint)?;
+    if json(&client.query(&["GYRE", "STATUS"])?).get("epoch") != ring.get("epoch") {
         return Err(BackupError::RingChanged);
     }
     let mut downtime_seconds = 0;
@@ -91,7 +91,7 @@ fn create_checkpoints(target: &NodeClient) -> Result<(Vec<CheckpointSource>, Jso
         );
         downtime_seconds = downtime_seconds.max(number_field(node, "down-seconds").unwrap_or_default());
     }
-    let nodes: Vec<&Json> = sources.iter().map(|source| &source.node).collect();
+    let nodes: Vec<&Json> = sources.iter().map(|source| &source.node_info).collect();
     let taken_at =
         nodes.iter().filter_map(|node| number_field(node, "taken-at-ms").ok()).min().unwrap_or_default();
     let manifest = serde_json::json!({
@@ -106,64 +106,71 @@ fn create_checkpoints(target: &NodeClient) -> Result<(Vec<CheckpointSource>, Jso
 
 /// A node that has taken a checkpoint, and the connection over which the checkpoint's files are downloaded.
 struct CheckpointSource {
-    target: NodeClient,
+    client: NodeClient,
     connection: Connection,
     /// The node's reply to `GYRE BACKUP`, which gives the node's ID and lists the files of its checkpoint.
-    node: Json,
+    node_info: Json,
 }
 
 impl CheckpointSource {
-    fn create_checkpoint(target: NodeClient) -> Result<CheckpointSource, BackupError> {
-        let mut connection = sink::connect(&target)?;
+    fn create_checkpoint(client: NodeClient) -> Result<CheckpointSource, BackupError> {
+        let mut connection = sink::connect(&client)?;
         let reply = redis::cmd("GYRE").arg("BACKUP").query(&mut connection);
-        Ok(CheckpointSource { node: json(&reply.map_err(|error| target.error(&error))?), target, connection })
+        Ok(CheckpointSource {
+            node_info: json(&reply.map_err(|error| client.error(&error))?),
+            client,
+            connection,
+        })
     }
 
     /// Copies the checkpoint's files into `backup`. Returns the number of bytes downloaded, which excludes
     /// the files that were hard-linked from the `previous` backup.
-    fn copy(
+    fn copy_files(
         &mut self,
         backup: &Backup,
         previous: Option<&Backup>,
         bar: &ProgressBar,
     ) -> Result<u64, BackupError> {
-        let (node, mut downloaded) = (self.node.clone(), 0);
-        let store = backup.store_dir(&node)?;
+        let (node_info, mut downloaded_bytes) = (self.node_info.clone(), 0);
+        let store = backup.store_dir(&node_info)?;
         fs::create_dir_all(&store).map_err(file_error(&store))?;
         let previous_store = previous.and_then(|previous| {
-            let same = previous.nodes().iter().find(|other| other.get("id") == node.get("id"))?;
-            Some((previous.store_dir(same).ok()?, list_field(same, "files")))
+            let previous_node =
+                previous.nodes().iter().find(|entry| entry.get("id") == node_info.get("id"))?;
+            Some((previous.store_dir(previous_node).ok()?, list_field(previous_node, "files")))
         });
-        for file in list_field(&node, "files") {
-            let (name, bytes) = (file_name(file, "name")?, number_field(file, "bytes")?);
-            let to = store.join(&name);
+        for file in list_field(&node_info, "files") {
+            let (name, bytes) = (file_name_field(file, "name")?, number_field(file, "bytes")?);
+            let destination = store.join(&name);
             // Only SST files are immutable, so only they can be shared with the previous backup. Fall back to
             // downloading if the file system has no hard links.
             let previous_copy = previous_store
                 .as_ref()
                 .filter(|(_, files)| name.ends_with(SST_SUFFIX) && files.contains(file));
-            if previous_copy.is_none_or(|(from, _)| fs::hard_link(from.join(&name), &to).is_err()) {
-                self.download(&name, bytes, &to)?;
-                downloaded += bytes;
+            if previous_copy.is_none_or(|(previous_dir, _)| {
+                fs::hard_link(previous_dir.join(&name), &destination).is_err()
+            }) {
+                self.download(&name, bytes, &destination)?;
+                downloaded_bytes += bytes;
             }
             bar.inc(bytes);
         }
         store.ancestors().take(2).try_for_each(sync)?;
-        Ok(downloaded)
+        Ok(downloaded_bytes)
     }
 
-    fn download(&mut self, name: &str, bytes: u64, to: &Path) -> Result<(), BackupError> {
-        let (mut file, mut offset) = (File::create_new(to).map_err(file_error(to))?, 0);
+    fn download(&mut self, name: &str, bytes: u64, destination: &Path) -> Result<(), BackupError> {
+        let (mut file, mut offset) = (File::create_new(destination).map_err(file_error(destination))?, 0);
         while offset < bytes {
             let chunk = redis::cmd("GYRE").arg("BACKUP").arg(name).arg(offset).query(&mut self.connection);
-            let chunk: Vec<u8> = chunk.map_err(|error| self.target.error(&error))?;
+            let chunk: Vec<u8> = chunk.map_err(|error| self.client.error(&error))?;
             if chunk.is_empty() {
-                return Err(file_error(to)(io::ErrorKind::UnexpectedEof.into()));
+                return Err(file_error(destination)(io::ErrorKind::UnexpectedEof.into()));
             }
-            file.write_all(&chunk).map_err(file_error(to))?;
+            file.write_all(&chunk).map_err(file_error(destination))?;
             offset += chunk.len() as u64;
         }
-        file.sync_all().map_err(file_error(to))
+        file.sync_all().map_err(file_error(destination))
     }
 }
 
@@ -187,7 +194,7 @@ fn lock(dir: &Path) -> Result<File, BackupError> {
         fs::create_dir_all(dir).and_then(|()| File::create(dir.join(".lock"))).map_err(file_error(dir))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(BackupError::Busy { dir: dir.to_path_buf() }),
+        Err(TryLockError::WouldBlock) => Err(BackupError::BackupInProgress { dir: dir.to_path_buf() }),
         Err(TryLockError::Error(error)) => Err(file_error(dir)(error)),
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct DevCertificates {
 
 impl DevCertificates {
     /// Generates the files under `dir`, unless a previous run already did. The CA's private key is discarded.
-    pub(super) fn prepare(dir: &Path) -> io::Result<DevCertificates> {
+    pub(super) fn generate_if_missing(dir: &Path) -> io::Result<DevCertificates> {
         let dir = std::path::absolute(dir)?.join("tls");
         let [ca, cert, key] = ["ca.crt", "gyre.crt", "gyre.key"].map(|name| dir.join(name));
         let files = DevCertificates { ca, cert, key };
@@ -31,13 +31,13 @@ impl DevCertificates {
             fs::create_dir_all(&dir)?;
             fs::write(&files.ca, ca)?;
             fs::write(&files.cert, cert)?;
-            create_private(&files.key)?.write_all(key.as_bytes())?;
+            create_private_file(&files.key)?.write_all(key.as_bytes())?;
         }
         Ok(files)
     }
 
     /// The TLS flags of `gyre server` for a node that serves clients on `port`.
-    pub(super) fn flags(&self, port: u16) -> Vec<String> {
+    pub(super) fn server_flags(&self, port: u16) -> Vec<String> {
         let pairs = [
             ("--tls-port", port.to_string()),
             ("--tls-cluster", "yes".into()),
@@ -75,6 +75,6 @@ fn generate() -> Result<[String; 3], rcgen::Error> {
 }
 
 /// Creates a file that only its owner can access.
-fn create_private(path: &Path) -> io::Result<File> {
+fn create_private_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }

@@ -34,7 +34,7 @@ impl NodeProcess {
     ) -> Result<NodeProcess, DevError> {
         let to_error = |action: String| move |source: io::Error| DevError::System { action, source };
         fs::create_dir_all(&spec.dir).map_err(to_error(format!("create {}", spec.dir.display())))?;
-        let path = spec.log();
+        let path = spec.log_path();
         let open = || -> io::Result<(File, File)> {
             let log = OpenOptions::new().create(true).append(true).open(&path)?;
             Ok((log.try_clone()?, log))
@@ -99,15 +99,15 @@ pub(super) fn tail(log: &Path) -> String {
     let bytes = read().unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().collect();
-    let last = lines.get(lines.len().saturating_sub(TAIL_LINES)..).unwrap_or_default();
-    last.iter().map(|line| format!("  {line}\n")).collect()
+    let last_lines = lines.get(lines.len().saturating_sub(TAIL_LINES)..).unwrap_or_default();
+    last_lines.iter().map(|line| format!("  {line}\n")).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn shell(dir: &Path, script: &str) -> NodeProcess {
+    fn start_shell_script(dir: &Path, script: &str) -> NodeProcess {
         let spec = DevNodeSpec { number: 1, port: 1, peer_port: 2, dir: dir.join("node-1") };
         NodeProcess::start(Path::new("/bin/sh"), &spec, &["-c".into(), script.into()], "64mb".as_ref())
             .unwrap()
@@ -121,23 +121,23 @@ mod tests {
     #[test]
     fn output_is_appended_to_the_log_across_runs() {
         let dir = tempfile::tempdir().unwrap();
-        let mut first = shell(dir.path(), "echo one, $GYRE_MEMORY");
+        let mut first = start_shell_script(dir.path(), "echo one, $GYRE_MEMORY");
         assert_eq!(wait(&mut first), "exit status: 0");
-        let mut second = shell(dir.path(), "echo two >&2; exit 3");
+        let mut second = start_shell_script(dir.path(), "echo two >&2; exit 3");
         assert_eq!(wait(&mut second), "exit status: 3");
-        assert_eq!(tail(&second.spec.log()), "  one, 64mb\n  two\n");
+        assert_eq!(tail(&second.spec.log_path()), "  one, 64mb\n  two\n");
     }
 
     #[test]
     fn terminate_sends_sigterm_and_kill_sends_sigkill() {
         let dir = tempfile::tempdir().unwrap();
-        let mut terminated = shell(dir.path(), "exec sleep 100");
-        terminated.terminate();
-        assert!(wait(&mut terminated).contains("15"));
-        let mut killed = shell(dir.path(), "exec sleep 100");
-        assert_eq!(killed.exit_status(), None);
-        killed.kill();
-        assert!(killed.exit_status().unwrap().contains('9'));
+        let mut terminated_node = start_shell_script(dir.path(), "exec sleep 100");
+        terminated_node.terminate();
+        assert!(wait(&mut terminated_node).contains("15"));
+        let mut killed_node = start_shell_script(dir.path(), "exec sleep 100");
+        assert_eq!(killed_node.exit_status(), None);
+        killed_node.kill();
+        assert!(killed_node.exit_status().unwrap().contains('9'));
     }
 
     #[test]

@@ -49,13 +49,13 @@ const MEMORY_VARIABLE: &str = "GYRE_MEMORY";
 #[derive(Clone, Debug)]
 pub struct DevOptions {
     /// Number of nodes, at least 1.
-    pub nodes: u16,
+    pub node_count: u16,
     /// The client port of the first node.
-    pub port: u16,
+    pub first_port: u16,
     /// The directory for data and logs.
     pub dir: PathBuf,
     /// Whether all ports except HTTP require TLS.
-    pub has_tls: bool,
+    pub requires_tls: bool,
     /// Additional `gyre server` flags for every node.
     pub server_flags: Vec<String>,
 }
@@ -110,7 +110,7 @@ pub(crate) struct DevNodeSpec {
 }
 
 impl DevNodeSpec {
-    pub(crate) fn log(&self) -> PathBuf {
+    pub(crate) fn log_path(&self) -> PathBuf {
         self.dir.join("log")
     }
 }
@@ -129,16 +129,16 @@ pub fn run(options: &DevOptions) -> Result<(), DevError> {
     let program = std::env::current_exe().map_err(system_error("find this program"))?;
     let node_specs = node_specs(options)?;
     check_ports(&node_specs)?;
-    let tls = options.has_tls.then(|| DevCertificates::prepare(&options.dir)).transpose();
+    let tls = options.requires_tls.then(|| DevCertificates::generate_if_missing(&options.dir)).transpose();
     let tls = tls.map_err(system_error("generate certificates"))?;
     let memory = std::env::var_os(MEMORY_VARIABLE)
-        .unwrap_or_else(|| memory::default_per_node(node_specs.len()).to_string().into());
+        .unwrap_or_else(|| memory::default_bytes_per_node(node_specs.len()).to_string().into());
     let mut nodes = Vec::new();
     for spec in &node_specs {
         match NodeProcess::start(
             &program,
             spec,
-            &arguments(options, &node_specs, spec, tls.as_ref()),
+            &server_arguments(options, &node_specs, spec, tls.as_ref()),
             &memory,
         ) {
             Ok(node) => nodes.push(node),
@@ -154,27 +154,27 @@ pub fn run(options: &DevOptions) -> Result<(), DevError> {
 }
 
 fn node_specs(options: &DevOptions) -> Result<Vec<DevNodeSpec>, DevError> {
-    let out_of_range = || DevError::PortOutOfRange { nodes: options.nodes, port: options.port };
+    let out_of_range = || DevError::PortOutOfRange { nodes: options.node_count, port: options.first_port };
     let dir = std::path::absolute(&options.dir)
         .map_err(|source| DevError::System { action: format!("find {}", options.dir.display()), source })?;
     let spec_at = |index: u16| {
-        let port = options.port.checked_add(index).ok_or_else(out_of_range)?;
+        let port = options.first_port.checked_add(index).ok_or_else(out_of_range)?;
         let peer_port = port.checked_add(PEER_PORT_OFFSET).ok_or_else(out_of_range)?;
         let number = index + 1;
         Ok(DevNodeSpec { number, port, peer_port, dir: dir.join(format!("node-{number}")) })
     };
-    (0..options.nodes).map(spec_at).collect()
+    (0..options.node_count).map(spec_at).collect()
 }
 
 /// The command-line arguments with which the node `spec` is started.
-fn arguments(
+fn server_arguments(
     options: &DevOptions,
     node_specs: &[DevNodeSpec],
     spec: &DevNodeSpec,
     tls: Option<&DevCertificates>,
 ) -> Vec<String> {
     let seeds: Vec<String> = node_specs.iter().map(|spec| format!("127.0.0.1:{}", spec.peer_port)).collect();
-    let mut arguments: Vec<String> = vec!["server".into()];
+    let mut server_arguments: Vec<String> = vec!["server".into()];
     for (flag, value) in [
         ("--dir", spec.dir.display().to_string()),
         ("--bind", "127.0.0.1".into()),
@@ -184,14 +184,14 @@ fn arguments(
     ] {
         // A single node needs no seeds.
         if flag != "--seeds" || node_specs.len() > 1 {
-            arguments.extend([flag.into(), value]);
+            server_arguments.extend([flag.into(), value]);
         }
     }
     if let Some(tls) = tls {
-        arguments.extend(tls.flags(spec.port));
+        server_arguments.extend(tls.server_flags(spec.port));
     }
-    arguments.extend(options.server_flags.iter().cloned());
-    arguments
+    server_arguments.extend(options.server_flags.iter().cloned());
+    server_arguments
 }
 
 /// Checks that every port can be bound, before any node is started.
@@ -221,13 +221,13 @@ fn supervise(
         return Ok(());
     }
     print(&connection_instructions(node_specs, tls));
-    let mut dead = BTreeSet::new();
+    let mut exited_nodes = BTreeSet::new();
     while signals.pending().next().is_none() {
         for node in nodes.iter_mut() {
             if let Some(status) = node.exit_status()
-                && dead.insert(node.spec.number)
+                && exited_nodes.insert(node.spec.number)
             {
-                let (number, log) = (node.spec.number, node.spec.log());
+                let (number, log) = (node.spec.number, node.spec.log_path());
                 print(&format!(
                     "Node {number} (port {}) has exited: {status}. Its log: {}\n",
                     node.spec.port,
@@ -235,7 +235,7 @@ fn supervise(
                 ));
             }
         }
-        if dead.len() == nodes.len() {
+        if exited_nodes.len() == nodes.len() {
             return Err(DevError::AllExited);
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -252,32 +252,32 @@ fn wait_for_bootstrap(
 ) -> Result<bool, DevError> {
     print(&format!("Starting {} nodes, logs in {}\n", node_specs.len(), log_pattern(node_specs)));
     let started = Instant::now();
-    let mut next_report = REPORT_INTERVAL;
-    let mut waiting: Vec<(&DevNodeSpec, String)> =
+    let mut next_report_after = REPORT_INTERVAL;
+    let mut unready_nodes: Vec<(&DevNodeSpec, String)> =
         node_specs.iter().map(|spec| (spec, String::from("starting"))).collect();
     while signals.pending().next().is_none() {
         for node in nodes.iter_mut() {
             if let Some(status) = node.exit_status() {
-                let (number, log) = (node.spec.number, node.spec.log());
+                let (number, log) = (node.spec.number, node.spec.log_path());
                 return Err(DevError::NodeExited { node: number, status, tail: child::tail(&log), log });
             }
         }
-        waiting.retain_mut(|(spec, reason)| match ready::check(spec.port, tls, node_specs.len()) {
+        unready_nodes.retain_mut(|(spec, reason)| match ready::check(spec.port, tls, node_specs.len()) {
             Ok(()) => {
                 print(&format!("Node {} on port {} has joined the ring\n", spec.number, spec.port));
                 false
             }
-            Err(latest) => {
-                *reason = latest;
+            Err(latest_reason) => {
+                *reason = latest_reason;
                 true
             }
         });
-        if waiting.is_empty() {
+        if unready_nodes.is_empty() {
             return Ok(true);
         }
-        if started.elapsed() >= next_report {
-            next_report += REPORT_INTERVAL;
-            for (spec, reason) in &waiting {
+        if started.elapsed() >= next_report_after {
+            next_report_after += REPORT_INTERVAL;
+            for (spec, reason) in &unready_nodes {
                 print(&format!("Still waiting for node {} on port {}: {reason}\n", spec.number, spec.port));
             }
         }
@@ -290,11 +290,12 @@ fn wait_for_bootstrap(
 /// running. If `gyre dev` receives a signal in the meantime, such as a second Ctrl-C, it kills the remaining
 /// nodes immediately.
 fn stop(nodes: &mut [NodeProcess], signals: &mut Signals) {
-    let running = nodes.iter_mut().filter_map(|node| node.exit_status().is_none().then_some(())).count();
-    if running == 0 {
+    let running_count =
+        nodes.iter_mut().filter_map(|node| node.exit_status().is_none().then_some(())).count();
+    if running_count == 0 {
         return;
     }
-    print(&format!("Stopping {running} nodes\n"));
+    print(&format!("Stopping {running_count} nodes\n"));
     nodes.iter_mut().for_each(NodeProcess::terminate);
     let started = Instant::now();
     while started.elapsed() < STOP_TIMEOUT && signals.pending().next().is_none() {
@@ -339,10 +340,10 @@ mod tests {
 
     fn options(nodes: u16, port: u16) -> DevOptions {
         DevOptions {
-            nodes,
-            port,
+            node_count: nodes,
+            first_port: port,
             dir: "/d".into(),
-            has_tls: false,
+            requires_tls: false,
             server_flags: vec!["--log-level".into(), "debug".into()],
         }
     }
@@ -355,7 +356,7 @@ mod tests {
             node_specs[2],
             DevNodeSpec { number: 3, port: 7002, peer_port: 17002, dir: "/d/node-3".into() }
         );
-        let line = arguments(&options, &node_specs, &node_specs[1], None).join(" ");
+        let line = server_arguments(&options, &node_specs, &node_specs[1], None).join(" ");
         assert_eq!(
             line,
             "server --dir /d/node-2 --bind 127.0.0.1 --port 7001 --peer-port 17001 \
@@ -367,7 +368,9 @@ mod tests {
     fn a_single_node_has_no_seeds() {
         let options = options(1, 7000);
         let node_specs = node_specs(&options).unwrap();
-        assert!(!arguments(&options, &node_specs, &node_specs[0], None).contains(&"--seeds".to_string()));
+        assert!(
+            !server_arguments(&options, &node_specs, &node_specs[0], None).contains(&"--seeds".to_string())
+        );
     }
 
     #[test]

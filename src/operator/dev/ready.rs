@@ -5,13 +5,13 @@ use crate::operator::status::NodeClient;
 
 /// Checks that the local node on `port` is ready to serve requests, and that its `CLUSTER INFO` reports at
 /// least `expected_nodes` known nodes. If the node is not ready, the error gives the reason.
-pub(super) fn check(port: u16, tls: Option<&DevCertificates>, nodes: usize) -> Result<(), String> {
+pub(super) fn check(port: u16, tls: Option<&DevCertificates>, expected_nodes: usize) -> Result<(), String> {
     let tls = tls.map(DevCertificates::client_options);
-    let target = NodeClient { host: "127.0.0.1".into(), port, user: None, password: None, tls };
-    match target.query(&["CLUSTER", "INFO"]) {
+    let client = NodeClient { host: "127.0.0.1".into(), port, user: None, password: None, tls };
+    match client.query(&["CLUSTER", "INFO"]) {
         Ok(reply) => {
             let text: String = redis::from_redis_value(reply).map_err(|error| error.to_string())?;
-            check_cluster_info(&text, nodes)
+            check_cluster_info(&text, expected_nodes)
         }
         // The node responds but requires a password, so nothing more can be checked. Treat it as ready.
         Err(error) if error.to_string().contains("NOAUTH") => Ok(()),
@@ -19,7 +19,7 @@ pub(super) fn check(port: u16, tls: Option<&DevCertificates>, nodes: usize) -> R
     }
 }
 
-fn check_cluster_info(cluster_info: &str, nodes: usize) -> Result<(), String> {
+fn check_cluster_info(cluster_info: &str, expected_nodes: usize) -> Result<(), String> {
     let field = |name: &str| {
         let mut pairs = cluster_info.lines().filter_map(|line| line.split_once(':'));
         pairs.find(|(field, _)| *field == name).map_or("", |(_, value)| value.trim())
@@ -28,9 +28,9 @@ fn check_cluster_info(cluster_info: &str, nodes: usize) -> Result<(), String> {
     if state != "ok" {
         return Err(format!("cluster_state is '{state}'"));
     }
-    let known: usize = field("cluster_known_nodes").parse().unwrap_or(0);
-    if known < nodes {
-        return Err(format!("the node knows only {known} of the {nodes} nodes"));
+    let known_nodes: usize = field("cluster_known_nodes").parse().unwrap_or(0);
+    if known_nodes < expected_nodes {
+        return Err(format!("the node knows only {known_nodes} of the {expected_nodes} nodes"));
     }
     // Gyre reports a slot as `pfail` if only a minority of the slot's replicas is up. That is the case while
     // the node is still connecting to its peers.
@@ -48,8 +48,10 @@ mod tests {
 
     #[test]
     fn a_node_is_ready_when_its_state_is_ok_and_it_knows_all_nodes() {
-        let info = |state: &str, known: usize, pfail: usize| {
-            format!("cluster_state:{state}\r\ncluster_slots_pfail:{pfail}\r\ncluster_known_nodes:{known}\r\n")
+        let info = |state: &str, known_nodes: usize, pfail: usize| {
+            format!(
+                "cluster_state:{state}\r\ncluster_slots_pfail:{pfail}\r\ncluster_known_nodes:{known_nodes}\r\n"
+            )
         };
         assert_eq!(check_cluster_info(&info("ok", 3, 0), 3), Ok(()));
         assert_eq!(

@@ -1,10 +1,10 @@
 //! Clock metrics.
 
-use super::{MetricFamilies, PeerGauges, float};
+use super::{MetricFamilies, PeerMetrics, float};
 
 /// The state of this node's clock.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ClockGauges {
+pub struct ClockMetrics {
     /// Whether the node's wall clock is *trusted*, which means that it agrees with the peers' clocks.
     pub is_trusted: bool,
     /// The correction that the node adds to its wall clock to match the time of its peers, in microseconds.
@@ -17,7 +17,7 @@ pub struct ClockGauges {
 }
 
 /// Adds the metrics of this node's clock.
-pub(super) fn add(out: &mut MetricFamilies, clock: &ClockGauges) {
+pub(super) fn add(out: &mut MetricFamilies, clock: &ClockMetrics) {
     let is_trusted = u64::from(clock.is_trusted);
     out.gauge(
         "gyre_clock_trusted",
@@ -25,7 +25,11 @@ pub(super) fn add(out: &mut MetricFamilies, clock: &ClockGauges) {
         is_trusted,
     );
     let help = "Correction that this node adds to its wall clock to match the time of its peers.";
-    out.float_gauges("gyre_clock_correction_seconds", help, [(&[][..], seconds(clock.correction_us))]);
+    out.float_gauges(
+        "gyre_clock_correction_seconds",
+        help,
+        [(&[][..], micros_to_seconds(clock.correction_us))],
+    );
     let help = "How far this node's hybrid logical clock is ahead of the current time. Peers reject \
                 messages whose timestamp is ahead by more than max-clock-drift.";
     out.float_gauges("gyre_clock_hlc_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
@@ -34,11 +38,11 @@ pub(super) fn add(out: &mut MetricFamilies, clock: &ClockGauges) {
 }
 
 /// Adds the metrics of the clock skew between this node and each peer whose clock it has measured.
-pub(super) fn add_peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
-    let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node.as_str())], peer)).collect();
+pub(super) fn add_peers(out: &mut MetricFamilies, peers: &[PeerMetrics]) {
+    let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node_id.as_str())], peer)).collect();
     let skew = |select: fn((i64, u64)) -> i64| {
-        let known = labels.iter().filter_map(|(labels, peer)| Some((labels, peer.clock_skew_us?)));
-        known.map(move |(labels, skew)| (&labels[..], seconds(select(skew))))
+        let measured_skews = labels.iter().filter_map(|(labels, peer)| Some((labels, peer.clock_skew_us?)));
+        measured_skews.map(move |(labels, skew)| (&labels[..], micros_to_seconds(select(skew))))
     };
     let help = "How far the wall clock of the peer is ahead of this node's.";
     out.float_gauges("gyre_peer_clock_skew_seconds", help, skew(|(ahead, _)| ahead));
@@ -47,7 +51,7 @@ pub(super) fn add_peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     out.float_gauges("gyre_peer_clock_skew_error_seconds", help, skew(|(_, error)| error.cast_signed()));
 }
 
-fn seconds(micros: i64) -> f64 {
+fn micros_to_seconds(micros: i64) -> f64 {
     // The conversion to `f64` is exact for up to 2^53 microseconds, which is about three centuries.
     micros as f64 / 1e6
 }
@@ -61,10 +65,13 @@ mod tests {
         let mut out = MetricFamilies::default();
         add(
             &mut out,
-            &ClockGauges { is_trusted: false, correction_us: -3_600_000_000, ahead_ms: 7, rejections: 2 },
+            &ClockMetrics { is_trusted: false, correction_us: -3_600_000_000, ahead_ms: 7, rejections: 2 },
         );
-        let peer =
-            |node: &str, clock_skew_us| PeerGauges { node: node.into(), clock_skew_us, ..Default::default() };
+        let peer = |node: &str, clock_skew_us| PeerMetrics {
+            node_id: node.into(),
+            clock_skew_us,
+            ..Default::default()
+        };
         add_peers(&mut out, &[peer("a", Some((1_500_000, 250))), peer("b", None)]);
         let text = out.text();
         for line in [
@@ -75,7 +82,7 @@ mod tests {
             "gyre_peer_clock_skew_seconds{peer=\"a\"} 1.5",
             "gyre_peer_clock_skew_error_seconds{peer=\"a\"} 0.00025",
         ] {
-            assert!(text.lines().any(|found| found == line), "{line} is missing:\n{text}");
+            assert!(text.lines().any(|rendered_line| rendered_line == line), "{line} is missing:\n{text}");
         }
         assert!(!text.contains("peer=\"b\""), "{text}");
     }

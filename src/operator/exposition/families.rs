@@ -31,7 +31,7 @@ impl MetricFamilies {
         let metrics = series.into_iter().map(|(labels, value)| {
             let mut counter = Counter::default();
             counter.set_value(float(value));
-            let mut metric = with_labels(labels);
+            let mut metric = metric_with_labels(labels);
             metric.set_counter(counter);
             metric
         });
@@ -57,7 +57,7 @@ impl MetricFamilies {
         let metrics = series.into_iter().map(|(labels, value)| {
             let mut gauge = Gauge::default();
             gauge.set_value(value);
-            let mut metric = with_labels(labels);
+            let mut metric = metric_with_labels(labels);
             metric.set_gauge(gauge);
             metric
         });
@@ -89,7 +89,7 @@ impl MetricFamilies {
 }
 
 /// A metric with these labels and no value yet.
-pub(super) fn with_labels(labels: Labels<'_>) -> Metric {
+pub(super) fn metric_with_labels(labels: Labels<'_>) -> Metric {
     let pair = |(name, value): &(&str, &str)| {
         let mut pair = LabelPair::default();
         pair.set_name((*name).into());

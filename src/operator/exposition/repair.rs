@@ -8,8 +8,10 @@ use super::MetricFamilies;
 /// completed anti-entropy.
 pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_seconds: Option<u64>) {
     let totals = &status.totals;
-    let outcomes =
-        [(&[("outcome", "completed")][..], totals.completed), (&[("outcome", "failed")][..], totals.failed)];
+    let outcomes = [
+        (&[("outcome", "completed")][..], totals.completed_sessions),
+        (&[("outcome", "failed")][..], totals.failed_sessions),
+    ];
     out.counters(
         "gyre_repair_sessions_total",
         "Anti-entropy sessions initiated by this node, by outcome.",
@@ -37,7 +39,7 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_se
     );
     let help = "Slots whose orphaned rows this node has handed off to the replicas of the slot. Orphaned \
                 rows are rows that a node stores although it is not one of their replicas.";
-    out.counter("gyre_repair_orphaned_slots_transferred_total", help, totals.orphaned_slots);
+    out.counter("gyre_repair_orphaned_slots_transferred_total", help, totals.orphaned_slots_handed_off);
     let running = |state: &PairState| matches!(state, PairState::Running { .. });
     let running = status.pairs.iter().filter(|pair| running(&pair.state)).count();
     out.gauge(
@@ -48,7 +50,7 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_se
     out.gauge(
         "gyre_repair_marked_slots",
         "Slots that are marked for repair, for example because a hint for one of their keys was dropped.",
-        status.marked as u64,
+        status.marked_slot_count as u64,
     );
     let help = "Time since the least recently repaired slot completed anti-entropy.";
     out.gauges("gyre_repair_age_seconds", help, repair_age_seconds.map(|seconds| (&[][..], seconds)));

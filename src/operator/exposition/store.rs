@@ -23,12 +23,12 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     out.gauge(
         "gyre_disk_free_bytes",
         "Free space on the store's disk, minus the space that the memtables will need when they are flushed.",
-        disk.free,
+        disk.free_bytes,
     );
     out.gauge(
         "gyre_disk_reserve_bytes",
         "Free disk space below which the node rejects all writes except deletes.",
-        disk.reserve,
+        disk.reserve_bytes,
     );
     out.gauge(
         "gyre_disk_full",
@@ -64,11 +64,11 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
         engine.table_bytes,
     );
     out.gauge("gyre_rocksdb_block_cache_bytes", "Bytes in the block cache.", engine.block_cache_bytes);
-    let readers = engine.table_readers_bytes;
+    let table_readers_bytes = engine.table_readers_bytes;
     out.gauge(
         "gyre_rocksdb_table_readers_bytes",
         "Memory used by the indexes and filters of SST files, outside the block cache.",
-        readers,
+        table_readers_bytes,
     );
     let levels: Vec<(String, u64)> =
         engine.files_at_level.iter().enumerate().map(|(level, files)| (level.to_string(), *files)).collect();
@@ -78,11 +78,11 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
         "SST files, by level of the LSM tree.",
         levels.iter().map(|(labels, files)| (&labels[..], *files)),
     );
-    let pending = engine.compaction_pending_bytes;
+    let pending_bytes = engine.compaction_pending_bytes;
     out.gauge(
         "gyre_rocksdb_compaction_pending_bytes",
         "Estimated bytes that pending compactions must rewrite.",
-        pending,
+        pending_bytes,
     );
     out.gauge("gyre_rocksdb_compactions_running", "Compactions running.", engine.compactions_running);
     out.gauge("gyre_rocksdb_flushes_running", "Memtable flushes running.", engine.flushes_running);
@@ -92,8 +92,8 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
         "Rate to which writes are throttled, in bytes per second; 0 if they are not throttled.",
         delayed_rate,
     );
-    let stopped = u64::from(engine.write_stopped);
-    out.gauge("gyre_rocksdb_write_stopped", "1 while writes wait for compaction.", stopped);
+    let is_write_stopped = u64::from(engine.is_write_stopped);
+    out.gauge("gyre_rocksdb_write_stopped", "1 while writes wait for compaction.", is_write_stopped);
     let errors = engine.background_errors;
     out.counter(
         "gyre_rocksdb_background_errors_total",
@@ -108,14 +108,14 @@ fn add_merkle_trees(out: &mut MetricFamilies, tree: &TreeStats) {
     out.gauge("gyre_merkle_keys", "Keys in the Merkle trees, including deleted keys.", tree.keys);
     out.gauge("gyre_merkle_leaves", "Leaves of the Merkle trees.", tree.leaves);
     out.gauge("gyre_merkle_bytes", "Bytes of the Merkle trees on disk, before compression.", tree.bytes);
-    let dirty = tree.dirty_segments;
+    let dirty_segments = tree.dirty_segments;
     out.gauge(
         "gyre_merkle_dirty_segments",
         "Segments (sixteenths of a slot) that have changed, so that their Merkle digests must be recomputed.",
-        dirty,
+        dirty_segments,
     );
-    let stale = tree.stale_slots;
-    out.gauge("gyre_merkle_stale_slots", "Slots whose entire Merkle tree must be recomputed.", stale);
+    let stale_slots = tree.stale_slots;
+    out.gauge("gyre_merkle_stale_slots", "Slots whose entire Merkle tree must be recomputed.", stale_slots);
     let marks = tree.marks_written;
     out.counter(
         "gyre_merkle_dirty_marks_total",

@@ -23,11 +23,11 @@ pub(super) fn add(out: &mut MetricFamilies, status: &GcStatus, watermark_age_sec
         "Rows removed by tombstone GC, including superseded rows.",
         rows,
     );
-    let waiting = status.slots_waiting as u64;
+    let pending_slots = status.slots_to_purge as u64;
     out.gauge(
         "gyre_tombstone_gc_pending_slots",
         "Slots in which tombstone GC has yet to remove the rows of deleted and expired keys.",
-        waiting,
+        pending_slots,
     );
     let help = "Nodes that block tombstone GC because they are down, or because they hold old rows that \
                 they have yet to hand off to other nodes.";

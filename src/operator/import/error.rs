@@ -53,7 +53,7 @@ pub enum ImportError {
     Signals(io::Error),
     /// `count` keys, commands or function libraries could not be imported. Everything else was imported.
     #[error("of the keys, commands and function libraries, {count} could not be imported:\n  {examples}")]
-    Incomplete { count: u64, examples: String },
+    SomeItemsFailed { count: u64, examples: String },
 }
 
 impl ImportError {
@@ -69,13 +69,13 @@ impl ImportError {
 
     /// Converts the error to [`ImportError::Unfinished`], whose message also tells the operator that the
     /// cluster has only some of the keys.
-    pub(super) fn unfinished(self) -> ImportError {
+    pub(super) fn into_unfinished(self) -> ImportError {
         ImportError::Unfinished { reason: self.into_reason() }
     }
 
     /// Converts an [`ImportError::Cluster`] to an [`ImportError::Staging`], and leaves other errors
     /// unchanged. Use it when the failed writes went to the staging node rather than to the cluster.
-    pub(super) fn while_staging(self) -> ImportError {
+    pub(super) fn into_staging_error(self) -> ImportError {
         if let ImportError::Cluster(error) = self { ImportError::staging(error) } else { self }
     }
 

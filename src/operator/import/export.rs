@@ -9,46 +9,46 @@ use std::time::Instant;
 use gyre_rdb::RdbWriter;
 
 use super::server::{ExpirySource, PROGRESS_TEMPLATE, databases, for_each_key, libraries};
-use super::{ImportError, ImportSummary, progress_bar, sink};
+use super::{ImportError, TransferSummary, progress_bar, sink};
 use crate::operator::status::NodeClient;
 
 /// Writes all keys and functions to an RDB file, reading them through `client`. The file appears at `path`
 /// only once it is complete.
-pub fn export(target: &NodeClient, path: &Path) -> Result<(), ImportError> {
+pub fn export(client: &NodeClient, path: &Path) -> Result<(), ImportError> {
     let started = Instant::now();
     let mut partial_path = path.as_os_str().to_owned();
     partial_path.push(".part");
     let partial_path = Path::new(&partial_path);
-    let written = write(target, partial_path).and_then(|summary| {
+    let write_result = write_rdb_file(client, partial_path).and_then(|summary| {
         fs::rename(partial_path, path).map_err(ImportError::io(path))?;
         Ok(summary)
     });
-    if written.is_err() {
+    if write_result.is_err() {
         // Ignore a failure to remove the partial file, which may never have been created. The error that made
         // the export fail is reported below.
         let _ = fs::remove_file(partial_path);
     }
-    println!("{} in {:.1} s", written?.text(), started.elapsed().as_secs_f64());
+    println!("{} in {:.1} s", write_result?.text(), started.elapsed().as_secs_f64());
     Ok(())
 }
 
-fn write(target: &NodeClient, path: &Path) -> Result<ImportSummary, ImportError> {
-    let name = format!("{}:{}", target.host, target.port);
-    let mut connection = sink::connect(target)?;
+fn write_rdb_file(client: &NodeClient, path: &Path) -> Result<TransferSummary, ImportError> {
+    let name = format!("{}:{}", client.host, client.port);
+    let mut connection = sink::connect(client)?;
     let io_error = ImportError::io(path);
     // Only the file's owner may read it, because it contains all keys and values.
-    let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-    let mut file = RdbWriter::new(BufWriter::new(created.map_err(&io_error)?)).map_err(&io_error)?;
-    for library in libraries(&mut connection).map_err(|error| target.error(&error))? {
-        file.library(&library).map_err(&io_error)?;
+    let create_result = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    let mut file = RdbWriter::new(BufWriter::new(create_result.map_err(&io_error)?)).map_err(&io_error)?;
+    for library in libraries(&mut connection).map_err(|error| client.error(&error))? {
+        file.add_library(&library).map_err(&io_error)?;
     }
-    let (databases, key_count) = databases(&mut connection).map_err(|error| target.error(&error))?;
-    let (bar, mut summary) = (progress_bar(key_count, PROGRESS_TEMPLATE), ImportSummary::default());
+    let (databases, key_count) = databases(&mut connection).map_err(|error| client.error(&error))?;
+    let (bar, mut summary) = (progress_bar(key_count, PROGRESS_TEMPLATE), TransferSummary::default());
     for db in databases {
         for_each_key(&mut connection, &name, (db, ExpirySource::Relative { skew_ms: 0 }), &bar, |key| {
-            summary.keys += 1;
-            let written = file.entry(db, &key.name, key.expiry_ms, &key.payload);
-            written.map_err(|error| ImportError::file(path, error))
+            summary.keys_written += 1;
+            let write_result = file.add_entry(db, &key.name, key.expiry_ms, &key.payload);
+            write_result.map_err(|error| ImportError::file(path, error))
         })?;
     }
     let mut output = file.finish().map_err(&io_error)?;

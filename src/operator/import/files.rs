@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 use gyre_rdb::{AofReader, DumpEntry, FileItem, Value, dump};
 use indicatif::ProgressBar;
 
-use super::replay::{AofReplay, postponed};
+use super::replay::{AofReplay, postponed_expiry_ms};
 use super::sink::{ImportValue, Sink, load_library};
-use super::{ImportError, ImportSummary, progress_bar};
+use super::{ImportError, TransferSummary, progress_bar};
 use crate::operator::status::NodeClient;
 
 /// Memory limit for decoding one key or command.
@@ -31,7 +31,7 @@ pub(super) fn import(
     target: &NodeClient,
     path: &Path,
     keep_existing: bool,
-) -> Result<ImportSummary, ImportError> {
+) -> Result<TransferSummary, ImportError> {
     let files = if path.is_dir() { manifest_files(path)? } else { vec![path.to_path_buf()] };
     let mut total_bytes = 0;
     for file in &files {
@@ -45,25 +45,26 @@ pub(super) fn import(
         // into the staging node, so that an error in them is found before anything is written to the cluster.
         needs_staging |= !file.is_file() || validate_file(file, files.last() == Some(file), &bar)?;
     }
-    let mut summary = ImportSummary::default();
+    let mut summary = TransferSummary::default();
     if needs_staging {
-        let replay = stage(&files, &bar, &mut summary).map_err(ImportError::while_staging)?;
+        let replay =
+            load_into_staging_node(&files, &bar, &mut summary).map_err(ImportError::into_staging_error)?;
         bar.finish_and_clear();
         // Discard the count of keys written to the staging node: `copy_to` counts the keys that reach the
         // cluster.
-        summary.keys = 0;
+        summary.keys_written = 0;
         summary.add(
             replay
                 .copy_to(target, keep_existing, &summary.incomplete_keys)
-                .map_err(ImportError::unfinished)?,
+                .map_err(ImportError::into_unfinished)?,
         );
         return Ok(summary);
     }
     for file in &files {
         let mut input = open(file, &bar)?;
         if begins_with_rdb(&mut input) {
-            let imported = import_rdb(target, (file, input), keep_existing, |at_ms| at_ms, &mut summary);
-            imported.map_err(ImportError::unfinished)?;
+            let import_result = import_rdb(target, (file, input), keep_existing, |at_ms| at_ms, &mut summary);
+            import_result.map_err(ImportError::into_unfinished)?;
         }
     }
     bar.finish_and_clear();
@@ -71,16 +72,16 @@ pub(super) fn import(
 }
 
 /// Loads `files` into a new staging node.
-fn stage(
+fn load_into_staging_node(
     files: &[PathBuf],
     bar: &ProgressBar,
-    summary: &mut ImportSummary,
+    summary: &mut TransferSummary,
 ) -> Result<AofReplay, ImportError> {
     let mut replay = AofReplay::start()?;
     for file in files {
         let mut input = open(file, bar)?;
         if begins_with_rdb(&mut input) {
-            input = import_rdb(replay.staging_client(), (file, input), false, postponed, summary)?;
+            input = import_rdb(replay.staging_client(), (file, input), false, postponed_expiry_ms, summary)?;
         }
         replay.run(AofReader::new(input, DECODED_BYTES_MAX), file, summary)?;
     }
@@ -88,8 +89,8 @@ fn stage(
 }
 
 fn open(file: &Path, bar: &ProgressBar) -> Result<impl BufRead, ImportError> {
-    let opened = File::open(file).map_err(ImportError::io(file))?;
-    Ok(BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read(opened)))
+    let opened_file = File::open(file).map_err(ImportError::io(file))?;
+    Ok(BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read(opened_file)))
 }
 
 /// Whether `input` begins with the first three letters of an RDB file's magic string, `REDIS` or `VALKEY`.
@@ -156,8 +157,8 @@ fn import_rdb<R: BufRead>(
     target: &NodeClient,
     (path, input): (&Path, R),
     keep_existing: bool,
-    map_deadline: fn(u64) -> u64,
-    summary: &mut ImportSummary,
+    map_expiry: fn(u64) -> u64,
+    summary: &mut TransferSummary,
 ) -> Result<R, ImportError> {
     let to_error = |error| ImportError::file(path, error);
     let mut file = gyre_rdb::RdbReader::open(input, DECODED_BYTES_MAX).map_err(to_error)?;
@@ -167,7 +168,7 @@ fn import_rdb<R: BufRead>(
         match item {
             Ok(FileItem::Library(source)) => load_library(target, &source, summary)?,
             Ok(FileItem::Entry(entry)) => {
-                put_entry(&mut sink, summary, &entry, entry.expiry_ms.map(map_deadline))?;
+                queue_entry(&mut sink, summary, &entry, entry.expiry_ms.map(map_expiry))?;
             }
             Err(read_error) => error = Some(read_error),
         }
@@ -176,19 +177,21 @@ fn import_rdb<R: BufRead>(
     error.map_or_else(|| Ok(file.into_input()), |error| Err(to_error(error)))
 }
 
-fn put_entry(
+fn queue_entry(
     sink: &mut Sink,
-    summary: &mut ImportSummary,
+    summary: &mut TransferSummary,
     entry: &DumpEntry,
-    expiry: Option<u64>,
+    expiry_ms: Option<u64>,
 ) -> Result<(), ImportError> {
     match &entry.value {
-        Ok(Value::String(string)) => sink.put(entry.db, &entry.key, expiry, ImportValue::String(string)),
+        Ok(Value::String(string)) => {
+            sink.queue_key(entry.db, &entry.key, expiry_ms, ImportValue::String(string))
+        }
         // Redis skips empty collections too.
         Ok(value) if value.is_empty_collection() => Ok(()),
-        Ok(value) => sink.put(entry.db, &entry.key, expiry, ImportValue::Dumped(&dump(value))),
+        Ok(value) => sink.queue_key(entry.db, &entry.key, expiry_ms, ImportValue::DumpPayload(&dump(value))),
         Err(reason) => {
-            summary.fail_key(entry.db, &entry.key, &reason.to_string());
+            summary.record_key_failure(entry.db, &entry.key, &reason.to_string());
             Ok(())
         }
     }

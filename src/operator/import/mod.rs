@@ -30,7 +30,7 @@ pub use staging::{SUPERVISOR_COMMAND, supervise};
 use super::status::NodeClient;
 
 /// Each failure is printed when it occurs. The summary at the end repeats at most this many of the failures.
-const EXAMPLES_MAX: usize = 10;
+const EXAMPLE_FAILURES_MAX: usize = 10;
 
 /// Tells the operator how to recognize an unfinished import. It is printed before the import starts, because
 /// a process that is killed by SIGKILL cannot print anything.
@@ -43,63 +43,65 @@ const UNFINISHED: &str = "The import is unfinished: keys are missing, but every 
 /// The result of an import, an export or a restore: how many keys and commands were written, were skipped or
 /// have failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ImportSummary {
+pub struct TransferSummary {
     /// Keys that were written.
-    keys: u64,
+    keys_written: u64,
     /// Keys that the cluster did not write. In an import, these keys already existed. In a restore, their
     /// database was flushed after the backup.
-    pub existing: u64,
+    pub keys_skipped: u64,
     /// Commands of an append-only file that were replayed successfully.
-    commands: u64,
+    commands_replayed: u64,
     /// Keys, commands and function libraries that could not be imported.
-    failed: u64,
+    failure_count: u64,
     /// The first few failures, with their reasons.
-    examples: Vec<String>,
+    example_failures: Vec<String>,
     /// The database and name of each key that could not be imported completely. The staging node may hold a
     /// partial value for such a key, so the key must not be copied from there to the cluster.
     incomplete_keys: HashSet<(u64, Vec<u8>)>,
 }
 
-impl ImportSummary {
-    fn fail(&mut self, name: &[u8], reason: &str) {
-        self.failed += 1;
+impl TransferSummary {
+    fn record_failure(&mut self, name: &[u8], reason: &str) {
+        self.failure_count += 1;
         let line = format!("{}: {reason}", String::from_utf8_lossy(name));
         eprintln!("failed: {line}");
-        if self.examples.len() < EXAMPLES_MAX {
-            self.examples.push(line);
+        if self.example_failures.len() < EXAMPLE_FAILURES_MAX {
+            self.example_failures.push(line);
         }
     }
 
-    fn fail_key(&mut self, db: u64, key: &[u8], reason: &str) {
-        self.fail(key, reason);
+    fn record_key_failure(&mut self, db: u64, key: &[u8], reason: &str) {
+        self.record_failure(key, reason);
         self.incomplete_keys.insert((db, key.to_vec()));
     }
 
-    pub fn add(&mut self, other: ImportSummary) {
-        self.keys += other.keys;
-        self.existing += other.existing;
-        self.commands += other.commands;
-        self.failed += other.failed;
+    pub fn add(&mut self, other: TransferSummary) {
+        self.keys_written += other.keys_written;
+        self.keys_skipped += other.keys_skipped;
+        self.commands_replayed += other.commands_replayed;
+        self.failure_count += other.failure_count;
         self.incomplete_keys.extend(other.incomplete_keys);
-        self.examples.extend(other.examples);
-        self.examples.truncate(EXAMPLES_MAX);
+        self.example_failures.extend(other.example_failures);
+        self.example_failures.truncate(EXAMPLE_FAILURES_MAX);
     }
 
     /// Returns an error if any key or command failed.
-    pub fn check(&self) -> Result<(), ImportError> {
-        match self.failed {
+    pub fn check_no_failures(&self) -> Result<(), ImportError> {
+        match self.failure_count {
             0 => Ok(()),
-            count => Err(ImportError::Incomplete { count, examples: self.examples.join("\n  ") }),
+            count => {
+                Err(ImportError::SomeItemsFailed { count, examples: self.example_failures.join("\n  ") })
+            }
         }
     }
 
     fn text(&self) -> String {
-        let mut text = format!("{} keys", HumanCount(self.keys));
-        if self.commands > 0 {
-            text += &format!(", {} commands replayed", HumanCount(self.commands));
+        let mut text = format!("{} keys", HumanCount(self.keys_written));
+        if self.commands_replayed > 0 {
+            text += &format!(", {} commands replayed", HumanCount(self.commands_replayed));
         }
-        if self.existing > 0 {
-            text += &format!("; {} more already existed", HumanCount(self.existing));
+        if self.keys_skipped > 0 {
+            text += &format!("; {} more already existed", HumanCount(self.keys_skipped));
         }
         text
     }
@@ -114,22 +116,22 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
     if !is_server && !Path::new(source).try_exists().map_err(ImportError::io(source.as_ref()))? {
         return Err(ImportError::NoSource { name: source.to_string() });
     }
-    report_signals().map_err(ImportError::Signals)?;
+    install_signal_handler().map_err(ImportError::Signals)?;
     // Connect first, so that a wrong address or password is reported before a long replay.
     target.connect()?;
     eprintln!("{START_NOTICE}");
     let summary = if is_server {
-        server::import(target, source, keep_existing).map_err(ImportError::unfinished)?
+        server::import(target, source, keep_existing).map_err(ImportError::into_unfinished)?
     } else {
         files::import(target, source.as_ref(), keep_existing)?
     };
     println!("{} in {:.1} s", summary.text(), started.elapsed().as_secs_f64());
-    summary.check()
+    summary.check_no_failures()
 }
 
 /// Installs a handler for SIGINT and SIGTERM, which prints that the import is unfinished and exits the
 /// process. An interrupted import needs no rollback, because every key that it has written is complete.
-fn report_signals() -> std::io::Result<()> {
+fn install_signal_handler() -> std::io::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     std::thread::spawn(move || {
         if let Some(signal) = signals.forever().next() {
@@ -153,11 +155,12 @@ mod tests {
 
     #[test]
     fn adding_summaries_sums_their_counts_and_keeps_only_the_first_few_example_failures() {
-        let mut summary = ImportSummary { keys: 1_000, existing: 2, ..ImportSummary::default() };
-        (0..20).for_each(|number| summary.fail(format!("key{number}").as_bytes(), "no"));
+        let mut summary =
+            TransferSummary { keys_written: 1_000, keys_skipped: 2, ..TransferSummary::default() };
+        (0..20).for_each(|number| summary.record_failure(format!("key{number}").as_bytes(), "no"));
         summary.add(summary.clone());
-        assert_eq!((summary.failed, summary.examples.len()), (40, EXAMPLES_MAX));
-        assert_eq!(summary.examples[0], "key0: no");
+        assert_eq!((summary.failure_count, summary.example_failures.len()), (40, EXAMPLE_FAILURES_MAX));
+        assert_eq!(summary.example_failures[0], "key0: no");
         assert_eq!(summary.text(), "2,000 keys; 4 more already existed");
     }
 }

@@ -23,14 +23,14 @@ use redis::{Cmd, Connection, ConnectionLike, ServerError, Value};
 use super::server::{self, ExpirySource};
 use super::sink::{self, Sink, is_permanent};
 use super::staging::StagingNode;
-use super::{ImportError, ImportSummary, progress_bar};
+use super::{ImportError, TransferSummary, progress_bar};
 use crate::client::table::{self, Command};
 use crate::operator::status::NodeClient;
 
 /// The amount added to every absolute expiry time on the staging node: a thousand years.
 const POSTPONEMENT_MS: u64 = 1_000 * 365 * 86_400_000;
 /// The latest expiry time that commands such as `PEXPIREAT` accept.
-const DEADLINE_MS_MAX: u64 = i64::MAX.unsigned_abs();
+const EXPIRY_MS_MAX: u64 = i64::MAX.unsigned_abs();
 
 /// Limits of one pipelined batch.
 const BATCH_COMMANDS: usize = 1_000;
@@ -50,23 +50,29 @@ pub(super) struct AofReplay {
     /// The selected database.
     db: u64,
     /// Encoded commands that have not been sent yet.
-    packed: Vec<u8>,
+    encoded_commands: Vec<u8>,
     /// The same commands in parsed form, each with the database in which it runs.
-    pending: Vec<(u64, OwnedArgs)>,
+    pending_commands: Vec<(u64, OwnedArgs)>,
 }
 
 impl AofReplay {
     pub(super) fn start() -> Result<AofReplay, ImportError> {
         let staging = StagingNode::start()?;
-        let connection = sink::connect(&staging.target).map_err(ImportError::staging)?;
-        Ok(AofReplay { connection, staging, db: 0, packed: Vec::new(), pending: Vec::new() })
+        let connection = sink::connect(&staging.client).map_err(ImportError::staging)?;
+        Ok(AofReplay {
+            connection,
+            staging,
+            db: 0,
+            encoded_commands: Vec::new(),
+            pending_commands: Vec::new(),
+        })
     }
 
     /// A client for the staging node, with which the caller loads the RDB snapshot that precedes the
     /// commands. The caller must pass the expiry times of the snapshot's keys through
     /// [`postponed_expiry_ms`].
     pub(super) fn staging_client(&self) -> &NodeClient {
-        &self.staging.target
+        &self.staging.client
     }
 
     /// Runs `commands`, which are read from `file`, on the staging node. As in Redis, the last command is
@@ -75,7 +81,7 @@ impl AofReplay {
         &mut self,
         commands: AofReader<R>,
         file: &Path,
-        summary: &mut ImportSummary,
+        summary: &mut TransferSummary,
     ) -> Result<(), ImportError> {
         // The commands of a transaction are collected here until `EXEC`, and then sent without `MULTI` and
         // `EXEC`, so that each gets its own reply. They need no isolation, because the staging node has no
@@ -95,8 +101,8 @@ impl AofReplay {
                 transaction.get_or_insert_default();
             } else if is_keyword(name, "exec") {
                 transaction.take().into_iter().flatten().try_for_each(|argv| self.push(argv, summary))?;
-            } else if let Some(queued) = &mut transaction {
-                queued.push(argv);
+            } else if let Some(queued_commands) = &mut transaction {
+                queued_commands.push(argv);
             } else {
                 self.push(argv, summary)?;
             }
@@ -108,27 +114,31 @@ impl AofReplay {
     }
 
     /// Adds a command to the current batch, and sends the batch if it is full.
-    fn push(&mut self, mut argv: CommandArgs, summary: &mut ImportSummary) -> Result<(), ImportError> {
+    fn push(&mut self, mut argv: CommandArgs, summary: &mut TransferSummary) -> Result<(), ImportError> {
         if let [name, db] = argv.as_slice()
             && is_keyword(name, "select")
         {
-            self.db = number(db).unwrap_or(self.db);
+            self.db = parse_number(db).unwrap_or(self.db);
         }
-        postpone_deadline(&mut argv);
-        Cmd::new().arg(&argv).write_packed_command(&mut self.packed);
-        self.pending.push((self.db, argv.iter().collect()));
-        let is_full = self.pending.len() >= BATCH_COMMANDS || self.packed.len() >= BATCH_BYTES;
+        postpone_expiry_argument(&mut argv);
+        Cmd::new().arg(&argv).write_packed_command(&mut self.encoded_commands);
+        self.pending_commands.push((self.db, argv.iter().collect()));
+        let is_full =
+            self.pending_commands.len() >= BATCH_COMMANDS || self.encoded_commands.len() >= BATCH_BYTES;
         if is_full { self.flush(summary) } else { Ok(()) }
     }
 
     /// Sends the pending commands to the staging node, and records their results in `summary`.
-    fn flush(&mut self, summary: &mut ImportSummary) -> Result<(), ImportError> {
-        if self.pending.is_empty() {
+    fn flush(&mut self, summary: &mut TransferSummary) -> Result<(), ImportError> {
+        if self.pending_commands.is_empty() {
             return Ok(());
         }
-        let replies = self.connection.req_packed_commands(&self.packed, 0, self.pending.len());
-        self.packed.clear();
-        for ((db, command), reply) in self.pending.drain(..).zip(replies.map_err(ImportError::staging)?) {
+        let replies =
+            self.connection.req_packed_commands(&self.encoded_commands, 0, self.pending_commands.len());
+        self.encoded_commands.clear();
+        for ((db, command), reply) in
+            self.pending_commands.drain(..).zip(replies.map_err(ImportError::staging)?)
+        {
             let args = command.args();
             let label = || args.iter().take(2).collect::<Vec<_>>().join(&b' ');
             // `has_diverged` means that the keys which the command writes may now have other values on the
@@ -147,7 +157,7 @@ impl AofReplay {
                 }
                 Value::ServerError(error) => (sink::error_text(&error), !fails_in_redis_too(&error)),
                 _ => {
-                    summary.commands += 1;
+                    summary.commands_replayed += 1;
                     continue;
                 }
             };
@@ -162,7 +172,7 @@ impl AofReplay {
                 reason += "; if the script writes keys that it does not declare, those keys are imported \
                            without the script's changes";
             }
-            summary.fail(&label(), &reason);
+            summary.record_failure(&label(), &reason);
         }
         Ok(())
     }
@@ -173,9 +183,9 @@ impl AofReplay {
         mut self,
         target: &NodeClient,
         keep_existing: bool,
-        incomplete: &HashSet<(u64, Vec<u8>)>,
-    ) -> Result<ImportSummary, ImportError> {
-        let (connection, mut summary) = (&mut self.connection, ImportSummary::default());
+        incomplete_keys: &HashSet<(u64, Vec<u8>)>,
+    ) -> Result<TransferSummary, ImportError> {
+        let (connection, mut summary) = (&mut self.connection, TransferSummary::default());
         for library in server::libraries(connection).map_err(ImportError::staging)? {
             sink::load_library(target, &library, &mut summary)?;
         }
@@ -184,16 +194,17 @@ impl AofReplay {
             (Sink::open(target, keep_existing)?, progress_bar(key_count, server::PROGRESS_TEMPLATE));
         for db in databases {
             server::for_each_key(connection, STAGING_NAME, (db, ExpirySource::Absolute), &bar, |mut key| {
-                if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
+                if !incomplete_keys.is_empty() && incomplete_keys.contains(&(db, key.name.clone())) {
                     return Ok(());
                 }
                 // Undo the postponement of the expiry time, with two exceptions. An expiry time that came
                 // from a relative TTL was never postponed. An expiry time that equals `EXPIRY_MS_MAX` was
                 // capped when it was postponed, so its original value is unknown.
-                let is_postponed = |at: &u64| (POSTPONEMENT_MS..DEADLINE_MS_MAX).contains(at);
-                key.expiry_ms =
-                    key.expiry_ms.map(|at| if is_postponed(&at) { at - POSTPONEMENT_MS } else { at });
-                key.put(db, &mut sink)
+                let is_postponed = |expiry_ms: &u64| (POSTPONEMENT_MS..EXPIRY_MS_MAX).contains(expiry_ms);
+                key.expiry_ms = key.expiry_ms.map(|expiry_ms| {
+                    if is_postponed(&expiry_ms) { expiry_ms - POSTPONEMENT_MS } else { expiry_ms }
+                });
+                key.queue_write(db, &mut sink)
             })?;
         }
         bar.finish_and_clear();
@@ -203,8 +214,8 @@ impl AofReplay {
 }
 
 /// The postponed expiry time that is stored on the staging node in place of the real one, `expiry_ms`.
-pub(super) fn postponed(at_ms: u64) -> u64 {
-    at_ms.saturating_add(POSTPONEMENT_MS).min(DEADLINE_MS_MAX)
+pub(super) fn postponed_expiry_ms(expiry_ms: u64) -> u64 {
+    expiry_ms.saturating_add(POSTPONEMENT_MS).min(EXPIRY_MS_MAX)
 }
 
 /// The database and name of each key that the command `args` may change when it runs with database `db`
@@ -217,10 +228,10 @@ fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
     let keys = command.keys(args).filter(|(_, flags)| !flags.contains("RO") || command.name == "xreadgroup");
     let keys = keys.map(|(index, _)| args.arg(index));
     match command.name {
-        "move" => vec![(db, args.arg(1)), (number(args.arg(2)).unwrap_or(db), args.arg(1))],
+        "move" => vec![(db, args.arg(1)), (parse_number(args.arg(2)).unwrap_or(db), args.arg(1))],
         "copy" => {
             let destination_db = args.from(3).iter().skip_while(|arg| !is_keyword(arg, "db")).nth(1);
-            vec![(destination_db.and_then(number).unwrap_or(db), args.arg(2))]
+            vec![(destination_db.and_then(parse_number).unwrap_or(db), args.arg(2))]
         }
         _ => keys.map(|key| (db, key)).collect(),
     }
@@ -228,9 +239,11 @@ fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
 
 /// Whether the command `args` reads one of `incomplete_keys` and writes a key that is not among them. The
 /// written key may then get a wrong value too.
-fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete: &HashSet<(u64, Vec<u8>)>) -> bool {
-    let is_incomplete = |db: u64, key: &[u8]| incomplete.contains(&(db, key.to_vec()));
-    let Some(command) = table::find_by_args(args).filter(|_| !incomplete.is_empty()) else { return false };
+fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete_keys: &HashSet<(u64, Vec<u8>)>) -> bool {
+    let is_incomplete = |db: u64, key: &[u8]| incomplete_keys.contains(&(db, key.to_vec()));
+    let Some(command) = table::find_by_args(args).filter(|_| !incomplete_keys.is_empty()) else {
+        return false;
+    };
     command.keys(args).any(|(index, flags)| flags.contains("access") && is_incomplete(db, args.arg(index)))
         && written_keys(db, args).into_iter().any(|(db, key)| !is_incomplete(db, key))
 }
@@ -242,19 +255,19 @@ fn fails_in_redis_too(error: &ServerError) -> bool {
 }
 
 /// If the command `argv` has an absolute expiry time among its arguments, postpones that time.
-fn postpone_deadline(argv: &mut [Vec<u8>]) {
+fn postpone_expiry_argument(argv: &mut [Vec<u8>]) {
     let [name, arguments @ ..] = argv else { return };
     let postpone = |arg: &mut Vec<u8>, unit_ms: u64| {
         // A negative time is in the past, so treat it as 0.
-        let at_ms = number(arg).unwrap_or(0).saturating_mul(unit_ms);
-        *arg = (postponed(at_ms) / unit_ms).to_string().into_bytes();
+        let expiry_ms = parse_number(arg).unwrap_or(0).saturating_mul(unit_ms);
+        *arg = (postponed_expiry_ms(expiry_ms) / unit_ms).to_string().into_bytes();
     };
     match (name.to_ascii_lowercase().as_slice(), arguments) {
         (b"pexpireat", [_, time, ..]) => postpone(time, 1),
         (b"expireat", [_, time, ..]) => postpone(time, 1_000),
         (b"set", [_, _, options @ ..]) | (b"getex", [_, options @ ..]) => {
-            for (unit, unit_ms) in [("pxat", 1), ("exat", 1_000)] {
-                if let Some(index) = options.iter().position(|option| is_keyword(option, unit))
+            for (keyword, unit_ms) in [("pxat", 1), ("exat", 1_000)] {
+                if let Some(index) = options.iter().position(|option| is_keyword(option, keyword))
                     && let Some(time) = options.get_mut(index + 1)
                 {
                     postpone(time, unit_ms);
@@ -262,7 +275,7 @@ fn postpone_deadline(argv: &mut [Vec<u8>]) {
             }
         }
         (b"restore" | b"restore-asking", [_, time, _, options @ ..])
-            if number(time) != Some(0) && options.iter().any(|option| is_keyword(option, "absttl")) =>
+            if parse_number(time) != Some(0) && options.iter().any(|option| is_keyword(option, "absttl")) =>
         {
             postpone(time, 1);
         }
@@ -274,7 +287,7 @@ fn is_keyword(arg: &[u8], name: &str) -> bool {
     arg.eq_ignore_ascii_case(name.as_bytes())
 }
 
-fn number(arg: &[u8]) -> Option<u64> {
+fn parse_number(arg: &[u8]) -> Option<u64> {
     std::str::from_utf8(arg).ok()?.parse().ok()
 }
 
@@ -298,7 +311,7 @@ mod tests {
             ("PEXPIREAT", "PEXPIREAT"),
         ] {
             let mut argv: CommandArgs = line.split(' ').map(|arg| arg.as_bytes().to_vec()).collect();
-            postpone_deadline(&mut argv);
+            postpone_expiry_argument(&mut argv);
             assert_eq!(argv.join(&b' '), expected.as_bytes(), "{line}");
         }
     }

@@ -14,8 +14,8 @@ use redis::{
     RedisError, Value,
 };
 
-use super::sink::{ImportValue, Sink, TIMEOUT, load_library};
-use super::{ImportError, ImportSummary, progress_bar};
+use super::sink::{IO_TIMEOUT, ImportValue, Sink, load_library};
+use super::{ImportError, TransferSummary, progress_bar};
 use crate::operator::status::NodeClient;
 
 /// Timeout for connecting. Without it, a TLS connection to a port that does not use TLS would hang: the
@@ -45,14 +45,14 @@ pub(super) struct DumpedKey {
 
 impl DumpedKey {
     /// Queues the write of this key to database `db`.
-    pub(super) fn put(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
+    pub(super) fn queue_write(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
         // A payload whose first byte is 0 holds a string. Decode it, because `SET` is faster than `RESTORE`.
         let string = self.payload.starts_with(&[0]).then(|| restore(&self.payload, STRING_BYTES_MAX));
         let value = match &string {
             Some(Ok(gyre_rdb::Value::String(string))) => ImportValue::String(string),
-            _ => ImportValue::Dumped(&self.payload),
+            _ => ImportValue::DumpPayload(&self.payload),
         };
-        sink.put(db, &self.name, self.expiry_ms, value)
+        sink.queue_key(db, &self.name, self.expiry_ms, value)
     }
 }
 
@@ -89,7 +89,7 @@ impl ExpirySource {
     /// The number of milliseconds to add to the result of [`ExpirySource::command`] to obtain an absolute
     /// expiry time. For `PTTL` that number is the current Unix time, so call this method as soon as the
     /// result has arrived.
-    fn origin_ms(self) -> u64 {
+    fn base_time_ms(self) -> u64 {
         match self {
             ExpirySource::Absolute => 0,
             ExpirySource::Relative { skew_ms } => now_ms().saturating_add_signed(skew_ms),
@@ -107,18 +107,18 @@ pub(super) fn import(
     target: &NodeClient,
     url: &str,
     keep_existing: bool,
-) -> Result<ImportSummary, ImportError> {
+) -> Result<TransferSummary, ImportError> {
     let info = url.into_connection_info().map_err(|error| ImportError::server(url, &error))?;
     let name = info.addr().to_string();
     let to_error = |error: RedisError| ImportError::server(&name, &error);
     let mut first_connection = connect(info.clone()).map_err(to_error)?;
-    let mut summary = ImportSummary::default();
+    let mut summary = TransferSummary::default();
     match libraries(&mut first_connection) {
         Ok(libraries) => {
             libraries.iter().try_for_each(|library| load_library(target, library, &mut summary))?;
         }
         Err(error) if error.code().is_some() => {
-            summary.fail(b"function libraries (FUNCTION LIST)", &error.to_string());
+            summary.record_failure(b"function libraries (FUNCTION LIST)", &error.to_string());
         }
         Err(error) => return Err(to_error(error)),
     }
@@ -147,8 +147,8 @@ fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
     let connection = Client::open(info)?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
     // Without these timeouts, a source that vanishes without closing the connection would stall the import
     // forever.
-    connection.set_read_timeout(Some(TIMEOUT))?;
-    connection.set_write_timeout(Some(TIMEOUT))?;
+    connection.set_read_timeout(Some(IO_TIMEOUT))?;
+    connection.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(connection)
 }
 
@@ -164,14 +164,15 @@ fn import_from(
     expiry_source: ExpirySource,
     sink: &mut Sink,
 ) -> Result<(), ImportError> {
-    let found = match only_db {
+    let databases_and_key_count = match only_db {
         Some(db) => key_counts(connection).map(|counts| (vec![db], counts.get(&db).copied().unwrap_or(0))),
         None => databases(connection),
     };
-    let (databases, key_count) = found.map_err(|error| ImportError::server(name, &error))?;
+    let (databases, key_count) =
+        databases_and_key_count.map_err(|error| ImportError::server(name, &error))?;
     let bar = progress_bar(key_count, PROGRESS_TEMPLATE);
     for db in databases {
-        for_each_key(connection, name, (db, expiry_source), &bar, |key| key.put(db, sink))?;
+        for_each_key(connection, name, (db, expiry_source), &bar, |key| key.queue_write(db, sink))?;
     }
     bar.finish_and_clear();
     Ok(())
@@ -202,11 +203,11 @@ pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisEr
 /// The number of keys in each database that `INFO` lists.
 fn key_counts(connection: &mut Connection) -> Result<BTreeMap<u64, u64>, RedisError> {
     let info: String = redis::cmd("INFO").arg("keyspace").query(connection)?;
-    let count = |line: &str| {
-        let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
-        Some((db.parse().ok()?, rest.split(',').next()?.parse().ok()?))
+    let parse_line = |line: &str| {
+        let (db, fields) = line.strip_prefix("db")?.split_once(":keys=")?;
+        Some((db.parse().ok()?, fields.split(',').next()?.parse().ok()?))
     };
-    Ok(info.lines().filter_map(count).collect())
+    Ok(info.lines().filter_map(parse_line).collect())
 }
 
 /// The masters of the Redis Cluster that the server at `address` belongs to. Empty for a standalone server.
@@ -234,17 +235,20 @@ fn masters(
 
 /// The source code of the server's function libraries. Empty if the server is too old to support functions.
 pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, RedisError> {
-    let all = match redis::cmd("FUNCTION").arg("LIST").arg("WITHCODE").query::<Vec<Value>>(connection) {
-        Err(error) if error.detail().is_some_and(|text| text.starts_with("unknown command")) => Vec::new(),
-        other => other?,
-    };
+    let libraries_reply =
+        match redis::cmd("FUNCTION").arg("LIST").arg("WITHCODE").query::<Vec<Value>>(connection) {
+            Err(error) if error.detail().is_some_and(|text| text.starts_with("unknown command")) => {
+                Vec::new()
+            }
+            other => other?,
+        };
     let code = |library: &Value| {
         let mut fields = library.as_map_iter()?;
         let (_, code) = fields
             .find(|(name, _)| String::from_redis_value_ref(name).is_ok_and(|name| name == "library_code"))?;
         Vec::from_redis_value_ref(code).ok()
     };
-    Ok(all.iter().filter_map(code).collect())
+    Ok(libraries_reply.iter().filter_map(code).collect())
 }
 
 /// Calls `visit` with each key of database `db`, and advances `bar`. `name` identifies the server in errors.
@@ -257,38 +261,38 @@ pub(super) fn for_each_key(
 ) -> Result<(), ImportError> {
     let to_error = |error: RedisError| ImportError::server(name, &error);
     redis::cmd("SELECT").arg(db).exec(connection).map_err(to_error)?;
-    let (mut cursor, mut names): (u64, Vec<Vec<u8>>) =
+    let (mut cursor, mut key_names): (u64, Vec<Vec<u8>>) =
         redis::cmd("SCAN").arg(0).arg("COUNT").arg(SCAN_COUNT).query(connection).map_err(to_error)?;
     let mut pipeline_keys = PIPELINE_KEYS_INITIAL;
-    while !names.is_empty() || cursor != 0 {
-        let remaining = names.split_off(pipeline_keys.min(names.len()));
+    while !key_names.is_empty() || cursor != 0 {
+        let remaining_names = key_names.split_off(pipeline_keys.min(key_names.len()));
         let mut pipe = redis::pipe();
-        for name in &names {
+        for name in &key_names {
             pipe.cmd("DUMP").arg(name).cmd(expiry_source.command()).arg(name);
         }
         // Pipeline the next `SCAN` with the last keys of the current page.
-        let includes_scan = remaining.is_empty() && cursor != 0;
+        let includes_scan = remaining_names.is_empty() && cursor != 0;
         if includes_scan {
             pipe.cmd("SCAN").arg(cursor).arg("COUNT").arg(SCAN_COUNT);
         }
-        let count = names.len() * 2 + usize::from(includes_scan);
+        let reply_count = key_names.len() * 2 + usize::from(includes_scan);
         let replies =
-            connection.req_packed_commands(&pipe.get_packed_pipeline(), 0, count).map_err(to_error)?;
+            connection.req_packed_commands(&pipe.get_packed_pipeline(), 0, reply_count).map_err(to_error)?;
         let mut replies = replies.into_iter().map(|reply| reply.extract_error().map_err(to_error));
-        let (mut bytes, key_count, origin_ms) = (0, names.len(), expiry_source.origin_ms());
-        for name in names {
+        let (mut bytes, key_count, base_time_ms) = (0, key_names.len(), expiry_source.base_time_ms());
+        for name in key_names {
             let (payload, ttl) = (replies.next().transpose()?, replies.next().transpose()?);
             bar.inc(1);
             // Skip a key that was deleted since the `SCAN`.
             if let (Some(Value::BulkString(payload)), Some(Value::Int(ttl @ -1..))) = (payload, ttl) {
                 bytes += payload.len();
-                let expiry_ms = u64::try_from(ttl).ok().map(|ms| origin_ms.saturating_add(ms));
+                let expiry_ms = u64::try_from(ttl).ok().map(|ms| base_time_ms.saturating_add(ms));
                 visit(DumpedKey { name, expiry_ms, payload })?;
             }
         }
-        names = remaining;
+        key_names = remaining_names;
         if let Some(page) = replies.next() {
-            (cursor, names) = redis::from_redis_value(page?).map_err(|error| to_error(error.into()))?;
+            (cursor, key_names) = redis::from_redis_value(page?).map_err(|error| to_error(error.into()))?;
         }
         pipeline_keys = (key_count * PIPELINE_REPLY_BYTES)
             .checked_div(bytes)

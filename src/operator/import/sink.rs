@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use redis::{Cmd, ConnectionLike, ServerError, Value};
 
-use super::{ImportError, ImportSummary};
+use super::{ImportError, TransferSummary};
 use crate::operator::status::{CliError, NodeClient};
 
 /// Number of writer threads, each of which has its own connection.
@@ -24,14 +24,14 @@ const ATTEMPTS_MAX: u32 = 10;
 const BACKOFF_STEP: Duration = Duration::from_secs(1);
 /// Timeout for sending each request and for receiving each reply. It is long because `RESTORE` of a large
 /// collection is slow.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The value of a key.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ImportValue<'a> {
     String(&'a [u8]),
     /// A `DUMP` payload.
-    Dumped(&'a [u8]),
+    DumpPayload(&'a [u8]),
 }
 
 /// Commands that are sent in one pipeline. Each writes one key, and all keys are in the same database.
@@ -49,7 +49,7 @@ pub struct Sink {
     batch: Batch,
     queue: SyncSender<Batch>,
     writers: Vec<JoinHandle<Result<(), CliError>>>,
-    summary: Arc<Mutex<ImportSummary>>,
+    summary: Arc<Mutex<TransferSummary>>,
 }
 
 impl Sink {
@@ -70,19 +70,19 @@ impl Sink {
 
     /// Queues the write of a key that expires at the Unix time `expiry_ms`. The expiry time is absolute, so a
     /// retry does not extend the key's lifetime.
-    pub(super) fn put(
+    pub(super) fn queue_key(
         &mut self,
         db: u64,
         key: &[u8],
         expiry_ms: Option<u64>,
         value: ImportValue<'_>,
     ) -> Result<(), ImportError> {
-        self.send(db, key, &command(key, expiry_ms, value, self.keep_existing))
+        self.queue_command(db, key, &command(key, expiry_ms, value, self.keep_existing))
     }
 
     /// Queues `command`, which writes `key` in database `db`. The command must be idempotent, because it may
     /// be executed more than once.
-    pub fn send(&mut self, db: u64, key: &[u8], command: &Cmd) -> Result<(), ImportError> {
+    pub fn queue_command(&mut self, db: u64, key: &[u8], command: &Cmd) -> Result<(), ImportError> {
         let is_full = self.batch.keys.len() >= BATCH_KEYS || self.batch.commands.len() >= BATCH_BYTES;
         if is_full || self.batch.db != db {
             self.flush()?;
@@ -111,7 +111,7 @@ impl Sink {
     }
 
     /// Waits until all queued writes have completed.
-    pub fn finish(mut self) -> Result<ImportSummary, ImportError> {
+    pub fn finish(mut self) -> Result<TransferSummary, ImportError> {
         self.flush()?;
         // Replace the queue's sender in order to drop it. The writer threads then exit once the queue is
         // empty.
@@ -129,20 +129,20 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 fn command(key: &[u8], expiry_ms: Option<u64>, value: ImportValue<'_>, keep_existing: bool) -> Cmd {
     // Replace an expiry time of 0 by 1, because `SET` rejects 0, and `RESTORE` takes it to mean that the key
     // never expires.
-    let expiry_ms = expiry_ms.map(|at| at.max(1));
+    let expiry_ms = expiry_ms.map(|at_ms| at_ms.max(1));
     match value {
         ImportValue::String(string) => {
             let mut set = redis::cmd("SET");
             set.arg(key).arg(string);
-            if let Some(at) = expiry_ms {
-                set.arg("PXAT").arg(at);
+            if let Some(at_ms) = expiry_ms {
+                set.arg("PXAT").arg(at_ms);
             }
             if keep_existing {
                 set.arg("NX");
             }
             set
         }
-        ImportValue::Dumped(payload) => {
+        ImportValue::DumpPayload(payload) => {
             let mut restore = redis::cmd("RESTORE");
             restore.arg(key).arg(expiry_ms.unwrap_or(0)).arg(payload);
             if expiry_ms.is_some() {
@@ -159,7 +159,8 @@ fn command(key: &[u8], expiry_ms: Option<u64>, value: ImportValue<'_>, keep_exis
 /// Connects to `target`, with read and write timeouts that are long enough for slow commands.
 pub fn connect(target: &NodeClient) -> Result<redis::Connection, CliError> {
     let connection = target.connect()?;
-    let result = connection.set_read_timeout(Some(TIMEOUT)).and(connection.set_write_timeout(Some(TIMEOUT)));
+    let result =
+        connection.set_read_timeout(Some(IO_TIMEOUT)).and(connection.set_write_timeout(Some(IO_TIMEOUT)));
     result.map_err(|error| target.error(&error))?;
     Ok(connection)
 }
@@ -167,15 +168,15 @@ pub fn connect(target: &NodeClient) -> Result<redis::Connection, CliError> {
 /// Loads a function library into `target`, replacing any library of the same name.
 pub(super) fn load_library(
     target: &NodeClient,
-    source: &[u8],
-    summary: &mut ImportSummary,
+    source_code: &[u8],
+    summary: &mut TransferSummary,
 ) -> Result<(), ImportError> {
     let mut load = redis::cmd("FUNCTION");
-    load.arg("LOAD").arg("REPLACE").arg(source);
+    load.arg("LOAD").arg("REPLACE").arg(source_code);
     let replies = connect(target)?.req_packed_commands(&load.get_packed_command(), 0, 1);
     if let Some(Value::ServerError(error)) = replies.map_err(|error| target.error(&error))?.first() {
-        let name = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
-        summary.fail(name, &error_text(error));
+        let name = source_code.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        summary.record_failure(name, &error_text(error));
     }
     Ok(())
 }
@@ -184,14 +185,14 @@ pub(super) fn load_library(
 struct BatchWriter {
     target: NodeClient,
     connection: redis::Connection,
-    summary: Arc<Mutex<ImportSummary>>,
+    summary: Arc<Mutex<TransferSummary>>,
 }
 
 impl BatchWriter {
     fn run(&mut self, batches: &Mutex<Receiver<Batch>>) -> Result<(), CliError> {
         loop {
-            let next = lock(batches).recv();
-            let Ok(batch) = next else { return Ok(()) };
+            let next_batch = lock(batches).recv();
+            let Ok(batch) = next_batch else { return Ok(()) };
             let mut attempts = 1;
             while let Err(error) = self.write(&batch, attempts > 1) {
                 if attempts == ATTEMPTS_MAX {
@@ -227,20 +228,21 @@ impl BatchWriter {
         }
         // Send `SELECT` separately: if it were rejected in the pipeline, the following commands would go to
         // the wrong database.
-        let selected = self.send_pipeline(&redis::cmd("SELECT").arg(batch.db).get_packed_command(), 1)?;
-        if let Some(Value::ServerError(error)) = selected.first() {
+        let select_replies =
+            self.send_pipeline(&redis::cmd("SELECT").arg(batch.db).get_packed_command(), 1)?;
+        if let Some(Value::ServerError(error)) = select_replies.first() {
             let reason = format!("database {}: {}", batch.db, error_text(error));
-            batch.keys.iter().for_each(|key| lock(&self.summary).fail(key, &reason));
+            batch.keys.iter().for_each(|key| lock(&self.summary).record_failure(key, &reason));
             return Ok(());
         }
         let replies = self.send_pipeline(&batch.commands, batch.keys.len())?;
         let mut summary = lock(&self.summary);
         for (key, reply) in batch.keys.iter().zip(&replies) {
             match reply {
-                Value::ServerError(error) if error.code() == "BUSYKEY" => summary.existing += 1,
-                Value::ServerError(error) => summary.fail_key(batch.db, key, &error_text(error)),
-                Value::Nil => summary.existing += 1,
-                _ => summary.keys += 1,
+                Value::ServerError(error) if error.code() == "BUSYKEY" => summary.keys_skipped += 1,
+                Value::ServerError(error) => summary.record_key_failure(batch.db, key, &error_text(error)),
+                Value::Nil => summary.keys_skipped += 1,
+                _ => summary.keys_written += 1,
             }
         }
         Ok(())
@@ -264,17 +266,17 @@ mod tests {
 
     #[test]
     fn keys_are_written_with_idempotent_commands() {
-        let line = |expiry, value, keep_existing| {
+        let command_text = |expiry, value, keep_existing| {
             let packed = command(b"k", expiry, value, keep_existing).get_packed_command();
             let text = String::from_utf8(packed).unwrap();
             text.split("\r\n").skip(2).step_by(2).collect::<Vec<_>>().join(" ")
         };
-        let (string, dumped) = (ImportValue::String(b"v"), ImportValue::Dumped(b"d"));
-        assert_eq!(line(None, string, false), "SET k v");
-        assert_eq!(line(Some(5), string, true), "SET k v PXAT 5 NX");
-        assert_eq!(line(Some(0), string, false), "SET k v PXAT 1");
-        assert_eq!(line(None, dumped, false), "RESTORE k 0 d REPLACE");
-        assert_eq!(line(Some(5), dumped, true), "RESTORE k 5 d ABSTTL");
-        assert_eq!(line(Some(0), dumped, false), "RESTORE k 1 d ABSTTL REPLACE");
+        let (string, dumped) = (ImportValue::String(b"v"), ImportValue::DumpPayload(b"d"));
+        assert_eq!(command_text(None, string, false), "SET k v");
+        assert_eq!(command_text(Some(5), string, true), "SET k v PXAT 5 NX");
+        assert_eq!(command_text(Some(0), string, false), "SET k v PXAT 1");
+        assert_eq!(command_text(None, dumped, false), "RESTORE k 0 d REPLACE");
+        assert_eq!(command_text(Some(5), dumped, true), "RESTORE k 5 d ABSTTL");
+        assert_eq!(command_text(Some(0), dumped, false), "RESTORE k 1 d ABSTTL REPLACE");
     }
 }

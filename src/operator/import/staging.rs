@@ -47,7 +47,7 @@ const SETTINGS: [(&str, &str); 12] = [
 /// A running staging node. Dropping this value stops the node and removes the node's data.
 pub(super) struct StagingNode {
     /// A client for the staging node, with the node's address and random password.
-    pub(super) target: NodeClient,
+    pub(super) client: NodeClient,
     supervisor: Child,
 }
 
@@ -59,7 +59,7 @@ impl StagingNode {
         loop {
             // Probe with a harmless write. The node rejects writes until it has bootstrapped and has finished
             // checking its clock.
-            let probe = staging.target.query(&["FLUSHDB"]);
+            let probe = staging.client.query(&["FLUSHDB"]);
             if let Some(status) = staging.supervisor.try_wait().map_err(ImportError::staging)? {
                 return Err(ImportError::staging(format!("the node did not start ({status})")));
             }
@@ -89,8 +89,8 @@ impl StagingNode {
         // Use a separate process group, so that Ctrl-C does not end the supervisor before it has cleaned up.
         command.arg(SUPERVISOR_COMMAND).stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         let host = Ipv4Addr::LOCALHOST.to_string();
-        let target = NodeClient { host, port, user: None, password: Some(password), tls: None };
-        Ok(StagingNode { target, supervisor: command.spawn()? })
+        let client = NodeClient { host, port, user: None, password: Some(password), tls: None };
+        Ok(StagingNode { client, supervisor: command.spawn()? })
     }
 }
 
@@ -110,15 +110,15 @@ impl Drop for StagingNode {
 pub fn supervise() -> Result<(), ImportError> {
     let dir = std::env::temp_dir().join(format!("gyre-import-{}", random_hex()));
     DirBuilder::new().mode(0o700).create(&dir).map_err(ImportError::io(&dir))?;
-    let served = serve_until_input_ends(&dir);
-    served.and(fs::remove_dir_all(&dir)).map_err(ImportError::io(&dir))
+    let serve_result = serve_until_input_ends(&dir);
+    serve_result.and(fs::remove_dir_all(&dir)).map_err(ImportError::io(&dir))
 }
 
 fn serve_until_input_ends(dir: &Path) -> io::Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     let mut server = command.arg("server").arg("--dir").arg(dir).stdin(Stdio::null()).spawn()?;
-    let input = thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));
-    while !input.is_finished() && matches!(server.try_wait(), Ok(None)) {
+    let input_reader = thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));
+    while !input_reader.is_finished() && matches!(server.try_wait(), Ok(None)) {
         thread::sleep(POLL_INTERVAL);
     }
     server.kill()?;

@@ -31,46 +31,46 @@ pub enum RepairScope {
 /// Starts a repair, waits for it to finish, and prints the repair status. Fails if a replica was down and
 /// could not be repaired.
 pub fn run(target: &NodeClient, scope: RepairScope, as_json: bool) -> Result<(), CliError> {
-    let slot;
+    let slot_argument;
     let args: &[&str] = match scope {
         RepairScope::Node => &["GYRE", "REPAIR"],
         RepairScope::All => &["GYRE", "REPAIR", "ALL"],
         RepairScope::Slot(number) => {
-            slot = number.to_string();
-            &["GYRE", "REPAIR", "SLOT", &slot]
+            slot_argument = number.to_string();
+            &["GYRE", "REPAIR", "SLOT", &slot_argument]
         }
     };
     let targets = if scope == RepairScope::Node { vec![target.clone()] } else { target.live_nodes()? };
     target.query(args)?;
     let mut bars = ProgressBars::new(!as_json && io::stderr().is_terminal());
-    let (mut idle_polls, mut down) = (0, BTreeSet::new());
+    let (mut idle_polls, mut down_addresses) = (0, BTreeSet::new());
     while idle_polls < IDLE_POLLS_UNTIL_DONE {
         thread::sleep(POLL_INTERVAL);
         let mut is_busy = false;
-        down.clear();
+        down_addresses.clear();
         for target in &targets {
             let status = json(&target.query(&["GYRE", "REPAIR", "STATUS"])?);
-            is_busy |= bars.show(&status);
-            down.extend(peers_down(&status));
+            is_busy |= bars.update(&status);
+            down_addresses.extend(down_peer_addresses(&status));
         }
         idle_polls = if is_busy { 0 } else { idle_polls + 1 };
     }
     bars.finish();
     status(target, as_json)?;
-    if down.is_empty() {
+    if down_addresses.is_empty() {
         return Ok(());
     }
-    Err(CliError::RepairIncomplete { down: down.into_iter().collect::<Vec<_>>().join(", ") })
+    Err(CliError::RepairIncomplete { down: down_addresses.into_iter().collect::<Vec<_>>().join(", ") })
 }
 
 /// Addresses of the replicas that are down.
-fn peers_down(status: &Json) -> impl Iterator<Item = String> {
+fn down_peer_addresses(status: &Json) -> impl Iterator<Item = String> {
     peers(status).iter().filter(|peer| field(peer, "state") == "down").map(|peer| field(peer, "address"))
 }
 
 /// Prints the repair status.
 pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
-    print(&json(&target.query(&["GYRE", "REPAIR", "STATUS"])?), as_json, text)
+    print(&json(&target.query(&["GYRE", "REPAIR", "STATUS"])?), as_json, render_text)
 }
 
 /// One progress bar per anti-entropy session.
@@ -87,7 +87,7 @@ impl ProgressBars {
     }
 
     /// Updates the bars from one node's status. Returns whether the node has running or waiting sessions.
-    fn show(&mut self, status: &Json) -> bool {
+    fn update(&mut self, status: &Json) -> bool {
         let node = field(status, "node");
         let mut is_busy = false;
         for peer in peers(status) {
@@ -103,9 +103,9 @@ impl ProgressBars {
                     field(peer, "rows-pushed")
                 );
                 if let Some(display) = &self.display {
-                    let bar = self.bars.entry(key).or_insert_with(|| display.add(bar()));
-                    bar.set_length(count(peer, "slots-total"));
-                    bar.set_position(count(peer, "slots-done"));
+                    let bar = self.bars.entry(key).or_insert_with(|| display.add(new_bar()));
+                    bar.set_length(number_field(peer, "slots-total"));
+                    bar.set_position(number_field(peer, "slots-done"));
                     bar.set_message(message);
                 }
             } else if let Some(bar) = self.bars.remove(&key) {
@@ -120,14 +120,14 @@ impl ProgressBars {
     }
 }
 
-fn bar() -> ProgressBar {
+fn new_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:30} {pos:>5}/{len} slots  {elapsed}  {msg}");
     ProgressBar::new(0).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
-fn text(status: &Json) -> String {
+fn render_text(status: &Json) -> String {
     let get = |name| field(status, name);
-    let interval = match count(status, "interval-seconds") {
+    let interval = match number_field(status, "interval-seconds") {
         0 => "on request only".to_string(),
         seconds => format!("every {seconds} s"),
     };
@@ -192,7 +192,7 @@ fn peers(status: &Json) -> &[Json] {
     status.get("peers").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-fn count(object: &Json, name: &str) -> u64 {
+fn number_field(object: &Json, name: &str) -> u64 {
     object.get(name).and_then(Json::as_u64).unwrap_or(0)
 }
 
@@ -210,7 +210,7 @@ mod tests {
 
     use super::*;
 
-    fn status(state: &str) -> Json {
+    fn status_with_peer_state(state: &str) -> Json {
         json!({"node": "00ab00ab00ab", "interval-seconds": 600, "rate": 2000, "oldest-unverified-seconds": 61,
             "peers": [{"id": "00cd", "address": "a:1", "state": state, "initiator": true, "slots": 16384,
                 "slots-done": 5, "slots-total": 10, "rows-pulled": 7, "failures": 0, "last-error": null}]})
@@ -218,12 +218,12 @@ mod tests {
 
     #[test]
     fn the_repair_status_shows_a_line_for_each_peer() {
-        let text = text(&status("running"));
+        let text = render_text(&status_with_peer_state("running"));
         assert!(text.contains("every 600 s"), "{text}");
         let line: Vec<&str> =
             text.lines().find(|line| line.starts_with("a:1")).unwrap().split_whitespace().collect();
         assert_eq!(line, ["a:1", "running", "local", "16384", "5", "10", "-", "0", "-", "00cd"]);
-        assert!(super::text(&json!({"peers": []})).contains("No other node"));
+        assert!(super::render_text(&json!({"peers": []})).contains("No other node"));
     }
 
     /// A fake terminal that records its output.
@@ -277,33 +277,34 @@ mod tests {
             display: Some(MultiProgress::with_draw_target(target)),
             bars: BTreeMap::default(),
         };
-        let shown = || terminal.0.lock().unwrap().clone();
-        bars.show(&status("waiting"));
-        assert_eq!(shown(), "", "a waiting session has no bar");
-        bars.show(&status("running"));
-        let text = shown();
+        let terminal_output = || terminal.0.lock().unwrap().clone();
+        bars.update(&status_with_peer_state("waiting"));
+        assert_eq!(terminal_output(), "", "a waiting session has no bar");
+        bars.update(&status_with_peer_state("running"));
+        let text = terminal_output();
         assert!(
             text.contains("5/10 slots") && text.contains("00ab00ab with peer a:1: 7 rows received"),
             "{text}"
         );
         assert_eq!(bars.bars.len(), 1);
-        bars.show(&status("idle"));
+        bars.update(&status_with_peer_state("idle"));
         assert!(
-            shown().contains("10/10 slots") && bars.bars.is_empty(),
+            terminal_output().contains("10/10 slots") && bars.bars.is_empty(),
             "the bar is full when the session ends"
         );
     }
 
     #[test]
     fn only_the_addresses_of_peers_that_are_down_are_listed() {
-        assert_eq!(peers_down(&status("down")).collect::<Vec<_>>(), ["a:1"]);
-        assert_eq!(peers_down(&status("idle")).count(), 0);
+        assert_eq!(down_peer_addresses(&status_with_peer_state("down")).collect::<Vec<_>>(), ["a:1"]);
+        assert_eq!(down_peer_addresses(&status_with_peer_state("idle")).count(), 0);
     }
 
     #[test]
     fn a_node_is_busy_only_while_a_session_is_running_or_waiting() {
         let mut bars = ProgressBars::new(false);
-        let busy = ["running", "waiting", "idle", "down"].map(|state| bars.show(&status(state)));
+        let busy =
+            ["running", "waiting", "idle", "down"].map(|state| bars.update(&status_with_peer_state(state)));
         assert_eq!(busy, [true, true, false, false]);
     }
 }

@@ -28,7 +28,7 @@ pub fn top(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
     if as_json || !io::stdout().is_terminal() {
         return print(&fetch_overview(target, &mut cached_connection)?, true, ToString::to_string);
     }
-    let (first, target, (sender, overviews)) =
+    let (first_overview, target, (sender, overview_receiver)) =
         (fetch_overview(target, &mut cached_connection)?, target.clone(), mpsc::sync_channel(1));
     // Poll on another thread, so that a slow node does not block keyboard input.
     thread::spawn(move || {
@@ -36,7 +36,8 @@ pub fn top(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
             thread::sleep(POLL_INTERVAL);
         }
     });
-    let result = ratatui::try_init().and_then(|mut terminal| run_ui(&mut terminal, first, &overviews));
+    let result = ratatui::try_init()
+        .and_then(|mut terminal| run_ui(&mut terminal, first_overview, &overview_receiver));
     ratatui::restore();
     Ok(result?)
 }
@@ -57,11 +58,11 @@ fn fetch_overview<T: DeserializeOwned>(
 fn run_ui(
     terminal: &mut DefaultTerminal,
     mut overview: Overview,
-    overviews: &Receiver<Result<Overview, CliError>>,
+    overview_receiver: &Receiver<Result<Overview, CliError>>,
 ) -> io::Result<()> {
     loop {
-        match overviews.try_recv() {
-            Ok(Ok(next)) => overview = next,
+        match overview_receiver.try_recv() {
+            Ok(Ok(new_overview)) => overview = new_overview,
             Ok(Err(error)) => (overview.state, overview.reason) = ("unknown".into(), error.to_string()),
             Err(_) => {}
         }
@@ -84,9 +85,10 @@ fn draw(frame: &mut Frame<'_>, overview: &Overview) {
         Fill(1),
         Fill(1),
     ];
-    let [top, upper, middle, bottom] = Layout::vertical(heights).spacing(1).areas(frame.area());
-    let [left, right] = Layout::horizontal([Fill(1); 2]).spacing(2).areas(middle);
-    frame.render_widget(headline, top);
+    let [headline_area, nodes_area, middle_area, slow_commands_area] =
+        Layout::vertical(heights).spacing(1).areas(frame.area());
+    let [commands_area, hot_keys_area] = Layout::horizontal([Fill(1); 2]).spacing(2).areas(middle_area);
+    frame.render_widget(headline, headline_area);
 
     let header = [
         "NODE",
@@ -101,31 +103,37 @@ fn draw(frame: &mut Frame<'_>, overview: &Overview) {
         "CLIENTS",
         "REPAIR AGE",
     ];
-    frame.render_widget(table(&header, overview.nodes.iter().map(node), upper.width), upper);
+    frame.render_widget(table(&header, overview.nodes.iter().map(node_row), nodes_area.width), nodes_area);
 
     let commands = overview.commands.iter().map(|(name, calls)| {
         let [rate, errors] = [calls.per_second, calls.errors_per_second].map(|rate| format!("{rate:.0}"));
-        vec![name.clone(), rate, micros(calls.p99_us), errors, micros(calls.p50_us)]
-    });
-    frame.render_widget(table(&["COMMAND", "CALLS/s", "P99", "ERRORS/s", "P50"], commands, left.width), left);
-
-    let keys = overview.hot_keys.iter().map(|hot| {
-        vec![
-            hot.key.clone(),
-            hot.reads_per_second.to_string(),
-            hot.writes_per_second.to_string(),
-            hot.db.to_string(),
-        ]
-    });
-    frame.render_widget(table(&["HOT KEY", "READS/s", "WRITES/s", "DB"], keys, right.width), right);
-
-    let slow = overview.slow_commands.iter().map(|slow| {
-        let (duration, ago) = (micros(Some(slow.duration_us)), seconds(slow.age_seconds));
-        vec![slow.command.clone(), duration, ago, slow.node.clone(), slow.client.clone()]
+        vec![name.clone(), rate, format_micros(calls.p99_us), errors, format_micros(calls.p50_us)]
     });
     frame.render_widget(
-        table(&["SLOW COMMAND", "DURATION", "AGE", "NODE", "CLIENT"], slow, bottom.width),
-        bottom,
+        table(&["COMMAND", "CALLS/s", "P99", "ERRORS/s", "P50"], commands, commands_area.width),
+        commands_area,
+    );
+
+    let keys = overview.hot_keys.iter().map(|hot_key| {
+        vec![
+            hot_key.key.clone(),
+            hot_key.reads_per_second.to_string(),
+            hot_key.writes_per_second.to_string(),
+            hot_key.db.to_string(),
+        ]
+    });
+    frame.render_widget(
+        table(&["HOT KEY", "READS/s", "WRITES/s", "DB"], keys, hot_keys_area.width),
+        hot_keys_area,
+    );
+
+    let slow = overview.slow_commands.iter().map(|slow| {
+        let (duration, age) = (format_micros(Some(slow.duration_us)), format_seconds(slow.age_seconds));
+        vec![slow.command.clone(), duration, age, slow.node.clone(), slow.client.clone()]
+    });
+    frame.render_widget(
+        table(&["SLOW COMMAND", "DURATION", "AGE", "NODE", "CLIENT"], slow, slow_commands_area.width),
+        slow_commands_area,
     );
 }
 
@@ -133,7 +141,7 @@ fn headline(
     Overview { cluster, state, reason, traffic, transition, warnings, .. }: &Overview,
 ) -> Text<'static> {
     let color = if state == "ok" { Color::Green } else { Color::Red };
-    let (calls, errors, p99) = (traffic.per_second, traffic.errors_per_second, micros(traffic.p99_us));
+    let (calls, errors, p99) = (traffic.per_second, traffic.errors_per_second, format_micros(traffic.p99_us));
     let mut text = Text::from(vec![
         format!("{cluster} ").bold() + format!("{state}: {reason}").fg(color),
         format!("{calls:.0} calls/s, {errors:.0} errors/s, p99 {p99}").bold() + "   press q to quit".dim(),
@@ -145,20 +153,22 @@ fn headline(
 /// The cells of one node's row in the table of nodes. `HINTS` is the number of keys that the node has yet to
 /// deliver by hinted handoff. `REPAIR AGE` is the longest time that any of the node's slots has gone without
 /// a repair.
-fn node(NodeOverview { address, state, streamed_percent, traffic, load, .. }: &NodeOverview) -> Vec<String> {
+fn node_row(
+    NodeOverview { address, state, streamed_percent, traffic, load, .. }: &NodeOverview,
+) -> Vec<String> {
     let progress = streamed_percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
     let mut row = vec![address.clone(), format!("{state}{progress}")];
     if let Some(load) = load {
         row.extend([
             format!("{:.0}", traffic.per_second),
-            micros(traffic.p99_us),
+            format_micros(traffic.p99_us),
             format!("{:.0}%", load.cpu_percent),
             HumanBytes(load.memory_bytes).to_string(),
             load.hints.to_string(),
             HumanBytes(load.disk_free_bytes).to_string(),
             HumanBytes(load.data_bytes).to_string(),
             load.clients.to_string(),
-            load.repair_age_seconds.map_or("-".into(), seconds),
+            load.repair_age_seconds.map_or("-".into(), format_seconds),
         ]);
     }
     row
@@ -170,17 +180,17 @@ fn node(NodeOverview { address, state, streamed_percent, traffic, load, .. }: &N
 fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>, width: u16) -> Table<'static> {
     let header: Vec<String> = header.iter().map(ToString::to_string).collect();
     let rows: Vec<_> = rows.collect();
-    let widest = |column: usize| {
+    let width_of_column = |column: usize| {
         let texts = rows.iter().chain([&header]).filter_map(|row| row.get(column));
         terminal_cells(texts.map(|text| text.chars().count()).max().unwrap_or(0))
     };
-    let name_width = widest(0).min(width.div_ceil(2));
-    let number_widths =
-        (1..header.len()).map(widest).scan(width - name_width, |remaining_width, column_width| {
+    let name_width = width_of_column(0).min(width.div_ceil(2));
+    let value_widths =
+        (1..header.len()).map(width_of_column).scan(width - name_width, |remaining_width, column_width| {
             *remaining_width = remaining_width.checked_sub(column_width.saturating_add(2))?;
             Some(Length(column_width))
         });
-    let widths: Vec<_> = [Min(name_width)].into_iter().chain(number_widths).collect();
+    let widths: Vec<_> = [Min(name_width)].into_iter().chain(value_widths).collect();
     let row = |texts: Vec<String>| {
         let lines = texts.into_iter().take(widths.len()).map(Line::from).enumerate();
         Row::new(lines.map(|(column, line)| if column == 0 { line } else { line.right_aligned() }))
@@ -194,12 +204,12 @@ fn terminal_cells(count: usize) -> u16 {
 }
 
 /// Formats a duration that is given in microseconds.
-fn micros(micros: Option<u64>) -> String {
+fn format_micros(micros: Option<u64>) -> String {
     micros.map_or("-".into(), |micros| format!("{:.1?}", Duration::from_micros(micros)))
 }
 
 /// Formats a duration that is given in seconds.
-fn seconds(seconds: u64) -> String {
+fn format_seconds(seconds: u64) -> String {
     format!("{:#}", HumanDuration(Duration::from_secs(seconds)))
 }
 
@@ -222,9 +232,12 @@ mod tests {
             terminal.backend().to_string()
         };
         assert!(screen(120, 24).contains("987654321"));
-        let narrow = screen(80, 24);
-        assert!(narrow.contains("10.0.0.1:6379") && narrow.contains("123456789"), "{narrow}");
-        assert!(!narrow.contains("98") && !narrow.contains("21"), "{narrow}");
+        let narrow_screen = screen(80, 24);
+        assert!(
+            narrow_screen.contains("10.0.0.1:6379") && narrow_screen.contains("123456789"),
+            "{narrow_screen}"
+        );
+        assert!(!narrow_screen.contains("98") && !narrow_screen.contains("21"), "{narrow_screen}");
         assert!(!screen(1, 1).contains("NODE"));
     }
 }

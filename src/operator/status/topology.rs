@@ -21,15 +21,18 @@ const IDLE_POLLS_UNTIL_DONE: u32 = 10;
 pub struct OutputOptions {
     pub as_json: bool,
     /// Whether to wait until the ring transition has completed.
-    pub wait: bool,
+    pub should_wait: bool,
 }
 
 /// Prints the state of the ring transition.
-pub fn show(target: &NodeClient, OutputOptions { as_json, wait }: OutputOptions) -> Result<(), CliError> {
-    if wait {
+pub fn show(
+    target: &NodeClient,
+    OutputOptions { as_json, should_wait }: OutputOptions,
+) -> Result<(), CliError> {
+    if should_wait {
         wait_for_transition(target)?;
     }
-    print(&json(&target.query(&["GYRE", "TOPOLOGY"])?), as_json, text)
+    print(&json(&target.query(&["GYRE", "TOPOLOGY"])?), as_json, render_text)
 }
 
 /// Requests a ring transition by sending `GYRE TOPOLOGY` with the arguments `args`. On a terminal, shows
@@ -37,8 +40,8 @@ pub fn show(target: &NodeClient, OutputOptions { as_json, wait }: OutputOptions)
 pub fn request_change(target: &NodeClient, args: &[&str], output: OutputOptions) -> Result<(), CliError> {
     let command: Vec<&str> = ["GYRE", "TOPOLOGY"].iter().chain(args).copied().collect();
     target.query(&command)?;
-    let wait = output.wait || !output.as_json && io::stderr().is_terminal();
-    show(target, OutputOptions { wait, ..output })
+    let should_wait = output.should_wait || !output.as_json && io::stderr().is_terminal();
+    show(target, OutputOptions { should_wait, ..output })
 }
 
 fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
@@ -50,7 +53,7 @@ fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
         let status = json(&target.query(&["GYRE", "TOPOLOGY"])?);
         let is_busy = status.get("changing").and_then(Json::as_bool) == Some(true);
         idle_polls = if is_busy { 0 } else { idle_polls + 1 };
-        bar.set_position(percent(&status));
+        bar.set_position(lowest_progress_percent(&status));
         bar.set_message(format!("{}: {}", field(&status, "step"), field(&status, "waiting")));
     }
     bar.finish_and_clear();
@@ -58,7 +61,7 @@ fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
 }
 
 /// The streaming progress of the node that is furthest behind, in percent.
-fn percent(status: &Json) -> u64 {
+fn lowest_progress_percent(status: &Json) -> u64 {
     nodes(status).iter().filter_map(|node| node.get("percent")?.as_u64()).min().unwrap_or(100)
 }
 
@@ -66,12 +69,14 @@ fn nodes(status: &Json) -> &[Json] {
     status.get("nodes").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-fn text(status: &Json) -> String {
+fn render_text(status: &Json) -> String {
     let (epoch, factor) = (field(status, "epoch"), field(status, "replication-factor"));
     let mut text = format!("Ring        epoch {epoch}, replication factor {factor}\n");
     text += &match field(status, "step").as_str() {
         "none" => "Transition  none in progress\n".to_string(),
-        step => format!("Transition  the current step is {step}, {} % done\n", percent(status)),
+        step => {
+            format!("Transition  the current step is {step}, {} % done\n", lowest_progress_percent(status))
+        }
     };
     text += &match field(status, "waiting").as_str() {
         "-" => String::new(),
@@ -80,7 +85,7 @@ fn text(status: &Json) -> String {
     text.push('\n');
     let rows = nodes(status).iter().map(|node| {
         let bytes = |name| HumanBytes(node.get(name).and_then(Json::as_u64).unwrap_or_default());
-        let [progress, copied, speed, left] = match field(node, "percent").as_str() {
+        let [progress, copied_bytes, speed, time_left] = match field(node, "percent").as_str() {
             "100" => ["-"; 4].map(str::to_string),
             percent => [
                 format!("{percent} %"),
@@ -89,7 +94,15 @@ fn text(status: &Json) -> String {
                 format!("{} s", field(node, "seconds-left")),
             ],
         };
-        [field(node, "address"), field(node, "state"), progress, copied, speed, left, field(node, "id")]
+        [
+            field(node, "address"),
+            field(node, "state"),
+            progress,
+            copied_bytes,
+            speed,
+            time_left,
+            field(node, "id"),
+        ]
     });
     text + &table(&["ADDRESS", "STATE", "PROGRESS", "COPIED", "SPEED", "TIME LEFT", "NODE"], rows)
 }
@@ -108,13 +121,13 @@ mod tests {
                     "seconds-left": 6, "id": "2"},
             ],
         });
-        let shown = text(&status);
+        let output = render_text(&status);
         for part in [
             "the current step is streaming, 25 % done",
             "Status      waiting for node 00ab",
             "b:2      joining  25 %      2.00 KiB  1.00 KiB/s  6 s",
         ] {
-            assert!(shown.contains(part), "{part} is missing from\n{shown}");
+            assert!(output.contains(part), "{part} is missing from\n{output}");
         }
     }
 }

@@ -24,8 +24,8 @@ use crate::worker::links::receive::{LinkDirection, read_frames};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial reconnect delay, which doubles up to [`RETRY_DELAY_MAX`].
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The destination of a *dial task*: a task that runs [`maintain_link`] to keep one outbound link open.
 pub enum DialTarget {
@@ -38,11 +38,11 @@ pub enum DialTarget {
 }
 
 /// Spawns a dial task for each member that `worker` does not dial yet.
-pub(super) fn members(worker: &Rc<Worker>) {
+pub(super) fn spawn_member_dial_tasks(worker: &Rc<Worker>) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };
     for member in topology.current_members() {
-        if member.id != worker.node().id && worker.dialed.borrow_mut().insert(member.id) {
+        if member.id != worker.node().id && worker.dialed_members.borrow_mut().insert(member.id) {
             spawn_local(maintain_link(Rc::clone(worker), DialTarget::Member(member.id)));
         }
     }
@@ -50,17 +50,17 @@ pub(super) fn members(worker: &Rc<Worker>) {
 
 /// Keeps a link to `target` open, reconnecting for as long as the target is needed.
 pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
-    let mut retry_delay = RETRY_MIN;
+    let mut retry_delay = RETRY_DELAY_MIN;
     let mut last_error = String::new();
     // If `target` is a seed: the ID of the node at the seed's address, once a handshake has revealed it.
     let mut seed_node = None;
     if matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped() {
         // Delay dialing the seed, so that the tasks that dial members connect first. The members' stored
         // addresses are most likely still valid.
-        tokio::time::sleep(RETRY_MAX).await;
+        tokio::time::sleep(RETRY_DELAY_MAX).await;
     }
     while let Some(address) = address(&worker, &target) {
-        if worker.node().stopping.load(Ordering::Acquire) {
+        if worker.node().is_stopping.load(Ordering::Acquire) {
             return;
         }
         let is_linked = |id| worker.is_connected(id);
@@ -76,12 +76,12 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
             }
         };
         if !is_redundant {
-            match connect(&worker, &address, &target).await {
-                Ok(()) => (retry_delay, last_error) = (RETRY_MIN, String::new()),
+            match connect_and_serve(&worker, &address, &target).await {
+                Ok(()) => (retry_delay, last_error) = (RETRY_DELAY_MIN, String::new()),
                 Err(ConnectError::AlreadyConnected(id)) => seed_node = Some(id),
                 Err(ConnectError::Handshake(HandshakeError::SelfConnection)) => {
                     if let (DialTarget::Seed(seed), Some(plane)) = (target, worker.control_plane()) {
-                        plane.handle(ControlInput::Seed { seed, event: SeedEvent::IsSelf });
+                        plane.handle(ControlInput::Seed { seed_index: seed, event: SeedEvent::IsSelf });
                     }
                     return;
                 }
@@ -92,7 +92,7 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
                         tracing::info!(address, error = %text, "cannot connect to a peer yet, retrying");
                         if let (DialTarget::Seed(seed), Some(plane)) = (&target, worker.control_plane()) {
                             plane.handle(ControlInput::Seed {
-                                seed: *seed,
+                                seed_index: *seed,
                                 event: SeedEvent::Failed(text.clone()),
                             });
                         }
@@ -102,7 +102,7 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
             }
         }
         back_off(&worker, &target, retry_delay).await;
-        retry_delay = (retry_delay * 2).min(RETRY_MAX);
+        retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
     }
 }
 
@@ -113,9 +113,9 @@ async fn back_off(worker: &Worker, target: &DialTarget, delay_max: Duration) {
         DialTarget::Member(id) | DialTarget::Discovered(id, _) => worker.node().peers.inbound_handshakes(*id),
         DialTarget::Seed(_) => 0,
     };
-    let (before, mut waited) = (inbound_handshakes(), Duration::ZERO);
-    while waited < delay_max && inbound_handshakes() == before {
-        let step = RETRY_MIN.min(delay_max - waited);
+    let (handshakes_before, mut waited) = (inbound_handshakes(), Duration::ZERO);
+    while waited < delay_max && inbound_handshakes() == handshakes_before {
+        let step = RETRY_DELAY_MIN.min(delay_max - waited);
         tokio::time::sleep(step).await;
         waited += step;
     }
@@ -143,26 +143,31 @@ fn address(worker: &Worker, target: &DialTarget) -> Option<String> {
 }
 
 /// Opens a connection, with TLS if `tls-cluster` is on.
-async fn open(worker: &Worker, address: &str) -> Result<NetStream, ConnectError> {
+async fn open_stream(worker: &Worker, address: &str) -> Result<NetStream, ConnectError> {
     let connecting = TcpStream::connect(address);
     let socket =
         tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| ConnectError::TimedOut)??;
     link::set_socket_options(&socket)?;
     let credentials = worker.node().tls.load();
-    let Some(peers) = credentials.as_ref().and_then(|credentials| credentials.peers.as_ref()) else {
+    let Some(peer_tls) = credentials.as_ref().and_then(|credentials| credentials.peer_tls.as_ref()) else {
         return Ok(NetStream::Plain(socket));
     };
-    let name = ServerName::IpAddress(socket.peer_addr()?.ip().into());
-    let stream = handshake::with_timeout(async { Ok(peers.dial.connect(name, socket).await?) }).await?;
+    let server_name = ServerName::IpAddress(socket.peer_addr()?.ip().into());
+    let stream =
+        handshake::with_timeout(async { Ok(peer_tls.connector.connect(server_name, socket).await?) }).await?;
     Ok(NetStream::Tls(Box::new(TlsStream::Client(stream))))
 }
 
 /// Connects, performs the handshake, and reads from the link until it closes.
-async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Result<(), ConnectError> {
-    let mut stream = open(worker, address).await?;
-    let may_be_connected = matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped();
-    let is_redundant = |id| may_be_connected && worker.is_connected(id);
-    let (peer, rest) = handshake::outbound(&mut stream, worker, &is_redundant).await?;
+async fn connect_and_serve(
+    worker: &Rc<Worker>,
+    address: &str,
+    target: &DialTarget,
+) -> Result<(), ConnectError> {
+    let mut stream = open_stream(worker, address).await?;
+    let may_be_redundant = matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped();
+    let is_redundant = |id| may_be_redundant && worker.is_connected(id);
+    let (peer, leftover_bytes) = handshake::outbound(&mut stream, worker, &is_redundant).await?;
     let id = peer.identity.node;
     if is_redundant(id) {
         return Err(ConnectError::AlreadyConnected(id));
@@ -170,41 +175,41 @@ async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Res
     if worker.node().is_expired_member(peer.identity.node, peer.identity.incarnation) {
         return Err(ConnectError::ExpiredMember);
     }
-    let (read, write) = stream.split();
-    let link = Link::to(&peer, write, &worker.node().peers);
+    let (reader, writer) = stream.split();
+    let link = Link::to_peer(&peer, writer, &worker.node().peers);
     let link_id = worker.step(|tick| {
-        if tick.shell.outboxes.connect(Rc::clone(&link)) {
+        if tick.shell.outboxes.register_outbound(Rc::clone(&link)) {
             // Replies outstanding on the replaced link are lost.
             tick.core.peer_down(tick.shell, tick.now, id);
         }
         // The first message must be a `Ping`. If this node's clock is too far ahead, the peer still answers a
         // `Ping`, but closes the link as soon as it receives any other kind of message. The answer to the
         // `Ping` contains the peer's time, which this node needs in order to correct its clock.
-        tick.shell.outboxes.send(id, &Message::Ping { nonce: tick.now.mono.0 }, tick.node.clock.now());
+        tick.shell.outboxes.send(id, &Message::Ping { nonce: tick.now.mono.0 }, tick.node.clock.latest());
         tick.core.peer_up(tick.shell, id);
         tick.worker.clients().send_subscriptions(tick, id);
         tick.shell.outboxes.assign_id(Rc::clone(&link))
     });
     if let Some(plane) = worker.control_plane() {
-        plane.linked(&peer, target);
+        plane.link_opened(&peer, target);
     }
-    if worker.node().peers.record_connected(id, peer.identity.instance) {
+    if worker.node().peers.record_connected(id, peer.identity.instance_id) {
         tracing::info!(peer = %id, address, "peer is up");
     }
-    let reason = read_frames(worker, read, rest, &peer, LinkDirection::Outbound(link_id)).await;
+    let reason = read_frames(worker, reader, leftover_bytes, &peer, LinkDirection::Outbound(link_id)).await;
     link.close();
-    let is_lost = worker.step(|tick| {
+    let was_current_link = worker.step(|tick| {
         tick.shell.outboxes.remove_id(link_id);
-        let was_in_use = tick.shell.outboxes.disconnect(&link);
-        if was_in_use {
+        let was_current_link = tick.shell.outboxes.unregister_outbound(&link);
+        if was_current_link {
             tick.core.peer_down(tick.shell, tick.now, id);
         }
-        was_in_use
+        was_current_link
     });
     if let Some(plane) = worker.control_plane() {
-        plane.unlinked(id, target, is_lost);
+        plane.link_closed(id, target, was_current_link);
     }
-    if worker.node().peers.record_disconnected(id) && !worker.node().stopping.load(Ordering::Acquire) {
+    if worker.node().peers.record_disconnected(id) && !worker.node().is_stopping.load(Ordering::Acquire) {
         tracing::warn!(peer = %id, address, reason, "peer is down");
     }
     Ok(())

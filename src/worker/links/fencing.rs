@@ -40,7 +40,7 @@ pub(super) async fn is_duplicate(
     let (node, id) = (worker.node(), peer.identity.node);
     let handshake_at = node.now().mono;
     let mut waited = Duration::ZERO;
-    while node.peers.has_other_instance(id, peer.identity.instance) {
+    while node.peers.has_other_instance(id, peer.identity.instance_id) {
         if node.peers.has_replied_since(id, handshake_at) {
             return Ok(true);
         }
@@ -59,7 +59,7 @@ pub(super) async fn is_duplicate(
 fn send_ping(worker: &Rc<Worker>, peer: NodeId) {
     worker.step(|tick| {
         let ping = Message::Ping { nonce: tick.now.mono.0 };
-        tick.shell.outboxes.send(peer, &ping, tick.node.clock.now());
+        tick.shell.outboxes.send(peer, &ping, tick.node.clock.latest());
     });
 }
 
@@ -81,7 +81,7 @@ pub(super) fn latest_incarnation(node: &Node, id: NodeId) -> u64 {
 /// and switches to a higher incarnation number. If the copy is older than `tombstone-grace`, the process
 /// shuts down instead.
 pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) -> bool {
-    if !node.is_bootstrapped() || node.identity.knows(incarnation) {
+    if !node.is_bootstrapped() || node.identity.is_known_incarnation(incarnation) {
         return true;
     }
     let (downtime, grace) =

@@ -53,7 +53,7 @@ pub(super) enum ConnectError {
     #[error(
         "the peer runs as another Unix user and is not authenticated: set the same cluster-secret on all nodes"
     )]
-    OtherUser,
+    OtherUnixUser,
     /// The connection failed.
     #[error(transparent)]
     Connection(#[from] io::Error),
@@ -69,9 +69,9 @@ pub(super) fn identity(node: &Node) -> NodeIdentity {
         cluster_id: node.topology.load().as_ref().as_ref().map_or(0, |topology| topology.cluster_id),
         node: node.id,
         incarnation: node.incarnation(),
-        instance: node.instance,
+        instance_id: node.instance,
         uptime_ms: u64::try_from(node.uptime().as_millis()).unwrap_or(u64::MAX),
-        versions: (PROTOCOL_VERSION_MIN, PROTOCOL_VERSION_MAX),
+        protocol_versions: (PROTOCOL_VERSION_MIN, PROTOCOL_VERSION_MAX),
     }
 }
 
@@ -86,7 +86,7 @@ pub(super) async fn outbound(
     let (node, mut out) = (worker.node(), Vec::new());
     let worker_index = u16::try_from(worker.index).unwrap_or(u16::MAX);
     let mut handshake = Handshake::dial(&identity(node), worker_index, &secret(node), nonce(), &mut out);
-    let (peer, rest) = with_timeout(run(stream, node, &mut handshake, out, is_redundant)).await?;
+    let (peer, leftover_bytes) = with_timeout(run(stream, node, &mut handshake, out, is_redundant)).await?;
     if fencing::is_duplicate(worker, &peer).await? {
         return Err(ConnectError::DuplicateProcess);
     }
@@ -95,7 +95,7 @@ pub(super) async fn outbound(
     if !fencing::check_own_incarnation(node, peer.last_seen_incarnation).await {
         return Err(ConnectError::StaleDataDirectory);
     }
-    Ok((peer, rest))
+    Ok((peer, leftover_bytes))
 }
 
 /// Performs the handshake on an inbound connection.
@@ -104,10 +104,13 @@ pub(super) async fn inbound(
     worker: &Rc<Worker>,
 ) -> Result<(AuthenticatedPeer, BytesMut), ConnectError> {
     let node = worker.node();
-    let secondary = ClusterSecret(node.config.load().cluster_secret_secondary.expose().as_bytes().to_vec());
-    let mut handshake = Handshake::accept(&identity(node), node.client_workers(), &secret(node), nonce())
-        .with_alternate_secret(secondary);
-    let (peer, rest) = with_timeout(run(stream, node, &mut handshake, Vec::new(), &|_| false)).await?;
+    let secondary_secret =
+        ClusterSecret(node.config.load().cluster_secret_secondary.expose().as_bytes().to_vec());
+    let mut handshake =
+        Handshake::accept(&identity(node), node.client_worker_count(), &secret(node), nonce())
+            .with_alternate_secret(secondary_secret);
+    let (peer, leftover_bytes) =
+        with_timeout(run(stream, node, &mut handshake, Vec::new(), &|_| false)).await?;
     let mut out = Vec::new();
     if fencing::is_duplicate(worker, &peer).await? {
         handshake.reject(&mut out);
@@ -119,7 +122,7 @@ pub(super) async fn inbound(
     }
     handshake.welcome(&mut out);
     send(stream, &out).await?;
-    Ok((peer, rest))
+    Ok((peer, leftover_bytes))
 }
 
 /// Applies the handshake timeout to `future`.
@@ -170,14 +173,14 @@ async fn run(
 async fn check_unix_user(stream: &NetStream, node: &Node) -> Result<(), ConnectError> {
     let config = node.config.load_full();
     let is_authenticated = config.has_peer_authentication() || !config.peer_secret().is_empty();
-    if is_authenticated || !node.restricts_anonymous.load(Ordering::Acquire) {
+    if is_authenticated || !node.restricts_anonymous_clients.load(Ordering::Acquire) {
         return Ok(());
     }
     let (local, remote) = (stream.socket().local_addr()?, stream.socket().peer_addr()?);
-    if blocking(move || owner::is_own_user(local, remote)).await {
+    if blocking(move || owner::is_same_unix_user(local, remote)).await {
         Ok(())
     } else {
-        Err(ConnectError::OtherUser)
+        Err(ConnectError::OtherUnixUser)
     }
 }
 

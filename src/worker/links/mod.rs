@@ -29,10 +29,10 @@ pub fn topology_changed(worker: &Rc<Worker>) {
     let Some(topology) = (*topology).as_ref() else { return };
     worker.step(|tick| {
         tick.shell.outboxes.close_where(|RemoteEnd { node, incarnation, .. }| {
-            let latest = topology.members.get(&node).map_or(0, |member| member.incarnation);
-            incarnation < latest || topology.is_expired(node, incarnation)
+            let latest_incarnation = topology.members.get(&node).map_or(0, |member| member.incarnation);
+            incarnation < latest_incarnation || topology.is_expired(node, incarnation)
         });
     });
-    dial::members(worker);
+    dial::spawn_member_dial_tasks(worker);
     worker.clients().topology_changed(worker);
 }

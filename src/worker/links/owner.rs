@@ -22,9 +22,9 @@ struct SocketInfo {
 
 /// Whether the Unix user of this process owns the socket at the address `remote` that is connected to the
 /// address `local`. Returns `false` if the kernel has no record of that socket. May block.
-pub(super) fn is_own_user(local: SocketAddr, remote: SocketAddr) -> bool {
+pub(super) fn is_same_unix_user(local: SocketAddr, remote: SocketAddr) -> bool {
     let [local, remote] = [local, remote].map(canonical);
-    let remote_socket = query(remote, local).ok().or_else(|| search_tables(remote, local));
+    let remote_socket = query_sock_diag(remote, local).ok().or_else(|| search_proc_tables(remote, local));
     remote_socket == Some(SocketInfo { uid: rustix::process::geteuid().as_raw(), is_open: true })
 }
 
@@ -35,7 +35,7 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 /// Looks up the socket whose local address is `source` and whose remote address is `destination`. This uses a
 /// netlink request, and takes constant time. The request and the reply have the binary layouts of the structs
 /// `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg` in sock_diag(7).
-fn query(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> {
+fn query_sock_diag(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> {
     const AF_NETLINK: i32 = 16;
     const NETLINK_SOCK_DIAG: i32 = 4;
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -80,7 +80,7 @@ fn query(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> 
 
 /// Like [`query_sock_diag`], but searches the socket tables in `/proc/net`, for kernels without sock_diag.
 /// Takes time proportional to the number of sockets on the machine.
-fn search_tables(source: SocketAddr, destination: SocketAddr) -> Option<SocketInfo> {
+fn search_proc_tables(source: SocketAddr, destination: SocketAddr) -> Option<SocketInfo> {
     let is_wanted = |entry: &TcpNetEntry| {
         [entry.local_address, entry.remote_address].map(canonical) == [source, destination]
     };
@@ -99,13 +99,13 @@ mod tests {
     fn a_socket_counts_as_owned_by_the_same_unix_user_only_while_it_is_open() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (accepted, remote) = listener.accept().unwrap();
-        let local = accepted.local_addr().unwrap();
-        assert!(is_own_user(local, remote) && is_own_user(remote, local));
-        if let Ok(queried) = query(remote, local) {
-            assert_eq!(Some(queried), search_tables(remote, local));
+        let (server_socket, remote) = listener.accept().unwrap();
+        let local = server_socket.local_addr().unwrap();
+        assert!(is_same_unix_user(local, remote) && is_same_unix_user(remote, local));
+        if let Ok(socket_info) = query_sock_diag(remote, local) {
+            assert_eq!(Some(socket_info), search_proc_tables(remote, local));
         }
         drop(client);
-        assert!(!is_own_user(local, remote));
+        assert!(!is_same_unix_user(local, remote));
     }
 }

@@ -66,15 +66,15 @@ pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak
             return tracing::warn!(%error, "cannot set the socket options of a peer connection");
         }
         match handshake::inbound(&mut stream, &worker).await {
-            Ok((peer, rest)) => {
+            Ok((peer, leftover_bytes)) => {
                 let node = worker.node();
                 node.peers.record_inbound_handshake(peer.identity.node);
                 if node.is_expired_member(peer.identity.node, peer.identity.incarnation) {
-                    notify_expired_member(&worker, stream, &peer, rest).await;
+                    notify_expired_member(&worker, stream, &peer, leftover_bytes).await;
                 } else if let Ok(stream) = stream.detach() {
-                    let partner = partner_worker(peer.worker, node.client_workers());
+                    let partner = partner_worker(peer.worker, node.client_worker_count());
                     node.on_worker(partner.into(), move |worker| {
-                        spawn_local(serve(Rc::clone(worker), stream, peer, rest));
+                        spawn_local(serve(Rc::clone(worker), stream, peer, leftover_bytes));
                     });
                 }
             }
@@ -84,7 +84,7 @@ pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak
             ) => {
                 tracing::error!(%error, from = stream.socket().peer_addr().ok().map(|at| at.to_string()), "rejected a peer");
             }
-            Err(error @ ConnectError::OtherUser)
+            Err(error @ ConnectError::OtherUnixUser)
                 if OTHER_USER_LOG_LIMITER.with_borrow_mut(LogLimiter::allow) =>
             {
                 tracing::warn!(%error, "rejected a peer");
@@ -96,22 +96,27 @@ pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak
 
 /// Serves a peer's requests until the link closes. `leftover_bytes` holds the bytes that were read together
 /// with the handshake, but are not part of it.
-async fn serve(worker: Rc<Worker>, stream: DetachedStream, peer: AuthenticatedPeer, rest: BytesMut) {
+async fn serve(
+    worker: Rc<Worker>,
+    stream: DetachedStream,
+    peer: AuthenticatedPeer,
+    leftover_bytes: BytesMut,
+) {
     let Ok(stream) = stream.attach() else { return };
-    let (read, write) = stream.split();
+    let (reader, writer) = stream.split();
     let from = peer.identity.node;
-    let link = Link::to(&peer, write, &worker.node().peers);
-    let id = worker.step(|tick| tick.shell.outboxes.assign_id(Rc::clone(&link)));
-    let reason = read_frames(&worker, read, rest, &peer, LinkDirection::Inbound(id)).await;
+    let link = Link::to_peer(&peer, writer, &worker.node().peers);
+    let link_id = worker.step(|tick| tick.shell.outboxes.assign_id(Rc::clone(&link)));
+    let reason = read_frames(&worker, reader, leftover_bytes, &peer, LinkDirection::Inbound(link_id)).await;
     tracing::debug!(peer = %peer.identity.node, reason, "an inbound peer connection has closed");
     // Flush before closing, so that a peer whose messages were rejected for clock skew still receives the
     // reply to its `Ping`. The peer needs this node's time, which is in that reply, to correct its clock.
     link.flush();
     link.close();
-    worker.clients().link_closed(&worker, id);
+    worker.clients().link_closed(&worker, link_id);
     worker.step(|tick| {
-        tick.shell.outboxes.remove_id(id);
-        tick.core.link_closed(id);
+        tick.shell.outboxes.remove_id(link_id);
+        tick.core.link_closed(link_id);
         if tick.shell.outboxes.expects_replies_on(&link) {
             // The outbound link is still open, but the replies expected on this link are lost. Report the
             // peer as down, so that the coordinator stops waiting for those replies, and then as up again.
@@ -127,7 +132,7 @@ async fn notify_expired_member(
     worker: &Rc<Worker>,
     stream: NetStream,
     peer: &AuthenticatedPeer,
-    rest: BytesMut,
+    leftover_bytes: BytesMut,
 ) {
     let from = peer.identity.node;
     tracing::warn!(
@@ -135,24 +140,24 @@ async fn notify_expired_member(
         "rejected a peer that was down for longer than tombstone-grace; the peer was notified that it \
          must rejoin empty"
     );
-    let (read, write) = stream.split();
-    let link = Link::to(peer, write, &worker.node().peers);
+    let (reader, writer) = stream.split();
+    let link = Link::to_peer(peer, writer, &worker.node().peers);
     if let Some(topology) = worker.node().topology.load().as_ref() {
         let message = Message::Topology { bytes: &topology.encode() };
-        link.push(&message, worker.node().clock.now(), &mut SharedBuffers::default());
+        link.push(&message, worker.node().clock.latest(), &mut SharedBuffers::default());
         link.flush();
     }
-    let reading = read_frames(worker, read, rest, peer, LinkDirection::ExpiredMember);
+    let read_future = read_frames(worker, reader, leftover_bytes, peer, LinkDirection::ExpiredMember);
     // A timeout is not an error: the peer connects again after the link is closed, whether or not it has
     // rejoined.
-    let _ = tokio::time::timeout(EXPIRED_MEMBER_TIMEOUT, reading).await;
+    let _ = tokio::time::timeout(EXPIRED_MEMBER_TIMEOUT, read_future).await;
     link.close();
 }
 
 /// Dispatches each message on the link until it closes. Returns the reason why it closed.
 pub async fn read_frames(
     worker: &Rc<Worker>,
-    mut read: StreamReader,
+    mut reader: StreamReader,
     mut buffer: BytesMut,
     peer: &AuthenticatedPeer,
     direction: LinkDirection,
@@ -167,7 +172,7 @@ pub async fn read_frames(
                 }
                 process_frames(tick, &mut reassembler, &buffer, peer, direction)
             });
-            worker.end_tick_if_full();
+            worker.end_tick_at_rmw_limit();
             match result {
                 Ok((consumed, needed)) => {
                     buffer.advance(consumed);
@@ -177,7 +182,7 @@ pub async fn read_frames(
             }
         }
         buffer.reserve(READ_BYTES_MIN);
-        match read.read_buf(&mut buffer).await {
+        match reader.read_buf(&mut buffer).await {
             Ok(0) => return "the peer closed the connection".into(),
             Ok(_) => {}
             Err(error) => return error.to_string(),
@@ -197,18 +202,18 @@ fn process_frames(
     let mut consumed = 0;
     let mut batch = Vec::with_capacity(PREFETCH_KEYS_MAX);
     loop {
-        let (mut result, mut large) = (None, None);
-        while batch.len() < PREFETCH_KEYS_MAX && result.is_none() && large.is_none() {
+        let (mut result, mut large_message) = (None, None);
+        while batch.len() < PREFETCH_KEYS_MAX && result.is_none() && large_message.is_none() {
             match reassembler.next(buffer.get(consumed..).unwrap_or_default()) {
                 Ok(step) => {
-                    consumed += step.consumed;
+                    consumed += step.consumed_bytes;
                     match step.message {
                         // Only a large message, which was reassembled from chunks, owns its payload.
                         Some(IncomingMessage { kind, hlc, payload: Cow::Owned(bytes) }) => {
-                            large = Some((kind, hlc, Bytes::from(bytes)));
+                            large_message = Some((kind, hlc, Bytes::from(bytes)));
                         }
                         Some(incoming) => batch.push(incoming),
-                        None => result = Some(Ok((consumed, step.needed))),
+                        None => result = Some(Ok((consumed, step.needed_bytes))),
                     }
                 }
                 Err(error) => result = Some(Err(error.to_string())),
@@ -216,7 +221,7 @@ fn process_frames(
         }
         process_messages(tick, &batch, peer, direction)?;
         batch.clear();
-        if let Some((kind, hlc, payload)) = large {
+        if let Some((kind, hlc, payload)) = large_message {
             tick.shell.outboxes.shared_buffers.register(payload.clone());
             let incoming = IncomingMessage { kind, hlc, payload: Cow::Borrowed(&payload) };
             process_messages(tick, &[incoming], peer, direction)?;
@@ -224,7 +229,7 @@ fn process_frames(
         }
         if let Some(result) = result {
             // A request must not time out while the chunks of its reply are still arriving.
-            for request in reassembler.unfinished().filter_map(Message::large_reply_id) {
+            for request in reassembler.partial_payloads().filter_map(Message::large_reply_id) {
                 tick.core.extend_deadline(request, tick.now.mono);
             }
             return result;
@@ -240,8 +245,8 @@ fn process_messages(
     direction: LinkDirection,
 ) -> Result<(), String> {
     let messages: Vec<_> = batch.iter().map(|incoming| Message::decode(&incoming.payload)).collect();
-    let read = messages.iter().filter_map(|message| message.as_ref().ok()?.key_to_read());
-    tick.node.store.prefetch(read.map(|key| key.hash64()));
+    let keys_to_read = messages.iter().filter_map(|message| message.as_ref().ok()?.key_to_read());
+    tick.node.store.prefetch(keys_to_read.map(|key| key.hash64()));
     for (incoming, message) in batch.iter().zip(messages) {
         process_message(tick, incoming, message, peer, direction)?;
     }
@@ -274,7 +279,7 @@ fn process_message(
     match message {
         Ok(Message::Topology { bytes }) => tick.node.merge_topology(from, bytes),
         Ok(Message::Closing) => {
-            if tick.shell.outboxes.leads_to(RemoteEnd::of(peer)) {
+            if tick.shell.outboxes.has_outbound_link_to(RemoteEnd::of(peer)) {
                 tick.core.peer_closing(tick.shell, tick.now, from);
             }
         }
@@ -288,7 +293,11 @@ fn process_message(
         }
         Ok(Message::RunTransaction { request, bytes }) => {
             if let LinkDirection::Outbound(link) | LinkDirection::Inbound(link) = direction {
-                tick.worker.clients().run(tick.worker, RequestOrigin::Peer { link, request }, bytes);
+                tick.worker.clients().run_transaction(
+                    tick.worker,
+                    RequestOrigin::Peer { link, request },
+                    bytes,
+                );
             }
         }
         Ok(message) => match direction {
@@ -365,7 +374,7 @@ fn process_clock_message(
 ) -> Result<(), String> {
     match message.map_err(|error| error.to_string())? {
         Message::Pong { nonce, reading } => {
-            tick.node.peers.record_pong(peer.identity.node, peer.identity.instance, MonoMicros(nonce));
+            tick.node.peers.record_pong(peer.identity.node, peer.identity.instance_id, MonoMicros(nonce));
             if let Some(reading) = reading {
                 let (peer, sent_at, hlc) = (peer.identity.node, MonoMicros(nonce), incoming.hlc);
                 tick.node.notify_control(ControlInput::ClockReading { peer, sent_at, reading, hlc });
@@ -376,7 +385,7 @@ fn process_clock_message(
                 let clock = &tick.node.clock;
                 let reading = clock.reading(tick.node.now().mono, wall_us());
                 let pong = Message::Pong { nonce, reading: Some(reading) };
-                tick.shell.outboxes.respond(link, &pong, clock.now());
+                tick.shell.outboxes.respond(link, &pong, clock.latest());
             }
         }
         _ => {}

@@ -15,13 +15,13 @@ pub(crate) struct Operation<'a> {
 
 /// Iterates over the operations of an encoded batch.
 pub(crate) fn operations(encoded: &[u8]) -> impl Iterator<Item = Result<Operation<'_>, StorageError>> {
-    let mut rest = encoded.get(HEADER_BYTES..).unwrap_or_default();
+    let mut remaining = encoded.get(HEADER_BYTES..).unwrap_or_default();
     std::iter::from_fn(move || {
-        if rest.is_empty() {
+        if remaining.is_empty() {
             return None;
         }
-        let parsed = take_operation(rest);
-        rest = parsed.map_or(&[], |(_, after)| after);
+        let parsed = take_operation(remaining);
+        remaining = parsed.map_or(&[], |(_, after_operation)| after_operation);
         Some(
             parsed
                 .map(|(operation, _)| operation)
@@ -33,21 +33,21 @@ pub(crate) fn operations(encoded: &[u8]) -> impl Iterator<Item = Result<Operatio
 /// Decodes the operation at the front of `bytes`. Returns the operation and the remaining bytes, or `None` if
 /// the operation is malformed.
 fn take_operation(bytes: &[u8]) -> Option<(Operation<'_>, &[u8])> {
-    let (&tag, rest) = bytes.split_first()?;
-    let (family, rest) = match tag {
-        TAG_PUT | TAG_DELETE => (Family::Rows, rest),
+    let (&tag, remaining) = bytes.split_first()?;
+    let (family, remaining) = match tag {
+        TAG_PUT | TAG_DELETE => (Family::Rows, remaining),
         TAG_PUT_FAMILY | TAG_DELETE_FAMILY => {
-            let (id, rest) = take_varint(rest)?;
-            (Family::ALL.into_iter().find(|family| *family as usize == id)?, rest)
+            let (id, remaining) = take_varint(remaining)?;
+            (Family::ALL.into_iter().find(|family| *family as usize == id)?, remaining)
         }
         _ => return None,
     };
-    let (key_len, rest) = take_varint(rest)?;
-    let (key, rest) = rest.split_at_checked(key_len)?;
+    let (key_len, remaining) = take_varint(remaining)?;
+    let (key, remaining) = remaining.split_at_checked(key_len)?;
     if matches!(tag, TAG_DELETE | TAG_DELETE_FAMILY) {
-        return Some((Operation { family, key, value: None }, rest));
+        return Some((Operation { family, key, value: None }, remaining));
     }
-    let (value_len, rest) = take_varint(rest)?;
-    let (value, rest) = rest.split_at_checked(value_len)?;
-    Some((Operation { family, key, value: Some(value) }, rest))
+    let (value_len, remaining) = take_varint(remaining)?;
+    let (value, remaining) = remaining.split_at_checked(value_len)?;
+    Some((Operation { family, key, value: Some(value) }, remaining))
 }

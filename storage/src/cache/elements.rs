@@ -16,10 +16,10 @@ use crate::visibility::Visibility;
 pub(super) fn merge(entry: &mut Entry, row: &Row<'_>, visibility: &Visibility) -> ExpiryTransition {
     let effective_expiry =
         |entry: &Entry| visibility.effective_expiry(row.key.slot(), row.key.db, entry.record());
-    let before = effective_expiry(entry);
+    let expiry_before = effective_expiry(entry);
     let base = entry.record_base().max(visibility.flush_version(row.key.db));
-    let new = || Arc::new(Collection::from(Elements::default().newer_than(base)));
-    let elements = Arc::make_mut(entry.collection.get_or_insert_with(new)).elements_mut();
+    let new_collection = || Arc::new(Collection::from(Elements::default().newer_than(base)));
+    let elements = Arc::make_mut(entry.collection.get_or_insert_with(new_collection)).elements_mut();
     // Drop the elements that the key's register row or a `FLUSHDB` supersedes. If they were kept, every read
     // would have to filter them out.
     elements.raise_base(base);
@@ -27,5 +27,5 @@ pub(super) fn merge(entry: &mut Entry, row: &Row<'_>, visibility: &Visibility) -
     if elements.is_empty() {
         entry.collection = None;
     }
-    ExpiryTransition { before: Some(before), after: effective_expiry(entry) }
+    ExpiryTransition { before: Some(expiry_before), after: effective_expiry(entry) }
 }

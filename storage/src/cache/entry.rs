@@ -15,19 +15,20 @@ use crate::visibility::Visibility;
 pub(super) struct Entry {
     pub(super) hash: u64,
     pub(super) bytes: Arc<[u8]>,
-    pub(super) start: u32,
+    pub(super) record_offset: u32,
     /// Whether the entry was looked up since eviction last examined it.
-    pub(super) visited: bool,
+    pub(super) is_visited: bool,
     pub(super) collection: Option<Arc<Collection>>,
 }
 
 impl Entry {
     pub(super) fn has_key(&self, key: KeyRef<'_>) -> bool {
-        self.bytes.get(..self.start as usize).and_then(<[u8]>::split_first) == Some((&key.db, key.key))
+        self.bytes.get(..self.record_offset as usize).and_then(<[u8]>::split_first)
+            == Some((&key.db, key.key))
     }
 
     pub(super) fn record(&self) -> Record {
-        Record::from_shared(&self.bytes, self.start as usize).with_collection(self.collection.clone())
+        Record::from_shared(&self.bytes, self.record_offset as usize).with_collection(self.collection.clone())
     }
 
     pub(super) fn elements_bytes(&self) -> usize {
@@ -36,7 +37,7 @@ impl Entry {
 
     /// The record's *base*, which is the version of the key's register row.
     pub(super) fn record_base(&self) -> Version {
-        Record::from_shared(&self.bytes, self.start as usize).base()
+        Record::from_shared(&self.bytes, self.record_offset as usize).base()
     }
 
     /// The memory that the entry uses, in bytes, not counting its elements.
@@ -57,8 +58,8 @@ pub(super) fn merge_into(
     let record = entry.record();
     put_entry_key(scratch, row.key);
     if row.cell == Cell::Register && record.is_register_only() {
-        let new = Register::of(row)?;
-        if record.register().is_some_and(|existing| !existing.is_superseded_by(&new)) {
+        let new_register = Register::from_row(row)?;
+        if record.register().is_some_and(|old_register| !old_register.is_superseded_by(&new_register)) {
             return None;
         }
         encode_row(row, scratch);
@@ -71,25 +72,26 @@ pub(super) fn merge_into(
     let mut builder = RecordBuilder::from(&record);
     builder.add(row);
     builder.encode_into(scratch);
-    if scratch.get(entry.start as usize..) == Some(record.head()) {
+    if scratch.get(entry.record_offset as usize..) == Some(record.head()) {
         return None;
     }
     let effective_expiry = |record| visibility.effective_expiry(row.key.slot(), row.key.db, record);
-    let before = effective_expiry(record.clone());
+    let expiry_before = effective_expiry(record.clone());
     // An increment of an existing key leaves the effective expiry unchanged, but only if the base of the
     // counter row is the key's current register row. If the base is a register row that this node has not
     // received yet, the counter row is invisible to reads. The new counter row nevertheless replaces the
     // actor's previous one, which was visible, so the key may cease to exist for reads.
-    let is_increment_of_live_key = before != EffectiveExpiry::ABSENT
+    let is_increment_of_live_key = expiry_before != EffectiveExpiry::ABSENT
         && matches!(row.body, Body::Counter { base, .. } if base == record.base());
-    let after = if is_increment_of_live_key && !record.has_sibling_cells() {
-        before
+    let expiry_after = if is_increment_of_live_key && !record.has_sibling_cells() {
+        expiry_before
     } else {
-        let head = Record::from_shared(&Arc::from(scratch.as_slice()), entry.start as usize);
-        let elements = record.elements().map(|elements| elements.newer_than(head.base())).unwrap_or_default();
-        effective_expiry(head.with_elements(elements))
+        let merged_head = Record::from_shared(&Arc::from(scratch.as_slice()), entry.record_offset as usize);
+        let elements =
+            record.elements().map(|elements| elements.newer_than(merged_head.base())).unwrap_or_default();
+        effective_expiry(merged_head.with_elements(elements))
     };
-    Some(ExpiryTransition { before: Some(before), after })
+    Some(ExpiryTransition { before: Some(expiry_before), after: expiry_after })
 }
 
 /// Appends the database number and the key, which form the beginning of [`Entry::bytes`].

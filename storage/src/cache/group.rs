@@ -13,9 +13,9 @@ pub(super) const GROUPS_PER_STRIPE: usize = 256;
 /// The state of a group. The fields are adjacent so that an access costs a single CPU cache miss.
 pub(super) struct Group {
     /// The number of rows whose commit has begun.
-    pub(super) started: AtomicU64,
+    pub(super) rows_started: AtomicU64,
     /// The number of rows whose commit has finished. Changes only under the stripe's lock.
-    pub(super) finished: AtomicU64,
+    pub(super) rows_finished: AtomicU64,
     /// High-water mark: the highest version of any row whose commit has finished, stored as a timestamp and a
     /// node ID. Accessed only under the stripe's lock.
     mark: [AtomicU64; 2],
@@ -24,19 +24,19 @@ pub(super) struct Group {
 impl Group {
     pub(super) fn new(mark: Version) -> Group {
         let mark = [AtomicU64::new(mark.hlc.0), AtomicU64::new(mark.node)];
-        Group { started: AtomicU64::default(), finished: AtomicU64::default(), mark }
+        Group { rows_started: AtomicU64::default(), rows_finished: AtomicU64::default(), mark }
     }
 
     /// Raises the mark to `version`. Returns whether `version` was above the previous mark.
     pub(super) fn raise_mark(&self, version: Version) -> bool {
         let [hlc, node] = &self.mark;
         let mark = Version { hlc: Hlc(hlc.load(Ordering::Relaxed)), node: node.load(Ordering::Relaxed) };
-        let is_above = version > mark;
-        if is_above {
+        let is_above_mark = version > mark;
+        if is_above_mark {
             hlc.store(version.hlc.0, Ordering::Relaxed);
             node.store(version.node, Ordering::Relaxed);
         }
-        is_above
+        is_above_mark
     }
 }
 

@@ -75,10 +75,10 @@ impl KeyFilter {
     fn locate(&self, hash: u64) -> (Option<&AtomicU64>, u64) {
         // Mix the hash again, so that all its bits contribute to both the index and the mask. The cache
         // already uses some of the original bits to select a stripe.
-        let mixed =
+        let mixed_hash =
             hash.wrapping_mul(0xd6e8_feb8_6659_fd93).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
-        let mask = (0..BITS_SET_PER_KEY).fold(0, |mask, bit| mask | 1 << (mixed >> (6 * bit) & 63));
-        let index = (mixed >> 32) as usize & self.words.len().wrapping_sub(1);
+        let mask = (0..BITS_SET_PER_KEY).fold(0, |mask, bit| mask | 1 << (mixed_hash >> (6 * bit) & 63));
+        let index = (mixed_hash >> 32) as usize & self.words.len().wrapping_sub(1);
         (self.words.get(index), mask)
     }
 }
@@ -96,16 +96,16 @@ mod tests {
     fn the_filter_has_no_false_negatives_and_few_false_positives() {
         let filter = KeyFilter::new(1 << 20);
         filter.set_complete(true);
-        for (bits, false_positives_max) in [(12, 400), (6, 1_600)] {
-            let keys = (8 << 20) / bits;
-            for key in 0..keys {
+        for (bits_per_key, false_positives_max) in [(12, 400), (6, 1_600)] {
+            let key_count = (8 << 20) / bits_per_key;
+            for key in 0..key_count {
                 filter.insert(hash(key));
             }
-            assert!((0..keys).all(|key| filter.may_contain(hash(key))));
+            assert!((0..key_count).all(|key| filter.may_contain(hash(key))));
             let false_positives = (0..10_000).filter(|key| filter.may_contain(hash((1 << 40) + key))).count();
             assert!(
                 false_positives < false_positives_max,
-                "{false_positives} false positives in 10,000 at {bits} bits per key"
+                "{false_positives} false positives in 10,000 at {bits_per_key} bits per key"
             );
         }
     }
@@ -125,9 +125,9 @@ mod tests {
         assert!(!filter.may_contain(hash(1)));
         filter.set_complete(false);
         assert!(filter.may_contain(hash(1)));
-        let disabled = KeyFilter::new(0);
-        disabled.set_complete(true);
-        assert!(disabled.may_contain(hash(1)) && disabled.insert(hash(1)));
-        assert_eq!(disabled.keys_max(), 0);
+        let disabled_filter = KeyFilter::new(0);
+        disabled_filter.set_complete(true);
+        assert!(disabled_filter.may_contain(hash(1)) && disabled_filter.insert(hash(1)));
+        assert_eq!(disabled_filter.keys_max(), 0);
     }
 }

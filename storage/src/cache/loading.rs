@@ -26,20 +26,20 @@ pub(super) struct CurrentLoad(Mutex<Option<PendingLoad>>);
 struct PendingLoad {
     hash: u64,
     /// Database number and key, encoded as in an entry.
-    key: Vec<u8>,
+    entry_key: Vec<u8>,
     /// The rows whose commits have finished since the load began.
-    buffered: Record,
+    buffered_rows: Record,
     /// The record read from the engine, once the read is complete.
-    read: Option<Record>,
+    engine_record: Option<Record>,
 }
 
 impl CurrentLoad {
     /// Buffers a finished `row`, whose key hashes to `hash`, if it belongs to the key being loaded.
     pub(super) fn buffer_row(&self, hash: u64, row: &Row<'_>) {
         if let Some(load) = self.0.lock().as_mut().filter(|load| load.hash == hash)
-            && load.key.split_first() == Some((&row.key.db, row.key.key))
+            && load.entry_key.split_first() == Some((&row.key.db, row.key.key))
         {
-            load.buffered.add(row);
+            load.buffered_rows.add(row);
         }
     }
 }
@@ -53,8 +53,8 @@ impl RowCache {
         let _stripe = self.stripes[GroupLocation::of(hash).stripe].lock();
         let mut entry_key = Vec::with_capacity(1 + key.key.len());
         put_entry_key(&mut entry_key, key);
-        *self.loading.0.lock() =
-            Some(PendingLoad { hash, key: entry_key, buffered: Record::ABSENT, read: None });
+        *self.current_load.0.lock() =
+            Some(PendingLoad { hash, entry_key, buffered_rows: Record::ABSENT, engine_record: None });
         self.is_loading.store(true, Ordering::SeqCst);
     }
 
@@ -64,11 +64,11 @@ impl RowCache {
     pub(crate) fn end_loading(&self, key: KeyRef<'_>, record: Record) -> Record {
         let hash = key.hash64();
         let mut stripe = self.stripes[GroupLocation::of(hash).stripe].lock();
-        let mut loading = self.loading.0.lock();
-        let Some(load) = loading.as_mut().filter(|load| load.hash == hash) else { return record };
-        let record = record.merge(&std::mem::take(&mut load.buffered));
-        load.read = Some(record.clone());
-        drop(loading);
+        let mut current_load = self.current_load.0.lock();
+        let Some(load) = current_load.as_mut().filter(|load| load.hash == hash) else { return record };
+        let record = record.merge(&std::mem::take(&mut load.buffered_rows));
+        load.engine_record = Some(record.clone());
+        drop(current_load);
         self.try_insert_loaded(&mut stripe, &GroupLocation::of(hash));
         record
     }
@@ -77,21 +77,25 @@ impl RowCache {
     /// complete, and no row of the group is in flight.
     pub(super) fn try_insert_loaded(&self, stripe: &mut Stripe, location: &GroupLocation) {
         let group = &self.groups[location.group];
-        let mut loading = self.loading.0.lock();
-        let is_read = loading
-            .as_ref()
-            .is_some_and(|load| GroupLocation::of(load.hash).group == location.group && load.read.is_some());
-        if !is_read || group.started.load(Ordering::SeqCst) != group.finished.load(Ordering::SeqCst) {
+        let mut current_load = self.current_load.0.lock();
+        let is_read_complete = current_load.as_ref().is_some_and(|load| {
+            GroupLocation::of(load.hash).group == location.group && load.engine_record.is_some()
+        });
+        if !is_read_complete
+            || group.rows_started.load(Ordering::SeqCst) != group.rows_finished.load(Ordering::SeqCst)
+        {
             return;
         }
-        let Some(PendingLoad { hash, key: entry_key, buffered, read: Some(record) }) = loading.take() else {
+        let Some(PendingLoad { hash, entry_key, buffered_rows, engine_record: Some(record) }) =
+            current_load.take()
+        else {
             return;
         };
         self.is_loading.store(false, Ordering::SeqCst);
         let Some((&db, key)) = entry_key.split_first() else { return };
         let key = KeyRef::new(db, key);
-        let record = record.merge(&buffered);
-        if stripe.fits(key, record.head().len()) {
+        let record = record.merge(&buffered_rows);
+        if stripe.is_cacheable(key, record.head().len()) {
             let bytes = [&entry_key, record.head()].concat();
             self.with_element_accounting(stripe, |stripe| {
                 stripe.remove(hash, key);
@@ -104,7 +108,7 @@ impl RowCache {
     /// rows that the load may have read were deleted.
     pub(crate) fn cancel_loading(&self, hash: u64) {
         if self.is_loading.load(Ordering::Relaxed)
-            && self.loading.0.lock().take_if(|load| load.hash == hash).is_some()
+            && self.current_load.0.lock().take_if(|load| load.hash == hash).is_some()
         {
             self.is_loading.store(false, Ordering::SeqCst);
         }

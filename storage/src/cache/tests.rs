@@ -23,7 +23,7 @@ struct Model {
     /// Deleted rows that readers may still see until their deletion ends.
     being_deleted: HashMap<usize, Record>,
     /// The number of times that each key's rows have been deleted.
-    deletions: HashMap<usize, u64>,
+    deletion_counts: HashMap<usize, u64>,
 }
 
 /// An operation in progress.
@@ -31,22 +31,22 @@ enum Operation {
     Write {
         rows: Vec<(usize, Row<'static>)>,
         tickets: Vec<WriteTicket>,
-        engine_done: bool,
-        finished: usize,
+        is_engine_updated: bool,
+        finished_rows: usize,
     },
     Read {
         key: usize,
         ticket: MissTicket,
         /// Two records that the result of the read must cover. The first has the rows whose commit had
         /// finished when the read began. The second has the rows that had been returned to a client by then.
-        lower_bounds: [Record; 2],
+        required_records: [Record; 2],
         record: Option<Record>,
-        deletions: u64,
+        deletions_at_start: u64,
     },
     Delete {
         key: usize,
         record: Record,
-        engine_done: bool,
+        is_engine_updated: bool,
     },
     /// An expiry sweep, which replaces an expired row with a tombstone of the same version. Readers must not
     /// be able to tell the difference, so the model leaves its rows unchanged.
@@ -94,8 +94,8 @@ fn hash(key: usize) -> u64 {
 }
 
 /// Whether `record` contains or supersedes every row of `covered`.
-fn covers(record: &Record, other: &Record) -> bool {
-    other.rows(KeyRef::new(0, b"")).all(|row| record.covers(&row))
+fn covers(record: &Record, covered: &Record) -> bool {
+    covered.rows(KeyRef::new(0, b"")).all(|row| record.covers(&row))
 }
 
 /// The state of a test: the cache, the model of the engine, and the operations in progress.
@@ -105,7 +105,7 @@ struct World {
     operations: Vec<Operation>,
     scratch: Vec<u8>,
     /// The rows returned to clients so far, per key, to check that reads are monotonic.
-    returned: HashMap<usize, Record>,
+    returned_rows: HashMap<usize, Record>,
 }
 
 impl World {
@@ -115,7 +115,7 @@ impl World {
             model: Model::default(),
             operations: Vec::new(),
             scratch: Vec::new(),
-            returned: HashMap::new(),
+            returned_rows: HashMap::new(),
         }
     }
 
@@ -123,37 +123,44 @@ impl World {
         let may_exist: Vec<bool> = rows.iter().map(|(key, _)| self.cache.may_contain(hash(*key))).collect();
         let begin = |((key, _), may_exist): (&(usize, _), _)| self.cache.begin(hash(*key), may_exist);
         let tickets = rows.iter().zip(may_exist).map(begin).collect();
-        self.operations.push(Operation::Write { rows, tickets, engine_done: false, finished: 0 });
+        self.operations.push(Operation::Write { rows, tickets, is_engine_updated: false, finished_rows: 0 });
     }
 
     fn start_read(&mut self, key: usize) {
         let finished = self.model.finished.entry(key).or_default().clone();
-        let returned = self.returned.entry(key).or_default().clone();
+        let returned_rows = self.returned_rows.entry(key).or_default().clone();
         // While rows are being deleted, one reader may see them and the next may not.
         let being_deleted = self.model.being_deleted.entry(key).or_default();
-        let lower_bounds = [finished, returned].map(|record| uncovered_rows(&record, being_deleted));
+        let required_records = [finished, returned_rows].map(|record| uncovered_rows(&record, being_deleted));
         match self.cache.get_hashed(KeyRef::new(0, KEYS[key]), hash(key)) {
-            Lookup::Hit(record) => self.check_read(key, &record, &lower_bounds),
-            Lookup::Absent => self.check_read(key, &Record::ABSENT, &lower_bounds),
+            Lookup::Hit(record) => self.check_read(key, &record, &required_records),
+            Lookup::Absent => self.check_read(key, &Record::ABSENT, &required_records),
             Lookup::Miss(ticket) => {
-                let deletions = self.deletions(key);
-                self.operations.push(Operation::Read { key, ticket, lower_bounds, record: None, deletions });
+                let deletions_at_start = self.deletion_count(key);
+                self.operations.push(Operation::Read {
+                    key,
+                    ticket,
+                    required_records,
+                    record: None,
+                    deletions_at_start,
+                });
             }
         }
     }
 
-    fn deletions(&self, key: usize) -> u64 {
-        self.model.deletions.get(&key).copied().unwrap_or_default()
+    fn deletion_count(&self, key: usize) -> u64 {
+        self.model.deletion_counts.get(&key).copied().unwrap_or_default()
     }
 
     /// Begins deleting all rows of the key, unless a row of its group is in flight.
     fn start_delete(&mut self, key: usize) {
         if self.cache.begin_exclusive(hash(key)) {
             let record = self.model.written.get(&key).cloned().unwrap_or_default();
-            self.operations.push(Operation::Delete { key, record, engine_done: false });
+            self.operations.push(Operation::Delete { key, record, is_engine_updated: false });
         } else {
-            let is_idle = self.operations.iter().all(|operation| matches!(operation, Operation::Read { .. }));
-            assert!(!is_idle, "the deletion was rejected although no write is in flight");
+            let has_only_reads =
+                self.operations.iter().all(|operation| matches!(operation, Operation::Read { .. }));
+            assert!(!has_only_reads, "the deletion was rejected although no write is in flight");
         }
     }
 
@@ -165,54 +172,57 @@ impl World {
 
     /// Accounts for the deletion of `record`: readers of `deleted_key` no longer have to see the rows that
     /// `record` covers.
-    fn relax_lower_bounds(&mut self, deleted_key: usize, record: &Record) {
-        for records in [&mut self.model.finished, &mut self.returned] {
+    fn relax_required_records(&mut self, deleted_key: usize, record: &Record) {
+        for records in [&mut self.model.finished, &mut self.returned_rows] {
             let relaxed = uncovered_rows(records.entry(deleted_key).or_default(), record);
             records.insert(deleted_key, relaxed);
         }
         for operation in &mut self.operations {
-            if let Operation::Read { key, lower_bounds, .. } = operation
+            if let Operation::Read { key, required_records, .. } = operation
                 && *key == deleted_key
             {
-                lower_bounds
-                    .iter_mut()
-                    .for_each(|lower_bounds| *lower_bounds = uncovered_rows(lower_bounds, record));
+                required_records.iter_mut().for_each(|required_records| {
+                    *required_records = uncovered_rows(required_records, record);
+                });
             }
         }
     }
 
     /// Checks a `record` returned to a client. It must contain only rows that have been written. It must also
     /// cover every row that had finished, or had been returned to a client, before the read began.
-    fn check_read(&mut self, key: usize, record: &Record, lower_bounds: &[Record; 2]) {
+    fn check_read(&mut self, key: usize, record: &Record, required_records: &[Record; 2]) {
         let written = self.model.written.entry(key).or_default().clone();
         let written = written.merge(self.model.being_deleted.entry(key).or_default());
         assert!(covers(&written, record), "read {record:?} has rows that are not in {written:?}");
-        for older in lower_bounds {
-            assert!(covers(record, older), "stale read: {record:?} lacks rows of {older:?}");
+        for required_record in required_records {
+            assert!(
+                covers(record, required_record),
+                "stale read: {record:?} lacks rows of {required_record:?}"
+            );
         }
-        let returned = self.returned.entry(key).or_default();
-        *returned = returned.merge(record);
+        let returned_rows = self.returned_rows.entry(key).or_default();
+        *returned_rows = returned_rows.merge(record);
     }
 
     /// Advances the operation at `index` (modulo the number of operations in progress) by one step.
-    fn step(&mut self, at: usize) {
+    fn step(&mut self, index: usize) {
         if self.operations.is_empty() {
             return;
         }
-        let at = at % self.operations.len();
-        let unfinished = match self.operations.remove(at) {
-            Operation::Write { rows, tickets, engine_done: false, .. } => {
+        let index = index % self.operations.len();
+        let unfinished_operation = match self.operations.remove(index) {
+            Operation::Write { rows, tickets, is_engine_updated: false, .. } => {
                 for (key, row) in &rows {
                     let merged = self.model.written.entry(*key).or_default().merge(&Record::from_row(row));
                     self.model.written.insert(*key, merged);
                 }
-                Some(Operation::Write { rows, tickets, engine_done: true, finished: 0 })
+                Some(Operation::Write { rows, tickets, is_engine_updated: true, finished_rows: 0 })
             }
-            Operation::Write { rows, tickets, finished, .. } => {
-                let (key, row) = rows[finished];
+            Operation::Write { rows, tickets, finished_rows, .. } => {
+                let (key, row) = rows[finished_rows];
                 self.cache.finish(
                     hash(key),
-                    tickets[finished],
+                    tickets[finished_rows],
                     &row,
                     &Visibility::default(),
                     &mut self.scratch,
@@ -223,48 +233,54 @@ impl World {
                     let merged = self.model.finished.entry(key).or_default().merge(&record);
                     self.model.finished.insert(key, merged);
                 }
-                (finished + 1 < rows.len()).then_some(Operation::Write {
+                (finished_rows + 1 < rows.len()).then_some(Operation::Write {
                     rows,
                     tickets,
-                    engine_done: true,
-                    finished: finished + 1,
+                    is_engine_updated: true,
+                    finished_rows: finished_rows + 1,
                 })
             }
-            Operation::Read { key, ticket, lower_bounds, record: None, deletions } => {
+            Operation::Read { key, ticket, required_records, record: None, deletions_at_start } => {
                 let record = self.model.written.entry(key).or_default().clone();
-                Some(Operation::Read { key, ticket, lower_bounds, record: Some(record), deletions })
+                Some(Operation::Read {
+                    key,
+                    ticket,
+                    required_records,
+                    record: Some(record),
+                    deletions_at_start,
+                })
             }
-            Operation::Read { key, ticket, lower_bounds, record: Some(record), deletions } => {
-                let returned =
+            Operation::Read { key, ticket, required_records, record: Some(record), deletions_at_start } => {
+                let returned_record =
                     self.cache.fill_hashed(KeyRef::new(0, KEYS[key]), hash(key), ticket, record.clone());
                 // If the key was deleted during the read, this reader may still return the deleted record, so
                 // that result is not checked. Later reads verify that the deleted record was not cached.
-                if deletions == self.deletions(key) || returned != record {
-                    self.check_read(key, &returned, &lower_bounds);
+                if deletions_at_start == self.deletion_count(key) || returned_record != record {
+                    self.check_read(key, &returned_record, &required_records);
                 }
                 None
             }
-            Operation::Delete { key, record, engine_done: false } => {
+            Operation::Delete { key, record, is_engine_updated: false } => {
                 let written = self.model.written.entry(key).or_default();
                 *written = uncovered_rows(written, &record);
                 self.model.being_deleted.insert(key, record.clone());
-                self.relax_lower_bounds(key, &record);
-                Some(Operation::Delete { key, record, engine_done: true })
+                self.relax_required_records(key, &record);
+                Some(Operation::Delete { key, record, is_engine_updated: true })
             }
             Operation::Delete { key, record, .. } => {
-                self.cache.remove(hash(key), KeyRef::new(0, KEYS[key]));
+                self.cache.finish_deletion(hash(key), KeyRef::new(0, KEYS[key]));
                 self.model.being_deleted.remove(&key);
-                *self.model.deletions.entry(key).or_default() += 1;
-                self.relax_lower_bounds(key, &record);
+                *self.model.deletion_counts.entry(key).or_default() += 1;
+                self.relax_required_records(key, &record);
                 None
             }
             Operation::Sweep { key } => {
                 // The model writes no tombstone, so the sweep ends like a deletion, by removing the entry.
-                self.cache.remove(hash(key), KeyRef::new(0, KEYS[key]));
+                self.cache.finish_deletion(hash(key), KeyRef::new(0, KEYS[key]));
                 None
             }
         };
-        self.operations.extend(unfinished);
+        self.operations.extend(unfinished_operation);
     }
 }
 
@@ -281,9 +297,9 @@ fn any_row() -> impl Strategy<Value = (usize, Row<'static>)> {
             let hlc = if actor == Some(3) { hlc * 2 + base % 2 } else { hlc * 2 };
             // Different rows must have different versions, so the low bits of the timestamp encode the key
             // and the cell.
-            let unique = hlc * 16 + key as u64 * 4 + actor.unwrap_or(0);
+            let unique_hlc = hlc * 16 + key as u64 * 4 + actor.unwrap_or(0);
             // Limit the base version, so that it is older than the row's own version.
-            (key, row(key, cell, unique, base.min(hlc) * 16 + key as u64 * 4))
+            (key, row(key, cell, unique_hlc, base.min(hlc) * 16 + key as u64 * 4))
         },
     )
 }
@@ -327,7 +343,7 @@ proptest! {
             match action {
                 Action::Write(rows) => world.start_write(rows),
                 Action::Read(key) => world.start_read(key),
-                Action::Advance(at) => world.step(at),
+                Action::Advance(index) => world.step(index),
                 Action::Delete(key) => world.start_delete(key),
                 Action::Sweep(key) => world.start_sweep(key),
                 Action::SetFilterComplete(is_complete) => world.cache.set_filter_complete(is_complete),
@@ -353,11 +369,11 @@ fn only_a_write_above_the_high_water_mark_creates_an_entry() {
     let is_cached = |world: &World, key: usize| {
         matches!(world.cache.get_hashed(KeyRef::new(0, KEYS[key]), hash(key)), Lookup::Hit(_))
     };
-    for (key, hlc, cached) in [(0, 5, true), (1, 4, false), (2, 6, true)] {
+    for (key, hlc, should_be_cached) in [(0, 5, true), (1, 4, false), (2, 6, true)] {
         world.start_write(vec![(key, row(key, Cell::Register, hlc, 0))]);
         world.step(0);
         world.step(0);
-        assert_eq!(is_cached(&world, key), cached, "key {key}");
+        assert_eq!(is_cached(&world, key), should_be_cached, "key {key}");
     }
     world.start_write(vec![(3, row(3, Cell::Counter { actor: 1 }, 9, 0))]);
     world.step(0);
@@ -409,7 +425,7 @@ fn the_cache_stays_within_its_memory_budget() {
         let ticket = cache.begin(row.key.hash64(), true);
         cache.finish(row.key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
     }
-    let [.., entries, bytes] = cache.counts();
+    let [.., entries, bytes] = cache.stats();
     assert!(bytes <= (STRIPES * 8 * 1_024) as u64, "the cache exceeds its budget: {bytes} bytes");
     assert!(bytes > (STRIPES * 6 * 1_024) as u64, "the cache uses too little of its budget: {bytes}");
     assert!(entries > 3_000, "the cache has only {entries} entries");
@@ -420,15 +436,15 @@ fn an_entry_that_grows_beyond_the_size_limit_is_evicted() {
     let cache = RowCache::new(STRIPES * 4_096, Version::ZERO);
     let key = KeyRef::new(0, b"k");
     let mut scratch = Vec::new();
-    for (hlc, length, cached) in [(1, 10, true), (2, 4_000, false), (3, 10, true), (4, 11, true)] {
+    for (hlc, length, should_be_cached) in [(1, 10, true), (2, 4_000, false), (3, 10, true), (4, 11, true)] {
         let value = vec![b'x'; length];
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(&value) };
         let ticket = cache.begin(key.hash64(), false);
         cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
         match cache.get(key) {
-            Lookup::Hit(record) => assert!(cached && record == Record::from_row(&row)),
-            Lookup::Miss(_) | Lookup::Absent => assert!(!cached, "version {hlc}"),
+            Lookup::Hit(record) => assert!(should_be_cached && record == Record::from_row(&row)),
+            Lookup::Miss(_) | Lookup::Absent => assert!(!should_be_cached, "version {hlc}"),
         }
     }
 }
@@ -438,16 +454,16 @@ fn a_record_that_was_read_is_unaffected_by_later_writes_to_its_cache_entry() {
     let cache = RowCache::new(1 << 20, Version::ZERO);
     let mut scratch = Vec::new();
     let key = KeyRef::new(0, b"k");
-    let mut seen = Vec::new();
+    let mut records_read = Vec::new();
     for hlc in 1..4 {
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"same length") };
         let ticket = cache.begin(key.hash64(), false);
         cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
         let Lookup::Hit(record) = cache.get(key) else { panic!("not cached") };
-        seen.push(record);
+        records_read.push(record);
     }
-    let versions: Vec<u64> = seen.iter().map(|record| record.base().hlc.0).collect();
+    let versions: Vec<u64> = records_read.iter().map(|record| record.base().hlc.0).collect();
     assert_eq!(versions, [1, 2, 3]);
 }
 
@@ -459,17 +475,17 @@ fn prefetching_never_blocks_and_leaves_the_cache_statistics_unchanged() {
     let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };
     let ticket = cache.begin(key.hash64(), false);
     cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
-    let before = cache.counts();
+    let stats_before = cache.stats();
     // Alternate between the cached key and a hash whose stripe is locked, and pass more hashes than
     // `PREFETCH_KEYS_MAX`.
-    let other = (0..)
+    let locked_hash = (0..)
         .map(|number| number << 40)
         .find(|hash| GroupLocation::of(*hash).stripe != GroupLocation::of(key.hash64()).stripe);
-    let other = other.unwrap();
-    let guard = cache.stripes[GroupLocation::of(other).stripe].lock();
-    cache.prefetch([key.hash64(), other].into_iter().cycle().take(3 * PREFETCH_KEYS_MAX));
+    let locked_hash = locked_hash.unwrap();
+    let guard = cache.stripes[GroupLocation::of(locked_hash).stripe].lock();
+    cache.prefetch([key.hash64(), locked_hash].into_iter().cycle().take(3 * PREFETCH_KEYS_MAX));
     cache.prefetch(std::iter::empty());
     drop(guard);
-    assert_eq!(cache.counts(), before);
+    assert_eq!(cache.stats(), stats_before);
     assert!(matches!(cache.get(key), Lookup::Hit(_)), "prefetching must release the stripe's lock");
 }

@@ -24,33 +24,34 @@ pub struct BucketDigests(pub Vec<u64>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketDiff {
     /// Total number of buckets.
-    pub buckets: u16,
+    pub bucket_count: u16,
     /// Indexes of the differing buckets, ascending.
-    pub differing: Vec<u16>,
+    pub differing_indexes: Vec<u16>,
 }
 
 impl BucketDigests {
     /// The buckets in which either replica may have rows that the other lacks.
     pub fn diff(&self, other: &BucketDigests) -> BucketDiff {
-        let buckets = self.0.len().min(other.0.len()).clamp(1, DIGEST_BUCKETS_MAX);
-        let pairs = (0..).zip(folded(&self.0, buckets).zip(folded(&other.0, buckets)));
-        let differing = pairs.filter(|(_, (own, other))| own != other).map(|(bucket, _)| bucket).collect();
-        BucketDiff { buckets: u16::try_from(buckets).unwrap_or(1), differing }
+        let bucket_count = self.0.len().min(other.0.len()).clamp(1, DIGEST_BUCKETS_MAX);
+        let pairs = (0..).zip(fold_digests(&self.0, bucket_count).zip(fold_digests(&other.0, bucket_count)));
+        let differing_indexes =
+            pairs.filter(|(_, (own_digest, other))| own_digest != other).map(|(bucket, _)| bucket).collect();
+        BucketDiff { bucket_count: u16::try_from(bucket_count).unwrap_or(1), differing_indexes }
     }
 }
 
 impl BucketDiff {
     /// Whether `id` belongs to one of the differing buckets.
     pub(crate) fn covers(&self, id: ElementId) -> bool {
-        let bucket = bucket_of(id, self.buckets.into());
-        self.differing.binary_search_by_key(&bucket, |&differing| differing.into()).is_ok()
+        let bucket = bucket_of(id, self.bucket_count.into());
+        self.differing_indexes.binary_search_by_key(&bucket, |&index| index.into()).is_ok()
     }
 }
 
 /// Builds the bucket digests of a collection.
 pub(crate) struct BucketDigestsBuilder {
     digests: Vec<u64>,
-    rows: usize,
+    row_count: usize,
     /// The newest of all element tombstones in the collection. The digests include this tombstone so that
     /// replicas can detect a difference even if all elements have been deleted. Like the digest of the whole
     /// key, the bucket digests ignore all older tombstones.
@@ -59,14 +60,14 @@ pub(crate) struct BucketDigestsBuilder {
 
 impl BucketDigestsBuilder {
     pub(crate) fn new() -> BucketDigestsBuilder {
-        BucketDigestsBuilder { digests: vec![0; DIGEST_BUCKETS_MAX], rows: 0, newest_tombstone: None }
+        BucketDigestsBuilder { digests: vec![0; DIGEST_BUCKETS_MAX], row_count: 0, newest_tombstone: None }
     }
 
     /// Adds the newest row of the element `id`. `is_live` is false if that row is a tombstone.
     pub(crate) fn add_row(&mut self, id: ElementId, version: Version, is_live: bool) {
-        self.rows += 1;
+        self.row_count += 1;
         if is_live {
-            self.add(id, version);
+            self.add_to_bucket(id, version);
         } else {
             self.newest_tombstone = self.newest_tombstone.max(Some((version, id)));
         }
@@ -74,13 +75,14 @@ impl BucketDigestsBuilder {
 
     pub(crate) fn finish(mut self) -> BucketDigests {
         if let Some((version, id)) = self.newest_tombstone {
-            self.add(id, version);
+            self.add_to_bucket(id, version);
         }
-        let buckets = (self.rows * DIGESTS_PER_ROW).isqrt().next_power_of_two().min(DIGEST_BUCKETS_MAX);
-        BucketDigests(folded(&self.digests, buckets).collect())
+        let bucket_count =
+            (self.row_count * DIGESTS_PER_ROW).isqrt().next_power_of_two().min(DIGEST_BUCKETS_MAX);
+        BucketDigests(fold_digests(&self.digests, bucket_count).collect())
     }
 
-    fn add(&mut self, id: ElementId, version: Version) {
+    fn add_to_bucket(&mut self, id: ElementId, version: Version) {
         if let Some(digest) = self.digests.get_mut(bucket_of(id, DIGEST_BUCKETS_MAX)) {
             *digest = digest.wrapping_add(hash_element(id, version));
         }
@@ -89,12 +91,13 @@ impl BucketDigestsBuilder {
 
 /// Reduces `digests` to `bucket_count` digests, by summing those whose indexes are equal modulo
 /// `bucket_count`.
-fn folded(digests: &[u64], buckets: usize) -> impl Iterator<Item = u64> {
-    (0..buckets)
-        .map(move |first| digests.iter().skip(first).step_by(buckets).copied().fold(0, u64::wrapping_add))
+fn fold_digests(digests: &[u64], bucket_count: usize) -> impl Iterator<Item = u64> {
+    (0..bucket_count).map(move |bucket| {
+        digests.iter().skip(bucket).step_by(bucket_count).copied().fold(0, u64::wrapping_add)
+    })
 }
 
-fn bucket_of(id: ElementId, buckets: usize) -> usize {
+fn bucket_of(id: ElementId, bucket_count: usize) -> usize {
     // The remainder is less than `bucket_count`, so it fits in a `usize`.
-    usize::try_from(hash_id(id) % buckets.max(1) as u64).unwrap_or_default()
+    usize::try_from(hash_id(id) % bucket_count.max(1) as u64).unwrap_or_default()
 }

@@ -53,11 +53,11 @@ impl ElementId {
 impl Elements {
     /// Whether the register's value must be ignored: see [`ElementId::REWRITTEN`].
     pub(crate) fn is_rewritten(&self) -> bool {
-        self.rewritten_at().is_some()
+        self.rewrite_version().is_some()
     }
 
     /// The version of the [`ElementId::REWRITTEN`] marker, if there is one.
-    pub(crate) fn rewritten_at(&self) -> Option<Version> {
+    pub(crate) fn rewrite_version(&self) -> Option<Version> {
         self.get(ElementId::REWRITTEN).map(|marker| marker.version)
     }
 
@@ -69,7 +69,7 @@ impl Elements {
     /// elements that a [projection](Elements::projection) omits.
     pub fn has_string(&self) -> bool {
         self.has_chunks()
-            || [ElementKind::Chunk, ElementKind::Sketch].into_iter().any(|kind| self.has_omitted(kind))
+            || [ElementKind::Chunk, ElementKind::Sketch].into_iter().any(|kind| self.omits_kind(kind))
             || self.len(ElementKind::Sketch) > 0
     }
 
@@ -103,9 +103,9 @@ impl<'a> ChunkedString<'a> {
     pub(crate) fn new(value: &'a [u8], elements: &'a Elements) -> ChunkedString<'a> {
         let value = if elements.is_rewritten() { &[] } else { value };
         let chunk_count = elements.rank_of(ElementId::REWRITTEN);
-        let last = chunk_count.checked_sub(1).and_then(|rank| elements.nth(ElementKind::Chunk, rank));
-        let Some(last) = last else { return ChunkedString::from(value) };
-        let end = start_of(last.id) + last.value().len();
+        let last_chunk = chunk_count.checked_sub(1).and_then(|rank| elements.nth(ElementKind::Chunk, rank));
+        let Some(last_chunk) = last_chunk else { return ChunkedString::from(value) };
+        let end = chunk_offset(last_chunk.id) + last_chunk.value().len();
         ChunkedString { value, chunks: Some(elements), length: end.max(value.len()) }
     }
 
@@ -132,24 +132,24 @@ impl<'a> ChunkedString<'a> {
         };
         let mut bytes = vec![0; end.saturating_sub(start)];
         copy_overlap(&mut bytes, start, 0, self.value);
-        let first = elements.rank_of(ElementId::chunk(start / CHUNK_BYTES));
+        let first_rank = elements.rank_of(ElementId::chunk(start / CHUNK_BYTES));
         let chunks = elements
-            .iter(ElementKind::Chunk, first)
+            .iter(ElementKind::Chunk, first_rank)
             .take_while(|chunk| chunk.id < ElementId::chunk(end.div_ceil(CHUNK_BYTES)));
-        chunks.for_each(|chunk| copy_overlap(&mut bytes, start, start_of(chunk.id), chunk.value()));
+        chunks.for_each(|chunk| copy_overlap(&mut bytes, start, chunk_offset(chunk.id), chunk.value()));
         Cow::Owned(bytes)
     }
 }
 
 /// The byte offset of the chunk at `id` in its string.
-fn start_of(id: ElementId) -> usize {
+fn chunk_offset(id: ElementId) -> usize {
     usize::try_from(id.raw).unwrap_or(usize::MAX).saturating_mul(CHUNK_BYTES)
 }
 
 /// `source` and `target` are two ranges of the same string, which begin at the offsets `source_start` and
 /// `target_start`. Copies the overlapping bytes from `source` to `target`.
 fn copy_overlap(target: &mut [u8], target_start: usize, source_start: usize, source: &[u8]) {
-    let to = target.get_mut(source_start.saturating_sub(target_start)..).unwrap_or_default();
+    let destination = target.get_mut(source_start.saturating_sub(target_start)..).unwrap_or_default();
     let source = source.get(target_start.saturating_sub(source_start)..).unwrap_or_default();
-    to.iter_mut().zip(source).for_each(|(to, byte)| *to = *byte);
+    destination.iter_mut().zip(source).for_each(|(destination, byte)| *destination = *byte);
 }

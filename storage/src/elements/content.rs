@@ -6,22 +6,22 @@ use std::sync::Arc;
 /// Maximum length of inline content. It is enough for a hash field with a short value, or a sorted set member
 /// with its score. Together with one byte for the length and one for the enum tag, this makes a [`Content`]
 /// exactly 40 bytes long, so it needs no padding.
-const SHORT_MAX: usize = 38;
+const INLINE_BYTES_MAX: usize = 38;
 
 /// Bytes that are cheap to clone. Short content is stored inline, so cloning it does not touch the heap. Long
 /// content is reference-counted.
 #[derive(Clone, Debug)]
 pub(super) enum Content {
-    Short { len: u8, bytes: [u8; SHORT_MAX] },
+    Short { len: u8, bytes: [u8; INLINE_BYTES_MAX] },
     Long(Arc<[u8]>),
 }
 
 impl From<&[u8]> for Content {
     fn from(content: &[u8]) -> Content {
-        let mut bytes = [0; SHORT_MAX];
+        let mut bytes = [0; INLINE_BYTES_MAX];
         match (bytes.get_mut(..content.len()), u8::try_from(content.len())) {
-            (Some(short), Ok(len)) => {
-                short.copy_from_slice(content);
+            (Some(inline_bytes), Ok(len)) => {
+                inline_bytes.copy_from_slice(content);
                 Content::Short { len, bytes }
             }
             _ => Content::Long(Arc::from(content)),

@@ -47,7 +47,7 @@ impl Element {
 
     /// The score of a member of a sorted set.
     pub fn score(&self) -> f64 {
-        self.value().try_into().map_or(0.0, |key| score_of(u64::from_be_bytes(key)))
+        self.value().try_into().map_or(0.0, |encoded_score| decode_score(u64::from_be_bytes(encoded_score)))
     }
 }
 
@@ -76,21 +76,21 @@ impl Item for (ElementId, Version) {
 
 /// Splits an element's content into name and value.
 pub(super) fn split_content(content: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (name_bytes, rest) = varint::take(content)?;
-    rest.split_at_checked(usize::try_from(name_bytes).ok()?)
+    let (name_len, name_and_value) = varint::take(content)?;
+    name_and_value.split_at_checked(usize::try_from(name_len).ok()?)
 }
 
 /// Encodes `score` as an integer, such that the integers sort in the same order as the scores. Scores are
 /// stored in this form.
-pub fn score_key(score: f64) -> u64 {
+pub fn encode_score(score: f64) -> u64 {
     // Adding 0.0 turns -0.0 into 0.0, because Redis does not distinguish the two.
     let bits = (score + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
 }
 
 /// The inverse of [`encode_score`].
-pub(super) fn score_of(key: u64) -> f64 {
-    f64::from_bits(if key >> 63 == 1 { key & !(1 << 63) } else { !key })
+pub(super) fn decode_score(encoded_score: u64) -> f64 {
+    f64::from_bits(if encoded_score >> 63 == 1 { encoded_score & !(1 << 63) } else { !encoded_score })
 }
 
 /// A sorted set member, ordered by score, then by name.

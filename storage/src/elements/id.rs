@@ -75,10 +75,10 @@ impl ElementId {
 
     /// The ID of the element called `name`. The hash is cryptographic, so a client cannot construct two names
     /// that have the same ID.
-    pub fn named(kind: ElementKind, name: &[u8]) -> ElementId {
+    pub fn from_name(kind: ElementKind, name: &[u8]) -> ElementId {
         let hash = blake3::hash(name);
-        let (head, _) = hash.as_bytes().split_first_chunk::<16>().unwrap_or((&[0; 16], &[]));
-        ElementId { kind, raw: u128::from_be_bytes(*head) }
+        let (first_bytes, _) = hash.as_bytes().split_first_chunk::<16>().unwrap_or((&[0; 16], &[]));
+        ElementId { kind, raw: u128::from_be_bytes(*first_bytes) }
     }
 
     /// Appends the order-preserving encoding of the ID.
@@ -89,23 +89,23 @@ impl ElementId {
 
     /// Decodes consecutive IDs from `bytes`, skipping invalid ones.
     pub fn decode_all(bytes: &[u8]) -> impl Iterator<Item = ElementId> {
-        let id = |bytes: &[u8; ID_BYTES]| {
+        let decode_id = |bytes: &[u8; ID_BYTES]| {
             let (&kind, raw) = bytes.split_first()?;
             Some(ElementId {
                 kind: ElementKind::from_code(kind)?,
                 raw: u128::from_be_bytes(*raw.first_chunk()?),
             })
         };
-        bytes.as_chunks().0.iter().filter_map(id)
+        bytes.as_chunks().0.iter().filter_map(decode_id)
     }
 
     /// The upper and lower 64 bits of `raw`. For a list element, these are its position and the actor that
     /// pushed it.
     pub fn halves(self) -> (u64, u64) {
-        let halves = self.raw.to_be_bytes();
+        let raw_bytes = self.raw.to_be_bytes();
         let half =
             |bytes: Option<&[u8]>| bytes.and_then(|half| half.try_into().ok()).map_or(0, u64::from_be_bytes);
-        (half(halves.get(..8)), half(halves.get(8..)))
+        (half(raw_bytes.get(..8)), half(raw_bytes.get(8..)))
     }
 }
 

@@ -41,7 +41,7 @@ impl Patch {
     /// `elements.newest_version()`.
     pub(crate) fn from_elements(elements: &Elements) -> Patch {
         let (mut patch, mut current_version) =
-            (Patch(Vec::with_capacity(elements.bytes())), elements.newest());
+            (Patch(Vec::with_capacity(elements.bytes())), elements.newest_version());
         let mut rows: Vec<_> = elements.rows().collect();
         rows.sort_by_key(|(_, version, _)| Reverse(*version));
         for (id, version, content) in rows {
@@ -62,25 +62,25 @@ impl Patch {
 
     /// The element IDs that the patch affects.
     pub fn ids(&self) -> BTreeSet<ElementId> {
-        Patch::read(&self.0, Version::ZERO).unwrap_or_default().iter().map(|element| element.id).collect()
+        Patch::decode(&self.0, Version::ZERO).unwrap_or_default().iter().map(|element| element.id).collect()
     }
 
     /// Sets the element at `id`.
     pub fn put(&mut self, id: ElementId, name: &[u8], value: &[u8]) {
         self.0.reserve(2 * size_of::<ElementId>() + name.len() + value.len());
         self.put_id(id);
-        let name_bytes = name.len() as u64;
-        varint::put(&mut self.0, (varint::length(name_bytes) + name.len() + value.len() + 1) as u64);
-        varint::put(&mut self.0, name_bytes);
+        let name_len = name.len() as u64;
+        varint::put(&mut self.0, (varint::length(name_len) + name.len() + value.len() + 1) as u64);
+        varint::put(&mut self.0, name_len);
         self.0.extend_from_slice(name);
         self.0.extend_from_slice(value);
     }
 
     /// Sets the collection's expiry; `None` removes it.
-    pub fn expire(&mut self, at: Option<UnixMillis>) {
+    pub fn set_expiry(&mut self, expiry: Option<UnixMillis>) {
         self.put_id(ElementId::EXPIRY);
-        varint::put(&mut self.0, if at.is_some() { 9 } else { 0 });
-        self.0.extend(at.into_iter().flat_map(|at| at.0.to_be_bytes()));
+        varint::put(&mut self.0, if expiry.is_some() { 9 } else { 0 });
+        self.0.extend(expiry.into_iter().flat_map(|expiry| expiry.0.to_be_bytes()));
     }
 
     /// Advances the list's trim watermark `watermark_id` to the position `up_to`. Each such watermark belongs
@@ -127,14 +127,14 @@ impl Patch {
 
     /// Decodes a patch. `version` is the version of the row that carries it. Returns `None` if `bytes` is
     /// malformed.
-    pub fn read(bytes: &[u8], mut version: Version) -> Option<Vec<PatchedElement<'_>>> {
-        let (mut elements, mut rest) = (Vec::new(), bytes);
-        while !rest.is_empty() {
-            let (&kind, after) = rest.split_first()?;
-            let (raw, after) = after.split_first_chunk::<16>()?;
+    pub fn decode(bytes: &[u8], mut version: Version) -> Option<Vec<PatchedElement<'_>>> {
+        let (mut elements, mut remaining) = (Vec::new(), bytes);
+        while !remaining.is_empty() {
+            let (&kind, tail) = remaining.split_first()?;
+            let (raw, tail) = tail.split_first_chunk::<16>()?;
             let id = ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*raw) };
-            let (content, after) = take_content(id, after)?;
-            rest = after;
+            let (content, tail) = take_content(id, tail)?;
+            remaining = tail;
             if id == VERSION_DIRECTIVE {
                 let (hlc, node) = content?.split_first_chunk()?;
                 let node = u64::from_be_bytes(node.try_into().ok()?);
@@ -151,17 +151,17 @@ impl Patch {
 /// which is the content's length plus 1, or 0 for a tombstone. Returns the content and the remaining bytes,
 /// or `None` if the content is malformed.
 pub(crate) fn take_content(id: ElementId, bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
-    let (length, after) = varint::take(bytes)?;
+    let (length, tail) = varint::take(bytes)?;
     let length = usize::try_from(length).ok()?;
-    let (content, after) = after.split_at_checked(length.saturating_sub(1))?;
+    let (content, tail) = tail.split_at_checked(length.saturating_sub(1))?;
     let is_valid_metadata =
         || if id == VERSION_DIRECTIVE { content.len() == 16 } else { is_valid_watermark(id, content) };
     let is_valid =
         length == 0 || id.kind == ElementKind::Metadata && is_valid_metadata() || is_valid_content(content);
-    (is_valid && !id.exceeds_string_limit()).then_some(((length > 0).then_some(content), after))
+    (is_valid && !id.exceeds_string_limit()).then_some(((length > 0).then_some(content), tail))
 }
 
 /// Whether `content` starts with a name length followed by at least that many bytes.
 fn is_valid_content(content: &[u8]) -> bool {
-    varint::take(content).is_some_and(|(name_bytes, rest)| rest.len() as u64 >= name_bytes)
+    varint::take(content).is_some_and(|(name_len, remaining)| remaining.len() as u64 >= name_len)
 }

@@ -10,12 +10,12 @@ use std::sync::Arc;
 /// Maximum number of entries in a node, that is, of items in a leaf or of children in a branch. A node holds
 /// one additional entry just before it is split, so a limit of 63 makes the capacity of its `Vec` a power of
 /// two.
-const NODE_MAX: usize = 63;
+const NODE_ENTRIES_MAX: usize = 63;
 /// The number of low bits that a search drops from the result of [`Key::interpolation_key`], so that
 /// multiplying that result by a node's length cannot overflow.
 const DROPPED_BITS: u32 = 8;
 /// Adjacent nodes are merged if they have at most this many entries together.
-const MERGED_MAX: usize = NODE_MAX / 2;
+const MERGED_ENTRIES_MAX: usize = NODE_ENTRIES_MAX / 2;
 
 /// An item of a [`Sequence`].
 pub(crate) trait Item: Clone {
@@ -54,7 +54,7 @@ struct Child<T: Item> {
     /// Number of items in the subtree.
     len: usize,
     /// The subtree's smallest key.
-    first: T::Key,
+    first_key: T::Key,
     node: Arc<Node<T>>,
 }
 
@@ -65,31 +65,33 @@ struct Search<'k, T: Item> {
     key: &'k T::Key,
     interpolation_key: u64,
     /// The interpolation keys in the current node lie between `lower_bound` and `upper_bound`.
-    from: u64,
-    to: u64,
+    lower_bound: u64,
+    upper_bound: u64,
 }
 
 impl<'k, T: Item> Search<'k, T> {
     fn new(key: &'k T::Key) -> Search<'k, T> {
-        Search { key, interpolation_key: key.interpolation_key(), from: 0, to: u64::MAX }
+        Search { key, interpolation_key: key.interpolation_key(), lower_bound: 0, upper_bound: u64::MAX }
     }
 
     /// The partition point: the first index below `len` for which `is_before` is false, or `len` if there is
     /// none. `is_before` must be true for all indexes before that one, and false for all later ones.
     fn partition_point(&self, len: usize, is_before: impl Fn(usize) -> bool) -> usize {
-        let (before, range) =
-            (self.interpolation_key.saturating_sub(self.from), self.to.saturating_sub(self.from));
+        let (key_offset, range) = (
+            self.interpolation_key.saturating_sub(self.lower_bound),
+            self.upper_bound.saturating_sub(self.lower_bound),
+        );
         // `len` is less than 2^`DROPPED_BITS`, so the product cannot overflow.
-        let guess = (before >> DROPPED_BITS) * len as u64 / ((range >> DROPPED_BITS) + 1);
+        let guess = (key_offset >> DROPPED_BITS) * len as u64 / ((range >> DROPPED_BITS) + 1);
         let (mut low, mut high, mut step) = (0, len, 1);
-        let mut at = usize::try_from(guess).unwrap_or(len).min(len.saturating_sub(1));
+        let mut index = usize::try_from(guess).unwrap_or(len).min(len.saturating_sub(1));
         while low < high {
-            if is_before(at) {
-                low = at + 1;
-                at = (at + step).min(high.saturating_sub(1));
+            if is_before(index) {
+                low = index + 1;
+                index = (index + step).min(high.saturating_sub(1));
             } else {
-                high = at;
-                at = at.saturating_sub(step).max(low);
+                high = index;
+                index = index.saturating_sub(step).max(low);
             }
             step *= 2;
         }
@@ -98,25 +100,26 @@ impl<'k, T: Item> Search<'k, T> {
 
     /// Returns the index of the leaf's first item whose key is not less than the search key, and whether the
     /// two keys are equal.
-    fn item(&self, items: &[T]) -> (usize, bool) {
-        let at =
-            self.partition_point(items.len(), |at| items.get(at).is_some_and(|item| item.key() < self.key));
-        (at, items.get(at).is_some_and(|item| item.key() == self.key))
+    fn find_item(&self, items: &[T]) -> (usize, bool) {
+        let index = self
+            .partition_point(items.len(), |index| items.get(index).is_some_and(|item| item.key() < self.key));
+        (index, items.get(index).is_some_and(|item| item.key() == self.key))
     }
 
     /// Returns the index of the child that would contain the search key. Narrows the search bounds to that
     /// child.
-    fn child(&mut self, children: &[Child<T>]) -> usize {
-        let is_before = |at| children.get(at).is_some_and(|child: &Child<T>| child.first <= *self.key);
-        let after = self.partition_point(children.len(), is_before);
-        let at = after.saturating_sub(1);
-        if let Some(child) = children.get(at) {
-            self.from = child.first.interpolation_key();
+    fn select_child(&mut self, children: &[Child<T>]) -> usize {
+        let is_before =
+            |index| children.get(index).is_some_and(|child: &Child<T>| child.first_key <= *self.key);
+        let next_index = self.partition_point(children.len(), is_before);
+        let index = next_index.saturating_sub(1);
+        if let Some(child) = children.get(index) {
+            self.lower_bound = child.first_key.interpolation_key();
         }
-        if let Some(next) = children.get(after) {
-            self.to = next.first.interpolation_key();
+        if let Some(next_child) = children.get(next_index) {
+            self.upper_bound = next_child.first_key.interpolation_key();
         }
-        at
+        index
     }
 }
 
@@ -137,17 +140,17 @@ impl<T: Item> Sequence<T> {
         loop {
             match node {
                 Node::Leaf(items) => {
-                    let (at, found) = search.item(items);
-                    return items.get(at).filter(|_| found);
+                    let (index, is_found) = search.find_item(items);
+                    return items.get(index).filter(|_| is_found);
                 }
-                Node::Branch(children) => node = &children.get(search.child(children))?.node,
+                Node::Branch(children) => node = &children.get(search.select_child(children))?.node,
             }
         }
     }
 
     /// The number of items whose key is less than `key`.
     pub(crate) fn rank(&self, key: &T::Key) -> usize {
-        self.partition_point(|other| other < key)
+        self.partition_point(|item_key| item_key < key)
     }
 
     /// Number of leading items whose key satisfies `is_before`, which must be true for all keys up to some
@@ -158,9 +161,10 @@ impl<T: Item> Sequence<T> {
             match node {
                 Node::Leaf(items) => return skipped + items.partition_point(|item| is_before(item.key())),
                 Node::Branch(children) => {
-                    let next = children.partition_point(|child| is_before(&child.first)).saturating_sub(1);
-                    skipped += children.iter().take(next).map(|child| child.len).sum::<usize>();
-                    let Some(child) = children.get(next) else { return skipped };
+                    let child_index =
+                        children.partition_point(|child| is_before(&child.first_key)).saturating_sub(1);
+                    skipped += children.iter().take(child_index).map(|child| child.len).sum::<usize>();
+                    let Some(child) = children.get(child_index) else { return skipped };
                     node = &child.node;
                 }
             }
@@ -174,12 +178,12 @@ impl<T: Item> Sequence<T> {
             match node {
                 Node::Leaf(items) => return items.get(remaining),
                 Node::Branch(children) => {
-                    let is_here = |child: &&Child<T>| {
+                    let contains_rank = |child: &&Child<T>| {
                         let is_skipped = remaining >= child.len;
                         remaining -= if is_skipped { child.len } else { 0 };
                         !is_skipped
                     };
-                    node = &children.iter().find(is_here)?.node;
+                    node = &children.iter().find(contains_rank)?.node;
                 }
             }
         }
@@ -195,15 +199,15 @@ impl<T: Item> Sequence<T> {
                     return Iter { leaf: items.get(remaining..).unwrap_or_default().iter(), ancestors };
                 }
                 Node::Branch(children) => {
-                    let mut rest = children.iter();
+                    let mut later_children = children.iter();
                     let child = loop {
-                        match rest.next() {
+                        match later_children.next() {
                             Some(child) if remaining >= child.len => remaining -= child.len,
                             Some(child) => break child,
                             None => return Iter { leaf: [].iter(), ancestors },
                         }
                     };
-                    ancestors.push(rest);
+                    ancestors.push(later_children);
                     node = &child.node;
                 }
             }
@@ -214,10 +218,10 @@ impl<T: Item> Sequence<T> {
     pub(crate) fn put(&mut self, item: T) -> Option<T> {
         let key = item.key().clone();
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
-        let (previous, right) = Arc::make_mut(root).put(item, Search::new(&key));
-        if let Some(right) = right {
-            let left = Child::of(Arc::clone(root));
-            *root = Arc::new(Node::Branch(left.into_iter().chain([right]).collect()));
+        let (previous, right_half) = Arc::make_mut(root).put(item, Search::new(&key));
+        if let Some(right_half) = right_half {
+            let left = Child::from_node(Arc::clone(root));
+            *root = Arc::new(Node::Branch(left.into_iter().chain([right_half]).collect()));
         }
         previous
     }
@@ -228,9 +232,9 @@ impl<T: Item> Sequence<T> {
         let root = Arc::make_mut(self.root.as_mut()?);
         let removed = root.remove(Search::new(key));
         if let Node::Branch(children) = root
-            && let [only] = &children[..]
+            && let [only_child] = &children[..]
         {
-            self.root = Some(Arc::clone(&only.node));
+            self.root = Some(Arc::clone(&only_child.node));
         }
         removed
     }
@@ -243,13 +247,17 @@ impl<T: Item> FromIterator<T> for Sequence<T> {
         let mut items = items.into_iter().peekable();
         let mut level = Vec::new();
         while items.peek().is_some() {
-            level.extend(Child::of(Arc::new(Node::Leaf(items.by_ref().take(NODE_MAX).collect()))));
+            level.extend(Child::from_node(Arc::new(Node::Leaf(
+                items.by_ref().take(NODE_ENTRIES_MAX).collect(),
+            ))));
         }
         while level.len() > 1 {
             let mut children = level.into_iter().peekable();
             level = Vec::new();
             while children.peek().is_some() {
-                level.extend(Child::of(Arc::new(Node::Branch(children.by_ref().take(NODE_MAX).collect()))));
+                level.extend(Child::from_node(Arc::new(Node::Branch(
+                    children.by_ref().take(NODE_ENTRIES_MAX).collect(),
+                ))));
             }
         }
         Sequence { root: level.pop().map(|root| root.node) }
@@ -258,8 +266,8 @@ impl<T: Item> FromIterator<T> for Sequence<T> {
 
 impl<T: Item> Child<T> {
     /// Creates the entry by which a branch refers to `node`. Returns `None` if `node` is empty.
-    fn of(node: Arc<Node<T>>) -> Option<Child<T>> {
-        Some(Child { len: node.len(), first: node.first()?.clone(), node })
+    fn from_node(node: Arc<Node<T>>) -> Option<Child<T>> {
+        Some(Child { len: node.len(), first_key: node.first_key()?.clone(), node })
     }
 }
 
@@ -272,65 +280,66 @@ impl<T: Item> Node<T> {
     }
 
     /// The key of the first item.
-    fn first(&self) -> Option<&T::Key> {
+    fn first_key(&self) -> Option<&T::Key> {
         match self {
             Node::Leaf(items) => items.first().map(T::key),
-            Node::Branch(children) => children.first().map(|child| &child.first),
+            Node::Branch(children) => children.first().map(|child| &child.first_key),
         }
     }
 
     /// Inserts `item` into this subtree. Returns the previous item with the same key, if there was one, and
     /// the right half of this node, if the node was split.
     fn put(&mut self, item: T, mut search: Search<'_, T>) -> (Option<T>, Option<Child<T>>) {
-        let right = match self {
+        let right_half = match self {
             Node::Leaf(items) => {
-                let (at, found) = search.item(items);
-                if found && let Some(previous) = items.get_mut(at) {
+                let (index, is_found) = search.find_item(items);
+                if is_found && let Some(previous) = items.get_mut(index) {
                     return (Some(std::mem::replace(previous, item)), None);
                 }
-                if items.len() >= MERGED_MAX {
+                if items.len() >= MERGED_ENTRIES_MAX {
                     // Reserve exactly the maximum size of a node. If the `Vec` grew by doubling, its capacity
                     // could exceed that size.
-                    items.reserve_exact(NODE_MAX + 1 - items.len());
+                    items.reserve_exact(NODE_ENTRIES_MAX + 1 - items.len());
                 }
-                items.insert(at, item);
-                (items.len() > NODE_MAX).then(|| Node::Leaf(items.split_off(split_at(at, items.len()))))
+                items.insert(index, item);
+                (items.len() > NODE_ENTRIES_MAX)
+                    .then(|| Node::Leaf(items.split_off(split_index(index, items.len()))))
             }
             Node::Branch(children) => {
-                let at = search.child(children);
-                let Some(child) = children.get_mut(at) else { return (None, None) };
-                if *search.key < child.first {
-                    child.first = search.key.clone();
+                let index = search.select_child(children);
+                let Some(child) = children.get_mut(index) else { return (None, None) };
+                if *search.key < child.first_key {
+                    child.first_key = search.key.clone();
                 }
-                let (previous, split) = Arc::make_mut(&mut child.node).put(item, search);
+                let (previous, split_off_child) = Arc::make_mut(&mut child.node).put(item, search);
                 child.len += usize::from(previous.is_none());
-                let Some(split) = split else { return (previous, None) };
-                child.len -= split.len;
-                children.insert(at + 1, split);
-                (children.len() > NODE_MAX)
-                    .then(|| Node::Branch(children.split_off(split_at(at + 1, children.len()))))
+                let Some(split_off_child) = split_off_child else { return (previous, None) };
+                child.len -= split_off_child.len;
+                children.insert(index + 1, split_off_child);
+                (children.len() > NODE_ENTRIES_MAX)
+                    .then(|| Node::Branch(children.split_off(split_index(index + 1, children.len()))))
             }
         };
-        (None, right.and_then(|right| Child::of(Arc::new(right))))
+        (None, right_half.and_then(|right_half| Child::from_node(Arc::new(right_half))))
     }
 
     fn remove(&mut self, mut search: Search<'_, T>) -> Option<T> {
         match self {
             Node::Leaf(items) => {
-                let (at, found) = search.item(items);
-                found.then(|| items.remove(at))
+                let (index, is_found) = search.find_item(items);
+                is_found.then(|| items.remove(index))
             }
             Node::Branch(children) => {
-                let (key, at) = (search.key, search.child(children));
-                let child = children.get_mut(at)?;
+                let (key, index) = (search.key, search.select_child(children));
+                let child = children.get_mut(index)?;
                 let removed = Arc::make_mut(&mut child.node).remove(search)?;
                 child.len -= 1;
-                match child.node.first() {
-                    Some(first) if child.first == *key => child.first = first.clone(),
+                match child.node.first_key() {
+                    Some(first_key) if child.first_key == *key => child.first_key = first_key.clone(),
                     Some(_) => {}
-                    None => drop(children.remove(at)),
+                    None => drop(children.remove(index)),
                 }
-                merge(children, at);
+                merge_with_neighbor(children, index);
                 Some(removed)
             }
         }
@@ -340,30 +349,30 @@ impl<T: Item> Node<T> {
 /// Returns the index at which to split a node that has grown too long (to `len` entries) through an insertion
 /// at `insertion_index`. If the insertion was at either end, only the new entry is split off, so that a
 /// series of appends or prepends leaves full nodes rather than half-empty ones.
-fn split_at(at: usize, len: usize) -> usize {
-    match at {
+fn split_index(insertion_index: usize, len: usize) -> usize {
+    match insertion_index {
         0 => 1,
-        _ if at + 1 >= len => NODE_MAX,
+        _ if insertion_index + 1 >= len => NODE_ENTRIES_MAX,
         _ => len / 2,
     }
 }
 
 /// Merges the child at `index` with a neighbor if the two have at most [`MERGED_ENTRIES_MAX`] entries
 /// together.
-fn merge<T: Item>(children: &mut Vec<Child<T>>, at: usize) {
-    let left = at.saturating_sub(1);
-    let Some([one, other]) = children.get(left..left + 2) else { return };
-    let merged = match (&*one.node, &*other.node) {
-        (Node::Leaf(one), Node::Leaf(other)) if one.len() + other.len() <= MERGED_MAX => {
-            Node::Leaf([&one[..], other].concat())
+fn merge_with_neighbor<T: Item>(children: &mut Vec<Child<T>>, index: usize) {
+    let left_index = index.saturating_sub(1);
+    let Some([left, right]) = children.get(left_index..left_index + 2) else { return };
+    let merged = match (&*left.node, &*right.node) {
+        (Node::Leaf(left), Node::Leaf(right)) if left.len() + right.len() <= MERGED_ENTRIES_MAX => {
+            Node::Leaf([&left[..], right].concat())
         }
-        (Node::Branch(one), Node::Branch(other)) if one.len() + other.len() <= MERGED_MAX => {
-            Node::Branch([&one[..], other].concat())
+        (Node::Branch(left), Node::Branch(right)) if left.len() + right.len() <= MERGED_ENTRIES_MAX => {
+            Node::Branch([&left[..], right].concat())
         }
         _ => return,
     };
-    if let Some(merged) = Child::of(Arc::new(merged)) {
-        children.splice(left..left + 2, [merged]);
+    if let Some(merged) = Child::from_node(Arc::new(merged)) {
+        children.splice(left_index..left_index + 2, [merged]);
     }
 }
 
@@ -436,7 +445,7 @@ mod tests {
         prop::collection::vec(step, 0..900)
     }
 
-    fn check(sequence: &Sequence<(usize, usize)>, model: &BTreeMap<usize, usize>) {
+    fn assert_matches_model(sequence: &Sequence<(usize, usize)>, model: &BTreeMap<usize, usize>) {
         let items: Vec<(usize, usize)> = model.iter().map(|(key, value)| (*key, *value)).collect();
         assert_eq!(sequence.len(), items.len());
         assert!(sequence.iter_from(0).eq(&items));
@@ -451,9 +460,9 @@ mod tests {
     proptest! {
         #[test]
         fn a_sequence_behaves_like_an_ordered_map_and_clones_are_unaffected_by_updates(
-            start in 0usize..3_000, steps in steps(), probes: Vec<u16>
+            initial_len in 0usize..3_000, steps in steps(), probes: Vec<u16>
         ) {
-            let mut model: BTreeMap<usize, usize> = (0..start).map(|number| (number * 3, 0)).collect();
+            let mut model: BTreeMap<usize, usize> = (0..initial_len).map(|number| (number * 3, 0)).collect();
             let mut sequence: Sequence<(usize, usize)> = model.iter().map(|(key, value)| (*key, *value)).collect();
             let mut snapshots = Vec::new();
             for (number, step) in steps.into_iter().enumerate() {
@@ -467,8 +476,8 @@ mod tests {
                         model.insert(next_key, number);
                         assert_eq!(sequence.put((next_key, number)), None);
                     }
-                    Step::Remove(which) if !model.is_empty() => {
-                        let key = *model.keys().nth(which.index(model.len())).unwrap();
+                    Step::Remove(key_index) if !model.is_empty() => {
+                        let key = *model.keys().nth(key_index.index(model.len())).unwrap();
                         assert_eq!(sequence.remove(&key), model.remove(&key).map(|value| (key, value)));
                     }
                     Step::Remove(_) => assert_eq!(sequence.remove(&0), None),
@@ -476,11 +485,11 @@ mod tests {
                 }
             }
             for key in probes.into_iter().map(usize::from) {
-                let found = (sequence.get(&key).copied(), sequence.rank(&key));
-                assert_eq!(found, (model.get(&key).map(|value| (key, *value)), model.range(..key).count()));
+                let lookup_result = (sequence.get(&key).copied(), sequence.rank(&key));
+                assert_eq!(lookup_result, (model.get(&key).map(|value| (key, *value)), model.range(..key).count()));
             }
             snapshots.push((sequence, model));
-            snapshots.iter().for_each(|(sequence, model)| check(sequence, model));
+            snapshots.iter().for_each(|(sequence, model)| assert_matches_model(sequence, model));
         }
     }
 }

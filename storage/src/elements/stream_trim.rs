@@ -49,12 +49,12 @@ pub struct StreamTrim {
     /// The number of tombstones that remain after this trim, plus the number of live elements below the
     /// watermark. The next trim has to examine all of those tombstones and elements again. To amortize that
     /// cost, the next trim is considered only once the number of tombstones has reached twice this value.
-    pub remaining: u64,
+    pub rows_to_rescan: u64,
     /// The IDs of the live elements below the watermark, ascending. The trim does not delete them.
-    pub retained: Vec<ElementId>,
+    pub retained_ids: Vec<ElementId>,
     /// The writes of other primaries that the watermark's author had seen, and that the watermark may
     /// therefore remove.
-    pub observed: ObservedWrites,
+    pub observed_writes: ObservedWrites,
 }
 
 /// A version vector. For each primary rank and for each node, it holds the timestamp of the newest write that
@@ -98,20 +98,21 @@ impl StreamTrim {
     /// `rows_to_rescan` (u64), the length of `observed_writes` (u16), each item of `observed_writes` (tag u8,
     /// rank or node u64, timestamp u64), and each ID in `retained_ids` (u128).
     pub(crate) fn content(&self) -> Vec<u8> {
-        let count = u16::try_from(self.observed.len()).unwrap_or(u16::MAX);
+        let count = u16::try_from(self.observed_writes.len()).unwrap_or(u16::MAX);
         let mut content = self.up_to.to_be_bytes().to_vec();
-        content.extend_from_slice(&self.remaining.to_be_bytes());
+        content.extend_from_slice(&self.rows_to_rescan.to_be_bytes());
         content.extend_from_slice(&count.to_be_bytes());
-        for (origin, hlc) in self.observed.iter().take(count.into()) {
+        for (origin, hlc) in self.observed_writes.iter().take(count.into()) {
             content.extend_from_slice(&origin.encode());
             content.extend_from_slice(&hlc.0.to_be_bytes());
         }
-        self.retained.iter().for_each(|id| content.extend_from_slice(&{ id.raw }.to_be_bytes()));
+        self.retained_ids.iter().for_each(|id| content.extend_from_slice(&{ id.raw }.to_be_bytes()));
         content
     }
 
     pub(super) fn is_valid_content(content: &[u8]) -> bool {
-        split_observed_and_retained(content).is_some_and(|(_, retained)| retained.len() % RAW_ID_BYTES == 0)
+        split_observed_and_retained(content)
+            .is_some_and(|(_, retained_ids)| retained_ids.len() % RAW_ID_BYTES == 0)
     }
 }
 
@@ -120,12 +121,12 @@ const HEADER_BYTES: usize = 24;
 const RAW_ID_BYTES: usize = 16;
 const ORIGIN_BYTES: usize = 9;
 /// The length of one encoded item of [`ObservedWrites`].
-const OBSERVED_BYTES: usize = ORIGIN_BYTES + size_of::<u64>();
+const OBSERVED_WRITE_BYTES: usize = ORIGIN_BYTES + size_of::<u64>();
 
 /// Splits a watermark's content into its encoded version vector and its retained IDs.
 fn split_observed_and_retained(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (count, lists) = content.get(HEADER_BYTES..)?.split_first_chunk()?;
-    lists.split_at_checked(usize::from(u16::from_be_bytes(*count)) * OBSERVED_BYTES)
+    lists.split_at_checked(usize::from(u16::from_be_bytes(*count)) * OBSERVED_WRITE_BYTES)
 }
 
 impl TrimWatermark {
@@ -135,36 +136,44 @@ impl TrimWatermark {
     }
 
     /// See [`StreamTrim::rows_to_rescan`].
-    fn remaining(&self) -> u64 {
-        let remaining = self.content.get(RAW_ID_BYTES..).and_then(<[u8]>::first_chunk);
-        remaining.map_or(0, |remaining| u64::from_be_bytes(*remaining))
+    fn rows_to_rescan(&self) -> u64 {
+        let rows_to_rescan = self.content.get(RAW_ID_BYTES..).and_then(<[u8]>::first_chunk);
+        rows_to_rescan.map_or(0, |rows_to_rescan| u64::from_be_bytes(*rows_to_rescan))
     }
 
-    fn observed(&self) -> impl Iterator<Item = (WriteOrigin, Hlc)> {
-        let (observed, _) = split_observed_and_retained(&self.content).unwrap_or_default();
-        observed.as_chunks::<OBSERVED_BYTES>().0.iter().filter_map(|entry| {
+    fn observed_writes(&self) -> impl Iterator<Item = (WriteOrigin, Hlc)> {
+        let (observed_writes, _) = split_observed_and_retained(&self.content).unwrap_or_default();
+        observed_writes.as_chunks::<OBSERVED_WRITE_BYTES>().0.iter().filter_map(|entry| {
             Some((WriteOrigin::decode(*entry.first_chunk()?), Hlc(u64::from_be_bytes(*entry.last_chunk()?))))
         })
     }
 
     /// Whether `id` is at or below this stream watermark, and is not one of its retained elements.
-    pub(super) fn has_trimmed(&self, id: ElementId) -> bool {
-        let (_, retained) = split_observed_and_retained(&self.content).unwrap_or_default();
-        let retained = retained.as_chunks::<RAW_ID_BYTES>().0;
-        id.raw <= self.stream_up_to() && retained.binary_search(&id.raw.to_be_bytes()).is_err()
+    pub(super) fn covers_stream_element(&self, id: ElementId) -> bool {
+        let (_, retained_ids) = split_observed_and_retained(&self.content).unwrap_or_default();
+        let retained_ids = retained_ids.as_chunks::<RAW_ID_BYTES>().0;
+        id.raw <= self.stream_up_to() && retained_ids.binary_search(&id.raw.to_be_bytes()).is_err()
     }
 
     /// Whether the author of this watermark had seen the row of a stream entry. `content` is `None` for a
     /// tombstone.
-    pub(super) fn has_observed(&self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
+    pub(super) fn author_has_observed(
+        &self,
+        id: ElementId,
+        version: Version,
+        content: Option<&[u8]>,
+    ) -> bool {
         // A stream entry's name stores the rank of the primary that added the entry. An empty name means rank
         // 0.
-        let rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
-        let is_row_writer =
-            |origin| origin == WriteOrigin::Node(version.node) || Some(origin) == rank.map(WriteOrigin::Rank);
+        let writer_rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
+        let is_row_writer = |origin| {
+            origin == WriteOrigin::Node(version.node) || Some(origin) == writer_rank.map(WriteOrigin::Rank)
+        };
         version.node == self.version.node
-            || rank.is_some() && rank == id.primary_rank()
-            || self.observed().any(|(origin, newest)| is_row_writer(origin) && version.hlc <= newest)
+            || writer_rank.is_some() && writer_rank == id.primary_rank()
+            || self
+                .observed_writes()
+                .any(|(origin, newest_hlc)| is_row_writer(origin) && version.hlc <= newest_hlc)
     }
 }
 
@@ -180,14 +189,14 @@ impl ElementId {
         u8::try_from(rank).ok().filter(|rank| *rank < SHARED_RANK)
     }
 
-    fn stream_watermark(kind: ElementKind, rank: u8) -> ElementId {
+    fn stream_watermark_for_rank(kind: ElementKind, rank: u8) -> ElementId {
         let tag = if kind == ElementKind::StreamEntry { ENTRY_WATERMARK_TAG } else { METADATA_WATERMARK_TAG };
         ElementId { kind: ElementKind::Metadata, raw: tag << 64 | u128::from(rank) }
     }
 
     /// The ID of the watermark row that can cover this stream element, if any.
     pub(super) fn stream_watermark_id(self) -> Option<ElementId> {
-        self.primary_rank().map(|rank| ElementId::stream_watermark(self.kind, rank))
+        self.primary_rank().map(|rank| ElementId::stream_watermark_for_rank(self.kind, rank))
     }
 
     /// Whether this is the ID of a stream's watermark row.
@@ -201,23 +210,23 @@ impl Elements {
     /// Computes the next trim watermark for the elements of `kind` that belong to the primary with `rank`.
     /// Returns `None` if there are too few tombstones to justify a trim.
     pub fn plan_stream_trim(&self, kind: ElementKind, rank: u8) -> Option<StreamTrim> {
-        let watermark_id = ElementId::stream_watermark(kind, rank);
+        let watermark_id = ElementId::stream_watermark_for_rank(kind, rank);
         let previous = self.watermarks.get(&watermark_id);
         let tombstone_index = |raw| self.tombstones.rank(&ElementId { kind, raw });
         let (first, end) = (tombstone_index(0), tombstone_index(u128::MAX));
         if ((end - first) as u64)
-            < previous.map_or(0, TrimWatermark::remaining).saturating_mul(2).max(TOMBSTONES_MIN)
+            < previous.map_or(0, TrimWatermark::rows_to_rescan).saturating_mul(2).max(TOMBSTONES_MIN)
         {
             return None;
         }
-        let is_own = |id: &ElementId| id.primary_rank() == Some(rank);
+        let has_own_rank = |id: &ElementId| id.primary_rank() == Some(rank);
         let deleted = self.tombstones.iter_from(first).take(end - first).map(|(id, _)| *id);
-        let deleted: Vec<ElementId> = deleted.filter(is_own).collect();
-        let live = || self.iter(kind, 0).map(|element| element.id).filter(is_own);
+        let deleted: Vec<ElementId> = deleted.filter(has_own_rank).collect();
+        let live_ids = || self.iter(kind, 0).map(|element| element.id).filter(has_own_rank);
         // The watermark must never move backward.
-        let already_trimmed = previous.map_or(0, TrimWatermark::stream_up_to);
-        let (mut up_to, mut live_count, mut trimmed_count) = (already_trimmed, 0, 0);
-        for id in live().map(Some).chain([None]) {
+        let previous_up_to = previous.map_or(0, TrimWatermark::stream_up_to);
+        let (mut up_to, mut live_count, mut trimmed_count) = (previous_up_to, 0, 0);
+        for id in live_ids().map(Some).chain([None]) {
             trimmed_count += deleted
                 .iter()
                 .skip(trimmed_count)
@@ -226,32 +235,35 @@ impl Elements {
             if trimmed_count >= live_count * TOMBSTONES_PER_RETAINED
                 && let Some(last) = trimmed_count.checked_sub(1).and_then(|last| deleted.get(last))
             {
-                up_to = already_trimmed.max(last.raw);
+                up_to = previous_up_to.max(last.raw);
             }
             live_count += 1;
             if live_count * TOMBSTONES_PER_RETAINED > deleted.len()
-                && id.is_none_or(|id| id.raw > already_trimmed)
+                && id.is_none_or(|id| id.raw > previous_up_to)
             {
                 break;
             }
         }
-        let retained: Vec<ElementId> = live().take_while(|id| id.raw <= up_to).collect();
+        let retained_ids: Vec<ElementId> = live_ids().take_while(|id| id.raw <= up_to).collect();
         let trimmed_count = deleted.partition_point(|id| id.raw <= up_to);
-        let live_below = self.rank_of(ElementId { kind, raw: up_to });
-        let observed =
-            if kind == ElementKind::StreamEntry { self.observed(previous) } else { ObservedWrites::new() };
+        let live_count_below = self.rank_of(ElementId { kind, raw: up_to });
+        let observed_writes = if kind == ElementKind::StreamEntry {
+            self.observed_writes(previous)
+        } else {
+            ObservedWrites::new()
+        };
         Some(StreamTrim {
             watermark_id,
             up_to,
-            remaining: (end - first - trimmed_count + live_below) as u64,
-            retained,
-            observed,
+            rows_to_rescan: (end - first - trimmed_count + live_count_below) as u64,
+            retained_ids,
+            observed_writes,
         })
     }
 
     /// Computes the version vector for a new watermark: it includes the writes whose versions appear in the
     /// stream's current rows, and the writes that the author of the `previous` watermark had seen.
-    fn observed(&self, previous: Option<&TrimWatermark>) -> ObservedWrites {
+    fn observed_writes(&self, previous: Option<&TrimWatermark>) -> ObservedWrites {
         // A stream's metadata begins with one element for each rank. A primary rewrites the element for its
         // own rank whenever it executes `XADD`. The element's version is therefore that of the latest `XADD`
         // by a primary of that rank.
@@ -265,13 +277,16 @@ impl Elements {
             .chain(
                 previous
                     .into_iter()
-                    .flat_map(|watermark| watermark.observed().chain([by_node(watermark.version)])),
+                    .flat_map(|watermark| watermark.observed_writes().chain([by_node(watermark.version)])),
             );
-        let mut observed = ObservedWrites::new();
+        let mut observed_writes = ObservedWrites::new();
         for (origin, hlc) in writes {
-            observed.entry(origin).and_modify(|newest| *newest = hlc.max(*newest)).or_insert(hlc);
+            observed_writes
+                .entry(origin)
+                .and_modify(|newest_hlc| *newest_hlc = hlc.max(*newest_hlc))
+                .or_insert(hlc);
         }
-        observed
+        observed_writes
     }
 
     /// Drops the stream elements and tombstones that `watermark` supersedes.
@@ -314,7 +329,7 @@ mod tests {
 
     fn apply(elements: &mut Elements, hlc: u64, patch: Patch) {
         let patch = patch.into_bytes();
-        for row in Patch::read(&patch, version(hlc)).unwrap() {
+        for row in Patch::decode(&patch, version(hlc)).unwrap() {
             elements.put(row.id, row.version, row.content);
         }
     }
@@ -324,15 +339,15 @@ mod tests {
         /// belong to a primary of another rank, and those in `never_deleted_numbers` are never deleted.
         #[test]
         fn trimming_limits_the_number_of_tombstones_and_preserves_live_elements(
-            others in prop::collection::btree_set(0u64..400, 0..16),
-            survivors in prop::collection::btree_set(0u64..400, 0..16),
+            other_rank_numbers in prop::collection::btree_set(0u64..400, 0..16),
+            never_deleted_numbers in prop::collection::btree_set(0u64..400, 0..16),
             is_metadata in any::<bool>(),
         ) {
             let element_id = |id: u64| {
-                let is_other = others.contains(&id);
+                let has_other_rank = other_rank_numbers.contains(&id);
                 match is_metadata {
-                    true => ElementId { kind: ElementKind::Stream, raw: u128::from(id) << 4 | u128::from(is_other) },
-                    false => ElementId { kind: ElementKind::StreamEntry, raw: u128::from(id) << 64 | u128::from(is_other) << RANK_SHIFT },
+                    true => ElementId { kind: ElementKind::Stream, raw: u128::from(id) << 4 | u128::from(has_other_rank) },
+                    false => ElementId { kind: ElementKind::StreamEntry, raw: u128::from(id) << 64 | u128::from(has_other_rank) << RANK_SHIFT },
                 }
             };
             let (mut elements, mut log) = (Elements::default(), Vec::new());
@@ -346,14 +361,14 @@ mod tests {
                 let mut patch = Patch::default();
                 patch.put(element_id(id), b"", b"value");
                 write(&mut elements, hlc, patch);
-                if survivors.contains(&id) {
+                if never_deleted_numbers.contains(&id) {
                     continue;
                 }
                 let mut patch = Patch::default();
                 patch.delete(element_id(id));
                 write(&mut elements, hlc + 1, patch.clone());
                 if let Some(trim) = elements.plan_stream_trim(element_id(id).kind, 0) {
-                    prop_assert!(trim.retained.iter().all(|element_id| elements.get(*element_id).is_some()));
+                    prop_assert!(trim.retained_ids.iter().all(|element_id| elements.get(*element_id).is_some()));
                     let mut patch = Patch::default();
                     patch.trim_stream(&trim);
                     write(&mut elements, hlc + 2, patch);
@@ -361,14 +376,14 @@ mod tests {
                 tombstones_max = tombstones_max.max(elements.tombstones.len());
             }
             let kind = element_id(0).kind;
-            let remaining: BTreeSet<ElementId> = elements.ids().collect();
-            prop_assert_eq!(remaining, survivors.iter().map(|id| element_id(*id)).collect::<BTreeSet<ElementId>>());
+            let remaining_ids: BTreeSet<ElementId> = elements.ids().collect();
+            prop_assert_eq!(remaining_ids, never_deleted_numbers.iter().map(|id| element_id(*id)).collect::<BTreeSet<ElementId>>());
             // At least 384 elements were deleted, so without trimming there would be at least twice as many
             // tombstones as this limit.
             prop_assert!(tombstones_max <= 192, "the stream had up to {tombstones_max} tombstones");
-            let mut reversed = Elements::default();
-            log.iter().rev().for_each(|(hlc, patch)| apply(&mut reversed, *hlc, patch.clone()));
-            prop_assert_eq!((reversed.digest(), reversed.len(kind)), (elements.digest(), elements.len(kind)));
+            let mut replayed_in_reverse = Elements::default();
+            log.iter().rev().for_each(|(hlc, patch)| apply(&mut replayed_in_reverse, *hlc, patch.clone()));
+            prop_assert_eq!((replayed_in_reverse.digest(), replayed_in_reverse.len(kind)), (elements.digest(), elements.len(kind)));
         }
     }
 }

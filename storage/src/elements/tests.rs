@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::element::score_of;
+use super::element::decode_score;
 use super::*;
 use crate::engine::memory::MemoryDisk;
 use crate::key::KeyRef;
@@ -52,8 +52,8 @@ fn with_row(hlc: u64, step: &Step, work: impl FnOnce(&Row<'_>)) {
         Step::Patch(elements) => {
             for (name, value) in elements {
                 let kind = if *name < 5 { ElementKind::Hash } else { ElementKind::SortedSet };
-                let id = ElementId::named(kind, &[*name]);
-                let score = score_key(f64::from(value.unwrap_or_default())).to_be_bytes();
+                let id = ElementId::from_name(kind, &[*name]);
+                let score = encode_score(f64::from(value.unwrap_or_default())).to_be_bytes();
                 match value {
                     Some(value) if kind == ElementKind::Hash => patch.put(id, &[*name], &[*value]),
                     Some(_) => patch.put(id, &[*name], &score),
@@ -61,7 +61,7 @@ fn with_row(hlc: u64, step: &Step, work: impl FnOnce(&Row<'_>)) {
                 }
             }
         }
-        Step::Expire(at) => patch.expire(at.map(UnixMillis)),
+        Step::Expire(expiry) => patch.set_expiry(expiry.map(UnixMillis)),
         Step::Set | Step::Delete => {}
     }
     let patch = patch.into_bytes();
@@ -109,38 +109,38 @@ fn visible_state(
 
 proptest! {
     #[test]
-    fn rows_merge_to_the_same_record_in_any_order(steps in steps(), order: Vec<prop::sample::Index>) {
-        let (sorted, mut shuffled) = (record_of(&steps), steps.clone());
-        for at in order {
-            let at = at.index(shuffled.len() + 1);
-            shuffled.rotate_left(at);
+    fn rows_merge_to_the_same_record_in_any_order(steps in steps(), rotations: Vec<prop::sample::Index>) {
+        let (in_order_record, mut shuffled) = (record_of(&steps), steps.clone());
+        for index in rotations {
+            let index = index.index(shuffled.len() + 1);
+            shuffled.rotate_left(index);
             // A row may be delivered twice.
             shuffled.extend(steps.first().cloned());
         }
         let shuffled = record_of(&shuffled);
-        assert_eq!(visible_state(&shuffled), visible_state(&sorted));
-        assert_eq!(Record::decode(sorted.encoded()).unwrap(), sorted);
-        let mut patched = Record::ABSENT;
-        sorted.each_row(key(), |row| patched = patched.merge(&Record::from_row(row)));
-        assert_eq!(patched, sorted);
-        assert_eq!(visible_state(&shuffled.merge(&sorted)), visible_state(&sorted));
-        assert!(sorted.rows(key()).all(|row| shuffled.covers(&row)));
-        assert_eq!(sorted.rows_missing_in(&shuffled, key()).count(), 0);
+        assert_eq!(visible_state(&shuffled), visible_state(&in_order_record));
+        assert_eq!(Record::decode(in_order_record.encoded()).unwrap(), in_order_record);
+        let mut rebuilt_record = Record::ABSENT;
+        in_order_record.each_row(key(), |row| rebuilt_record = rebuilt_record.merge(&Record::from_row(row)));
+        assert_eq!(rebuilt_record, in_order_record);
+        assert_eq!(visible_state(&shuffled.merge(&in_order_record)), visible_state(&in_order_record));
+        assert!(in_order_record.rows(key()).all(|row| shuffled.covers(&row)));
+        assert_eq!(in_order_record.rows_missing_in(&shuffled, key()).count(), 0);
     }
 
     #[test]
     fn replicas_converge_after_exchanging_the_elements_whose_bucket_digests_differ(
-        steps in steps(), sides: [u16; 2]
+        steps in steps(), step_masks: [u16; 2]
     ) {
         // `step_masks` has one bit mask for each of the two replicas. A mask selects the steps that its
         // replica has received.
-        let steps_of_side = |side: u16| -> Vec<_> {
-            steps.iter().enumerate().filter(|(at, _)| side >> at & 1 > 0).map(|(_, step)| step.clone()).collect()
+        let selected_steps = |step_mask: u16| -> Vec<_> {
+            steps.iter().enumerate().filter(|(index, _)| step_mask >> index & 1 > 0).map(|(_, step)| step.clone()).collect()
         };
-        let both = record_of(&steps_of_side(sides[0] | sides[1]));
-        let [one, other] = sides.map(|side| store_of(&steps_of_side(side), 1));
-        let diff = one.bucket_digests(key()).unwrap().diff(&other.bucket_digests(key()).unwrap());
-        for (sender, receiver) in [(&one, &other), (&other, &one)] {
+        let merged_record = record_of(&selected_steps(step_masks[0] | step_masks[1]));
+        let [store_a, store_b] = step_masks.map(|step_mask| store_of(&selected_steps(step_mask), 1));
+        let diff = store_a.bucket_digests(key()).unwrap().diff(&store_b.bucket_digests(key()).unwrap());
+        for (sender, receiver) in [(&store_a, &store_b), (&store_b, &store_a)] {
             let mut next = Some(ElementId::FIRST);
             while let Some(from) = next {
                 let page = sender.elements_page(key(), &diff, from, 0).unwrap();
@@ -148,36 +148,36 @@ proptest! {
                 next = page.next;
             }
         }
-        assert_eq!(visible_state(&one.read(key()).unwrap()), visible_state(&both));
-        assert_eq!(visible_state(&other.read(key()).unwrap()), visible_state(&both));
+        assert_eq!(visible_state(&store_a.read(key()).unwrap()), visible_state(&merged_record));
+        assert_eq!(visible_state(&store_b.read(key()).unwrap()), visible_state(&merged_record));
     }
 
     #[test]
     fn a_key_has_the_same_state_whether_or_not_it_is_read_as_a_large_collection(
         steps in steps(), flush_hlc in 0u64..40
     ) {
-        let [large, small] = [0, usize::MAX].map(|large_collection_threshold| {
+        let [state_as_large, state_as_small] = [0, usize::MAX].map(|large_collection_threshold| {
             let store = store_of(&steps, large_collection_threshold);
             store.set_flush_versions(&[version(flush_hlc)]).unwrap();
             let states = store.key_states(PrefixRange::of_slot(key().slot()), 9).unwrap().states;
             let live = store.live_keys(0, 0, PREFIX_END, 9, 999, UnixMillis(0)).unwrap().keys;
-            let states = Vec::from_iter(states.iter().map(|state| (state.digest, state.newest, state.is_live)));
+            let states = Vec::from_iter(states.iter().map(|state| (state.digest, state.newest_version, state.has_value)));
             (states, Vec::from_iter(live.iter().map(|key| (key.digest, key.kind, key.expiry))))
         });
-        assert_eq!(large, small);
+        assert_eq!(state_as_large, state_as_small);
     }
 
     #[test]
     fn tombstone_gc_resurrects_no_element_and_leaves_no_old_tombstone(
-        steps in steps(), hlc in 1u64..70, large_threshold in 0usize..9
+        steps in steps(), hlc in 1u64..70, large_collection_threshold in 0usize..9
     ) {
-        let (store, hlc) = (store_of(&steps, large_threshold), Hlc(hlc));
+        let (store, hlc) = (store_of(&steps, large_collection_threshold), Hlc(hlc));
         let watermark = GcWatermark { hidden: hlc, counted: hlc, purged: hlc };
         store.raise_gc_watermarks(&[(key().slot(), watermark)]).unwrap();
         store.purge(key().slot(), None, 9).unwrap();
-        let remaining = store.scan(None, 0, PREFIX_END, 9, 999, true).unwrap().entries.pop().unwrap_or_default().2;
-        assert_eq!(visible_state(&remaining).1, visible_state(&record_of(&steps)).1);
-        assert!(!remaining.elements().is_some_and(|elements| elements.has_tombstones_up_to(hlc)));
+        let stored_record = store.scan(None, 0, PREFIX_END, 9, 999, true).unwrap().entries.pop().unwrap_or_default().2;
+        assert_eq!(visible_state(&stored_record).1, visible_state(&record_of(&steps)).1);
+        assert!(!stored_record.elements().is_some_and(|elements| elements.has_tombstones_up_to(hlc)));
     }
 
     #[test]
@@ -201,8 +201,8 @@ proptest! {
                 store.set_flush_versions(&[flush_version]).unwrap();
             }
             let expected = record_of(&steps[..=number]).apply_flush_version(flush_version);
-            let read = store.read(key()).unwrap();
-            assert_eq!(visible_state(&read), visible_state(&expected), "{steps:?}");
+            let actual = store.read(key()).unwrap();
+            assert_eq!(visible_state(&actual), visible_state(&expected), "{steps:?}");
             let keys = store.live_keys(0, 0, PREFIX_END, 9, usize::MAX, UnixMillis(0)).unwrap().keys;
             assert_eq!(keys.len(), usize::from(expected.view(UnixMillis(0)).is_some()));
         }
@@ -210,11 +210,11 @@ proptest! {
 
     #[test]
     fn decoding_corrupt_patches_and_records_never_panics(bytes: Vec<u8>, corruption in any::<(prop::sample::Index, u8)>(), steps in steps()) {
-        let _ = Patch::read(&bytes, version(1));
+        let _ = Patch::decode(&bytes, version(1));
         let mut encoded = record_of(&steps).encoded().to_vec();
         if !encoded.is_empty() {
-            let at = corruption.0.index(encoded.len());
-            encoded[at] ^= corruption.1;
+            let index = corruption.0.index(encoded.len());
+            encoded[index] ^= corruption.1;
             let _ = Record::decode(&encoded).map(|record| visible_state(&record).2);
         }
     }
@@ -223,42 +223,43 @@ proptest! {
 #[test]
 fn encoded_scores_sort_in_numeric_order() {
     let scores = [f64::NEG_INFINITY, -1e300, -2.5, -0.1, 0.0, 1e-300, 3.0, f64::INFINITY];
-    let keys = scores.map(score_key);
-    assert!(keys.is_sorted() && score_key(-0.0) == score_key(0.0));
-    assert_eq!(keys.map(score_of), scores);
+    let keys = scores.map(encode_score);
+    assert!(keys.is_sorted() && encode_score(-0.0) == encode_score(0.0));
+    assert_eq!(keys.map(decode_score), scores);
 }
 
 #[test]
 fn a_nonblocking_read_does_not_load_a_large_collection() {
     let disk = MemoryDisk::new();
     let options = StoreOptions::new("");
-    for (members, is_small) in [(4_000u64, true), (5_000, false)] {
+    for (member_count, is_small) in [(4_000u64, true), (5_000, false)] {
         let store = Store::open_memory(&disk, &options).unwrap();
         let mut patch = Patch::default();
-        (0..members)
+        (0..member_count)
             .for_each(|member| patch.put(ElementId { kind: ElementKind::Set, raw: member.into() }, b"", b""));
-        let (patch, version) = (patch.into_bytes(), version(members));
+        let (patch, version) = (patch.into_bytes(), version(member_count));
         let mut batch = store.batch();
         batch.push(&Row { key: key(), cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) });
         store.commit(&mut batch).unwrap();
         drop(store);
         let store = Store::open_memory(&disk, &options).unwrap();
         assert_eq!(store.try_read(key()).unwrap().is_some(), is_small);
-        assert_eq!(store.read(key()).unwrap().elements().unwrap().len(ElementKind::Set) as u64, members);
+        assert_eq!(store.read(key()).unwrap().elements().unwrap().len(ElementKind::Set) as u64, member_count);
     }
 }
 
 #[test]
 fn the_score_index_drops_old_scores_and_removed_members() {
     let mut elements = Elements::default();
-    let mut set = |name: &[u8], score: Option<f64>| -> Vec<f64> {
-        let id = ElementId::named(ElementKind::SortedSet, name);
-        let member = score.map(|score| Element::new(id, version(1), name, &score_key(score).to_be_bytes()));
+    let mut set_score = |name: &[u8], score: Option<f64>| -> Vec<f64> {
+        let id = ElementId::from_name(ElementKind::SortedSet, name);
+        let member =
+            score.map(|score| Element::new(id, version(1), name, &encode_score(score).to_be_bytes()));
         elements.overwrite(id, version(1), member.as_ref());
         elements.by_score(0).map(Element::score).collect()
     };
-    assert_eq!(set(b"a", Some(1.0)), [1.0]);
-    assert_eq!(set(b"b", Some(2.0)), [1.0, 2.0]);
-    assert_eq!(set(b"a", Some(3.0)), [2.0, 3.0]);
-    assert_eq!(set(b"b", None), [3.0]);
+    assert_eq!(set_score(b"a", Some(1.0)), [1.0]);
+    assert_eq!(set_score(b"b", Some(2.0)), [1.0, 2.0]);
+    assert_eq!(set_score(b"a", Some(3.0)), [2.0, 3.0]);
+    assert_eq!(set_score(b"b", None), [3.0]);
 }

@@ -47,7 +47,7 @@ impl TrimWatermark {
 
     fn covers(&self, id: ElementId) -> bool {
         if self.id.is_stream_watermark() {
-            return self.has_trimmed(id);
+            return self.covers_stream_element(id);
         }
         let (position, _) = id.halves();
         if position >= LIST_MIDDLE { position <= self.up_to() } else { position >= self.up_to() }
@@ -57,22 +57,23 @@ impl TrimWatermark {
 impl ElementId {
     /// The ID of the watermark row that can cover the element `element_id`. Each actor has one such row for
     /// each side of the list. Returns `None` if `element_id` is not a list element.
-    fn list_watermark_id(pushed: ElementId) -> Option<ElementId> {
-        let (position, actor) = pushed.halves();
+    fn list_watermark_id(element_id: ElementId) -> Option<ElementId> {
+        let (position, actor) = element_id.halves();
         // The upper 64 bits of the ID are 1 for the left side, and 2 for the right side.
         let side_tag = 1 + u128::from(position >= LIST_MIDDLE);
-        (pushed.kind == ElementKind::List)
+        (element_id.kind == ElementKind::List)
             .then_some(ElementId { kind: ElementKind::Metadata, raw: side_tag << 64 | u128::from(actor) })
     }
 }
 
 impl Elements {
     /// The watermark that can cover the list or stream element `element_id`, if one exists.
-    fn watermark_for(&self, pushed: ElementId) -> Option<&TrimWatermark> {
+    fn watermark_for(&self, element_id: ElementId) -> Option<&TrimWatermark> {
         if self.watermarks.len() == 0 {
             return None;
         }
-        self.watermarks.get(&ElementId::list_watermark_id(pushed).or_else(|| pushed.stream_watermark_id())?)
+        self.watermarks
+            .get(&ElementId::list_watermark_id(element_id).or_else(|| element_id.stream_watermark_id())?)
     }
 
     /// Whether a trim watermark supersedes the row of the element `id` that has the given `version`.
@@ -81,7 +82,8 @@ impl Elements {
         self.watermark_for(id).is_some_and(|watermark| {
             watermark.version >= version
                 && watermark.covers(id)
-                && (id.kind != ElementKind::StreamEntry || watermark.has_observed(id, version, content))
+                && (id.kind != ElementKind::StreamEntry
+                    || watermark.author_has_observed(id, version, content))
         })
     }
 
@@ -136,19 +138,20 @@ impl Elements {
 
     /// Describes the right or left side of the list, as it will be once the writes in `changes` are applied.
     /// In `changes`, `None` stands for a deletion.
-    pub fn list_side(&self, is_right: bool, changed: &BTreeMap<ElementId, Option<Element>>) -> ListSide {
+    pub fn list_side(&self, is_right: bool, changes: &BTreeMap<ElementId, Option<Element>>) -> ListSide {
         let middle =
             self.live.rank(&ElementId { kind: ElementKind::List, raw: u128::from(LIST_MIDDLE) << 64 });
-        let outward = (0..).map_while(|offset| {
+        let outward_elements = (0..).map_while(|offset| {
             self.live.nth(if is_right { middle + offset } else { middle.checked_sub(offset + 1)? })
         });
-        let mut outward = outward.map(|element| element.id).take_while(|id| id.kind == ElementKind::List);
-        let first_live = outward.find(|id| !matches!(changed.get(id), Some(None)));
+        let mut outward_elements =
+            outward_elements.map(|element| element.id).take_while(|id| id.kind == ElementKind::List);
+        let first_live = outward_elements.find(|id| !matches!(changes.get(id), Some(None)));
         let is_on_side =
             |id: &ElementId| id.kind == ElementKind::List && (id.halves().0 >= LIST_MIDDLE) == is_right;
         let changed_positions = |is_live: bool| {
-            let changed = changed.iter().filter(move |(_, element)| element.is_some() == is_live);
-            changed.map(|(id, _)| *id).filter(is_on_side).map(|id| id.halves().0)
+            let changes = changes.iter().filter(move |(_, element)| element.is_some() == is_live);
+            changes.map(|(id, _)| *id).filter(is_on_side).map(|id| id.halves().0)
         };
         let innermost_live = first_live
             .map(|id| id.halves().0)
@@ -173,13 +176,16 @@ impl Elements {
     /// element, in which case the deletion needs a tombstone.
     pub fn list_watermark_after_pop(
         &self,
-        popped: ElementId,
+        popped_id: ElementId,
         list_side: ListSide,
     ) -> Option<(ElementId, u64)> {
-        let id = ElementId::list_watermark_id(popped)?;
-        let existing = self.watermark_for(popped).map(TrimWatermark::up_to);
-        let up_to =
-            list_side.outermost_tombstone.into_iter().chain(existing).fold(popped.halves().0, outer_position);
+        let id = ElementId::list_watermark_id(popped_id)?;
+        let existing_up_to = self.watermark_for(popped_id).map(TrimWatermark::up_to);
+        let up_to = list_side
+            .outermost_tombstone
+            .into_iter()
+            .chain(existing_up_to)
+            .fold(popped_id.halves().0, outer_position);
         let is_covered = |innermost_live: u64| outer_position(innermost_live, up_to) == up_to;
         (!list_side.innermost_live.is_some_and(is_covered)).then_some((id, up_to))
     }
@@ -200,10 +206,7 @@ impl Elements {
             self.outermost_tombstone(is_right),
             self.watermark_for(own_middle_id).map(TrimWatermark::up_to),
         ];
-        candidates
-            .into_iter()
-            .flatten()
-            .reduce(|one, other| if is_right { one.max(other) } else { one.min(other) })
+        candidates.into_iter().flatten().reduce(|a, b| if is_right { a.max(b) } else { a.min(b) })
     }
 
     /// The position of the outermost tombstone on one side of the list.
@@ -233,11 +236,11 @@ pub struct ListSide {
 }
 
 /// Returns whichever of two positions on the same side of a list is closer to the middle.
-fn inner_position(one: u64, other: u64) -> u64 {
-    if outer_position(one, other) == one { other } else { one }
+fn inner_position(a: u64, b: u64) -> u64 {
+    if outer_position(a, b) == a { b } else { a }
 }
 
 /// Returns whichever of two positions on the same side of a list is further from the middle.
-pub fn outer_position(one: u64, other: u64) -> u64 {
-    if one >= LIST_MIDDLE { one.max(other) } else { one.min(other) }
+pub fn outer_position(a: u64, b: u64) -> u64 {
+    if a >= LIST_MIDDLE { a.max(b) } else { a.min(b) }
 }

@@ -26,7 +26,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn golden_row(cell: Cell, expiry: Option<u64>, body: Body<'static>) -> Row<'static> {
+fn sample_row(cell: Cell, expiry: Option<u64>, body: Body<'static>) -> Row<'static> {
     let version = Version { hlc: Hlc(0x0102_0304_0506_0708), node: 0x1112_1314_1516_1718 };
     Row { key: KeyRef::new(3, b"foo"), cell, version, expiry: expiry.map(UnixMillis), body }
 }
@@ -38,41 +38,41 @@ fn the_row_encoding_has_not_changed_since_storage_format_3() {
     let base = Version { hlc: Hlc(5), node: 6 };
     let cases = [
         (
-            golden_row(Cell::Register, None, Body::Value(b"bar")),
+            sample_row(Cell::Register, None, Body::Value(b"bar")),
             "be59fabe0303666f6f03fefdfcfbfaf9f8f7eeedecebeae9e8e7",
             "02626172",
         ),
         (
-            golden_row(Cell::Register, Some(0x2122_2324), Body::Value(b"")),
+            sample_row(Cell::Register, Some(0x2122_2324), Body::Value(b"")),
             "be59fabe0303666f6f03fefdfcfbfaf9f8f7eeedecebeae9e8e7",
             "120000000021222324",
         ),
         (
-            golden_row(
+            sample_row(
                 Cell::Register,
                 Some(0x2122_2324),
-                Body::ValueWithEncoding(StringEncoding::Text, b"17"),
+                Body::ValueWithEncoding(StringEncoding::Embstr, b"17"),
             ),
             "be59fabe0303666f6f03fefdfcfbfaf9f8f7eeedecebeae9e8e7",
             "1600000000212223243137",
         ),
         (
-            golden_row(Cell::Register, None, Body::ValueWithEncoding(StringEncoding::Raw, b"bar")),
+            sample_row(Cell::Register, None, Body::ValueWithEncoding(StringEncoding::Raw, b"bar")),
             "be59fabe0303666f6f03fefdfcfbfaf9f8f7eeedecebeae9e8e7",
             "07626172",
         ),
         (
-            golden_row(Cell::Register, None, Body::Tombstone),
+            sample_row(Cell::Register, None, Body::Tombstone),
             "be59fabe0303666f6f03fefdfcfbfaf9f8f7eeedecebeae9e8e7",
             "01",
         ),
         (
-            golden_row(Cell::Counter { actor: 0x31 }, None, Body::Counter { base, sum: -2 }),
+            sample_row(Cell::Counter { actor: 0x31 }, None, Body::Counter { base, sum: -2 }),
             "be59fabe0303666f6f010000000000000031fefdfcfbfaf9f8f7eeedecebeae9e8e7",
             "0300000000000000050000000000000006fffffffffffffffe",
         ),
         (
-            golden_row(
+            sample_row(
                 Cell::Siblings { actor: 0x31 },
                 None,
                 Body::Siblings {
@@ -89,10 +89,10 @@ fn the_row_encoding_has_not_changed_since_storage_format_3() {
         assert_eq!(hex(&row_key_of(&row)), key, "{row:?}");
         assert_eq!(hex(&row_value_of(&row)), value, "{row:?}");
     }
-    let mut expiry = Vec::new();
+    let mut expiry_key = Vec::new();
     let (row, key, _) = cases[1];
-    put_expiry_key(&mut expiry, row.expiry.unwrap(), &row);
-    assert_eq!(hex(&expiry), format!("0000000021222324{key}"));
+    put_expiry_key(&mut expiry_key, row.expiry.unwrap(), &row);
+    assert_eq!(hex(&expiry_key), format!("0000000021222324{key}"));
 }
 
 fn any_cell() -> impl Strategy<Value = Cell> {
@@ -128,9 +128,9 @@ proptest! {
         prop_assert_eq!(decoded_key.prefix, key.prefix());
         prop_assert_eq!((decoded_key.db, decoded_key.key), (db, key.key));
         prop_assert_eq!(assemble_row(key, &decoded_key, &decode_row_value(&encoded_value).unwrap()), row);
-        let mut shared = Vec::new();
-        put_key(&mut shared, key);
-        prop_assert_eq!(&encoded_key[..decoded_key.shared_bytes], &shared[..]);
+        let mut key_prefix = Vec::new();
+        put_key(&mut key_prefix, key);
+        prop_assert_eq!(&encoded_key[..decoded_key.shared_bytes], &key_prefix[..]);
         for end in 0..encoded_key.len() {
             prop_assert!(decode_row_key(&encoded_key[..end]).is_err());
         }
@@ -139,7 +139,7 @@ proptest! {
     #[test]
     fn decoding_corrupt_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
         if let Ok(decoded_key) = decode_row_key(&bytes) {
-            let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
+            let key = KeyRef::at_position(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
             let row = Row { key, cell: decoded_key.cell, version: decoded_key.version, expiry: None, body: Body::Tombstone };
             prop_assert_eq!(row_key_of(&row), bytes.clone(), "a row key has only one valid encoding");
         }

@@ -9,7 +9,7 @@ use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
 
 use crate::batch::operations;
 use crate::disk_space::DiskSpace;
-use crate::engine::{Cursor, Engine, Tier, Visit, WalkResult, walk};
+use crate::engine::{Cursor, Engine, Tier, Visitor, WalkResult, walk};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::flush_version::FlushVersions;
@@ -25,7 +25,7 @@ type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 /// uses it has been closed.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
-    disk: Arc<RwLock<Disk>>,
+    state: Arc<RwLock<DiskState>>,
     hang: Arc<Hang>,
 }
 
@@ -34,24 +34,24 @@ pub struct MemoryDisk {
 struct Hang {
     /// A pair: whether the disk is hanging, and the number of blocked callers.
     state: Mutex<(bool, usize)>,
-    changed: Condvar,
+    state_changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Disk {
+struct DiskState {
     families: [Entries; Family::ALL.len()],
     /// The entries replaced by each batch since the last sync, oldest batch first.
-    unsynced: Vec<Vec<ReplacedEntry>>,
-    writes: u64,
-    syncs: u64,
+    undo_log: Vec<Vec<ReplacedEntry>>,
+    write_count: u64,
+    sync_count: u64,
     /// Number of rows that walks have visited or stepped over.
     rows_read: AtomicU64,
-    write_fault: bool,
-    sync_fault: bool,
+    has_write_fault: bool,
+    has_sync_fault: bool,
     /// Free space in bytes; `None` for unlimited.
     free_bytes: Option<u64>,
     /// Whether [`Tier::Memory`] reads behave as if all data were on disk only.
-    cold: bool,
+    is_cold: bool,
 }
 
 /// An item of the undo log: the value that `key` had before a write, or `None` if it did not exist.
@@ -70,50 +70,50 @@ impl MemoryDisk {
 
     /// Simulates a power failure: of the batches written since the last sync, all but the first
     /// `surviving_batches` are lost. Also clears injected write and sync faults.
-    pub fn crash(&self, surviving: usize) {
-        let mut disk = self.disk.write();
-        while disk.unsynced.len() > surviving {
-            let batch = disk.unsynced.pop().unwrap_or_default();
-            for replaced in batch.into_iter().rev() {
-                disk.put(replaced.family, replaced.key, replaced.value);
+    pub fn crash(&self, surviving_batches: usize) {
+        let mut disk = self.state.write();
+        while disk.undo_log.len() > surviving_batches {
+            let batch = disk.undo_log.pop().unwrap_or_default();
+            for replaced_entry in batch.into_iter().rev() {
+                disk.put(replaced_entry.family, replaced_entry.key, replaced_entry.value);
             }
         }
-        disk.unsynced.clear();
-        disk.write_fault = false;
-        disk.sync_fault = false;
+        disk.undo_log.clear();
+        disk.has_write_fault = false;
+        disk.has_sync_fault = false;
     }
 
     /// Number of batches that a crash could lose now.
     pub fn unsynced_batches(&self) -> usize {
-        self.disk.read().unsynced.len()
+        self.state.read().undo_log.len()
     }
 
     /// Total number of rows that walks have visited or stepped over.
     pub fn rows_read(&self) -> u64 {
-        self.disk.read().rows_read.load(Ordering::Relaxed)
+        self.state.read().rows_read.load(Ordering::Relaxed)
     }
 
     /// Sets whether writes fail.
-    pub fn fail_writes(&self, failing: bool) {
-        self.disk.write().write_fault = failing;
+    pub fn fail_writes(&self, should_fail: bool) {
+        self.state.write().has_write_fault = should_fail;
     }
 
     /// Sets whether syncs fail.
-    pub fn fail_syncs(&self, failing: bool) {
-        self.disk.write().sync_fault = failing;
+    pub fn fail_syncs(&self, should_fail: bool) {
+        self.state.write().has_sync_fault = should_fail;
     }
 
     /// Limits the free space to `bytes`, on a disk that reports a size of 32 KiB. A write that does not fit
     /// fails. `None` removes the limit.
     pub fn set_free_bytes(&self, bytes: Option<u64>) {
-        self.disk.write().free_bytes = bytes;
+        self.state.write().free_bytes = bytes;
     }
 
     /// Sets whether disk reads and syncs block. Memory-only reads never block, and neither do writes that do
     /// not request a sync.
     pub fn set_hanging(&self, is_hanging: bool) {
         self.hang.state.lock().0 = is_hanging;
-        self.hang.changed.notify_all();
+        self.hang.state_changed.notify_all();
     }
 
     /// Number of reads and syncs that are blocked by the hang.
@@ -125,7 +125,7 @@ impl MemoryDisk {
         let mut state = self.hang.state.lock();
         state.1 += 1;
         while state.0 {
-            self.hang.changed.wait(&mut state);
+            self.hang.state_changed.wait(&mut state);
         }
         state.1 -= 1;
     }
@@ -134,17 +134,17 @@ impl MemoryDisk {
     /// had never been persisted. The simulation injects this bug on purpose, to verify that the simulation's
     /// checks detect such a loss.
     pub fn lose_dirty_marks(&self) {
-        self.disk.write().entries_mut(Family::Dirty).clear();
+        self.state.write().entries_mut(Family::Dirty).clear();
     }
 
     /// Sets whether the disk is *cold*, which means that none of its data is cached. Memory-only reads then
     /// report that they would need disk I/O.
-    pub fn set_cold(&self, cold: bool) {
-        self.disk.write().cold = cold;
+    pub fn set_cold(&self, is_cold: bool) {
+        self.state.write().is_cold = is_cold;
     }
 }
 
-impl Disk {
+impl DiskState {
     /// Consumes `bytes` of free space.
     ///
     /// # Errors
@@ -213,26 +213,30 @@ impl Engine for MemoryEngine {
         if sync {
             self.disk.wait_while_hanging();
         }
-        let mut disk = self.disk.disk.write();
-        if disk.write_fault {
+        let mut disk = self.disk.state.write();
+        if disk.has_write_fault {
             return Err(StorageError::Failed { detail: "injected write fault".into() });
         }
-        if sync && disk.sync_fault {
+        if sync && disk.has_sync_fault {
             return Err(StorageError::Failed { detail: "injected sync fault".into() });
         }
         disk.consume_space(batch.len() as u64)?;
-        let mut replaced = Vec::with_capacity(decoded.len());
+        let mut replaced_entries = Vec::with_capacity(decoded.len());
         for operation in decoded {
             let value =
                 disk.put(operation.family, operation.key.to_vec(), operation.value.map(<[u8]>::to_vec));
-            replaced.push(ReplacedEntry { family: operation.family, key: operation.key.to_vec(), value });
+            replaced_entries.push(ReplacedEntry {
+                family: operation.family,
+                key: operation.key.to_vec(),
+                value,
+            });
         }
-        disk.writes += 1;
+        disk.write_count += 1;
         if sync {
-            disk.syncs += 1;
-            disk.unsynced.clear();
+            disk.sync_count += 1;
+            disk.undo_log.clear();
         } else {
-            disk.unsynced.push(replaced);
+            disk.undo_log.push(replaced_entries);
         }
         Ok(())
     }
@@ -241,14 +245,14 @@ impl Engine for MemoryEngine {
         &self,
         key_prefix: &[u8],
         tier: Tier,
-        visit: &mut Visit<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Result<WalkResult, StorageError> {
         if tier == Tier::Disk {
             self.disk.wait_while_hanging();
         }
-        let disk = self.disk.disk.read();
-        if tier == Tier::Memory && disk.cold {
-            return Ok(WalkResult::Incomplete);
+        let disk = self.disk.state.read();
+        if tier == Tier::Memory && disk.is_cold {
+            return Ok(WalkResult::NeedsDiskIo);
         }
         let mut cursor = MapCursor::new(&disk, Family::Rows);
         walk(&mut cursor, key_prefix, |entry_key| entry_key.starts_with(key_prefix), visit)?;
@@ -260,42 +264,41 @@ impl Engine for MemoryEngine {
         family: Family,
         start: &[u8],
         end: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Result<(), StorageError> {
         self.disk.wait_while_hanging();
-        let disk = self.disk.disk.read();
+        let disk = self.disk.state.read();
         let mut cursor = MapCursor::new(&disk, family);
         walk(&mut cursor, start, |entry_key| end.is_none_or(|end| entry_key < end), visit)
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.disk.wait_while_hanging();
-        Ok(self.disk.disk.read().entries(family).get(key).cloned())
+        Ok(self.disk.state.read().entries(family).get(key).cloned())
     }
 
-    fn space(&self) -> DiskSpace {
-        self.disk
-            .disk
-            .read()
-            .free_bytes
-            .map_or(DiskSpace::UNLIMITED, |free| DiskSpace { size: LIMITED_DISK_BYTES, free })
+    fn disk_space(&self) -> DiskSpace {
+        self.disk.state.read().free_bytes.map_or(DiskSpace::UNLIMITED, |free| DiskSpace {
+            size_bytes: LIMITED_DISK_BYTES,
+            free_bytes: free,
+        })
     }
 
     fn release_idle(&self) {}
 
     fn sync(&self) -> Result<(), StorageError> {
         self.disk.wait_while_hanging();
-        let mut disk = self.disk.disk.write();
-        if disk.sync_fault {
+        let mut disk = self.disk.state.write();
+        if disk.has_sync_fault {
             return Err(StorageError::Failed { detail: "injected sync fault".into() });
         }
-        disk.syncs += 1;
-        disk.unsynced.clear();
+        disk.sync_count += 1;
+        disk.undo_log.clear();
         Ok(())
     }
 
     fn stats(&self) -> EngineStats {
-        let disk = self.disk.disk.read();
+        let disk = self.disk.state.read();
         EngineStats {
             rows_estimated: disk.entries(Family::Rows).len() as u64,
             memtable_bytes: disk.entries(Family::Rows).iter().map(|(k, v)| (k.len() + v.len()) as u64).sum(),
@@ -304,14 +307,14 @@ impl Engine for MemoryEngine {
     }
 
     fn compact(&self) -> Result<(), StorageError> {
-        let mut superseded = SupersededFilter::new(self.flush_versions.all());
-        let mut disk = self.disk.disk.write();
+        let mut superseded_filter = SupersededFilter::new(self.flush_versions.all());
+        let mut disk = self.disk.state.write();
         // Treat all writes as synced, because RocksDB compacts only data that it has flushed to files.
         // Otherwise a crash could undo a newer row after the compaction has dropped the older row of the same
         // cell, and both rows would be lost.
-        disk.unsynced.clear();
+        disk.undo_log.clear();
         let [rows, ..] = &mut disk.families;
-        rows.retain(|key, value| !superseded.should_drop(key, value));
+        rows.retain(|key, value| !superseded_filter.should_drop(key, value));
         Ok(())
     }
 }
@@ -324,7 +327,7 @@ struct MapCursor<'a> {
 }
 
 impl<'a> MapCursor<'a> {
-    fn new(disk: &'a RwLockReadGuard<'_, Disk>, family: Family) -> MapCursor<'a> {
+    fn new(disk: &'a RwLockReadGuard<'_, DiskState>, family: Family) -> MapCursor<'a> {
         let rows_read = (family == Family::Rows).then_some(&disk.rows_read);
         MapCursor { entries: disk.entries(family), rows_read, current: None }
     }

@@ -22,7 +22,7 @@ use rocksdb::{
 use crate::disk_space::DiskSpace;
 use crate::engine::rocks::flush_watchdog::with_flush_watchdog;
 use crate::engine::rocks::iterator_pool::IteratorPool;
-use crate::engine::{Cursor, Engine, FinishSalvage, Tier, Visit, WalkResult, walk};
+use crate::engine::{Cursor, Engine, FinishSalvage, Tier, Visitor, WalkResult, walk};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::flush_version::FlushVersions;
@@ -37,7 +37,7 @@ const LARGE_BATCH_BYTES: usize = 1 << 20;
 /// Before a large batch is written, the memtables are flushed if their total size exceeds this multiple of
 /// [`StoreOptions::memtable_bytes`]. RocksDB itself limits only the number of memtables. That limit does not
 /// bound their total size, because a memtable grows to hold a batch of any size.
-const BUFFERED_FLUSHES_MAX: usize = 4;
+const MEMTABLE_LIMIT_FACTOR: usize = 4;
 
 /// The RocksDB error messages that are taken to mean that the disk is full. The second message says only that
 /// an earlier write failed. Treating it as a full disk hides no error, because the real cause was already
@@ -63,9 +63,9 @@ pub(crate) struct RocksEngine {
     corruption_stats: Mutex<CorruptionStats>,
     /// Held during long operations (copying, compaction) to prevent the database from being reopened. This
     /// lock does not block reads.
-    maintenance: Mutex<()>,
-    unsynced_write: WriteOptions,
-    synced_write: WriteOptions,
+    maintenance_lock: Mutex<()>,
+    unsynced_write_options: WriteOptions,
+    synced_write_options: WriteOptions,
 }
 
 /// A guard that keeps the database open.
@@ -84,8 +84,10 @@ impl RocksEngine {
         let tuning = tuning::Tuning::new(options, flush_versions);
         let (db, is_read_only) = match tuning.open(&dir, true) {
             // The disk is too full to open the database for writing, but its data can still be read.
-            Err(full @ StorageError::Full { .. }) => (tuning.open_read_only(&dir).map_err(|_| full)?, true),
-            opened => (opened?, false),
+            Err(full_error @ StorageError::Full { .. }) => {
+                (tuning.open_read_only(&dir).map_err(|_| full_error)?, true)
+            }
+            open_result => (open_result?, false),
         };
         // Remove the files of an interrupted salvage. This process now has the database open, so no other
         // process can be using those files.
@@ -99,13 +101,13 @@ impl RocksEngine {
         flush_versions: FlushVersions,
     ) -> Result<RocksEngine, StorageError> {
         let mut tuning = tuning::Tuning::new(options, flush_versions);
-        tuning.database.create_if_missing(false);
+        tuning.database_options.create_if_missing(false);
         Ok(RocksEngine::from_db(tuning.open_read_only(&options.dir)?, true, options.dir.clone(), tuning))
     }
 
     fn from_db(db: DB, is_read_only: bool, dir: PathBuf, tuning: tuning::Tuning) -> RocksEngine {
-        let mut synced_write = WriteOptions::default();
-        synced_write.set_sync(true);
+        let mut synced_write_options = WriteOptions::default();
+        synced_write_options.set_sync(true);
         RocksEngine {
             memory_iterators: IteratorPool::new(Tier::Memory),
             disk_iterators: IteratorPool::new(Tier::Disk),
@@ -115,9 +117,9 @@ impl RocksEngine {
             dir,
             tuning,
             corruption_stats: Mutex::default(),
-            maintenance: Mutex::default(),
-            unsynced_write: WriteOptions::default(),
-            synced_write,
+            maintenance_lock: Mutex::default(),
+            unsynced_write_options: WriteOptions::default(),
+            synced_write_options,
         }
     }
 
@@ -125,29 +127,29 @@ impl RocksEngine {
         RwLockReadGuard::try_map(self.open.read(), Option::as_ref).map_err(|_| closed_error())
     }
 
-    fn close(&self, open: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) {
+    fn close(&self, locked_db: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) {
         self.memory_iterators.close();
         self.disk_iterators.close();
-        **open = None;
+        **locked_db = None;
     }
 
     /// Reopens the closed database, read-only if it cannot be opened for writing. Compactions are disabled
     /// while the database is known to be corrupt, because RocksDB stops all writes when a compaction reads a
     /// corrupt block.
-    fn reopen(&self, open: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) -> Result<(), StorageError> {
+    fn reopen(&self, locked_db: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) -> Result<(), StorageError> {
         let is_corrupt = self.corruption_stats.lock().needs_salvage;
-        let opened = self.tuning.open(&self.dir, !is_corrupt);
-        self.is_read_only.store(opened.is_err(), Ordering::Release);
-        match opened {
+        let open_result = self.tuning.open(&self.dir, !is_corrupt);
+        self.is_read_only.store(open_result.is_err(), Ordering::Release);
+        match open_result {
             Ok(db) => {
-                **open = Some(Arc::new(db));
+                **locked_db = Some(Arc::new(db));
                 // While opening the database, RocksDB has replayed the write-ahead log and flushed its writes
                 // to SST files.
                 self.has_unsynced_writes.store(false, Ordering::Release);
                 Ok(())
             }
             Err(error) => {
-                **open = self.tuning.open_read_only(&self.dir).ok().map(Arc::new);
+                **locked_db = self.tuning.open_read_only(&self.dir).ok().map(Arc::new);
                 Err(error)
             }
         }
@@ -162,7 +164,7 @@ impl RocksEngine {
     /// Converts `error` to a [`StorageError`]. If the error indicates corruption, also updates the corruption
     /// statistics. If the error indicates a full disk, also stops all writes, because a sync of the
     /// write-ahead log would then fail, and RocksDB cannot recover from a failed sync.
-    fn storage_error(&self, error: rocksdb::Error) -> StorageError {
+    fn handle_error(&self, error: rocksdb::Error) -> StorageError {
         let error = storage_error(error);
         match error {
             StorageError::Full { .. } => self.stop_writes(),
@@ -176,36 +178,36 @@ impl RocksEngine {
         error
     }
 
-    fn write_once(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
+    fn try_write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
         let db = self.database()?;
         if self.is_read_only.load(Ordering::Acquire) {
             return Err(read_only_error());
         }
-        let options = if sync { &self.synced_write } else { &self.unsynced_write };
-        let throttled = if batch.len() < LARGE_BATCH_BYTES {
+        let options = if sync { &self.synced_write_options } else { &self.unsynced_write_options };
+        let throttle_result = if batch.len() < LARGE_BATCH_BYTES {
             Ok(())
         } else {
-            self.limit_memtables(&db, BUFFERED_FLUSHES_MAX)
+            self.limit_memtables(&db, MEMTABLE_LIMIT_FACTOR)
         };
-        let written = throttled.and_then(|()| {
-            db.write_opt(WriteBatch::from_data(batch), options).map_err(|error| self.storage_error(error))
+        let write_result = throttle_result.and_then(|()| {
+            db.write_opt(WriteBatch::from_data(batch), options).map_err(|error| self.handle_error(error))
         });
         // A write reads no SST file, so a corruption error must come from a background compaction that has
         // read a corrupt block. No part of the batch was written.
-        if let Err(StorageError::Corrupt { .. }) = written {
+        if let Err(StorageError::Corrupt { .. }) = write_result {
             self.stop_writes();
         }
-        written
+        write_result
     }
 
     /// If the memtables hold more than `limit_factor` times [`StoreOptions::memtable_bytes`], flushes them
     /// and waits for the flush to finish.
-    fn limit_memtables(&self, db: &DB, flushes_max: usize) -> Result<(), StorageError> {
-        let bytes_max = self.tuning.memtable_bytes * flushes_max;
+    fn limit_memtables(&self, db: &DB, limit_factor: usize) -> Result<(), StorageError> {
+        let bytes_max = self.tuning.memtable_bytes * limit_factor;
         if int_property(db, properties::CUR_SIZE_ALL_MEM_TABLES) <= bytes_max as u64 {
             return Ok(());
         }
-        with_flush_watchdog(db, || db.flush()).map_err(|error| self.storage_error(error))
+        with_flush_watchdog(db, || db.flush()).map_err(|error| self.handle_error(error))
     }
 
     /// Walks the entries whose keys begin with `key_prefix`. `iterator` returns only keys whose first four
@@ -214,13 +216,13 @@ impl RocksEngine {
         &self,
         iterator: &mut DBRawIterator<'_>,
         key_prefix: &[u8],
-        visit: &mut Visit<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Result<WalkResult, StorageError> {
         walk(&mut RocksCursor(iterator), key_prefix, |entry_key| entry_key.starts_with(key_prefix), visit)?;
         match iterator.status() {
             Ok(()) => Ok(WalkResult::Done),
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(WalkResult::Incomplete),
-            Err(error) => Err(self.storage_error(error)),
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(WalkResult::NeedsDiskIo),
+            Err(error) => Err(self.handle_error(error)),
         }
     }
 }
@@ -244,30 +246,30 @@ fn int_property(db: &DB, name: &rocksdb::properties::PropName) -> u64 {
 
 impl Engine for RocksEngine {
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
-        match self.write_once(batch, sync) {
+        match self.try_write(batch, sync) {
             Err(StorageError::Corrupt { .. }) => {
                 self.make_writable()?;
-                self.write_once(batch, sync)
+                self.try_write(batch, sync)
             }
             result => result,
         }
     }
 
     fn wait_for_flush_backlog(&self) -> Result<(), StorageError> {
-        self.limit_memtables(&*self.database()?, tuning::FLUSHES_WAITING_MAX - 1)
+        self.limit_memtables(&*self.database()?, tuning::PENDING_FLUSHES_MAX - 1)
     }
 
     fn walk_key(
         &self,
         key_prefix: &[u8],
         tier: Tier,
-        visit: &mut Visit<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Result<WalkResult, StorageError> {
         let db = self.database()?;
         let mut walk = |iterator: &mut DBRawIterator<'_>| self.walk_prefix(iterator, key_prefix, visit);
         match tier {
-            Tier::Memory => self.memory_iterators.with(&db, walk),
-            Tier::Disk => self.disk_iterators.with(&db, walk),
+            Tier::Memory => self.memory_iterators.with_iterator(&db, walk),
+            Tier::Disk => self.disk_iterators.with_iterator(&db, walk),
             Tier::DiskUncached => walk(&mut db.raw_iterator_opt(iterator_pool::options(tier))),
         }
     }
@@ -277,7 +279,7 @@ impl Engine for RocksEngine {
         family: Family,
         start: &[u8],
         end: Option<&[u8]>,
-        visit: &mut Visit<'_>,
+        visit: &mut Visitor<'_>,
     ) -> Result<(), StorageError> {
         let db = self.database()?;
         let mut options = ReadOptions::default();
@@ -287,15 +289,15 @@ impl Engine for RocksEngine {
         }
         let mut iterator = match family {
             Family::Rows => db.raw_iterator_opt(options),
-            other => db.raw_iterator_cf_opt(&self::family(&db, other)?, options),
+            other_family => db.raw_iterator_cf_opt(&self::family(&db, other_family)?, options),
         };
         walk(&mut RocksCursor(&mut iterator), start, |_| true, visit)?;
-        iterator.status().map_err(|error| self.storage_error(error))
+        iterator.status().map_err(|error| self.handle_error(error))
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let db = self.database()?;
-        db.get_cf(&self::family(&db, family)?, key).map_err(|error| self.storage_error(error))
+        db.get_cf(&self::family(&db, family)?, key).map_err(|error| self.handle_error(error))
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -306,28 +308,28 @@ impl Engine for RocksEngine {
                 Ok(())
             };
         }
-        self.database()?.flush_wal(true).map_err(|error| self.storage_error(error))
+        self.database()?.flush_wal(true).map_err(|error| self.handle_error(error))
     }
 
-    fn space(&self) -> DiskSpace {
+    fn disk_space(&self) -> DiskSpace {
         let Ok(disk) = rustix::fs::statvfs(&self.dir) else { return DiskSpace::UNLIMITED };
-        let memtables =
+        let memtable_bytes =
             self.database().map_or(0, |db| int_property(&db, properties::CUR_SIZE_ALL_MEM_TABLES));
-        let free = (disk.f_bavail * disk.f_frsize).saturating_sub(memtables);
-        DiskSpace { size: disk.f_blocks * disk.f_frsize, free }
+        let free = (disk.f_bavail * disk.f_frsize).saturating_sub(memtable_bytes);
+        DiskSpace { size_bytes: disk.f_blocks * disk.f_frsize, free_bytes: free }
     }
 
     /// Reopens the database. Reads are blocked until it is open again.
     fn make_writable(&self) -> Result<(), StorageError> {
-        let mut open = self.open.write();
+        let mut locked_db = self.open.write();
         if !self.is_read_only.load(Ordering::Acquire) {
             return Ok(());
         }
-        if self.maintenance.is_locked() {
+        if self.maintenance_lock.is_locked() {
             return Err(read_only_error());
         }
-        self.close(&mut open);
-        self.reopen(&mut open)
+        self.close(&mut locked_db);
+        self.reopen(&mut locked_db)
     }
 
     fn release_idle(&self) {
@@ -338,13 +340,13 @@ impl Engine for RocksEngine {
     /// Encoded batches identify column families by ID, so RocksDB's IDs must equal the discriminants of
     /// [`Family`]. RocksDB assigns IDs in the order of creation, so the IDs can be wrong in a database that
     /// was created without some of the families and gained them later.
-    fn check(&self) -> Result<(), StorageError> {
+    fn check_family_ids(&self) -> Result<(), StorageError> {
         let db = self.database()?;
         for family in Family::ALL.into_iter().filter(|family| *family != Family::Rows) {
-            let mut probe = WriteBatch::default();
-            probe.put_cf(&self::family(&db, family)?, [], []);
+            let mut test_batch = WriteBatch::default();
+            test_batch.put_cf(&self::family(&db, family)?, [], []);
             // The family's ID follows the batch's 12-byte header and the operation's one-byte type.
-            if probe.data().get(13).copied().map(usize::from) != Some(family as usize) {
+            if test_batch.data().get(13).copied().map(usize::from) != Some(family as usize) {
                 return Err(StorageError::corrupt(format!(
                     "column family {} has an unexpected ID",
                     family.name()
@@ -356,7 +358,7 @@ impl Engine for RocksEngine {
 
     fn stats(&self) -> EngineStats {
         let Ok(db) = self.database() else { return EngineStats::default() };
-        let files = |level| {
+        let file_count_at_level = |level| {
             let name = properties::num_files_at_level(level);
             db.property_value(&name).ok().flatten().and_then(|text| text.parse().ok()).unwrap_or_default()
         };
@@ -366,57 +368,58 @@ impl Engine for RocksEngine {
             table_bytes: int_property(&db, properties::LIVE_SST_FILES_SIZE),
             block_cache_bytes: int_property(&db, properties::BLOCK_CACHE_USAGE),
             table_readers_bytes: int_property(&db, properties::ESTIMATE_TABLE_READERS_MEM),
-            files_at_level: (0..LEVELS).map(files).collect(),
+            files_at_level: (0..LEVELS).map(file_count_at_level).collect(),
             compaction_pending_bytes: int_property(&db, properties::ESTIMATE_PENDING_COMPACTION_BYTES),
             compactions_running: int_property(&db, properties::NUM_RUNNING_COMPACTIONS),
             flushes_running: int_property(&db, properties::NUM_RUNNING_FLUSHES),
             delayed_write_rate: int_property(&db, properties::ACTUAL_DELAYED_WRITE_RATE),
-            write_stopped: int_property(&db, properties::IS_WRITE_STOPPED) != 0,
+            is_write_stopped: int_property(&db, properties::IS_WRITE_STOPPED) != 0,
             background_errors: int_property(&db, properties::BACKGROUND_ERRORS),
         }
     }
 
-    fn checkpoint(&self, to: &Path) -> Result<(), StorageError> {
-        let _maintenance = self.maintenance.lock();
+    fn checkpoint(&self, target_dir: &Path) -> Result<(), StorageError> {
+        let _maintenance = self.maintenance_lock.lock();
         if self.is_read_only.load(Ordering::Acquire) {
             return Err(read_only_error());
         }
         let db = Arc::clone(&*self.database()?);
-        with_flush_watchdog(&db, || Checkpoint::new(&*db)?.create_checkpoint(to)).map_err(storage_error)
+        with_flush_watchdog(&db, || Checkpoint::new(&*db)?.create_checkpoint(target_dir))
+            .map_err(storage_error)
     }
 
     fn compact(&self) -> Result<(), StorageError> {
-        let maintenance = self.maintenance.lock();
+        let maintenance_guard = self.maintenance_lock.lock();
         if self.is_read_only.load(Ordering::Acquire) {
             return Err(read_only_error());
         }
         let db = Arc::clone(&*self.database()?);
         let mut options = rocksdb::CompactOptions::default();
         options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::ForceOptimized);
-        let errors = || int_property(&db, properties::BACKGROUND_ERRORS);
-        let errors_before = errors();
+        let background_error_count = || int_property(&db, properties::BACKGROUND_ERRORS);
+        let errors_before = background_error_count();
         with_flush_watchdog(&db, || {
-            db.flush().map_err(|error| self.storage_error(error))?;
+            db.flush().map_err(|error| self.handle_error(error))?;
             // `compact_range_opt` first flushes the writes that have arrived since the flush above, so it too
             // needs the watchdog that repeats lost flush requests. It does not return errors, so a failure is
             // detected by comparing RocksDB's count of background errors before and after.
             db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
             Ok(())
         })?;
-        if errors() == errors_before {
+        if background_error_count() == errors_before {
             return Ok(());
         }
         // The compaction failed. If the cause was corruption, RocksDB rejects the following test write.
         // Nothing needs to be done here in that case, because RocksDB will reject the next regular write too,
         // and `write` will then reopen the database.
-        let mut probe = WriteBatch::default();
-        probe.delete_cf(&family(&db, Family::Meta)?, []);
+        let mut test_batch = WriteBatch::default();
+        test_batch.delete_cf(&family(&db, Family::Meta)?, []);
         if let Err(StorageError::Corrupt { .. }) =
-            db.write_opt(probe, &self.unsynced_write).map_err(storage_error)
+            db.write_opt(test_batch, &self.unsynced_write_options).map_err(storage_error)
         {
             return Ok(());
         }
-        drop((db, maintenance));
+        drop((db, maintenance_guard));
         // Otherwise, assume that the disk was full. After it has encountered a full disk, RocksDB rejects
         // compactions whose input is larger than the free space, even if the output would be tiny. Reopening
         // the database lifts that restriction.
@@ -429,8 +432,8 @@ impl Engine for RocksEngine {
         *self.corruption_stats.lock()
     }
 
-    fn salvage(&self, has_replicas: bool, finish: &mut FinishSalvage<'_>) -> Result<(), StorageError> {
-        self.salvage_by_copy(has_replicas, finish)
+    fn salvage(&self, has_other_replicas: bool, finish: &mut FinishSalvage<'_>) -> Result<(), StorageError> {
+        self.salvage_by_copy(has_other_replicas, finish)
     }
 }
 
@@ -456,19 +459,19 @@ impl tuning::Tuning {
     /// Opens or creates the database in `dir`.
     fn open(&self, dir: &Path, with_compactions: bool) -> Result<DB, StorageError> {
         manifest::check(dir)?;
-        DB::open_cf_descriptors(&self.database, dir, self.families(dir, with_compactions))
+        DB::open_cf_descriptors(&self.database_options, dir, self.families(dir, with_compactions))
             .map_err(|error| open_error(&error, dir))
     }
 
     /// Opens the database in `dir` read-only.
     fn open_read_only(&self, dir: &Path) -> Result<DB, StorageError> {
-        DB::open_cf_descriptors_read_only(&self.database, dir, self.families(dir, false), false)
+        DB::open_cf_descriptors_read_only(&self.database_options, dir, self.families(dir, false), false)
             .map_err(|error| open_error(&error, dir))
     }
 
     fn families(&self, dir: &Path, with_compactions: bool) -> Vec<ColumnFamilyDescriptor> {
         let family = |name: String| {
-            let mut options = self.family(&name);
+            let mut options = self.family_options(&name);
             options.set_disable_auto_compactions(!with_compactions);
             ColumnFamilyDescriptor::new(name, options)
         };
@@ -482,9 +485,9 @@ impl tuning::Tuning {
 /// report that the format is unsupported.
 fn family_names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = Family::ALL.iter().map(|family| family.name().to_owned()).collect();
-    for other in DB::list_cf(&Options::default(), dir).unwrap_or_default() {
-        if !names.contains(&other) {
-            names.push(other);
+    for other_family in DB::list_cf(&Options::default(), dir).unwrap_or_default() {
+        if !names.contains(&other_family) {
+            names.push(other_family);
         }
     }
     names

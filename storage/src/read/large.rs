@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{RecordAssembler, Strings};
+use super::{IncludeStrings, RecordAssembler};
 use crate::elements::{ElementId, ElementKind};
 use crate::encode::{KIND_REGISTER, decode_row_key, decode_row_value, put_key};
 use crate::engine::{Advance, Engine, Tier};
@@ -15,7 +15,7 @@ use crate::version::Version;
 
 /// Maximum number of attempts to compute a summary. The computation restarts if a concurrent `SET` or `DEL`
 /// replaces the key.
-const ATTEMPTS_MAX: usize = 8;
+const SUMMARY_ATTEMPTS_MAX: usize = 8;
 
 /// What [`LargeKeyReader::scan`] does with an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,25 +69,25 @@ impl<'a> LargeKeyReader<'a> {
     /// calling `choose`.
     pub(crate) fn scan(
         &self,
-        strings: Strings,
-        from: ElementId,
+        strings: IncludeStrings,
+        first_id: ElementId,
         mut choose: impl FnMut(ElementId, Version, Option<&[u8]>) -> ElementAction,
     ) -> Result<RecordAssembler, StorageError> {
         let mut assembler = RecordAssembler::default();
-        assembler.cells.elements_mut().raise_base(self.base);
-        assembler.cells.elements_mut().begin_bulk_load();
+        assembler.builder.elements_mut().raise_base(self.base);
+        assembler.builder.elements_mut().begin_bulk_load();
         self.engine.walk_key(&self.key_prefix, Tier::DiskUncached, &mut |row_key, row_value| {
             let (key, value) = (decode_row_key(row_key)?, decode_row_value(row_value)?);
-            let elements = assembler.cells.elements_mut();
+            let elements = assembler.builder.elements_mut();
             let id = match key.cell {
-                Cell::Element { id } if !is_collection_wide(id) => id,
+                Cell::Element { id } if !applies_to_whole_key(id) => id,
                 _ => return assembler.add_row(&key, &value, strings),
             };
-            if id < from {
-                return Ok(Advance::Element(from));
+            if id < first_id {
+                return Ok(Advance::Element(first_id));
             }
             if key.version <= self.base || elements.is_trimmed(id, key.version, value.body.bytes()) {
-                assembler.elements += 1;
+                assembler.element_count += 1;
                 return Ok(Advance::NextCell);
             }
             match choose(id, key.version, value.body.bytes()) {
@@ -98,29 +98,31 @@ impl<'a> LargeKeyReader<'a> {
             }
             Ok(Advance::NextCell)
         })?;
-        assembler.check()?;
+        assembler.check_no_missing_parts()?;
         Ok(assembler)
     }
 
     /// Reads a summary: a record whose digest and element counts cover all elements, but which holds only the
     /// first element that satisfies `is_wanted`, if any. Strings are left empty. Takes linear time and
     /// constant memory.
-    pub(crate) fn summary(
+    pub(crate) fn read_summary(
         mut self,
         is_wanted: impl Fn(Version, Option<&[u8]>) -> bool,
     ) -> Result<RecordAssembler, StorageError> {
-        for _ in 0..ATTEMPTS_MAX {
-            let (mut oldest, mut has_kept_one) = (None::<Version>, false);
-            let assembler = self.scan(Strings::None, ElementId::FIRST, |_, version, content| {
-                oldest = Some(oldest.map_or(version, |oldest| oldest.min(version)));
+        for _ in 0..SUMMARY_ATTEMPTS_MAX {
+            let (mut oldest_version, mut has_kept_one) = (None::<Version>, false);
+            let assembler = self.scan(IncludeStrings::None, ElementId::FIRST, |_, version, content| {
+                oldest_version =
+                    Some(oldest_version.map_or(version, |oldest_version| oldest_version.min(version)));
                 let should_keep = is_wanted(version, content) && !std::mem::replace(&mut has_kept_one, true);
                 if should_keep { ElementAction::Keep } else { ElementAction::Count }
             })?;
-            self.base = assembler.complete.as_ref().map_or(self.base, |record| record.base().max(self.base));
+            self.base =
+                assembler.complete_record.as_ref().map_or(self.base, |record| record.base().max(self.base));
             // Start over if a register row that was written during the scan supersedes elements that were
             // already counted. Those elements are no longer in memory, so they cannot be subtracted from the
             // counts and the digest.
-            if oldest.is_none_or(|oldest| oldest > self.base) {
+            if oldest_version.is_none_or(|oldest_version| oldest_version > self.base) {
                 return Ok(assembler);
             }
         }
@@ -131,31 +133,31 @@ impl<'a> LargeKeyReader<'a> {
 
     /// Reads a projection: a record with only the elements whose encoded IDs are in `ids`. For each kind of
     /// element, the record also says whether the key has further elements. Long strings are left empty.
-    pub(crate) fn projection(&self, ids: &[u8]) -> Result<RecordAssembler, StorageError> {
-        let requested: BTreeSet<ElementId> =
+    pub(crate) fn read_projection(&self, ids: &[u8]) -> Result<RecordAssembler, StorageError> {
+        let requested_ids: BTreeSet<ElementId> =
             ElementId::decode_all(ids).chain([ElementId::REWRITTEN]).collect();
         let mut assembler = RecordAssembler::default();
         self.engine.walk_key(&self.key_prefix, Tier::Disk, &mut |row_key, row_value| {
             let (key, value) = (decode_row_key(row_key)?, decode_row_value(row_value)?);
             let id = match key.cell {
-                Cell::Element { id } if !is_collection_wide(id) && !requested.contains(&id) => id,
-                _ => return assembler.add_row(&key, &value, Strings::Short),
+                Cell::Element { id } if !applies_to_whole_key(id) && !requested_ids.contains(&id) => id,
+                _ => return assembler.add_row(&key, &value, IncludeStrings::Short),
             };
-            let elements = assembler.cells.elements_mut();
+            let elements = assembler.builder.elements_mut();
             if key.version > self.base
                 && value.body != Body::Tombstone
                 && !elements.is_trimmed(id, key.version, value.body.bytes())
             {
                 elements.add_omitted_kinds(id.kind.bit());
             }
-            if !elements.has_omitted(id.kind) {
+            if !elements.omits_kind(id.kind) {
                 return Ok(Advance::NextCell);
             }
             // The key is now known to have further elements of this kind. Skip ahead to the next requested
             // element or to the next kind, whichever comes first.
             let next_kind = ElementKind::from_code(id.kind as u8 + 1).map(|kind| ElementId { kind, raw: 0 });
-            let next = requested.range(id..).next().copied().into_iter().chain(next_kind).min();
-            Ok(next.map_or(Advance::Register, Advance::Element))
+            let next_id = requested_ids.range(id..).next().copied().into_iter().chain(next_kind).min();
+            Ok(next_id.map_or(Advance::Register, Advance::Element))
         })?;
         Ok(assembler)
     }
@@ -163,6 +165,6 @@ impl<'a> LargeKeyReader<'a> {
 
 /// Whether the element applies to the whole key. Such an element holds the key's expiry or a trim watermark,
 /// or is the [`ElementId::REWRITTEN`] marker, which says that the register's value must be ignored.
-fn is_collection_wide(id: ElementId) -> bool {
+fn applies_to_whole_key(id: ElementId) -> bool {
     id.kind == ElementKind::Metadata || id == ElementId::REWRITTEN
 }

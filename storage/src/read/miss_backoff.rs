@@ -18,14 +18,19 @@ impl MissBackoff {
     /// Calls `read`, a memory-only read that returns `None` on a miss, and returns its result. During the
     /// backoff, usually returns `None` without calling `read`.
     pub(crate) fn attempt<T, E>(&self, read: impl FnOnce() -> Result<Option<T>, E>) -> Result<Option<T>, E> {
-        let count = self.0.load(Ordering::Relaxed);
-        let found = if count < CONSECUTIVE_MISSES_MAX || count.is_multiple_of(CONSECUTIVE_MISSES_MAX) {
+        let calls_since_hit = self.0.load(Ordering::Relaxed);
+        let read_result = if calls_since_hit < CONSECUTIVE_MISSES_MAX
+            || calls_since_hit.is_multiple_of(CONSECUTIVE_MISSES_MAX)
+        {
             read()?
         } else {
             None
         };
-        self.0.store(if found.is_some() { 0 } else { count.wrapping_add(1) }, Ordering::Relaxed);
-        Ok(found)
+        self.0.store(
+            if read_result.is_some() { 0 } else { calls_since_hit.wrapping_add(1) },
+            Ordering::Relaxed,
+        );
+        Ok(read_result)
     }
 }
 
@@ -35,12 +40,12 @@ mod tests {
 
     /// Calls [`MissBackoff::attempt`] `calls` times with a read that returns `read_result`. Returns how often
     /// the read actually ran.
-    fn attempts(backoff: &MissBackoff, calls: u32, found: Option<()>) -> u32 {
+    fn count_attempts(backoff: &MissBackoff, calls: u32, read_result: Option<()>) -> u32 {
         let mut attempts = 0;
         for _ in 0..calls {
             let read = || {
                 attempts += 1;
-                Ok::<_, ()>(found)
+                Ok::<_, ()>(read_result)
             };
             backoff.attempt(read).unwrap();
         }
@@ -50,8 +55,8 @@ mod tests {
     #[test]
     fn after_consecutive_misses_most_attempts_are_skipped_until_one_hits() {
         let backoff = MissBackoff::default();
-        assert_eq!(attempts(&backoff, CONSECUTIVE_MISSES_MAX, None), CONSECUTIVE_MISSES_MAX);
-        assert_eq!(attempts(&backoff, 10 * CONSECUTIVE_MISSES_MAX, None), 10);
-        assert_eq!(attempts(&backoff, 100, Some(())), 100);
+        assert_eq!(count_attempts(&backoff, CONSECUTIVE_MISSES_MAX, None), CONSECUTIVE_MISSES_MAX);
+        assert_eq!(count_attempts(&backoff, 10 * CONSECUTIVE_MISSES_MAX, None), 10);
+        assert_eq!(count_attempts(&backoff, 100, Some(())), 100);
     }
 }

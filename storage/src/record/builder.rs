@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::siblings::{StagedSiblings, put_cells, retained_cells};
+use super::siblings::{StagedSiblingCell, put_cells, retained_cells};
 use super::{
-    COUNTER_BYTES, CounterCell, ENCODING_SHIFT, EXPIRY, HEADER_BYTES, REGISTER, Record, Register, SIBLINGS,
-    TOMBSTONE, put_version,
+    COUNTER_BYTES, CounterCell, ENCODING_SHIFT, EXPIRY_FLAG, HEADER_BYTES, REGISTER_FLAG, Record, Register,
+    SIBLINGS_FLAG, TOMBSTONE_FLAG, put_version,
 };
 use crate::elements::{ElementId, Elements};
 use crate::row::{Body, Cell, Row, StringEncoding};
@@ -17,7 +17,7 @@ use crate::version::Version;
 pub struct RecordBuilder<'a> {
     pub(super) register: Option<Register<'a>>,
     pub(super) counters: Vec<CounterCell>,
-    pub(super) siblings: Vec<StagedSiblings<'a>>,
+    pub(super) siblings: Vec<StagedSiblingCell<'a>>,
     pub(super) elements: Elements,
 }
 
@@ -26,7 +26,7 @@ impl<'a> From<&'a Record> for RecordBuilder<'a> {
         RecordBuilder {
             register: record.register(),
             counters: record.counters().collect(),
-            siblings: record.all_sibling_cells().map(StagedSiblings::from).collect(),
+            siblings: record.all_sibling_cells().map(StagedSiblingCell::from).collect(),
             elements: record.elements().cloned().unwrap_or_default(),
         }
     }
@@ -35,7 +35,7 @@ impl<'a> From<&'a Record> for RecordBuilder<'a> {
 impl<'a> RecordBuilder<'a> {
     /// Adds `row`, unless its cell already has a newer row. Ignores the row's key.
     pub fn add(&mut self, row: &Row<'a>) {
-        if let Some(register) = Register::of(row) {
+        if let Some(register) = Register::from_row(row) {
             self.add_register(register);
             return;
         }
@@ -44,7 +44,7 @@ impl<'a> RecordBuilder<'a> {
                 self.add_counter(CounterCell { actor, version: row.version, base, sum });
             }
             (Cell::Siblings { actor }, Body::Siblings { base, set }) => {
-                self.add_siblings(actor, row.version, base, Cow::Borrowed(set));
+                self.add_sibling_cell(actor, row.version, base, Cow::Borrowed(set));
             }
             (Cell::Element { .. } | Cell::Patch, _) => self.elements.put_row(row),
             // The row is invalid, because its body does not match the kind of its cell.
@@ -61,7 +61,7 @@ impl<'a> RecordBuilder<'a> {
             self.add_counter(cell);
         }
         for cell in record.all_sibling_cells() {
-            self.add_siblings(cell.actor, cell.version, cell.base, Cow::Borrowed(cell.set));
+            self.add_sibling_cell(cell.actor, cell.version, cell.base, Cow::Borrowed(cell.set));
         }
         for (id, version, content) in record.elements().into_iter().flat_map(Elements::rows) {
             self.elements.put(id, version, content);
@@ -78,7 +78,7 @@ impl<'a> RecordBuilder<'a> {
     /// marker element [`ElementId::REWRITTEN`]. An in-place update such as `SETRANGE` adds this marker when
     /// it copies a long string into elements (*chunks*).
     pub(crate) fn is_rewritten_since(&self, version: Version) -> bool {
-        self.elements.rewritten_at().is_some_and(|at| at > version)
+        self.elements.rewrite_version().is_some_and(|rewritten_at| rewritten_at > version)
     }
 
     pub(crate) fn has_counters(&self) -> bool {
@@ -86,7 +86,7 @@ impl<'a> RecordBuilder<'a> {
     }
 
     pub(crate) fn add_register(&mut self, register: Register<'a>) {
-        if self.register.is_none_or(|own| own.is_superseded_by(&register)) {
+        if self.register.is_none_or(|existing| existing.is_superseded_by(&register)) {
             self.register = Some(register);
         }
     }
@@ -97,15 +97,17 @@ impl<'a> RecordBuilder<'a> {
 
     pub(crate) fn add_counter(&mut self, cell: CounterCell) {
         match self.counters.binary_search_by_key(&cell.actor, |c| c.actor) {
-            Ok(at) => {
-                if let Some(own) = self.counters.get_mut(at).filter(|own| own.version < cell.version) {
-                    *own = cell;
+            Ok(index) => {
+                if let Some(existing) =
+                    self.counters.get_mut(index).filter(|existing| existing.version < cell.version)
+                {
+                    *existing = cell;
                 }
             }
             // A record stores its number of counter cells in 16 bits. A key has one cell for each actor that
             // has incremented it, and new actors appear mainly when nodes restart, so a key is unlikely to
             // reach the limit. Cells beyond the limit are ignored.
-            Err(at) if self.counters.len() < usize::from(u16::MAX) => self.counters.insert(at, cell),
+            Err(index) if self.counters.len() < usize::from(u16::MAX) => self.counters.insert(index, cell),
             Err(_) => {}
         }
     }
@@ -118,14 +120,14 @@ impl<'a> RecordBuilder<'a> {
     /// The register to encode. When tombstone GC hides a deleted key, it replaces the key's register with a
     /// placeholder of version zero, the [purge marker](Record::apply_gc_watermark). That placeholder is left
     /// out if the key has other cells, because those cells were written as if the key had no register.
-    fn visible_register(&self) -> Option<Register<'a>> {
+    fn register_to_encode(&self) -> Option<Register<'a>> {
         let has_cells = !self.counters.is_empty() || !self.siblings.is_empty() || !self.elements.is_empty();
         self.register.filter(|r| r.version > Version::ZERO || !has_cells)
     }
 
     /// Encodes the collected rows as a record.
     pub fn build(&self) -> Record {
-        let value = self.visible_register().and_then(|r| r.value).unwrap_or_default();
+        let value = self.register_to_encode().and_then(|r| r.value).unwrap_or_default();
         let mut out =
             Vec::with_capacity(HEADER_BYTES + 24 + self.counters.len() * COUNTER_BYTES + value.len());
         self.encode_into(&mut out);
@@ -147,16 +149,16 @@ impl<'a> RecordBuilder<'a> {
         if self.register.is_none() && self.counters.is_empty() && self.siblings.is_empty() {
             return;
         }
-        let register = self.visible_register();
+        let register = self.register_to_encode();
         let value = register.and_then(|r| r.value).unwrap_or_default();
         let flags = register.map_or(0, |r| {
-            REGISTER
-                | if r.value.is_none() { TOMBSTONE } else { 0 }
-                | if r.expiry.is_some() { EXPIRY } else { 0 }
+            REGISTER_FLAG
+                | if r.value.is_none() { TOMBSTONE_FLAG } else { 0 }
+                | if r.expiry.is_some() { EXPIRY_FLAG } else { 0 }
                 | StringEncoding::code(r.encoding) << ENCODING_SHIFT
         });
         let siblings = retained_cells(self.register, &self.siblings);
-        out.push(if siblings.is_empty() { flags } else { flags | SIBLINGS });
+        out.push(if siblings.is_empty() { flags } else { flags | SIBLINGS_FLAG });
         let count = u16::try_from(self.counters.len()).unwrap_or(u16::MAX);
         out.extend_from_slice(&count.to_le_bytes());
         if let Some(register) = register {

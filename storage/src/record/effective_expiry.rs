@@ -37,7 +37,7 @@ impl EffectiveExpiry {
 
     /// The effective expiry of a key whose only row is `row`.
     pub(crate) fn from_row(row: &Row<'_>, flush_version: Version) -> EffectiveExpiry {
-        match (Register::of(row), row.body) {
+        match (Register::from_row(row), row.body) {
             (Some(register), _) if register.version > flush_version => register.effective_expiry(),
             (Some(_), _) => EffectiveExpiry::ABSENT,
             // Without a register row, a counter cell contributes to the value only if its base is the flush
@@ -105,15 +105,15 @@ impl Record {
         let state = self.sibling_state();
         // No expiry is as early as time 0, so this filter removes only the siblings whose values the expiry
         // sweeper has freed.
-        let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(UnixMillis(0)));
-        let latest = live
+        let unswept_siblings = state.set.siblings().iter().filter(|sibling| sibling.is_live(UnixMillis(0)));
+        let latest_expiry = unswept_siblings
             .map(|sibling| EffectiveExpiry::from_expiry(sibling.expiry))
             .fold(EffectiveExpiry::ABSENT, EffectiveExpiry::max);
-        match state.plain {
-            Some(dot) if !state.set.seen().covers(dot) => {
-                latest.max(self.effective_plain_expiry(Version::ZERO))
+        match state.plain_dot {
+            Some(dot) if !state.set.version_vector().covers(dot) => {
+                latest_expiry.max(self.effective_plain_expiry(Version::ZERO))
             }
-            _ => latest,
+            _ => latest_expiry,
         }
     }
 }

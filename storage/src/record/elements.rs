@@ -10,7 +10,7 @@
 //! A read may request only some of a key's elements. The field `omitted kinds` is then a bit mask with one
 //! bit per [`ElementKind`]. A bit is set if the key has elements of that kind that the record leaves out.
 
-use super::{ELEMENTS, Record, put_version, version_at};
+use super::{ELEMENTS_MARKER, Record, put_version, version_at};
 use crate::elements::{ElementId, ElementKind, Elements, take_content};
 use crate::varint;
 
@@ -18,7 +18,7 @@ use crate::varint;
 const FIXED_BYTES: usize = 1 + 16 + 16;
 
 pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {
-    let mut out = vec![ELEMENTS, elements.omitted_kinds()];
+    let mut out = vec![ELEMENTS_MARKER, elements.omitted_kinds()];
     out.extend_from_slice(&u32::try_from(head.len()).unwrap_or(u32::MAX).to_le_bytes());
     out.extend_from_slice(head);
     for (id, version, content) in elements.rows() {
@@ -35,19 +35,21 @@ pub(super) fn decode_elements(bytes: &[u8]) -> Option<Record> {
     let ([_, omitted_kinds], rest) = bytes.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (head, mut rest) = rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
-    if head.first() == Some(&ELEMENTS) {
+    if head.first() == Some(&ELEMENTS_MARKER) {
         return None;
     }
     let (record, mut elements) = (Record::decode(head).ok()?, Elements::default());
     elements.add_omitted_kinds(*omitted_kinds);
     while !rest.is_empty() {
-        let (fixed, after) = rest.split_at_checked(FIXED_BYTES)?;
-        let (&kind, raw) = fixed.split_first()?;
-        let id =
-            ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*raw.first_chunk()?) };
-        let (content, after) = take_content(id, after)?;
-        elements.put(id, version_at(fixed, 17)?, content);
-        rest = after;
+        let (fixed_fields, tail) = rest.split_at_checked(FIXED_BYTES)?;
+        let (&kind, raw_id) = fixed_fields.split_first()?;
+        let id = ElementId {
+            kind: ElementKind::from_code(kind)?,
+            raw: u128::from_be_bytes(*raw_id.first_chunk()?),
+        };
+        let (content, tail) = take_content(id, tail)?;
+        elements.put(id, version_at(fixed_fields, 17)?, content);
+        rest = tail;
     }
     (!elements.is_empty()).then(|| record.with_elements(elements))
 }

@@ -49,7 +49,7 @@ impl Record {
             .take_while(|row| !matches!(row.cell, Cell::Element { .. }))
             .for_each(|row| visit(&row));
         if let Some(elements) = self.elements() {
-            let (version, patch) = (elements.newest(), Patch::from_elements(elements).into_bytes());
+            let (version, patch) = (elements.newest_version(), Patch::from_elements(elements).into_bytes());
             visit(&Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) });
         }
     }
@@ -89,16 +89,16 @@ impl Record {
                 self.counters().any(|cell| cell.actor == actor && cell.version >= row.version)
             }
             (Cell::Siblings { actor }, Body::Siblings { base, set }) => {
-                self.covers_siblings(&SiblingCell { actor, version: row.version, base, set })
+                self.covers_sibling_cell(&SiblingCell { actor, version: row.version, base, set })
             }
             (Cell::Siblings { .. }, _) => true,
             (Cell::Element { id }, body) => self.covers_element(id, row.version, body.bytes()),
             (Cell::Patch, body) => {
-                let patched = body.bytes().and_then(|patch| Patch::read(patch, row.version));
-                patched
+                let patched_elements = body.bytes().and_then(|patch| Patch::decode(patch, row.version));
+                patched_elements
                     .unwrap_or_default()
                     .iter()
-                    .all(|new| self.covers_element(new.id, new.version, new.content))
+                    .all(|element| self.covers_element(element.id, element.version, element.content))
             }
         }
     }

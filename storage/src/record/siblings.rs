@@ -33,7 +33,7 @@
 
 use std::borrow::Cow;
 
-use super::{MalformedRecord, Record, Register, SIBLINGS, ValueView, put_version, u64_at, version_at};
+use super::{MalformedRecord, Record, Register, SIBLINGS_FLAG, ValueView, put_version, u64_at, version_at};
 use crate::siblings::{Dot, PLAIN, SiblingSet};
 use crate::version::{Hlc, UnixMillis, Version};
 
@@ -69,7 +69,7 @@ pub struct SiblingState<'a> {
     /// The dot of the *plain* value, which is the value that was written without a context; `None` if there
     /// is no such value. A *dot* is the pair of actor and timestamp that identifies a write. The actor of
     /// this dot is [`PLAIN`]. A write replaces the plain value only if its context covers this dot.
-    pub plain: Option<Dot>,
+    pub plain_dot: Option<Dot>,
 }
 
 /// One of the values that a client sees.
@@ -82,22 +82,24 @@ pub struct LiveSibling<'a> {
 }
 
 /// A sibling cell that a [`RecordBuilder`](super::RecordBuilder) has collected.
-pub(super) struct StagedSiblings<'a> {
+pub(super) struct StagedSiblingCell<'a> {
     actor: u64,
     pub(super) version: Version,
     base: Version,
     set: Cow<'a, [u8]>,
 }
 
-impl StagedSiblings<'_> {
+impl StagedSiblingCell<'_> {
     /// Whether `other`, a row of the same cell, replaces `self` in a merge. It does if it is newer, or if it
     /// has the same version and the expiry sweeper has freed fewer of its values. Registers follow the same
     /// rule (see [`Register::is_superseded_by`]). The sweeper frees the values one by one in order of expiry,
     /// so the row with fewer freed values has every value that the other has.
-    fn is_superseded_by(&self, other: &StagedSiblings<'_>) -> bool {
-        let swept = |staged: &StagedSiblings<'_>| decoded(&staged.cell()).swept_count();
+    fn is_superseded_by(&self, other: &StagedSiblingCell<'_>) -> bool {
+        let swept_count = |staged: &StagedSiblingCell<'_>| decode_set(&staged.cell()).swept_count();
         self.version < other.version
-            || self.version == other.version && self.set != other.set && swept(self) > swept(other)
+            || self.version == other.version
+                && self.set != other.set
+                && swept_count(self) > swept_count(other)
     }
 
     fn cell(&self) -> SiblingCell<'_> {
@@ -105,21 +107,21 @@ impl StagedSiblings<'_> {
     }
 }
 
-impl<'a> From<SiblingCell<'a>> for StagedSiblings<'a> {
+impl<'a> From<SiblingCell<'a>> for StagedSiblingCell<'a> {
     fn from(cell: SiblingCell<'a>) -> Self {
         let SiblingCell { actor, version, base, set } = cell;
-        StagedSiblings { actor, version, base, set: Cow::Borrowed(set) }
+        StagedSiblingCell { actor, version, base, set: Cow::Borrowed(set) }
     }
 }
 
 impl SiblingState<'_> {
     /// The causal context that a client receives when it reads this state.
-    pub fn seen(&self) -> crate::siblings::VersionVector {
-        let mut seen = self.set.seen().clone();
-        if let Some(plain) = self.plain {
-            seen.observe(plain);
+    pub fn causal_context(&self) -> crate::siblings::VersionVector {
+        let mut causal_context = self.set.version_vector().clone();
+        if let Some(plain_dot) = self.plain_dot {
+            causal_context.observe(plain_dot);
         }
-        seen
+        causal_context
     }
 }
 
@@ -132,7 +134,7 @@ impl Record {
 
     /// Whether the record has sibling cells, including superseded ones.
     pub(crate) fn has_sibling_cells(&self) -> bool {
-        self.head().first().is_some_and(|flags| flags & SIBLINGS != 0)
+        self.head().first().is_some_and(|flags| flags & SIBLINGS_FLAG != 0)
     }
 
     /// The sibling cells that have the greatest base, in ascending order of actor ID.
@@ -146,8 +148,8 @@ impl Record {
         let block = self.sibling_block().unwrap_or_default();
         let mut rest = block.get(BLOCK_HEADER_BYTES..).unwrap_or_default();
         std::iter::from_fn(move || {
-            let (cell, after) = take_cell(rest)?;
-            rest = after;
+            let (cell, tail) = take_cell(rest)?;
+            rest = tail;
             Some(cell)
         })
     }
@@ -166,25 +168,25 @@ impl Record {
     /// The join of the sibling cells.
     pub fn sibling_state(&self) -> SiblingState<'_> {
         let base = self.purge_marker_base().unwrap_or_else(|| self.sibling_base());
-        let sets = self.sibling_cells().map(|cell| decoded(&cell));
+        let sets = self.sibling_cells().map(|cell| decode_set(&cell));
         let set = sets.reduce(|joined, set| joined.join(&set)).unwrap_or_default();
-        SiblingState { base, set, plain: self.plain_dot(base) }
+        SiblingState { base, set, plain_dot: self.plain_dot(base) }
     }
 
     /// Every value that a client sees at `now`, newest first: the values written with a context, and the
     /// plain value if no write with a context has replaced it.
     pub fn siblings(&self, now: UnixMillis) -> Vec<LiveSibling<'_>> {
         let state = self.sibling_state();
-        let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(now));
-        let mut siblings: Vec<LiveSibling<'_>> = live
+        let live_siblings = state.set.siblings().iter().filter(|sibling| sibling.is_live(now));
+        let mut siblings: Vec<LiveSibling<'_>> = live_siblings
             .map(|sibling| LiveSibling {
                 dot: sibling.dot,
                 expiry: sibling.expiry,
                 value: ValueView::Bytes(sibling.value),
             })
             .collect();
-        if let Some(dot) = state.plain
-            && !state.set.seen().covers(dot)
+        if let Some(dot) = state.plain_dot
+            && !state.set.version_vector().covers(dot)
             && let Some(value) = self.plain_view(now)
         {
             let expiry = if self.has_string() { self.string_expiry() } else { None };
@@ -201,11 +203,13 @@ impl Record {
         if register != base {
             return None;
         }
-        let counters = self.active_counters().map(|cell| cell.version.hlc.0);
-        let value = self.register().filter(|register| register.value.is_some()).map(|_| base.hlc.0);
-        let string_element =
-            self.elements().filter(|elements| elements.has_string()).map(|elements| elements.newest().hlc.0);
-        let event = counters.chain(value).chain(string_element).max()?;
+        let counter_events = self.active_counters().map(|cell| cell.version.hlc.0);
+        let register_event = self.register().filter(|register| register.value.is_some()).map(|_| base.hlc.0);
+        let string_element_event = self
+            .elements()
+            .filter(|elements| elements.has_string())
+            .map(|elements| elements.newest_version().hlc.0);
+        let event = counter_events.chain(register_event).chain(string_element_event).max()?;
         Some(Dot { event, actor: PLAIN })
     }
 
@@ -223,14 +227,14 @@ impl Record {
     pub(super) fn siblings_are_dead_at(&self, gc_watermark: Hlc) -> bool {
         let state = self.sibling_state();
         let has_expired = |expiry: Option<UnixMillis>| expiry.is_some_and(|at| at.0 <= gc_watermark.millis());
-        let plain_is_dead = match state.plain {
+        let is_plain_value_dead = match state.plain_dot {
             Some(dot) => {
-                state.set.seen().covers(dot)
+                state.set.version_vector().covers(dot)
                     || self.register().is_some_and(|register| has_expired(register.expiry))
             }
             None => true,
         };
-        plain_is_dead
+        is_plain_value_dead
             && self.newest_version().hlc <= gc_watermark
             && state.set.siblings().iter().all(|sibling| has_expired(sibling.expiry))
     }
@@ -241,12 +245,12 @@ impl Record {
     }
 
     /// Whether the record contains `cell`, or a row that supersedes `cell`.
-    pub(super) fn covers_siblings(&self, cell: &SiblingCell<'_>) -> bool {
+    pub(super) fn covers_sibling_cell(&self, cell: &SiblingCell<'_>) -> bool {
         let base = self.sibling_base();
         cell.base < base
-            || self.all_sibling_cells().any(|own| {
-                own.actor == cell.actor && own.version >= cell.version
-                    || own.base == base && cell.base == base && supersedes(&own, cell)
+            || self.all_sibling_cells().any(|existing| {
+                existing.actor == cell.actor && existing.version >= cell.version
+                    || existing.base == base && cell.base == base && supersedes(&existing, cell)
             })
     }
 
@@ -261,43 +265,51 @@ impl Record {
         }
         let mut previous_actor = None;
         for _ in 0..count {
-            let (cell, after) = take_cell(rest).ok_or(MalformedRecord)?;
+            let (cell, tail) = take_cell(rest).ok_or(MalformedRecord)?;
             let is_in_order = previous_actor.is_none_or(|previous_actor| previous_actor < cell.actor);
             if !is_in_order || SiblingSet::decode(cell.set).is_err() {
                 return Err(MalformedRecord);
             }
             previous_actor = Some(cell.actor);
-            rest = after;
+            rest = tail;
         }
         if rest.is_empty() { Ok(()) } else { Err(MalformedRecord) }
     }
 
     /// Length of the sibling block, including its header; `None` if the header is truncated.
-    pub(super) fn sibling_bytes(&self) -> Option<usize> {
+    pub(super) fn sibling_block_bytes(&self) -> Option<usize> {
         if !self.has_sibling_cells() {
             return Some(0);
         }
-        let at = self.siblings_offset();
-        let bytes: [u8; 4] = self.head().get(at..at + 4)?.try_into().ok()?;
+        let offset = self.siblings_offset();
+        let bytes: [u8; 4] = self.head().get(offset..offset + 4)?.try_into().ok()?;
         usize::try_from(u32::from_le_bytes(bytes)).ok()?.checked_add(4)
     }
 
     fn sibling_block(&self) -> Option<&[u8]> {
-        let (at, bytes) = (self.siblings_offset(), self.sibling_bytes()?);
-        self.head().get(at..at.checked_add(bytes)?)
+        let (offset, bytes) = (self.siblings_offset(), self.sibling_block_bytes()?);
+        self.head().get(offset..offset.checked_add(bytes)?)
     }
 }
 
 impl<'a> super::RecordBuilder<'a> {
-    pub(crate) fn add_siblings(&mut self, actor: u64, version: Version, base: Version, set: Cow<'a, [u8]>) {
-        let staged = StagedSiblings { actor, version, base, set };
+    pub(crate) fn add_sibling_cell(
+        &mut self,
+        actor: u64,
+        version: Version,
+        base: Version,
+        set: Cow<'a, [u8]>,
+    ) {
+        let staged = StagedSiblingCell { actor, version, base, set };
         match self.siblings.binary_search_by_key(&actor, |cell| cell.actor) {
-            Ok(at) => {
-                if let Some(own) = self.siblings.get_mut(at).filter(|own| own.is_superseded_by(&staged)) {
-                    *own = staged;
+            Ok(index) => {
+                if let Some(existing) =
+                    self.siblings.get_mut(index).filter(|existing| existing.is_superseded_by(&staged))
+                {
+                    *existing = staged;
                 }
             }
-            Err(at) => self.siblings.insert(at, staged),
+            Err(index) => self.siblings.insert(index, staged),
         }
     }
 }
@@ -305,21 +317,21 @@ impl<'a> super::RecordBuilder<'a> {
 /// The cells of `staged` that are not dropped as redundant, given that the record's register is `register`.
 pub(super) fn retained_cells<'b>(
     register: Option<Register<'_>>,
-    staged: &'b [StagedSiblings<'_>],
+    staged: &'b [StagedSiblingCell<'_>],
 ) -> Vec<SiblingCell<'b>> {
     let base =
         staged.iter().map(|cell| cell.base).fold(register.map_or(Version::ZERO, |r| r.version), Version::max);
     let cells: Vec<SiblingCell<'b>> = staged
         .iter()
-        .map(StagedSiblings::cell)
+        .map(StagedSiblingCell::cell)
         .filter(|cell| cell.base == base || cell.version > base)
         .collect();
     if cells.len() < 2 {
         return cells;
     }
     let is_superseded = |cell: &SiblingCell<'_>| {
-        let mut others = cells.iter().filter(|other| other.actor != cell.actor && other.base == base);
-        cell.base == base && others.any(|other| supersedes(other, cell))
+        let mut other_cells = cells.iter().filter(|other| other.actor != cell.actor && other.base == base);
+        cell.base == base && other_cells.any(|other| supersedes(other, cell))
     };
     let mut retained_cells: Vec<SiblingCell<'b>> =
         cells.iter().filter(|cell| !is_superseded(cell)).copied().collect();
@@ -352,12 +364,12 @@ pub(super) fn put_cells(out: &mut Vec<u8>, cells: &[SiblingCell<'_>]) {
 /// the persisted upper bound of its clock, and might assign a version again under its new actor ID.
 fn supersedes(other: &SiblingCell<'_>, cell: &SiblingCell<'_>) -> bool {
     let is_newer = (other.version, other.actor) >= (cell.version, cell.actor);
-    is_newer && decoded(other).descends_from(&decoded(cell))
+    is_newer && decode_set(other).descends_from(&decode_set(cell))
 }
 
 /// Decodes the set of a cell. This does not fail, because cells are validated when they are received or read
 /// from disk.
-fn decoded<'a>(cell: &SiblingCell<'a>) -> SiblingSet<'a> {
+fn decode_set<'a>(cell: &SiblingCell<'a>) -> SiblingSet<'a> {
     SiblingSet::decode(cell.set).unwrap_or_default()
 }
 

@@ -39,7 +39,7 @@ fn a_record_preserves_the_string_encoding() {
         let body = Body::string(b"17", encoding);
         Row { key, cell: Cell::Register, version: version(5), expiry: Some(UnixMillis(2_000)), body }
     };
-    for encoding in [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)] {
+    for encoding in [None, Some(StringEncoding::Embstr), Some(StringEncoding::Raw)] {
         let record = Record::from_row(&row(encoding));
         assert_eq!(Record::decode(record.encoded()), Ok(record.clone()));
         assert_eq!((record.encoding(NOW), record.encoding(UnixMillis(2_000))), (encoding, None));
@@ -60,8 +60,8 @@ fn an_expired_register_is_invisible() {
 /// A row is *swept* if its value has expired and the expiry sweeper has freed the value.
 #[test]
 fn a_swept_row_is_invisible_and_a_merge_with_the_unswept_row_restores_its_value() {
-    let (at, value) = (Some(UnixMillis(2_000)), Some(&b"10"[..]));
-    let [unswept, swept] = [value, None].map(|value| Record::from_register(version(5), at, value));
+    let (expiry, value) = (Some(UnixMillis(2_000)), Some(&b"10"[..]));
+    let [unswept, swept] = [value, None].map(|value| Record::from_register(version(5), expiry, value));
     assert_eq!(Record::decode(swept.encoded()).unwrap(), swept);
     assert!(swept.register().unwrap().is_swept() && !unswept.register().unwrap().is_swept());
     assert_eq!(swept.digest(), unswept.digest());
@@ -77,23 +77,26 @@ fn a_swept_row_is_invisible_and_a_merge_with_the_unswept_row_restores_its_value(
         unswept.rows_missing_in(&swept, key).count() + swept.rows_missing_in(&unswept, key).count(),
         0
     );
-    let later = Record::from_register(version(6), None, None);
-    assert_eq!([unswept.merge(&later), later.merge(&swept)], [later.clone(), later.clone()]);
+    let later_tombstone = Record::from_register(version(6), None, None);
+    assert_eq!(
+        [unswept.merge(&later_tombstone), later_tombstone.merge(&swept)],
+        [later_tombstone.clone(), later_tombstone.clone()]
+    );
     // A counter cell that is based on the swept register counts as expired too.
     let incremented = swept.merge(&Record::from_row(&counter_row(1, 6, version(5), 3)));
     assert_eq!([1_999, 2_000].map(|now| incremented.view(UnixMillis(now))), [None, None]);
-    assert!(!later.register().unwrap().is_swept());
+    assert!(!later_tombstone.register().unwrap().is_swept());
 }
 
 #[test]
 fn counter_cells_are_added_to_their_base_until_a_newer_register_supersedes_them() {
-    let base = Record::from_register(version(5), None, Some(b"10"));
-    let record = base
+    let register = Record::from_register(version(5), None, Some(b"10"));
+    let record = register
         .merge(&Record::from_row(&counter_row(1, 6, version(5), 3)))
         .merge(&Record::from_row(&counter_row(2, 6, version(5), 4)));
     assert_eq!(record.view(NOW), Some(ValueView::Integer(17)));
-    let reset = record.merge(&Record::from_register(version(9), None, Some(b"1")));
-    assert_eq!(reset.view(NOW), Some(ValueView::Bytes(b"1")));
+    let overwritten = record.merge(&Record::from_register(version(9), None, Some(b"1")));
+    assert_eq!(overwritten.view(NOW), Some(ValueView::Bytes(b"1")));
 }
 
 #[test]
@@ -148,17 +151,26 @@ fn superseded_counters_affect_neither_digests_nor_repairs() {
 fn decoding_rejects_corrupt_records_without_panicking() {
     let record = Record::from_register(version(5), None, Some(b"value"))
         .merge(&Record::from_row(&counter_row(1, 6, version(5), 3)));
-    let good = record.encoded();
-    for end in 1..66 {
-        assert_eq!(Record::decode(&good[..end]), Err(MalformedRecord), "truncated to {end} bytes");
+    let valid_bytes = record.encoded();
+    for length in 1..66 {
+        assert_eq!(
+            Record::decode(&valid_bytes[..length]),
+            Err(MalformedRecord),
+            "truncated to {length} bytes"
+        );
     }
     let [text_encoding, invalid_encoding] = [1 << ENCODING_SHIFT, 3 << ENCODING_SHIFT];
-    for flags in
-        [0xff, TOMBSTONE, EXPIRY, REGISTER | TOMBSTONE | EXPIRY, REGISTER | invalid_encoding, text_encoding]
-    {
-        let mut bad = good.to_vec();
-        bad[0] = flags;
-        assert_eq!(Record::decode(&bad), Err(MalformedRecord), "flags {flags}");
+    for flags in [
+        0xff,
+        TOMBSTONE_FLAG,
+        EXPIRY_FLAG,
+        REGISTER_FLAG | TOMBSTONE_FLAG | EXPIRY_FLAG,
+        REGISTER_FLAG | invalid_encoding,
+        text_encoding,
+    ] {
+        let mut corrupted_bytes = valid_bytes.to_vec();
+        corrupted_bytes[0] = flags;
+        assert_eq!(Record::decode(&corrupted_bytes), Err(MalformedRecord), "flags {flags}");
     }
 }
 
@@ -180,12 +192,12 @@ fn sibling_row(
     actor: u64,
     hlc: u64,
     base: Version,
-    seen: &[(u64, u64)],
+    seen_writes: &[(u64, u64)],
     value: &'static [u8],
 ) -> Row<'static> {
     let mut set = SiblingSet::default();
     let mut context = VersionVector::default();
-    seen.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
+    seen_writes.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
     set.discard(&context);
     set.put(Sibling::new(Dot { event: hlc, actor }, None, value));
     let mut bytes = Vec::new();
@@ -234,11 +246,11 @@ fn a_record_drops_redundant_sibling_cells() {
 /// their digests would never converge.
 #[test]
 fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
-    let seen = [(1, 4), (2, 4)];
+    let seen_writes = [(1, 4), (2, 4)];
     let row_without_values = |actor: u64, hlc: u64| {
         let mut set = SiblingSet::default();
         let mut context = VersionVector::default();
-        seen.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
+        seen_writes.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
         set.discard(&context);
         let mut bytes = Vec::new();
         set.encode(&mut bytes);
@@ -278,13 +290,13 @@ fn the_newest_sibling_is_the_visible_value_until_it_expires() {
 #[test]
 fn a_counter_is_a_sibling_of_values_that_were_written_with_a_causal_context() {
     let incremented = Record::from_row(&counter_row(1, 6, Version::ZERO, 3));
-    let written = sibling_row(2, 7, Version::ZERO, &[], b"text");
-    let record = incremented.merge(&Record::from_row(&written));
+    let sibling_write = sibling_row(2, 7, Version::ZERO, &[], b"text");
+    let record = incremented.merge(&Record::from_row(&sibling_write));
     let values: Vec<ValueView<'_>> = record.siblings(NOW).iter().map(|sibling| sibling.value).collect();
     assert_eq!(values, [ValueView::Bytes(b"text"), ValueView::Integer(3)]);
-    assert_eq!(record.sibling_state().seen().of(PLAIN), 6);
-    let replaced = sibling_row(2, 8, Version::ZERO, &[(PLAIN, 6), (2, 7)], b"new");
-    let record = record.merge(&Record::from_row(&replaced));
+    assert_eq!(record.sibling_state().causal_context().last_event_of(PLAIN), 6);
+    let replacing_write = sibling_row(2, 8, Version::ZERO, &[(PLAIN, 6), (2, 7)], b"new");
+    let record = record.merge(&Record::from_row(&replacing_write));
     assert_eq!(record.siblings(NOW).len(), 1);
     let incremented_again = record.merge(&Record::from_row(&counter_row(1, 9, Version::ZERO, 4)));
     assert_eq!(incremented_again.siblings(NOW).len(), 2, "a new increment makes the counter a sibling again");
@@ -294,16 +306,20 @@ fn a_counter_is_a_sibling_of_values_that_were_written_with_a_causal_context() {
 fn corrupt_sibling_cells_are_rejected_without_panicking() {
     let rows = [sibling_row(1, 6, version(5), &[], b"a"), sibling_row(2, 7, version(5), &[], b"bc")];
     let record = from_rows(&rows).merge(&Record::from_register(version(5), None, Some(b"value")));
-    let good = record.encoded();
-    assert_eq!(Record::decode(good), Ok(record.clone()));
-    for end in 1..good.len() - b"value".len() {
-        assert_eq!(Record::decode(&good[..end]), Err(MalformedRecord), "truncated to {end} bytes");
+    let valid_bytes = record.encoded();
+    assert_eq!(Record::decode(valid_bytes), Ok(record.clone()));
+    for length in 1..valid_bytes.len() - b"value".len() {
+        assert_eq!(
+            Record::decode(&valid_bytes[..length]),
+            Err(MalformedRecord),
+            "truncated to {length} bytes"
+        );
     }
-    for at in 0..good.len() {
+    for offset in 0..valid_bytes.len() {
         for bits in [1, 0x80, 0xff] {
-            let mut bad = good.to_vec();
-            bad[at] ^= bits;
-            if let Ok(record) = Record::decode(&bad) {
+            let mut corrupted_bytes = valid_bytes.to_vec();
+            corrupted_bytes[offset] ^= bits;
+            if let Ok(record) = Record::decode(&corrupted_bytes) {
                 let _ = record.siblings(NOW);
                 let _ = (record.digest(), record.view(NOW), record.newest_version());
                 assert_eq!(record.merge(&record), record);
@@ -342,7 +358,7 @@ fn a_chunk_beyond_the_maximum_string_length_is_rejected() {
     let is_accepted = |id| {
         let mut patch = Patch::default();
         patch.put(id, b"", b"x");
-        Patch::read(&patch.into_bytes(), version(1)).is_some()
+        Patch::decode(&patch.into_bytes(), version(1)).is_some()
     };
     assert!(
         is_accepted(ElementId::chunk((2 << 30) / crate::CHUNK_BYTES)) && is_accepted(ElementId::REWRITTEN)

@@ -39,7 +39,7 @@ impl Record {
         } else {
             self.plain_view(now)
         };
-        string.or_else(|| self.unexpired_kind(now).map(ValueView::Elements))
+        string.or_else(|| self.unexpired_collection_kind(now).map(ValueView::Elements))
     }
 
     /// Whether the key exists at `now`. Equivalent to checking whether [`Record::view`] returns a value, but
@@ -49,13 +49,13 @@ impl Record {
     }
 
     /// The key's collection type at `now`; `None` if the key is a string or does not exist.
-    pub fn kind(&self, now: UnixMillis) -> Option<ElementKind> {
+    pub fn collection_kind(&self, now: UnixMillis) -> Option<ElementKind> {
         // Most keys have no elements.
         self.elements()?;
         if self.effective_string_expiry(Version::ZERO).is_live_at(now) {
             None
         } else {
-            self.unexpired_kind(now)
+            self.unexpired_collection_kind(now)
         }
     }
 
@@ -64,9 +64,10 @@ impl Record {
     /// chunks into one buffer. Returns `None` if the key has no live string, or has siblings, counters or
     /// HyperLogLog additions.
     pub fn text(&self, now: UnixMillis) -> Option<ChunkedString<'_>> {
-        let is_composite = self.has_counters()
+        let has_counters_or_sketches = self.has_counters()
             || self.elements().is_some_and(|elements| elements.len(ElementKind::Sketch) > 0);
-        if self.has_sibling_cells() || is_composite || !self.has_string() || self.has_expired(now) {
+        if self.has_sibling_cells() || has_counters_or_sketches || !self.has_string() || self.has_expired(now)
+        {
             return None;
         }
         let value = self.register().and_then(|register| register.value).unwrap_or_default();
@@ -79,8 +80,8 @@ impl Record {
     /// The memory that the record takes once its string has been assembled from chunks, in bytes. That
     /// exceeds [`Record::bytes`] for a sparse string, whose chunks of zeros are not stored.
     pub fn assembled_bytes(&self) -> usize {
-        let chunked = self.elements().filter(|elements| elements.len(ElementKind::Chunk) > 0);
-        self.bytes().max(chunked.map_or(0, |elements| ChunkedString::new(&[], elements).len()))
+        let chunked_elements = self.elements().filter(|elements| elements.len(ElementKind::Chunk) > 0);
+        self.bytes().max(chunked_elements.map_or(0, |elements| ChunkedString::new(&[], elements).len()))
     }
 
     /// Returns an equal record on which [`Record::view`] can be called without enlarging the row cache.
@@ -91,10 +92,10 @@ impl Record {
     /// few chunks that are stored. So for a sparse string, the returned record memoizes the string
     /// separately.
     #[must_use]
-    pub fn detached(self) -> Record {
+    pub fn detach_from_cache(self) -> Record {
         match self.collection() {
-            Some(shared) if self.assembled_bytes() / 2 > self.bytes() => {
-                let copy = Arc::new(Collection::clone(shared));
+            Some(shared_collection) if self.assembled_bytes() / 2 > self.bytes() => {
+                let copy = Arc::new(Collection::clone(shared_collection));
                 self.with_collection(Some(copy))
             }
             _ => self,
@@ -120,7 +121,7 @@ impl Record {
     /// modifying the old value.
     pub fn has_expired(&self, now: UnixMillis) -> bool {
         match self.elements().and_then(Elements::expiry_override) {
-            Some(at) => at.is_some_and(|at| at <= now),
+            Some(expiry) => expiry.is_some_and(|expiry| expiry <= now),
             None => self.register().is_some_and(|register| register.is_expired(now)),
         }
     }
@@ -134,9 +135,9 @@ impl Record {
     /// Whether this replica's expiry sweeper freed the register's value before the replica received a write
     /// that had extended the key's expiry. Repair must then restore the value.
     pub(super) fn is_swept_too_early(&self) -> bool {
-        let is_extended =
+        let overrides_register_expiry =
             |elements: &Elements| elements.expiry_override().is_some() && !elements.is_rewritten();
-        self.elements().is_some_and(is_extended)
+        self.elements().is_some_and(overrides_register_expiry)
             && self.register().is_some_and(|register| register.is_swept())
     }
 
@@ -154,8 +155,9 @@ impl Record {
 
     /// The collection's type if it has not expired, even if clients do not see the collection because the key
     /// also has a live string.
-    fn unexpired_kind(&self, now: UnixMillis) -> Option<ElementKind> {
-        let elements = self.elements().filter(|elements| elements.expiry().is_none_or(|at| at > now))?;
+    fn unexpired_collection_kind(&self, now: UnixMillis) -> Option<ElementKind> {
+        let elements =
+            self.elements().filter(|elements| elements.expiry().is_none_or(|expiry| expiry > now))?;
         elements.kind()
     }
 
@@ -173,11 +175,11 @@ impl Record {
         flush_version: Version,
     ) -> impl Iterator<Item = CounterCell> + '_ {
         let base = self.base().max(flush_version);
-        let since = self
+        let excluded_up_to = self
             .elements()
-            .and_then(Elements::rewritten_at)
-            .map_or(flush_version, |at| at.max(flush_version));
-        self.counters().filter(move |cell| cell.base == base && cell.version > since)
+            .and_then(Elements::rewrite_version)
+            .map_or(flush_version, |rewritten_at| rewritten_at.max(flush_version));
+        self.counters().filter(move |cell| cell.base == base && cell.version > excluded_up_to)
     }
 
     /// The *plain* value: the string or counter that was written without a causal context, by commands such
@@ -199,7 +201,7 @@ impl Record {
         match value {
             None => Some(ValueView::Integer(sum)),
             Some(bytes) => match parse_integer(bytes) {
-                Some(start) => Some(ValueView::Integer(start.wrapping_add(sum))),
+                Some(initial_value) => Some(ValueView::Integer(initial_value.wrapping_add(sum))),
                 None => Some(ValueView::Bytes(bytes)),
             },
         }
@@ -216,7 +218,7 @@ impl Record {
     /// The key's expiry, if it is live at `now` and has one. If the key has several siblings, returns the
     /// expiry of the newest.
     pub fn expiry(&self, now: UnixMillis) -> Option<UnixMillis> {
-        if self.kind(now).is_some() {
+        if self.collection_kind(now).is_some() {
             return self.elements().and_then(Elements::expiry);
         }
         if self.has_sibling_cells() {
@@ -230,12 +232,12 @@ impl Record {
 /// rejected.
 pub fn parse_integer(bytes: &[u8]) -> Option<i64> {
     let digits = bytes.strip_prefix(b"-").unwrap_or(bytes);
-    let canonical = match digits {
+    let is_canonical = match digits {
         [b'0'] => bytes.len() == 1,
         [b'1'..=b'9', rest @ ..] => rest.iter().all(u8::is_ascii_digit) && digits.len() <= 19,
         _ => false,
     };
-    if !canonical {
+    if !is_canonical {
         return None;
     }
     std::str::from_utf8(bytes).ok()?.parse().ok()

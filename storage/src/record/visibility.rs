@@ -1,7 +1,7 @@
 //! Removes the invisible rows from a record: the rows that `FLUSHDB` has deleted, as determined by a flush
 //! version, and the rows that tombstone GC hides, as determined by a GC watermark.
 
-use super::{EXPIRY, Record, RecordBuilder, Register, SIBLINGS, TOMBSTONE};
+use super::{EXPIRY_FLAG, Record, RecordBuilder, Register, SIBLINGS_FLAG, TOMBSTONE_FLAG};
 use crate::elements::Elements;
 use crate::version::{Hlc, UnixMillis, Version};
 
@@ -10,10 +10,11 @@ impl Record {
     /// `flush_version`, the result has a tombstone with that version as its register. A `flush_version` of
     /// [`Version::ZERO`] means that the database was never flushed.
     pub fn apply_flush_version(&self, flush_version: Version) -> Record {
-        let mut cells = self.counters().map(|c| c.version).chain(self.all_sibling_cells().map(|c| c.version));
+        let mut cell_versions =
+            self.counters().map(|c| c.version).chain(self.all_sibling_cells().map(|c| c.version));
         if flush_version == Version::ZERO
             || self.is_purge_marker()
-            || self.base() > flush_version && cells.all(|version| version > flush_version)
+            || self.base() > flush_version && cell_versions.all(|version| version > flush_version)
         {
             return self.clone();
         }
@@ -40,7 +41,7 @@ impl Record {
     /// without an expiry or siblings is never dead, and neither is an absent key.
     pub fn may_be_dead(&self) -> bool {
         let has_no_live_element = |elements: &Elements| elements.kind().is_none();
-        self.head().first().is_some_and(|flags| flags & (TOMBSTONE | EXPIRY | SIBLINGS) != 0)
+        self.head().first().is_some_and(|flags| flags & (TOMBSTONE_FLAG | EXPIRY_FLAG | SIBLINGS_FLAG) != 0)
             || self.elements().is_some_and(has_no_live_element)
     }
 
@@ -55,7 +56,7 @@ impl Record {
         }
         if self
             .elements()
-            .is_some_and(|elements| elements.kind().is_some() || elements.newest().hlc > gc_watermark)
+            .is_some_and(|elements| elements.kind().is_some() || elements.newest_version().hlc > gc_watermark)
         {
             return false;
         }

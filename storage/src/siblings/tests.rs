@@ -46,17 +46,17 @@ struct History(BTreeMap<u64, BTreeSet<u64>>);
 
 impl History {
     fn maxima(&self) -> BTreeSet<u64> {
-        let replaced: BTreeSet<u64> = self.0.values().flatten().copied().collect();
-        self.0.keys().copied().filter(|write| !replaced.contains(write)).collect()
+        let replaced_writes: BTreeSet<u64> = self.0.values().flatten().copied().collect();
+        self.0.keys().copied().filter(|write| !replaced_writes.contains(write)).collect()
     }
 
-    fn known(&self) -> BTreeSet<u64> {
+    fn known_writes(&self) -> BTreeSet<u64> {
         self.0.keys().copied().chain(self.0.values().flatten().copied()).collect()
     }
 
     fn join(&mut self, other: &History) {
-        for (write, replaced) in &other.0 {
-            self.0.entry(*write).or_default().extend(replaced);
+        for (write, replaced_writes) in &other.0 {
+            self.0.entry(*write).or_default().extend(replaced_writes);
         }
     }
 }
@@ -90,29 +90,29 @@ impl World {
     fn step(&mut self, step: Step) {
         match step {
             Step::Get { client, replica } => {
-                let known = self.histories[replica].known();
-                self.contexts[client] = (self.sets[replica].seen().clone(), known);
+                let known_writes = self.histories[replica].known_writes();
+                self.contexts[client] = (self.sets[replica].version_vector().clone(), known_writes);
             }
             Step::Put { client, replica, is_blind } => {
-                let (seen, replaced) =
+                let (context, replaced_writes) =
                     if is_blind { Default::default() } else { self.contexts[client].clone() };
-                let event = self.event(replica, &seen);
+                let event = self.next_event(replica, &context);
                 let set = &mut self.sets[replica];
-                set.discard(&seen);
+                set.discard(&context);
                 let value: &'static [u8] = Box::leak(Box::new(self.next_write.to_be_bytes()));
                 set.put(Sibling::new(Dot { event, actor: self.actors[replica] }, None, value));
-                self.write(replica, replaced);
+                self.record_write(replica, replaced_writes);
             }
             Step::Delete { client, replica } => {
-                let (seen, replaced) = self.contexts[client].clone();
-                self.sets[replica].discard(&seen);
+                let (context, replaced_writes) = self.contexts[client].clone();
+                self.sets[replica].discard(&context);
                 self.deletions.insert(self.next_write);
-                self.write(replica, replaced);
+                self.record_write(replica, replaced_writes);
             }
             Step::Sync { from, to } => {
                 self.sets[to] = self.sets[to].join(&self.sets[from]);
-                let other = self.histories[from].clone();
-                self.histories[to].join(&other);
+                let source_history = self.histories[from].clone();
+                self.histories[to].join(&source_history);
             }
             Step::LoseState { replica } => {
                 self.sets[replica] = SiblingSet::default();
@@ -124,13 +124,13 @@ impl World {
 
     /// The event number for the next write at `replica`. Like real timestamps, the numbers have gaps, and
     /// come from clocks that differ between replicas.
-    fn event(&self, replica: usize, context: &VersionVector) -> u64 {
+    fn next_event(&self, replica: usize, context: &VersionVector) -> u64 {
         let hlc = self.next_write * 3 % 50 + replica as u64 * 7;
-        hlc.max(1 + self.sets[replica].seen().newest().max(context.newest()))
+        hlc.max(1 + self.sets[replica].version_vector().newest_event().max(context.newest_event()))
     }
 
-    fn write(&mut self, replica: usize, replaced: BTreeSet<u64>) {
-        self.histories[replica].0.insert(self.next_write, replaced);
+    fn record_write(&mut self, replica: usize, replaced_writes: BTreeSet<u64>) {
+        self.histories[replica].0.insert(self.next_write, replaced_writes);
         self.next_write += 1;
     }
 
@@ -141,7 +141,7 @@ impl World {
             let maxima: BTreeSet<u64> =
                 history.maxima().into_iter().filter(|write| !self.deletions.contains(write)).collect();
             assert_eq!(values, maxima, "replica {replica}: {set:?}");
-            assert!(set.siblings().iter().all(|sibling| set.seen().covers(sibling.dot)));
+            assert!(set.siblings().iter().all(|sibling| set.version_vector().covers(sibling.dot)));
         }
     }
 }
@@ -185,31 +185,31 @@ proptest! {
     ) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
-        let sets = world.sets.clone();
+        let unswept_sets = world.sets.clone();
         for (set, now) in world.sets.iter_mut().zip(&sweep_times) {
             for sibling in &mut set.siblings {
                 // All copies of a write have the same expiry.
-                let at = expiries[usize::try_from(sibling.dot.event + sibling.dot.actor).unwrap() % expiries.len()];
-                sibling.expiry = (at > 0).then_some(UnixMillis(at));
+                let expiry = expiries[usize::try_from(sibling.dot.event + sibling.dot.actor).unwrap() % expiries.len()];
+                sibling.expiry = (expiry > 0).then_some(UnixMillis(expiry));
             }
-            let due = set.siblings.iter().filter(|sibling| !sibling.is_live(UnixMillis(*now))).count();
+            let expired_count = set.siblings.iter().filter(|sibling| !sibling.is_live(UnixMillis(*now))).count();
             // Each value is 8 bytes long.
-            prop_assert_eq!(set.sweep(UnixMillis(*now)), (due > 0).then_some(due * 8));
-            prop_assert_eq!((set.swept_count(), set.sweep(UnixMillis(*now))), (due, None));
-            prop_assert!(set.due_at().is_none_or(|at| at > UnixMillis(*now)));
+            prop_assert_eq!(set.sweep(UnixMillis(*now)), (expired_count > 0).then_some(expired_count * 8));
+            prop_assert_eq!((set.swept_count(), set.sweep(UnixMillis(*now))), (expired_count, None));
+            prop_assert!(set.earliest_unswept_expiry().is_none_or(|expiry| expiry > UnixMillis(*now)));
         }
-        for (a, unswept) in world.sets.iter().zip(&sets) {
+        for (a, unswept_a) in world.sets.iter().zip(&unswept_sets) {
             prop_assert_eq!(&a.join(a), a);
-            for (b, unswept_b) in world.sets.iter().zip(&sets) {
+            for (b, unswept_b) in world.sets.iter().zip(&unswept_sets) {
                 let joined = a.join(b);
                 prop_assert_eq!(&joined, &b.join(a));
-                prop_assert_eq!(a.descends_from(b), unswept.descends_from(unswept_b));
+                prop_assert_eq!(a.descends_from(b), unswept_a.descends_from(unswept_b));
                 for c in &world.sets {
                     prop_assert_eq!(joined.join(c), a.join(&b.join(c)));
                 }
                 // A value is swept in the join only if every set that held it has swept it.
                 for sibling in joined.siblings() {
-                    let is_unswept = |set: &SiblingSet<'_>| set.find(sibling.dot).is_some_and(|own| !own.is_swept);
+                    let is_unswept = |set: &SiblingSet<'_>| set.find(sibling.dot).is_some_and(|copy| !copy.is_swept);
                     prop_assert_eq!(sibling.is_swept, !is_unswept(a) && !is_unswept(b));
                 }
             }
@@ -239,9 +239,9 @@ proptest! {
     }
 
     #[test]
-    fn decoding_never_panics_and_the_encoding_is_canonical(bytes in prop::collection::vec(any::<u8>(), 0..80), small: bool) {
+    fn decoding_never_panics_and_the_encoding_is_canonical(bytes in prop::collection::vec(any::<u8>(), 0..80), has_small_bytes: bool) {
         let mut bytes = bytes;
-        if small {
+        if has_small_bytes {
             // The decoder almost always rejects random counts and lengths at once. Small byte values,
             // preceded by a valid format number, exercise more of its code.
             bytes.iter_mut().for_each(|byte| *byte %= 4);
@@ -286,17 +286,17 @@ fn the_encoding_matches_the_documented_layout() {
     assert_eq!(bytes, expected);
     assert_eq!(set.sweep(UnixMillis(199)), None);
     assert_eq!(set.sweep(UnixMillis(200)), Some(1));
-    let mut swept = Vec::new();
-    set.encode(&mut swept);
+    let mut swept_bytes = Vec::new();
+    set.encode(&mut swept_bytes);
     expected[0] = 2;
     expected.truncate(18);
     expected.extend_from_slice(&[2, 0, 2, 0, 3, 0, 0, 0xc8, 0x01, 0]);
     expected.extend_from_slice(b"ab");
-    assert_eq!(swept, expected);
+    assert_eq!(swept_bytes, expected);
     // These encodings are invalid: a swept value must have an expiry, and a set without swept values must use
     // format 1.
     let encoded_set =
-        |format: u8, sibling_headers: &[u8]| [&[format][..], &swept[1..18], sibling_headers].concat();
+        |format: u8, sibling_headers: &[u8]| [&[format][..], &swept_bytes[1..18], sibling_headers].concat();
     for bytes in
         [encoded_set(2, &[1, 0, 0, 0, 0]), encoded_set(2, &[1, 0, 0, 0xc8, 0x01, 1]), encoded_set(2, &[0])]
     {
@@ -314,13 +314,13 @@ fn concurrent_writes_of_two_clients_are_both_kept_even_if_one_actor_executes_the
         set.put(Sibling::new(Dot { event, actor: 1 }, None, value));
     };
     put(&mut set, 1, b"base");
-    let context = set.seen().clone();
+    let context = set.version_vector().clone();
     set.discard(&context);
     put(&mut set, 2, b"first");
     set.discard(&context);
     put(&mut set, 3, b"second");
     let values: Vec<&[u8]> = set.siblings().iter().map(|sibling| sibling.value).collect();
     assert_eq!(values, [&b"first"[..], b"second"]);
-    let context = set.seen().clone();
+    let context = set.version_vector().clone();
     assert_eq!(set.discard(&context), 2);
 }

@@ -24,7 +24,7 @@ use crate::varint;
 use crate::version::UnixMillis;
 
 use super::{
-    ACTORS_MAX, Dot, MalformedSiblings, PLAIN, SIBLINGS_ENCODED_MAX, Sibling, SiblingSet, VersionVector,
+    ACTORS_MAX, Dot, ENCODED_SIBLINGS_MAX, MalformedSiblings, PLAIN, Sibling, SiblingSet, VersionVector,
 };
 
 const FORMAT: u8 = 1;
@@ -62,23 +62,23 @@ impl<'a> SiblingSet<'a> {
     /// Appends the encoded form. The set must have at most [`ACTORS_MAX`] actors and [`ENCODED_SIBLINGS_MAX`]
     /// values.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        debug_assert!(self.seen.len() <= ACTORS_MAX, "the writer must limit the number of actors");
+        debug_assert!(self.version_vector.len() <= ACTORS_MAX, "the writer must limit the number of actors");
         debug_assert!(
-            self.siblings.len() <= SIBLINGS_ENCODED_MAX,
+            self.siblings.len() <= ENCODED_SIBLINGS_MAX,
             "the writer must limit the number of siblings"
         );
-        let has_swept = self.swept_count() > 0;
-        out.push(if has_swept { FORMAT_SWEPT } else { FORMAT });
-        self.seen.encode(out);
+        let has_swept_sibling = self.swept_count() > 0;
+        out.push(if has_swept_sibling { FORMAT_SWEPT } else { FORMAT });
+        self.version_vector.encode(out);
         varint::put(out, self.siblings.len() as u64);
         for sibling in &self.siblings {
             let Dot { event, actor } = sibling.dot;
-            let actor_index = self.seen.0.partition_point(|entry| entry.0 < actor);
+            let actor_index = self.version_vector.0.partition_point(|entry| entry.0 < actor);
             varint::put(out, actor_index as u64);
-            varint::put(out, self.seen.of(actor).saturating_sub(event));
+            varint::put(out, self.version_vector.last_event_of(actor).saturating_sub(event));
             varint::put(out, sibling.expiry.map_or(0, |at| at.0));
             let length = sibling.value.len() as u64;
-            varint::put(out, if has_swept && !sibling.is_swept { length + 1 } else { length });
+            varint::put(out, if has_swept_sibling && !sibling.is_swept { length + 1 } else { length });
         }
         self.siblings.iter().for_each(|sibling| out.extend_from_slice(sibling.value));
     }
@@ -91,12 +91,12 @@ impl<'a> SiblingSet<'a> {
             return Err(MalformedSiblings);
         }
         let may_be_swept = format == FORMAT_SWEPT;
-        let (seen, rest) = VersionVector::decode(rest)?;
-        let (count, mut rest) = take_count(rest, SIBLINGS_ENCODED_MAX)?;
+        let (version_vector, rest) = VersionVector::decode(rest)?;
+        let (count, mut rest) = take_count(rest, ENCODED_SIBLINGS_MAX)?;
         // Each sibling header takes at least four bytes.
         let mut headers = Vec::with_capacity(count.min(rest.len() / 4));
         for _ in 0..count {
-            let header = take_header(&seen, rest, may_be_swept)?;
+            let header = take_header(&version_vector, rest, may_be_swept)?;
             rest = header.2;
             headers.push((header.0, header.1));
         }
@@ -106,7 +106,7 @@ impl<'a> SiblingSet<'a> {
             siblings.push(sibling);
         }
         let is_in_order = siblings.is_sorted_by(|a, b| super::sort_key(a.dot) < super::sort_key(b.dot));
-        let set = SiblingSet { seen, siblings };
+        let set = SiblingSet { version_vector, siblings };
         let matches_format = (set.swept_count() > 0) == may_be_swept;
         if rest.is_empty() && is_in_order && matches_format { Ok(set) } else { Err(MalformedSiblings) }
     }
@@ -115,7 +115,7 @@ impl<'a> SiblingSet<'a> {
 /// Parses a sibling header. Returns the sibling without its value, the value's length, and the remaining
 /// bytes.
 fn take_header<'a>(
-    seen: &VersionVector,
+    version_vector: &VersionVector,
     bytes: &'a [u8],
     may_be_swept: bool,
 ) -> Result<(Sibling<'a>, usize, &'a [u8]), MalformedSiblings> {
@@ -124,8 +124,9 @@ fn take_header<'a>(
     let (expiry, rest) = take_varint(rest)?;
     let (length, rest) = take_varint(rest)?;
     let actor_index = usize::try_from(actor_index).map_err(|_| MalformedSiblings)?;
-    let &(actor, last) = seen.0.get(actor_index).filter(|entry| entry.0 != PLAIN).ok_or(MalformedSiblings)?;
-    let event = last.checked_sub(event_offset).filter(|&event| event > 0).ok_or(MalformedSiblings)?;
+    let &(actor, last_event) =
+        version_vector.0.get(actor_index).filter(|entry| entry.0 != PLAIN).ok_or(MalformedSiblings)?;
+    let event = last_event.checked_sub(event_offset).filter(|&event| event > 0).ok_or(MalformedSiblings)?;
     let expiry = (expiry > 0).then_some(UnixMillis(expiry));
     let is_swept = may_be_swept && length == 0;
     if is_swept && expiry.is_none() {

@@ -9,15 +9,15 @@ use crate::scan::{self, Detail, PREFIX_END, ScanPage, ScanSpec};
 use crate::version::Version;
 
 /// [`Checkpoint::page`] ends a page once it has `PAGE_KEYS_MAX` keys or `PAGE_BYTES_MAX` bytes.
-const PAGE_KEYS: usize = 1_024;
-const PAGE_BYTES: usize = 4 << 20;
+const PAGE_KEYS_MAX: usize = 1_024;
+const PAGE_BYTES_MAX: usize = 4 << 20;
 
 impl Store {
     /// Creates a copy of the store, with all earlier commits, in the new directory `dir`. The copy's SST
     /// files are hard links to the originals. Blocks until the memtables have been flushed.
-    pub fn checkpoint(&self, to: &Path) -> Result<(), StorageError> {
+    pub fn checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         self.check_poison()?;
-        self.engine.checkpoint(to)
+        self.engine.checkpoint(dir)
     }
 }
 
@@ -43,7 +43,7 @@ impl Checkpoint {
 
     /// Whether `slot` was complete when the checkpoint was created: none of its rows was known to be lost.
     pub fn is_complete(&self, slot: Slot) -> bool {
-        !self.0.incomplete.all().contains(slot)
+        !self.0.incomplete_slots.all().contains(slot)
     }
 
     /// The flush version of database `db`.
@@ -55,14 +55,14 @@ impl Checkpoint {
     /// the position prefix `from` (the top 32 bits of a ring position). Unlike a read, this does not fail for
     /// an incomplete slot, but returns the rows that the slot still has.
     pub fn page(&self, from: u64) -> Result<ScanPage, StorageError> {
-        let range = ScanSpec { db: None, from, end: PREFIX_END, detail: Detail::Values };
+        let spec = ScanSpec { db: None, from, end: PREFIX_END, detail: Detail::Values };
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        let next = scan::for_each_key(self.0.engine.as_ref(), range, &|_, _| true, &mut |scanned_key| {
+        let next = scan::for_each_key(self.0.engine.as_ref(), spec, &|_, _| true, &mut |scanned_key| {
             if let Some((db, key, record)) = scanned_key.entry {
                 bytes += key.len() + record.bytes();
                 entries.push((db, key.to_vec(), self.0.apply_visibility(KeyRef::new(db, key), record)));
             }
-            scanned_key.keys_scanned < PAGE_KEYS && bytes < PAGE_BYTES
+            scanned_key.keys_scanned < PAGE_KEYS_MAX && bytes < PAGE_BYTES_MAX
         })?;
         Ok(ScanPage { entries, next })
     }

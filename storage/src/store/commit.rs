@@ -73,14 +73,14 @@ impl Store {
     /// restart loses the retained rows, which is harmless: the new process is a different actor, with
     /// different cells.
     fn retain_rejected_rows(&self, batch: &mut Batch) {
-        let (mut rejected, own_actor) = (self.rejected_rows.lock(), batch.actor());
+        let (mut rejected_rows, own_actor) = (self.rejected_rows.lock(), batch.actor());
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
-        for staged in chunks.flatten() {
-            if let Some(ParsedRow { key, row, .. }) = parse(&staged)
+        for staged_row in chunks.flatten() {
+            if let Some(ParsedRow { key, row, .. }) = parse_staged_row(&staged_row)
                 && let Cell::Counter { actor } | Cell::Siblings { actor } = row.cell
                 && own_actor.is_some_and(|own_actor| is_same_process(actor, own_actor))
             {
-                rejected.push(&Row { key: KeyRef::new(key.db, key.key), ..row });
+                rejected_rows.push(&Row { key: KeyRef::new(key.db, key.key), ..row });
             }
         }
     }
@@ -91,7 +91,7 @@ impl Store {
     /// cell's next row must be derived from it. That is not possible until local reads return the rejected
     /// row.
     pub fn accepts_own_cells(&self) -> bool {
-        self.poison.get().is_none() && !self.has_rejected_rows()
+        self.poison_reason.get().is_none() && !self.has_rejected_rows()
     }
 
     pub(super) fn has_rejected_rows(&self) -> bool {
@@ -100,9 +100,9 @@ impl Store {
 
     /// Writes the rows that were rejected by a full disk.
     pub(super) fn write_rejected_rows(&self) -> Result<(), StorageError> {
-        let mut rejected = self.rejected_rows.lock();
-        self.write(&mut rejected)?;
-        rejected.clear();
+        let mut rejected_rows = self.rejected_rows.lock();
+        self.write(&mut rejected_rows)?;
+        rejected_rows.clear();
         Ok(())
     }
 
@@ -125,34 +125,34 @@ impl Store {
     /// Writes `batch`. If it has a row above the clock mark (the persisted upper bound on all row
     /// timestamps), raises the mark first.
     fn write_with_clock_mark(&self, batch: &mut Batch) -> Result<(), StorageError> {
-        if batch.newest() > self.clock_mark() {
-            self.raise_clock_mark(batch.newest())?;
+        if batch.newest_timestamp() > self.clock_mark() {
+            self.raise_clock_mark(batch.newest_timestamp())?;
         }
         self.write_rows(batch)
     }
 
     fn write_rows(&self, batch: &mut Batch) -> Result<(), StorageError> {
         batch.begin_in_cache(&self.cache);
-        let pending_marks = self.tree.begin(batch);
+        let pending_dirty_marks = self.tree.begin_commit(batch);
         if self.space.record_write(batch.bytes()) {
-            self.space.update(self.engine.space(), None);
+            self.space.update(self.engine.disk_space(), None);
         }
-        let sync = self.fsync == FsyncPolicy::Always;
+        let should_sync = self.fsync == FsyncPolicy::Always;
         // A string of more than 1 MiB is split into *parts*, which are written one by one before the batch,
         // so syncing the batch also syncs them. Before each part, wait for any backlog of memtable flushes,
         // so that the engine does not stall other threads' commits.
-        let mut written = batch.parts().try_for_each(|part| {
+        let mut write_result = batch.part_batches().try_for_each(|part| {
             self.engine.wait_for_flush_backlog()?;
             self.engine.write(&part, false)?;
             self.commits.fetch_add(1, Ordering::Relaxed);
             Ok(())
         });
-        written = written.and_then(|()| self.engine.write(batch.encoded(), sync));
-        if let Err(StorageError::Full { .. }) = written {
-            batch.abandon(&self.cache);
+        write_result = write_result.and_then(|()| self.engine.write(batch.encoded(), should_sync));
+        if let Err(StorageError::Full { .. }) = write_result {
+            batch.abandon_in_cache(&self.cache);
         }
-        written.map_err(|error| self.handle_write_error(&error))?;
-        let _in_flight = pending_marks.confirm_written();
+        write_result.map_err(|error| self.handle_write_error(&error))?;
+        let _in_flight_guard = pending_dirty_marks.confirm_written();
         self.commits.fetch_add(1, Ordering::Relaxed);
         self.rows_committed.fetch_add(batch.len() as u64, Ordering::Relaxed);
         self.apply_to_memory(batch);
@@ -161,26 +161,28 @@ impl Store {
 
     /// Applies the written rows of `batch` to the row cache and the key counts.
     fn apply_to_memory(&self, batch: &mut Batch) {
-        self.newest.fetch_max(batch.newest().0, Ordering::SeqCst);
+        self.newest.fetch_max(batch.newest_timestamp().0, Ordering::SeqCst);
         let visibility = self.visibility();
         let mut transitions = Vec::new();
         let (scratch, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for chunk in chunks {
-            self.cache.prefetch(chunk.clone().map(|staged| staged.hash));
-            for staged in chunk {
-                let Some(ParsedRow { key, row, is_in_parts }) = parse(&staged) else { continue };
+            self.cache.prefetch(chunk.clone().map(|staged_row| staged_row.hash));
+            for staged_row in chunk {
+                let Some(ParsedRow { key, row, is_in_parts }) = parse_staged_row(&staged_row) else {
+                    continue;
+                };
                 if matches!(row.cell, Cell::Register | Cell::Patch) {
-                    self.bounds.record_write(staged.hash, row.version.hlc);
+                    self.timestamp_bounds.record_write(staged_row.hash, row.version.hlc);
                 }
                 let transition = if is_in_parts {
                     self.cache.finish_long_string(
-                        staged.hash,
-                        staged.ticket,
+                        staged_row.hash,
+                        staged_row.ticket,
                         &row,
                         visibility.flush_version(key.db),
                     )
                 } else {
-                    self.cache.finish(staged.hash, staged.ticket, &row, &visibility, scratch)
+                    self.cache.finish(staged_row.hash, staged_row.ticket, &row, &visibility, scratch)
                 };
                 transitions.extend(transition.map(|transition| (key.slot(), key.db, transition)));
             }
@@ -192,8 +194,8 @@ impl Store {
         // rows to the log, or that thread's reads see the rows.
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
-        self.changes.add(chunks.flatten().filter_map(|staged| {
-            let ParsedRow { key, row, .. } = parse(&staged)?;
+        self.changes.add(chunks.flatten().filter_map(|staged_row| {
+            let ParsedRow { key, row, .. } = parse_staged_row(&staged_row)?;
             Some(KeyChange { db: key.db, key: key.key.to_vec(), version: row.version })
         }));
         self.key_counts.apply(&transitions, &visibility.flush_versions);
@@ -210,8 +212,13 @@ struct ParsedRow<'a> {
 }
 
 /// Decodes `staged_row`. The result is always `Some`, because the bytes come from the batch's own encoder.
-fn parse<'a>(staged: &StagedRow<'a>) -> Option<ParsedRow<'a>> {
-    let (decoded_key, value) = (decode_row_key(staged.key).ok()?, decode_row_value(staged.value).ok()?);
-    let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
-    Some(ParsedRow { key, row: assemble_row(key, &decoded_key, &value), is_in_parts: value.parts_bytes > 0 })
+fn parse_staged_row<'a>(staged_row: &StagedRow<'a>) -> Option<ParsedRow<'a>> {
+    let (decoded_key, value) =
+        (decode_row_key(staged_row.key).ok()?, decode_row_value(staged_row.value).ok()?);
+    let key = KeyRef::at_position(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
+    Some(ParsedRow {
+        key,
+        row: assemble_row(key, &decoded_key, &value),
+        is_in_parts: value.long_string_len > 0,
+    })
 }

@@ -33,10 +33,10 @@ impl Store {
     /// the vector have no keys. The numbers may be estimates, but become exact once writes have paused
     /// briefly. May block: after a restart, it may first have to scan the keys.
     pub fn count_keys(&self, slots: &SlotSet, now: UnixMillis) -> Result<Vec<KeyCount>, StorageError> {
-        let (uncounted, inexact) = self.key_counts.slots_to_recount(slots, now);
-        self.recount(&uncounted, now, UNCOUNTED_SCAN_KEYS_MAX, true)?;
-        self.recount(&inexact, now, INEXACT_SCAN_KEYS_MAX, false)?;
-        self.incomplete.check(slots.iter())?;
+        let (uncounted_slots, inexact_slots) = self.key_counts.slots_to_recount(slots, now);
+        self.recount(&uncounted_slots, now, UNCOUNTED_SCAN_KEYS_MAX, true)?;
+        self.recount(&inexact_slots, now, INEXACT_SCAN_KEYS_MAX, false)?;
+        self.incomplete_slots.check(slots.iter())?;
         Ok(self.key_counts.count(slots, now))
     }
 
@@ -58,8 +58,8 @@ impl Store {
     /// The slots to recount in the background: the uncounted ones while the Bloom filter is being filled, and
     /// the inexact ones afterwards.
     fn pending_recounts(&self, now: UnixMillis) -> SlotSet {
-        let (uncounted, inexact) = self.key_counts.slots_to_recount(&SlotSet::all(), now);
-        if self.is_filling_filter() { uncounted } else { inexact }
+        let (uncounted_slots, inexact_slots) = self.key_counts.slots_to_recount(&SlotSet::all(), now);
+        if self.is_filling_filter() { uncounted_slots } else { inexact_slots }
     }
 
     /// Number of rows committed since startup.
@@ -103,39 +103,39 @@ impl Store {
         slots: &SlotSet,
         now: UnixMillis,
         keys_max: usize,
-        blocking: bool,
+        wait_for_lock: bool,
     ) -> Result<(), StorageError> {
         if slots.is_empty() {
             return Ok(());
         }
         let _salvage_guard = self.salvage_lock.read();
         let (visibility, is_filling_filter) = (self.visibility(), self.is_filling_filter());
-        let (mut results, mut scanned, mut keys_left) = (Vec::new(), 0, keys_max);
+        let (mut results, mut keys_scanned, mut keys_left) = (Vec::new(), 0, keys_max);
         for run in slots.runs() {
             if keys_left == 0 {
                 break;
             }
-            let mut pending = self.key_counts.begin_recount(run);
+            let mut pending_recount = self.key_counts.begin_recount(run);
             let mut progress =
-                RecountProgress { now, keys_left, is_filling_filter, ..RecountProgress::default() };
+                RecountProgress { now, keys_max: keys_left, is_filling_filter, ..RecountProgress::default() };
             self.scan_run(run, &visibility, &mut progress)?;
-            scanned += progress.scanned;
-            keys_left = keys_left.saturating_sub(progress.scanned + SEEK_COST_KEYS);
+            keys_scanned += progress.keys_scanned;
+            keys_left = keys_left.saturating_sub(progress.keys_scanned + SEEK_COST_KEYS);
             // If the scan stopped early, the result applies only to the slots that it covered.
-            pending.end_before(progress.end);
-            results.push((pending, progress.counts));
+            pending_recount.end_before(progress.stopped_at);
+            results.push((pending_recount, progress.counts));
         }
         // Wait until every commit that the scan may have seen has updated the key counts.
-        if !self.tree.await_commits(blocking) {
+        if !self.tree.await_commits(wait_for_lock) {
             return Ok(());
         }
-        for (pending, counts) in &results {
-            self.key_counts.finish_recount(pending, counts, &visibility.flush_versions, now);
+        for (pending_recount, counts) in &results {
+            self.key_counts.finish_recount(pending_recount, counts, &visibility.flush_versions, now);
         }
         if is_filling_filter {
-            self.keys_in_filter.fetch_add(scanned, Ordering::Relaxed);
-            let is_all_counted = self.key_counts.slots_to_recount(&SlotSet::all(), now).0.is_empty();
-            self.cache.set_filter_complete(is_all_counted && self.is_filling_filter());
+            self.keys_in_filter.fetch_add(keys_scanned, Ordering::Relaxed);
+            let are_all_slots_counted = self.key_counts.slots_to_recount(&SlotSet::all(), now).0.is_empty();
+            self.cache.set_filter_complete(are_all_slots_counted && self.is_filling_filter());
         }
         Ok(())
     }
@@ -149,14 +149,14 @@ impl Store {
         progress: &mut RecountProgress,
     ) -> Result<(), StorageError> {
         let PrefixRange { from, end } = run.prefixes();
-        let range = ScanSpec { db: None, from, end, detail: Detail::Expiry(visibility) };
-        scan::for_each_key(self.engine.as_ref(), range, &|_, _| true, &mut |scanned_key| {
+        let spec = ScanSpec { db: None, from, end, detail: Detail::Expiry(visibility) };
+        scan::for_each_key(self.engine.as_ref(), spec, &|_, _| true, &mut |scanned_key| {
             let Some((db, key, record)) = scanned_key.entry else { return true };
-            if progress.scanned >= progress.keys_left && progress.slot != scanned_key.slot {
-                progress.end = progress.end.or(Some(scanned_key.slot));
+            if progress.keys_scanned >= progress.keys_max && progress.last_slot != scanned_key.slot {
+                progress.stopped_at = progress.stopped_at.or(Some(scanned_key.slot));
                 return false;
             }
-            (progress.slot, progress.scanned) = (scanned_key.slot, progress.scanned + 1);
+            (progress.last_slot, progress.keys_scanned) = (scanned_key.slot, progress.keys_scanned + 1);
             if progress.is_filling_filter {
                 self.cache.add_to_filter(KeyRef::new(db, key).hash64());
             }
@@ -176,12 +176,12 @@ struct RecountProgress {
     now: UnixMillis,
     is_filling_filter: bool,
     /// Once `keys_scanned` has reached this limit, the scan stops at the end of the current slot.
-    keys_left: usize,
-    scanned: usize,
+    keys_max: usize,
+    keys_scanned: usize,
     /// The slot of the last key scanned.
-    slot: Slot,
+    last_slot: Slot,
     /// The slot at which the scan stopped early, if it did.
-    end: Option<Slot>,
+    stopped_at: Option<Slot>,
     counts: RecountResult,
 }
 

@@ -13,18 +13,20 @@ const META_FORMAT: &str = "storage.format";
 
 /// Fails if the data in `engine` has a format other than [`FORMAT`]. If the database is new, initializes it
 /// and records the format in it.
-pub(super) fn check(engine: &dyn Engine) -> Result<(), StorageError> {
-    let found = engine.get(Family::Meta, META_FORMAT.as_bytes())?;
+pub(super) fn check_or_initialize(engine: &dyn Engine) -> Result<(), StorageError> {
+    let stored_format = engine.get(Family::Meta, META_FORMAT.as_bytes())?;
     let mut batch = Batch::default();
-    match &found {
-        None => MerkleTrees::put_empty(&mut batch),
-        Some(found) if found == FORMAT.to_string().as_bytes() => return engine.check(),
-        Some(found) => {
-            let found = String::from_utf8_lossy(found).into_owned();
-            return Err(StorageError::UnknownFormat { found, supported: FORMAT });
+    match &stored_format {
+        None => MerkleTrees::put_initial_metadata(&mut batch),
+        Some(stored_format) if stored_format == FORMAT.to_string().as_bytes() => {
+            return engine.check_family_ids();
+        }
+        Some(stored_format) => {
+            let stored_format = String::from_utf8_lossy(stored_format).into_owned();
+            return Err(StorageError::UnknownFormat { found: stored_format, supported: FORMAT });
         }
     }
-    engine.check()?;
+    engine.check_family_ids()?;
     batch.put_meta(META_FORMAT, FORMAT.to_string().as_bytes());
     engine.write(batch.encoded(), true)
 }

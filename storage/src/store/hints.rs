@@ -31,8 +31,8 @@ impl Store {
     /// stored hints have reached their size limit, or the store has [stopped storing
     /// hints](Store::set_closed_to_hints) for `target`, the hint is counted as dropped and the key's slot is
     /// marked for repair instead. Returns whether the hint was added. Does not read from the engine.
-    pub fn hint(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
-        self.hints.stage(batch, target, key, missed)
+    pub fn add_hint(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed_version: Version) -> bool {
+        self.hints.stage(batch, target, key, missed_version)
     }
 
     /// Up to `limit` hints for `target`, ordered by the ring position of their keys. The page starts with the
@@ -49,29 +49,33 @@ impl Store {
     /// Removes `delivered_hints` after the records of their keys have been delivered to `target`. A hint
     /// stays if another missed write has updated it since it was listed. Returns the number of hints removed.
     /// May block on disk I/O.
-    pub fn drop_hints(&self, target: u64, replayed: &[Hint]) -> Result<usize, StorageError> {
+    pub fn remove_delivered_hints(
+        &self,
+        target: u64,
+        delivered_hints: &[Hint],
+    ) -> Result<usize, StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
-        let mut found = Vec::new();
-        for hint in replayed {
+        let mut unchanged_hints = Vec::new();
+        for hint in delivered_hints {
             let mut hint_key = Vec::new();
             hints::put_key(&mut hint_key, target, hint.key());
             let value = self.engine.get(Family::Hints, &hint_key)?;
-            if value.as_deref() == Some(&Hint::value(hint.missed, hint.sequence)[..]) {
-                found.push((hint_key, hint));
+            if value.as_deref() == Some(&Hint::encode_value(hint.missed_hlc, hint.sequence)[..]) {
+                unchanged_hints.push((hint_key, hint));
             }
         }
-        removal.finish(|concurrent| {
-            let (mut batch, mut removed) = (Batch::default(), Vec::new());
-            for (hint_key, hint) in found {
-                if !concurrent.has_hint(hint.key().hash64()) {
+        removal.finish(|concurrent_commits| {
+            let (mut batch, mut removed_hints) = (Batch::default(), Vec::new());
+            for (hint_key, hint) in unchanged_hints {
+                if !concurrent_commits.has_hint(hint.key().hash64()) {
                     batch.delete(Family::Hints, &hint_key);
-                    removed.push((target, hint.clone()));
+                    removed_hints.push((target, hint.clone()));
                 }
             }
             self.write_unsynced(&mut batch)?;
-            self.hints.record_removed(&removed, false);
-            Ok(removed.len())
+            self.hints.record_removed(&removed_hints, false);
+            Ok(removed_hints.len())
         })
     }
 
@@ -81,40 +85,40 @@ impl Store {
     pub fn expire_hints(
         &self,
         mut pass: HintExpiryPass,
-        before: Hlc,
+        cutoff: Hlc,
         limit: usize,
     ) -> Result<Option<HintExpiryPass>, StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
         let hints = hints::next_hints_in_pass(self.engine.as_ref(), &mut pass, limit)?;
-        let is_last = hints.len() < limit;
-        removal.finish(|concurrent| {
-            let (mut batch, mut removed) = (Batch::default(), Vec::new());
+        let is_last_page = hints.len() < limit;
+        removal.finish(|concurrent_commits| {
+            let (mut batch, mut removed_hints) = (Batch::default(), Vec::new());
             for (target, hint) in hints {
-                let is_retained = hint.missed >= before && !pass.has_departed(target);
-                if is_retained || concurrent.has_hint(hint.key().hash64()) {
-                    pass.record_retained(target, hint.missed);
+                let is_retained = hint.missed_hlc >= cutoff && !pass.has_departed(target);
+                if is_retained || concurrent_commits.has_hint(hint.key().hash64()) {
+                    pass.record_retained(target, hint.missed_hlc);
                     continue;
                 }
                 let mut hint_key = Vec::new();
                 hints::put_key(&mut hint_key, target, hint.key());
                 batch.delete(Family::Hints, &hint_key);
-                batch.mark_for_repair(hint.key().slot(), hint.missed);
-                removed.push((target, hint));
+                batch.mark_for_repair(hint.key().slot(), hint.missed_hlc);
+                removed_hints.push((target, hint));
             }
             self.write_unsynced(&mut batch)?;
-            self.hints.record_removed(&removed, true);
+            self.hints.record_removed(&removed_hints, true);
             Ok::<_, StorageError>(())
         })?;
-        if is_last {
-            self.hints.record_oldest(pass.oldest());
+        if is_last_page {
+            self.hints.record_oldest(pass.oldest_by_target());
         }
-        Ok((!is_last).then_some(pass))
+        Ok((!is_last_page).then_some(pass))
     }
 
     /// Stops storing hints for `target` if `is_closed` is true, and resumes otherwise. The caller *closes* a
     /// target once that node has been down for longer than the maximum age of a hint.
-    pub fn close_hints(&self, target: u64, is_closed: bool) {
+    pub fn set_closed_to_hints(&self, target: u64, is_closed: bool) {
         self.hints.set_closed(target, is_closed);
     }
 
@@ -141,13 +145,13 @@ impl Store {
 
     /// The slots that are marked for repair, in ascending order. In such a slot, some node may have missed
     /// rows for which there is no hint. Each slot is paired with the timestamp of the newest such row.
-    pub fn marked_slots(&self) -> Result<Vec<(Slot, Hlc)>, StorageError> {
+    pub fn repair_marks(&self) -> Result<Vec<(Slot, Hlc)>, StorageError> {
         hints::marks(self.engine.as_ref())
     }
 
     /// Marks slots for repair at the request of another node. Each slot is paired with the timestamp of the
     /// newest row that one of its replicas may have missed.
-    pub fn mark_slots(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
+    pub fn mark_for_repair(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let mut batch = Batch::default();
         marks.iter().for_each(|(slot, hlc)| batch.mark_for_repair(*slot, *hlc));
@@ -161,30 +165,30 @@ impl Store {
     /// slots. If a commit has completed in the meantime and marked a slot again, that mark stays. If a slot
     /// was [incomplete](Store::mark_incomplete), removing its mark makes it readable again, because
     /// anti-entropy has restored its lost rows.
-    pub fn clear_marks(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
+    pub fn clear_repair_marks(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
-        let mut found = Vec::new();
+        let mut unchanged_slots = Vec::new();
         for (slot, hlc) in marks {
             let value = self.engine.get(Family::Meta, hints::repair_mark_name(*slot).as_bytes())?;
             if value.as_deref() == Some(&hlc.0.to_be_bytes()[..]) {
-                found.push(*slot);
+                unchanged_slots.push(*slot);
             }
         }
-        removal.finish(|concurrent| {
+        removal.finish(|concurrent_commits| {
             let mut batch = Batch::default();
-            let current = self.incomplete.all();
-            let mut incomplete = SlotSet::clone(&current);
-            for slot in found.into_iter().filter(|slot| !concurrent.has_mark(*slot)) {
+            let old_incomplete_slots = self.incomplete_slots.all();
+            let mut incomplete_slots = SlotSet::clone(&old_incomplete_slots);
+            for slot in unchanged_slots.into_iter().filter(|slot| !concurrent_commits.has_mark(*slot)) {
                 batch.delete(Family::Meta, hints::repair_mark_name(slot).as_bytes());
-                incomplete.remove(slot);
+                incomplete_slots.remove(slot);
             }
-            if incomplete == *current {
+            if incomplete_slots == *old_incomplete_slots {
                 return self.write_unsynced(&mut batch);
             }
-            incomplete::put(&incomplete, &mut batch);
+            incomplete::put(&incomplete_slots, &mut batch);
             self.write_unsynced(&mut batch)?;
-            self.incomplete.install(incomplete);
+            self.incomplete_slots.install(incomplete_slots);
             Ok(())
         })
     }
@@ -196,21 +200,21 @@ impl Store {
     /// [`HANDOFF_ATTEMPTS_MAX`] attempts. Returns whether rows were removed. May block on disk I/O.
     pub fn delete_fallback_rows(&self, key: KeyRef<'_>, record: &Record) -> Result<bool, StorageError> {
         self.check_poison()?;
-        let find = |batch: &mut Batch| {
+        let add_deletions = |batch: &mut Batch| {
             delete_rows(self.engine.as_ref(), key, batch, |row| record.covers(row)).map(|_| ())
         };
-        let removed = self.remove_rows(key, HANDOFF_ATTEMPTS_MAX, find, |batch| {
-            let pending_marks = self.tree.begin(batch);
+        let removal_result = self.remove_rows(key, HANDOFF_ATTEMPTS_MAX, add_deletions, |batch| {
+            let pending_marks = self.tree.begin_commit(batch);
             self.write_unsynced(batch)?;
-            let _in_flight = pending_marks.confirm_written();
+            let _in_flight_guard = pending_marks.confirm_written();
             self.key_counts
                 .apply(&[(key.slot(), key.db, ExpiryTransition::UNKNOWN)], &self.flush_versions.all());
             Ok(())
         })?;
-        if removed == Some(true) {
+        if removal_result == Some(true) {
             self.hints.record_handed_off();
         }
-        Ok(removed == Some(true))
+        Ok(removal_result == Some(true))
     }
 
     /// Removes rows of `key` in two steps: `add_deletions`, which may be slow, fills a batch, and `write`
@@ -219,34 +223,34 @@ impl Store {
     pub(super) fn remove_rows(
         &self,
         key: KeyRef<'_>,
-        attempts: usize,
-        find: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
+        attempts_max: usize,
+        add_deletions: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<Option<bool>, StorageError> {
         let hash = key.hash64();
         let removal = self.hints.begin_removal();
-        if self.hints.has_any(hash) || !self.begin_exclusive(hash, attempts) {
+        if self.hints.has_hint_for_any_target(hash) || !self.begin_exclusive(hash, attempts_max) {
             return Ok(None);
         }
         let mut batch = Batch::default();
-        let result = find(&mut batch).and_then(|()| {
+        let result = add_deletions(&mut batch).and_then(|()| {
             if batch.is_empty() {
                 return Ok(Some(false));
             }
-            removal.finish(|concurrent| match concurrent.has_hint(hash) {
+            removal.finish(|concurrent_commits| match concurrent_commits.has_hint(hash) {
                 true => Ok(None),
                 false => write(&mut batch).map(|()| Some(true)),
             })
         });
-        self.cache.remove(hash, key);
+        self.cache.finish_deletion(hash, key);
         result
     }
 
     /// Registers a deletion or sweep of the key with `hash` in the row cache. This is possible only while no
     /// commit to the key's cache group is in flight, so it is tried up to `attempts_max` times in a spin
     /// loop. Returns whether the registration succeeded.
-    pub(super) fn begin_exclusive(&self, hash: u64, attempts: usize) -> bool {
-        (0..attempts).any(|_| {
+    pub(super) fn begin_exclusive(&self, hash: u64, attempts_max: usize) -> bool {
+        (0..attempts_max).any(|_| {
             let has_begun = self.cache.begin_exclusive(hash);
             if !has_begun {
                 std::hint::spin_loop();
@@ -273,22 +277,22 @@ pub(super) fn delete_rows(
     batch: &mut Batch,
     mut should_delete: impl FnMut(&Row<'_>) -> bool,
 ) -> Result<usize, StorageError> {
-    let mut start = Vec::new();
-    put_key(&mut start, key);
-    let mut rows = 0;
-    engine.walk_key(&start, Tier::Disk, &mut |row_key, value| {
+    let mut key_prefix = Vec::new();
+    put_key(&mut key_prefix, key);
+    let mut row_count = 0;
+    engine.walk_key(&key_prefix, Tier::Disk, &mut |row_key, value| {
         let decoded_key = decode_row_key(row_key)?;
         let row = assemble_row(key, &decoded_key, &decode_row_value(value)?);
-        if decoded_key.shared_bytes == start.len() && should_delete(&row) {
-            rows += 1;
+        if decoded_key.shared_bytes == key_prefix.len() && should_delete(&row) {
+            row_count += 1;
             batch.delete(Family::Rows, row_key);
-            if let Some(at) = row.due_at() {
+            if let Some(expiry) = row.due_at() {
                 let mut index_key = Vec::new();
-                put_expiry_key(&mut index_key, at, &row);
+                put_expiry_key(&mut index_key, expiry, &row);
                 batch.delete(Family::Expiry, &index_key);
             }
         }
         Ok(Advance::Next)
     })?;
-    Ok(rows)
+    Ok(row_count)
 }

@@ -13,7 +13,7 @@ use crate::elements::{BucketDiff, BucketDigests, BucketDigestsBuilder, ELEMENT_O
 use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::key::KeyRef;
-use crate::read::Strings;
+use crate::read::IncludeStrings;
 use crate::read::large::{ElementAction, LargeKeyReader};
 use crate::record::Record;
 use crate::scan::{self, Detail, ScanSpec};
@@ -34,7 +34,7 @@ pub struct ElementsPage {
 impl Store {
     /// Loads the collection `key` into the row cache, if it fits and no other load is in progress. May take
     /// seconds.
-    pub fn warm(&self, key: KeyRef<'_>) -> Result<(), StorageError> {
+    pub fn warm_cache(&self, key: KeyRef<'_>) -> Result<(), StorageError> {
         self.load_lock
             .try_lock()
             .map_or(Ok(()), |load_guard| self.load_if_it_fits(key, &load_guard).map(drop))
@@ -42,7 +42,7 @@ impl Store {
 
     /// Whether the whole record of `key` fits in the row cache's memory budget. May load the key to find out,
     /// which can take seconds.
-    pub fn fits_memory(&self, key: KeyRef<'_>) -> Result<bool, StorageError> {
+    pub fn fits_in_memory(&self, key: KeyRef<'_>) -> Result<bool, StorageError> {
         Ok(self.read_unless_large(key, false)?.is_some()
             || self.load_if_it_fits(key, &self.load_lock.lock())?)
     }
@@ -52,14 +52,16 @@ impl Store {
         key: KeyRef<'_>,
         load_guard: &MutexGuard<'_, ()>,
     ) -> Result<bool, StorageError> {
-        let oversized_base = self.large_keys.lock().get(&key.hash64()).copied().flatten();
+        let base_when_too_large = self.large_keys.lock().get(&key.hash64()).copied().flatten();
         // The collection did not fit when its register had the version `base_when_too_large`. Try again only
         // if that version has changed: the key was then deleted or replaced, and the new collection may be
         // smaller.
-        if oversized_base.is_some() && oversized_base == Some(self.open_large(key)?.base()) {
+        if base_when_too_large.is_some()
+            && base_when_too_large == Some(self.open_large_key_reader(key)?.base())
+        {
             return Ok(false);
         }
-        Ok(self.load(key, load_guard, self.cache.loaded_bytes_max())?.is_some())
+        Ok(self.load(key, load_guard, self.cache.loadable_bytes_max())?.is_some())
     }
 
     /// Loads a large collection; `None` if it exceeds `bytes_max`. Only one load runs at a time, to limit
@@ -72,13 +74,13 @@ impl Store {
     ) -> Result<Option<Record>, StorageError> {
         if let Lookup::Hit(_) = self.cache.get(key) {
             // Another thread loaded it first.
-            return self.read_tier(key, Tier::Disk, Strings::All);
+            return self.read_tier(key, Tier::Disk, IncludeStrings::All);
         }
         self.cache.begin_loading(key);
-        let found = self.read_up_to(key, bytes_max);
-        let Ok(Some(record)) = found else {
+        let read_result = self.read_up_to(key, bytes_max);
+        let Ok(Some(record)) = read_result else {
             self.cache.cancel_loading(key.hash64());
-            return found;
+            return read_result;
         };
         let record = self.cache.end_loading(key, record);
         // Forget that the key is large: by the time its cache entry is evicted, the collection may have
@@ -88,12 +90,12 @@ impl Store {
     }
 
     fn read_up_to(&self, key: KeyRef<'_>, bytes_max: usize) -> Result<Option<Record>, StorageError> {
-        let (reader, mut bytes) = (self.open_large(key)?, 0);
-        let assembler = reader.scan(Strings::All, ElementId::FIRST, |_, _, content| {
+        let (reader, mut bytes) = (self.open_large_key_reader(key)?, 0);
+        let assembler = reader.scan(IncludeStrings::All, ElementId::FIRST, |_, _, content| {
             bytes += row_bytes(content);
             if bytes > bytes_max { ElementAction::Stop } else { ElementAction::Keep }
         })?;
-        self.incomplete.check(iter::once(key.slot()))?;
+        self.incomplete_slots.check(iter::once(key.slot()))?;
         if bytes > bytes_max {
             self.record_large_key(key, Some(reader.base()));
             return Ok(None);
@@ -103,15 +105,15 @@ impl Store {
 
     /// Remembers that `key` is a large collection. If the collection did not fit in the row cache,
     /// `base_when_too_large` is the version of its register at that time.
-    pub(super) fn record_large_key(&self, key: KeyRef<'_>, oversized_base: Option<Version>) {
+    pub(super) fn record_large_key(&self, key: KeyRef<'_>, base_when_too_large: Option<Version>) {
         let mut large_keys = self.large_keys.lock();
         if large_keys.len() >= LARGE_KEYS_MAX {
             large_keys.clear();
         }
-        large_keys.insert(key.hash64(), oversized_base);
+        large_keys.insert(key.hash64(), base_when_too_large);
     }
 
-    pub(super) fn open_large(&self, key: KeyRef<'_>) -> Result<LargeKeyReader<'_>, StorageError> {
+    pub(super) fn open_large_key_reader(&self, key: KeyRef<'_>) -> Result<LargeKeyReader<'_>, StorageError> {
         LargeKeyReader::open(self.engine.as_ref(), key, self.flush_versions.for_db(key.db))
     }
 
@@ -138,10 +140,14 @@ impl Store {
     /// these digests with its own to find the buckets that differ. Reads all elements, in bounded memory.
     pub fn bucket_digests(&self, key: KeyRef<'_>) -> Result<BucketDigests, StorageError> {
         let (_salvage_guard, mut bucket_digests) = (self.salvage_lock.read(), BucketDigestsBuilder::new());
-        self.open_large(key)?.scan(Strings::None, ElementId::FIRST, |id, version, content| {
-            bucket_digests.add_row(id, version, content.is_some());
-            ElementAction::Skip
-        })?;
+        self.open_large_key_reader(key)?.scan(
+            IncludeStrings::None,
+            ElementId::FIRST,
+            |id, version, content| {
+                bucket_digests.add_row(id, version, content.is_some());
+                ElementAction::Skip
+            },
+        )?;
         Ok(bucket_digests.finish())
     }
 
@@ -153,12 +159,12 @@ impl Store {
         &self,
         key: KeyRef<'_>,
         diff: &BucketDiff,
-        from: ElementId,
+        first_id: ElementId,
         bytes_max: usize,
     ) -> Result<ElementsPage, StorageError> {
         let (_salvage_guard, mut bytes, mut next) = (self.salvage_lock.read(), 0, None);
-        let reader = self.open_large(key)?;
-        let assembler = reader.scan(Strings::All, from, |id, _, content| {
+        let reader = self.open_large_key_reader(key)?;
+        let assembler = reader.scan(IncludeStrings::All, first_id, |id, _, content| {
             if !diff.covers(id) {
                 return ElementAction::Skip;
             }
@@ -172,7 +178,7 @@ impl Store {
         // Omit a key that is dead (deleted or expired as of the GC watermark). One page does not show whether
         // the whole key is dead, so if the page looks dead, check all elements of the key.
         let (record, hidden) = (assembler.into_record(), self.gc_watermarks.for_slot(key.slot()).hidden);
-        if record.is_dead_at(hidden) && reader.summary(|_, _| false)?.into_record().is_dead_at(hidden) {
+        if record.is_dead_at(hidden) && reader.read_summary(|_, _| false)?.into_record().is_dead_at(hidden) {
             return Ok(ElementsPage { record: record.apply_gc_watermark(hidden), next: None });
         }
         Ok(ElementsPage { record: self.apply_flush_version(key.db, record), next })

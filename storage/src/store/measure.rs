@@ -23,11 +23,11 @@ pub struct MeasureRequest {
     pub from: u64,
     /// Once this many keys have been scanned, including deleted and expired ones, the page ends before the
     /// next key that has a different prefix.
-    pub keys: usize,
+    pub keys_max: usize,
     /// Keys that have expired at this time are not counted.
     pub now: UnixMillis,
     /// The slots whose total size is reported in [`MeasuredPage::selected_bytes`].
-    pub selected: SlotSet,
+    pub selected_slots: SlotSet,
     /// Whether to scan only `selected_slots`, and return their keys as eviction candidates.
     pub with_samples: bool,
 }
@@ -56,9 +56,9 @@ pub struct EvictionSample {
     pub expiry: Option<UnixMillis>,
     /// The time of the key's last write, or of its last read that [`AccessStats`] has recorded, whichever is
     /// later.
-    pub used_at: UnixMillis,
+    pub last_used_at: UnixMillis,
     /// The number of recent reads of the key.
-    pub reads: u16,
+    pub recent_reads: u16,
 }
 
 impl Store {
@@ -66,13 +66,13 @@ impl Store {
     /// Compaction does not drop such elements, so they would otherwise occupy the disk until tombstone GC
     /// runs, which is much later. May block; calls must not overlap.
     pub fn measure(&self, request: &MeasureRequest) -> Result<MeasuredPage, StorageError> {
-        let (mut page, mut keys_left) = (MeasuredPage::default(), request.keys);
-        let runs = if request.with_samples { request.selected.runs() } else { SlotSet::all().runs() };
-        for run in runs.into_iter().map(SlotRun::prefixes).filter(|run| run.end > request.from) {
-            let run = PrefixRange { from: run.from.max(request.from), ..run };
-            keys_left = keys_left.saturating_sub(self.measure_run(request, run, keys_left, &mut page)?);
+        let (mut page, mut keys_left) = (MeasuredPage::default(), request.keys_max);
+        let runs = if request.with_samples { request.selected_slots.runs() } else { SlotSet::all().runs() };
+        for range in runs.into_iter().map(SlotRun::prefixes).filter(|range| range.end > request.from) {
+            let range = PrefixRange { from: range.from.max(request.from), ..range };
+            keys_left = keys_left.saturating_sub(self.measure_range(request, range, keys_left, &mut page)?);
             if keys_left == 0 {
-                page.next = page.next.or((run.end < PREFIX_END).then_some(run.end));
+                page.next = page.next.or((range.end < PREFIX_END).then_some(range.end));
                 break;
             }
         }
@@ -81,18 +81,19 @@ impl Store {
 
     /// Scans about `keys_max` keys of `range`, and adds the sizes of the live ones to `page`. Returns the
     /// number of keys scanned.
-    fn measure_run(
+    fn measure_range(
         &self,
         request: &MeasureRequest,
-        run: PrefixRange,
+        range: PrefixRange,
         keys_max: usize,
         page: &mut MeasuredPage,
     ) -> Result<usize, StorageError> {
         let visibility = self.visibility();
-        let range = ScanSpec { db: None, from: run.from, end: run.end, detail: Detail::Digest(&visibility) };
-        let (mut scanned, mut deleted) = (0, Vec::new());
-        page.next = scan::for_each_key(self.engine.as_ref(), range, &|_, _| true, &mut |scanned_key| {
-            scanned = scanned_key.keys_scanned;
+        let spec =
+            ScanSpec { db: None, from: range.from, end: range.end, detail: Detail::Digest(&visibility) };
+        let (mut keys_scanned, mut deleted_collections) = (0, Vec::new());
+        page.next = scan::for_each_key(self.engine.as_ref(), spec, &|_, _| true, &mut |scanned_key| {
+            keys_scanned = scanned_key.keys_scanned;
             let Some((db, key, record)) = scanned_key.entry else { return true };
             let record = visibility
                 .apply_gc_watermark(scanned_key.slot, record)
@@ -100,43 +101,44 @@ impl Store {
             let effective_expiry = record.effective_expiry(visibility.flush_version(db));
             if effective_expiry.is_live_at(request.now) {
                 let bytes =
-                    (KEY_OVERHEAD_BYTES + key.len() + record.bytes() + scanned_key.omitted_bytes) as u64;
-                let is_selected = request.selected.contains(scanned_key.slot);
+                    (KEY_OVERHEAD_BYTES + key.len() + record.bytes() + scanned_key.omitted_string_bytes)
+                        as u64;
+                let is_selected = request.selected_slots.contains(scanned_key.slot);
                 page.bytes += bytes;
                 page.persistent_bytes += if effective_expiry.expires_at().is_none() { bytes } else { 0 };
                 page.selected_bytes += if is_selected { bytes } else { 0 };
                 if request.with_samples {
-                    let (read_at, reads) = self.access_stats.get(KeyRef::new(db, key).hash64());
+                    let (last_read_at, recent_reads) = self.access_stats.get(KeyRef::new(db, key).hash64());
                     let (version, expiry) =
                         (record.newest_version(), effective_expiry.expires_at().map(UnixMillis));
-                    let used_at = read_at.max(UnixMillis(version.hlc.millis()));
+                    let last_used_at = last_read_at.max(UnixMillis(version.hlc.millis()));
                     page.samples.push(EvictionSample {
                         db,
                         key: key.to_vec(),
                         version,
                         bytes,
                         expiry,
-                        used_at,
-                        reads,
+                        last_used_at,
+                        recent_reads,
                     });
                 }
-            } else if scanned_key.elements > 0
+            } else if scanned_key.element_count > 0
                 && record.elements().is_none()
                 && record.base() != Version::ZERO
             {
-                deleted.push((db, key.to_vec(), record.base()));
+                deleted_collections.push((db, key.to_vec(), record.base()));
             }
-            scanned < keys_max
+            keys_scanned < keys_max
         })?;
-        for (db, key, base) in deleted {
+        for (db, key, base) in deleted_collections {
             self.remove_superseded_elements(KeyRef::new(db, &key), base)?;
         }
-        Ok(scanned)
+        Ok(keys_scanned)
     }
 
     /// Total size of the rows committed since the store was opened.
     pub fn bytes_written(&self) -> u64 {
-        self.space.written()
+        self.space.bytes_written()
     }
 
     /// The access statistics of keys.

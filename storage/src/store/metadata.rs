@@ -41,13 +41,13 @@ impl Store {
     /// If the disk has no space even for this record, the record is kept in memory until space is available,
     /// so that the node can start and serve reads.
     pub fn meta_put(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
-        let mut pending = self.pending_meta.lock();
-        pending.insert(name.into(), bytes.into());
-        match self.write_user_meta(&pending) {
-            Ok(()) => pending.clear(),
+        let mut pending_records = self.pending_meta.lock();
+        pending_records.insert(name.into(), bytes.into());
+        match self.write_user_meta(&pending_records) {
+            Ok(()) => pending_records.clear(),
             Err(StorageError::Full { .. }) => {}
             Err(error) => {
-                pending.remove(name);
+                pending_records.remove(name);
                 return Err(error);
             }
         }
@@ -58,15 +58,15 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::Full`] if the disk is full.
-    pub fn meta_put_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
+    pub fn meta_put_or_fail(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
         self.write_user_meta(&BTreeMap::from([(name.to_string(), bytes.to_vec())]))
     }
 
     /// Atomically replaces all the callers' metadata records with `records`, and syncs.
     pub fn meta_replace_all(&self, records: &[(&str, &[u8])]) -> Result<(), StorageError> {
         let mut batch = Batch::default();
-        let (first, end) = (META_USER_PREFIX.as_bytes(), Some(META_USER_END.as_bytes()));
-        self.engine.walk_range(Family::Meta, first, end, &mut |name, _| {
+        let (start, end) = (META_USER_PREFIX.as_bytes(), Some(META_USER_END.as_bytes()));
+        self.engine.walk_range(Family::Meta, start, end, &mut |name, _| {
             batch.delete(Family::Meta, name);
             Ok(Advance::Next)
         })?;
@@ -99,11 +99,11 @@ impl Store {
     pub(super) fn resume_writes(&self) -> Result<(), StorageError> {
         self.engine.make_writable()?;
         self.write_rejected_rows()?;
-        let mut pending = self.pending_meta.lock();
+        let mut pending_records = self.pending_meta.lock();
         // Write at least one record, to find out whether the disk accepts writes again.
-        pending.entry(PROBE_NAME.into()).or_default();
-        self.write_user_meta(&pending)?;
-        pending.clear();
+        pending_records.entry(PROBE_NAME.into()).or_default();
+        self.write_user_meta(&pending_records)?;
+        pending_records.clear();
         Ok(())
     }
 
@@ -139,7 +139,7 @@ impl Store {
     /// If the clock mark is behind `hlc`, moves it ahead of `hlc`. The mark enters the write-ahead log before
     /// the rows that are written afterwards, so a crash cannot preserve such a row but lose the mark.
     pub(super) fn raise_clock_mark(&self, hlc: Hlc) -> Result<(), StorageError> {
-        let _exclusive = self.meta_lock.lock();
+        let _meta_guard = self.meta_lock.lock();
         if hlc <= self.clock_mark() {
             return Ok(());
         }

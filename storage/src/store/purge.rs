@@ -25,13 +25,13 @@ const BATCH_ROWS_MAX: usize = if cfg!(test) { 4 } else { 1 << 20 };
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeStep {
     /// Number of keys scanned.
-    pub scanned: usize,
+    pub keys_scanned: usize,
     /// Number of dead keys removed.
-    pub keys: usize,
+    pub keys_purged: usize,
     /// Number of rows removed, including superseded counter and sibling cells of live keys.
-    pub rows: usize,
+    pub rows_purged: usize,
     /// Number of keys skipped because they were being written or had hints.
-    pub busy: usize,
+    pub keys_skipped: usize,
     /// The position prefix (the top 32 bits of a ring position) at which to continue; `None` when the slot is
     /// done.
     pub next: Option<u64>,
@@ -46,19 +46,20 @@ impl Store {
     /// Raises the GC watermarks of slots. On return they are durable and apply to every read. The timestamp
     /// of a phase never decreases, and never exceeds that of the preceding phase. If a slot's `hidden`
     /// timestamp advances, its Merkle tree will be rehashed.
-    pub fn raise_gc_watermarks(&self, raised: &[(Slot, GcWatermark)]) -> Result<(), StorageError> {
-        self.put_gc_watermarks(raised)?;
+    pub fn raise_gc_watermarks(&self, new_watermarks: &[(Slot, GcWatermark)]) -> Result<(), StorageError> {
+        self.put_gc_watermarks(new_watermarks)?;
         self.sync()
     }
 
     /// Writes and applies the watermarks, without syncing.
-    fn put_gc_watermarks(&self, raised: &[(Slot, GcWatermark)]) -> Result<(), StorageError> {
-        let _exclusive = self.meta_lock.lock();
+    fn put_gc_watermarks(&self, new_watermarks: &[(Slot, GcWatermark)]) -> Result<(), StorageError> {
+        let _meta_guard = self.meta_lock.lock();
         let mut batch = Batch::default();
-        let Some((merged, newly_hidden)) = self.gc_watermarks.merged_with(raised, &mut batch) else {
+        let Some((merged, slots_to_rehash)) = self.gc_watermarks.merged_with(new_watermarks, &mut batch)
+        else {
             return Ok(());
         };
-        self.tree.make_stale(&newly_hidden, batch, |batch| {
+        self.tree.make_stale(&slots_to_rehash, batch, |batch| {
             self.write_meta(batch)?;
             self.gc_watermarks.install(merged);
             Ok(())
@@ -66,21 +67,21 @@ impl Store {
     }
 
     /// Hides the rows of `record` if the key is dead at the GC watermark of its slot.
-    pub(super) fn hide_dead(&self, key: KeyRef<'_>, record: Record) -> Record {
+    pub(super) fn hide_if_dead(&self, key: KeyRef<'_>, record: Record) -> Record {
         // Fast path: most reads are of live keys, and need no watermark.
         if !record.may_be_dead() {
             return record;
         }
         let watermark = self.gc_watermarks.for_slot(key.slot());
-        let visible = record.apply_gc_watermark(watermark.hidden);
+        let visible_record = record.apply_gc_watermark(watermark.hidden);
         // For a dead key, `visible` is a *purge marker*: an empty record that counts as expired. Return the
         // marker until all replicas hide the key. An increment that reads the marker writes a new register
         // row as the base of its counter cell. Without that row, a replica that still sees the key's
         // tombstone would discard the counter cell.
-        if visible.is_purge_marker() && record.is_dead_at(watermark.counted) {
+        if visible_record.is_purge_marker() && record.is_dead_at(watermark.counted) {
             Record::ABSENT
         } else {
-            visible
+            visible_record
         }
     }
 
@@ -97,18 +98,22 @@ impl Store {
             return Ok(PurgeStep::default());
         }
         let visibility = self.visibility();
-        let range = ScanSpec {
+        let spec = ScanSpec {
             db: None,
             from,
             end: slot_range.end,
-            detail: Detail::Tombstone(&visibility, watermark),
+            detail: Detail::ElementTombstone(&visibility, watermark),
         };
         let mut step = PurgeStep::default();
         let mut candidates: Vec<(u8, Vec<u8>)> = Vec::new();
-        step.next = scan::for_each_key(self.engine.as_ref(), range, &|_, _| true, &mut |scanned_key| {
-            step.scanned = scanned_key.keys_scanned;
+        step.next = scan::for_each_key(self.engine.as_ref(), spec, &|_, _| true, &mut |scanned_key| {
+            step.keys_scanned = scanned_key.keys_scanned;
             if let Some((db, key, record)) = scanned_key.entry
-                && has_purgeable(&record, (scanned_key.sibling_cells, scanned_key.elements), watermark)
+                && has_purgeable_rows(
+                    &record,
+                    (scanned_key.sibling_cell_count, scanned_key.element_count),
+                    watermark,
+                )
             {
                 candidates.push((db, key.to_vec()));
             }
@@ -130,14 +135,14 @@ impl Store {
         slots: &[(Slot, Option<u64>)],
         keys_max: usize,
     ) -> Result<Vec<PurgeStep>, StorageError> {
-        let (mut steps, mut keys) = (Vec::new(), 0);
+        let (mut steps, mut keys_scanned) = (Vec::new(), 0);
         for &(slot, from) in slots {
-            if keys >= keys_max {
+            if keys_scanned >= keys_max {
                 break;
             }
-            match self.purge(slot, from, keys_max - keys) {
+            match self.purge(slot, from, keys_max - keys_scanned) {
                 Ok(step) => {
-                    keys += step.scanned;
+                    keys_scanned += step.keys_scanned;
                     steps.push(step);
                 }
                 Err(error) if steps.is_empty() => return Err(error),
@@ -155,20 +160,20 @@ impl Store {
     ) -> Result<(), StorageError> {
         for (db, name) in candidates {
             let key = KeyRef::new(*db, name);
-            let mut found = Purgeable { has_more: true, ..Purgeable::default() };
-            while std::mem::take(&mut found).has_more {
-                let find = |batch: &mut Batch| {
-                    found = self.find_purgeable(key, watermark, batch)?;
+            let mut purgeable = PurgeableRows { has_more: true, ..PurgeableRows::default() };
+            while std::mem::take(&mut purgeable).has_more {
+                let add_deletions = |batch: &mut Batch| {
+                    purgeable = self.find_purgeable_rows(key, watermark, batch)?;
                     Ok(())
                 };
-                let removed =
-                    self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_unsynced(batch))?;
-                step.busy += usize::from(removed.is_none());
-                if removed != Some(true) {
+                let removal_result = self
+                    .remove_rows(key, PASS_ATTEMPTS_MAX, add_deletions, |batch| self.write_unsynced(batch))?;
+                step.keys_skipped += usize::from(removal_result.is_none());
+                if removal_result != Some(true) {
                     break;
                 }
-                step.rows += found.rows;
-                step.keys += usize::from(found.is_dead);
+                step.rows_purged += purgeable.row_count;
+                step.keys_purged += usize::from(purgeable.is_dead);
                 self.large_keys.lock().remove(&key.hash64());
             }
         }
@@ -183,67 +188,78 @@ impl Store {
         key: KeyRef<'_>,
         base: Version,
     ) -> Result<(), StorageError> {
-        let mut budget = 0..BATCH_ROWS_MAX;
+        let mut deletion_budget = 0..BATCH_ROWS_MAX;
         let should_delete = |row: &Row<'_>| {
-            matches!(row.cell, Cell::Element { .. }) && row.version <= base && budget.next().is_some()
+            matches!(row.cell, Cell::Element { .. })
+                && row.version <= base
+                && deletion_budget.next().is_some()
         };
-        let find = |batch: &mut Batch| delete_rows(self.engine.as_ref(), key, batch, should_delete).map(drop);
-        self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_unsynced(batch)).map(drop)
+        let add_deletions =
+            |batch: &mut Batch| delete_rows(self.engine.as_ref(), key, batch, should_delete).map(drop);
+        self.remove_rows(key, PASS_ATTEMPTS_MAX, add_deletions, |batch| self.write_unsynced(batch)).map(drop)
     }
 
     /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at `watermark`. Must not
     /// be called while a commit to the key is in flight.
-    fn find_purgeable(
+    fn find_purgeable_rows(
         &self,
         key: KeyRef<'_>,
         watermark: Hlc,
         batch: &mut Batch,
-    ) -> Result<Purgeable, StorageError> {
+    ) -> Result<PurgeableRows, StorageError> {
         let engine = self.engine.as_ref();
-        let record = LargeKeyReader::open(engine, key, Version::ZERO)?.summary(|_, _| false)?.into_record();
-        let (mut deleted, mut last_deleted) = (0, None);
-        let rows = delete_rows(engine, key, batch, |row| {
+        let record =
+            LargeKeyReader::open(engine, key, Version::ZERO)?.read_summary(|_, _| false)?.into_record();
+        let (mut deleted_count, mut last_deleted_cell) = (0, None);
+        let row_count = delete_rows(engine, key, batch, |row| {
             // Remove an element's older rows together with its tombstone, or the element would be
             // resurrected.
-            let is_older = matches!(row.cell, Cell::Element { .. }) && last_deleted == Some(row.cell);
-            let should_delete = is_older
-                || deleted < BATCH_ROWS_MAX && row.version.hlc <= watermark && is_obsolete(row, &record);
-            (deleted, last_deleted) =
-                (deleted + usize::from(should_delete), should_delete.then_some(row.cell));
+            let is_older_row_of_deleted_element =
+                matches!(row.cell, Cell::Element { .. }) && last_deleted_cell == Some(row.cell);
+            let should_delete = is_older_row_of_deleted_element
+                || deleted_count < BATCH_ROWS_MAX
+                    && row.version.hlc <= watermark
+                    && is_obsolete(row, &record);
+            (deleted_count, last_deleted_cell) =
+                (deleted_count + usize::from(should_delete), should_delete.then_some(row.cell));
             should_delete
         })?;
-        let has_more = deleted >= BATCH_ROWS_MAX;
+        let has_more = deleted_count >= BATCH_ROWS_MAX;
         if has_more || !record.is_dead_at(watermark) {
-            return Ok(Purgeable { is_dead: false, has_more, rows });
+            return Ok(PurgeableRows { is_dead: false, has_more, row_count });
         }
         batch.clear();
-        let rows = delete_rows(engine, key, batch, |row| row.version.hlc <= watermark)?;
-        Ok(Purgeable { is_dead: true, has_more, rows })
+        let row_count = delete_rows(engine, key, batch, |row| row.version.hlc <= watermark)?;
+        Ok(PurgeableRows { is_dead: true, has_more, row_count })
     }
 }
 
 /// A summary of the rows of one key that tombstone GC can remove.
 #[derive(Clone, Copy, Debug, Default)]
-struct Purgeable {
+struct PurgeableRows {
     /// Whether the whole key is dead.
     is_dead: bool,
     /// Whether the batch is full, so that more removable rows may remain.
     has_more: bool,
-    rows: usize,
+    row_count: usize,
 }
 
 /// Whether the key of `record` has rows for tombstone GC to remove. `sibling_cell_count` and `element_count`
 /// are the numbers of such cells on disk, including superseded ones that `record` omits.
-fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), watermark: Hlc) -> bool {
+fn has_purgeable_rows(
+    record: &Record,
+    (sibling_cell_count, elements): (usize, usize),
+    watermark: Hlc,
+) -> bool {
     let base = record.base();
-    let retained = record.elements().map_or(0, |elements| elements.rows().count());
-    if elements > retained
+    let retained_count = record.elements().map_or(0, |elements| elements.rows().count());
+    if elements > retained_count
         || record.elements().is_some_and(|elements| elements.has_tombstones_up_to(watermark))
     {
         return true;
     }
     record.is_dead_at(watermark)
-        || sibling_cells > record.sibling_cell_count()
+        || sibling_cell_count > record.sibling_cell_count()
         || record.counters().any(|cell| cell.base < base && cell.version.hlc <= watermark)
 }
 

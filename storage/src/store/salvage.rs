@@ -9,7 +9,7 @@ use crate::family::Family;
 use crate::hints;
 use crate::incomplete;
 use crate::key::{KeyRef, Projection, Slot};
-use crate::read::{self, RecordAssembler, Strings};
+use crate::read::{self, IncludeStrings, RecordAssembler};
 use crate::record::Record;
 use crate::slots::{SlotRun, SlotSet};
 use crate::stats::CorruptionStats;
@@ -19,7 +19,7 @@ impl Store {
     /// Statistics on detected corruption.
     pub fn corruption_stats(&self) -> CorruptionStats {
         CorruptionStats {
-            incomplete_slots: self.incomplete.all().len() as u64,
+            incomplete_slots: self.incomplete_slots.all().len() as u64,
             ..self.engine.corruption_stats()
         }
     }
@@ -27,7 +27,7 @@ impl Store {
     /// Whether `slot` is complete: this node still has every row that it has acknowledged for the slot. See
     /// [`Store::mark_incomplete`].
     pub fn is_complete(&self, slot: Slot) -> bool {
-        self.incomplete.check(std::iter::once(slot)).is_ok()
+        self.incomplete_slots.check(std::iter::once(slot)).is_ok()
     }
 
     /// Salvages a [corrupt](Store::corruption_stats) store by replacing its files with a copy of all readable
@@ -41,21 +41,21 @@ impl Store {
     /// # Errors
     /// [`StorageError::Full`] if there is no space for a second copy of all rows, [`StorageError::Corrupt`]
     /// if metadata records or hints are unreadable, and any I/O error. The store is then unchanged.
-    pub fn salvage(&self, has_replicas: bool) -> Result<SlotSet, StorageError> {
+    pub fn salvage(&self, has_other_replicas: bool) -> Result<SlotSet, StorageError> {
         self.check_poison()?;
-        let mut lost = SlotSet::default();
-        self.engine.salvage(has_replicas, &mut |gaps, replace| {
+        let mut lost_slots = SlotSet::default();
+        self.engine.salvage(has_other_replicas, &mut |gaps, replace_database| {
             gaps.iter()
                 .filter_map(|gap| SlotRun::overlapping(*gap))
-                .for_each(|run| lost.union_with(&SlotSet::of(&[run])));
-            let incomplete = if has_replicas { lost.clone() } else { SlotSet::default() };
-            let _exclusive = self.salvage_lock.write();
+                .for_each(|run| lost_slots.union_with(&SlotSet::from_runs(&[run])));
+            let incomplete_slots = if has_other_replicas { lost_slots.clone() } else { SlotSet::default() };
+            let _salvage_guard = self.salvage_lock.write();
             // Where the copy lacks a lost row, an older row may become visible again, which changes the key
             // counts.
             self.invalidate_key_counts();
-            self.write_incomplete(&incomplete, &SlotSet::all(), replace)
+            self.write_incomplete(&incomplete_slots, &SlotSet::all(), replace_database)
         })?;
-        Ok(lost)
+        Ok(lost_slots)
     }
 
     /// Durably declares `slots` incomplete: they may lack rows, so their reads fail until anti-entropy has
@@ -71,17 +71,17 @@ impl Store {
     fn write_incomplete(
         &self,
         slots: &SlotSet,
-        stale: &SlotSet,
+        stale_slots: &SlotSet,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         // Keep `clear_repair_marks` from running concurrently. A concurrent call would work from a list of
         // repair marks that predates this change, and could wrongly declare these slots complete.
         let _removal = self.hints.begin_removal();
-        let current = self.incomplete.all();
-        let mut incomplete = SlotSet::clone(&current);
-        incomplete.union_with(slots);
+        let current = self.incomplete_slots.all();
+        let mut incomplete_slots = SlotSet::clone(&current);
+        incomplete_slots.union_with(slots);
         let mut batch = Batch::default();
-        incomplete::put(&incomplete, &mut batch);
+        incomplete::put(&incomplete_slots, &mut batch);
         for slot in slots.iter() {
             let current = self.engine.get(Family::Meta, hints::repair_mark_name(slot).as_bytes())?;
             let hlc = self.clock_mark();
@@ -90,11 +90,11 @@ impl Store {
             let is_unchanged = current.as_deref() == Some(&hlc.0.to_be_bytes()[..]);
             batch.mark_for_repair(slot, if is_unchanged { Hlc(hlc.0 + 1) } else { hlc });
         }
-        self.tree.make_stale(&stale.iter().collect::<Vec<_>>(), batch, |batch| {
+        self.tree.make_stale(&stale_slots.iter().collect::<Vec<_>>(), batch, |batch| {
             // Make reads of the slots fail before calling `write`, because in a salvage that call switches to
             // the copy that lacks the lost rows.
-            self.incomplete.install(incomplete);
-            write(batch).inspect_err(|_| self.incomplete.install(SlotSet::clone(&current)))
+            self.incomplete_slots.install(incomplete_slots);
+            write(batch).inspect_err(|_| self.incomplete_slots.install(SlotSet::clone(&current)))
         })
     }
 
@@ -105,18 +105,18 @@ impl Store {
         if self.is_complete(key.slot()) {
             return self.read_unless_large(key, true);
         }
-        let found = match key.projection {
-            Projection::Elements(ids) => Some(self.open_large(key)?.projection(ids)?),
+        let assembler = match key.projection {
+            Projection::Elements(ids) => Some(self.open_large_key_reader(key)?.read_projection(ids)?),
             _ => read::read_key(
                 self.engine.as_ref(),
                 key,
                 Tier::Disk,
-                Strings::All,
+                IncludeStrings::All,
                 self.large_collection_threshold,
                 &self.assembly_lock,
             )?,
         };
-        Ok(found.map(RecordAssembler::into_record).map(|record| self.apply_visibility(key, record)))
+        Ok(assembler.map(RecordAssembler::into_record).map(|record| self.apply_visibility(key, record)))
     }
 }
 
@@ -143,7 +143,7 @@ mod tests {
             batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") });
         }
         store.commit(&mut batch).unwrap();
-        let slots = SlotSet::of(&[SlotRun { first: a.slot(), last: a.slot() }]);
+        let slots = SlotSet::from_runs(&[SlotRun { first: a.slot(), last: a.slot() }]);
         store.mark_incomplete(&slots).unwrap();
         drop(store);
         disk.crash(0);
@@ -152,14 +152,14 @@ mod tests {
         assert!(store.read(b).is_ok() && store.read_for_repair(a).is_ok());
         assert!(store.scan(None, 0, 1 << 32, 10, 1_000, true).is_err());
         assert!(store.count_keys(&SlotSet::all(), UnixMillis(0)).is_err());
-        let marks = store.marked_slots().unwrap();
+        let marks = store.repair_marks().unwrap();
         // The slot is declared incomplete again after `marks` was listed, so clearing `marks` must leave it
         // incomplete.
         store.mark_incomplete(&slots).unwrap();
-        store.clear_marks(&marks).unwrap();
+        store.clear_repair_marks(&marks).unwrap();
         assert!(store.read(a).is_err());
-        store.clear_marks(&store.marked_slots().unwrap()).unwrap();
-        assert!(store.read(a).is_ok() && store.marked_slots().unwrap().is_empty());
+        store.clear_repair_marks(&store.repair_marks().unwrap()).unwrap();
+        assert!(store.read(a).is_ok() && store.repair_marks().unwrap().is_empty());
         assert_eq!(store.corruption_stats().incomplete_slots, 0);
     }
 }

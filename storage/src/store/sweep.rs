@@ -46,25 +46,25 @@ use crate::version::{UnixMillis, Version};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SweepPass {
     /// The index key of the last entry examined; initially empty.
-    after: Vec<u8>,
+    last_index_key: Vec<u8>,
 }
 
 /// The result of one step of a pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SweepStep {
     /// Number of index entries that were due.
-    pub due: usize,
+    pub due_entries: usize,
     /// Number of rows that became tombstones, or whose expired siblings lost their values.
-    pub swept: usize,
+    pub rows_swept: usize,
     /// Total size of the freed values.
     pub bytes_freed: u64,
     /// Number of entries left for the next pass, because their keys were being written.
-    pub busy: usize,
+    pub entries_skipped: usize,
     /// The database and name of each key that its primary must delete: expired collections that still exist,
     /// and swept strings that still have elements.
     pub expired: Vec<(u8, Vec<u8>)>,
     /// The earliest expiry time among the due entries.
-    pub oldest: Option<UnixMillis>,
+    pub earliest_expiry: Option<UnixMillis>,
     /// Where to continue; `None` when the pass has no more due entries.
     pub next: Option<SweepPass>,
 }
@@ -77,34 +77,36 @@ impl Store {
     /// still considers a value live for that long after its expiry time, and must be able to read it.
     pub fn sweep(&self, pass: SweepPass, now: UnixMillis, limit: usize) -> Result<SweepStep, StorageError> {
         self.check_poison()?;
-        let (due, after) = expiry::due_entries(self.engine.as_ref(), pass.after, now, limit)?;
+        let (due, last_index_key) =
+            expiry::due_entries(self.engine.as_ref(), pass.last_index_key, now, limit)?;
         let mut step = SweepStep {
-            due: due.len(),
-            oldest: due.first().map(|due| due.expiry),
-            next: (due.len() >= limit).then_some(SweepPass { after }),
+            due_entries: due.len(),
+            earliest_expiry: due.first().map(|due| due.expiry),
+            next: (due.len() >= limit).then_some(SweepPass { last_index_key }),
             ..SweepStep::default()
         };
-        let (collections, due): (Vec<DueEntry>, Vec<DueEntry>) =
+        let (collection_entries, due): (Vec<DueEntry>, Vec<DueEntry>) =
             due.into_iter().partition(|due| due.cell == Cell::Element { id: ElementId::EXPIRY });
-        step.expired = self.filter_existing(collections)?;
-        let acquired: Vec<&DueEntry> = self.begin_sweeping(&due);
-        step.busy = due.len() - acquired.len();
-        let _in_flight = self.tree.marks.enter();
+        step.expired = self.find_expired_collections(collection_entries)?;
+        let acquired_entries: Vec<&DueEntry> = self.begin_sweeping(&due);
+        step.entries_skipped = due.len() - acquired_entries.len();
+        let _in_flight_guard = self.tree.marks.register_commit();
         let flush_versions = self.flush_versions.all();
-        let swept = self.sweep_acquired(&acquired, now, &flush_versions);
-        let results = swept.as_deref().unwrap_or_default().iter().copied().chain(std::iter::repeat(None));
+        let sweep_result = self.sweep_entries(&acquired_entries, now, &flush_versions);
+        let results =
+            sweep_result.as_deref().unwrap_or_default().iter().copied().chain(std::iter::repeat(None));
         let mut transitions = Vec::new();
-        for (due, result) in acquired.into_iter().zip(results) {
-            if swept.is_err() {
+        for (due, result) in acquired_entries.into_iter().zip(results) {
+            if sweep_result.is_err() {
                 // It is unknown whether the engine has the swept row, so drop the key from the cache.
                 let key = KeyRef::new(due.db, &due.key);
-                self.cache.remove(key.hash64(), key);
+                self.cache.finish_deletion(key.hash64(), key);
                 continue;
             }
             let is_newest = self.end_sweeping(due);
-            let Some(SweptRow { freed, has_elements, transition }) = result else { continue };
-            step.swept += 1;
-            step.bytes_freed += freed;
+            let Some(SweptRow { bytes_freed, has_elements, transition }) = result else { continue };
+            step.rows_swept += 1;
+            step.bytes_freed += bytes_freed;
             if is_newest {
                 transitions.push((KeyRef::new(due.db, &due.key).slot(), due.db, transition));
             }
@@ -113,19 +115,23 @@ impl Store {
             }
         }
         self.key_counts.apply(&transitions, &flush_versions);
-        swept.map(|_| step)
+        sweep_result.map(|_| step)
     }
 
     /// Processes the due index entries of collections. Returns the database and name of each collection that
     /// still exists and still has the expiry of its entry. Deletes the remaining entries from the index.
-    fn filter_existing(&self, collections: Vec<DueEntry>) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
-        let (mut expired, mut batch) = (Vec::new(), Batch::default());
-        for entry in collections {
+    fn find_expired_collections(
+        &self,
+        collection_entries: Vec<DueEntry>,
+    ) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
+        let (mut expired_keys, mut batch) = (Vec::new(), Batch::default());
+        for entry in collection_entries {
             let record =
                 self.read(KeyRef::new(entry.db, &entry.key).with_projection(Projection::NO_ELEMENTS))?;
-            let is_due = |elements: &Elements| elements.version_of(ElementId::EXPIRY) == Some(entry.version);
-            if record.elements().is_some_and(is_due) && record.is_live(UnixMillis(0)) {
-                expired.push((entry.db, entry.key));
+            let has_expiry_of_entry =
+                |elements: &Elements| elements.version_of(ElementId::EXPIRY) == Some(entry.version);
+            if record.elements().is_some_and(has_expiry_of_entry) && record.is_live(UnixMillis(0)) {
+                expired_keys.push((entry.db, entry.key));
             } else {
                 let mut index_key = Vec::new();
                 expiry::put_index_key(&mut index_key, &entry);
@@ -135,7 +141,7 @@ impl Store {
         if !batch.is_empty() {
             self.write_unsynced(&mut batch)?;
         }
-        Ok(expired)
+        Ok(expired_keys)
     }
 
     /// Registers the sweep of each entry of `due` with the row cache, and returns the entries for which that
@@ -168,33 +174,33 @@ impl Store {
             let (cell, version, expiry) = (entry.cell, entry.version, Some(entry.expiry));
             return self
                 .cache
-                .sweep(key.hash64(), &Row { key, cell, version, expiry, body: Body::Tombstone });
+                .finish_sweep(key.hash64(), &Row { key, cell, version, expiry, body: Body::Tombstone });
         }
-        self.cache.remove(key.hash64(), key);
+        self.cache.finish_deletion(key.hash64(), key);
         true
     }
 
     /// Sweeps the rows of `entries`, which [`Store::begin_sweeping`] must have registered. Returns one result
     /// per entry, which is `None` if there was nothing to sweep.
-    fn sweep_acquired(
+    fn sweep_entries(
         &self,
-        acquired: &[&DueEntry],
+        entries: &[&DueEntry],
         now: UnixMillis,
         flush_versions: &[Version],
     ) -> Result<Vec<Option<SweptRow>>, StorageError> {
-        let (mut batch, mut swept) = (Batch::default(), Vec::with_capacity(acquired.len()));
-        for entry in acquired {
+        let (mut batch, mut swept_rows) = (Batch::default(), Vec::with_capacity(entries.len()));
+        for entry in entries {
             // Delete the entry first, because sweeping the row may add its next entry.
             let mut index_key = Vec::new();
             expiry::put_index_key(&mut index_key, entry);
             batch.delete(Family::Expiry, &index_key);
             let flush_version = flush_version::for_db(flush_versions, entry.db);
-            swept.push(self.sweep_row(entry, now, flush_version, &mut batch)?);
+            swept_rows.push(self.sweep_row(entry, now, flush_version, &mut batch)?);
         }
         if !batch.is_empty() {
             self.write_unsynced(&mut batch)?;
         }
-        Ok(swept)
+        Ok(swept_rows)
     }
 
     /// Adds the swept form of the row of `entry` to `batch`, if that row is the newest of its cell and has an
@@ -207,12 +213,12 @@ impl Store {
         batch: &mut Batch,
     ) -> Result<Option<SweptRow>, StorageError> {
         let key = KeyRef::new(entry.db, &entry.key);
-        let mut start = Vec::new();
-        put_key(&mut start, key);
-        let (mut swept, mut has_siblings, mut has_elements) = (None, false, false);
+        let mut key_prefix = Vec::new();
+        put_key(&mut key_prefix, key);
+        let (mut swept_row, mut has_siblings, mut has_elements) = (None, false, false);
         // Whether a newer row has changed the key's expiry since the row of `entry` was written.
         let mut is_expiry_changed = false;
-        self.engine.walk_key(&start, Tier::Disk, &mut |row_key, row_value| {
+        self.engine.walk_key(&key_prefix, Tier::Disk, &mut |row_key, row_value| {
             let decoded_key = decode_row_key(row_key)?;
             has_siblings |= matches!(decoded_key.cell, Cell::Siblings { .. });
             let is_string_element =
@@ -223,7 +229,7 @@ impl Store {
             if decoded_key.cell != entry.cell {
                 return Ok(Advance::NextCell);
             }
-            if decoded_key.part.is_some() {
+            if decoded_key.part_index.is_some() {
                 if decoded_key.version == entry.version {
                     batch.delete(Family::Rows, row_key);
                 }
@@ -234,10 +240,10 @@ impl Store {
             if row.version != entry.version || is_expiry_changed {
                 return Ok(Advance::Stop);
             }
-            let freed = match row.body {
+            let bytes_freed = match row.body {
                 Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) => {
                     batch.put_swept(&Row { body: Body::Tombstone, ..row });
-                    Some((bytes.len() + value.parts_bytes) as u64)
+                    Some((bytes.len() + value.long_string_len) as u64)
                 }
                 Body::Siblings { base, set } => sweep_siblings(&row, base, set, now, batch)?,
                 Body::Tombstone | Body::Counter { .. } => None,
@@ -247,11 +253,11 @@ impl Store {
                 before,
                 after: EffectiveExpiry::ABSENT,
             });
-            swept = freed.map(|freed| SweptRow { freed, transition, has_elements });
+            swept_row = bytes_freed.map(|bytes_freed| SweptRow { bytes_freed, transition, has_elements });
             // A long string is stored in separate parts after its row. Continue the walk to delete them too.
-            Ok(if value.parts_bytes > 0 { Advance::NextCell } else { Advance::Stop })
+            Ok(if value.long_string_len > 0 { Advance::NextCell } else { Advance::Stop })
         })?;
-        Ok(swept)
+        Ok(swept_row)
     }
 }
 
@@ -259,7 +265,7 @@ impl Store {
 #[derive(Clone, Copy, Debug)]
 struct SweptRow {
     /// Number of bytes freed.
-    freed: u64,
+    bytes_freed: u64,
     /// Whether the row was a string that also has elements.
     has_elements: bool,
     /// The key's state (whether it exists, and until when) before and after the sweep, which is used to
@@ -278,9 +284,9 @@ fn sweep_siblings(
 ) -> Result<Option<u64>, StorageError> {
     let mut set =
         SiblingSet::decode(set).map_err(|_| StorageError::corrupt("malformed sibling set in a row"))?;
-    let Some(freed) = set.sweep(now) else { return Ok(None) };
+    let Some(bytes_freed) = set.sweep(now) else { return Ok(None) };
     let mut encoded = Vec::new();
     set.encode(&mut encoded);
     batch.put_swept(&Row { body: Body::Siblings { base, set: &encoded }, ..*row });
-    Ok(Some(freed as u64))
+    Ok(Some(bytes_freed as u64))
 }

@@ -35,13 +35,13 @@ fn a_failed_write_poisons_the_store() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     disk.fail_writes(true);
-    let first = commit(&store, &[row(b"k", 1, Body::Value(b"v"))]).unwrap_err();
-    assert!(matches!(first, StorageError::Poisoned { .. }), "{first}");
+    let first_error = commit(&store, &[row(b"k", 1, Body::Value(b"v"))]).unwrap_err();
+    assert!(matches!(first_error, StorageError::Poisoned { .. }), "{first_error}");
     disk.fail_writes(false);
-    assert_eq!(commit(&store, &[row(b"k", 2, Body::Value(b"v"))]), Err(first.clone()));
-    assert_eq!(store.meta_put("name", b"x"), Err(first.clone()));
-    assert_eq!(store.sync(), Err(first.clone()));
-    assert_eq!(store.poisoned(), Some(first));
+    assert_eq!(commit(&store, &[row(b"k", 2, Body::Value(b"v"))]), Err(first_error.clone()));
+    assert_eq!(store.meta_put("name", b"x"), Err(first_error.clone()));
+    assert_eq!(store.sync(), Err(first_error.clone()));
+    assert_eq!(store.poison_error(), Some(first_error));
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_failed_fsync_of_a_commit_poisons_the_store() {
     let store = Store::open_memory(&disk, &options).unwrap();
     disk.fail_syncs(true);
     commit(&store, &[row(b"k", 1, Body::Value(b"v"))]).unwrap_err();
-    assert!(store.poisoned().is_some());
+    assert!(store.poison_error().is_some());
 }
 
 /// A regression test for a bug that the simulation found (seed 2489, three nodes). A node's *own cells* are
@@ -94,13 +94,15 @@ fn a_full_disk_rejects_writes_until_space_is_free() {
     commit(&store, &[row(b"a", 1, Body::Value(b"1"))]).unwrap();
     disk.set_free_bytes(Some(20));
     let mut batch = store.batch().with_actor(7);
-    let foreign = Row { cell: Cell::Counter { actor: 8 }, ..counter_row(3, 1) };
-    [row(b"a", 2, Body::Value(b"2")), counter_row(2, 5), foreign].iter().for_each(|row| batch.push(row));
+    let other_actors_row = Row { cell: Cell::Counter { actor: 8 }, ..counter_row(3, 1) };
+    [row(b"a", 2, Body::Value(b"2")), counter_row(2, 5), other_actors_row]
+        .iter()
+        .for_each(|row| batch.push(row));
     let error = store.commit(&mut batch).unwrap_err();
     assert!(matches!(error, StorageError::Full { .. }), "{error}");
     store.meta_put("start", b"2").unwrap();
     store.maintain(0);
-    assert!(store.is_full() && store.poisoned().is_none());
+    assert!(store.is_full() && store.poison_error().is_none());
     assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(1));
     assert_eq!(store.meta_get("start").unwrap().as_deref(), Some(&b"2"[..]));
 
@@ -147,12 +149,17 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
     type Operation = fn(&Store, Slot, GcWatermark);
     let operations: [(&str, Operation); 8] = [
         ("drop hints", |store, _, _| {
-            store.drop_hints(7, &[Hint { db: 0, key: b"a".into(), missed: Hlc(1), sequence: 1 }]).unwrap();
+            store
+                .remove_delivered_hints(
+                    7,
+                    &[Hint { db: 0, key: b"a".into(), missed_hlc: Hlc(1), sequence: 1 }],
+                )
+                .unwrap();
         }),
         ("expire hints", |store, _, _| {
             drop(store.expire_hints(HintExpiryPass::default(), Hlc(9), 9).unwrap());
         }),
-        ("clear marks", |store, slot, _| store.clear_marks(&[(slot, Hlc(1))]).unwrap()),
+        ("clear marks", |store, slot, _| store.clear_repair_marks(&[(slot, Hlc(1))]).unwrap()),
         ("delete fallback rows", |store, _, _| {
             store.delete_fallback_rows(KeyRef::new(0, b"b"), &Record::ABSENT).unwrap();
         }),
@@ -172,9 +179,9 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
         let store = Arc::new(Store::open_memory(&disk, &StoreOptions::new("")).unwrap());
         let mut batch = store.batch();
         batch.push(&row(b"a", 1, Body::Tombstone));
-        store.hint(&mut batch, 7, KeyRef::new(0, b"a"), Version { hlc: Hlc(1), node: 1 });
+        store.add_hint(&mut batch, 7, KeyRef::new(0, b"a"), Version { hlc: Hlc(1), node: 1 });
         store.commit(&mut batch).unwrap();
-        store.mark_slots(&[(slot, Hlc(1))]).unwrap();
+        store.mark_for_repair(&[(slot, Hlc(1))]).unwrap();
         store.raise_gc_watermarks(&[(slot, watermark)]).unwrap();
 
         disk.set_hanging(true);
@@ -194,7 +201,7 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
                 // anti-entropy in the key's slot).
                 let mut batch = store.batch();
                 batch.push(&row(b"a", 1 << 40, Body::Value(b"v")));
-                store.hint(&mut batch, 7, KeyRef::new(0, b"a"), Version { hlc: Hlc(1 << 40), node: 1 });
+                store.add_hint(&mut batch, 7, KeyRef::new(0, b"a"), Version { hlc: Hlc(1 << 40), node: 1 });
                 batch.record_dropped_hint(KeyRef::new(0, b"a"), Version { hlc: Hlc(1 << 40), node: 1 });
                 sender.send(store.commit(&mut batch)).unwrap();
             }
@@ -206,7 +213,7 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
         // The operation has not removed the hint, the repair mark or the row that were committed while it
         // ran.
         assert_eq!(store.hints_page(7, None, 9).unwrap().len(), 1, "{name}");
-        assert_eq!(store.marked_slots().unwrap(), [(slot, Hlc(1 << 40))], "{name}");
+        assert_eq!(store.repair_marks().unwrap(), [(slot, Hlc(1 << 40))], "{name}");
         assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(1 << 40), "{name}");
     }
 }
@@ -244,11 +251,11 @@ fn a_memory_only_read_returns_none_if_it_needs_the_disk() {
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     commit(&store, &[row(b"a", 1, Body::Value(b"1"))]).unwrap();
     disk.set_cold(true);
-    let cold = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
+    let cold_store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let key = KeyRef::new(0, b"a");
-    assert_eq!(cold.try_read(key).unwrap(), None);
-    let record = cold.read(key).unwrap();
-    assert_eq!(cold.try_read(key).unwrap(), Some(record), "the read has filled the cache");
+    assert_eq!(cold_store.try_read(key).unwrap(), None);
+    let record = cold_store.read(key).unwrap();
+    assert_eq!(cold_store.try_read(key).unwrap(), Some(record), "the read has filled the cache");
 }
 
 #[test]
@@ -277,8 +284,8 @@ fn many_rows_of_a_key_with_a_long_name_are_split_into_batches_of_bounded_size() 
     let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
     let name = vec![b'k'; 1 << 20];
     let key = KeyRef::new(0, &name);
-    let rows = (0..70).map(|at| {
-        let cell = Cell::Element { id: crate::ElementId { kind: crate::ElementKind::List, raw: at } };
+    let rows = (0..70).map(|position| {
+        let cell = Cell::Element { id: crate::ElementId { kind: crate::ElementKind::List, raw: position } };
         Row { key, cell, ..row(b"", 1, Body::Value(b"\0v")) }
     });
     let mut batch = store.batch();

@@ -18,7 +18,7 @@ use crate::slots::SlotSet;
 use crate::tree::hashing;
 use crate::tree::leaves::{DEPTH_MAX, Leaves, Root, leaves_key, root_key};
 use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask, decode_mark, slot_and_bit};
-use crate::tree::{KeyStates, PrefixRange, RangeDigest, RecordPage, TreeStats, put_stale};
+use crate::tree::{KeyStates, PrefixRange, RangeDigest, RecordPage, TreeStats, put_stale_slots};
 use crate::visibility::Visibility;
 
 /// Hashing proceeds in *steps* of about this many segments. Each step waits for the commits in flight (see
@@ -38,7 +38,7 @@ struct HashedSegments {
     batch: Batch,
     roots: Vec<(Slot, Root)>,
     /// Number of keys scanned.
-    keys: u64,
+    keys_scanned: u64,
 }
 
 impl Store {
@@ -47,13 +47,13 @@ impl Store {
     /// range.
     pub fn range_digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
         let _salvage_guard = self.salvage_lock.read();
-        let _exclusive = self.tree.hashing_lock.lock();
+        let _hashing_guard = self.tree.hashing_lock.lock();
         for _ in 0..STEP_ATTEMPTS_MAX {
-            let dirty = self.dirty_segments(ranges);
-            if dirty.is_empty() {
+            let dirty_segments = self.dirty_segments(ranges);
+            if dirty_segments.is_empty() {
                 break;
             }
-            for step in self.steps_of(dirty) {
+            for step in self.split_into_steps(dirty_segments) {
                 self.rehash(&step)?;
             }
         }
@@ -85,19 +85,19 @@ impl Store {
     /// next call continues with the following slot on the ring. Returns the number of segments that are still
     /// dirty. May block on disk I/O. This method is meant for tests, benchmarks and maintenance. Normally, a
     /// node hashes only when [`Store::range_digests`] is called.
-    pub fn refresh_tree(&self, segments: usize) -> Result<usize, StorageError> {
-        let mut remaining = segments;
-        while remaining > 0 {
+    pub fn refresh_tree(&self, segments_max: usize) -> Result<usize, StorageError> {
+        let mut segments_left = segments_max;
+        while segments_left > 0 {
             let _salvage_guard = self.salvage_lock.read();
-            let _exclusive = self.tree.hashing_lock.lock();
-            let step = self.next_step(remaining.min(STEP_SEGMENTS_MAX));
+            let _hashing_guard = self.tree.hashing_lock.lock();
+            let step = self.next_step(segments_left.min(STEP_SEGMENTS_MAX));
             if step.is_empty() {
                 break;
             }
             self.rehash(&step)?;
-            remaining = remaining.saturating_sub(segments_in(&step));
+            segments_left = segments_left.saturating_sub(count_segments(&step));
         }
-        Ok(usize::try_from(self.tree.marks.count()).unwrap_or(usize::MAX))
+        Ok(usize::try_from(self.tree.marks.dirty_segment_count()).unwrap_or(usize::MAX))
     }
 
     /// Statistics of the Merkle trees.
@@ -115,34 +115,38 @@ impl Store {
 
     /// The dirty segments that overlap `ranges`.
     fn dirty_segments(&self, ranges: &[PrefixRange]) -> Vec<(Slot, SegmentMask)> {
-        let stale = self.tree.stale.lock();
-        let mut dirty: BTreeMap<Slot, SegmentMask> = BTreeMap::new();
+        let stale_slots = self.tree.stale_slots.lock();
+        let mut dirty_segments: BTreeMap<Slot, SegmentMask> = BTreeMap::new();
         for (slot, from, end) in ranges.iter().flat_map(|range| range.slots()) {
-            let mask = self.dirty_in(slot, &stale, overlapping_segments(from, end));
+            let mask = self.dirty_mask_of(slot, &stale_slots, overlapping_segments(from, end));
             if mask != 0 {
-                *dirty.entry(slot).or_default() |= mask;
+                *dirty_segments.entry(slot).or_default() |= mask;
             }
         }
-        dirty.into_iter().collect()
+        dirty_segments.into_iter().collect()
     }
 
     /// The dirty segments of `slot` among those in `requested_mask`. Returns all segments of a stale slot,
     /// because a slot remains stale until all of it is rehashed at once.
-    fn dirty_in(&self, slot: Slot, stale: &SlotSet, requested: SegmentMask) -> SegmentMask {
-        if stale.contains(slot) { SegmentMask::MAX } else { self.tree.marks.dirty_mask(slot) & requested }
+    fn dirty_mask_of(&self, slot: Slot, stale_slots: &SlotSet, requested_mask: SegmentMask) -> SegmentMask {
+        if stale_slots.contains(slot) {
+            SegmentMask::MAX
+        } else {
+            self.tree.marks.dirty_mask(slot) & requested_mask
+        }
     }
 
     /// Splits the dirty segments into steps.
-    fn steps_of(&self, dirty: Vec<(Slot, SegmentMask)>) -> Vec<Vec<(Slot, SegmentMask)>> {
+    fn split_into_steps(&self, dirty_segments: Vec<(Slot, SegmentMask)>) -> Vec<Vec<(Slot, SegmentMask)>> {
         let mut steps: Vec<Vec<(Slot, SegmentMask)>> = vec![Vec::new()];
-        let (mut segments, mut keys) = (0, 0);
-        for (slot, mask) in dirty {
-            if segments >= STEP_SEGMENTS_MAX || keys >= STEP_KEYS_MAX {
+        let (mut segment_count, mut estimated_keys) = (0, 0);
+        for (slot, mask) in dirty_segments {
+            if segment_count >= STEP_SEGMENTS_MAX || estimated_keys >= STEP_KEYS_MAX {
                 steps.push(Vec::new());
-                (segments, keys) = (0, 0);
+                (segment_count, estimated_keys) = (0, 0);
             }
-            segments += mask.count_ones() as usize;
-            keys += self.estimated_keys_in(slot, mask);
+            segment_count += mask.count_ones() as usize;
+            estimated_keys += self.estimated_keys_in(slot, mask);
             if let Some(step) = steps.last_mut() {
                 step.push((slot, mask));
             }
@@ -160,18 +164,18 @@ impl Store {
     /// keys.
     fn next_step(&self, segments_max: usize) -> Vec<(Slot, SegmentMask)> {
         let start = self.tree.next_slot.load(Ordering::Relaxed);
-        let stale = self.tree.stale.lock();
-        let (mut step, mut segments, mut keys) = (Vec::new(), 0, 0);
+        let stale_slots = self.tree.stale_slots.lock();
+        let (mut step, mut segment_count, mut estimated_keys) = (Vec::new(), 0, 0);
         for offset in 0..u32::from(SLOTS) {
             let Ok(slot) = Slot::try_from((start + offset) % u32::from(SLOTS)) else { continue };
-            let mask = self.dirty_in(slot, &stale, SegmentMask::MAX);
+            let mask = self.dirty_mask_of(slot, &stale_slots, SegmentMask::MAX);
             if mask == 0 {
                 continue;
             }
             step.push((slot, mask));
-            segments += mask.count_ones() as usize;
-            keys += self.estimated_keys_in(slot, mask);
-            if segments >= segments_max || keys >= STEP_KEYS_MAX {
+            segment_count += mask.count_ones() as usize;
+            estimated_keys += self.estimated_keys_in(slot, mask);
+            if segment_count >= segments_max || estimated_keys >= STEP_KEYS_MAX {
                 break;
             }
         }
@@ -187,13 +191,13 @@ impl Store {
     /// caller must hold the hashing lock.
     fn rehash(&self, segments: &[(Slot, SegmentMask)]) -> Result<(), StorageError> {
         self.check_poison()?;
-        let ended_generation = self.tree.marks.take(segments);
+        let ended_generation = self.tree.marks.advance_generation(segments);
         let result = self.hash_segments(segments).and_then(|mut hashed| {
             self.delete_marks(segments, ended_generation, &mut hashed.batch)?;
             self.store_digests(segments, hashed)
         });
         if !matches!(result, Ok(true)) {
-            self.tree.marks.set(segments.iter().copied());
+            self.tree.marks.set_dirty(segments.iter().copied());
         }
         result.map(|_| ())
     }
@@ -204,11 +208,11 @@ impl Store {
             visibility: self.visibility(),
             batch: Batch::default(),
             roots: Vec::new(),
-            keys: 0,
+            keys_scanned: 0,
         };
         for (slot, mask) in segments {
-            let leaves = self.hash_slot(*slot, *mask, &hashed.visibility, &mut hashed.keys)?;
-            hashed.roots.push((*slot, put_slot(&mut hashed.batch, *slot, &leaves)));
+            let leaves = self.hash_slot(*slot, *mask, &hashed.visibility, &mut hashed.keys_scanned)?;
+            hashed.roots.push((*slot, put_slot_tree(&mut hashed.batch, *slot, &leaves)));
         }
         Ok(hashed)
     }
@@ -220,20 +224,21 @@ impl Store {
         segments: &[(Slot, SegmentMask)],
         mut hashed: HashedSegments,
     ) -> Result<bool, StorageError> {
-        let mut stale = self.tree.stale.lock();
+        let mut stale_slots = self.tree.stale_slots.lock();
         if !self.visibility().is_same_snapshot(&hashed.visibility) {
             return Ok(false);
         }
-        let mut remaining_stale = stale.clone();
-        let whole = segments.iter().filter(|(_, mask)| *mask == SegmentMask::MAX);
-        if whole.fold(false, |changed, (slot, _)| remaining_stale.remove(*slot) | changed) {
-            put_stale(&remaining_stale, &mut hashed.batch);
+        let mut remaining_stale_slots = stale_slots.clone();
+        let fully_hashed_slots = segments.iter().filter(|(_, mask)| *mask == SegmentMask::MAX);
+        if fully_hashed_slots.fold(false, |changed, (slot, _)| remaining_stale_slots.remove(*slot) | changed)
+        {
+            put_stale_slots(&remaining_stale_slots, &mut hashed.batch);
         }
         self.check_poison()?;
         self.engine.write(hashed.batch.encoded(), false).map_err(|error| self.handle_write_error(&error))?;
-        *stale = remaining_stale;
+        *stale_slots = remaining_stale_slots;
         self.tree.set_roots(hashed.roots);
-        self.tree.record_hashed(segments_in(segments) as u64, hashed.keys);
+        self.tree.record_hashed(count_segments(segments) as u64, hashed.keys_scanned);
         Ok(true)
     }
 
@@ -242,26 +247,26 @@ impl Store {
         slot: Slot,
         mask: SegmentMask,
         visibility: &Visibility,
-        keys: &mut u64,
+        keys_scanned: &mut u64,
     ) -> Result<Leaves, StorageError> {
         if mask != SegmentMask::MAX
-            && let Some(leaves) = self.rehash_leaves(slot, mask, visibility, keys)?
+            && let Some(leaves) = self.rehash_leaves(slot, mask, visibility, keys_scanned)?
         {
             return Ok(leaves);
         }
         // One digest for each prefix that has keys. A slot has 2^18 prefixes, which bounds this vector.
-        let mut prefixes: Vec<(u32, RangeDigest)> = Vec::new();
-        let whole = PrefixRange::of_slot(slot);
-        hashing::for_each_hash(self.engine.as_ref(), visibility, whole, |prefix, hash| {
-            let offset = offset_of(prefix);
+        let mut prefix_digests: Vec<(u32, RangeDigest)> = Vec::new();
+        let slot_range = PrefixRange::of_slot(slot);
+        hashing::for_each_hash(self.engine.as_ref(), visibility, slot_range, |prefix, hash| {
+            let offset = offset_in_slot(prefix);
             let digest = RangeDigest { sum: hash, keys: 1 };
-            match prefixes.last_mut().filter(|last| last.0 == offset) {
+            match prefix_digests.last_mut().filter(|last| last.0 == offset) {
                 Some(last) => last.1 += digest,
-                None => prefixes.push((offset, digest)),
+                None => prefix_digests.push((offset, digest)),
             }
-            *keys += 1;
+            *keys_scanned += 1;
         })?;
-        Ok(Leaves::from_prefixes(&prefixes))
+        Ok(Leaves::from_prefixes(&prefix_digests))
     }
 
     /// Rehashes the leaves that `mask` overlaps. Returns `None` if the whole slot must be hashed: it has only
@@ -271,13 +276,13 @@ impl Store {
         slot: Slot,
         mask: SegmentMask,
         visibility: &Visibility,
-        keys: &mut u64,
+        keys_scanned: &mut u64,
     ) -> Result<Option<Leaves>, StorageError> {
         let root = self.tree.root(slot);
         if root.depth == 0 {
             return Ok(None);
         }
-        let mut leaves = match self.leaves(slot, root) {
+        let mut leaves = match self.read_leaves(slot, root) {
             Ok(leaves) => leaves,
             Err(StorageError::Corrupt { .. }) => return Ok(None),
             Err(error) => return Err(error),
@@ -288,8 +293,8 @@ impl Store {
                 visibility,
                 subrange(slot, from, end),
                 |prefix, hash| {
-                    leaves.add(offset_of(prefix), RangeDigest { sum: hash, keys: 1 });
-                    *keys += 1;
+                    leaves.add(offset_in_slot(prefix), RangeDigest { sum: hash, keys: 1 });
+                    *keys_scanned += 1;
                 },
             )?;
         }
@@ -297,7 +302,7 @@ impl Store {
         Ok((!leaves.is_too_shallow()).then_some(leaves))
     }
 
-    fn leaves(&self, slot: Slot, root: Root) -> Result<Leaves, StorageError> {
+    fn read_leaves(&self, slot: Slot, root: Root) -> Result<Leaves, StorageError> {
         let stored = if root.depth > 0 { self.engine.get(Family::Tree, &leaves_key(slot))? } else { None };
         Leaves::decode(root, stored.as_deref())
     }
@@ -318,10 +323,10 @@ impl Store {
         self.engine.walk_range(Family::Dirty, &start, Some(&end), &mut |key, _| {
             let (segment, generation) = decode_mark(key)?;
             let (slot, bit) = slot_and_bit(segment);
-            let is_taken = segments
+            let is_rehashed = segments
                 .binary_search_by_key(&slot, |(slot, _)| *slot)
-                .is_ok_and(|at| segments.get(at).is_some_and(|(_, mask)| mask & bit != 0));
-            if is_taken && generation <= ended_generation {
+                .is_ok_and(|index| segments.get(index).is_some_and(|(_, mask)| mask & bit != 0));
+            if is_rehashed && generation <= ended_generation {
                 batch.delete(Family::Dirty, key);
             }
             Ok(Advance::Next)
@@ -348,17 +353,17 @@ impl Store {
         from: u32,
         end: u32,
     ) -> Result<RangeDigest, StorageError> {
-        let leaves = match self.leaves(slot, root) {
+        let leaves = match self.read_leaves(slot, root) {
             Ok(leaves) => leaves,
             Err(StorageError::Corrupt { .. }) => {
                 self.tree.make_stale(&[slot], Batch::default(), |batch| self.write_meta(batch))?;
                 self.rehash(&[(slot, SegmentMask::MAX)])?;
-                self.leaves(slot, self.tree.root(slot))?
+                self.read_leaves(slot, self.tree.root(slot))?
             }
             Err(error) => return Err(error),
         };
-        let (mut digest, partial) = leaves.digest_of(from, end);
-        for (from, end) in partial {
+        let (mut digest, partial_leaf_ranges) = leaves.digest_of(from, end);
+        for (from, end) in partial_leaf_ranges {
             digest +=
                 hashing::digest_of(self.engine.as_ref(), &self.visibility(), subrange(slot, from, end))?;
         }
@@ -368,7 +373,7 @@ impl Store {
 
 /// Adds the root and the leaves of a slot's tree to `batch`, or deletes them if the tree is empty. Returns
 /// the root.
-fn put_slot(batch: &mut Batch, slot: Slot, leaves: &Leaves) -> Root {
+fn put_slot_tree(batch: &mut Batch, slot: Slot, leaves: &Leaves) -> Root {
     let (root, leaves) = leaves.encode();
     let (root_key, leaves_key) = (root_key(slot), leaves_key(slot));
     if root.digest.keys == 0 {
@@ -393,11 +398,11 @@ fn overlapping_segments(from: u32, end: u32) -> SegmentMask {
     (from / width..end.div_ceil(width)).fold(0, |mask, segment| mask | 1 << segment)
 }
 
-fn segments_in(step: &[(Slot, SegmentMask)]) -> usize {
+fn count_segments(step: &[(Slot, SegmentMask)]) -> usize {
     step.iter().map(|(_, mask)| mask.count_ones() as usize).sum()
 }
 
-fn offset_of(prefix: u32) -> u32 {
+fn offset_in_slot(prefix: u32) -> u32 {
     prefix & ((1 << DEPTH_MAX) - 1)
 }
 

@@ -13,18 +13,24 @@ use crate::visibility::Visibility;
 /// Anti-entropy treats a collection as large, and sends only the elements that differ, if its elements take
 /// more bytes than this. It does the same if the number of elements exceeds the store's threshold for large
 /// collections.
-const LARGE_BYTES: usize = 64 << 10;
+const LARGE_COLLECTION_BYTES: usize = 64 << 10;
 
 impl Visibility {
     /// The state of `key`; `None` if the key has no visible rows.
-    fn state(&self, key: KeyRef<'_>, record: Record, has_many_elements: bool) -> Option<KeyState> {
+    fn key_state(&self, key: KeyRef<'_>, record: Record, has_many_elements: bool) -> Option<KeyState> {
         let record = self.apply_gc_watermark(key.slot(), record);
         let flush_version = self.flush_version(key.db);
         let digest = record.state_digest(flush_version)?;
-        let is_live = record.apply_flush_version(flush_version).is_live(UnixMillis(0));
-        let is_large =
-            has_many_elements || record.elements().is_some_and(|elements| elements.bytes() > LARGE_BYTES);
-        Some(KeyState { hash: key.hash64(), digest, newest: record.newest_version(), is_live, is_large })
+        let has_value = record.apply_flush_version(flush_version).is_live(UnixMillis(0));
+        let is_large = has_many_elements
+            || record.elements().is_some_and(|elements| elements.bytes() > LARGE_COLLECTION_BYTES);
+        Some(KeyState {
+            hash: key.hash64(),
+            digest,
+            newest_version: record.newest_version(),
+            has_value,
+            is_large,
+        })
     }
 }
 
@@ -70,11 +76,11 @@ pub(crate) fn states(
     let next = for_each_key(engine, range, Detail::Digest(visibility), &|_, _| true, &mut |key,
                                                                                            record,
                                                                                            (
-        keys,
+        keys_scanned,
         is_large,
     )| {
-        states.extend(visibility.state(key, record, is_large));
-        keys < keys_max
+        states.extend(visibility.key_state(key, record, is_large));
+        keys_scanned < keys_max
     })?;
     Ok(KeyStates { states, next })
 }
@@ -91,8 +97,8 @@ pub(crate) fn records(
 ) -> Result<RecordPage, StorageError> {
     let mut entries = Vec::new();
     let mut bytes = 0;
-    let wanted = |db, key: &[u8]| hashes.binary_search(&KeyRef::new(db, key).hash64()).is_ok();
-    let next = for_each_key(engine, range, Detail::Values, &wanted, &mut |key, record, _| {
+    let is_wanted = |db, key: &[u8]| hashes.binary_search(&KeyRef::new(db, key).hash64()).is_ok();
+    let next = for_each_key(engine, range, Detail::Values, &is_wanted, &mut |key, record, _| {
         let flush_version = visibility.flush_version(key.db);
         let record = visibility.apply_gc_watermark(key.slot(), record);
         if record.state_digest(flush_version).is_some() {
@@ -112,11 +118,11 @@ fn for_each_key(
     engine: &dyn Engine,
     range: PrefixRange,
     detail: Detail<'_>,
-    wanted: &dyn Fn(u8, &[u8]) -> bool,
+    is_wanted: &dyn Fn(u8, &[u8]) -> bool,
     visit: &mut impl FnMut(KeyRef<'_>, Record, (usize, bool)) -> bool,
 ) -> Result<Option<u64>, StorageError> {
     let range = ScanSpec { db: None, from: range.from, end: range.end, detail };
-    scan::for_each_key(engine, range, wanted, &mut |scanned_key| {
+    scan::for_each_key(engine, range, is_wanted, &mut |scanned_key| {
         let Some((db, key, record)) = scanned_key.entry else { return true };
         visit(KeyRef::new(db, key), record, (scanned_key.keys_scanned, scanned_key.is_large))
     })

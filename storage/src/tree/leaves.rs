@@ -99,12 +99,12 @@ impl Root {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Root> {
-        let (&depth, rest) = bytes.split_first()?;
-        let (keys, rest) = take_varint(rest)?;
-        let (digest, rest) = rest.split_first_chunk::<8>()?;
-        let (leaves_bytes, rest) = take_varint(rest)?;
+        let (&depth, remaining) = bytes.split_first()?;
+        let (keys, remaining) = take_varint(remaining)?;
+        let (digest, remaining) = remaining.split_first_chunk::<8>()?;
+        let (leaves_bytes, remaining) = take_varint(remaining)?;
         let digest = RangeDigest { sum: u64::from_le_bytes(*digest), keys: keys as u64 };
-        let is_valid = depth <= DEPTH_MAX && keys > 0 && rest.is_empty();
+        let is_valid = depth <= DEPTH_MAX && keys > 0 && remaining.is_empty();
         is_valid.then_some(Root { digest, depth, leaves_bytes: u32::try_from(leaves_bytes).ok()? })
     }
 }
@@ -127,9 +127,9 @@ impl Leaves {
 
     /// Adds `digest` to the leaf that contains the prefix at `offset` in the slot.
     pub(crate) fn add(&mut self, offset: u32, digest: RangeDigest) {
-        let leaf = (offset >> (DEPTH_MAX - self.depth)) as usize;
-        if let Some(own) = self.digests.get_mut(leaf) {
-            *own += digest;
+        let leaf_index = (offset >> (DEPTH_MAX - self.depth)) as usize;
+        if let Some(leaf_digest) = self.digests.get_mut(leaf_index) {
+            *leaf_digest += digest;
         }
     }
 
@@ -157,17 +157,21 @@ impl Leaves {
     /// Returns the sum of the leaves that lie entirely in `from..end` (offsets in the slot), and the
     /// remaining subranges, which cover only part of a leaf.
     pub(crate) fn digest_of(&self, from: u32, end: u32) -> (RangeDigest, Vec<(u32, u32)>) {
-        let width = 1u32 << (DEPTH_MAX - self.depth);
-        let (first, last) = (from.next_multiple_of(width), end / width * width);
-        if first > last {
+        let leaf_width = 1u32 << (DEPTH_MAX - self.depth);
+        let (aligned_start, aligned_end) = (from.next_multiple_of(leaf_width), end / leaf_width * leaf_width);
+        if aligned_start > aligned_end {
             return (RangeDigest::default(), vec![(from, end)]);
         }
         let mut digest = RangeDigest::default();
-        for leaf in self.digests.get((first / width) as usize..(last / width) as usize).unwrap_or_default() {
+        for leaf in self
+            .digests
+            .get((aligned_start / leaf_width) as usize..(aligned_end / leaf_width) as usize)
+            .unwrap_or_default()
+        {
             digest += *leaf;
         }
-        let rest = [(from, first), (last, end)];
-        (digest, rest.into_iter().filter(|(from, end)| from < end).collect())
+        let partial_ranges = [(from, aligned_start), (aligned_end, end)];
+        (digest, partial_ranges.into_iter().filter(|(from, end)| from < end).collect())
     }
 
     /// Whether the slot has so many keys that it needs more leaves.
@@ -220,19 +224,19 @@ fn decode_digests(depth: u8, bytes: &[u8]) -> Option<Vec<RangeDigest>> {
         return None;
     }
     let mut digests = Vec::with_capacity(1 << depth);
-    let mut rest = bytes;
+    let mut remaining = bytes;
     while digests.len() < 1 << depth {
-        let (keys, after) = take_varint(rest)?;
-        rest = after;
+        let (keys, tail) = take_varint(remaining)?;
+        remaining = tail;
         let mut digest = RangeDigest { sum: 0, keys: keys as u64 };
         if keys > 0 {
-            let (bytes, after) = rest.split_first_chunk::<8>()?;
+            let (bytes, tail) = remaining.split_first_chunk::<8>()?;
             digest.sum = u64::from_le_bytes(*bytes);
-            rest = after;
+            remaining = tail;
         }
         digests.push(digest);
     }
-    rest.is_empty().then_some(digests)
+    remaining.is_empty().then_some(digests)
 }
 
 fn depth_for(keys: u64) -> u8 {

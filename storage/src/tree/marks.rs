@@ -59,11 +59,11 @@ pub(crate) struct DirtyMarks {
     in_flight: [AtomicU64; 2],
     /// The dirty segments as seen by the commits of the even-numbered generation, and of the odd-numbered
     /// one.
-    marked: [Bitmap; 2],
+    bitmaps: [Bitmap; 2],
     /// Whether a thread is waiting on `drained_condvar` for the commits of an ended generation to finish.
-    is_awaited: AtomicBool,
+    has_waiter: AtomicBool,
     wait_lock: Mutex<()>,
-    drained: Condvar,
+    drained_condvar: Condvar,
 }
 
 /// A guard that counts a commit as in flight in its generation until it is dropped.
@@ -84,8 +84,8 @@ pub(crate) fn mark_key(segment: u32, generation: u64) -> [u8; 12] {
 pub(crate) fn decode_mark(key: &[u8]) -> Result<(u32, u64), StorageError> {
     let parts = key.split_first_chunk::<4>().and_then(|(segment, generation)| {
         let segment = u32::from_be_bytes(*segment);
-        let is_segment = segment >> SEGMENT_INDEX_BITS < u32::from(SLOTS);
-        is_segment.then_some((segment, u64::from_be_bytes(generation.try_into().ok()?)))
+        let is_valid_segment = segment >> SEGMENT_INDEX_BITS < u32::from(SLOTS);
+        is_valid_segment.then_some((segment, u64::from_be_bytes(generation.try_into().ok()?)))
     });
     parts.ok_or_else(|| StorageError::corrupt("malformed dirty mark of a Merkle tree"))
 }
@@ -109,15 +109,15 @@ impl DirtyMarks {
         DirtyMarks {
             generation: AtomicU64::new(generation),
             in_flight: Default::default(),
-            marked: [bitmap(), bitmap()],
-            is_awaited: AtomicBool::default(),
+            bitmaps: [bitmap(), bitmap()],
+            has_waiter: AtomicBool::default(),
             wait_lock: Mutex::default(),
-            drained: Condvar::default(),
+            drained_condvar: Condvar::default(),
         }
     }
 
     /// Registers a commit in the current generation.
-    pub(crate) fn enter(&self) -> CommitGuard<'_> {
+    pub(crate) fn register_commit(&self) -> CommitGuard<'_> {
         loop {
             let generation = self.generation.load(Ordering::SeqCst);
             by_parity(&self.in_flight, generation).fetch_add(1, Ordering::SeqCst);
@@ -131,20 +131,22 @@ impl DirtyMarks {
     /// Ends the current generation, and removes `segments`, which must be sorted by slot, from the dirty set.
     /// Waits for all commits of that generation, and returns its number. The caller must hold
     /// `MerkleTrees::hashing_lock`.
-    pub(crate) fn take(&self, segments: &[(Slot, SegmentMask)]) -> u64 {
-        let ended = self.end_generation(segments);
-        self.await_commits_of(ended);
-        self.carry_over(ended, segments);
-        ended
+    pub(crate) fn advance_generation(&self, segments: &[(Slot, SegmentMask)]) -> u64 {
+        let ended_generation = self.end_generation(segments);
+        self.await_commits_of(ended_generation);
+        self.carry_over(ended_generation, segments);
+        ended_generation
     }
 
     /// Step 1 of [`DirtyMarks::advance_generation`]: starts the next generation, in which `segments` are
     /// clean. Returns the number of the ended generation.
     pub(crate) fn end_generation(&self, segments: &[(Slot, SegmentMask)]) -> u64 {
-        let ended = self.generation.load(Ordering::SeqCst);
-        self.for_each_remaining(ended, segments, |new, remaining| new.store(remaining, Ordering::Release));
-        self.generation.store(ended + 1, Ordering::SeqCst);
-        ended
+        let ended_generation = self.generation.load(Ordering::SeqCst);
+        self.for_each_remaining(ended_generation, segments, |new, remaining_bits| {
+            new.store(remaining_bits, Ordering::Release);
+        });
+        self.generation.store(ended_generation + 1, Ordering::SeqCst);
+        ended_generation
     }
 
     /// Step 2: waits for the commits of the ended generation.
@@ -153,11 +155,11 @@ impl DirtyMarks {
             return;
         }
         let mut guard = self.wait_lock.lock();
-        self.is_awaited.store(true, Ordering::SeqCst);
+        self.has_waiter.store(true, Ordering::SeqCst);
         while !self.is_drained(generation) {
-            self.drained.wait(&mut guard);
+            self.drained_condvar.wait(&mut guard);
         }
-        self.is_awaited.store(false, Ordering::SeqCst);
+        self.has_waiter.store(false, Ordering::SeqCst);
     }
 
     /// Whether no commit of `generation` is in flight.
@@ -167,10 +169,10 @@ impl DirtyMarks {
 
     /// Step 3: copies the bits that the commits of `ended_generation` have set into the bitmap of the next
     /// generation, except for the bits of `segments`.
-    pub(crate) fn carry_over(&self, ended: u64, segments: &[(Slot, SegmentMask)]) {
-        self.for_each_remaining(ended, segments, |new, remaining| {
-            if remaining != 0 {
-                new.fetch_or(remaining, Ordering::AcqRel);
+    pub(crate) fn carry_over(&self, ended_generation: u64, segments: &[(Slot, SegmentMask)]) {
+        self.for_each_remaining(ended_generation, segments, |new, remaining_bits| {
+            if remaining_bits != 0 {
+                new.fetch_or(remaining_bits, Ordering::AcqRel);
             }
         });
     }
@@ -180,38 +182,39 @@ impl DirtyMarks {
     /// `segments`.
     fn for_each_remaining(
         &self,
-        ended: u64,
+        ended_generation: u64,
         segments: &[(Slot, SegmentMask)],
         mut visit: impl FnMut(&AtomicU64, u64),
     ) {
-        let (old, new) = (by_parity(&self.marked, ended), by_parity(&self.marked, ended + 1));
+        let (old, new) =
+            (by_parity(&self.bitmaps, ended_generation), by_parity(&self.bitmaps, ended_generation + 1));
         let mut segments = segments.iter().map(|&(slot, mask)| (word_of(slot), u64::from(mask))).peekable();
         for (index, (old, new)) in old.iter().zip(new).enumerate() {
-            let mut remaining = old.load(Ordering::Acquire);
+            let mut remaining_bits = old.load(Ordering::Acquire);
             while let Some(((_, shift), mask)) = segments.next_if(|((next, _), _)| *next == index) {
-                remaining &= !(mask << shift);
+                remaining_bits &= !(mask << shift);
             }
-            visit(new, remaining);
+            visit(new, remaining_bits);
         }
     }
 
     /// Sets the bits of `segments` in memory. Their marks must already be durable.
-    pub(crate) fn set(&self, segments: impl IntoIterator<Item = (Slot, SegmentMask)>) {
-        let guard = self.enter();
+    pub(crate) fn set_dirty(&self, segments: impl IntoIterator<Item = (Slot, SegmentMask)>) {
+        let guard = self.register_commit();
         for (slot, mask) in segments {
-            guard.set(slot, mask);
+            guard.set_dirty(slot, mask);
         }
     }
 
     /// The dirty segments of `slot`.
     pub(crate) fn dirty_mask(&self, slot: Slot) -> SegmentMask {
-        mask_of(by_parity(&self.marked, self.generation.load(Ordering::SeqCst)), slot)
+        mask_of(by_parity(&self.bitmaps, self.generation.load(Ordering::SeqCst)), slot)
     }
 
     /// Number of dirty segments.
-    pub(crate) fn count(&self) -> u64 {
-        let marked = by_parity(&self.marked, self.generation.load(Ordering::SeqCst));
-        marked.iter().map(|bits| u64::from(bits.load(Ordering::Relaxed).count_ones())).sum()
+    pub(crate) fn dirty_segment_count(&self) -> u64 {
+        let bitmap = by_parity(&self.bitmaps, self.generation.load(Ordering::SeqCst));
+        bitmap.iter().map(|bits| u64::from(bits.load(Ordering::Relaxed).count_ones())).sum()
     }
 }
 
@@ -228,7 +231,7 @@ impl CommitGuard<'_> {
     }
 
     /// Records that the segments `mask` of `slot` have durable marks.
-    pub(crate) fn set(&self, slot: Slot, mask: SegmentMask) {
+    pub(crate) fn set_dirty(&self, slot: Slot, mask: SegmentMask) {
         let (index, shift) = word_of(slot);
         if let Some(word) = self.bitmap().get(index) {
             word.fetch_or(u64::from(mask) << shift, Ordering::AcqRel);
@@ -236,16 +239,16 @@ impl CommitGuard<'_> {
     }
 
     fn bitmap(&self) -> &Bitmap {
-        by_parity(&self.marks.marked, self.generation)
+        by_parity(&self.marks.bitmaps, self.generation)
     }
 }
 
 impl Drop for CommitGuard<'_> {
     fn drop(&mut self) {
-        let before = by_parity(&self.marks.in_flight, self.generation).fetch_sub(1, Ordering::SeqCst);
-        if before == 1 && self.marks.is_awaited.load(Ordering::SeqCst) {
+        let commits_before = by_parity(&self.marks.in_flight, self.generation).fetch_sub(1, Ordering::SeqCst);
+        if commits_before == 1 && self.marks.has_waiter.load(Ordering::SeqCst) {
             let _guard = self.marks.wait_lock.lock();
-            self.marks.drained.notify_all();
+            self.marks.drained_condvar.notify_all();
         }
     }
 }

@@ -60,9 +60,9 @@ impl Disk {
     /// Simulates a crash; call it after closing every store on the disk. On an in-memory disk, this is a
     /// power failure: the first `surviving_batches` unsynced batches are kept, and the rest are lost. On
     /// RocksDB it does nothing, so all writes survive, as they do when only the process is killed.
-    pub(crate) fn crash(&self, surviving: usize) {
+    pub(crate) fn crash(&self, surviving_batches: usize) {
         match self {
-            Disk::Memory(disk) => disk.crash(surviving),
+            Disk::Memory(disk) => disk.crash(surviving_batches),
             #[cfg(feature = "rocksdb")]
             Disk::Rocks(..) => {}
         }
@@ -112,8 +112,8 @@ pub(crate) fn counter(key: &[u8], actor: u64, hlc: u64, base: Version, sum: i64)
     Row { cell: Cell::Counter { actor }, body: Body::Counter { base, sum }, ..set(key, hlc, b"") }
 }
 
-pub(crate) fn expiring<'a>(key: &'a [u8], hlc: u64, value: &'a [u8], at: u64) -> Row<'a> {
-    Row { expiry: Some(UnixMillis(at)), ..set(key, hlc, value) }
+pub(crate) fn expiring<'a>(key: &'a [u8], hlc: u64, value: &'a [u8], expiry_ms: u64) -> Row<'a> {
+    Row { expiry: Some(UnixMillis(expiry_ms)), ..set(key, hlc, value) }
 }
 
 pub(crate) fn in_db(db: u8, row: Row<'_>) -> Row<'_> {
@@ -128,11 +128,11 @@ pub(crate) fn siblings<'a>(
     actor: u64,
     hlc: u64,
     base: Version,
-    seen: &[(u64, u64)],
+    context_entries: &[(u64, u64)],
     values: &[(u64, Option<u64>, &[u8])],
 ) -> Row<'a> {
     let mut context = VersionVector::default();
-    seen.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
+    context_entries.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
     let mut sibling_set = SiblingSet::default();
     sibling_set.discard(&context);
     for &(event, expiry, value) in values {
@@ -165,31 +165,31 @@ pub(crate) fn read(store: &Store, key: &[u8]) -> Record {
 }
 
 /// The database, key and record of every key on disk.
-pub(crate) fn state(store: &Store) -> Vec<(u8, Vec<u8>, Record)> {
+pub(crate) fn scan_all_records(store: &Store) -> Vec<(u8, Vec<u8>, Record)> {
     let page = store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true).unwrap();
     assert_eq!(page.next, None);
     page.entries
 }
 
 /// The store's count of the keys in database `db` that are live at `now`.
-pub(crate) fn live_keys(store: &Store, db: u8, now: UnixMillis) -> u64 {
+pub(crate) fn live_key_count(store: &Store, db: u8, now: UnixMillis) -> u64 {
     let counts = store.count_keys(&SlotSet::all(), now).unwrap();
     counts.get(usize::from(db)).map_or(0, |count| count.keys)
 }
 
 /// Copies the records of `store` into a new store, so that the Merkle trees of the copy are computed from
 /// scratch.
-pub(crate) fn recomputed(store: &Store) -> Store {
-    let fresh = Store::in_memory();
+pub(crate) fn copy_with_fresh_trees(store: &Store) -> Store {
+    let copy = Store::in_memory();
     let flush_versions: Vec<Version> = (0..=u8::MAX).map(|db| store.flush_version(db)).collect();
-    fresh.set_flush_versions(&flush_versions).unwrap();
+    copy.set_flush_versions(&flush_versions).unwrap();
     let mut next = Some(0);
     while let Some(from) = next {
         let page = store.scan(None, from, PREFIX_END, 1_000, usize::MAX, true).unwrap();
         for (db, key, record) in &page.entries {
-            commit(&fresh, &record.rows(KeyRef::new(*db, key)).collect::<Vec<_>>());
+            commit(&copy, &record.rows(KeyRef::new(*db, key)).collect::<Vec<_>>());
         }
         next = page.next;
     }
-    fresh
+    copy
 }

@@ -1,7 +1,7 @@
 //! The conformance suite that every engine must pass.
 
 use crate::common::{
-    self, Disk, commit, contract, counter, delete, expiring, in_db, live_keys, read, set, version,
+    self, Disk, commit, contract, counter, delete, expiring, in_db, live_key_count, read, set, version,
 };
 use gyre_storage::siblings::PLAIN;
 use gyre_storage::tree::PrefixRange;
@@ -40,17 +40,17 @@ fn value(store: &Store, key: &[u8]) -> Option<Vec<u8>> {
     record.view(NOW).and_then(ValueView::text).map(std::borrow::Cow::into_owned)
 }
 
-fn all_keys(store: &Store, keys_max: usize) -> Vec<(u8, Vec<u8>, Record)> {
-    let (mut next, mut found, mut pages) = (Some(0), Vec::new(), 0);
+fn scan_all_pages(store: &Store, keys_max: usize) -> Vec<(u8, Vec<u8>, Record)> {
+    let (mut next, mut entries, mut pages) = (Some(0), Vec::new(), 0);
     while let Some(from) = next {
         let page = store.scan(None, from, PREFIX_END, keys_max, 1 << 20, true).unwrap();
         assert!(page.next.is_none_or(|next| next > from), "each page must advance the scan");
-        found.extend(page.entries);
+        entries.extend(page.entries);
         next = page.next;
         pages += 1;
         assert!(pages < 10_000);
     }
-    found
+    entries
 }
 
 fn the_newest_row_wins_regardless_of_arrival_order(disk: &Disk) {
@@ -94,13 +94,13 @@ fn databases_are_isolated(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[in_db(1, set(b"k", 1, b"one")), in_db(2, set(b"k", 2, b"two"))]);
     assert!(read(&store, b"k").is_absent());
-    let one = store.read(KeyRef::new(1, b"k")).unwrap();
-    assert_eq!(one.view(NOW), Some(ValueView::Bytes(b"one")));
+    let db1_record = store.read(KeyRef::new(1, b"k")).unwrap();
+    assert_eq!(db1_record.view(NOW), Some(ValueView::Bytes(b"one")));
     let page = store.scan(Some(2), 0, PREFIX_END, 10, 1000, true).unwrap();
     assert_eq!(page.entries.len(), 1);
     assert_eq!(page.entries[0].0, 2);
-    assert_eq!(live_keys(&store, 1, NOW), 1);
-    assert_eq!(live_keys(&store, 0, NOW), 0);
+    assert_eq!(live_key_count(&store, 1, NOW), 1);
+    assert_eq!(live_key_count(&store, 0, NOW), 0);
 }
 
 fn counter_cells_merge_with_the_register(disk: &Disk) {
@@ -112,7 +112,7 @@ fn counter_cells_merge_with_the_register(disk: &Disk) {
         assert_eq!(read(&store, b"n").view(NOW), Some(ValueView::Integer(19)));
         commit(&store, &[counter(b"only", 1, 6, Version::ZERO, 3)]);
         assert_eq!(read(&store, b"only").view(NOW), Some(ValueView::Integer(3)));
-        let scanned = all_keys(&store, 10);
+        let scanned = scan_all_pages(&store, 10);
         assert_eq!(scanned.len(), 2);
         for (_, key, record) in scanned {
             assert_eq!(record, read(&store, &key));
@@ -126,11 +126,11 @@ fn siblings<'a>(
     actor: u64,
     hlc: u64,
     base: Version,
-    seen: &[(u64, u64)],
+    context_entries: &[(u64, u64)],
     values: &[(u64, &'a [u8])],
 ) -> Row<'a> {
     let values: Vec<_> = values.iter().map(|&(event, value)| (event, None, value)).collect();
-    common::siblings(key, actor, hlc, base, seen, &values)
+    common::siblings(key, actor, hlc, base, context_entries, &values)
 }
 
 fn sibling_values(record: &Record) -> Vec<String> {
@@ -152,8 +152,8 @@ fn sibling_cells_merge_and_are_superseded_by_a_newer_register(disk: &Disk) {
         commit(&store, &[siblings(key, 1, 8, base, &[(PLAIN, 5), (1, 6), (2, 7)], &[(8, b"both")])]);
         assert_eq!(sibling_values(&read(&store, key)), ["both"]);
         assert_eq!(read(&store, key).sibling_cells().count(), 1, "a redundant cell is dropped");
-        let newer = siblings(key, 3, 11, version(10, 1), &[], &[(11, b"newer")]);
-        commit(&store, &[newer]);
+        let newer_row = siblings(key, 3, 11, version(10, 1), &[], &[(11, b"newer")]);
+        commit(&store, &[newer_row]);
         assert_eq!(
             sibling_values(&read(&store, key)),
             ["newer"],
@@ -172,15 +172,15 @@ fn sibling_cells_survive_reopening_and_compaction(disk: &Disk) {
     commit(&store, &[siblings(b"k", 1, 6, Version::ZERO, &[], &[(6, b"a")])]);
     commit(&store, &[siblings(b"k", 2, 7, Version::ZERO, &[], &[(7, b"b")])]);
     commit(&store, &[siblings(b"k", 1, 8, Version::ZERO, &[], &[(6, b"a"), (8, b"c")])]);
-    let before = read(&store, b"k");
-    assert_eq!(sibling_values(&before), ["c", "b", "a"]);
-    assert_eq!(live_keys(&store, 0, NOW), 1);
+    let record_before = read(&store, b"k");
+    assert_eq!(sibling_values(&record_before), ["c", "b", "a"]);
+    assert_eq!(live_key_count(&store, 0, NOW), 1);
     store.compact().unwrap();
     drop(store);
     let store = disk.open();
-    assert_eq!(read(&store, b"k"), before);
+    assert_eq!(read(&store, b"k"), record_before);
     let page = store.scan(Some(0), 0, PREFIX_END, 10, 1 << 20, false).unwrap();
-    assert_eq!(page.entries, [(0, b"k".to_vec(), before)]);
+    assert_eq!(page.entries, [(0, b"k".to_vec(), record_before)]);
 }
 
 fn a_read_finds_the_newest_rows_among_many_old_versions(disk: &Disk) {
@@ -192,7 +192,7 @@ fn a_read_finds_the_newest_rows_among_many_old_versions(disk: &Disk) {
     }
     assert_eq!(read(&store, b"k").view(NOW), Some(ValueView::Integer(199 + 199 + 1)));
     commit(&store, &[set(b"l", 1, b"x")]);
-    assert_eq!(all_keys(&store, 1).len(), 2);
+    assert_eq!(scan_all_pages(&store, 1).len(), 2);
 }
 
 fn a_paged_scan_returns_every_key_once(disk: &Disk) {
@@ -205,9 +205,10 @@ fn a_paged_scan_returns_every_key_once(disk: &Disk) {
     }
     expected.sort();
     for keys_max in [1, 7, 10_000] {
-        let mut found: Vec<_> = all_keys(&store, keys_max).into_iter().map(|(_, key, _)| key).collect();
-        found.sort();
-        assert_eq!(found, expected, "in pages of {keys_max}");
+        let mut scanned_keys: Vec<_> =
+            scan_all_pages(&store, keys_max).into_iter().map(|(_, key, _)| key).collect();
+        scanned_keys.sort();
+        assert_eq!(scanned_keys, expected, "in pages of {keys_max}");
     }
 }
 
@@ -263,7 +264,7 @@ fn a_scan_of_a_slot_returns_only_its_keys(disk: &Disk) {
     let slot = u64::from(KeyRef::new(0, b"{tag}").slot());
     let (from, end) = (slot << 18, (slot + 1) << 18);
     let run = SlotRun::overlapping(PrefixRange { from, end }).unwrap();
-    assert_eq!(store.count_keys(&SlotSet::of(&[run]), NOW).unwrap()[0].keys, 50);
+    assert_eq!(store.count_keys(&SlotSet::from_runs(&[run]), NOW).unwrap()[0].keys, 50);
     let page = store.scan(Some(0), from, end, 1000, 1 << 20, true).unwrap();
     assert_eq!((page.entries.len(), page.next), (50, None));
 }
@@ -273,8 +274,8 @@ fn key_counts_exclude_deleted_and_expired_keys(disk: &Disk) {
     commit(&store, &[set(b"live", 1, b"v"), set(b"deleted", 1, b"v"), delete(b"deleted", 2)]);
     commit(&store, &[expiring(b"expired", 1, b"v", 1_000), expiring(b"unexpired", 1, b"v", 1_001)]);
     commit(&store, &[counter(b"counter", 1, 1, Version::ZERO, 0)]);
-    assert_eq!(live_keys(&store, 0, NOW), 3);
-    assert_eq!(all_keys(&store, 10).len(), 5, "a scan also returns deleted and expired keys");
+    assert_eq!(live_key_count(&store, 0, NOW), 3);
+    assert_eq!(scan_all_pages(&store, 10).len(), 5, "a scan also returns deleted and expired keys");
 }
 
 fn flushed_rows_are_hidden_and_then_dropped_by_compaction(disk: &Disk) {
@@ -287,7 +288,7 @@ fn flushed_rows_are_hidden_and_then_dropped_by_compaction(disk: &Disk) {
         assert_eq!(read(store, b"old").base(), version(7, 0));
         assert_eq!(value(store, b"new").as_deref(), Some(&b"v"[..]));
         assert!(!read(store, b"new").has_counters());
-        assert_eq!(all_keys(store, 10).len(), 2, "a scan returns only the keys that survive the flush");
+        assert_eq!(scan_all_pages(store, 10).len(), 2, "a scan returns only the keys that survive the flush");
     };
     check(&store);
     drop(store);
@@ -308,10 +309,10 @@ fn compaction_changes_no_record(disk: &Disk) {
             &[set(b"a", hlc, b"v"), delete(b"b", hlc), counter(b"c", hlc % 3, hlc, Version::ZERO, 1)],
         );
     }
-    let before = all_keys(&store, 10);
+    let entries_before = scan_all_pages(&store, 10);
     store.compact().unwrap();
-    assert_eq!(all_keys(&store, 10), before);
-    for (_, key, record) in &before {
+    assert_eq!(scan_all_pages(&store, 10), entries_before);
+    for (_, key, record) in &entries_before {
         assert_eq!(&read(&store, key), record);
     }
     assert_eq!(store.stats().engine.rows_estimated, 5, "one row per cell");
@@ -322,15 +323,15 @@ fn the_expiry_index_returns_due_rows_in_order(disk: &Disk) {
     commit(&store, &[expiring(b"late", 1, b"v", 3_000), expiring(b"first", 2, b"v", 500)]);
     commit(&store, &[expiring(b"second", 3, b"v", 1_000), set(b"never", 4, b"v")]);
     let due = |limit| {
-        let due = store.expired(NOW, limit).unwrap();
+        let due = store.due_entries(NOW, limit).unwrap();
         due.into_iter().map(|due| (due.expiry.0, due.key, due.version)).collect::<Vec<_>>()
     };
     let [first, second] =
         [(500, b"first".to_vec(), version(2, 1)), (1_000, b"second".to_vec(), version(3, 1))];
     assert_eq!(due(10), [first.clone(), second]);
     assert_eq!(due(1), [first]);
-    assert_eq!(store.expired(UnixMillis(u64::MAX), 10).unwrap().len(), 3);
-    assert!(store.expired(UnixMillis(0), 10).unwrap().is_empty());
+    assert_eq!(store.due_entries(UnixMillis(u64::MAX), 10).unwrap().len(), 3);
+    assert!(store.due_entries(UnixMillis(0), 10).unwrap().is_empty());
 }
 
 fn metadata_records_are_separate_from_rows(disk: &Disk) {
@@ -343,39 +344,41 @@ fn metadata_records_are_separate_from_rows(disk: &Disk) {
     let store = disk.open();
     assert_eq!(store.meta_get("topology").unwrap().as_deref(), Some(&b"two"[..]));
     assert_eq!(store.meta_get("nothing").unwrap(), None);
-    assert!(all_keys(&store, 10).is_empty());
+    assert!(scan_all_pages(&store, 10).is_empty());
 }
 
 fn empty_and_large_values_round_trip(disk: &Disk) {
     let store = disk.open();
-    let large = vec![0xab; 20 << 20];
-    commit(&store, &[set(b"empty", 1, b""), set(b"large", 2, &large)]);
+    let large_value = vec![0xab; 20 << 20];
+    commit(&store, &[set(b"empty", 1, b""), set(b"large", 2, &large_value)]);
     assert_eq!(value(&store, b"empty").as_deref(), Some(&b""[..]));
-    assert!(value(&store, b"large").as_deref() == Some(&large));
+    assert!(value(&store, b"large").as_deref() == Some(&large_value));
     commit(&store, &[set(b"large", 3, b"small")]);
     assert_eq!(value(&store, b"large").as_deref(), Some(&b"small"[..]));
-    commit(&store, &[set(b"large", 4, &large)]);
-    assert!(value(&store, b"large").as_deref() == Some(&large));
+    commit(&store, &[set(b"large", 4, &large_value)]);
+    assert!(value(&store, b"large").as_deref() == Some(&large_value));
 }
 
 fn empty_and_binary_keys_round_trip(disk: &Disk) {
     let store = disk.open_with(|options| options.row_cache_bytes = 0).unwrap();
-    let long = vec![0xff; 70_000];
-    for (hlc, key) in [&b""[..], b"\0", b"\xff", b"\xff\xff", b"\r\n", &long].into_iter().enumerate() {
+    let long_key = vec![0xff; 70_000];
+    for (hlc, key) in [&b""[..], b"\0", b"\xff", b"\xff\xff", b"\r\n", &long_key].into_iter().enumerate() {
         commit(&store, &[set(key, hlc as u64 + 1, b"v")]);
         assert_eq!(value(&store, key).as_deref(), Some(&b"v"[..]));
     }
-    assert_eq!(all_keys(&store, 2).len(), 6);
+    assert_eq!(scan_all_pages(&store, 2).len(), 6);
 }
 
 fn opening_a_store_twice_fails_on_rocksdb_but_succeeds_on_the_memory_engine(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"k", 1, b"v")]);
     match (disk, disk.try_open()) {
-        (Disk::Memory(_), second) => assert_eq!(value(&second.unwrap(), b"k").as_deref(), Some(&b"v"[..])),
+        (Disk::Memory(_), second_open) => {
+            assert_eq!(value(&second_open.unwrap(), b"k").as_deref(), Some(&b"v"[..]));
+        }
         #[cfg(feature = "rocksdb")]
-        (Disk::Rocks(dir, _), second) => {
-            let error = second.unwrap_err();
+        (Disk::Rocks(dir, _), second_open) => {
+            let error = second_open.unwrap_err();
             assert_eq!(error, gyre_storage::StorageError::InUse { dir: dir.path().to_path_buf() });
             assert!(error.to_string().contains("in use by another process"));
         }

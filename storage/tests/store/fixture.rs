@@ -7,13 +7,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::common::{commit, counter, delete, expiring, in_db, recomputed, set, version};
+use crate::common::{commit, copy_with_fresh_trees, counter, delete, expiring, in_db, set, version};
 use gyre_storage::tree::PrefixRange;
 use gyre_storage::{
     Cell, FORMAT, KeyRef, PREFIX_END, Row, SLOTS, StorageError, Store, StoreOptions, UnixMillis, ValueView,
 };
 
-fn fixture() -> PathBuf {
+fn fixture_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/format-{FORMAT}"))
 }
 
@@ -59,7 +59,7 @@ fn write_fixture(dir: &Path) {
     store.meta_put("document", b"bytes").unwrap();
 }
 
-fn check(dir: &Path) {
+fn check_contents(dir: &Path) {
     let store = Store::open(&options(dir)).unwrap();
     let now = UnixMillis(50_000);
     let view = |db: u8, key: &[u8]| {
@@ -86,7 +86,7 @@ fn check(dir: &Path) {
     }
     assert_eq!(store.read(KeyRef::new(0, b"deleted")).unwrap().base(), version(7, 1));
     assert_eq!(store.scan(None, 0, PREFIX_END, 100, 10_000, true).unwrap().entries.len(), 8);
-    assert_eq!(store.expired(UnixMillis(99_000), 10).unwrap().len(), 1);
+    assert_eq!(store.due_entries(UnixMillis(99_000), 10).unwrap().len(), 1);
     assert_eq!(store.flush_version(3), version(20, 1));
     assert_eq!(store.meta_get("document").unwrap().as_deref(), Some(&b"bytes"[..]));
     assert!(store.clock_mark() >= version(15, 0).hlc);
@@ -94,7 +94,7 @@ fn check(dir: &Path) {
 
 fn copy_of_fixture() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    for entry in std::fs::read_dir(fixture()).unwrap() {
+    for entry in std::fs::read_dir(fixture_dir()).unwrap() {
         let entry = entry.unwrap();
         std::fs::copy(entry.path(), dir.path().join(entry.file_name())).unwrap();
     }
@@ -103,18 +103,21 @@ fn copy_of_fixture() -> tempfile::TempDir {
 
 /// Checks that `expected_stale_slots` slots need a full rehash when the store is opened, and that the Merkle
 /// digests then match those computed from scratch.
-fn check_trees(dir: &Path, stale_slots: u64) {
+fn check_trees(dir: &Path, expected_stale_slots: u64) {
     let store = Store::open(&options(dir)).unwrap();
-    assert_eq!(store.tree_stats().stale_slots, stale_slots);
+    assert_eq!(store.tree_stats().stale_slots, expected_stale_slots);
     let slots: Vec<PrefixRange> = (0..SLOTS).map(PrefixRange::of_slot).collect();
-    assert_eq!(store.range_digests(&slots).unwrap(), recomputed(&store).range_digests(&slots).unwrap());
+    assert_eq!(
+        store.range_digests(&slots).unwrap(),
+        copy_with_fresh_trees(&store).range_digests(&slots).unwrap()
+    );
     assert_eq!(store.tree_stats().keys, 8);
 }
 
 #[test]
 fn a_directory_in_the_current_format_is_readable() {
     let dir = copy_of_fixture();
-    check(dir.path());
+    check_contents(dir.path());
     // Six slots had keys when the flush version was raised, so their Merkle trees are stale (they need a full
     // rehash). The first call of `check_trees` rehashes them, so the second call finds no stale slots.
     check_trees(dir.path(), 6);
@@ -125,17 +128,18 @@ fn a_directory_in_the_current_format_is_readable() {
 fn this_program_writes_what_the_fixture_holds() {
     assert_eq!(FORMAT, 6, "a new format needs a fixture of its own");
     let dir = tempfile::tempdir().unwrap();
-    let out = std::env::var("GYRE_FIXTURE_OUT").map_or_else(|_| dir.path().to_path_buf(), PathBuf::from);
-    write_fixture(&out);
-    if out == dir.path() {
-        check(&out);
+    let output_dir =
+        std::env::var("GYRE_FIXTURE_OUT").map_or_else(|_| dir.path().to_path_buf(), PathBuf::from);
+    write_fixture(&output_dir);
+    if output_dir == dir.path() {
+        check_contents(&output_dir);
     }
 }
 
 #[test]
 fn a_directory_in_another_format_is_rejected_with_migration_instructions() {
     // Gyre 1.0 wrote format 3.
-    for found in ["3", "7"] {
+    for format_version in ["3", "7"] {
         let dir = tempfile::tempdir().unwrap();
         {
             let mut options = rocksdb::Options::default();
@@ -143,12 +147,12 @@ fn a_directory_in_another_format_is_rejected_with_migration_instructions() {
             options.create_missing_column_families(true);
             let families = ["default", "expiry", "meta", "family_of_a_future_format"];
             let db = rocksdb::DB::open_cf(&options, dir.path(), families).unwrap();
-            db.put_cf(&db.cf_handle("meta").unwrap(), "storage.format", found).unwrap();
+            db.put_cf(&db.cf_handle("meta").unwrap(), "storage.format", format_version).unwrap();
         }
         let error = Store::open(&options(dir.path())).unwrap_err();
-        assert_eq!(error, StorageError::UnknownFormat { found: found.into(), supported: 6 });
+        assert_eq!(error, StorageError::UnknownFormat { found: format_version.into(), supported: 6 });
         let text = error.to_string();
-        assert!(text.contains(&format!("format {found}, this program supports format 6")), "{text}");
+        assert!(text.contains(&format!("format {format_version}, this program supports format 6")), "{text}");
         assert!(text.contains("gyre export") && text.contains("gyre import"), "{text}");
     }
 }

@@ -10,7 +10,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::{recomputed, set};
+use crate::common::{copy_with_fresh_trees, set};
 use gyre_storage::tree::PrefixRange;
 use gyre_storage::{FsyncPolicy, KeyRef, SLOTS, Store, StoreOptions, UnixMillis, ValueView};
 
@@ -34,8 +34,8 @@ fn key(commit: u64, row: u64) -> Vec<u8> {
 #[test]
 fn victim() {
     let Ok(dir) = std::env::var(DIR_VARIABLE) else { return };
-    let always = std::env::var(POLICY_VARIABLE).is_ok_and(|policy| policy == "always");
-    let fsync = if always { FsyncPolicy::Always } else { FsyncPolicy::EverySecond };
+    let is_fsync_always = std::env::var(POLICY_VARIABLE).is_ok_and(|policy| policy == "always");
+    let fsync = if is_fsync_always { FsyncPolicy::Always } else { FsyncPolicy::EverySecond };
     let store = Store::open(&options(Path::new(&dir), fsync)).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| while store.refresh_tree(100).is_ok() {});
@@ -59,7 +59,7 @@ fn commit_rows(store: &Store) {
 
 /// Kills a victim after about `commit_count` acknowledgments, and returns the number of the last acknowledged
 /// commit.
-fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
+fn kill_after(dir: &Path, policy: &str, commit_count: u64) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["kill::victim", "--exact", "--nocapture", "--test-threads=1"])
         .env(DIR_VARIABLE, dir)
@@ -69,31 +69,34 @@ fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let mut last = 0;
+    let mut last_acknowledged = 0;
     let parse_ack =
         |line: String| line.rsplit_once("acknowledged ").and_then(|(_, number)| number.parse().ok());
-    while last < commits {
+    while last_acknowledged < commit_count {
         let line = lines.next().expect("the child process should still be running").unwrap();
-        last = parse_ack(line).unwrap_or(last);
+        last_acknowledged = parse_ack(line).unwrap_or(last_acknowledged);
     }
     child.kill().unwrap();
     // Lines printed before the kill also count as acknowledged; an incomplete last line does not.
     for line in lines.map_while(Result::ok) {
-        last = parse_ack(line).filter(|number| *number == last + 1).unwrap_or(last);
+        last_acknowledged =
+            parse_ack(line).filter(|number| *number == last_acknowledged + 1).unwrap_or(last_acknowledged);
     }
     child.wait().unwrap();
-    last
+    last_acknowledged
 }
 
-fn check(dir: &Path, acknowledged: u64) {
+fn check_store(dir: &Path, last_acknowledged: u64) {
     let store = Store::open(&options(dir, FsyncPolicy::EverySecond)).unwrap();
-    let oldest = acknowledged.saturating_sub(4_999).max(1);
-    for commit in oldest..=acknowledged {
+    let oldest_commit = last_acknowledged.saturating_sub(4_999).max(1);
+    for commit in oldest_commit..=last_acknowledged {
         for row in 0..ROWS_PER_COMMIT {
             let record = store.read(KeyRef::new(0, &key(commit, row))).unwrap();
             // The value may be newer than `commit`: a commit that was not acknowledged may have overwritten
             // it.
-            let Some(ValueView::Bytes(value)) = record.view(UnixMillis(0)) else { panic!("commit {commit} was lost") };
+            let Some(ValueView::Bytes(value)) = record.view(UnixMillis(0)) else {
+                panic!("commit {commit} was lost")
+            };
             let value: u64 = std::str::from_utf8(value).unwrap().parse().unwrap();
             assert!(value >= commit, "acknowledged {commit}, found {value}");
         }
@@ -102,41 +105,41 @@ fn check(dir: &Path, acknowledged: u64) {
 }
 
 fn check_trees(store: &Store) {
-    let before = store.tree_stats();
+    let stats_before = store.tree_stats();
     let slots: Vec<PrefixRange> = (0..SLOTS).map(PrefixRange::of_slot).collect();
     assert_eq!(
         store.range_digests(&slots).unwrap(),
-        recomputed(store).range_digests(&slots).unwrap(),
-        "{before:?}"
+        copy_with_fresh_trees(store).range_digests(&slots).unwrap(),
+        "{stats_before:?}"
     );
-    assert_eq!(before.stale_slots, 0, "a kill must not make any slot need a full rehash");
+    assert_eq!(stats_before.stale_slots, 0, "a kill must not make any slot need a full rehash");
 }
 
 #[test]
 fn a_kill_loses_no_acknowledged_write_with_appendfsync_everysec() {
     let dir = tempfile::tempdir().unwrap();
-    for commits in [1, 500, 20_000] {
-        let acknowledged = kill_after(dir.path(), "everysec", commits);
-        assert!(acknowledged >= commits);
-        check(dir.path(), acknowledged);
+    for commit_count in [1, 500, 20_000] {
+        let last_acknowledged = kill_after(dir.path(), "everysec", commit_count);
+        assert!(last_acknowledged >= commit_count);
+        check_store(dir.path(), last_acknowledged);
     }
 }
 
 #[test]
 fn a_kill_loses_no_acknowledged_write_with_appendfsync_always() {
     let dir = tempfile::tempdir().unwrap();
-    for commits in [1, 200] {
-        let acknowledged = kill_after(dir.path(), "always", commits);
-        assert!(acknowledged >= commits);
-        check(dir.path(), acknowledged);
+    for commit_count in [1, 200] {
+        let last_acknowledged = kill_after(dir.path(), "always", commit_count);
+        assert!(last_acknowledged >= commit_count);
+        check_store(dir.path(), last_acknowledged);
     }
 }
 
 #[test]
 fn merkle_trees_are_correct_after_a_kill_at_any_moment() {
     let dir = tempfile::tempdir().unwrap();
-    for kill in 0..25 {
-        kill_after(dir.path(), if kill % 5 == 4 { "always" } else { "everysec" }, 1 + kill * 37 % 700);
+    for round in 0..25 {
+        kill_after(dir.path(), if round % 5 == 4 { "always" } else { "everysec" }, 1 + round * 37 % 700);
         check_trees(&Store::open(&options(dir.path(), FsyncPolicy::EverySecond)).unwrap());
     }
 }

@@ -48,13 +48,13 @@ fn read_projection(store: &Store, ids: &[ElementId]) -> Record {
 
 fn an_uncached_large_collection_is_readable_only_by_a_projection_or_a_blocking_read(disk: &Disk) {
     let (store, key) = (open(disk), KeyRef::new(0, KEY));
-    let all: Vec<(ElementId, bool)> =
+    let all_elements: Vec<(ElementId, bool)> =
         (0..9).map(|number| (element_id(ElementKind::Set, number), true)).collect();
-    write_elements(&store, 1, &all[..3]);
+    write_elements(&store, 1, &all_elements[..3]);
     drop(store);
     let store = open(disk);
     assert!(store.read_unless_large(key, true).unwrap().is_some(), "a small collection is read directly");
-    write_elements(&store, 2, &all[3..]);
+    write_elements(&store, 2, &all_elements[3..]);
     drop(store);
     let store = open(disk);
     assert!(store.try_read(key).unwrap().is_none() && store.read_unless_large(key, true).unwrap().is_none());
@@ -95,21 +95,26 @@ fn a_projection_is_the_same_whether_it_is_read_from_the_cache_or_from_disk(disk:
         if number % 9 > 0 {
             continue;
         }
-        let wanted = [
+        let requested_ids = [
             id_at(ElementKind::Hash, number),
             id_at(ElementKind::Set, number + 1),
             id_at(ElementKind::Set, number + 2),
         ];
-        let projections =
-            |store: &Store| [&wanted[..], &wanted[..1], &[]].map(|ids| read_projection(store, ids));
+        let projections = |store: &Store| {
+            [&requested_ids[..], &requested_ids[..1], &[]].map(|ids| read_projection(store, ids))
+        };
         drop(store);
-        let cold = projections(&disk.open_with(|options| options.row_cache_bytes = 0).unwrap());
+        let from_disk = projections(&disk.open_with(|options| options.row_cache_bytes = 0).unwrap());
         store = open(disk);
-        let whole = read(&store, KEY);
-        for (warm, cold) in projections(&store).into_iter().zip(cold) {
-            assert_eq!((warm.digest(), &warm), (cold.digest(), &cold), "{number}");
-            assert_eq!(Record::decode(warm.encoded()).unwrap(), warm);
-            assert_eq!(whole.kind(UnixMillis(1)), warm.kind(UnixMillis(1)), "{number}");
+        let whole_record = read(&store, KEY);
+        for (from_cache, from_disk) in projections(&store).into_iter().zip(from_disk) {
+            assert_eq!((from_cache.digest(), &from_cache), (from_disk.digest(), &from_disk), "{number}");
+            assert_eq!(Record::decode(from_cache.encoded()).unwrap(), from_cache);
+            assert_eq!(
+                whole_record.collection_kind(UnixMillis(1)),
+                from_cache.collection_kind(UnixMillis(1)),
+                "{number}"
+            );
         }
     }
 }
@@ -133,13 +138,13 @@ fn a_projection_includes_a_long_string_that_hides_the_collection(disk: &Disk) {
 
 fn a_continuously_written_collection_can_be_cached(disk: &Disk) {
     let (store, key) = (open(disk), KeyRef::new(0, KEY));
-    let all: Vec<(ElementId, bool)> =
+    let all_elements: Vec<(ElementId, bool)> =
         (0..200).map(|number| (element_id(ElementKind::Set, number), true)).collect();
-    write_elements(&store, 1, &all);
+    write_elements(&store, 1, &all_elements);
     drop(store);
     let store = open(disk);
     let is_done = AtomicBool::default();
-    let (started_sender, started) = mpsc::channel();
+    let (started_sender, started_receiver) = mpsc::channel();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut hlc = 2;
@@ -153,26 +158,26 @@ fn a_continuously_written_collection_can_be_cached(disk: &Disk) {
                 let _ = started_sender.send(());
             }
         });
-        started.recv().unwrap();
-        let is_warm = (0..1_000).any(|_| {
-            store.warm(key).unwrap();
+        started_receiver.recv().unwrap();
+        let is_cached = (0..1_000).any(|_| {
+            store.warm_cache(key).unwrap();
             store.try_read(key).unwrap().is_some()
         });
         is_done.store(true, Ordering::SeqCst);
-        assert!(is_warm);
+        assert!(is_cached);
     });
-    let warm = store.try_read(key).unwrap().unwrap();
+    let from_cache = store.try_read(key).unwrap().unwrap();
     drop(store);
-    assert_eq!(open(disk).read(key).unwrap(), warm);
+    assert_eq!(open(disk).read(key).unwrap(), from_cache);
 }
 
 fn a_size_measurement_counts_elements_and_removes_the_elements_of_deleted_collections(disk: &Disk) {
     let store = open(disk);
     let request = MeasureRequest {
         from: 0,
-        keys: 9,
+        keys_max: 9,
         now: UnixMillis(0),
-        selected: SlotSet::default(),
+        selected_slots: SlotSet::default(),
         with_samples: false,
     };
     let sizes = [1, 2, 3, 4, 5, 6].map(|number| {

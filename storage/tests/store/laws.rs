@@ -2,7 +2,7 @@
 //! laws on whole stores, with random sequences of rows. Every engine must end up with the same records,
 //! regardless of the order of the rows, how often they arrive, and how they are split into batches.
 
-use crate::common::{self, Disk, commit, live_keys, set, state, version};
+use crate::common::{self, Disk, commit, live_key_count, scan_all_records, set, version};
 use gyre_storage::siblings::{Sibling, SiblingSet};
 use gyre_storage::{Body, Cell, KeyRef, Record, Row, Store, SweepPass, UnixMillis, ValueView, Version};
 use proptest::prelude::*;
@@ -56,7 +56,7 @@ fn sweep_expiring_values(set: &[u8]) -> &'static [u8] {
         let is_swept = sibling.expiry.is_some();
         swept.put(Sibling { is_swept, value: if is_swept { b"" } else { sibling.value }, ..*sibling });
     }
-    set.seen().iter().for_each(|dot| swept.observe(dot));
+    set.version_vector().iter().for_each(|dot| swept.observe(dot));
     let mut bytes = Vec::new();
     swept.encode(&mut bytes);
     Vec::leak(bytes)
@@ -65,10 +65,11 @@ fn sweep_expiring_values(set: &[u8]) -> &'static [u8] {
 /// The row of `actor`'s sibling cell at timestamp `hlc`. The row's causal context covers the writes of all
 /// three actors up to timestamp `hlc - 3`. The row's base version increases with `hlc`. Some values expire.
 fn siblings(template: Row<'static>, actor: u64, hlc: u64) -> Row<'static> {
-    let seen = [1, 2, 3].map(|other| (other, hlc.saturating_sub(3)));
+    let context_entries = [1, 2, 3].map(|context_actor| (context_actor, hlc.saturating_sub(3)));
     let expiry = hlc.is_multiple_of(2).then_some(hlc * 100);
     let value = VALUES[hlc as usize % 4];
-    let row = common::siblings(b"", actor, hlc, version(hlc / 2, 1), &seen, &[(hlc, expiry, value)]);
+    let row =
+        common::siblings(b"", actor, hlc, version(hlc / 2, 1), &context_entries, &[(hlc, expiry, value)]);
     Row { cell: row.cell, body: row.body, ..template }
 }
 
@@ -102,13 +103,13 @@ fn sweep(store: &Store) {
 /// Checks that reads and key counts agree with the result of a scan. The comparison ignores counter cells
 /// that the key's register has superseded.
 fn check_reads_match_scan(store: &Store) {
-    let state = state(store);
+    let state = scan_all_records(store);
     for db in 0..2 {
-        let live = state
+        let live_count = state
             .iter()
             .filter(|(key_db, _, record)| *key_db == db && record.view(AFTER_EXPIRY).is_some())
             .count();
-        assert_eq!(live_keys(store, db, AFTER_EXPIRY), live as u64);
+        assert_eq!(live_key_count(store, db, AFTER_EXPIRY), live_count as u64);
         for key in KEYS {
             let scanned = state.iter().find(|(d, k, _)| *d == db && k == key).map(|(_, _, record)| record);
             let read = store.read(KeyRef::new(db, key)).unwrap();
@@ -124,35 +125,39 @@ fn check_laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usiz
     let [first, second, third] = [disk(), disk(), disk()];
     let in_order = first.open();
     apply(&in_order, rows, batch_rows);
-    let expected = state(&in_order);
+    let expected = scan_all_records(&in_order);
     let reordered = second.open();
     apply(&reordered, shuffled, batch_rows + 1);
-    assert_eq!(final_state(&state(&reordered)), final_state(&expected), "order and batching do not matter");
+    assert_eq!(
+        final_state(&scan_all_records(&reordered)),
+        final_state(&expected),
+        "order and batching do not matter"
+    );
     let repeated = third.open();
     apply(&repeated, shuffled, 2);
     sweep(&repeated);
     apply(&repeated, rows, 3);
     assert_eq!(
-        final_state(&state(&repeated)),
+        final_state(&scan_all_records(&repeated)),
         final_state(&expected),
         "applying rows again changes nothing, even after a sweep"
     );
     for store in [&in_order, &reordered, &repeated] {
         check_reads_match_scan(store);
         sweep(store);
-        assert!(store.expired(AFTER_EXPIRY, 1).unwrap().is_empty());
+        assert!(store.due_entries(AFTER_EXPIRY, 1).unwrap().is_empty());
     }
-    let expected = state(&in_order);
+    let expected = scan_all_records(&in_order);
     for store in [&in_order, &reordered, &repeated] {
-        assert_eq!(state(store), expected, "after sweeping, all stores are byte-identical");
+        assert_eq!(scan_all_records(store), expected, "after sweeping, all stores are byte-identical");
         check_reads_match_scan(store);
         store.compact().unwrap();
-        assert_eq!(state(store), expected, "compaction changes nothing");
+        assert_eq!(scan_all_records(store), expected, "compaction changes nothing");
     }
 }
 
 /// Random rows, the same rows shuffled, and a number of rows per batch.
-fn history() -> impl Strategy<Value = (Vec<Row<'static>>, Vec<Row<'static>>, usize)> {
+fn any_history() -> impl Strategy<Value = (Vec<Row<'static>>, Vec<Row<'static>>, usize)> {
     prop::collection::vec(any_row(), 1..40)
         .prop_flat_map(|rows| (Just(rows.clone()), Just(rows).prop_shuffle(), 1..6usize))
 }
@@ -161,7 +166,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn applying_rows_is_commutative_associative_and_idempotent((rows, shuffled, batch_rows) in history()) {
+    fn applying_rows_is_commutative_associative_and_idempotent((rows, shuffled, batch_rows) in any_history()) {
         check_laws(&rows, &shuffled, batch_rows, Disk::memory);
     }
 
@@ -193,12 +198,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn the_laws_of_applying_rows_hold_on_rocksdb((rows, shuffled, batch_rows) in history()) {
+    fn the_laws_of_applying_rows_hold_on_rocksdb((rows, shuffled, batch_rows) in any_history()) {
         check_laws(&rows, &shuffled, batch_rows, Disk::rocks);
     }
 
     #[test]
-    fn engines_agree_on_random_histories((rows, _, batch_rows) in history(), flush_version in 0..12u64) {
+    fn engines_agree_on_random_histories((rows, _, batch_rows) in any_history(), flush_version in 0..12u64) {
         let [memory, rocks] = [Disk::memory(), Disk::rocks()];
         let stores = [memory.open(), rocks.open()];
         let half = rows.len() / 2;
@@ -208,17 +213,17 @@ proptest! {
             store.compact().unwrap();
             apply(store, &rows[half..], batch_rows);
         }
-        prop_assert_eq!(state(&stores[0]), state(&stores[1]));
+        prop_assert_eq!(scan_all_records(&stores[0]), scan_all_records(&stores[1]));
         let now = UnixMillis(500);
         prop_assert_eq!(
-            live_keys(&stores[0], 0, now),
-            live_keys(&stores[1], 0, now)
+            live_key_count(&stores[0], 0, now),
+            live_key_count(&stores[1], 0, now)
         );
-        prop_assert_eq!(stores[0].expired(now, 100).unwrap(), stores[1].expired(now, 100).unwrap());
+        prop_assert_eq!(stores[0].due_entries(now, 100).unwrap(), stores[1].due_entries(now, 100).unwrap());
         for store in &stores {
             check_reads_match_scan(store);
         }
         drop(stores);
-        prop_assert_eq!(state(&memory.open()), state(&rocks.open()));
+        prop_assert_eq!(scan_all_records(&memory.open()), scan_all_records(&rocks.open()));
     }
 }

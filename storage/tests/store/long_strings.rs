@@ -2,7 +2,7 @@
 //! The split is invisible to readers, regardless of the order in which rows arrive, and even if a crash loses
 //! some parts.
 
-use crate::common::{Disk, commit, contract, delete, expiring, live_keys, read, set};
+use crate::common::{Disk, commit, contract, delete, expiring, live_key_count, read, set};
 use gyre_storage::{
     Cell, ElementId, ElementKind, KeyRef, PREFIX_END, Patch, Row, Store, SweepPass, UnixMillis, ValueView,
 };
@@ -23,7 +23,7 @@ contract! {
 
 /// A string whose bytes depend on their position, so that misplaced parts are detected.
 fn long_string(seed: u64, bytes: usize) -> Vec<u8> {
-    (0..bytes as u64).map(|at| (at.wrapping_mul(seed | 1) >> 7) as u8).collect()
+    (0..bytes as u64).map(|position| (position.wrapping_mul(seed | 1) >> 7) as u8).collect()
 }
 
 fn has_value(store: &Store, key: &[u8], value: &[u8]) -> bool {
@@ -43,8 +43,8 @@ fn long_strings_are_read_like_short_ones(disk: &Disk) {
         let key = [b'k', hlc as u8];
         commit(&store, &[set(&key, hlc, &value), set(&[key[0], key[1], 0], hlc, b"neighbor")]);
         assert!(has_value(&store, &key, &value), "{bytes} bytes");
-        let versions = store.read_versions(KeyRef::new(0, &key)).unwrap();
-        assert_eq!(versions.digest(), read(&store, &key).digest());
+        let record_without_value = store.read_versions(KeyRef::new(0, &key)).unwrap();
+        assert_eq!(record_without_value.digest(), read(&store, &key).digest());
         assert!(has_value(&store, &key, &value), "a record read without its string is not cached");
     }
     let page = store.scan(None, 0, PREFIX_END, 100, usize::MAX, true).unwrap();
@@ -53,7 +53,7 @@ fn long_strings_are_read_like_short_ones(disk: &Disk) {
     let page = store.scan(None, 0, PREFIX_END, 100, usize::MAX, false).unwrap();
     assert_eq!(page.entries.len(), 8);
     assert!(page.entries.iter().all(|(_, _, record)| record.encoded().len() < 100));
-    assert_eq!(live_keys(&store, 0, NOW), 8);
+    assert_eq!(live_key_count(&store, 0, NOW), 8);
 }
 
 fn the_newest_long_string_wins_regardless_of_arrival_order(disk: &Disk) {
@@ -86,7 +86,7 @@ fn sweeping_an_expired_long_string_frees_its_parts(disk: &Disk) {
     let value = long_string(1, 3 * PART_BYTES);
     commit(&store, &[expiring(b"k", 1, &value, 500), expiring(b"later", 2, &value, 2_000)]);
     let step = store.sweep(SweepPass::default(), NOW, 100).unwrap();
-    assert_eq!((step.swept, step.bytes_freed), (1, value.len() as u64));
+    assert_eq!((step.rows_swept, step.bytes_freed), (1, value.len() as u64));
     assert!(read(&store, b"k").view(NOW).is_none() && has_value(&store, b"later", &value));
     assert_eq!(entry_count(&store), 5);
 }
@@ -129,7 +129,7 @@ fn a_string_rewritten_as_chunks_is_read_without_its_original_parts(disk: &Disk) 
     assert!(record.bytes() < 1_000);
     let step = store.sweep(SweepPass::default(), NOW, 100).unwrap();
     assert_eq!(
-        (step.expired, step.swept),
+        (step.expired, step.rows_swept),
         (vec![(0, b"k".to_vec())], 1),
         "the primary must delete the chunks"
     );
@@ -138,17 +138,23 @@ fn a_string_rewritten_as_chunks_is_read_without_its_original_parts(disk: &Disk) 
 #[test]
 fn a_crash_while_writing_parts_preserves_the_old_string() {
     let (old, new) = (long_string(1, 3 * PART_BYTES), long_string(2, 3 * PART_BYTES));
-    for surviving in 0..4 {
+    for surviving_batches in 0..4 {
         let disk = Disk::memory();
         let store = disk.open();
         commit(&store, &[set(b"k", 1, &old)]);
         store.sync().unwrap();
         commit(&store, &[set(b"k", 2, &new)]);
         drop(store);
-        disk.crash(surviving);
+        disk.crash(surviving_batches);
         let store = disk.open();
-        assert!(has_value(&store, b"k", &old), "the old string must be readable if {surviving} new parts survive");
+        assert!(
+            has_value(&store, b"k", &old),
+            "the old string must be readable if {surviving_batches} new parts survive"
+        );
         store.compact().unwrap();
-        assert!(has_value(&store, b"k", &old), "{surviving} new parts must not displace the old ones");
+        assert!(
+            has_value(&store, b"k", &old),
+            "{surviving_batches} new parts must not displace the old ones"
+        );
     }
 }

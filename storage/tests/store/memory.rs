@@ -14,18 +14,20 @@ fn a_batch_that_is_larger_than_a_memtable_waits_until_earlier_batches_are_flushe
         StoreOptions { row_cache_bytes: 0, memtable_bytes: MEMTABLE_BYTES, ..StoreOptions::new(dir.path()) };
     let store = Store::open(&options).unwrap();
     // The values are incompressible, so that flushing them to disk is slower than writing them to a memtable.
-    let mut state = 1_u64;
-    let mut values: Vec<u8> = Vec::with_capacity(BATCH_BYTES);
-    while values.len() < BATCH_BYTES {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        values.extend_from_slice(&state.rotate_left(29).wrapping_mul(state).to_le_bytes());
+    let mut random_state = 1_u64;
+    let mut random_bytes: Vec<u8> = Vec::with_capacity(BATCH_BYTES);
+    while random_bytes.len() < BATCH_BYTES {
+        random_state =
+            random_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        random_bytes
+            .extend_from_slice(&random_state.rotate_left(29).wrapping_mul(random_state).to_le_bytes());
     }
     let mut peak_bytes = 0;
     for version in 1..=30 {
         let keys: Vec<[u8; 1]> = (b'a'..=b'p').map(|key| [key]).collect();
         let rows: Vec<Row<'_>> = keys
             .iter()
-            .zip(values.chunks(VALUE_BYTES))
+            .zip(random_bytes.chunks(VALUE_BYTES))
             .map(|(key, value)| set(key, version, value))
             .collect();
         commit(&store, &rows);
@@ -34,6 +36,6 @@ fn a_batch_that_is_larger_than_a_memtable_waits_until_earlier_batches_are_flushe
     // The engine accepts a large batch only while the memtables hold at most four times `MEMTABLE_BYTES`. The
     // peak can therefore be that amount plus one batch. The test allows one more `MEMTABLE_BYTES` as a safety
     // margin.
-    let bound = (4 * MEMTABLE_BYTES + BATCH_BYTES + MEMTABLE_BYTES) as u64;
-    assert!(peak_bytes <= bound, "{peak_bytes} bytes in memtables, {bound} allowed");
+    let peak_bytes_max = (4 * MEMTABLE_BYTES + BATCH_BYTES + MEMTABLE_BYTES) as u64;
+    assert!(peak_bytes <= peak_bytes_max, "{peak_bytes} bytes in memtables, {peak_bytes_max} allowed");
 }

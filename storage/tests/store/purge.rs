@@ -11,7 +11,9 @@
 //!    starts a new counter, as on a key that never existed.
 //! 3. `purged`: the rows of a dead key may be removed.
 
-use crate::common::{self, Disk, commit, contract, counter, delete, expiring, read, set, state, version};
+use crate::common::{
+    self, Disk, commit, contract, counter, delete, expiring, read, scan_all_records, set, version,
+};
 use gyre_storage::siblings::PLAIN;
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
@@ -31,8 +33,8 @@ const fn hlc_at(ms: u64) -> Hlc {
 }
 
 /// The GC watermarks of the three phases, from timestamps in milliseconds.
-fn watermark(hidden: u64, counted: u64, purged: u64) -> GcWatermark {
-    GcWatermark { hidden: hlc_at(hidden), counted: hlc_at(counted), purged: hlc_at(purged) }
+fn watermark(hidden_ms: u64, counted_ms: u64, purged_ms: u64) -> GcWatermark {
+    GcWatermark { hidden: hlc_at(hidden_ms), counted: hlc_at(counted_ms), purged: hlc_at(purged_ms) }
 }
 
 contract! {
@@ -59,9 +61,9 @@ fn slot(key: &[u8]) -> Slot {
 }
 
 /// Raises the GC watermarks of the slots that contain `keys`.
-fn raise_watermarks(store: &Store, keys: &[&[u8]], to: GcWatermark) {
-    let raised: Vec<_> = keys.iter().map(|key| (slot(key), to)).collect();
-    store.raise_gc_watermarks(&raised).unwrap();
+fn raise_watermarks(store: &Store, keys: &[&[u8]], target: GcWatermark) {
+    let slot_watermarks: Vec<_> = keys.iter().map(|key| (slot(key), target)).collect();
+    store.raise_gc_watermarks(&slot_watermarks).unwrap();
 }
 
 /// Purges the dead keys of the slot that contains `key`.
@@ -71,7 +73,7 @@ fn purge(store: &Store, key: &[u8]) -> PurgeStep {
 
 /// The number of keys that have rows on disk, including dead keys that have not been purged yet.
 fn keys_on_disk(store: &Store) -> usize {
-    state(store).len()
+    scan_all_records(store).len()
 }
 
 /// The Merkle digest of all keys in the store.
@@ -91,16 +93,16 @@ fn gc_phases_first_hide_a_dead_key_and_then_remove_it(disk: &Disk) {
     assert!(purge_marker.register().unwrap().is_expired(UnixMillis(0)), "a purge marker counts as expired");
     raise_watermarks(&store, &[b"k"], watermark(6, 6, 0));
     assert!(read(&store, b"k").is_absent(), "an increment treats the key as new");
-    assert_eq!(purge(&store, b"k").rows, 0);
+    assert_eq!(purge(&store, b"k").rows_purged, 0);
     raise_watermarks(&store, &[b"k"], watermark(6, 6, 6));
     assert_eq!(keys_on_disk(&store), 2);
     let step = purge(&store, b"k");
-    assert_eq!((step.keys, step.rows, step.busy, step.next), (1, 2, 0, None));
+    assert_eq!((step.keys_purged, step.rows_purged, step.keys_skipped, step.next), (1, 2, 0, None));
     assert_eq!(keys_on_disk(&store), 1);
     // A delayed repair delivers the tombstone again. The tombstone is hidden, and the next purge removes it.
     commit(&store, &[delete(b"k", ms(6))]);
     assert!(read(&store, b"k").is_absent());
-    assert_eq!(purge(&store, b"k").keys, 1);
+    assert_eq!(purge(&store, b"k").keys_purged, 1);
     commit(&store, &[set(b"k", ms(9), b"again")]);
     assert_eq!(read(&store, b"k").view(UnixMillis(0)), Some(ValueView::Bytes(b"again")));
 }
@@ -147,12 +149,15 @@ fn live_keys_and_newer_rows_are_not_purged(disk: &Disk) {
     // Only the sixth key, `expired`, is dead at the GC watermark.
     for (key, before) in keys.iter().zip(&before).take(5) {
         assert_eq!(&read(&store, key), before, "{}", String::from_utf8_lossy(key));
-        assert_eq!(purge(&store, key).rows, 0);
+        assert_eq!(purge(&store, key).rows_purged, 0);
     }
     assert!(read(&store, b"expired").is_absent());
-    assert_eq!(purge(&store, b"expired").keys, 1, "purging does not need the expiry sweeper");
-    assert!(store.expired(UnixMillis(20), 9).unwrap().is_empty(), "the expiry index entry is removed too");
-    assert_eq!(store.expired(UnixMillis(21), 9).unwrap().len(), 1);
+    assert_eq!(purge(&store, b"expired").keys_purged, 1, "purging does not need the expiry sweeper");
+    assert!(
+        store.due_entries(UnixMillis(20), 9).unwrap().is_empty(),
+        "the expiry index entry is removed too"
+    );
+    assert_eq!(store.due_entries(UnixMillis(21), 9).unwrap().len(), 1);
 }
 
 fn all_rows_of_a_dead_key_are_purged_together(disk: &Disk) {
@@ -165,7 +170,11 @@ fn all_rows_of_a_dead_key_are_purged_together(disk: &Disk) {
     commit(&store, &[delete(b"k", ms(6))]);
     raise_watermarks(&store, &[b"k"], watermark(9, 9, 9));
     let step = purge(&store, b"k");
-    assert_eq!((step.keys, step.rows), (1, 6), "3 values, 2 counter cells and the tombstone are removed");
+    assert_eq!(
+        (step.keys_purged, step.rows_purged),
+        (1, 6),
+        "3 values, 2 counter cells and the tombstone are removed"
+    );
     assert_eq!(keys_on_disk(&store), 0);
     store.compact().unwrap();
     drop(store);
@@ -173,30 +182,33 @@ fn all_rows_of_a_dead_key_are_purged_together(disk: &Disk) {
 }
 
 fn a_new_counter_on_a_dead_key_survives_the_purge(disk: &Disk) {
-    let [purged, unpurged] = [disk.open(), Disk::memory().open()];
-    for store in [&purged, &unpurged] {
+    let [purged_store, unpurged_store] = [disk.open(), Disk::memory().open()];
+    for store in [&purged_store, &unpurged_store] {
         commit(
             store,
             &[set(b"n", ms(1), b"100"), counter(b"n", 1, ms(2), Version::ZERO, 50), delete(b"n", ms(3))],
         );
         raise_watermarks(store, &[b"n"], watermark(5, 5, 5));
     }
-    purge(&purged, b"n");
-    for store in [&purged, &unpurged] {
+    purge(&purged_store, b"n");
+    for store in [&purged_store, &unpurged_store] {
         commit(store, &[counter(b"n", 2, ms(8), Version::ZERO, 7)]);
         assert_eq!(read(store, b"n").view(UnixMillis(0)), Some(ValueView::Integer(7)));
     }
-    assert_eq!(read(&purged, b"n"), read(&unpurged, b"n"));
-    assert_eq!(digest(&purged), digest(&unpurged));
+    assert_eq!(read(&purged_store, b"n"), read(&unpurged_store, b"n"));
+    assert_eq!(digest(&purged_store), digest(&unpurged_store));
     // A replica that has not received the counter yet returns either a purge marker or an absent record.
     // Merging either of them with the up-to-date record keeps the counter.
     let purge_marker = Record::from_row(&delete(b"n", ms(3))).apply_gc_watermark(hlc_at(5));
-    for lagging in [purge_marker, Record::ABSENT] {
-        let merged = [lagging.merge(&read(&purged, b"n")), read(&purged, b"n").merge(&lagging)];
-        assert_eq!(merged, [read(&purged, b"n"), read(&purged, b"n")]);
+    for lagging_record in [purge_marker, Record::ABSENT] {
+        let merged = [
+            lagging_record.merge(&read(&purged_store, b"n")),
+            read(&purged_store, b"n").merge(&lagging_record),
+        ];
+        assert_eq!(merged, [read(&purged_store, b"n"), read(&purged_store, b"n")]);
     }
-    assert_eq!(purge(&unpurged, b"n").rows, 3, "only the three old rows are removed");
-    assert_eq!(read(&unpurged, b"n").view(UnixMillis(0)), Some(ValueView::Integer(7)));
+    assert_eq!(purge(&unpurged_store, b"n").rows_purged, 3, "only the three old rows are removed");
+    assert_eq!(read(&unpurged_store, b"n").view(UnixMillis(0)), Some(ValueView::Integer(7)));
 }
 
 fn a_new_counter_on_a_dead_key_appears_in_scans_and_in_the_key_count(disk: &Disk) {
@@ -206,8 +218,8 @@ fn a_new_counter_on_a_dead_key_appears_in_scans_and_in_the_key_count(disk: &Disk
     commit(&store, &[counter(b"n", 2, ms(8), Version::ZERO, 7)]);
     // The first iteration checks the key before the purge, and the second checks it afterward.
     for _ in 0..2 {
-        let found = store.live_keys(0, 0, PREFIX_END, 9, 1_000, UnixMillis(0)).unwrap().keys;
-        assert_eq!((found.len(), found[0].digest), (1, read(&store, b"n").digest()));
+        let found_keys = store.live_keys(0, 0, PREFIX_END, 9, 1_000, UnixMillis(0)).unwrap().keys;
+        assert_eq!((found_keys.len(), found_keys[0].digest), (1, read(&store, b"n").digest()));
         assert_eq!(store.count_keys(&SlotSet::all(), UnixMillis(0)).unwrap()[0].keys, 1);
         raise_watermarks(&store, &[b"n"], watermark(5, 5, 5));
         purge(&store, b"n");
@@ -232,12 +244,9 @@ fn superseded_counter_cells_of_live_keys_are_purged(disk: &Disk) {
     commit(&store, &[set(b"n", ms(3), b"10"), counter(b"n", 2, ms(4), version(ms(3), 1), 1)]);
     raise_watermarks(&store, &[b"n"], watermark(5, 5, 5));
     let step = purge(&store, b"n");
-    assert_eq!((step.keys, step.rows), (0, 2));
-    let remaining = read(&store, b"n");
-    assert_eq!(
-        (remaining.counters().count(), remaining.view(UnixMillis(0))),
-        (1, Some(ValueView::Integer(11)))
-    );
+    assert_eq!((step.keys_purged, step.rows_purged), (0, 2));
+    let record = read(&store, b"n");
+    assert_eq!((record.counters().count(), record.view(UnixMillis(0))), (1, Some(ValueView::Integer(11))));
 }
 
 /// The row of `actor`'s sibling cell of the key `k`. `causal_context` consists of (actor, event) pairs, where
@@ -247,11 +256,11 @@ fn siblings(
     actor: u64,
     hlc: u64,
     base: Version,
-    seen: &[(u64, u64)],
+    causal_context: &[(u64, u64)],
     values: &[(u64, Option<u64>)],
 ) -> Row<'static> {
     let values: Vec<_> = values.iter().map(|&(event, expiry)| (event, expiry, &b"v"[..])).collect();
-    common::siblings(b"k", actor, hlc, base, seen, &values)
+    common::siblings(b"k", actor, hlc, base, causal_context, &values)
 }
 
 fn a_key_is_dead_once_all_its_siblings_are_deleted_or_expired(disk: &Disk) {
@@ -259,7 +268,7 @@ fn a_key_is_dead_once_all_its_siblings_are_deleted_or_expired(disk: &Disk) {
     let base = version(ms(1), 1);
     commit(&store, &[set(b"k", ms(1), b"v"), siblings(1, ms(2), base, &[], &[(ms(2), Some(4))])]);
     raise_watermarks(&store, &[b"k"], watermark(9, 9, 9));
-    assert_eq!(purge(&store, b"k").keys, 0, "no sibling has replaced the value written by `set`");
+    assert_eq!(purge(&store, b"k").keys_purged, 0, "no sibling has replaced the value written by `set`");
     assert_eq!(read(&store, b"k").view(UnixMillis(99)), Some(ValueView::Bytes(b"v")));
     // `PLAIN` is the actor of writes that have no causal context, such as the `set` above. The causal context
     // of the next sibling includes that write, so the sibling replaces the written value. The sibling then
@@ -267,7 +276,7 @@ fn a_key_is_dead_once_all_its_siblings_are_deleted_or_expired(disk: &Disk) {
     commit(&store, &[siblings(1, ms(5), base, &[(PLAIN, ms(1))], &[(ms(5), Some(7))])]);
     assert!(read(&store, b"k").is_absent());
     let step = purge(&store, b"k");
-    assert_eq!((step.keys, step.rows, keys_on_disk(&store)), (1, 3, 0));
+    assert_eq!((step.keys_purged, step.rows_purged, keys_on_disk(&store)), (1, 3, 0));
     assert_eq!(digest(&store).keys, 0);
 }
 
@@ -275,32 +284,33 @@ fn only_superseded_sibling_cells_are_purged(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[siblings(1, ms(2), Version::ZERO, &[], &[(ms(2), None)])]);
     commit(&store, &[siblings(2, ms(3), Version::ZERO, &[], &[(ms(3), None)])]);
-    let seen = [(1, ms(2)), (2, ms(3))];
-    commit(&store, &[siblings(3, ms(4), Version::ZERO, &seen, &[(ms(4), None)])]);
+    let causal_context = [(1, ms(2)), (2, ms(3))];
+    commit(&store, &[siblings(3, ms(4), Version::ZERO, &causal_context, &[(ms(4), None)])]);
     let before = (read(&store, b"k"), digest(&store));
     raise_watermarks(&store, &[b"k"], watermark(2, 2, 2));
-    assert_eq!(purge(&store, b"k").rows, 1, "only rows up to the GC watermark are purged");
+    assert_eq!(purge(&store, b"k").rows_purged, 1, "only rows up to the GC watermark are purged");
     raise_watermarks(&store, &[b"k"], watermark(9, 9, 9));
     let step = purge(&store, b"k");
-    assert_eq!((step.keys, step.rows), (0, 1));
+    assert_eq!((step.keys_purged, step.rows_purged), (0, 1));
     assert_eq!((read(&store, b"k"), digest(&store)), before);
     assert_eq!(read(&store, b"k").sibling_cells().count(), 1);
 }
 
 fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
-    let [hiding, showing, empty] = [disk.open(), Disk::memory().open(), Disk::memory().open()];
-    for store in [&hiding, &showing] {
+    let [hiding_store, lagging_store, empty_store] =
+        [disk.open(), Disk::memory().open(), Disk::memory().open()];
+    for store in [&hiding_store, &lagging_store] {
         commit(store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
     }
-    raise_watermarks(&hiding, &[b"k"], watermark(5, 0, 0));
+    raise_watermarks(&hiding_store, &[b"k"], watermark(5, 0, 0));
     // `hiding_store` already hides the tombstone, while `lagging_store` still returns it. A sibling that
     // `hiding_store` writes must have a base that is newer than the tombstone. With the base `Version::ZERO`,
     // `lagging_store` would treat the sibling as deleted by the tombstone.
-    let purge_marker = read(&hiding, b"k");
+    let purge_marker = read(&hiding_store, b"k");
     let base = purge_marker.sibling_state().base;
-    assert!(purge_marker.is_purge_marker() && base > read(&showing, b"k").base());
+    assert!(purge_marker.is_purge_marker() && base > read(&lagging_store, b"k").base());
     let row = siblings(1, ms(9), base, &[], &[(ms(9), None)]);
-    for store in [&hiding, &showing, &empty] {
+    for store in [&hiding_store, &lagging_store, &empty_store] {
         commit(store, &[row]);
         assert_eq!(read(store, b"k").view(UnixMillis(0)), Some(ValueView::Bytes(b"v")));
     }
@@ -310,43 +320,46 @@ fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
     raise_watermarks(&store, &[b"k"], watermark(5, 5, 0));
     assert!(read(&store, b"k").is_absent());
     commit(&store, &[siblings(1, ms(9), Version::ZERO, &[], &[(ms(9), None)])]);
-    let visible = read(&store, b"k");
-    assert_eq!(visible.view(UnixMillis(0)), Some(ValueView::Bytes(b"v")));
+    let record_before_purge = read(&store, b"k");
+    assert_eq!(record_before_purge.view(UnixMillis(0)), Some(ValueView::Bytes(b"v")));
     raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
-    assert_eq!(purge(&store, b"k").rows, 2);
-    assert_eq!(read(&store, b"k"), visible);
+    assert_eq!(purge(&store, b"k").rows_purged, 2);
+    assert_eq!(read(&store, b"k"), record_before_purge);
 }
 
 fn merkle_digests_are_the_same_before_and_after_a_purge(disk: &Disk) {
-    let [one, other] = [disk.open(), Disk::memory().open()];
+    let [purged_store, unpurged_store] = [disk.open(), Disk::memory().open()];
     let rows =
         [delete(b"a", ms(1)), set(b"b", ms(2), b"v"), expiring(b"c", ms(1), b"v", 3), delete(b"d", ms(9))];
-    for store in [&one, &other] {
+    for store in [&purged_store, &unpurged_store] {
         commit(store, &rows);
     }
-    let before = digest(&one);
+    let before = digest(&purged_store);
     assert_eq!(before.keys, 4);
-    for store in [&one, &other] {
+    for store in [&purged_store, &unpurged_store] {
         raise_watermarks(store, &[b"a", b"b", b"c", b"d"], watermark(5, 5, 5));
     }
     for key in [b"a", b"c"] {
-        assert_eq!(purge(&one, key).keys, 1);
+        assert_eq!(purge(&purged_store, key).keys_purged, 1);
     }
-    assert_eq!((digest(&one), digest(&one).keys), (digest(&other), 2));
-    assert_eq!(one.key_states(PrefixRange::ALL, 9).unwrap(), other.key_states(PrefixRange::ALL, 9).unwrap());
+    assert_eq!((digest(&purged_store), digest(&purged_store).keys), (digest(&unpurged_store), 2));
+    assert_eq!(
+        purged_store.key_states(PrefixRange::ALL, 9).unwrap(),
+        unpurged_store.key_states(PrefixRange::ALL, 9).unwrap()
+    );
 }
 
 fn a_key_with_a_hint_is_not_purged(disk: &Disk) {
     let store = disk.open();
     let mut batch = store.batch();
     batch.push(&delete(b"k", ms(1)));
-    store.hint(&mut batch, 9, KeyRef::new(0, b"k"), version(ms(1), 1));
+    store.add_hint(&mut batch, 9, KeyRef::new(0, b"k"), version(ms(1), 1));
     store.commit(&mut batch).unwrap();
     raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
     // `busy` is the number of keys that the purge has skipped because they have hints or are being written.
-    assert_eq!((purge(&store, b"k").busy, keys_on_disk(&store)), (1, 1));
-    store.drop_hints(9, &store.hints_page(9, None, 9).unwrap()).unwrap();
-    assert_eq!((purge(&store, b"k").keys, keys_on_disk(&store)), (1, 0));
+    assert_eq!((purge(&store, b"k").keys_skipped, keys_on_disk(&store)), (1, 1));
+    store.remove_delivered_hints(9, &store.hints_page(9, None, 9).unwrap()).unwrap();
+    assert_eq!((purge(&store, b"k").keys_purged, keys_on_disk(&store)), (1, 0));
 }
 
 fn a_slot_is_purged_in_steps_of_limited_size(disk: &Disk) {
@@ -355,18 +368,18 @@ fn a_slot_is_purged_in_steps_of_limited_size(disk: &Disk) {
         commit(&store, &[delete(format!("{{tag}}{number}").as_bytes(), ms(1))]);
     }
     raise_watermarks(&store, &[b"{tag}"], watermark(5, 5, 5));
-    let (mut from, mut keys, mut steps) = (None, 0, 0);
+    let (mut from, mut purged_keys, mut steps) = (None, 0, 0);
     loop {
         let step = store.purge(slot(b"tag"), from, 30).unwrap();
-        assert!(step.scanned <= 31);
-        keys += step.keys;
+        assert!(step.keys_scanned <= 31);
+        purged_keys += step.keys_purged;
         steps += 1;
         from = step.next;
         if from.is_none() {
             break;
         }
     }
-    assert_eq!((keys, steps, keys_on_disk(&store)), (100, 4, 0));
+    assert_eq!((purged_keys, steps, keys_on_disk(&store)), (100, 4, 0));
 }
 
 fn purging_continues_across_slots_until_the_key_limit_is_reached(disk: &Disk) {
@@ -380,10 +393,10 @@ fn purging_continues_across_slots_until_the_key_limit_is_reached(disk: &Disk) {
     let slots = [b"a", b"b", b"c"].map(|tag| (slot(tag), None));
     let steps = store.purge_slots(&slots, 60).unwrap();
     assert_eq!(steps.len(), 2, "the key limit is reached before the third slot");
-    assert_eq!((steps[0].keys, steps[0].next), (40, None));
-    assert!(steps[1].keys >= 20 && steps[1].next.is_some(), "{steps:?}");
-    let rest = store.purge_slots(&[(slot(b"b"), steps[1].next), (slot(b"c"), None)], 100).unwrap();
-    assert_eq!((rest.len(), keys_on_disk(&store)), (2, 0));
+    assert_eq!((steps[0].keys_purged, steps[0].next), (40, None));
+    assert!(steps[1].keys_purged >= 20 && steps[1].next.is_some(), "{steps:?}");
+    let remaining_steps = store.purge_slots(&[(slot(b"b"), steps[1].next), (slot(b"c"), None)], 100).unwrap();
+    assert_eq!((remaining_steps.len(), keys_on_disk(&store)), (2, 0));
 }
 
 fn a_crash_undoes_the_purge_of_a_key_either_completely_or_not_at_all(disk: &Disk) {
@@ -413,9 +426,9 @@ fn a_crash_undoes_the_purge_of_a_key_either_completely_or_not_at_all(disk: &Disk
 /// have turned one of them into a tombstone.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     const KEYS: [&[u8]; 3] = [b"{t}a", b"{t}b", b"{t}c"];
-    (0..KEYS.len(), 0..4u64, 1..12u64, any::<bool>()).prop_map(|(key, kind, time, is_swept)| {
+    (0..KEYS.len(), 0..4u64, 1..12u64, any::<bool>()).prop_map(|(key_index, kind, time, is_swept)| {
         let version = version(ms(time), 4 + kind);
-        let template = Row { key: KeyRef::new(0, KEYS[key]), version, ..set(b"", 0, b"") };
+        let template = Row { key: KeyRef::new(0, KEYS[key_index]), version, ..set(b"", 0, b"") };
         // Kind 0 is a tombstone, and kind 1 is a string value. Kinds 2 and 3 are counter cells, with the kind
         // as the actor ID.
         match kind {
@@ -450,7 +463,7 @@ proptest! {
     fn replicas_agree_regardless_of_when_each_of_them_purges(
         rows in prop::collection::vec(any_row(), 1..25),
         watermark_ms in 1..12u64,
-        writes_before_purge in any::<bool>(),
+        receives_new_rows_before_purge in any::<bool>(),
     ) {
         let keys: [&[u8]; 3] = [b"{t}a", b"{t}b", b"{t}c"];
         // A counter can only be based on a register that was actually written.
@@ -465,25 +478,25 @@ proptest! {
             _ => true,
         }).collect();
         let stores: Vec<Store> = (0..3).map(|_| Disk::memory().open()).collect();
-        let (old, new): (Vec<_>, Vec<_>) =
+        let (old_rows, new_rows): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|row| row.version.hlc <= hlc_at(watermark_ms));
         // A real cluster never bases a new increment on a register that is dead at the GC watermark, so
         // discard the counter rows that have such a base.
-        let dead: Vec<Version> = keys.iter().filter_map(|key| {
-            let of_key = old.iter().filter(|row| row.key.key == *key);
-            let record = of_key.fold(Record::ABSENT, |all, row| all.merge(&Record::from_row(row)));
+        let dead_bases: Vec<Version> = keys.iter().filter_map(|key| {
+            let key_rows = old_rows.iter().filter(|row| row.key.key == *key);
+            let record = key_rows.fold(Record::ABSENT, |merged, row| merged.merge(&Record::from_row(row)));
             record.is_dead_at(hlc_at(watermark_ms)).then(|| record.base())
         }).collect();
-        let new: Vec<_> = new.into_iter().filter(|row| match row.body {
-            Body::Counter { base, .. } => !dead.contains(&base),
+        let new_rows: Vec<_> = new_rows.into_iter().filter(|row| match row.body {
+            Body::Counter { base, .. } => !dead_bases.contains(&base),
             _ => true,
         }).collect();
         // Store 0 never purges, because its `purged` watermark stays at zero. Store 1 purges both before and
         // after it receives the new rows. Store 2 purges once, either before or after it receives them.
         for (index, store) in stores.iter().enumerate() {
-            commit(store, &old);
-            if index == 2 && writes_before_purge {
-                commit(store, &new);
+            commit(store, &old_rows);
+            if index == 2 && receives_new_rows_before_purge {
+                commit(store, &new_rows);
             }
             raise_watermarks(
                 store,
@@ -491,7 +504,7 @@ proptest! {
                 watermark(watermark_ms, watermark_ms, if index > 0 { watermark_ms } else { 0 }),
             );
             store.purge(slot(b"t"), None, 100).unwrap();
-            commit(store, &new);
+            commit(store, &new_rows);
             if index == 1 {
                 store.purge(slot(b"t"), None, 1).unwrap();
                 store.sweep(SweepPass::default(), UnixMillis(20), 100).unwrap();

@@ -9,14 +9,14 @@ use gyre_storage::{KeyRef, PREFIX_END, Store};
 
 const KEYS: usize = 300;
 const WRITERS: u64 = 3;
-const COMMITS: u64 = 3_000;
+const COMMITS_PER_WRITER: u64 = 3_000;
 
 /// The state that all threads of the test share.
-struct Shared {
+struct SharedState {
     store: Store,
-    names: Vec<Vec<u8>>,
+    key_names: Vec<Vec<u8>>,
     /// The highest acknowledged version of each key.
-    acknowledged: Vec<AtomicU64>,
+    acknowledged_versions: Vec<AtomicU64>,
     /// The counter from which the writers take the timestamps of new versions.
     clock: AtomicU64,
     running_writers: AtomicU64,
@@ -36,22 +36,22 @@ impl Random {
 }
 
 /// Commits small batches of rows, and records the version of each row once its commit has returned.
-fn write(shared: &Shared, seed: u64) {
+fn run_writer(shared: &SharedState, seed: u64) {
     let mut random = Random(seed);
     let mut batch = shared.store.batch();
-    for _ in 0..COMMITS {
-        let mut rows = Vec::new();
+    for _ in 0..COMMITS_PER_WRITER {
+        let mut written_versions = Vec::new();
         for _ in 0..=random.below(4) {
-            let key = random.below(KEYS);
+            let key_index = random.below(KEYS);
             let now = shared.clock.fetch_add(1, Ordering::SeqCst) + 1;
             // About a third of the rows have an old version, as if anti-entropy had delivered them.
             let version = if random.below(3) == 0 { now.saturating_sub(500).max(1) } else { now };
-            batch.push(&set(&shared.names[key], version, &version.to_be_bytes()));
-            rows.push((key, version));
+            batch.push(&set(&shared.key_names[key_index], version, &version.to_be_bytes()));
+            written_versions.push((key_index, version));
         }
         shared.store.commit(&mut batch).unwrap();
-        for (key, version) in rows {
-            shared.acknowledged[key].fetch_max(version, Ordering::SeqCst);
+        for (key_index, version) in written_versions {
+            shared.acknowledged_versions[key_index].fetch_max(version, Ordering::SeqCst);
         }
     }
     shared.running_writers.fetch_sub(1, Ordering::SeqCst);
@@ -59,59 +59,66 @@ fn write(shared: &Shared, seed: u64) {
 
 /// Reads random keys until all writers have finished. No read may return a version that is older than an
 /// acknowledged one, or older than one that this thread has already read.
-fn read(shared: &Shared, seed: u64) {
+fn run_reader(shared: &SharedState, seed: u64) {
     let mut random = Random(seed);
-    let mut seen = vec![0; KEYS];
+    let mut newest_read_versions = vec![0; KEYS];
     while shared.running_writers.load(Ordering::SeqCst) > 0 {
-        let key = random.below(KEYS);
-        let lower_bound = shared.acknowledged[key].load(Ordering::SeqCst).max(seen[key]);
-        let key_ref = KeyRef::new(0, &shared.names[key]);
+        let key_index = random.below(KEYS);
+        let lower_bound = shared.acknowledged_versions[key_index]
+            .load(Ordering::SeqCst)
+            .max(newest_read_versions[key_index]);
+        let key_ref = KeyRef::new(0, &shared.key_names[key_index]);
         let record = match shared.store.try_read(key_ref).unwrap() {
             Some(record) => record,
             None => shared.store.read(key_ref).unwrap(),
         };
-        let found = record.base().hlc.0;
-        assert!(found >= lower_bound, "key {key}: version {found} is older than {lower_bound}");
-        seen[key] = found;
+        let read_version = record.base().hlc.0;
+        assert!(
+            read_version >= lower_bound,
+            "key {key_index}: version {read_version} is older than {lower_bound}"
+        );
+        newest_read_versions[key_index] = read_version;
     }
 }
 
 /// Scans all keys repeatedly until all writers have finished. Each scan must reflect every write that was
 /// acknowledged before the scan started.
-fn scan(shared: &Shared) {
+fn run_scanner(shared: &SharedState) {
     while shared.running_writers.load(Ordering::SeqCst) > 0 {
-        let lower_bounds: Vec<u64> = shared.acknowledged.iter().map(|a| a.load(Ordering::SeqCst)).collect();
-        let (mut next, mut found) = (Some(0), std::collections::HashMap::new());
+        let lower_bounds: Vec<u64> =
+            shared.acknowledged_versions.iter().map(|version| version.load(Ordering::SeqCst)).collect();
+        let (mut next, mut scanned_versions) = (Some(0), std::collections::HashMap::new());
         while let Some(from) = next {
             let page = shared.store.scan(Some(0), from, PREFIX_END, 50, 1 << 20, true).unwrap();
-            found.extend(page.entries.into_iter().map(|(_, key, record)| (key, record.base().hlc.0)));
+            scanned_versions
+                .extend(page.entries.into_iter().map(|(_, key, record)| (key, record.base().hlc.0)));
             next = page.next;
         }
-        for (name, lower_bound) in shared.names.iter().zip(lower_bounds) {
-            assert!(found.get(name).copied().unwrap_or(0) >= lower_bound);
+        for (name, lower_bound) in shared.key_names.iter().zip(lower_bounds) {
+            assert!(scanned_versions.get(name).copied().unwrap_or(0) >= lower_bound);
         }
     }
 }
 
 fn stress(disk: &Disk, row_cache_bytes: usize) {
-    let shared = Shared {
+    let shared = SharedState {
         store: disk.open_with(|options| options.row_cache_bytes = row_cache_bytes).unwrap(),
-        names: (0..KEYS).map(|key| format!("key:{key}").into_bytes()).collect(),
-        acknowledged: (0..KEYS).map(|_| AtomicU64::new(0)).collect(),
+        key_names: (0..KEYS).map(|key_index| format!("key:{key_index}").into_bytes()).collect(),
+        acknowledged_versions: (0..KEYS).map(|_| AtomicU64::new(0)).collect(),
         clock: AtomicU64::new(0),
         running_writers: AtomicU64::new(WRITERS),
     };
     std::thread::scope(|scope| {
         for seed in 1..=WRITERS {
             let shared = &shared;
-            scope.spawn(move || write(shared, seed));
-            scope.spawn(move || read(shared, seed + 100));
+            scope.spawn(move || run_writer(shared, seed));
+            scope.spawn(move || run_reader(shared, seed + 100));
         }
-        scope.spawn(|| scan(&shared));
+        scope.spawn(|| run_scanner(&shared));
     });
-    for (name, acknowledged) in shared.names.iter().zip(&shared.acknowledged) {
+    for (name, acknowledged_version) in shared.key_names.iter().zip(&shared.acknowledged_versions) {
         let record = shared.store.read(KeyRef::new(0, name)).unwrap();
-        assert_eq!(record.base().hlc.0, acknowledged.load(Ordering::SeqCst));
+        assert_eq!(record.base().hlc.0, acknowledged_version.load(Ordering::SeqCst));
     }
 }
 

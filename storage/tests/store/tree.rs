@@ -12,7 +12,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::common::{Disk, commit, contract, counter, delete, expiring, in_db, recomputed, set, version};
+use crate::common::{
+    Disk, commit, contract, copy_with_fresh_trees, counter, delete, expiring, in_db, set, version,
+};
 use gyre_storage::tree::{KeyState, PrefixRange, RangeDigest};
 use gyre_storage::{Body, Cell, KeyRef, PREFIX_END, Record, Row, Store, UnixMillis, Version};
 use proptest::prelude::*;
@@ -48,8 +50,10 @@ fn ranges() -> Vec<PrefixRange> {
 /// Asserts that the digests equal those of a tree that is computed from scratch, and that nothing is left to
 /// rehash afterward.
 fn assert_trees_correct(store: &Store) {
-    let (actual, expected) =
-        (store.range_digests(&ranges()).unwrap(), recomputed(store).range_digests(&ranges()).unwrap());
+    let (actual, expected) = (
+        store.range_digests(&ranges()).unwrap(),
+        copy_with_fresh_trees(store).range_digests(&ranges()).unwrap(),
+    );
     for ((range, actual), expected) in ranges().iter().zip(actual).zip(expected) {
         assert_eq!(actual, expected, "{range:?}");
     }
@@ -58,7 +62,7 @@ fn assert_trees_correct(store: &Store) {
 }
 
 /// The digest of the whole ring. As a side effect, requesting it rehashes all dirty segments.
-fn total(store: &Store) -> RangeDigest {
+fn total_digest(store: &Store) -> RangeDigest {
     store.range_digests(&[PrefixRange::ALL]).unwrap()[0]
 }
 
@@ -68,7 +72,7 @@ fn read(store: &Store, key: KeyRef<'_>) -> Record {
 
 fn digests_reflect_every_kind_of_write(disk: &Disk) {
     let store = disk.open();
-    assert_eq!(total(&store), RangeDigest::default());
+    assert_eq!(total_digest(&store), RangeDigest::default());
     let steps: &[&[Row<'_>]] = &[
         &[set(b"a", 1, b"1"), set(b"b", 2, b"2")],
         &[set(b"a", 3, b"3"), set(b"a", 2, b"late")],
@@ -79,17 +83,17 @@ fn digests_reflect_every_kind_of_write(disk: &Disk) {
         &[expiring(b"e", 9, b"soon", 1_000)],
         &[expiring(b"e", 10, b"later", 2_000), in_db(3, set(b"a", 11, b"elsewhere"))],
     ];
-    let mut seen = vec![total(&store)];
+    let mut digest_history = vec![total_digest(&store)];
     for rows in steps {
         commit(&store, rows);
         assert_trees_correct(&store);
-        assert!(!seen.contains(&total(&store)), "a write changes the digest: {rows:?}");
-        seen.push(total(&store));
+        assert!(!digest_history.contains(&total_digest(&store)), "a write changes the digest: {rows:?}");
+        digest_history.push(total_digest(&store));
     }
-    assert_eq!(total(&store).keys, 5);
+    assert_eq!(total_digest(&store).keys, 5);
     commit(&store, &[set(b"a", 2, b"late")]);
     assert_trees_correct(&store);
-    assert_eq!(seen.last(), Some(&total(&store)), "a superseded row changes nothing");
+    assert_eq!(digest_history.last(), Some(&total_digest(&store)), "a superseded row changes nothing");
 }
 
 fn digests_of_subranges_add_up_to_the_whole(disk: &Disk) {
@@ -131,71 +135,75 @@ fn replicas_agree_regardless_of_the_order_in_which_rows_arrive(disk: &Disk) {
     let store = disk.open();
     commit(&store, &rows);
     for start in 0..rows.len() {
-        let other = Store::in_memory();
+        let other_store = Store::in_memory();
         for step in 0..rows.len() {
-            commit(&other, &[rows[(start + step * 5) % rows.len()]]);
-            total(&other);
+            commit(&other_store, &[rows[(start + step * 5) % rows.len()]]);
+            total_digest(&other_store);
         }
-        assert_eq!(other.range_digests(&ranges()).unwrap(), store.range_digests(&ranges()).unwrap());
+        assert_eq!(other_store.range_digests(&ranges()).unwrap(), store.range_digests(&ranges()).unwrap());
     }
 }
 
 fn superseded_counters_and_flushed_rows_do_not_affect_digests(disk: &Disk) {
-    let (store, other) = (disk.open(), Store::in_memory());
-    for replica in [&store, &other] {
+    let (store, other_store) = (disk.open(), Store::in_memory());
+    for replica in [&store, &other_store] {
         commit(replica, &[set(b"n", 9, b"1"), set(b"flushed", 5, b"1"), set(b"kept", 25, b"1")]);
     }
-    let before = total(&other);
+    let before = total_digest(&other_store);
     commit(&store, &[counter(b"n", 3, 8, version(4, 1), 7)]);
-    assert_eq!(total(&store), before, "a counter cell that is based on an older register is superseded");
+    assert_eq!(
+        total_digest(&store),
+        before,
+        "a counter cell that is based on an older register is superseded"
+    );
     // This counter cell is newer than the flush version that is set below, but its base is older.
     commit(&store, &[counter(b"alone", 3, 21, version(4, 1), 7)]);
-    for replica in [&store, &other] {
+    for replica in [&store, &other_store] {
         replica.set_flush_versions(&[version(20, 1)]).unwrap();
     }
-    assert_eq!(total(&store), total(&other));
-    assert_eq!(total(&store).keys, 1);
+    assert_eq!(total_digest(&store), total_digest(&other_store));
+    assert_eq!(total_digest(&store).keys, 1);
     assert_trees_correct(&store);
     store.compact().unwrap();
     assert_trees_correct(&store);
-    assert_eq!(total(&store), total(&other));
+    assert_eq!(total_digest(&store), total_digest(&other_store));
 }
 
 fn digests_reflect_a_flush_after_reopening(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"a", 5, b"1"), in_db(1, set(b"a", 5, b"1")), set(b"b", 25, b"1")]);
-    assert_eq!(total(&store).keys, 3);
+    assert_eq!(total_digest(&store).keys, 3);
     store.set_flush_versions(&[version(20, 1)]).unwrap();
     assert!(store.tree_stats().dirty_segments > 0);
     drop(store);
     let store = disk.open();
-    assert_eq!(total(&store).keys, 2);
+    assert_eq!(total_digest(&store).keys, 2);
     assert_trees_correct(&store);
 }
 
 fn digests_exclude_deleted_fallback_rows(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"a", 5, b"1"), set(b"b", 6, b"1"), set(b"a", 4, b"0")]);
-    let both = total(&store);
+    let digest_with_both_keys = total_digest(&store);
     let key = KeyRef::new(0, b"a");
     assert!(store.delete_fallback_rows(key, &read(&store, key)).unwrap());
-    assert_eq!(total(&store).keys, both.keys - 1);
+    assert_eq!(total_digest(&store).keys, digest_with_both_keys.keys - 1);
     assert_trees_correct(&store);
     commit(&store, &[set(b"a", 5, b"1")]);
-    assert_eq!(total(&store), both);
+    assert_eq!(total_digest(&store), digest_with_both_keys);
 }
 
 fn tree_leaves_are_split_as_keys_are_added_and_are_merged_as_keys_are_removed(disk: &Disk) {
     let store = disk.open();
     let keys: Vec<String> = (0..6_000).map(|n| format!("{{t}}{n}")).collect();
-    let mut leaves = Vec::new();
+    let mut leaf_counts = Vec::new();
     for part in keys.chunks(500) {
         let rows: Vec<Row<'_>> = part.iter().map(|key| set(key.as_bytes(), 5, b"v")).collect();
         commit(&store, &rows);
         assert_trees_correct(&store);
-        leaves.push(store.tree_stats().leaves);
+        leaf_counts.push(store.tree_stats().leaves);
     }
-    assert!(leaves.is_sorted() && *leaves.last().unwrap() == 128, "{leaves:?}");
+    assert!(leaf_counts.is_sorted() && *leaf_counts.last().unwrap() == 128, "{leaf_counts:?}");
     for (number, key) in keys.iter().enumerate() {
         let key = KeyRef::new(0, key.as_bytes());
         if number % 64 != 0 {
@@ -206,30 +214,30 @@ fn tree_leaves_are_split_as_keys_are_added_and_are_merged_as_keys_are_removed(di
         }
     }
     assert_trees_correct(&store);
-    assert_eq!(total(&store).keys, 94);
+    assert_eq!(total_digest(&store).keys, 94);
     assert!(store.tree_stats().leaves <= 4, "{:?}", store.tree_stats());
 }
 
 fn after_one_write_to_a_large_slot_only_one_segment_is_rehashed(disk: &Disk) {
-    for keys in [150, 1_500, 3_000] {
+    for key_count in [150, 1_500, 3_000] {
         let store = disk.open();
-        let names: Vec<String> = (0..keys).map(|n| format!("{{t}}{n}")).collect();
+        let names: Vec<String> = (0..key_count).map(|n| format!("{{t}}{n}")).collect();
         let rows: Vec<Row<'_>> = names.iter().map(|key| set(key.as_bytes(), 5, b"v")).collect();
         commit(&store, &rows);
         assert_trees_correct(&store);
         for change in 0..12u64 {
             let name = names[change as usize * 37 % names.len()].as_bytes();
-            let hashed = store.tree_stats().segments_hashed;
+            let segments_hashed_before = store.tree_stats().segments_hashed;
             match change % 3 {
-                0 => commit(&store, &[set(name, 10_000 * keys + change, b"w")]),
+                0 => commit(&store, &[set(name, 10_000 * key_count + change, b"w")]),
                 1 => {
                     let key = KeyRef::new(0, name);
                     assert!(store.delete_fallback_rows(key, &read(&store, key)).unwrap());
                 }
-                _ => commit(&store, &[counter(name, 9, 10_000 * keys + change, version(5, 1), 1)]),
+                _ => commit(&store, &[counter(name, 9, 10_000 * key_count + change, version(5, 1), 1)]),
             }
             assert_trees_correct(&store);
-            assert_eq!(store.tree_stats().segments_hashed, hashed + 1);
+            assert_eq!(store.tree_stats().segments_hashed, segments_hashed_before + 1);
         }
     }
 }
@@ -239,14 +247,14 @@ fn a_refresh_resumes_where_it_stopped(disk: &Disk) {
     let keys: Vec<String> = (0..500).map(|n| n.to_string()).collect();
     let rows: Vec<Row<'_>> = keys.iter().map(|key| set(key.as_bytes(), 5, b"v")).collect();
     commit(&store, &rows);
-    let dirty = store.tree_stats().dirty_segments as usize;
-    assert!(dirty > 400);
-    assert_eq!(store.refresh_tree(0).unwrap(), dirty);
-    assert_eq!(store.refresh_tree(100).unwrap(), dirty - 100);
-    assert_eq!(store.refresh_tree(50).unwrap(), dirty - 150);
+    let dirty_count = store.tree_stats().dirty_segments as usize;
+    assert!(dirty_count > 400);
+    assert_eq!(store.refresh_tree(0).unwrap(), dirty_count);
+    assert_eq!(store.refresh_tree(100).unwrap(), dirty_count - 100);
+    assert_eq!(store.refresh_tree(50).unwrap(), dirty_count - 150);
     assert_eq!(store.tree_stats().segments_hashed, 150);
     commit(&store, &rows);
-    assert_eq!(store.tree_stats().dirty_segments as usize, dirty, "the same segments are dirty again");
+    assert_eq!(store.tree_stats().dirty_segments as usize, dirty_count, "the same segments are dirty again");
     assert_eq!(store.refresh_tree(usize::MAX).unwrap(), 0);
     assert_trees_correct(&store);
 }
@@ -263,8 +271,8 @@ fn key_states_and_records_of_a_range_are_returned_in_pages(disk: &Disk) {
     }
     store.set_flush_versions(&[Version::ZERO, Version::ZERO, version(7, 1)]).unwrap();
     let (mut states, mut from, mut pages): (Vec<KeyState>, _, _) = (Vec::new(), Some(0), 0);
-    while let Some(at) = from {
-        let page = store.key_states(PrefixRange { from: at, end: PREFIX_END }, 50).unwrap();
+    while let Some(position) = from {
+        let page = store.key_states(PrefixRange { from: position, end: PREFIX_END }, 50).unwrap();
         assert!(!page.states.is_empty() || page.next.is_none());
         states.extend(page.states);
         from = page.next;
@@ -272,14 +280,18 @@ fn key_states_and_records_of_a_range_are_returned_in_pages(disk: &Disk) {
     }
     assert_eq!(states.len(), 300, "flushed keys are omitted");
     assert!(pages >= 12, "only {pages} pages, although each page should scan about 50 of the 600 keys");
-    assert_eq!(states.iter().filter(|state| state.is_live).count(), 200);
-    let mut wanted_hashes: Vec<u64> =
-        states.iter().filter(|state| state.newest >= version(260, 0)).map(|state| state.hash).collect();
+    assert_eq!(states.iter().filter(|state| state.has_value).count(), 200);
+    let mut wanted_hashes: Vec<u64> = states
+        .iter()
+        .filter(|state| state.newest_version >= version(260, 0))
+        .map(|state| state.hash)
+        .collect();
     assert_eq!(wanted_hashes.len(), 50);
     wanted_hashes.sort_unstable();
     let (mut entries, mut from) = (Vec::new(), Some(0));
-    while let Some(at) = from {
-        let page = store.records_of(PrefixRange { from: at, end: PREFIX_END }, &wanted_hashes, 200).unwrap();
+    while let Some(position) = from {
+        let page =
+            store.records_of(PrefixRange { from: position, end: PREFIX_END }, &wanted_hashes, 200).unwrap();
         assert!(page.entries.len() <= 10);
         entries.extend(page.entries);
         from = page.next;
@@ -316,13 +328,13 @@ enum Event {
     Commit(Vec<Row<'static>>),
     /// Commits a row together with a hint. If the `bool` is true, the event then drops the hints and deletes
     /// the key's rows, as a fallback does after hinted handoff.
-    HintAndDelete(Row<'static>, bool),
+    CommitWithHint(Row<'static>, bool),
     /// Sets the flush version of a database. The fields are the database number and the version's timestamp.
     Flush(u8, u64),
     /// Rehashes approximately the given number of dirty segments.
     Refresh(usize),
     /// Checks the digest of the given range.
-    Digests(PrefixRange),
+    CheckDigest(PrefixRange),
     Compact,
     /// Reopens the store as if its process had been killed. An in-memory disk also simulates a power failure,
     /// which only the given number of unsynced batches survive.
@@ -357,11 +369,12 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
 
 fn any_range() -> impl Strategy<Value = PrefixRange> {
     let slot = PrefixRange::of_slot(KeyRef::new(0, b"a").slot());
-    let inside = |width: u64| slot.from..slot.from + width;
+    let first_positions = |width: u64| slot.from..slot.from + width;
     prop_oneof![
         Just(PrefixRange::ALL),
         Just(slot),
-        (inside(1 << 18), 1..1u64 << 15).prop_map(|(from, width)| PrefixRange { from, end: from + width }),
+        (first_positions(1 << 18), 1..1u64 << 15)
+            .prop_map(|(from, width)| PrefixRange { from, end: from + width }),
         (0..PREFIX_END, 1..1u64 << 31).prop_map(|(from, width)| PrefixRange { from, end: from + width }),
     ]
 }
@@ -369,10 +382,10 @@ fn any_range() -> impl Strategy<Value = PrefixRange> {
 fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         8 => prop::collection::vec(any_row(), 1..6).prop_map(Event::Commit),
-        2 => (any_row(), any::<bool>()).prop_map(|(row, deletes)| Event::HintAndDelete(row, deletes)),
+        2 => (any_row(), any::<bool>()).prop_map(|(row, hands_off)| Event::CommitWithHint(row, hands_off)),
         1 => (0..2u8, 0..12u64).prop_map(|(db, hlc)| Event::Flush(db, hlc)),
         2 => (0..20usize).prop_map(Event::Refresh),
-        3 => any_range().prop_map(Event::Digests),
+        3 => any_range().prop_map(Event::CheckDigest),
         1 => Just(Event::Compact),
         2 => (0..6usize).prop_map(Event::Crash),
         1 => Just(Event::Sync),
@@ -382,13 +395,13 @@ fn any_event() -> impl Strategy<Value = Event> {
 fn apply(disk: &Disk, store: Store, event: &Event) -> Store {
     match event {
         Event::Commit(rows) => commit(&store, rows),
-        Event::HintAndDelete(row, deletes) => {
+        Event::CommitWithHint(row, hands_off) => {
             let mut batch = store.batch();
             batch.push(row);
-            store.hint(&mut batch, 7, row.key, row.version);
+            store.add_hint(&mut batch, 7, row.key, row.version);
             store.commit(&mut batch).unwrap();
-            if *deletes {
-                store.drop_hints(7, &store.hints_page(7, None, 100).unwrap()).unwrap();
+            if *hands_off {
+                store.remove_delivered_hints(7, &store.hints_page(7, None, 100).unwrap()).unwrap();
                 store.delete_fallback_rows(row.key, &read(&store, row.key)).unwrap();
             }
         }
@@ -398,15 +411,15 @@ fn apply(disk: &Disk, store: Store, event: &Event) -> Store {
             store.set_flush_versions(&flush_versions).unwrap();
         }
         Event::Refresh(segments) => _ = store.refresh_tree(*segments).unwrap(),
-        Event::Digests(range) => {
+        Event::CheckDigest(range) => {
             let digest = store.range_digests(&[*range]).unwrap();
-            assert_eq!(digest, recomputed(&store).range_digests(&[*range]).unwrap(), "{range:?}");
+            assert_eq!(digest, copy_with_fresh_trees(&store).range_digests(&[*range]).unwrap(), "{range:?}");
         }
         Event::Compact => store.compact().unwrap(),
         Event::Sync => store.sync().unwrap(),
-        Event::Crash(surviving) => {
+        Event::Crash(surviving_batches) => {
             drop(store);
-            disk.crash(*surviving);
+            disk.crash(*surviving_batches);
             return disk.open();
         }
     }
@@ -414,7 +427,7 @@ fn apply(disk: &Disk, store: Store, event: &Event) -> Store {
 }
 
 /// Applies `events` to a store on `disk`. Then checks the trees, both before and after reopening the store.
-fn run(disk: &Disk, events: &[Event]) {
+fn run_history(disk: &Disk, events: &[Event]) {
     let mut store = disk.open();
     for event in events {
         store = apply(disk, store, event);
@@ -424,7 +437,7 @@ fn run(disk: &Disk, events: &[Event]) {
     assert_trees_correct(&disk.open());
 }
 
-fn history() -> impl Strategy<Value = Vec<Event>> {
+fn any_history() -> impl Strategy<Value = Vec<Event>> {
     prop::collection::vec(any_event(), 1..40)
 }
 
@@ -432,8 +445,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn tree_equals_a_full_recomputation_after_any_history(events in history()) {
-        run(&Disk::memory(), &events);
+    fn tree_equals_a_full_recomputation_after_any_history(events in any_history()) {
+        run_history(&Disk::memory(), &events);
     }
 
     #[test]
@@ -441,20 +454,20 @@ proptest! {
         (rows, shuffled) in prop::collection::vec(any_row(), 1..60)
             .prop_flat_map(|rows| (Just(rows.clone()), Just(rows).prop_shuffle())),
         batch_rows in 1..9usize,
-        flush_version in 0..12u64,
+        flush_hlc in 0..12u64,
     ) {
-        let (one, other) = (Store::in_memory(), Store::in_memory());
+        let (store, other_store) = (Store::in_memory(), Store::in_memory());
         for rows in rows.chunks(batch_rows) {
-            commit(&one, rows);
-            total(&one);
+            commit(&store, rows);
+            total_digest(&store);
         }
-        other.set_flush_versions(&[version(flush_version, 0)]).unwrap();
+        other_store.set_flush_versions(&[version(flush_hlc, 0)]).unwrap();
         for rows in shuffled.chunks(3) {
-            commit(&other, rows);
+            commit(&other_store, rows);
         }
-        one.set_flush_versions(&[version(flush_version, 0)]).unwrap();
-        other.compact().unwrap();
-        prop_assert_eq!(one.range_digests(&ranges()).unwrap(), other.range_digests(&ranges()).unwrap());
+        store.set_flush_versions(&[version(flush_hlc, 0)]).unwrap();
+        other_store.compact().unwrap();
+        prop_assert_eq!(store.range_digests(&ranges()).unwrap(), other_store.range_digests(&ranges()).unwrap());
     }
 }
 
@@ -463,47 +476,49 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn tree_equals_a_full_recomputation_on_rocksdb(events in history()) {
-        run(&Disk::rocks(), &events);
+    fn tree_equals_a_full_recomputation_on_rocksdb(events in any_history()) {
+        run_history(&Disk::rocks(), &events);
     }
 }
 
 /// Three threads commit rows, delete keys and flush the database, while two other threads rehash the trees.
 /// The store is then reopened, and its trees must reflect every row.
 fn stress(disk: &Disk) {
-    const COMMITS: u64 = 1_500;
+    const COMMITS_PER_WRITER: u64 = 1_500;
     let store = disk.open();
     let names: Vec<Vec<u8>> = (0..900).map(|n| format!("{{{}}}{n}", n % 13).into_bytes()).collect();
-    let writers_left = AtomicU64::new(3);
+    let running_writers = AtomicU64::new(3);
     std::thread::scope(|scope| {
-        let (store, names, left) = (&store, &names, &writers_left);
+        let (store, names, running_writers) = (&store, &names, &running_writers);
         for writer in 1..=3u64 {
             scope.spawn(move || {
-                let (mut batch, mut seed) = (store.batch(), writer);
-                let mut below = |end: u64| {
-                    seed = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) ^ writer;
-                    seed % end
+                let (mut batch, mut random_state) = (store.batch(), writer);
+                let mut random_below = |end: u64| {
+                    random_state = random_state.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29) ^ writer;
+                    random_state % end
                 };
-                for commit in 0..COMMITS {
-                    for _ in 0..=below(4) {
-                        let key = &names[below(900) as usize];
-                        batch
-                            .push(&Row { version: version(commit + below(50), writer), ..set(key, 0, b"v") });
+                for commit_number in 0..COMMITS_PER_WRITER {
+                    for _ in 0..=random_below(4) {
+                        let key = &names[random_below(900) as usize];
+                        batch.push(&Row {
+                            version: version(commit_number + random_below(50), writer),
+                            ..set(key, 0, b"v")
+                        });
                     }
                     store.commit(&mut batch).unwrap();
-                    if below(20) == 0 {
-                        let key = KeyRef::new(0, &names[below(900) as usize]);
+                    if random_below(20) == 0 {
+                        let key = KeyRef::new(0, &names[random_below(900) as usize]);
                         store.delete_fallback_rows(key, &read(store, key)).unwrap();
                     }
-                    if below(400) == 0 {
-                        store.set_flush_versions(&[version(commit / 2, 0)]).unwrap();
+                    if random_below(400) == 0 {
+                        store.set_flush_versions(&[version(commit_number / 2, 0)]).unwrap();
                     }
                 }
-                left.fetch_sub(1, Ordering::SeqCst);
+                running_writers.fetch_sub(1, Ordering::SeqCst);
             });
         }
         scope.spawn(move || {
-            while left.load(Ordering::SeqCst) > 0 {
+            while running_writers.load(Ordering::SeqCst) > 0 {
                 store.refresh_tree(3).unwrap();
             }
         });
@@ -512,7 +527,7 @@ fn stress(disk: &Disk) {
                 let range = PrefixRange::of_slot(slot);
                 let half = PrefixRange { end: range.from + (1 << 17), ..range };
                 store.range_digests(&[range, half]).unwrap();
-                if left.load(Ordering::SeqCst) == 0 {
+                if running_writers.load(Ordering::SeqCst) == 0 {
                     break;
                 }
             }

@@ -28,7 +28,7 @@ pub(super) struct ListAppend;
 
 #[derive(Debug)]
 pub(super) struct Transaction {
-    by_script: bool,
+    uses_script: bool,
     /// Each step consists of the index of a key and an element to append to that key. A step whose element is
     /// `None` reads the key instead.
     steps: Vec<(usize, Option<i64>)>,
@@ -56,20 +56,20 @@ impl Workload for ListAppend {
         let steps = (0..rng.pick(&[2, 3, STEPS_MAX]))
             .map(|step| (rng.index(KEYS), rng.pick(&[None, Some(id * STEPS_MAX + step)])))
             .collect();
-        Transaction { by_script: rng.pick(&[false, true]), steps }
+        Transaction { uses_script: rng.pick(&[false, true]), steps }
     }
 
     fn final_read() -> Transaction {
-        Transaction { by_script: false, steps: (0..KEYS).map(|key| (key, None)).collect() }
+        Transaction { uses_script: false, steps: (0..KEYS).map(|key| (key, None)).collect() }
     }
 
     fn label(input: &Transaction) -> &'static str {
-        if input.by_script { "Lua" } else { "MULTI" }
+        if input.uses_script { "Lua" } else { "MULTI" }
     }
 
     fn execute(session: &mut Session, prefix: &str, input: &Transaction) -> Outcome<Self::Output> {
         let steps = input.steps.iter();
-        let replies = if input.by_script {
+        let replies = if input.uses_script {
             let keys = steps.clone().map(|(key, _)| format!("{prefix}:{key}"));
             let elements =
                 steps.map(|(_, element)| element.map_or("read".into(), |element| element.to_string()));
@@ -92,7 +92,7 @@ impl Workload for ListAppend {
     fn check(history: &[Op]) -> Vec<Violation> {
         let mut checker = Checker {
             history,
-            lists: history.last().unwrap().outcome.as_ref().unwrap(),
+            final_lists: history.last().unwrap().outcome.as_ref().unwrap(),
             writers: BTreeMap::new(),
             graph: Graph::new(history.len()),
             violations: Vec::new(),
@@ -113,7 +113,7 @@ impl Workload for ListAppend {
 struct Checker<'a> {
     history: &'a [Op],
     /// The final list of each key.
-    lists: &'a [Vec<i64>],
+    final_lists: &'a [Vec<i64>],
     /// For each pair of a key and an element, the index of the transaction that appended the element.
     writers: BTreeMap<(usize, i64), usize>,
     graph: Graph,
@@ -123,17 +123,18 @@ struct Checker<'a> {
 impl Checker<'_> {
     /// The index of the transaction that appended the element at `position` in the final list of `key`.
     fn writer_at(&self, key: usize, position: usize) -> Option<usize> {
-        self.writers.get(&(key, *self.lists[key].get(position)?)).copied()
+        self.writers.get(&(key, *self.final_lists[key].get(position)?)).copied()
     }
 
     fn report(&mut self, anomaly: Anomaly, index: usize) {
-        self.violations.push((anomaly, format!("{:?}; final lists {:?}", self.history[index], self.lists)));
+        self.violations
+            .push((anomaly, format!("{:?}; final lists {:?}", self.history[index], self.final_lists)));
     }
 
     /// Checks that each element of the final lists was appended by some transaction and occurs only once.
     /// Adds the write-write dependencies to the graph.
     fn check_final_lists(&mut self) {
-        for (key, list) in self.lists.iter().enumerate() {
+        for (key, list) in self.final_lists.iter().enumerate() {
             let mut seen = BTreeSet::new();
             for (position, element) in list.iter().enumerate() {
                 let Some(writer) = self.writer_at(key, position) else {
@@ -155,7 +156,7 @@ impl Checker<'_> {
     fn check_atomicity(&mut self, index: usize) {
         let Operation { input, outcome, .. } = &self.history[index];
         let (present, missing): (Vec<_>, Vec<_>) =
-            input.appends().partition(|(key, element)| self.lists[*key].contains(element));
+            input.appends().partition(|(key, element)| self.final_lists[*key].contains(element));
         match outcome {
             Ok(_) if !missing.is_empty() => self.report(Anomaly::LostWrite, index),
             Err(Failure::Rejected(_)) if !present.is_empty() => self.report(Anomaly::AbortedWrite, index),
@@ -172,36 +173,36 @@ impl Checker<'_> {
         let Operation { input, outcome: Ok(replies), .. } = &self.history[index] else { return };
         let mut lengths = BTreeMap::new();
         for (&(key, element), reply) in input.steps.iter().zip(replies) {
-            let list = &self.lists[key];
+            let list = &self.final_lists[key];
             // The length of the list before the step, or `None` if the reply contradicts the final list.
-            let before = match element {
+            let length_before = match element {
                 Some(element) => {
                     usize::try_from(reply[0] - 1).ok().filter(|at| list.get(*at) == Some(&element))
                 }
                 None => list.starts_with(reply).then_some(reply.len()),
             };
-            let Some(before) = before else {
+            let Some(length_before) = length_before else {
                 let is_aborted = |element: &i64| {
                     let writer = self.writers.get(&(key, *element));
                     writer.is_some_and(|writer| {
                         matches!(self.history[*writer].outcome, Err(Failure::Rejected(_)))
                     })
                 };
-                let read_aborted = element.is_none() && reply.iter().any(is_aborted);
+                let has_read_aborted_write = element.is_none() && reply.iter().any(is_aborted);
                 self.report(
-                    if read_aborted { Anomaly::AbortedWrite } else { Anomaly::IncompatibleOrder },
+                    if has_read_aborted_write { Anomaly::AbortedWrite } else { Anomaly::IncompatibleOrder },
                     index,
                 );
                 return;
             };
-            let after = before + usize::from(element.is_some());
-            if lengths.insert(key, after).is_some_and(|expected| expected != before) {
+            let length_after = length_before + usize::from(element.is_some());
+            if lengths.insert(key, length_after).is_some_and(|expected| expected != length_before) {
                 self.report(Anomaly::InternalInconsistency, index);
             }
-            if let Some(writer) = before.checked_sub(1).and_then(|last| self.writer_at(key, last)) {
+            if let Some(writer) = length_before.checked_sub(1).and_then(|last| self.writer_at(key, last)) {
                 self.graph.add(writer, index, Dependency::WriteRead);
             }
-            if let Some(writer) = self.writer_at(key, before) {
+            if let Some(writer) = self.writer_at(key, length_before) {
                 self.graph.add(index, writer, Dependency::ReadWrite);
             }
         }
@@ -228,31 +229,31 @@ mod tests {
     /// Builds an acknowledged transaction from the space-separated steps in `text`. Every element is a single
     /// digit. For example, the step `x+7:1` appends 7 to the list `x` and returns the length 1, and the step
     /// `y=78` reads `[7, 8]` from the list `y`.
-    fn ok(invoked: u64, completed: u64, text: &str) -> Op {
+    fn acknowledged(invoked: u64, completed: u64, text: &str) -> Op {
         let parse = |step: &str| {
             let key = usize::from(step.starts_with('y'));
             let mut digits: Vec<i64> = step.chars().filter_map(|c| c.to_digit(10)).map(i64::from).collect();
             ((key, step.contains('+').then(|| digits.remove(0))), digits)
         };
         let (steps, replies) = text.split(' ').map(parse).unzip();
-        Operation::with_times(invoked, completed, Transaction { by_script: false, steps }, Ok(replies))
+        Operation::with_times(invoked, completed, Transaction { uses_script: false, steps }, Ok(replies))
     }
 
     fn failed(failure: fn(String) -> Failure, text: &str) -> Op {
-        Operation { outcome: Err(failure(String::new())), ..ok(0, 1, text) }
+        Operation { outcome: Err(failure(String::new())), ..acknowledged(0, 1, text) }
     }
 
     fn check<const N: usize>(history: [Op; N], final_read: &str) -> Vec<Anomaly> {
-        let history: Vec<Op> = history.into_iter().chain([ok(98, 99, final_read)]).collect();
+        let history: Vec<Op> = history.into_iter().chain([acknowledged(98, 99, final_read)]).collect();
         anomalies(&ListAppend::check(&history))
     }
 
     #[test]
     fn a_strictly_serializable_history_passes() {
         let history = [
-            ok(0, 1, "x+1:1 y+2:1"),
-            ok(2, 5, "x=1 x+3:2 x=13"),
-            ok(3, 4, "x=1 y=2"),
+            acknowledged(0, 1, "x+1:1 y+2:1"),
+            acknowledged(2, 5, "x=1 x+3:2 x=13"),
+            acknowledged(3, 4, "x=1 y=2"),
             failed(Failure::Rejected, "x+4"),
             failed(Failure::Unknown, "x+5 y+6"),
             // This transaction takes effect long after its client stopped waiting.
@@ -263,12 +264,12 @@ mod tests {
 
     #[test]
     fn lost_duplicate_unexplained_and_aborted_writes_and_partial_transactions_are_detected() {
-        assert!(check([ok(0, 1, "x+1:1")], "x= y=").contains(&Anomaly::LostWrite));
-        assert_eq!(check([ok(0, 1, "x+1:1")], "x=11 y="), [Anomaly::DuplicateWrite]);
+        assert!(check([acknowledged(0, 1, "x+1:1")], "x= y=").contains(&Anomaly::LostWrite));
+        assert_eq!(check([acknowledged(0, 1, "x+1:1")], "x=11 y="), [Anomaly::DuplicateWrite]);
         assert_eq!(check([], "x=1 y="), [Anomaly::UnexplainedWrite]);
         assert_eq!(check([failed(Failure::Rejected, "x+1")], "x=1 y="), [Anomaly::AbortedWrite]);
         assert_eq!(
-            check([failed(Failure::Rejected, "x+1"), ok(0, 1, "x=1")], "x= y="),
+            check([failed(Failure::Rejected, "x+1"), acknowledged(0, 1, "x=1")], "x= y="),
             [Anomaly::AbortedWrite]
         );
         assert_eq!(check([failed(Failure::Unknown, "x+1 y+2")], "x=1 y="), [Anomaly::PartialTransaction]);
@@ -276,12 +277,15 @@ mod tests {
 
     #[test]
     fn replies_that_contradict_the_version_order_are_detected() {
-        assert_eq!(check([ok(0, 1, "x+1:1"), ok(0, 1, "x+2:1")], "x=12 y="), [Anomaly::IncompatibleOrder]);
         assert_eq!(
-            check([failed(Failure::Unknown, "x+1"), ok(0, 1, "x=1")], "x= y="),
+            check([acknowledged(0, 1, "x+1:1"), acknowledged(0, 1, "x+2:1")], "x=12 y="),
             [Anomaly::IncompatibleOrder]
         );
-        assert_eq!(check([ok(0, 1, "x+1:1 x=")], "x=1 y="), [Anomaly::InternalInconsistency]);
+        assert_eq!(
+            check([failed(Failure::Unknown, "x+1"), acknowledged(0, 1, "x=1")], "x= y="),
+            [Anomaly::IncompatibleOrder]
+        );
+        assert_eq!(check([acknowledged(0, 1, "x+1:1 x=")], "x=1 y="), [Anomaly::InternalInconsistency]);
     }
 
     #[test]
@@ -293,15 +297,22 @@ mod tests {
             ("read skew (G-single)", "x+1:1 y+2:1", "x=1 y=", "x=1 y=2"),
             ("write skew (G2)", "x= y+2:1", "y= x+1:1", "x=1 y=2"),
         ] {
-            assert_eq!(check([ok(0, 1, first), ok(0, 1, second)], final_read), [Anomaly::Cycle], "{name}");
+            assert_eq!(
+                check([acknowledged(0, 1, first), acknowledged(0, 1, second)], final_read),
+                [Anomaly::Cycle],
+                "{name}"
+            );
         }
-        let unknown = [failed(Failure::Unknown, "x+1 y+2"), failed(Failure::Unknown, "x+3 y+4")];
-        assert_eq!(check(unknown, "x=13 y=42"), [Anomaly::Cycle]);
+        let unknown_outcomes = [failed(Failure::Unknown, "x+1 y+2"), failed(Failure::Unknown, "x+3 y+4")];
+        assert_eq!(check(unknown_outcomes, "x=13 y=42"), [Anomaly::Cycle]);
     }
 
     #[test]
     fn a_read_may_miss_a_concurrent_append_but_not_an_earlier_one() {
-        assert_eq!(check([ok(0, 2, "x+1:1"), ok(1, 3, "x=")], "x=1 y="), []);
-        assert_eq!(check([ok(0, 1, "x+1:1"), ok(2, 3, "x=")], "x=1 y="), [Anomaly::Cycle]);
+        assert_eq!(check([acknowledged(0, 2, "x+1:1"), acknowledged(1, 3, "x=")], "x=1 y="), []);
+        assert_eq!(
+            check([acknowledged(0, 1, "x+1:1"), acknowledged(2, 3, "x=")], "x=1 y="),
+            [Anomaly::Cycle]
+        );
     }
 }

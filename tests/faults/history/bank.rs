@@ -16,7 +16,7 @@ pub(super) struct Bank;
 
 #[derive(Debug)]
 pub(super) enum Request {
-    Transfer { by_script: bool, from: usize, to: usize, amount: i64 },
+    Transfer { uses_script: bool, from: usize, to: usize, amount: i64 },
     ReadAll,
 }
 
@@ -37,7 +37,7 @@ impl Workload for Bank {
         // Each transfer has a different amount. If two anomalies both change the total, the two changes are
         // then unlikely to cancel each other out.
         Request::Transfer {
-            by_script: rng.pick(&[false, true]),
+            uses_script: rng.pick(&[false, true]),
             from: accounts[0],
             to: accounts[1],
             amount: id + 1,
@@ -50,25 +50,25 @@ impl Workload for Bank {
 
     fn label(input: &Request) -> &'static str {
         match input {
-            Request::Transfer { by_script: true, .. } => "Lua",
-            Request::Transfer { by_script: false, .. } => "WATCH",
+            Request::Transfer { uses_script: true, .. } => "Lua",
+            Request::Transfer { uses_script: false, .. } => "WATCH",
             Request::ReadAll => "read",
         }
     }
 
     fn execute(session: &mut Session, prefix: &str, input: &Request) -> Outcome<Vec<i64>> {
-        let Request::Transfer { by_script, from, to, amount } = *input else {
+        let Request::Transfer { uses_script, from, to, amount } = *input else {
             let balances = session.multi((0..ACCOUNTS).map(|account| format!("GET {prefix}:{account}")))?;
             return Ok(balances.into_iter().map(integer).collect());
         };
         let (from, to) = (format!("{prefix}:{from}"), format!("{prefix}:{to}"));
-        if by_script {
+        if uses_script {
             session.eval(SCRIPT, &format!("2 {from} {to} {amount}"))?;
         } else {
             session.run_read_only(&format!("WATCH {from} {to}"))?;
-            let debited = integer(session.run_read_only(&format!("GET {from}"))?) - amount;
-            let credited = integer(session.run_read_only(&format!("GET {to}"))?) + amount;
-            session.multi([format!("SET {from} {debited}"), format!("SET {to} {credited}")])?;
+            let from_balance = integer(session.run_read_only(&format!("GET {from}"))?) - amount;
+            let to_balance = integer(session.run_read_only(&format!("GET {to}"))?) + amount;
+            session.multi([format!("SET {from} {from_balance}"), format!("SET {to} {to_balance}")])?;
         }
         Ok(Vec::new())
     }

@@ -34,8 +34,8 @@ impl Workload for Counter {
     }
 
     fn generate(&self, rng: &mut Rng, _id: i64) -> Command {
-        let other = if self.with_scripts { Command::Script } else { Command::Incr };
-        rng.pick(&[Command::Incr, Command::Incr, other, Command::Get])
+        let script_or_incr = if self.with_scripts { Command::Script } else { Command::Incr };
+        rng.pick(&[Command::Incr, Command::Incr, script_or_incr, Command::Get])
     }
 
     fn final_read() -> Command {
@@ -65,7 +65,7 @@ impl Workload for Counter {
             history.iter().partition(|operation| operation.input == Command::Get);
         let mut violations = Vec::new();
 
-        let (mut acknowledged, mut unknown, mut replies) = (0, 0, BTreeMap::new());
+        let (mut acknowledged, mut unknown_outcomes, mut replies) = (0, 0, BTreeMap::new());
         for increment in &increments {
             match increment.outcome {
                 Ok(reply) => {
@@ -74,25 +74,27 @@ impl Workload for Counter {
                         violations.push((Anomaly::DuplicateReply, format!("{other:?} and {increment:?}")));
                     }
                 }
-                Err(Failure::Unknown(_)) => unknown += 1,
+                Err(Failure::Unknown(_)) => unknown_outcomes += 1,
                 Err(Failure::Rejected(_)) => {}
             }
         }
 
-        let last = history.last().and_then(value).unwrap();
-        if !(acknowledged..=acknowledged + unknown).contains(&last) {
-            let anomaly = if last < acknowledged { Anomaly::LostWrite } else { Anomaly::UnexplainedWrite };
+        let final_value = history.last().and_then(value).unwrap();
+        if !(acknowledged..=acknowledged + unknown_outcomes).contains(&final_value) {
+            let anomaly =
+                if final_value < acknowledged { Anomaly::LostWrite } else { Anomaly::UnexplainedWrite };
             violations.push((
                 anomaly,
-                format!("final value {last}; increments: {acknowledged} acknowledged, {unknown} unknown"),
+                format!("final value {final_value}; increments: {acknowledged} acknowledged, {unknown_outcomes} unknown"),
             ));
         }
 
         for read in reads.iter().filter(|read| read.outcome.is_ok()) {
-            for (anomaly, others) in [(Anomaly::StaleRead, &increments), (Anomaly::NonMonotonicRead, &reads)]
+            for (anomaly, candidates) in
+                [(Anomaly::StaleRead, &increments), (Anomaly::NonMonotonicRead, &reads)]
             {
                 if let Some(earlier) =
-                    others.iter().find(|other| other.precedes(read) && value(other) > value(read))
+                    candidates.iter().find(|other| other.precedes(read) && value(other) > value(read))
                 {
                     violations.push((anomaly, format!("{earlier:?}, then {read:?}")));
                 }
@@ -108,7 +110,7 @@ mod tests {
     use super::{Anomaly, Command, Counter, Failure, Op, Operation, Workload};
 
     /// Builds an acknowledged operation. Operations with the same `time` are concurrent.
-    fn ok(time: u64, command: Command, reply: i64) -> Op {
+    fn acknowledged_operation(time: u64, command: Command, reply: i64) -> Op {
         Operation::with_times(2 * time, 2 * time + 1, command, Ok(reply))
     }
 
@@ -116,33 +118,55 @@ mod tests {
         Operation::with_times(0, 1, Incr, Err(failure(String::new())))
     }
 
-    fn check<const N: usize>(history: [Op; N], last: i64) -> Vec<Anomaly> {
-        let history: Vec<Op> = history.into_iter().chain([ok(99, Get, last)]).collect();
+    fn check<const N: usize>(history: [Op; N], final_value: i64) -> Vec<Anomaly> {
+        let history: Vec<Op> =
+            history.into_iter().chain([acknowledged_operation(99, Get, final_value)]).collect();
         anomalies(&Counter::check(&history))
     }
 
     #[test]
     fn an_increment_with_an_unknown_outcome_may_or_may_not_be_counted() {
-        for last in [2, 3] {
-            let history =
-                [ok(0, Incr, 1), ok(0, Get, 0), ok(1, Script, 2), ok(2, Get, 2), failed(Failure::Unknown)];
-            assert_eq!(check(history, last), []);
+        for final_value in [2, 3] {
+            let history = [
+                acknowledged_operation(0, Incr, 1),
+                acknowledged_operation(0, Get, 0),
+                acknowledged_operation(1, Script, 2),
+                acknowledged_operation(2, Get, 2),
+                failed(Failure::Unknown),
+            ];
+            assert_eq!(check(history, final_value), []);
         }
     }
 
     #[test]
     fn duplicate_replies_and_wrong_final_values_are_detected() {
-        assert_eq!(check([ok(0, Incr, 1), ok(0, Script, 1)], 2), [Anomaly::DuplicateReply]);
-        assert!(check([ok(0, Incr, 1), ok(1, Script, 2)], 1).contains(&Anomaly::LostWrite));
+        assert_eq!(
+            check([acknowledged_operation(0, Incr, 1), acknowledged_operation(0, Script, 1)], 2),
+            [Anomaly::DuplicateReply]
+        );
+        assert!(
+            check([acknowledged_operation(0, Incr, 1), acknowledged_operation(1, Script, 2)], 1)
+                .contains(&Anomaly::LostWrite)
+        );
         assert_eq!(check([failed(Failure::Rejected)], 1), [Anomaly::UnexplainedWrite]);
         assert_eq!(check([failed(Failure::Unknown)], 2), [Anomaly::UnexplainedWrite]);
     }
 
     #[test]
     fn stale_and_non_monotonic_reads_are_detected() {
-        assert_eq!(check([ok(0, Incr, 1), ok(1, Get, 0)], 1), [Anomaly::StaleRead]);
         assert_eq!(
-            check([failed(Failure::Unknown), ok(1, Get, 1), ok(2, Get, 0)], 1),
+            check([acknowledged_operation(0, Incr, 1), acknowledged_operation(1, Get, 0)], 1),
+            [Anomaly::StaleRead]
+        );
+        assert_eq!(
+            check(
+                [
+                    failed(Failure::Unknown),
+                    acknowledged_operation(1, Get, 1),
+                    acknowledged_operation(2, Get, 0)
+                ],
+                1
+            ),
             [Anomaly::NonMonotonicRead]
         );
     }

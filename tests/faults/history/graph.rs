@@ -25,12 +25,12 @@ enum Mark {
     /// The vertex is on the current search path, so reaching it again closes a cycle.
     OnPath,
     /// The search from the vertex has finished.
-    Acyclic,
+    Finished,
 }
 
 impl Graph {
-    pub(super) fn new(transactions: usize) -> Graph {
-        Graph(vec![Vec::new(); transactions])
+    pub(super) fn new(transaction_count: usize) -> Graph {
+        Graph(vec![Vec::new(); transaction_count])
     }
 
     /// Adds an edge, unless it leads from a transaction to itself.
@@ -52,11 +52,11 @@ impl Graph {
     fn vertex_on_cycle(&self, vertex: usize, marks: &mut [Mark]) -> Option<usize> {
         match marks[vertex] {
             Mark::OnPath => Some(vertex),
-            Mark::Acyclic => None,
+            Mark::Finished => None,
             Mark::Unvisited => {
                 marks[vertex] = Mark::OnPath;
                 let found = self.0[vertex].iter().find_map(|(next, _)| self.vertex_on_cycle(*next, marks));
-                marks[vertex] = Mark::Acyclic;
+                marks[vertex] = Mark::Finished;
                 found
             }
         }

@@ -49,7 +49,7 @@ enum Fault {
 }
 
 struct Scenario {
-    nodes: usize,
+    node_count: usize,
     /// The arguments of `CONSISTENCY`, or `None` for the server's default.
     level: Option<&'static str>,
     /// Faults and their durations in milliseconds. Each round injects all of them, one at a time, in random
@@ -57,13 +57,13 @@ struct Scenario {
     faults: &'static [(Fault, u64)],
     /// Anomalies that `docs/consistency.md` permits in this scenario. They are reported, but do not fail the
     /// test.
-    permitted: &'static [Anomaly],
+    permitted_anomalies: &'static [Anomaly],
 }
 
 /// Crashes of single nodes and of all nodes, at STRICT QUORUM. `KillAll` is listed six times, to raise the
 /// chance that a crash falls between the two phases of a commit.
 const STRICT_CRASHES: Scenario = Scenario {
-    nodes: 3,
+    node_count: 3,
     level: Some("QUORUM STRICT"),
     faults: &[
         (Kill, 500),
@@ -76,13 +76,13 @@ const STRICT_CRASHES: Scenario = Scenario {
         (KillAll, 500),
         (KillAll, 500),
     ],
-    permitted: &[],
+    permitted_anomalies: &[],
 };
 
 /// Crashes and network partitions at STRICT QUORUM. One of the two partitions lasts longer than the request
 /// timeout.
 const STRICT_PARTITIONS: Scenario = Scenario {
-    nodes: 5,
+    node_count: 5,
     level: Some("QUORUM STRICT"),
     faults: &[
         (Kill, 500),
@@ -92,29 +92,37 @@ const STRICT_PARTITIONS: Scenario = Scenario {
         (Partition, 1500),
         (Partition, 6500),
     ],
-    permitted: &[],
+    permitted_anomalies: &[],
 };
 
 /// Faults of one node at a time, at the default level, SLOPPY QUORUM. Two sloppy quorums need not overlap, so
 /// a plain GET may miss a write while fallbacks are in use.
 const SLOPPY_SINGLE_FAULTS: Scenario = Scenario {
-    nodes: 5,
+    node_count: 5,
     level: None,
     faults: &[(Kill, 0), (Kill, 1500), (Restart, 0), (Restart, 1000), (Freeze, 500), (Freeze, 2500)],
-    permitted: &[Anomaly::StaleRead, Anomaly::NonMonotonicRead],
+    permitted_anomalies: &[Anomaly::StaleRead, Anomaly::NonMonotonicRead],
 };
 
 impl Scenario {
     fn run(&self, seed: u64, rounds: usize) {
         let needs_network = self.faults.iter().any(|(fault, _)| matches!(fault, Partition));
-        let network = needs_network.then(|| Network::start(self.nodes)).flatten();
+        let network = needs_network.then(|| Network::start(self.node_count)).flatten();
         let mut cluster = match &network {
             Some(network) => network.cluster(PRODUCTION_TIMEOUTS),
             None if needs_network => return,
-            None => Cluster::start_with(self.nodes, PRODUCTION_TIMEOUTS),
+            None => Cluster::start_with(self.node_count, PRODUCTION_TIMEOUTS),
         };
-        let (burst, stop, started) = (&AtomicBool::new(false), &AtomicBool::new(false), Instant::now());
-        let recorder = Recorder { nodes: addresses(&cluster), level: self.level, seed, started, burst, stop };
+        let (is_bursting, should_stop, started) =
+            (&AtomicBool::new(false), &AtomicBool::new(false), Instant::now());
+        let recorder = Recorder {
+            nodes: addresses(&cluster),
+            level: self.level,
+            seed,
+            started,
+            is_bursting,
+            should_stop,
+        };
         let mut rng = Rng::new(seed);
         let schedule: Vec<_> = (0..rounds).flat_map(|_| rng.shuffled(self.faults.to_vec())).collect();
         let reports = thread::scope(|scope| {
@@ -126,38 +134,38 @@ impl Scenario {
             ];
             // If a node fails to recover, the loop below panics. Catch the panic, so that the clients are
             // still stopped. Otherwise `thread::scope` would wait for them forever.
-            let injected = panic::catch_unwind(AssertUnwindSafe(|| {
+            let injection_result = panic::catch_unwind(AssertUnwindSafe(|| {
                 for (fault, duration_ms) in schedule {
                     thread::sleep(FAULT_FREE_TIME);
-                    let order = rng.shuffled((0..self.nodes).collect());
+                    let shuffled_nodes = rng.shuffled((0..self.node_count).collect());
                     println!(
-                        "seed {seed}, {:.2?}: {fault:?} for {duration_ms} ms, nodes {order:?}",
+                        "seed {seed}, {:.2?}: {fault:?} for {duration_ms} ms, nodes {shuffled_nodes:?}",
                         started.elapsed()
                     );
-                    burst.store(true, Ordering::Relaxed);
+                    is_bursting.store(true, Ordering::Relaxed);
                     thread::sleep(BURST_TIME);
-                    inject(fault, &order, &mut cluster, network.as_ref());
-                    burst.store(false, Ordering::Relaxed);
+                    inject(fault, &shuffled_nodes, &mut cluster, network.as_ref());
+                    is_bursting.store(false, Ordering::Relaxed);
                     thread::sleep(Duration::from_millis(duration_ms));
-                    revert(fault, &mut cluster.nodes[order[0]], network.as_ref());
+                    revert(fault, &mut cluster.nodes[shuffled_nodes[0]], network.as_ref());
                     cluster.wait_until_ready();
                 }
                 thread::sleep(FAULT_FREE_TIME);
             }));
-            stop.store(true, Ordering::Relaxed);
-            injected.unwrap_or_else(|cause| panic::resume_unwind(cause));
+            should_stop.store(true, Ordering::Relaxed);
+            injection_result.unwrap_or_else(|cause| panic::resume_unwind(cause));
             workloads.map(|workload| workload.join().unwrap())
         });
         let failures: Vec<String> =
-            reports.iter().flat_map(|report| report.evaluate(self.permitted)).collect();
+            reports.iter().flat_map(|report| report.evaluate(self.permitted_anomalies)).collect();
         assert!(failures.is_empty(), "seed {seed}: {failures:#?}");
     }
 }
 
 /// Injects `fault`. `shuffled_nodes` lists all nodes in random order. A process fault hits the first node,
 /// and a partition separates the first two nodes from the rest.
-fn inject(fault: Fault, order: &[usize], cluster: &mut Cluster, network: Option<&Network>) {
-    let victim = order[0];
+fn inject(fault: Fault, shuffled_nodes: &[usize], cluster: &mut Cluster, network: Option<&Network>) {
+    let victim = shuffled_nodes[0];
     match fault {
         Kill => cluster.nodes[victim].kill(),
         Restart => assert!(cluster.nodes[victim].terminate().success()),
@@ -167,11 +175,11 @@ fn inject(fault: Fault, order: &[usize], cluster: &mut Cluster, network: Option<
             // first, so that none can react to the death of another.
             cluster.nodes.iter().for_each(Node::freeze);
             cluster.nodes.iter_mut().for_each(Node::kill);
-            for node in &order[1..] {
+            for node in &shuffled_nodes[1..] {
                 cluster.nodes[*node].restart();
             }
         }
-        Partition => network.unwrap().cut(&order[..2], &order[2..]),
+        Partition => network.unwrap().cut(&shuffled_nodes[..2], &shuffled_nodes[2..]),
     }
 }
 

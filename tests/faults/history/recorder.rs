@@ -15,12 +15,12 @@ use crate::support::eventually;
 /// on one key group (the keys that share a prefix; see [`Workload`]) at a time. Transactions on the same key
 /// group conflict, so each team commits only one transaction at a time. Running several teams lets a fault
 /// interrupt several commits, which may be in different phases.
-const LANES: usize = 4;
+const TEAMS: usize = 4;
 /// The number of acknowledged operations after which a team moves to a new key group. The limit keeps the
 /// lists of the `append` workload short, and bounds the running time of the checkers, which is quadratic in
 /// the number of operations on a key group. Failed operations do not count toward the limit, so the clients
 /// keep using a key group for as long as a fault makes its keys unavailable.
-const OPERATIONS_PER_GROUP: i64 = 400;
+const OPERATIONS_PER_KEY_GROUP: i64 = 400;
 /// The longest pause between two operations of a client. The pauses keep a small machine from being
 /// overloaded.
 const THINK_TIME_MS_MAX: u64 = 60;
@@ -41,26 +41,26 @@ pub(super) struct Recorder<'a> {
     pub(super) started: Instant,
     /// Set just before a fault is injected. Clients then skip their pauses, so that the fault interrupts many
     /// operations.
-    pub(super) burst: &'a AtomicBool,
+    pub(super) is_bursting: &'a AtomicBool,
     /// Set once the cluster has recovered from the last fault.
-    pub(super) stop: &'a AtomicBool,
+    pub(super) should_stop: &'a AtomicBool,
 }
 
 impl Recorder<'_> {
     /// Runs `workload` until `should_stop` is set, then reads the final state and checks each key group.
     pub(super) fn run<W: Workload>(&self, workload: &W) -> Report {
-        let acknowledged = &[const { AtomicI64::new(0) }; LANES];
-        let mut groups: BTreeMap<String, Vec<WorkloadOperation<W>>> = BTreeMap::new();
+        let acknowledged_by_team = &[const { AtomicI64::new(0) }; TEAMS];
+        let mut histories: BTreeMap<String, Vec<WorkloadOperation<W>>> = BTreeMap::new();
         thread::scope(|scope| {
-            let spawn = |client| scope.spawn(move || self.run_client(workload, client, acknowledged));
-            let clients: Vec<_> = (0..LANES * self.nodes.len()).map(spawn).collect();
+            let spawn = |client| scope.spawn(move || self.run_client(workload, client, acknowledged_by_team));
+            let clients: Vec<_> = (0..TEAMS * self.nodes.len()).map(spawn).collect();
             for (prefix, operation) in clients.into_iter().flat_map(|client| client.join().unwrap()) {
-                groups.entry(prefix).or_default().push(operation);
+                histories.entry(prefix).or_default().push(operation);
             }
         });
         let mut report = Report { workload: workload.name(), ..Report::default() };
-        for (prefix, mut history) in groups {
-            history.sort_by_key(|operation| operation.invoked);
+        for (prefix, mut history) in histories {
+            history.sort_by_key(|operation| operation.invoked_at);
             for operation in &history {
                 report.count::<W>(operation);
             }
@@ -78,27 +78,27 @@ impl Recorder<'_> {
         &self,
         workload: &W,
         client: usize,
-        acknowledged: &[AtomicI64],
+        acknowledged_by_team: &[AtomicI64],
     ) -> Vec<(String, WorkloadOperation<W>)> {
-        let (lane, node) = (client / self.nodes.len(), client % self.nodes.len());
+        let (team, node) = (client / self.nodes.len(), client % self.nodes.len());
         let mut rng = Rng::new(self.seed << 8 | client as u64);
         let mut history = Vec::new();
-        while !self.stop.load(Ordering::Relaxed) {
+        while !self.should_stop.load(Ordering::Relaxed) {
             let Some(mut session) = Session::connect(self.nodes[node], self.level) else {
                 thread::sleep(RECONNECT_DELAY);
                 continue;
             };
-            let mut is_usable = true;
-            while is_usable && !self.stop.load(Ordering::Relaxed) {
-                let group = acknowledged[lane].load(Ordering::Relaxed) / OPERATIONS_PER_GROUP;
-                let prefix = format!("{}:{lane}:{group}", workload.name());
+            let mut is_session_usable = true;
+            while is_session_usable && !self.should_stop.load(Ordering::Relaxed) {
+                let key_group = acknowledged_by_team[team].load(Ordering::Relaxed) / OPERATIONS_PER_KEY_GROUP;
+                let prefix = format!("{}:{team}:{key_group}", workload.name());
                 let id = i64::try_from(history.len() * self.nodes.len() + node).unwrap();
                 let operation =
                     self.record::<W>(&mut session, node, &prefix, workload.generate(&mut rng, id));
-                is_usable = operation.outcome.is_ok();
-                acknowledged[lane].fetch_add(is_usable.into(), Ordering::Relaxed);
+                is_session_usable = operation.outcome.is_ok();
+                acknowledged_by_team[team].fetch_add(is_session_usable.into(), Ordering::Relaxed);
                 history.push((prefix, operation));
-                if !is_usable || !self.burst.load(Ordering::Relaxed) {
+                if !is_session_usable || !self.is_bursting.load(Ordering::Relaxed) {
                     thread::sleep(Duration::from_millis(rng.below(THINK_TIME_MS_MAX + 1)));
                 }
             }
@@ -128,7 +128,7 @@ impl Recorder<'_> {
     ) -> WorkloadOperation<W> {
         let invoked = self.started.elapsed();
         let outcome = W::execute(session, prefix, &input);
-        Operation { node, invoked, completed: self.started.elapsed(), input, outcome }
+        Operation { node, invoked_at: invoked, completed_at: self.started.elapsed(), input, outcome }
     }
 }
 
@@ -154,7 +154,7 @@ impl Report {
 
     /// Prints the counts and one example of each anomaly. Returns a message for each problem that must fail
     /// the test. Anomalies that are listed in `permitted` do not fail it.
-    pub(super) fn evaluate(&self, permitted: &[Anomaly]) -> Vec<String> {
+    pub(super) fn evaluate(&self, permitted_anomalies: &[Anomaly]) -> Vec<String> {
         let mut failures = Vec::new();
         for (label, outcomes) in &self.counts {
             println!("{}, {label}: {outcomes:?}", self.workload);
@@ -169,7 +169,7 @@ impl Report {
             let cases: Vec<_> = self.violations.iter().filter(|(found, _)| *found == anomaly).collect();
             let summary = format!("{}: {} cases of {anomaly:?}", self.workload, cases.len());
             println!("{summary}; first example: {:.EVIDENCE_CHARS_MAX$}", cases[0].1);
-            if !permitted.contains(&anomaly) {
+            if !permitted_anomalies.contains(&anomaly) {
                 failures.push(summary);
             }
         }

@@ -33,22 +33,22 @@ pub(super) trait Workload: Sync {
 pub(super) struct Operation<I, O> {
     #[expect(dead_code, reason = "only read by `Debug`, when an anomaly is reported")]
     pub(super) node: usize,
-    pub(super) invoked: Duration,
-    pub(super) completed: Duration,
+    pub(super) invoked_at: Duration,
+    pub(super) completed_at: Duration,
     pub(super) input: I,
     pub(super) outcome: Outcome<O>,
 }
 
 impl<I, O> Operation<I, O> {
     /// An operation of a hand-written history, with times in seconds.
-    pub(super) fn with_times(invoked: u64, completed: u64, input: I, outcome: Outcome<O>) -> Self {
-        let [invoked, completed] = [invoked, completed].map(Duration::from_secs);
-        Operation { node: 0, invoked, completed, input, outcome }
+    pub(super) fn with_times(invoked_at: u64, completed_at: u64, input: I, outcome: Outcome<O>) -> Self {
+        let [invoked_at, completed_at] = [invoked_at, completed_at].map(Duration::from_secs);
+        Operation { node: 0, invoked_at, completed_at, input, outcome }
     }
 
     /// Real-time order: whether this operation was acknowledged before `other` was invoked.
     pub(super) fn precedes(&self, other: &Self) -> bool {
-        self.outcome.is_ok() && self.completed < other.invoked
+        self.outcome.is_ok() && self.completed_at < other.invoked_at
     }
 }
 

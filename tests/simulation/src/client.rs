@@ -23,7 +23,7 @@ pub(crate) struct Client {
     /// The tags (unique numbers) of the operations whose outcomes the client is waiting for.
     pub(crate) pending_tags: Vec<Tag>,
     /// Queued operations, which run before any new one is generated.
-    pub(crate) queued: Vec<PlannedOperation>,
+    pub(crate) queued_operations: Vec<PlannedOperation>,
     /// Whether the client sends the queued operations immediately, without its usual pause.
     pub(crate) skips_think_time: bool,
     /// How many times the failed operation has been retried so far.
@@ -51,7 +51,7 @@ impl Client {
         random: &mut Random,
         nodes: usize,
         tag: Tag,
-        planned: PlannedOperation,
+        planned_operation: PlannedOperation,
         status: OperationStatus,
     ) {
         self.pending_tags.retain(|pending| *pending != tag);
@@ -59,17 +59,18 @@ impl Client {
             OperationStatus::Done | OperationStatus::NoEffect | OperationStatus::Pending => {
                 self.retries = 0;
                 if status == OperationStatus::Done {
-                    let actions = follow_up(random, planned.action, tag);
-                    self.queued
-                        .extend(actions.into_iter().map(|action| PlannedOperation { action, ..planned }));
-                    self.skips_think_time = matches!(planned.action, Action::Set { .. })
+                    let actions = follow_up_actions(random, planned_operation.action, tag);
+                    self.queued_operations.extend(
+                        actions.into_iter().map(|action| PlannedOperation { action, ..planned_operation }),
+                    );
+                    self.skips_think_time = matches!(planned_operation.action, Action::Set { .. })
                         && random.chance(IMMEDIATE_OVERWRITE_PER_MILLE);
                     if self.skips_think_time {
                         // Repeat the SET immediately, usually through another node. This tests that the
                         // second write supersedes the one just acknowledged, even if the nodes' clocks
                         // differ.
                         self.reconnect(random, nodes);
-                        self.queued.push(planned);
+                        self.queued_operations.push(planned_operation);
                     }
                 }
             }
@@ -82,10 +83,11 @@ impl Client {
                 }
                 // A read-modify-write is not idempotent, so retry it only if it was rejected as unavailable
                 // and therefore had no effect.
-                let is_safe_to_retry = !planned.action.is_rmw() || status == OperationStatus::Unavailable;
+                let is_safe_to_retry =
+                    !planned_operation.action.is_rmw() || status == OperationStatus::Unavailable;
                 if is_safe_to_retry && self.retries < RETRIES_MAX {
                     self.retries += 1;
-                    self.queued.push(planned);
+                    self.queued_operations.push(planned_operation);
                 } else {
                     self.retries = 0;
                 }
@@ -109,7 +111,7 @@ impl Client {
 /// releases the lock that it acquired, may remove the set member that it added, and may overwrite or delete
 /// the siblings that it read. Sometimes it sends the same removal twice, or writes twice with the same causal
 /// context, as two threads of one application might.
-fn follow_up(random: &mut Random, action: Action, tag: Tag) -> Vec<Action> {
+fn follow_up_actions(random: &mut Random, action: Action, tag: Tag) -> Vec<Action> {
     match action {
         Action::Acquire => vec![Action::Release { holder: tag }],
         Action::AddMember => match random.below(100) {
@@ -118,10 +120,10 @@ fn follow_up(random: &mut Random, action: Action, tag: Tag) -> Vec<Action> {
             _ => Vec::new(),
         },
         Action::GetSiblings => {
-            let set = Action::SetSibling { context_from: Some(tag), ttl_ms: None };
+            let set_sibling = Action::SetSibling { context_from: Some(tag), ttl_ms: None };
             match random.below(100) {
-                0..55 => vec![set],
-                55..65 => vec![set, set],
+                0..55 => vec![set_sibling],
+                55..65 => vec![set_sibling, set_sibling],
                 65..80 => vec![Action::DeleteSiblings { context_from: tag }],
                 _ => Vec::new(),
             }

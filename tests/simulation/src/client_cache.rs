@@ -29,7 +29,7 @@ pub(crate) struct CacheEntry {
 }
 
 /// Whether the client caches the result of `operation`, which accesses a key of the given `kind`.
-fn is_cached(operation: &Operation, kind: KeyKind) -> bool {
+fn is_result_cached(operation: &Operation, kind: KeyKind) -> bool {
     let is_strict =
         operation.levels.quorum_mode == QuorumMode::Strict && operation.levels.read != Consistency::One;
     operation.action == Action::Get && is_strict && matches!(kind, KeyKind::Register | KeyKind::String)
@@ -40,7 +40,7 @@ impl World {
     pub(crate) fn begin_cached_read(&mut self, operation: &Operation) {
         let key = &self.plan.keys[operation.key];
         if self.plan.has_client_caching
-            && is_cached(operation, key.kind)
+            && is_result_cached(operation, key.kind)
             && let Some(process) = &mut self.nodes[operation.node].process
         {
             let evicted = process.tracked_keys.begin_read(key.key_ref(), TRACKING_CLIENT, usize::MAX);
@@ -62,7 +62,7 @@ impl World {
         self.check_staleness(key)?;
         let wall = self.nodes[node].now(self.env.queue.now()).wall;
         let Key { kind, .. } = self.plan.keys[key];
-        if is_cached(operation, kind)
+        if is_result_cached(operation, kind)
             && let Some(process) = &mut self.nodes[node].process
         {
             let record = if let Outcome::Record(record) = outcome { Some(record) } else { None };
@@ -97,21 +97,21 @@ impl World {
     /// Checks that no cache entry for `key` has been stale for longer than `tracking-staleness-ms`.
     fn check_staleness(&mut self, key: usize) -> Result<(), String> {
         let now = self.env.queue.now();
-        let bound = self.env.settings.tracking_staleness.as_micros() as Micros;
-        let newest = self.checkers.strict_read_lower_bound(key);
-        for node in 0..self.plan.nodes {
+        let staleness_max = self.env.settings.tracking_staleness.as_micros() as Micros;
+        let newest_version = self.checkers.strict_read_lower_bound(key);
+        for node in 0..self.plan.node_count {
             let Some(entry) = self.cache_entries.get_mut(&(node, key)) else { continue };
-            if entry.version >= newest || self.nodes[node].is_paused {
+            if entry.version >= newest_version || self.nodes[node].is_paused {
                 entry.stale_since = None;
                 continue;
             }
             let stale_since = entry.stale_since.get_or_insert(now);
             *stale_since = self.resumed_at[node].max(*stale_since);
-            if now - *stale_since > bound {
+            if now - *stale_since > staleness_max {
                 self.last_checked_key = key;
                 return Err(format!(
                     "a client of node {node} has kept the stale version {:?} of key {key} in its cache for \
-                     {} ms, while quorum reads return {newest:?}",
+                     {} ms, while quorum reads return {newest_version:?}",
                     entry.version,
                     (now - *stale_since) / 1_000,
                 ));

@@ -16,7 +16,7 @@ pub(crate) struct WallClock {
     /// The drift, in microseconds gained per second.
     drift_ppm: i64,
     /// When the offset or the drift was last set.
-    since: Micros,
+    adjusted_at: Micros,
 }
 
 impl WallClock {
@@ -33,7 +33,7 @@ impl WallClock {
     /// Sets the clock forward by `micros`, or back if `micros` is negative.
     pub(crate) fn jump(&mut self, now: Micros, micros: i64) {
         self.offset_us = self.offset_us(now) + micros;
-        self.since = now;
+        self.adjusted_at = now;
     }
 
     /// Makes the clock gain `drift_ppm` microseconds per second from now on.
@@ -44,12 +44,12 @@ impl WallClock {
 
     /// Resets the offset and the drift to zero.
     pub(crate) fn reset(&mut self, now: Micros) {
-        *self = WallClock { since: now, ..WallClock::default() };
+        *self = WallClock { adjusted_at: now, ..WallClock::default() };
     }
 
     /// The offset from the true time, in microseconds.
     pub(crate) fn offset_us(&self, now: Micros) -> i64 {
-        self.offset_us + (now - self.since) as i64 / 1_000_000 * self.drift_ppm
+        self.offset_us + (now - self.adjusted_at) as i64 / 1_000_000 * self.drift_ppm
     }
 }
 

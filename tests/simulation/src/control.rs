@@ -36,10 +36,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This bit is set in the tag (the unique number) of each operation that the control plane starts: a hint
 /// replay, or the deletion of an expired key. The lower bits hold the node's index and a sequence number.
-const REPLAY_TAG_BIT: u64 = 1 << 63;
+const CONTROL_TAG_BIT: u64 = 1 << 63;
 /// The bit position at which the node's index starts in a tag that has `CONTROL_TAG_BIT` set. The bits below
 /// that position hold the sequence number.
-const NODE_SHIFT: u32 = 40;
+const NODE_INDEX_SHIFT: u32 = 40;
 
 /// The control plane of one process.
 pub(crate) struct SimControlPlane {
@@ -49,17 +49,17 @@ pub(crate) struct SimControlPlane {
     /// The target node and the hint of each replay in flight, by the sequence number in the replay's tag.
     replays: BTreeMap<u64, (NodeId, Hint)>,
     /// The sequence number in the tag of the last operation that the control plane started.
-    last_tag: u64,
+    last_sequence_number: u64,
     /// When the control plane last started an operation.
     pub(crate) last_operation_at: Micros,
     /// The health of the store, as it was last reported to the workers.
-    reported_store_state: StoreHealth,
+    reported_store_health: StoreHealth,
 }
 
 /// The index of the node whose control plane started the operation `tag`, or `None` if no control plane
 /// started it.
-pub(crate) fn replaying_node(tag: Tag) -> Option<usize> {
-    (tag.0 & REPLAY_TAG_BIT != 0).then_some(((tag.0 & !REPLAY_TAG_BIT) >> NODE_SHIFT) as usize)
+pub(crate) fn control_plane_node_of(tag: Tag) -> Option<usize> {
+    (tag.0 & CONTROL_TAG_BIT != 0).then_some(((tag.0 & !CONTROL_TAG_BIT) >> NODE_INDEX_SHIFT) as usize)
 }
 
 impl SimControlPlane {
@@ -72,11 +72,11 @@ impl SimControlPlane {
         context: &ControlContext,
         env: &mut Env,
     ) -> SimControlPlane {
-        let random = env.random.next();
+        let random_seed = env.random.next();
         let options = ControlOptions {
             node,
             actor,
-            random_seed: random,
+            random_seed,
             request_timeout: REQUEST_TIMEOUT,
             seeds: Vec::new(),
             bootstrap: None,
@@ -90,8 +90,8 @@ impl SimControlPlane {
             wakeup_at: None,
             replays: BTreeMap::new(),
             last_operation_at: 0,
-            last_tag: 0,
-            reported_store_state: StoreHealth::Healthy,
+            last_sequence_number: 0,
+            reported_store_health: StoreHealth::Healthy,
         }
     }
 }
@@ -105,9 +105,9 @@ impl Node {
             wall_us: self.clock.read_us(env.queue.now()),
             settings: env.settings,
             incarnation: self.incarnation,
-            clients: 0,
+            client_count: 0,
             are_keys_tracked: env.are_keys_tracked,
-            are_workers_linked: (0..env.network.nodes)
+            are_worker_links_uniform: (0..env.network.nodes)
                 .all(|peer| env.network.are_worker_links_consistent(self.index, peer)),
             is_stopping: false,
         }
@@ -159,18 +159,20 @@ impl Node {
                 let payload = NodeEvent::Job { job: Box::new(job), duration };
                 self.schedule_at(env, env.queue.now() + duration, payload);
             }
-            ControlEffect::Replay { target, hint } => self.replay_hint(env, target, &hint),
+            ControlEffect::ReplayHint { target, hint } => self.replay_hint(env, target, &hint),
             ControlEffect::DeleteExpired { db, key } => {
                 let Some(Process { control, .. }) = &mut self.process else { return };
-                control.last_tag += 1;
+                control.last_sequence_number += 1;
                 control.last_operation_at = env.queue.now();
-                let tag = Tag(REPLAY_TAG_BIT | (self.index as u64) << NODE_SHIFT | control.last_tag);
+                let tag = Tag(CONTROL_TAG_BIT
+                    | (self.index as u64) << NODE_INDEX_SHIFT
+                    | control.last_sequence_number);
                 self.step(env, CONTROL_WORKER, |core, shell, now| {
                     core.delete_if_expired(shell, now, tag, KeyRef::new(db, &key));
                 });
             }
             ControlEffect::Evict(_) => unreachable!("simulated nodes have no data size limit"),
-            ControlEffect::PeerLiveness { peer, down } => {
+            ControlEffect::PeerLiveness { peer, down_cause: down } => {
                 env.peers_marked_down += u64::from(down.is_some());
                 self.for_each_coordinator(env, |core| {
                     if down.is_none() { core.clear_suspicion(peer) } else { core.suspect(peer) }
@@ -209,8 +211,8 @@ impl Node {
     fn fence(&mut self, env: &mut Env, epoch: u64, is_forced: bool) {
         let mut is_fenced = true;
         for worker in 0..WORKERS {
-            let fenced = self.step(env, worker, |core, _, _| core.fence(epoch, is_forced));
-            is_fenced &= fenced.unwrap_or(false);
+            let fence_result = self.step(env, worker, |core, _, _| core.fence(epoch, is_forced));
+            is_fenced &= fence_result.unwrap_or(false);
         }
         let Some(Process { workers, .. }) = &self.process else { return };
         if is_fenced {
@@ -231,27 +233,29 @@ impl Node {
     }
 
     pub(crate) fn send_control_message(&mut self, env: &mut Env, to: NodeId, bytes: &[u8]) {
-        let Some(Process { hlc, topology, repaired_key_hashes: repaired, .. }) = &self.process else {
+        let Some(Process { hlc, topology, repaired_key_hashes, .. }) = &self.process else {
             return;
         };
-        let document;
+        let encoded_topology;
         let mut message = Message::decode(bytes).expect("the control plane encodes valid messages");
         if let Message::Topology { .. } = message {
             // Send the process's topology instead of the control plane's copy, because a planted bug (a
             // deliberate defect that tests the checkers) may have altered that copy.
-            document = topology.encode();
-            message = Message::Topology { bytes: &document };
+            encoded_topology = topology.encode();
+            message = Message::Topology { bytes: &encoded_topology };
         }
         if let Message::Changes { changes, .. } = &mut message
             && let Some(changed_keys) = &mut changes.changes
         {
             // Planted bug: omit the invalidations of repaired keys. Without the bug, the set of repaired keys
             // is empty.
-            changed_keys.retain(|change| !repaired.contains(&KeyRef::new(change.db, &change.key).hash64()));
+            changed_keys.retain(|change| {
+                !repaired_key_hashes.contains(&KeyRef::new(change.db, &change.key).hash64())
+            });
         }
-        let at = WorkerAddress { node: self.index, worker: CONTROL_WORKER };
+        let sender = WorkerAddress { node: self.index, worker: CONTROL_WORKER };
         let Env { queue, random, network, node_indices, .. } = env;
-        network.send(queue, random, at, node_indices[&to], &message, hlc.now());
+        network.send(queue, random, sender, node_indices[&to], &message, hlc.latest());
     }
 
     pub(crate) fn for_each_coordinator(
@@ -267,27 +271,27 @@ impl Node {
     fn replay_hint(&mut self, env: &mut Env, target: NodeId, hint: &Hint) {
         let Some(Process { store, control, .. }) = &mut self.process else { return };
         if env.mutation == Some(Mutation::HintDroppedEarly) {
-            let _ = store.drop_hints(target.0, std::slice::from_ref(hint));
+            let _ = store.remove_delivered_hints(target.0, std::slice::from_ref(hint));
         }
-        control.last_tag += 1;
+        control.last_sequence_number += 1;
         control.last_operation_at = env.queue.now();
-        let number = control.last_tag;
-        control.replays.insert(number, (target, hint.clone()));
-        let tag = Tag(REPLAY_TAG_BIT | (self.index as u64) << NODE_SHIFT | number);
+        let sequence_number = control.last_sequence_number;
+        control.replays.insert(sequence_number, (target, hint.clone()));
+        let tag = Tag(CONTROL_TAG_BIT | (self.index as u64) << NODE_INDEX_SHIFT | sequence_number);
         self.step(env, CONTROL_WORKER, |core, shell, now| {
-            let since = shell.store.first_missed(target.0, hint.key());
-            core.replay(shell, now, tag, (target, since), hint.key());
+            let first_missed_at = shell.store.first_missed(target.0, hint.key());
+            core.replay(shell, now, tag, (target, first_missed_at), hint.key());
         });
         env.hints_replayed += 1;
     }
 
     /// Handles the end of a hint replay. Does nothing if `tag` belongs to the deletion of an expired key.
     pub(crate) fn finish_replay(&mut self, env: &mut Env, tag: Tag, outcome: Outcome) {
-        let number = tag.0 & ((1 << NODE_SHIFT) - 1);
+        let sequence_number = tag.0 & ((1 << NODE_INDEX_SHIFT) - 1);
         let Some(Process { control, .. }) = &mut self.process else { return };
-        let Some((target, hint)) = control.replays.remove(&number) else { return };
+        let Some((target, hint)) = control.replays.remove(&sequence_number) else { return };
         let record = if let Outcome::Replayed(record) = outcome { Some(record) } else { None };
-        self.step_control(env, ControlInput::Replayed { target, hint, record });
+        self.step_control(env, ControlInput::HintReplayed { target, hint, record });
     }
 
     /// Runs store maintenance. If the store has failed, filled up or recovered, notifies the workers and the
@@ -295,10 +299,10 @@ impl Node {
     pub(crate) fn maintain_store(&mut self, env: &mut Env) {
         let Some(Process { store, control, .. }) = &mut self.process else { return };
         store.maintain(0);
-        let state = StoreHealth::of(store);
-        if std::mem::replace(&mut control.reported_store_state, state) != state {
-            env.disks_filled += u64::from(state == StoreHealth::Full);
-            self.for_each_coordinator(env, |core| core.set_store_health(state));
+        let health = StoreHealth::of(store);
+        if std::mem::replace(&mut control.reported_store_health, health) != health {
+            env.disks_filled += u64::from(health == StoreHealth::Full);
+            self.for_each_coordinator(env, |core| core.set_store_health(health));
             self.step_control(env, ControlInput::Tick);
         }
     }
@@ -307,8 +311,8 @@ impl Node {
     /// `timestamp`, and no slot is marked for repair.
     pub(crate) fn has_repaired_since(&self, ring: &Ring, timestamp: Hlc) -> bool {
         let Some(process) = &self.process else { return false };
-        let is_marked = process.store.marked_slots().map_or(true, |marks| !marks.is_empty());
-        let verified = process.control.core.verified();
+        let is_marked = process.store.repair_marks().map_or(true, |marks| !marks.is_empty());
+        let verified = process.control.core.verified_times();
         let is_verified = |slot: Slot| {
             let verification = verified.slot(ring, node_id(self.index), slot);
             verification.is_none_or(|verification| verification.min_time() >= timestamp)
@@ -335,7 +339,7 @@ impl Node {
     /// The anti-entropy and tombstone GC status, for failure messages.
     pub(crate) fn repair_and_gc_status(&self, now: Micros) -> String {
         let Some(process) = &self.process else { return "the node is not running".into() };
-        let status = process.control.core.status(process.hlc.at(MonoMicros(now)));
+        let status = process.control.core.status(process.hlc.time_at(MonoMicros(now)));
         format!("{:?} {:?}", status.repair, status.gc)
     }
 }

@@ -20,7 +20,7 @@ const FIRST_CRASH_AT: Micros = 10 * SECOND;
 const DOWNTIME: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
 /// The time between two crashes. It is so short that the hints from one crash are often still undelivered
 /// when the next crash occurs.
-const CRASH_GAP: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
+const TIME_BETWEEN_CRASHES: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
 /// The maximum number of stale reads (reads that miss an acknowledged write) listed in the report.
 const EXAMPLES_MAX: usize = 20;
 
@@ -37,7 +37,7 @@ pub struct CrashReport {
     /// started.
     pub stale_reads: u64,
     /// Descriptions of the first stale reads.
-    pub examples: Vec<String>,
+    pub stale_read_examples: Vec<String>,
 }
 
 /// Runs a cluster of `nodes` nodes for two simulated minutes, and repeatedly kills and restarts two of them.
@@ -49,12 +49,13 @@ pub fn crash(seed: u64, nodes: usize) -> Result<CrashReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_crash(seed, nodes));
     world.env.queue.after(FIRST_CRASH_AT, Event::Fault(FaultEvent::CrashTwo));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
-    let mut report = CrashReport { run, crashes: world.crashes, ..CrashReport::default() };
-    let mut keys: BTreeMap<usize, Vec<&Operation>> = BTreeMap::new();
+    let mut report = CrashReport { run, crashes: world.double_crashes, ..CrashReport::default() };
+    let mut operations_by_key: BTreeMap<usize, Vec<&Operation>> = BTreeMap::new();
     for operation in world.history.all().iter().filter(|operation| operation.client.is_some()) {
-        keys.entry(operation.key).or_default().push(operation);
+        operations_by_key.entry(operation.key).or_default().push(operation);
     }
-    keys.iter()
+    operations_by_key
+        .iter()
         .for_each(|(&key, operations)| report.count_stale_reads(world.plan.keys[key].kind, operations));
     Ok(report)
 }
@@ -68,17 +69,18 @@ impl World {
         // From now on, the checkers no longer require sloppy reads to observe earlier writes. A stale read
         // therefore does not fail the run, and `count_stale_reads` counts it afterward.
         self.checkers.record_unresponsive_peer();
-        let first = self.env.random.index(self.plan.nodes);
-        let second = (first + self.env.random.within(1..self.plan.nodes as u64) as usize) % self.plan.nodes;
-        let mut longest = 0;
+        let first = self.env.random.index(self.plan.node_count);
+        let second =
+            (first + self.env.random.within(1..self.plan.node_count as u64) as usize) % self.plan.node_count;
+        let mut last_restart_delay = 0;
         for node in [first, second] {
             let (delay, downtime) = (self.env.random.below(100 * MS), self.env.random.within(DOWNTIME));
-            longest = longest.max(delay + downtime);
+            last_restart_delay = last_restart_delay.max(delay + downtime);
             self.schedule_fault(delay, FaultEvent::Kill(node, downtime));
         }
-        self.crashes += 1;
-        let gap = self.env.random.within(CRASH_GAP);
-        self.schedule_fault(longest + gap, FaultEvent::CrashTwo);
+        self.double_crashes += 1;
+        let gap = self.env.random.within(TIME_BETWEEN_CRASHES);
+        self.schedule_fault(last_restart_delay + gap, FaultEvent::CrashTwo);
     }
 }
 
@@ -86,22 +88,24 @@ impl CrashReport {
     /// Counts the stale reads of one key. A read is stale if it misses a write that was acknowledged before
     /// the read started.
     fn count_stale_reads(&mut self, kind: KeyKind, operations: &[&Operation]) {
-        let done = || operations.iter().filter(|operation| operation.status == OperationStatus::Done);
-        for read in done().filter(|operation| operation.action == Action::Get) {
-            let is_before = |write: &&&Operation| !write.action.is_read() && write.ended_at < read.started_at;
-            let before = || done().filter(is_before);
-            let newest = before().max_by_key(|write| write.version);
+        let successful_operations =
+            || operations.iter().filter(|operation| operation.status == OperationStatus::Done);
+        for read in successful_operations().filter(|operation| operation.action == Action::Get) {
+            let is_earlier_write =
+                |write: &&&Operation| !write.action.is_read() && write.ended_at < read.started_at;
+            let earlier_writes = || successful_operations().filter(is_earlier_write);
+            let newest_write = earlier_writes().max_by_key(|write| write.version);
             let increment_of =
                 |write: &&Operation| if let Action::Increment { delta } = write.action { delta } else { 0 };
             let is_stale = match kind {
-                KeyKind::Counter => read.counter_value < Some(before().map(increment_of).sum()),
-                _ => newest.is_some_and(|write| read.version < write.version),
+                KeyKind::Counter => read.counter_value < Some(earlier_writes().map(increment_of).sum()),
+                _ => newest_write.is_some_and(|write| read.version < write.version),
             };
             self.reads += 1;
             self.stale_reads += u64::from(is_stale);
-            if is_stale && self.examples.len() < EXAMPLES_MAX {
-                let written = newest.map(ToString::to_string).unwrap_or_default();
-                self.examples.push(format!("{written}\n{read}"));
+            if is_stale && self.stale_read_examples.len() < EXAMPLES_MAX {
+                let write_description = newest_write.map(ToString::to_string).unwrap_or_default();
+                self.stale_read_examples.push(format!("{write_description}\n{read}"));
             }
         }
     }
@@ -109,12 +113,12 @@ impl CrashReport {
 
 impl fmt::Display for CrashReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let CrashReport { run, crashes, reads, stale_reads, examples } = self;
+        let CrashReport { run, crashes, reads, stale_reads, stale_read_examples } = self;
         writeln!(
             f,
             "{crashes} two-node crashes: {stale_reads} of {reads} reads missed an acknowledged write"
         )?;
-        examples.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
+        stale_read_examples.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
         write!(f, "{run}")
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Env {
     pub(crate) trace: Option<crate::Trace>,
     /// The indices of the keys on which a write has exceeded the limit on siblings, so that only the newest
     /// sibling was kept. `World` passes the indices on to the checkers after each event.
-    pub(crate) merged_siblings: Vec<usize>,
+    pub(crate) keys_with_merged_siblings: Vec<usize>,
     /// Whether clients use client-side caching, so that nodes track the keys that clients have read.
     pub(crate) are_keys_tracked: bool,
     /// Invalidations of client-side cache entries that are not yet delivered, each with the index of the node
@@ -77,7 +77,7 @@ pub(crate) struct Env {
     /// The number of records that hinted handoff has sent.
     pub(crate) hints_replayed: u64,
     /// The tombstone grace period. `None` disables tombstone GC.
-    pub(crate) grace: Option<Micros>,
+    pub(crate) tombstone_grace: Option<Micros>,
     /// The slots that contain at least one of the run's keys.
     pub(crate) slots: Vec<Slot>,
     /// For each slot, the highest GC watermark that any of its replicas has used to hide deleted and expired
@@ -111,18 +111,18 @@ impl Env {
         Env {
             queue: Queue::new(),
             random: Random::new(plan.seed),
-            network: Network::new(plan.nodes, plan.network_conditions.clone()),
+            network: Network::new(plan.node_count, plan.network_conditions.clone()),
             journal: Journal::new(plan),
             handoff: HandoffChecker::default(),
             receipts: ReceiptChecker::default(),
             mutation: plan.mutation,
             trace: plan.trace,
-            merged_siblings: Vec::new(),
+            keys_with_merged_siblings: Vec::new(),
             are_keys_tracked: plan.has_client_caching,
             invalidations: Vec::new(),
             finished_operations: Vec::new(),
-            incarnations: vec![0; plan.nodes],
-            node_indices: (0..plan.nodes).map(|index| (node_id(index), index)).collect(),
+            incarnations: vec![0; plan.node_count],
+            node_indices: (0..plan.node_count).map(|index| (node_id(index), index)).collect(),
             rings: topology.plan.rings(),
             topology,
             peers_marked_down: 0,
@@ -132,7 +132,7 @@ impl Env {
             undetected_clock_errors: 0,
             commits: 0,
             hints_replayed: 0,
-            grace: plan.grace,
+            tombstone_grace: plan.tombstone_grace,
             slots: slots_of(&plan.keys),
             gc_watermark: BTreeMap::new(),
             keys_purged: 0,
@@ -191,11 +191,12 @@ impl Env {
 
 fn settings(plan: &RunPlan) -> ControlSettings {
     let defaults = ControlSettings::default();
-    let window = |grace| Duration::from_micros(grace / GRACE_TO_HINT_WINDOW_RATIO);
+    let hint_window_for =
+        |tombstone_grace| Duration::from_micros(tombstone_grace / GRACE_TO_HINT_WINDOW_RATIO);
     ControlSettings {
         // Without tombstone GC, the grace period never ends.
-        tombstone_grace: plan.grace.map_or(Duration::MAX, Duration::from_micros),
-        hint_window: plan.grace.map_or(defaults.hint_window, window),
+        tombstone_grace: plan.tombstone_grace.map_or(Duration::MAX, Duration::from_micros),
+        hint_window: plan.tombstone_grace.map_or(defaults.hint_window, hint_window_for),
         repair_interval: Duration::from_micros(plan.repair_interval.unwrap_or_default()),
         sweep_interval: Duration::from_micros(plan.sweep_interval),
         ..defaults

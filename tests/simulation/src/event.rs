@@ -26,7 +26,7 @@ pub(crate) enum Event {
     /// An event for the worker that `address` identifies. `generation` is the number of times that the node
     /// had started or stopped when the event was scheduled. If that number has changed since then, the event
     /// belongs to a process that has stopped, and is ignored.
-    Worker { at: WorkerAddress, generation: u32, payload: WorkerEvent },
+    Worker { address: WorkerAddress, generation: u32, payload: WorkerEvent },
     /// An event for a whole node. Like an event for a worker, it is ignored if the node's `generation` has
     /// changed.
     Node { node: usize, generation: u32, payload: NodeEvent },
@@ -89,7 +89,7 @@ impl Event {
             Event::LinkTimeout { link, .. } | Event::LinkBroken { link, .. } | Event::Dial { link } => {
                 Some(link.owner(nodes).node)
             }
-            Event::Worker { at, .. } => Some(at.node),
+            Event::Worker { address, .. } => Some(address.node),
             Event::Node { node, .. } | Event::Invoke { node, .. } => Some(*node),
             Event::ClientStep { .. } | Event::ClientTimeout { .. } | Event::Fault(_) | Event::Flush => None,
         }
@@ -107,8 +107,8 @@ impl Event {
             Event::LinkTimeout { link, .. } => (2, u64::from(link.0)),
             Event::LinkBroken { link, .. } => (3, u64::from(link.0)),
             Event::Dial { link } => (4, u64::from(link.0)),
-            Event::Worker { at, payload, .. } => {
-                (5, (at.node * 64 + at.worker * 32 + payload.trace_code()) as u64)
+            Event::Worker { address, payload, .. } => {
+                (5, (address.node * 64 + address.worker * 32 + payload.trace_code()) as u64)
             }
             Event::Node { node, .. } => (6, *node as u64),
             Event::Invoke { tag, .. } => (7, tag.0),

@@ -1,6 +1,6 @@
 //! Fault injection: the kinds of fault, and how each fault is scheduled, started and ended.
 
-use gyre_cluster::clock::CLOCK_DRIFT_MS_MAX;
+use gyre_cluster::clock::DRIFT_MS_MAX_DEFAULT;
 use gyre_storage::FsyncPolicy;
 
 use crate::event::Event;
@@ -35,7 +35,7 @@ pub(crate) enum FaultKind {
     RestartStorms,
     /// A process stops for a while (SIGSTOP).
     Pauses,
-    /// A wall clock is set forward or back by less than the allowed clock drift (`CLOCK_DRIFT_MS_MAX`).
+    /// A wall clock is set forward or back by less than the allowed clock drift (`DRIFT_MS_MAX_DEFAULT`).
     ClockSteps,
     /// A wall clock is set forward or back by up to an hour, but only while most other clocks are correct.
     ClockJumps,
@@ -125,9 +125,9 @@ impl World {
                 self.schedule_fault(gap, FaultEvent::Inject);
             }
             FaultEvent::PartitionInHalf(duration) => {
-                let half = self.plan.nodes / 2;
+                let half = self.plan.node_count / 2;
                 let pairs =
-                    (0..half).flat_map(|a| (half..self.plan.nodes).flat_map(move |b| [(a, b), (b, a)]));
+                    (0..half).flat_map(|a| (half..self.plan.node_count).flat_map(move |b| [(a, b), (b, a)]));
                 self.block(pairs.collect(), duration);
             }
             FaultEvent::Unblock(pairs) => {
@@ -150,7 +150,7 @@ impl World {
             FaultEvent::ResetClock(node) => {
                 let now = self.env.queue.now();
                 self.nodes[node].clock.reset(now);
-                self.clock_reset_at[node] = Some(now);
+                self.clock_corrected_at[node] = Some(now);
             }
             FaultEvent::RepairDisk(node) => self.repair_disk(node),
         }
@@ -161,21 +161,21 @@ impl World {
     }
 
     /// Chooses a random duration for a fault.
-    fn duration(&mut self) -> Micros {
+    fn random_fault_duration(&mut self) -> Micros {
         self.env.random.log_uniform(self.plan.fault_duration.clone())
     }
 
     fn inject(&mut self, kind: FaultKind) {
-        let node = self.env.random.index(self.plan.nodes);
-        let duration = self.duration();
+        let node = self.env.random.index(self.plan.node_count);
+        let duration = self.random_fault_duration();
         self.env.queue.hash_word(kind as u64 * 1_000 + node as u64);
         self.faults_injected += 1;
         match kind {
             FaultKind::Partitions => self.partition(duration, false),
             FaultKind::OneWayPartitions => self.partition(duration, true),
             FaultKind::PairPartitions => {
-                let other = self.env.random.index(self.plan.nodes);
-                self.block(vec![(node, other), (other, node)], duration);
+                let other_node = self.env.random.index(self.plan.node_count);
+                self.block(vec![(node, other_node), (other_node, node)], duration);
             }
             FaultKind::Disconnects => self.break_links(),
             FaultKind::FrozenLinks => self.freeze_link(duration),
@@ -187,12 +187,14 @@ impl World {
             FaultKind::Kills => self.kill(node, duration),
             FaultKind::PowerLosses if self.may_lose_unsynced_data(node) => self.lose_power(node, duration),
             FaultKind::PowerLosses => {}
-            FaultKind::RestartStorms => self.restart_storm(),
+            FaultKind::RestartStorms => self.start_restart_storm(),
             FaultKind::Pauses => self.pause(node, duration),
-            FaultKind::ClockSteps => self.step_clock(node, 240 * MS, duration),
-            FaultKind::ClockJumps if self.may_clock_be_wrong(node) => self.step_clock(node, HOUR, duration),
+            FaultKind::ClockSteps => self.set_random_clock_offset(node, 240 * MS, duration),
+            FaultKind::ClockJumps if self.may_make_clock_wrong(node) => {
+                self.set_random_clock_offset(node, HOUR, duration);
+            }
             FaultKind::ClockJumps => {}
-            FaultKind::ClockStorms => self.step_clock(node, HOUR, duration),
+            FaultKind::ClockStorms => self.set_random_clock_offset(node, HOUR, duration),
             FaultKind::ClockDrifts => {
                 let drift = self.env.random.within(0..1_000) as i64 - 500;
                 let now = self.env.queue.now();
@@ -222,12 +224,14 @@ impl World {
     /// Cuts a random subset of the nodes off from the rest. In a one-way partition, only one direction is
     /// blocked.
     fn partition(&mut self, duration: Micros, is_one_way: bool) {
-        let nodes = self.plan.nodes;
+        let nodes = self.plan.node_count;
         let per_mille = self.env.random.pick(&[200, 500]);
-        let side: Vec<bool> = (0..nodes).map(|_| self.env.random.chance(per_mille)).collect();
+        let is_cut_off: Vec<bool> = (0..nodes).map(|_| self.env.random.chance(per_mille)).collect();
         let mut pairs = Vec::new();
         for from in 0..nodes {
-            for to in (0..nodes).filter(|&to| side[from] != side[to] && (side[from] || !is_one_way)) {
+            for to in (0..nodes)
+                .filter(|&to| is_cut_off[from] != is_cut_off[to] && (is_cut_off[from] || !is_one_way))
+            {
                 pairs.push((from, to));
             }
         }
@@ -252,8 +256,8 @@ impl World {
 
     fn random_link(&mut self) -> LinkIndex {
         let random = &mut self.env.random;
-        let owner = WorkerAddress { node: random.index(self.plan.nodes), worker: random.index(WORKERS) };
-        LinkIndex::of(owner, random.index(self.plan.nodes), self.plan.nodes)
+        let owner = WorkerAddress { node: random.index(self.plan.node_count), worker: random.index(WORKERS) };
+        LinkIndex::of(owner, random.index(self.plan.node_count), self.plan.node_count)
     }
 
     pub(crate) fn freeze_link(&mut self, duration: Micros) {
@@ -263,7 +267,7 @@ impl World {
     }
 
     fn set_slowdown(&mut self, node: usize, factor: u16) {
-        for peer in 0..self.plan.nodes {
+        for peer in 0..self.plan.node_count {
             self.env.network.set_slowdown(node, peer, factor);
             self.env.network.set_slowdown(peer, node, factor);
         }
@@ -282,7 +286,8 @@ impl World {
         if self.are_faults_stopped {
             return;
         }
-        let (durations, grace) = (self.plan.outage_durations.clone(), self.plan.grace.unwrap_or(HOUR));
+        let (durations, grace) =
+            (self.plan.outage_durations.clone(), self.plan.tombstone_grace.unwrap_or(HOUR));
         let mut duration = self.env.random.pick(&durations);
         if duration >= grace && !self.is_fully_replicated() {
             // An outage this long would make the node an expired member, and the rows that only this node
@@ -290,15 +295,15 @@ impl World {
             duration = self.env.random.pick(&durations).min(grace / 2);
         }
         if self.nodes.iter().all(|node| node.process.is_some()) {
-            let node = self.env.random.index(self.plan.nodes);
+            let node = self.env.random.index(self.plan.node_count);
             self.kill(node, duration);
         }
         let gap = self.env.random.within(grace / 8..grace);
         self.schedule_fault(duration + gap, FaultEvent::LongOutage);
     }
 
-    fn restart_storm(&mut self) {
-        for node in 0..self.plan.nodes {
+    fn start_restart_storm(&mut self) {
+        for node in 0..self.plan.node_count {
             let delay = self.env.random.below(2 * SECOND);
             let duration = self.env.random.log_uniform(100 * MS..3 * SECOND);
             self.schedule_fault(delay, FaultEvent::Kill(node, duration));
@@ -328,14 +333,14 @@ impl World {
 
     /// Sets the wall clock of `node` to a random offset of up to `offset_max` from the true time, and
     /// schedules its correction after `duration`.
-    fn step_clock(&mut self, node: usize, offset_max: Micros, duration: Micros) {
+    fn set_random_clock_offset(&mut self, node: usize, offset_max: Micros, duration: Micros) {
         let now = self.env.queue.now();
         let target_offset = self.env.random.below(2 * offset_max) as i64 - offset_max as i64;
         let change = target_offset - self.nodes[node].clock.offset_us(now);
-        if self.nodes[node].clock.offset_us(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS {
+        if self.nodes[node].clock.offset_us(now).unsigned_abs() > DRIFT_MS_MAX_DEFAULT * MS {
             // The clock was wrong, and this change may correct it. But the node's peers still hold readings
             // of the clock from before the change, so they consider the clock wrong for a while longer.
-            self.clock_reset_at[node] = Some(now);
+            self.clock_corrected_at[node] = Some(now);
         }
         self.nodes[node].clock.jump(now, change);
         self.schedule_fault(duration, FaultEvent::ResetClock(node));
@@ -360,7 +365,7 @@ impl World {
             // Data written before a failed sync may be lost, even if the OS still returns it.
             self.stop_node(node, 50 * MS);
             self.lose_unsynced_data(node);
-        } else if self.nodes[node].is_poisoned() {
+        } else if self.nodes[node].has_store_failed() {
             self.stop_node(node, 50 * MS);
         }
         self.schedule_fault(SECOND, FaultEvent::Start(node));
@@ -372,7 +377,7 @@ impl World {
     /// if no other node has lost rows since `node` last synced, and no node is about to lose rows because of
     /// a failed sync.
     fn may_lose_unsynced_data(&self, node: usize) -> bool {
-        if self.plan.grace.is_some() && !self.is_fully_replicated() {
+        if self.plan.tombstone_grace.is_some() && !self.is_fully_replicated() {
             // A node that is down may become an expired member, and then discards its data. If another node
             // lost rows too, no copy of an acknowledged row might remain.
             return false;
@@ -380,7 +385,8 @@ impl World {
         match self.plan.fsync {
             FsyncPolicy::Always | FsyncPolicy::No => self.nodes_with_failed_sync.is_empty(),
             FsyncPolicy::EverySecond => {
-                let last_loss = self.rows_lost_at.iter().enumerate().filter(|(other, _)| *other != node);
+                let last_loss =
+                    self.rows_lost_at.iter().enumerate().filter(|(other_node, _)| *other_node != node);
                 let last_loss = last_loss.filter_map(|(_, at)| *at).max();
                 self.nodes_with_failed_sync.is_empty() && last_loss.is_none_or(|at| self.synced_at[node] > at)
             }
@@ -388,33 +394,35 @@ impl World {
     }
 
     /// Whether a majority of clocks stays correct if the clock of `node` becomes wrong.
-    fn may_clock_be_wrong(&self, node: usize) -> bool {
+    fn may_make_clock_wrong(&self, node: usize) -> bool {
         let now = self.env.queue.now();
-        let is_wrong = |other: &&crate::node::Node| {
-            other.index != node
-                && (other.clock.offset_us(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS
-                    || self.clock_reset_at[other.index].is_some_and(|at| at + CLOCK_SUSPICION_TIME > now))
+        let has_wrong_clock = |other_node: &&crate::node::Node| {
+            other_node.index != node
+                && (other_node.clock.offset_us(now).unsigned_abs() > DRIFT_MS_MAX_DEFAULT * MS
+                    || self.clock_corrected_at[other_node.index]
+                        .is_some_and(|at| at + CLOCK_SUSPICION_TIME > now))
         };
-        let wrong = self.nodes.iter().filter(is_wrong).count() + 1;
-        2 * wrong < self.plan.nodes
+        let wrong_clock_count = self.nodes.iter().filter(has_wrong_clock).count() + 1;
+        2 * wrong_clock_count < self.plan.node_count
     }
 
     /// Whether the simulation may make `node` lose its disk. At most one replica of a key may lose its data,
     /// so within a run, only one node ever loses its disk. Each key must also have at least three replicas,
     /// so that the other replicas still form a majority.
     fn may_lose_disk(&self, node: usize) -> bool {
-        let is_only_victim = self.disks_lost.iter().all(|other| *other == node);
-        is_only_victim
-            && self.plan.nodes.min(self.plan.replication_factor) >= 3
+        let has_no_other_node_lost_disk =
+            self.nodes_with_lost_disk.iter().all(|other_node| *other_node == node);
+        has_no_other_node_lost_disk
+            && self.plan.node_count.min(self.plan.replication_factor) >= 3
             && self.may_lose_unsynced_data(node)
     }
 
     /// Ends all faults at once.
-    pub(crate) fn heal(&mut self) {
+    pub(crate) fn end_all_faults(&mut self) {
         self.are_faults_stopped = true;
         let now = self.env.queue.now();
-        for from in 0..self.plan.nodes {
-            for to in 0..self.plan.nodes {
+        for from in 0..self.plan.node_count {
+            for to in 0..self.plan.node_count {
                 let crate::environment::Env { queue, random, network, .. } = &mut self.env;
                 while network.is_blocked(from, to) {
                     network.unblock(queue, random, from, to);

@@ -28,7 +28,7 @@ impl World {
         let Some(gap) = self.plan.flush_gap.clone() else { return };
         let delay = self.env.random.within(gap);
         self.env.queue.after(delay, Event::Flush);
-        let node = self.env.random.index(self.plan.nodes);
+        let node = self.env.random.index(self.plan.node_count);
         let worker = self.env.random.index(WORKERS);
         if self.are_clients_stopped || !self.nodes[node].is_running() {
             return;

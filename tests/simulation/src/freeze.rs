@@ -18,7 +18,7 @@ const FIRST_FREEZE_AT: Micros = 10 * SECOND;
 /// The duration of a freeze. Even the longest one is too short for gossip to mark a node as down.
 const FREEZE_DURATION: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
 /// The fault-free time between two freezes.
-const FREEZE_GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
+const TIME_BETWEEN_FREEZES: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
 /// How long the cluster may take to detect a freeze. An operation that starts after this time has passed must
 /// succeed if a responsive node can serve it.
 const DETECTION_TIME_MAX: Micros = SECOND;
@@ -45,13 +45,13 @@ pub struct FreezeReport {
     /// The number of freezes.
     pub freezes: u64,
     /// The number of successful operations.
-    pub done: u64,
+    pub succeeded: u64,
     /// The number of failed operations that started before a freeze or during its first second.
-    pub failed_initially: u64,
+    pub failed_at_freeze_start: u64,
     /// The number of operations that failed within `RECONNECT_TIME_MAX` after a freeze had ended.
     pub failed_after_thaw: u64,
     /// Descriptions of the operations that failed at any other time.
-    pub failed_otherwise: Vec<String>,
+    pub other_failures: Vec<String>,
     /// The highest latency of any operation, in microseconds. If a freeze began while an operation was
     /// running, the latency is measured from the start of the freeze.
     pub latency_us_max: u64,
@@ -80,21 +80,24 @@ impl World {
         if self.are_faults_stopped {
             return;
         }
-        let (now, node) = (self.env.queue.now(), self.env.random.index(self.plan.nodes));
+        let (now, node) = (self.env.queue.now(), self.env.random.index(self.plan.node_count));
         let duration = self.env.random.log_uniform(FREEZE_DURATION);
-        let others = (0..self.plan.nodes).filter(|&other| other != node);
+        let other_nodes = (0..self.plan.node_count).filter(|&other_node| other_node != node);
         let affects_own_clients = match self.env.random.below(4) {
             0 => {
                 self.pause(node, duration);
                 true
             }
             1 => {
-                self.block(others.flat_map(|other| [(node, other), (other, node)]).collect(), duration);
+                self.block(
+                    other_nodes.flat_map(|other_node| [(node, other_node), (other_node, node)]).collect(),
+                    duration,
+                );
                 true
             }
             2 => {
-                let other = (node + 1) % self.plan.nodes;
-                self.block(vec![(node, other), (other, node)], duration);
+                let other_node = (node + 1) % self.plan.node_count;
+                self.block(vec![(node, other_node), (other_node, node)], duration);
                 false
             }
             _ => {
@@ -104,7 +107,7 @@ impl World {
         };
         let node = affects_own_clients.then_some(node);
         self.freezes.push(Freeze { node, started_at: now, ended_at: now + duration });
-        let gap = self.env.random.within(FREEZE_GAP);
+        let gap = self.env.random.within(TIME_BETWEEN_FREEZES);
         self.schedule_fault(duration + gap, FaultEvent::Freeze);
     }
 }
@@ -124,16 +127,16 @@ impl FreezeReport {
         // caused by the freeze, so it is not counted.
         let waiting_since = last_freeze.map_or(started_at, |freeze| started_at.max(freeze.started_at));
         self.latency_us_max = self.latency_us_max.max(ended_at - waiting_since);
-        let is_at_start =
+        let is_at_freeze_start =
             last_freeze.is_some_and(|freeze| started_at <= freeze.started_at + DETECTION_TIME_MAX);
         let is_after_thaw = last_freeze.is_some_and(|freeze| {
             (freeze.ended_at..=freeze.ended_at + RECONNECT_TIME_MAX).contains(&ended_at)
         });
         match operation.status {
-            OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
-            _ if is_at_start => self.failed_initially += 1,
+            OperationStatus::Done | OperationStatus::NoEffect => self.succeeded += 1,
+            _ if is_at_freeze_start => self.failed_at_freeze_start += 1,
             _ if is_after_thaw => self.failed_after_thaw += 1,
-            _ => self.failed_otherwise.push(format!("{operation} {last_freeze:?}")),
+            _ => self.other_failures.push(format!("{operation} {last_freeze:?}")),
         }
     }
 }
@@ -145,13 +148,13 @@ impl fmt::Display for FreezeReport {
             "{} freezes: {} operations completed, {} failed at the start of a freeze, {} failed just after \
              the end of a freeze, {} failed at other times; maximum latency {} ms",
             self.freezes,
-            self.done,
-            self.failed_initially,
+            self.succeeded,
+            self.failed_at_freeze_start,
             self.failed_after_thaw,
-            self.failed_otherwise.len(),
+            self.other_failures.len(),
             self.latency_us_max / MS
         )?;
-        self.failed_otherwise.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
+        self.other_failures.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
         write!(f, "{}", self.run)
     }
 }

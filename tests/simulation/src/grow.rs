@@ -21,7 +21,7 @@ const PARTITION_DURATION: Micros = 60 * SECOND;
 /// The time limit for each of the scenario's two waits. The scenario first waits for the ring transition to
 /// reach its last step, `bridge`, in which requests need a joint quorum. It then waits for the transition to
 /// complete.
-const STEP_TIME_MAX: Micros = 15 * MINUTE;
+const WAIT_TIME_MAX: Micros = 15 * MINUTE;
 
 /// The result of the scenario.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,16 +29,16 @@ pub struct GrowReport {
     /// The report of the whole run.
     pub run: SimulationReport,
     /// The number of owners before the transition, and the number of nodes that joined.
-    pub nodes: (usize, usize),
+    pub node_counts: (usize, usize),
     /// The number of seconds from the join request until all nodes used the new ring. This period includes
     /// the partition.
-    pub seconds: u64,
+    pub transition_seconds: u64,
     /// The mean number of Paxos messages that a node sent during the transition.
     pub paxos_messages: f64,
     /// The mean number of bytes that a node sent in topology messages during the transition.
     pub topology_bytes: f64,
     /// The mean number of gossip bytes that a node sent per second, divided by the number of members.
-    pub gossip_bytes: f64,
+    pub gossip_bytes_per_member_per_second: f64,
 }
 
 /// Grows a cluster to `nodes` nodes. `seed` determines all random choices.
@@ -48,30 +48,33 @@ pub struct GrowReport {
 /// [`SeedFailure`] if a checker finds a violation, or the ring transition does not complete in time.
 pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_grow(seed, nodes));
-    let owners = world.plan.owners;
+    let owners = world.plan.initial_owner_count;
     let failure = |message| SeedFailure { seed, message };
     world.run_until(JOIN_AT).map_err(failure)?;
-    let before = world.env.network.control_traffic;
+    let traffic_before = world.env.network.control_traffic;
     for member in owners..nodes {
         world.request_ring_change(0, |topology, at| {
             topology.set_directive(node_id(member), at, Directive::Own { rack: None, vnodes: 8 });
         });
     }
-    world.run_until_ring(|step, _| step == Some(TransitionPhase::Bridge)).map_err(failure)?;
+    world.run_until_ring_state(|step, _| step == Some(TransitionPhase::Bridge)).map_err(failure)?;
     world.env.queue.after(0, Event::Fault(FaultEvent::PartitionInHalf(PARTITION_DURATION)));
-    world.run_until_ring(|step, owners| step.is_none() && owners == nodes).map_err(failure)?;
+    world.run_until_ring_state(|step, owners| step.is_none() && owners == nodes).map_err(failure)?;
     let duration = world.env.queue.now() - JOIN_AT;
-    let sent = world.env.network.control_traffic;
+    let traffic_after = world.env.network.control_traffic;
     let run = world.run().map_err(failure)?;
-    let mean = |before: u64, now: u64| (now - before) as f64 / nodes as f64;
+    let mean_per_node =
+        |traffic_before: u64, total_after: u64| (total_after - traffic_before) as f64 / nodes as f64;
     Ok(GrowReport {
         run,
-        nodes: (owners, nodes - owners),
-        seconds: duration / SECOND,
-        paxos_messages: mean(before.paxos_messages, sent.paxos_messages),
-        topology_bytes: mean(before.topology_bytes, sent.topology_bytes),
-        gossip_bytes: mean(before.gossip_bytes, sent.gossip_bytes)
-            / (duration as f64 / SECOND as f64)
+        node_counts: (owners, nodes - owners),
+        transition_seconds: duration / SECOND,
+        paxos_messages: mean_per_node(traffic_before.paxos_messages, traffic_after.paxos_messages),
+        topology_bytes: mean_per_node(traffic_before.topology_bytes, traffic_after.topology_bytes),
+        gossip_bytes_per_member_per_second: mean_per_node(
+            traffic_before.gossip_bytes,
+            traffic_after.gossip_bytes,
+        ) / (duration as f64 / SECOND as f64)
             / nodes as f64,
     })
 }
@@ -80,19 +83,20 @@ impl World {
     /// Runs the simulation until `is_target_state` returns `true` for every running node. That closure
     /// receives the step of the node's ring transition (`None` if there is no transition) and the number of
     /// owners in the node's ring.
-    fn run_until_ring(
+    fn run_until_ring_state(
         &mut self,
-        is_reached: impl Fn(Option<TransitionPhase>, usize) -> bool,
+        is_target_state: impl Fn(Option<TransitionPhase>, usize) -> bool,
     ) -> Result<(), String> {
-        let end = self.env.queue.now() + STEP_TIME_MAX;
+        let deadline = self.env.queue.now() + WAIT_TIME_MAX;
         loop {
             let plans = self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.topology.plan));
-            let mut states = plans
-                .map(|plan| (plan.transition.as_ref().map(|change| change.phase), plan.layout.owners.len()));
-            if states.all(|(step, owners)| is_reached(step, owners)) {
+            let mut states = plans.map(|plan| {
+                (plan.transition.as_ref().map(|transition| transition.phase), plan.layout.owners.len())
+            });
+            if states.all(|(step, owners)| is_target_state(step, owners)) {
                 return Ok(());
             }
-            if self.env.queue.now() > end {
+            if self.env.queue.now() > deadline {
                 return Err(self.ring_transition_blocker().unwrap_or_default());
             }
             self.run_until(self.env.queue.now() + SECOND)?;
@@ -102,14 +106,21 @@ impl World {
 
 impl fmt::Display for GrowReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let GrowReport { run, nodes, seconds, paxos_messages, topology_bytes, gossip_bytes } = self;
+        let GrowReport {
+            run,
+            node_counts,
+            transition_seconds,
+            paxos_messages,
+            topology_bytes,
+            gossip_bytes_per_member_per_second,
+        } = self;
         writeln!(
             f,
-            "a cluster of {} nodes grew by {} in {seconds} s, including a partition of {} s; on average, \
+            "a cluster of {} nodes grew by {} in {transition_seconds} s, including a partition of {} s; on average, \
              each node sent {paxos_messages:.1} Paxos messages, {:.1} kB of topology documents, and \
-             {gossip_bytes:.1} bytes of gossip per second for each member",
-            nodes.0,
-            nodes.1,
+             {gossip_bytes_per_member_per_second:.1} bytes of gossip per second for each member",
+            node_counts.0,
+            node_counts.1,
             PARTITION_DURATION / SECOND,
             topology_bytes / 1e3,
         )?;

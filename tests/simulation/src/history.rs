@@ -188,7 +188,7 @@ pub(crate) struct Operation {
     pub(crate) lower_bound: LowerBound,
     /// The version of a write that was acknowledged before the operation started. If the operation is a blind
     /// write, it must get a greater version than this one.
-    pub(crate) must_supersede: Version,
+    pub(crate) version_to_supersede: Version,
     /// The greatest version that a flush had deleted before the operation started. The operation must not
     /// observe that version or an older one.
     pub(crate) flush_version: Version,
@@ -201,12 +201,12 @@ pub(crate) struct Operation {
     pub(crate) has_strict_quorum: bool,
     /// Whether a replica of the key lost rows while the operation ran. If so, the checkers do not require
     /// later operations to observe the operation's result.
-    pub(crate) is_tainted: bool,
+    pub(crate) is_affected_by_data_loss: bool,
     /// Whether the client has timed out and stopped waiting for the outcome.
     pub(crate) is_abandoned: bool,
     /// Whether the operation was executed a second time after it timed out. Only the planted bug
     /// `Mutation::ForwardedTwice` (a deliberate defect that tests the checkers) does that.
-    pub(crate) is_repeated: bool,
+    pub(crate) was_executed_again: bool,
 }
 
 impl Operation {
@@ -220,8 +220,8 @@ impl Operation {
     }
 
     /// Whether the checkers may require later operations to observe what this operation read or wrote.
-    pub(crate) fn can_be_relied_on(&self) -> bool {
-        self.has_strict_quorum && !self.is_tainted
+    pub(crate) fn constrains_later_operations(&self) -> bool {
+        self.has_strict_quorum && !self.is_affected_by_data_loss
     }
 }
 
@@ -261,11 +261,11 @@ impl History {
 
     /// After a replica has lost data, sets `is_affected_by_data_loss` on the pending operations that
     /// `is_affected` selects, and no longer requires them to observe any earlier write.
-    pub(crate) fn taint(&mut self, is_affected: impl Fn(&Operation) -> bool) {
+    pub(crate) fn mark_affected_by_data_loss(&mut self, is_affected: impl Fn(&Operation) -> bool) {
         for &tag in &self.pending {
             let operation = &mut self.operations[tag as usize];
             if is_affected(operation) {
-                operation.is_tainted = true;
+                operation.is_affected_by_data_loss = true;
                 operation.lower_bound = LowerBound::default();
                 operation.flush_version = Version::ZERO;
                 (operation.sibling_bound, operation.element_bound) = (None, None);
@@ -325,7 +325,7 @@ impl fmt::Display for Operation {
             self.status,
             self.version.unwrap_or_default(),
             self.counter_value.map_or(String::new(), |counter_value| counter_value.to_string()),
-            if self.is_tainted { " (a replica lost rows)" } else { "" },
+            if self.is_affected_by_data_loss { " (a replica lost rows)" } else { "" },
         )
     }
 }

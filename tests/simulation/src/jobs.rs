@@ -42,14 +42,14 @@ impl Process {
                 }
                 let result = StorageJob::Sweep(sweep).run(&self.store);
                 if let JobResult::Swept(Ok(step)) = &result {
-                    env.rows_swept += step.swept as u64;
+                    env.rows_swept += step.rows_swept as u64;
                 }
                 result
             }
             job @ StorageJob::ExpireHints { .. } => {
-                let expired = store.hint_counts().expired;
+                let expired_before = store.hint_counts().expired;
                 let result = job.run(store);
-                if store.hint_counts().expired > expired {
+                if store.hint_counts().expired > expired_before {
                     env.handoff.record_hint_loss(env.queue.now());
                 }
                 result
@@ -65,25 +65,26 @@ impl Process {
             // plane would otherwise start an anti-entropy session for each marked slot.
             StorageJob::ReadMarks if env.repair_interval.is_none() => JobResult::MarksRead(Ok(Vec::new())),
             StorageJob::Repair { work_id, work } => {
-                let replica = InstrumentedStore { store, env: RefCell::new(env), stored: RefCell::default() };
+                let replica =
+                    InstrumentedStore { store, env: RefCell::new(env), stored_rows: RefCell::default() };
                 let result = work.run(&replica);
-                distortion.record_committed(replica.stored.into_inner());
-                JobResult::Repaired(work_id, result)
+                distortion.record_committed(replica.stored_rows.into_inner());
+                JobResult::RepairStepDone(work_id, result)
             }
-            StorageJob::RaiseWatermarks(raised) => {
-                let result = StorageJob::RaiseWatermarks(raised.clone()).run(store);
+            StorageJob::RaiseWatermarks(new_watermarks) => {
+                let result = StorageJob::RaiseWatermarks(new_watermarks.clone()).run(store);
                 if matches!(result, JobResult::WatermarksRaised(Ok(()))) {
-                    raised
+                    new_watermarks
                         .iter()
                         .for_each(|&(slot, gc_watermark)| env.raise_gc_watermark(slot, gc_watermark.hidden));
                 }
                 result
             }
-            StorageJob::Purge { slots, keys } => {
+            StorageJob::Purge { slots, keys_max: keys } => {
                 let steps = store.purge_slots(&slots, keys);
                 for (&(slot, _), step) in slots.iter().zip(steps.iter().flatten()) {
-                    env.keys_purged += step.keys as u64;
-                    if step.keys > 0 {
+                    env.keys_purged += step.keys_purged as u64;
+                    if step.keys_purged > 0 {
                         distortion.restore_older_rows(store, slot);
                     }
                 }
@@ -103,11 +104,12 @@ impl Process {
     /// instead of the version of the expired value.
     fn sweep_with_new_versions(&self, node: usize, sweep: &SweepRequest) {
         let mut batch = self.store.batch();
-        for expired_row in self.store.expired(sweep.until, sweep.limit).unwrap_or_default() {
+        for expired_row in self.store.due_entries(sweep.expired_by, sweep.entries_max).unwrap_or_default() {
             let key = KeyRef::new(expired_row.db, &expired_row.key);
-            let newest = self.store.read(key).unwrap_or_default().register().map(|register| register.version);
-            if expired_row.cell == Cell::Register && newest == Some(expired_row.version) {
-                let version = Version { hlc: self.hlc.stamp(sweep.until), node: node_id(node).0 };
+            let newest_version =
+                self.store.read(key).unwrap_or_default().register().map(|register| register.version);
+            if expired_row.cell == Cell::Register && newest_version == Some(expired_row.version) {
+                let version = Version { hlc: self.hlc.stamp(sweep.expired_by), node: node_id(node).0 };
                 batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Tombstone });
             }
         }
@@ -119,11 +121,11 @@ impl Process {
 /// Planted bug: purges every tombstone that is older than `tombstone-grace`, without agreement from the other
 /// replicas.
 fn purge_by_age(store: &Store, env: &mut Env, wall: UnixMillis) {
-    let cutoff = Hlc::from_millis(wall.0 - env.grace.unwrap_or_default() / 1_000);
+    let cutoff = Hlc::from_millis(wall.0 - env.tombstone_grace.unwrap_or_default() / 1_000);
     let gc_watermark = GcWatermark { hidden: cutoff, counted: cutoff, purged: cutoff };
     for slot in env.slots.clone() {
         if store.raise_gc_watermarks(&[(slot, gc_watermark)]).is_ok() {
-            env.keys_purged += store.purge(slot, None, usize::MAX).map_or(0, |step| step.keys as u64);
+            env.keys_purged += store.purge(slot, None, usize::MAX).map_or(0, |step| step.keys_purged as u64);
         }
         env.raise_gc_watermark(slot, cutoff);
     }
@@ -153,7 +155,7 @@ struct InstrumentedStore<'a> {
     store: &'a Store,
     env: RefCell<&'a mut Env>,
     /// The rows that were stored through this wrapper, each with the name of its key.
-    stored: RefCell<Vec<(Vec<u8>, Record)>>,
+    stored_rows: RefCell<Vec<(Vec<u8>, Record)>>,
 }
 
 impl ReplicaStore for InstrumentedStore<'_> {
@@ -161,9 +163,9 @@ impl ReplicaStore for InstrumentedStore<'_> {
         let mut digests = self.store.range_digests(ranges)?;
         if self.env.borrow().mutation == Some(Mutation::TreeMissesLeaf) {
             for (range, digest) in ranges.iter().zip(&mut digests) {
-                for omitted in self.store.range_digests(&omitted_ranges(*range))? {
-                    digest.sum = digest.sum.wrapping_sub(omitted.sum);
-                    digest.keys -= omitted.keys;
+                for omitted_digest in self.store.range_digests(&omitted_ranges(*range))? {
+                    digest.sum = digest.sum.wrapping_sub(omitted_digest.sum);
+                    digest.keys -= omitted_digest.keys;
                 }
             }
         }
@@ -178,8 +180,8 @@ impl ReplicaStore for InstrumentedStore<'_> {
         let mut env = self.env.borrow_mut();
         rows.iter().for_each(|row| env.journal.check_received(row));
         ReplicaStore::store_rows(self.store, rows)?;
-        let stored = rows.iter().map(|row| (row.key.key.to_vec(), Record::from_row(row)));
-        self.stored.borrow_mut().extend(stored);
+        let stored_rows = rows.iter().map(|row| (row.key.key.to_vec(), Record::from_row(row)));
+        self.stored_rows.borrow_mut().extend(stored_rows);
         Ok(())
     }
 }
@@ -188,8 +190,8 @@ impl ReplicaStore for InstrumentedStore<'_> {
 fn omitted_ranges(range: PrefixRange) -> Vec<PrefixRange> {
     let slots = (0..SLOTS).filter(|slot| slot % OMITTED_SLOT_STRIDE == 1);
     let parts = slots.map(|slot| {
-        let whole = PrefixRange::of_slot(slot);
-        PrefixRange { from: whole.from.max(range.from), end: whole.end.min(range.end) }
+        let slot_range = PrefixRange::of_slot(slot);
+        PrefixRange { from: slot_range.from.max(range.from), end: slot_range.end.min(range.end) }
     });
     parts.filter(|part| !part.is_empty()).collect()
 }

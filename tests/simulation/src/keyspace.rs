@@ -26,7 +26,7 @@ const EXPIRY_MARGIN_MS: u64 = 2_000;
 impl World {
     /// Scans and counts the keys of every database.
     pub(crate) fn check_keyspace(&mut self) -> Result<(), String> {
-        if self.env.grace.is_some() {
+        if self.env.tombstone_grace.is_some() {
             // Skip the check in runs with tombstone GC. Replicas advance their GC watermarks at different
             // times, so they need not agree on a key's record.
             return Ok(());
@@ -34,19 +34,19 @@ impl World {
         let databases: BTreeSet<u8> = self.plan.keys.iter().map(|key| key.db).collect();
         for db in databases {
             let possibly_live = self.live_key_names(db, |now| now.saturating_sub(EXPIRY_MARGIN_MS));
-            let found = self.scan(db)?;
-            let counted = self.count_keys(db)?;
+            let scanned_names = self.scan(db)?;
+            let key_count = self.count_keys(db)?;
             let certainly_live = self.live_key_names(db, |now| now + EXPIRY_MARGIN_MS);
-            let names: BTreeSet<String> = found.iter().cloned().collect();
+            let distinct_names: BTreeSet<String> = scanned_names.iter().cloned().collect();
             ensure!(
-                names.len() == found.len()
-                    && certainly_live.is_subset(&names)
-                    && names.is_subset(&possibly_live),
-                "database {db} has the live keys {certainly_live:?}, but a scan found {found:?}"
+                distinct_names.len() == scanned_names.len()
+                    && certainly_live.is_subset(&distinct_names)
+                    && distinct_names.is_subset(&possibly_live),
+                "database {db} has the live keys {certainly_live:?}, but a scan found {scanned_names:?}"
             );
             ensure!(
-                (certainly_live.len()..=possibly_live.len()).contains(&counted),
-                "database {db} has the live keys {certainly_live:?}, but its key count is {counted}"
+                (certainly_live.len()..=possibly_live.len()).contains(&key_count),
+                "database {db} has the live keys {certainly_live:?}, but its key count is {key_count}"
             );
         }
         Ok(())
@@ -67,7 +67,7 @@ impl World {
     /// node at a random consistency level. The choice of node and level must not affect the result, because
     /// the replicas have converged.
     fn scan(&mut self, db: u8) -> Result<Vec<String>, String> {
-        let (mut found, mut from) = (Vec::new(), 0);
+        let (mut scanned_names, mut from) = (Vec::new(), 0);
         loop {
             let level = self.env.random.pick(&[Consistency::One, Consistency::Quorum, Consistency::All]);
             let keys_max = self.env.random.within(1..10) as usize;
@@ -77,9 +77,9 @@ impl World {
             let Outcome::Scanned { keys, next, .. } = outcome else {
                 return Err(format!("a scan has the unexpected outcome {outcome:?}"));
             };
-            found.extend(keys.iter().map(|key| name_to_string(&key.name)));
+            scanned_names.extend(keys.iter().map(|key| name_to_string(&key.name)));
             match next {
-                None => return Ok(found),
+                None => return Ok(scanned_names),
                 Some(next) if next > from => from = next,
                 Some(next) => {
                     return Err(format!("the scan cursor did not advance: {from} is followed by {next}"));
@@ -106,7 +106,7 @@ impl World {
         if let Some(outcome) = self.internal_outcomes.remove(&KEYSPACE_TAG.0) {
             return Err(format!("a scan or a count ended a second time, with {outcome:?}"));
         }
-        let (node, worker) = (self.env.random.index(self.plan.nodes), self.env.random.index(WORKERS));
+        let (node, worker) = (self.env.random.index(self.plan.node_count), self.env.random.index(WORKERS));
         self.nodes[node].step(&mut self.env, worker, call);
         self.deliver_outcomes();
         self.wait_for_outcome(KEYSPACE_TAG)

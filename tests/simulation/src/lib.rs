@@ -64,5 +64,5 @@ pub use plan::SimulationOptions;
 pub use rejections::RejectionCounts;
 pub use report::SimulationReport;
 pub use runner::{SeedFailure, replay_command, run_seed, run_seeds};
-pub use split::{PartitionSideStats, SplitReport, split};
+pub use split::{PartitionHalfStats, SplitReport, split};
 pub use trace::Trace;

@@ -24,7 +24,7 @@ impl Node {
             }
             WorkerEvent::RecordRead { ticket, key } => {
                 self.step(env, worker, |core, shell, now| {
-                    if shell.is_too_large(key.key()) {
+                    if shell.decline_large_read(key.key()) {
                         return core.on_large_collection(shell, now, ticket);
                     }
                     let record = shell.read_store(key.key());

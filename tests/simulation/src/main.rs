@@ -45,11 +45,11 @@ fn main() -> ExitCode {
         }
     };
     let started = Instant::now();
-    let finished = AtomicU64::new(0);
+    let passed_count = AtomicU64::new(0);
     let on_success = |seed: u64, _: &SimulationReport| {
-        let finished = finished.fetch_add(1, Ordering::Relaxed) + 1;
-        if finished.is_multiple_of(PROGRESS_INTERVAL) {
-            println!("{finished} seeds passed (most recently seed {seed}) in {:.0?}", started.elapsed());
+        let passed_count = passed_count.fetch_add(1, Ordering::Relaxed) + 1;
+        if passed_count.is_multiple_of(PROGRESS_INTERVAL) {
+            println!("{passed_count} seeds passed (most recently seed {seed}) in {:.0?}", started.elapsed());
         }
     };
     let Arguments { seeds, threads, options, scenario, keep_going } = arguments;
@@ -149,7 +149,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
             .get("--trace")
             .map(|text| parse_period(text))
             .transpose()?
-            .map(|seconds| Trace { seconds, report: |line| println!("{line}") }),
+            .map(|seconds| Trace { period_seconds: seconds, print_line: |line| println!("{line}") }),
     };
     Ok(Arguments {
         seeds: seed.map_or(from..from + count, |seed| seed..seed + 1),

@@ -42,9 +42,13 @@ pub(crate) fn initial_topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
         vnodes,
         build: "simulated".into(),
     };
-    let mut topology =
-        Topology::bootstrap(1, "simulated", plan.replication_factor as u8, (0..plan.owners).map(member));
-    for node in plan.owners..plan.nodes {
+    let mut topology = Topology::bootstrap(
+        1,
+        "simulated",
+        plan.replication_factor as u8,
+        (0..plan.initial_owner_count).map(member),
+    );
+    for node in plan.initial_owner_count..plan.node_count {
         topology.admit(&member(node)).expect("the cluster is below its member limit");
     }
     Arc::new(topology)
@@ -52,10 +56,10 @@ pub(crate) fn initial_topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
 
 /// Loads the topology for a starting process of node `id`. Returns `None` if the disk fails.
 pub(crate) fn load_topology(store: &Store, id: NodeId, incarnation: u64, env: &Env) -> Option<Topology> {
-    let stored = store.meta_get(META_TOPOLOGY).ok()?.and_then(|bytes| Topology::decode(&bytes).ok());
-    let mut topology = stored.unwrap_or_else(|| (*env.topology).clone());
-    let current = Member { incarnation, ..topology.members[&id].clone() };
-    topology.renew(&current).expect("the node is a member");
+    let stored_topology = store.meta_get(META_TOPOLOGY).ok()?.and_then(|bytes| Topology::decode(&bytes).ok());
+    let mut topology = stored_topology.unwrap_or_else(|| (*env.topology).clone());
+    let own_member = Member { incarnation, ..topology.members[&id].clone() };
+    topology.update_member(&own_member).expect("the node is a member");
     store.meta_put(META_TOPOLOGY, &topology.encode()).ok()?;
     store.set_flush_versions(&topology.flush_versions_by_database()).ok()?;
     Some(topology)
@@ -71,9 +75,11 @@ struct RejoinState {
 impl Node {
     /// Whether this node's topology lists node `member_index` as an expired member. That node may be this
     /// node itself. Messages from an expired member are rejected.
-    pub(crate) fn is_expired_member(&self, env: &Env, peer: usize) -> bool {
+    pub(crate) fn is_expired_member(&self, env: &Env, member_index: usize) -> bool {
         let topology = self.process.as_ref().map(|process| &process.topology);
-        topology.is_some_and(|topology| topology.is_expired(node_id(peer), env.incarnations[peer]))
+        topology.is_some_and(|topology| {
+            topology.is_expired(node_id(member_index), env.incarnations[member_index])
+        })
     }
 
     /// Marks the member that `vote` names as expired, so that tombstone GC no longer waits for it.
@@ -91,9 +97,9 @@ impl Node {
     /// Merges a topology that was received from a peer into this node's topology.
     pub(crate) fn merge_topology(&mut self, env: &mut Env, bytes: &[u8]) {
         let Some(process) = &self.process else { return };
-        let other = Topology::decode(bytes).expect("peers send valid topology documents");
+        let received_topology = Topology::decode(bytes).expect("peers send valid topology documents");
         let mut topology = process.topology.clone();
-        if topology.merge(&other).expect("all nodes belong to one cluster").any() {
+        if topology.merge(&received_topology).expect("all nodes belong to one cluster").any() {
             self.install_topology(env, topology);
         }
     }
@@ -101,14 +107,14 @@ impl Node {
     /// Persists and applies `topology`. Returns `false` if it cannot be persisted.
     pub(crate) fn install_topology(&mut self, env: &mut Env, topology: Topology) -> bool {
         let Some(process) = &mut self.process else { return false };
-        let stored = process.store.meta_put(META_TOPOLOGY, &topology.encode());
-        if stored
+        let persist_result = process.store.meta_put(META_TOPOLOGY, &topology.encode());
+        if persist_result
             .and_then(|()| process.store.set_flush_versions(&topology.flush_versions_by_database()))
             .is_err()
         {
             return false;
         }
-        let expired: Vec<usize> =
+        let expired_members: Vec<usize> =
             topology.expired_members().iter().map(|member| env.node_indices[member]).collect();
         if topology.plan != process.topology.plan {
             process.rings = env.rings(&topology.plan);
@@ -117,13 +123,13 @@ impl Node {
                 Some(Mutation::BridgeIgnored) => &process.rings.current,
                 _ => &process.rings.routing,
             };
-            let (ring, epoch) = (Arc::clone(ring), topology.plan.routed_since);
+            let (ring, epoch) = (Arc::clone(ring), topology.plan.routing_epoch);
             self.for_each_coordinator(env, |core| core.set_ring(Arc::clone(&ring), epoch));
         }
         let Some(process) = &mut self.process else { return false };
         process.topology = topology;
         self.publish_topology(env);
-        for member in expired {
+        for member in expired_members {
             if member == self.index {
                 env.queue.after(0, Event::Fault(FaultEvent::Rejoin(member)));
             } else {
@@ -157,9 +163,9 @@ impl Node {
 
     /// Closes every link with `peer`, in both directions.
     fn close_links(&self, env: &mut Env, peer: usize) {
-        for (owner, other) in [(self.index, peer), (peer, self.index)] {
+        for (owner, link_peer) in [(self.index, peer), (peer, self.index)] {
             for worker in 0..WORKERS {
-                let link = LinkIndex::of(WorkerAddress { node: owner, worker }, other, env.network.nodes);
+                let link = LinkIndex::of(WorkerAddress { node: owner, worker }, link_peer, env.network.nodes);
                 if let Some(connection) = env.network.connection(link) {
                     env.queue.after(MS, Event::LinkBroken { link, connection });
                 }
@@ -171,10 +177,10 @@ impl Node {
     fn rejoin_state(&self, env: &Env) -> Option<RejoinState> {
         let process = self.process.as_ref().filter(|_| self.is_expired_member(env, self.index))?;
         let mut topology = process.topology.clone();
-        let known = topology.members[&node_id(self.index)].incarnation;
-        let incarnation = self.incarnation.max(known) + 1;
-        topology.rejoin_empty(node_id(self.index), incarnation);
-        Some(RejoinState { incarnation, clock: process.hlc.now(), topology })
+        let known_incarnation = topology.members[&node_id(self.index)].incarnation;
+        let incarnation = self.incarnation.max(known_incarnation) + 1;
+        topology.record_empty_rejoin(node_id(self.index), incarnation);
+        Some(RejoinState { incarnation, clock: process.hlc.latest(), topology })
     }
 
     /// Writes the topology, the incarnation number and the clock's timestamp to the stopped node's empty
@@ -182,10 +188,10 @@ impl Node {
     fn reset_for_rejoin(&mut self, RejoinState { incarnation, clock, topology }: &RejoinState) {
         self.incarnation = incarnation - 1;
         self.with_store(|store| {
-            let last = self.incarnation.to_be_bytes();
+            let previous_incarnation = self.incarnation.to_be_bytes();
             let result = store.meta_put(META_TOPOLOGY, &topology.encode());
             result
-                .and_then(|()| store.meta_put(META_INCARNATION, &last))
+                .and_then(|()| store.meta_put(META_INCARNATION, &previous_incarnation))
                 .and_then(|()| store.persist_clock(*clock))
                 .and_then(|()| store.sync())
                 .expect("writes to a new disk succeed");
@@ -197,16 +203,16 @@ impl World {
     /// Whether a connection attempt from node `dialer` to node `peer` fails because one of them considers the
     /// other an expired member. If `peer` considers `dialer` expired, the two nodes exchange their
     /// topologies, so that `dialer` learns that it has expired.
-    pub(crate) fn rejects_connection(&mut self, owner: usize, peer: usize) -> bool {
-        let is_expired = self.nodes[peer].is_expired_member(&self.env, owner);
+    pub(crate) fn rejects_connection(&mut self, dialer: usize, peer: usize) -> bool {
+        let is_expired = self.nodes[peer].is_expired_member(&self.env, dialer);
         if is_expired {
-            for (from, to) in [(peer, owner), (owner, peer)] {
+            for (from, to) in [(peer, dialer), (dialer, peer)] {
                 let Some(Process { topology, .. }) = &self.nodes[from].process else { continue };
                 let bytes = topology.encode();
                 self.nodes[to].merge_topology(&mut self.env, &bytes);
             }
         }
-        is_expired || self.nodes[owner].is_expired_member(&self.env, peer)
+        is_expired || self.nodes[dialer].is_expired_member(&self.env, peer)
     }
 
     /// Restarts a node with an empty store, after it has learned that it is an expired member.
@@ -227,17 +233,19 @@ impl World {
         if self.env.mutation != Some(Mutation::ExpiredMemberKeepsData) {
             self.handle_data_loss(node, DataLoss::Disk);
         }
-        self.report.expired_members += 1;
+        self.report.members_rejoined += 1;
         self.env.queue.after(SECOND, Event::Fault(FaultEvent::Start(node)));
     }
 
     /// Checks that `node`, which has expired, was down for the whole grace period, and had not been back for
     /// long when it expired.
     fn check_outage_length(&self, node: usize) -> Result<(), String> {
-        let (now, grace) = (self.env.queue.now(), self.env.grace.unwrap_or_default());
-        let (from, until) = self.outages[node].unwrap_or((now, None));
-        let downtime = until.unwrap_or(now) - from;
-        if downtime >= grace && until.is_none_or(|until| until + RETURN_DETECTION_TIME_MAX > now) {
+        let (now, grace) = (self.env.queue.now(), self.env.tombstone_grace.unwrap_or_default());
+        let (outage_start, outage_end) = self.last_outages[node].unwrap_or((now, None));
+        let downtime = outage_end.unwrap_or(now) - outage_start;
+        if downtime >= grace
+            && outage_end.is_none_or(|outage_end| outage_end + RETURN_DETECTION_TIME_MAX > now)
+        {
             return Ok(());
         }
         Err(format!("node {node} expired although it was down for only {} s", downtime / SECOND))
@@ -247,10 +255,10 @@ impl World {
     /// records that the outage ends, because the node has a link again.
     pub(crate) fn record_outage(&mut self, node: usize, is_down: bool) {
         let now = self.env.queue.now();
-        match &mut self.outages[node] {
-            Some((_, until @ None)) if !is_down => *until = Some(now),
+        match &mut self.last_outages[node] {
+            Some((_, outage_end @ None)) if !is_down => *outage_end = Some(now),
             Some((_, None)) => {}
-            other if is_down => *other = Some((now, None)),
+            outage if is_down => *outage = Some((now, None)),
             _ => {}
         }
     }
@@ -266,9 +274,9 @@ impl World {
             let digest = |node: &usize| {
                 self.nodes[*node].stored_record(key.key_ref()).apply_gc_watermark(gc_watermark).digest()
             };
-            let mut replicas = self.checkers.key(index).replicas.iter().map(digest);
-            let first = replicas.next();
-            replicas.all(|digest| Some(digest) == first)
+            let mut replica_digests = self.checkers.key(index).replicas.iter().map(digest);
+            let first_digest = replica_digests.next();
+            replica_digests.all(|digest| Some(digest) == first_digest)
         })
     }
 }

@@ -221,15 +221,17 @@ impl Mutation {
     pub(crate) fn distort_context(mutation: Option<Mutation>, context: CausalContext) -> CausalContext {
         // A `Dot` identifies one write by its actor and an event number, which is a timestamp. Adding this
         // value makes a context also cover the writes of the following 500 ms.
-        const EXTRA_EVENTS: u64 = Hlc::from_millis(500).0;
+        const CONTEXT_WIDENING: u64 = Hlc::from_millis(500).0;
         match mutation {
             Some(Mutation::ContextIgnored) => CausalContext::default(),
             Some(Mutation::ContextTooWide) => {
-                let mut wider = context.clone();
-                for dot in context.seen.iter() {
-                    wider.seen.observe(Dot { event: dot.event.saturating_add(EXTRA_EVENTS), ..dot });
+                let mut wider_context = context.clone();
+                for dot in context.seen_writes.iter() {
+                    wider_context
+                        .seen_writes
+                        .observe(Dot { event: dot.event.saturating_add(CONTEXT_WIDENING), ..dot });
                 }
-                wider
+                wider_context
             }
             _ => context,
         }
@@ -282,14 +284,14 @@ impl Distortion {
     }
 
     /// Whether a copy of each committed row must be passed to [`Distortion::record_committed`].
-    pub(crate) fn needs_rows(&self) -> bool {
+    pub(crate) fn needs_committed_rows(&self) -> bool {
         matches!(self, Distortion::LastArrivalWins(_) | Distortion::OldValuesKept(_))
     }
 
     /// Records committed rows.
     pub(crate) fn record_committed(&mut self, rows: Vec<(Vec<u8>, Record)>) {
         match self {
-            Distortion::LastArrivalWins(arrived) => arrived.extend(rows),
+            Distortion::LastArrivalWins(last_arrivals) => last_arrivals.extend(rows),
             Distortion::OldValuesKept(old_values) => {
                 let is_value = |record: &Record| {
                     record
@@ -306,7 +308,9 @@ impl Distortion {
     pub(crate) fn read(&mut self, key: KeyRef<'_>, record: Record) -> Record {
         match self {
             Distortion::None | Distortion::OldValuesKept(_) => record,
-            Distortion::LastArrivalWins(arrived) => arrived.get(key.key).cloned().unwrap_or(record),
+            Distortion::LastArrivalWins(last_arrivals) => {
+                last_arrivals.get(key.key).cloned().unwrap_or(record)
+            }
             Distortion::StaleSnapshots(snapshots) => {
                 snapshots.entry(key.key.to_vec()).or_insert(record).clone()
             }
@@ -328,7 +332,7 @@ impl Mutation {
 
     /// The kind of fault that triggers this bug, if the usual mix of faults triggers the bug too rarely. A
     /// run with this bug then injects no other kind of fault. `None` if the usual mix is sufficient.
-    pub(crate) fn trigger(self) -> Option<FaultKind> {
+    pub(crate) fn triggering_fault(self) -> Option<FaultKind> {
         match self {
             Mutation::ActorReused => Some(FaultKind::DiskLosses),
             Mutation::OldPrimaryAccepted => Some(FaultKind::FrozenLinks),

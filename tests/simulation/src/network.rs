@@ -87,7 +87,7 @@ impl Packet {
     }
 
     /// The indices of the sending node and the receiving node.
-    pub(crate) fn direction(&self, nodes: usize) -> (usize, usize) {
+    pub(crate) fn sender_and_receiver(&self, nodes: usize) -> (usize, usize) {
         let (owner, peer) = (self.link.owner(nodes).node, self.link.peer(nodes));
         if self.is_response { (peer, owner) } else { (owner, peer) }
     }
@@ -148,7 +148,7 @@ pub(crate) struct ControlTraffic {
 }
 
 impl ControlTraffic {
-    fn count(&mut self, message: &Message<'_>) {
+    fn count_message(&mut self, message: &Message<'_>) {
         match message {
             Message::RingPaxos { .. } => self.paxos_messages += 1,
             Message::Topology { bytes } => self.topology_bytes += bytes.len() as u64,
@@ -167,10 +167,10 @@ pub(crate) struct Network {
     connections_opened: u32,
     /// For each direction between two nodes, the number of faults that currently block it. Indexed by
     /// `from * nodes + to`.
-    blocks: Vec<u16>,
+    block_counts: Vec<u16>,
     /// The factor by which the latency is multiplied in each direction between two nodes. Indexed like
     /// `block_counts`.
-    slowdown: Vec<u16>,
+    slowdown_factors: Vec<u16>,
 }
 
 impl Network {
@@ -181,8 +181,8 @@ impl Network {
             conditions,
             links: std::iter::repeat_with(Link::default).take(nodes * WORKERS * nodes).collect(),
             connections_opened: 0,
-            blocks: vec![0; nodes * nodes],
-            slowdown: vec![1; nodes * nodes],
+            block_counts: vec![0; nodes * nodes],
+            slowdown_factors: vec![1; nodes * nodes],
         }
     }
 
@@ -202,7 +202,7 @@ impl Network {
         if connection == 0 || random.below(10_000) < self.conditions.queue_full_per_10k {
             return false;
         }
-        self.control_traffic.count(message);
+        self.control_traffic.count_message(message);
         // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one.
         // A duplicate would be unsafe. For example, a replica that rejects a compare-and-set thereby
         // guarantees that it has not stored the row, and would break that guarantee if it later accepted a
@@ -245,12 +245,12 @@ impl Network {
         &mut self,
         queue: &mut Queue<Event>,
         random: &mut Random,
-        from: WorkerAddress,
-        to: usize,
+        requester: WorkerAddress,
+        peer: usize,
         request: RequestId,
         clock: Hlc,
     ) -> bool {
-        let link = LinkIndex::of(from, to, self.nodes);
+        let link = LinkIndex::of(requester, peer, self.nodes);
         let connection = self.links[link.0 as usize].connection;
         let response = Message::Applied { request };
         if connection != 0 {
@@ -266,20 +266,26 @@ impl Network {
         packet: Packet,
         may_duplicate: bool,
     ) {
-        let (from, to) = packet.direction(self.nodes);
+        let (from, to) = packet.sender_and_receiver(self.nodes);
         if may_duplicate && random.chance(self.conditions.duplicates_per_mille) {
             let delay = self.delay(random, from, to) + random.log_uniform(MS..5 * SECOND);
             queue.after(delay, Event::Packet(Packet { is_duplicate: true, ..packet.clone() }));
         }
         let delay = self.delay(random, from, to);
-        self.schedule(queue, random, packet, delay);
+        self.schedule_arrival(queue, random, packet, delay);
     }
 
     /// Schedules the arrival of `packet` after `delay`, but not before that of the packets ahead of it. If
     /// the packet cannot be delivered now, queues it instead.
-    fn schedule(&mut self, queue: &mut Queue<Event>, random: &mut Random, packet: Packet, delay: Micros) {
-        if self.is_stuck(&packet) {
-            return self.stall(queue, random, packet);
+    fn schedule_arrival(
+        &mut self,
+        queue: &mut Queue<Event>,
+        random: &mut Random,
+        packet: Packet,
+        delay: Micros,
+    ) {
+        if self.is_undeliverable(&packet) {
+            return self.queue_stalled_packet(queue, random, packet);
         }
         let direction = self.direction_mut(&packet);
         direction.last_arrival_at = direction.last_arrival_at.max(queue.now() + delay);
@@ -289,7 +295,7 @@ impl Network {
 
     /// Queues `packet` until the fault ends. The first queued packet starts the timeout after which the owner
     /// closes the link.
-    fn stall(&mut self, queue: &mut Queue<Event>, random: &mut Random, packet: Packet) {
+    fn queue_stalled_packet(&mut self, queue: &mut Queue<Event>, random: &mut Random, packet: Packet) {
         let now = queue.now();
         let (link, connection) = (packet.link, packet.connection);
         let direction = self.direction_mut(&packet);
@@ -311,7 +317,7 @@ impl Network {
         if random.chance(conditions.tail_per_mille) {
             delay += random.below(conditions.tail_delay_max);
         }
-        delay *= u64::from(self.slowdown[from * self.nodes + to]);
+        delay *= u64::from(self.slowdown_factors[from * self.nodes + to]);
         let mut retransmits = 0;
         while retransmits < RETRANSMITS_MAX && random.chance(conditions.loss_per_mille) {
             delay += RETRANSMIT_TIMEOUT << retransmits;
@@ -332,11 +338,11 @@ impl Network {
         if link.connection != packet.connection || link.is_closed_at_peer && !packet.is_response {
             return None;
         }
-        if !self.is_stuck(&packet) {
+        if !self.is_undeliverable(&packet) {
             return Some(packet);
         }
         if !packet.is_duplicate {
-            self.stall(queue, random, packet);
+            self.queue_stalled_packet(queue, random, packet);
         }
         None
     }
@@ -362,12 +368,12 @@ impl Network {
 
     /// Whether the direction from `from` to `to` is blocked.
     pub(crate) fn is_blocked(&self, from: usize, to: usize) -> bool {
-        self.blocks[from * self.nodes + to] > 0
+        self.block_counts[from * self.nodes + to] > 0
     }
 
     /// Whether `packet` cannot be delivered now, because its direction is blocked or its link is frozen.
-    fn is_stuck(&self, packet: &Packet) -> bool {
-        let (from, to) = packet.direction(self.nodes);
+    fn is_undeliverable(&self, packet: &Packet) -> bool {
+        let (from, to) = packet.sender_and_receiver(self.nodes);
         self.is_blocked(from, to) || self.links[packet.link.0 as usize].is_frozen
     }
 
@@ -381,7 +387,7 @@ impl Network {
         let link = &mut self.links[link.0 as usize];
         link.is_frozen = false;
         let waiting = [std::mem::take(&mut link.outbound.stalled), std::mem::take(&mut link.inbound.stalled)];
-        self.release(queue, random, waiting);
+        self.send_stalled_packets(queue, random, waiting);
     }
 
     /// Resumes all frozen links.
@@ -394,15 +400,15 @@ impl Network {
     /// Blocks the direction from node `from` to node `to`. Several faults can block one direction at the same
     /// time, so the calls are counted.
     pub(crate) fn block(&mut self, from: usize, to: usize) {
-        self.blocks[from * self.nodes + to] += 1;
+        self.block_counts[from * self.nodes + to] += 1;
     }
 
     /// Undoes one call of [`Network::block`]. If the direction is then no longer blocked, sends its queued
     /// packets.
     pub(crate) fn unblock(&mut self, queue: &mut Queue<Event>, random: &mut Random, from: usize, to: usize) {
-        let blocks = &mut self.blocks[from * self.nodes + to];
-        *blocks = blocks.saturating_sub(1);
-        if *blocks > 0 {
+        let block_count = &mut self.block_counts[from * self.nodes + to];
+        *block_count = block_count.saturating_sub(1);
+        if *block_count > 0 {
             return;
         }
         for worker in 0..WORKERS {
@@ -412,23 +418,28 @@ impl Network {
                 std::mem::take(&mut self.links[request_link.0 as usize].outbound.stalled),
                 std::mem::take(&mut self.links[response_link.0 as usize].inbound.stalled),
             ];
-            self.release(queue, random, waiting);
+            self.send_stalled_packets(queue, random, waiting);
         }
     }
 
     /// Sends the `waiting` packets after a random delay, which models the wait for TCP's next retransmission.
-    fn release(&mut self, queue: &mut Queue<Event>, random: &mut Random, waiting: [VecDeque<Packet>; 2]) {
+    fn send_stalled_packets(
+        &mut self,
+        queue: &mut Queue<Event>,
+        random: &mut Random,
+        waiting: [VecDeque<Packet>; 2],
+    ) {
         for packets in waiting {
             let delay = RETRANSMIT_TIMEOUT + random.below(4 * RETRANSMIT_TIMEOUT);
             for packet in packets {
-                self.schedule(queue, random, packet, delay);
+                self.schedule_arrival(queue, random, packet, delay);
             }
         }
     }
 
     /// Makes messages from `from` to `to` slower by the given factor.
     pub(crate) fn set_slowdown(&mut self, from: usize, to: usize, factor: u16) {
-        self.slowdown[from * self.nodes + to] = factor;
+        self.slowdown_factors[from * self.nodes + to] = factor;
     }
 
     /// Whether `connection` has undelivered packets, so that its owner should close it.
@@ -500,7 +511,7 @@ impl Network {
     }
 
     /// The open links that `node` owns, each with the number that identifies its current connection.
-    pub(crate) fn links_of(&self, node: usize) -> Vec<(LinkIndex, u32)> {
+    pub(crate) fn open_links_of(&self, node: usize) -> Vec<(LinkIndex, u32)> {
         let peers = (0..self.nodes).filter(|&peer| peer != node);
         let links = peers.flat_map(|peer| {
             (0..WORKERS).map(move |worker| LinkIndex::of(WorkerAddress { node, worker }, peer, self.nodes))
@@ -510,7 +521,7 @@ impl Network {
 
     /// Handles the end of the process of `node`. The links that `node` owns close immediately, and the owners
     /// of the links to `node` detect the failure within `detection_time_max`.
-    pub(crate) fn node_stopped(
+    pub(crate) fn handle_node_stop(
         &mut self,
         queue: &mut Queue<Event>,
         random: &mut Random,

@@ -64,7 +64,7 @@ pub(crate) struct Node {
     starts_at: Option<Micros>,
     pub(crate) is_paused: bool,
     /// Whether the simulation has detected that the store has failed.
-    pub(crate) is_failure_detected: bool,
+    pub(crate) is_store_failure_detected: bool,
     /// The events that arrived while the node was paused.
     pub(crate) backlog: Vec<Event>,
     /// The factor by which the disk's latency is multiplied. It is 1 for a healthy disk.
@@ -117,7 +117,7 @@ impl Locks {
         request: LockRequest,
     ) -> LockResult {
         match self.0.entry(key_hash) {
-            Entry::Occupied(mut key) => key.get_mut().queue(request, (worker, op)),
+            Entry::Occupied(mut key) => key.get_mut().try_enqueue(request, (worker, op)),
             Entry::Vacant(vacant) => {
                 vacant.insert(LockedKey::new(request));
                 LockResult::Acquired
@@ -127,11 +127,11 @@ impl Locks {
 
     /// Releases a lock. Returns the waiter that now holds the lock, if any.
     pub(crate) fn unlock(&mut self, key_hash: u64) -> Option<(usize, OpId)> {
-        let next = self.0.get_mut(&key_hash).expect("only a held lock is released").release();
-        if next.is_none() {
+        let next_holder = self.0.get_mut(&key_hash).expect("only a held lock is released").release();
+        if next_holder.is_none() {
             self.0.remove(&key_hash);
         }
-        next
+        next_holder
     }
 
     pub(crate) fn locked_count(&self) -> usize {
@@ -157,7 +157,7 @@ impl Node {
             process: None,
             starts_at: None,
             is_paused: false,
-            is_failure_detected: false,
+            is_store_failure_detected: false,
             backlog: Vec::new(),
             disk_slowdown: 1,
             latest_wall_ms: 0,
@@ -188,7 +188,7 @@ impl Node {
         if self.postpone_start(env, &store) {
             return true;
         }
-        let Some((incarnation, stored_incarnation)) = next_incarnation(&store, self.incarnation) else {
+        let Some((incarnation, incarnation_from_disk)) = next_incarnation(&store, self.incarnation) else {
             return false;
         };
         self.generation += 1;
@@ -204,7 +204,7 @@ impl Node {
         // The real server picks a random actor ID. The simulation derives one from the node ID and the
         // incarnation number instead, so that the ID still differs on every start, but is reproducible.
         let actor_seed =
-            if env.mutation == Some(Mutation::ActorReused) { stored_incarnation } else { incarnation };
+            if env.mutation == Some(Mutation::ActorReused) { incarnation_from_disk } else { incarnation };
         let actor = (murmur3_128(&[id.0.to_be_bytes(), actor_seed.to_be_bytes()].concat()) >> 64) as u64;
         if env.mutation == Some(Mutation::HintLostInCrash) {
             lose_hints(&store);
@@ -216,15 +216,15 @@ impl Node {
         let log = if env.mutation == Some(Mutation::IntentLostInCrash) { BTreeMap::new() } else { log };
         let transactions = Arc::new(TransactionTable::load(log).expect("the transaction log is well-formed"));
         let config = CoordinatorConfig {
-            large_bytes: LARGE_RECORD_THRESHOLD_BYTES,
-            process: self.generation.into(),
+            large_record_bytes: LARGE_RECORD_THRESHOLD_BYTES,
+            process_id: self.generation.into(),
             transactions: Arc::clone(&transactions),
             ..CoordinatorConfig::new(id, actor)
         };
         let worker = |index: usize| {
-            let config = CoordinatorConfig { worker: index as u16, ..config.clone() };
+            let config = CoordinatorConfig { worker_index: index as u16, ..config.clone() };
             let mut core = Coordinator::new(config, Arc::clone(&hlc), Arc::clone(&rings.routing));
-            core.resume_at_epoch(topology.plan.routed_since);
+            core.resume_at_epoch(topology.plan.routing_epoch);
             let pending =
                 PendingCommit { batch: store.batch().with_actor(actor), ..PendingCommit::default() };
             Worker { core, pending, wakeup_at: None }
@@ -295,7 +295,7 @@ impl Node {
     pub(crate) fn stop(&mut self) -> Vec<Event> {
         self.generation += 1;
         self.process = None;
-        (self.is_paused, self.is_failure_detected) = (false, false);
+        (self.is_paused, self.is_store_failure_detected) = (false, false);
         std::mem::take(&mut self.backlog)
     }
 
@@ -310,7 +310,7 @@ impl Node {
     /// wall clock disagrees with the peers' clocks, a running process uses the cluster time instead.
     pub(crate) fn now(&mut self, now: Micros) -> Now {
         let mono = MonoMicros(now);
-        let wall = self.process.as_ref().map(|process| process.hlc.at(mono).wall);
+        let wall = self.process.as_ref().map(|process| process.hlc.time_at(mono).wall);
         let wall = wall.unwrap_or_else(|| self.clock.read(now));
         self.latest_wall_ms = self.latest_wall_ms.max(wall.0);
         Now { mono, wall }
@@ -342,17 +342,17 @@ impl Node {
             last_version: None,
             env,
         };
-        let stalls_before = core.statistics().marked_unresponsive;
+        let stalls_before = core.statistics().times_marked_unresponsive;
         let result = call(core, &mut shell, now);
         env.receipts.refresh(node_id(self.index), worker, core);
-        env.link_stalls += core.statistics().marked_unresponsive - stalls_before;
-        let idle = env.has_idle_ticks.then(|| now.mono + IDLE_TICK);
-        if let Some(deadline) = core.next_deadline().or(idle)
+        env.link_stalls += core.statistics().times_marked_unresponsive - stalls_before;
+        let idle_tick_at = env.has_idle_ticks.then(|| now.mono + IDLE_TICK);
+        if let Some(deadline) = core.next_deadline().or(idle_tick_at)
             && wakeup_at.is_none_or(|at| at > deadline.0)
         {
             *wakeup_at = Some(deadline.0);
             let payload = WorkerEvent::Tick { at: deadline.0 };
-            env.queue.at(deadline.0, Event::Worker { at, generation, payload });
+            env.queue.at(deadline.0, Event::Worker { address: at, generation, payload });
         }
         Some(result)
     }
@@ -402,14 +402,21 @@ impl Node {
                 self.step_control(env, ControlInput::ClockReading { peer, sent_at, reading, hlc });
             }
             Message::Topology { bytes } => self.merge_topology(env, bytes),
-            _ => self.serve(env, worker, from, packet, message),
+            _ => self.pass_to_coordinator(env, worker, from, packet, message),
         }
         true
     }
 
     /// Passes a message from node `from` to the coordinator of `worker`, after applying any planted bug that
     /// affects such messages.
-    fn serve(&mut self, env: &mut Env, worker: usize, from: usize, packet: &Packet, message: Message<'_>) {
+    fn pass_to_coordinator(
+        &mut self,
+        env: &mut Env,
+        worker: usize,
+        from: usize,
+        packet: &Packet,
+        message: Message<'_>,
+    ) {
         if env.mutation == Some(Mutation::RepairSkipsInvalidation)
             && let Message::Repair { key, .. } = &message
             && let Some(process) = &mut self.process
@@ -417,7 +424,7 @@ impl Node {
             process.repaired_key_hashes.insert(key.hash64());
         }
         let link = Network::reply_link_id(packet);
-        let altered;
+        let forged_intent;
         let message = match message {
             Message::Prepare { request, bytes }
                 if matches!(
@@ -425,8 +432,9 @@ impl Node {
                     Some(Mutation::ValidationSkipped | Mutation::IncrementOverlooked)
                 ) =>
             {
-                altered = self.forge_read_digests(bytes, env.mutation == Some(Mutation::IncrementOverlooked));
-                Message::Prepare { request, bytes: &altered }
+                forged_intent =
+                    self.forge_read_digests(bytes, env.mutation == Some(Mutation::IncrementOverlooked));
+                Message::Prepare { request, bytes: &forged_intent }
             }
             Message::Paxos { request, transaction, step: PaxosRequest::Promise(_), .. }
                 if env.mutation == Some(Mutation::IntentDropped) =>
@@ -463,8 +471,8 @@ impl Node {
     }
 
     /// Whether the store has failed and rejects all writes.
-    pub(crate) fn is_poisoned(&self) -> bool {
-        self.process.as_ref().is_some_and(|process| process.store.poisoned().is_some())
+    pub(crate) fn has_store_failed(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.store.poison_error().is_some())
     }
 
     /// The record of `key` on this node's disk, whether or not a process is running.
@@ -491,7 +499,7 @@ impl Node {
 fn lose_hints(store: &Store) {
     for stats in store.hint_stats() {
         let hints = store.hints_page(stats.target, None, usize::MAX).unwrap_or_default();
-        let _ = store.drop_hints(stats.target, &hints);
+        let _ = store.remove_delivered_hints(stats.target, &hints);
     }
 }
 
@@ -500,12 +508,12 @@ fn lose_hints(store: &Store) {
 /// disk learns `known_to_peers` from its peers.) Returns two numbers: the new one, and the stored one plus 1.
 /// Only [`Mutation::ActorReused`] uses the second. Returns `None` if the disk fails.
 fn next_incarnation(store: &Store, known_to_peers: u64) -> Option<(u64, u64)> {
-    let last = store
+    let stored_number = store
         .meta_get(META_INCARNATION)
         .ok()?
         .and_then(|bytes| bytes.try_into().ok())
         .map_or(0, u64::from_be_bytes);
-    let next = last.max(known_to_peers) + 1;
-    store.meta_put(META_INCARNATION, &next.to_be_bytes()).ok()?;
-    Some((next, last + 1))
+    let new_number = stored_number.max(known_to_peers) + 1;
+    store.meta_put(META_INCARNATION, &new_number.to_be_bytes()).ok()?;
+    Some((new_number, stored_number + 1))
 }

@@ -31,7 +31,7 @@ use crate::world::World;
 pub(crate) const OPERATION_TIME_MAX: Micros = 2_600 * MS;
 /// The timeout for the reads, scans and key counts that the simulation itself runs in its final checks. It
 /// is long because a scan visits the ranges of the ring one after another.
-const OUTCOME_TIME_MAX: Micros = 60 * SECOND;
+const FINAL_CHECK_TIMEOUT: Micros = 60 * SECOND;
 
 impl World {
     /// Submits a client's next operation, or several at once, unless the client is still waiting for an
@@ -43,28 +43,28 @@ impl World {
         if self.are_clients_stopped || !self.clients[client].pending_tags.is_empty() {
             return;
         }
-        let mut batch = std::mem::take(&mut self.clients[client].queued);
+        let mut batch = std::mem::take(&mut self.clients[client].queued_operations);
         if batch.is_empty() {
             batch = workload::next_step(&mut self.env.random, &self.plan);
         }
-        for mut planned in batch {
-            if self.checkers.is_full(planned.key, planned.action) {
-                planned.action = Action::Get;
+        for mut planned_operation in batch {
+            if self.checkers.has_reached_limit(planned_operation.key, planned_operation.action) {
+                planned_operation.action = Action::Get;
             }
             let (node, worker) = (self.clients[client].node, self.clients[client].worker);
-            let tag = self.submit(Some(client), node, worker, planned);
+            let tag = self.submit_operation(Some(client), node, worker, planned_operation);
             self.clients[client].pending_tags.push(tag);
             self.env.queue.after(self.plan.client_timeout, Event::ClientTimeout { tag });
         }
     }
 
     /// Sends an operation to a node. Returns the operation's tag, which is its unique number.
-    pub(crate) fn submit(
+    pub(crate) fn submit_operation(
         &mut self,
         client: Option<usize>,
         node: usize,
         worker: usize,
-        planned: PlannedOperation,
+        planned_operation: PlannedOperation,
     ) -> Tag {
         let tag = self.history.next_tag();
         self.history.add(Operation {
@@ -72,9 +72,9 @@ impl World {
             client,
             node,
             worker,
-            key: planned.key,
-            action: planned.action,
-            levels: planned.levels,
+            key: planned_operation.key,
+            action: planned_operation.action,
+            levels: planned_operation.levels,
             started_at: None,
             ended_at: None,
             status: OperationStatus::Pending,
@@ -82,14 +82,14 @@ impl World {
             version: None,
             counter_value: None,
             lower_bound: LowerBound::default(),
-            must_supersede: Version::ZERO,
+            version_to_supersede: Version::ZERO,
             flush_version: Version::ZERO,
             sibling_bound: None,
             element_bound: None,
             has_strict_quorum: false,
-            is_tainted: false,
+            is_affected_by_data_loss: false,
             is_abandoned: false,
-            is_repeated: false,
+            was_executed_again: false,
         });
         let delay = self.env.random.within(20..300);
         self.env.queue.after(delay, Event::Invoke { node, tag });
@@ -106,12 +106,12 @@ impl World {
             // The connection is refused: nothing was sent.
             return self.end_without_reply(tag, OperationStatus::Unavailable);
         }
-        let wall = self.nodes[node].now(now).wall;
+        let wall_time = self.nodes[node].now(now).wall;
         let operation = self.history.get_mut(tag);
         operation.started_at = Some(now);
         operation.expiry_ms = match operation.action {
             Action::Set { ttl_ms } | Action::GetExpire { ttl_ms } | Action::SetSibling { ttl_ms, .. } => {
-                ttl_ms.map(|ttl| wall.0 + ttl)
+                ttl_ms.map(|ttl| wall_time.0 + ttl)
             }
             _ => None,
         };
@@ -131,7 +131,7 @@ impl World {
             _ => None,
         };
         let context = context_from
-            .and_then(|context_from| self.contexts.get(&context_from.0))
+            .and_then(|context_from| self.causal_contexts.get(&context_from.0))
             .cloned()
             .unwrap_or_default();
         let version = self.nodes[node].step(&mut self.env, operation.worker, |core, shell, now| {
@@ -144,11 +144,11 @@ impl World {
 
     /// Passes the outcome of each finished operation to the part of the simulation that started it.
     pub(crate) fn deliver_outcomes(&mut self) {
-        for key in std::mem::take(&mut self.env.merged_siblings) {
+        for key in std::mem::take(&mut self.env.keys_with_merged_siblings) {
             self.checkers.record_sibling_merge(key);
         }
         while let Some((tag, outcome)) = self.env.finished_operations.pop() {
-            match control::replaying_node(tag) {
+            match control::control_plane_node_of(tag) {
                 Some(node) => self.nodes[node].finish_replay(&mut self.env, tag, outcome),
                 None if self.pending_flushes.contains_key(&tag.0) => self.finish_flush(tag, &outcome),
                 None if is_transaction_tag(tag) => self.handle_transaction_outcome(tag, outcome),
@@ -170,7 +170,7 @@ impl World {
         if self.env.mutation == Some(Mutation::ForwardedTwice)
             && let (Action::Increment { delta }, Outcome::Failed(Failure::Timeout { .. })) =
                 (operation.action, &outcome)
-            && !std::mem::replace(&mut operation.is_repeated, true)
+            && !std::mem::replace(&mut operation.was_executed_again, true)
         {
             let (node, worker, levels, key) =
                 (operation.node, operation.worker, operation.levels, operation.key);
@@ -183,13 +183,13 @@ impl World {
         operation.ended_at = Some(now);
         let (node, key) = (operation.node, operation.key);
         self.last_checked_key = key;
-        let wall = self.nodes[node].now(now).wall;
-        let verdict = self.checkers.end(operation, &outcome, &self.env, wall);
+        let wall_time = self.nodes[node].now(now).wall;
+        let verdict = self.checkers.end(operation, &outcome, &self.env, wall_time);
         let operation = operation.clone();
         self.history.mark_ended(tag);
         self.count_operation(&operation);
         if operation.status == OperationStatus::TimedOut {
-            self.env.journal.record_in_doubt(tag.0, now);
+            self.env.journal.record_timeout(tag.0, now);
         }
         self.env.queue.hash_word(tag.0 << 8 | operation.status as u64);
         if let (OperationStatus::Done, Some(version)) = (operation.status, operation.version) {
@@ -198,7 +198,7 @@ impl World {
         if let (Action::GetSiblings, Outcome::Record(record)) = (operation.action, &outcome) {
             let mut context = Vec::new();
             Mutation::distort_context(self.env.mutation, CausalContext::of(record)).encode(&mut context);
-            self.contexts.insert(tag.0, context);
+            self.causal_contexts.insert(tag.0, context);
         }
         if let Outcome::Record(record) = &outcome {
             self.env.journal.record_returned(self.plan.keys[key].key_ref(), record, node);
@@ -206,7 +206,7 @@ impl World {
         self.record_if_violation(verdict);
         let verdict = self.update_cache_entries(&operation, &outcome);
         self.record_if_violation(verdict);
-        let verdict = self.check_timing(&operation).and_then(|()| self.check_available(&operation));
+        let verdict = self.check_timing(&operation).and_then(|()| self.check_availability(&operation));
         self.record_if_violation(verdict);
         match operation.client {
             Some(client) => self.notify_client(client, &operation),
@@ -233,9 +233,13 @@ impl World {
 
     /// Checks invariant 12 in `docs/simulation.md`: a sloppy read or blind write is rejected only if its
     /// coordinator knows of fewer live nodes than the consistency level requires.
-    fn check_available(&self, operation: &Operation) -> Result<(), String> {
-        let is_sloppy = operation.levels.quorum_mode == QuorumMode::Sloppy && !operation.action.is_rmw();
-        if operation.status != OperationStatus::Unavailable || !is_sloppy || self.plan.has_ring_changes {
+    fn check_availability(&self, operation: &Operation) -> Result<(), String> {
+        let is_sloppy_read_or_blind_write =
+            operation.levels.quorum_mode == QuorumMode::Sloppy && !operation.action.is_rmw();
+        if operation.status != OperationStatus::Unavailable
+            || !is_sloppy_read_or_blind_write
+            || self.plan.has_ring_changes
+        {
             return Ok(());
         }
         let Some(process) = &self.nodes[operation.node].process else { return Ok(()) };
@@ -245,14 +249,14 @@ impl World {
         let replicas = &self.checkers.key(operation.key).replicas;
         let core = &process.workers[operation.worker].core;
         let (peers, own_id) = (core.live_peers().iter().copied(), node_id(operation.node));
-        let own_id = (process.store.poisoned().is_none()).then_some(own_id);
+        let own_id = (process.store.poison_error().is_none()).then_some(own_id);
         // A node with a full disk still serves reads of the keys that it replicates, but does not act as a
         // fallback.
         let can_serve = |node: &NodeId| {
             let is_replica = replicas.iter().any(|&replica| node_id(replica) == *node);
             core.accepts_writes(*node) || operation.action.is_read() && is_replica
         };
-        let alive = peers.chain(own_id).filter(can_serve).count();
+        let live_count = peers.chain(own_id).filter(can_serve).count();
         if !operation.action.is_read()
             && replicas.iter().any(|&replica| !core.accepts_writes(node_id(replica)))
         {
@@ -263,9 +267,9 @@ impl World {
         let replicas = replicas.len();
         let level = if operation.action.is_read() { operation.levels.read } else { operation.levels.write };
         let level = Mutation::distort_level(self.env.mutation, level);
-        if alive >= level.needed(replicas) {
+        if live_count >= level.needed(replicas) {
             return Err(format!(
-                "an operation was rejected although its coordinator knew of {alive} live nodes\n{operation}"
+                "an operation was rejected although its coordinator knew of {live_count} live nodes\n{operation}"
             ));
         }
         Ok(())
@@ -291,7 +295,7 @@ impl World {
     fn count_operation(&mut self, operation: &Operation) {
         self.report.count_operation(operation);
         if matches!(operation.status, OperationStatus::Unavailable | OperationStatus::Overloaded) {
-            self.report.rejections.count(operation, &self.nodes[operation.node]);
+            self.report.rejections_by_cause.count_rejection(operation, &self.nodes[operation.node]);
         }
     }
 
@@ -300,13 +304,13 @@ impl World {
             return;
         }
         let Operation { key, action, levels, .. } = *operation;
-        let planned = PlannedOperation { key, action, levels };
-        let nodes = self.plan.nodes;
+        let planned_operation = PlannedOperation { key, action, levels };
+        let nodes = self.plan.node_count;
         self.clients[client].handle_outcome(
             &mut self.env.random,
             nodes,
             operation.tag,
-            planned,
+            planned_operation,
             operation.status,
         );
         self.schedule_next_step(client);
@@ -315,7 +319,7 @@ impl World {
     fn schedule_next_step(&mut self, client: usize) {
         if self.clients[client].pending_tags.is_empty() {
             let skips_think_time = std::mem::take(&mut self.clients[client].skips_think_time);
-            let think_time = workload::think_time(&mut self.env.random, &self.plan) + MS;
+            let think_time = workload::pick_think_time(&mut self.env.random, &self.plan) + MS;
             let delay = if skips_think_time { self.env.random.below(MS) } else { think_time };
             self.env.queue.after(delay, Event::ClientStep { client });
         }
@@ -325,7 +329,7 @@ impl World {
     pub(crate) fn handle_client_timeout(&mut self, tag: Tag) {
         let operation = self.history.get_mut(tag);
         let Some(client) = operation.client else { return };
-        if self.clients[client].give_up(&mut self.env.random, self.plan.nodes, tag) {
+        if self.clients[client].give_up(&mut self.env.random, self.plan.node_count, tag) {
             operation.is_abandoned = true;
             self.report.abandoned += 1;
             self.schedule_next_step(client);
@@ -335,8 +339,8 @@ impl World {
     /// Runs the simulation until operation `tag`, which belongs to the final checks and not to a client, has
     /// ended. Returns its outcome.
     pub(crate) fn wait_for_outcome(&mut self, tag: Tag) -> Result<Outcome, String> {
-        let end = self.env.queue.now() + OUTCOME_TIME_MAX;
-        while !self.internal_outcomes.contains_key(&tag.0) && self.env.queue.now() < end {
+        let deadline = self.env.queue.now() + FINAL_CHECK_TIMEOUT;
+        while !self.internal_outcomes.contains_key(&tag.0) && self.env.queue.now() < deadline {
             self.run_until(self.env.queue.now() + MS)?;
         }
         self.internal_outcomes.remove(&tag.0).ok_or_else(|| format!("operation #{} never ended", tag.0))

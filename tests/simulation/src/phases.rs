@@ -52,9 +52,9 @@ const DRAIN_TIME: Micros = 10 * SECOND;
 #[derive(Debug, PartialEq)]
 struct VisibleValue {
     /// The value, formatted with `Debug`.
-    view: String,
+    text: String,
     /// The number of siblings.
-    siblings: usize,
+    sibling_count: usize,
     expiry: Option<UnixMillis>,
 }
 
@@ -77,10 +77,10 @@ impl World {
                 "at {:.6} s: {message}\n{} nodes, replication factor {}, fsync policy {:?}, clock skew up \
                  to {} µs, faults {:?}\nlast operations on {} (replicas {:?}):\n{}",
                 self.env.queue.now() as f64 / SECOND as f64,
-                self.plan.nodes,
+                self.plan.node_count,
                 self.plan.replication_factor,
                 self.plan.fsync,
-                self.plan.skew,
+                self.plan.clock_skew_max,
                 self.plan.faults,
                 String::from_utf8_lossy(&self.plan.keys[self.last_checked_key].name),
                 self.checkers.key(self.last_checked_key).replicas,
@@ -92,15 +92,15 @@ impl World {
     /// Waits until no node is still running an operation that its control plane has recently started, such as
     /// a hint replay. The control plane starts such operations even after the clients have stopped.
     fn wait_for_background_operations(&mut self) -> Result<(), String> {
-        let end = self.env.queue.now() + HINT_REPLAY_TIME_MAX;
+        let deadline = self.env.queue.now() + HINT_REPLAY_TIME_MAX;
         let is_busy = |process: &Process, now: Micros| {
             now < process.control.last_operation_at + OPERATION_TIME_MAX
-                && process.workers.iter().any(|worker| worker.core.in_flight() > 0)
+                && process.workers.iter().any(|worker| worker.core.unfinished_operations() > 0)
         };
         loop {
             let now = self.env.queue.now();
             let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
-            if now > end || !processes.any(|process| is_busy(process, now)) {
+            if now > deadline || !processes.any(|process| is_busy(process, now)) {
                 return Ok(());
             }
             self.run_until(now + 10 * MS)?;
@@ -110,14 +110,14 @@ impl World {
     fn run_phases(&mut self) -> Result<(), String> {
         self.run_until(self.plan.duration)?;
         self.are_clients_stopped = true;
-        self.heal();
+        self.end_all_faults();
         self.make_all_nodes_owners()?;
         self.wait_for_recovery()?;
         self.wait_for_final_ring()?;
         self.recovered_at = Some(self.env.queue.now());
         self.are_clients_stopped = false;
         (0..self.clients.len()).for_each(|client| self.env.queue.after(0, Event::ClientStep { client }));
-        self.run_until(self.env.queue.now() + RUN_TIME_AFTER_RECOVERY + self.plan.think_time)?;
+        self.run_until(self.env.queue.now() + RUN_TIME_AFTER_RECOVERY + self.plan.think_time_max)?;
         self.are_clients_stopped = true;
         self.run_until(self.env.queue.now() + DRAIN_TIME)?;
         self.wait_for_background_operations()?;
@@ -159,9 +159,9 @@ impl World {
 
     /// Runs until every node is up, is connected to every other node, and is considered alive by all of them.
     fn wait_for_recovery(&mut self) -> Result<(), String> {
-        let end = self.env.queue.now() + RECOVERY_TIME_MAX;
+        let deadline = self.env.queue.now() + RECOVERY_TIME_MAX;
         while !self.has_recovered() {
-            if self.env.queue.now() > end {
+            if self.env.queue.now() > deadline {
                 return Err(format!("the cluster has not recovered: {}", self.recovery_blocker()));
             }
             self.run_until(self.env.queue.now() + SECOND)?;
@@ -179,7 +179,7 @@ impl World {
     fn recovery_blocker(&self) -> String {
         let true_time = UnixMillis(true_time_ms(self.env.queue.now()));
         for node in &self.nodes {
-            if !node.is_running() || node.is_poisoned() {
+            if !node.is_running() || node.has_store_failed() {
                 return format!("node {} is not running", node.index);
             }
             let Some(process) = &node.process else { continue };
@@ -195,14 +195,14 @@ impl World {
         {
             return message;
         }
-        for owner in 0..self.plan.nodes {
-            for peer in (0..self.plan.nodes).filter(|&peer| peer != owner) {
-                if !self.env.network.is_linked(owner, peer) {
-                    return format!("node {owner} has no link to node {peer}");
+        for node_index in 0..self.plan.node_count {
+            for peer in (0..self.plan.node_count).filter(|&peer| peer != node_index) {
+                if !self.env.network.is_linked(node_index, peer) {
+                    return format!("node {node_index} has no link to node {peer}");
                 }
-                let control = self.nodes[owner].process.as_ref().map(|process| &process.control.core);
+                let control = self.nodes[node_index].process.as_ref().map(|process| &process.control.core);
                 if !control.is_some_and(|control| control.is_available(node_id(peer))) {
-                    return format!("node {owner} believes that node {peer} is down or has a full disk");
+                    return format!("node {node_index} believes that node {peer} is down or has a full disk");
                 }
             }
         }
@@ -214,16 +214,18 @@ impl World {
     fn describe_rejected_clock(&self, true_time: UnixMillis) -> Option<String> {
         let processes: Vec<_> = self.nodes.iter().filter_map(|node| node.process.as_ref()).collect();
         for observer in &processes {
-            let accepted_ms = observer
+            let accepted_ms_max = observer
                 .control
                 .core
                 .clock()
                 .majority_hlc
                 .millis()
                 .max(true_time.0)
-                .max(observer.hlc.now().millis());
-            if let Some(ahead) = processes.iter().find(|other| other.hlc.now().millis() > accepted_ms) {
-                return Some(format!("a clock is {} ms ahead", ahead.hlc.ahead_ms(true_time)));
+                .max(observer.hlc.latest().millis());
+            if let Some(process_ahead) =
+                processes.iter().find(|process| process.hlc.latest().millis() > accepted_ms_max)
+            {
+                return Some(format!("a clock is {} ms ahead", process_ahead.hlc.ahead_ms(true_time)));
             }
         }
         None
@@ -249,12 +251,12 @@ impl World {
 
     /// Runs until no node holds a hint (invariant 6).
     fn drain_hints(&mut self) -> Result<(), String> {
-        let end = self.env.queue.now() + HINT_REPLAY_TIME_MAX;
+        let deadline = self.env.queue.now() + HINT_REPLAY_TIME_MAX;
         while let Some(message) = self.nodes.iter().find_map(|node| {
             let stats = node.process.as_ref()?.store.hint_stats();
             (!stats.is_empty()).then(|| format!("node {} still holds hints: {stats:?}", node.index))
         }) {
-            if self.env.queue.now() > end {
+            if self.env.queue.now() > deadline {
                 return Err(message);
             }
             self.run_until(self.env.queue.now() + SECOND)?;
@@ -271,16 +273,17 @@ impl World {
             self.env.settings.repair_interval = Duration::from_micros(REPAIR_INTERVAL);
         }
         let interval = self.env.repair_interval.unwrap_or_default();
-        let end = self.env.queue.now() + REPAIR_TIME_MAX + 3 * interval;
-        let since = Hlc::from_millis(true_time_ms(self.env.queue.now()));
+        let deadline = self.env.queue.now() + REPAIR_TIME_MAX + 3 * interval;
+        let called_at = Hlc::from_millis(true_time_ms(self.env.queue.now()));
         loop {
-            let unfinished = self.nodes.iter().find(|node| !node.has_repaired_since(&self.ring, since));
-            let Some(unfinished) = unfinished else { return Ok(()) };
-            if self.env.queue.now() > end {
+            let unfinished_node =
+                self.nodes.iter().find(|node| !node.has_repaired_since(&self.ring, called_at));
+            let Some(unfinished_node) = unfinished_node else { return Ok(()) };
+            if self.env.queue.now() > deadline {
                 return Err(format!(
                     "node {} has not completed anti-entropy: {}",
-                    unfinished.index,
-                    unfinished.repair_and_gc_status(end)
+                    unfinished_node.index,
+                    unfinished_node.repair_and_gc_status(deadline)
                 ));
             }
             self.run_until(self.env.queue.now() + SECOND)?;
@@ -296,16 +299,18 @@ impl World {
             let mut digests = replicas.map(|node| (node.index, digests(node)));
             let gc_watermarks =
                 self.nodes.iter().map(|node| node.with_store(|store| store.gc_watermark(slot).hidden));
-            let first = digests.next();
+            let first_replica = digests.next();
             if gc_watermarks.collect::<BTreeSet<Hlc>>().len() > 1 {
                 // Replicas advance their GC watermarks at different times, and a digest omits the deleted
                 // keys below the watermark. The digests of this slot may therefore differ.
                 continue;
             }
-            if let Some(other) =
-                digests.find(|(_, digests)| Some(digests) != first.as_ref().map(|(_, digests)| digests))
+            if let Some(differing_replica) = digests
+                .find(|(_, digests)| Some(digests) != first_replica.as_ref().map(|(_, digests)| digests))
             {
-                return Err(format!("the Merkle digests of slot {slot} differ: {first:?}, {other:?}"));
+                return Err(format!(
+                    "the Merkle digests of slot {slot} differ: {first_replica:?}, {differing_replica:?}"
+                ));
             }
         }
         Ok(())
@@ -314,12 +319,12 @@ impl World {
     /// Runs the simulation until tombstone GC has purged every key that is deleted or expired now. Checks
     /// that no such key remains on any disk, and that live data is unchanged.
     fn run_tombstone_gc(&mut self) -> Result<(), String> {
-        let Some(grace) = self.env.grace else { return Ok(()) };
+        let Some(grace) = self.env.tombstone_grace else { return Ok(()) };
         let values_before = self.visible_values();
-        let end = self.env.queue.now() + PURGE_GRACE_PERIODS_MAX * grace + REPAIR_TIME_MAX;
+        let deadline = self.env.queue.now() + PURGE_GRACE_PERIODS_MAX * grace + REPAIR_TIME_MAX;
         let deleted_before = Hlc::from_millis(true_time_ms(self.env.queue.now()));
         while let Some(message) = self.describe_leftover_tombstone(deleted_before) {
-            if self.env.queue.now() > end {
+            if self.env.queue.now() > deadline {
                 return Err(message);
             }
             self.run_until(self.env.queue.now() + 10 * SECOND)?;
@@ -350,10 +355,10 @@ impl World {
     fn visible_values(&self) -> Vec<Vec<Option<VisibleValue>>> {
         let true_time = UnixMillis(true_time_ms(self.env.queue.now()));
         let visible = |record: &Record| {
-            let view = format!("{:?}", record.view(true_time)?);
+            let text = format!("{:?}", record.view(true_time)?);
             Some(VisibleValue {
-                view,
-                siblings: record.siblings(true_time).len(),
+                text,
+                sibling_count: record.siblings(true_time).len(),
                 expiry: record.expiry(true_time),
             })
         };
@@ -380,7 +385,8 @@ impl World {
                     node.index, process.transactions
                 ));
             }
-            let in_flight: usize = process.workers.iter().map(|worker| worker.core.in_flight()).sum();
+            let in_flight: usize =
+                process.workers.iter().map(|worker| worker.core.unfinished_operations()).sum();
             if in_flight > 0 {
                 return Err(format!("node {} still has {in_flight} operations in flight", node.index));
             }
@@ -394,11 +400,15 @@ impl World {
         for key in 0..self.plan.keys.len() {
             self.last_checked_key = key;
             for level in [Consistency::Quorum, Consistency::All] {
-                let node = self.env.random.index(self.plan.nodes);
+                let node = self.env.random.index(self.plan.node_count);
                 let worker = self.env.random.index(WORKERS);
                 let levels = Levels { read: level, write: level, quorum_mode: QuorumMode::Strict };
-                let tag =
-                    self.submit(None, node, worker, PlannedOperation { key, action: Action::Get, levels });
+                let tag = self.submit_operation(
+                    None,
+                    node,
+                    worker,
+                    PlannedOperation { key, action: Action::Get, levels },
+                );
                 let Outcome::Record(record) = self.wait_for_outcome(tag)? else {
                     return Err(format!(
                         "a read failed after the cluster had healed\n{}",
@@ -406,8 +416,8 @@ impl World {
                     ));
                 };
                 if level == Consistency::All {
-                    let wall = UnixMillis(true_time_ms(self.env.queue.now()));
-                    self.checkers.check_final_state(key, &record, wall, &self.env)?;
+                    let true_time = UnixMillis(true_time_ms(self.env.queue.now()));
+                    self.checkers.check_final_state(key, &record, true_time, &self.env)?;
                 }
             }
         }
@@ -445,21 +455,24 @@ impl World {
     /// first.
     fn check_key_count(&self, node: &Node, entries: &[(u8, Vec<u8>, Record)]) -> Result<(), String> {
         let now = UnixMillis(true_time_ms(self.env.queue.now()));
-        let (live, counts) = node
+        let (live_count, counts) = node
             .with_store(|store| {
                 let is_live = |(db, name, record): &&(u8, Vec<u8>, Record)| {
                     let gc_watermark = store.gc_watermark(KeyRef::new(*db, name).slot());
                     record.apply_gc_watermark(gc_watermark.hidden).view(now).is_some()
                 };
-                let live = entries.iter().filter(is_live).count() as u64;
+                let live_count = entries.iter().filter(is_live).count() as u64;
                 // Recount all marked slots now. The server does this in small steps, in the background.
                 while store.recount_step(now, usize::MAX)? {}
-                Ok::<_, StorageError>((live, store.count_keys(&SlotSet::all(), now)?))
+                Ok::<_, StorageError>((live_count, store.count_keys(&SlotSet::all(), now)?))
             })
             .map_err(|error| error.to_string())?;
-        let counted: u64 = counts.iter().map(|count| count.keys).sum();
-        if counted != live {
-            return Err(format!("node {} has {live} live keys, but its key count is {counted}", node.index));
+        let stored_count: u64 = counts.iter().map(|count| count.keys).sum();
+        if stored_count != live_count {
+            return Err(format!(
+                "node {} has {live_count} live keys, but its key count is {stored_count}",
+                node.index
+            ));
         }
         Ok(())
     }
@@ -470,25 +483,26 @@ impl World {
         let page = node.with_store(|store| store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true));
         let page = page.map_err(|error| error.to_string())?;
         self.check_key_count(node, &page.entries)?;
-        let mut scanned: BTreeMap<&[u8], &Record> =
+        let mut scan_result: BTreeMap<&[u8], &Record> =
             page.entries.iter().map(|(_, name, record)| (&name[..], record)).collect();
         for key in &self.plan.keys {
-            let scanned = scanned.remove(&key.name[..]).cloned().unwrap_or_default();
-            let scanned = scanned.apply_flush_version(node.with_store(|store| store.flush_version(key.db)));
-            let read = node.stored_record(key.key_ref());
+            let scan_result = scan_result.remove(&key.name[..]).cloned().unwrap_or_default();
+            let scan_result =
+                scan_result.apply_flush_version(node.with_store(|store| store.flush_version(key.db)));
+            let read_result = node.stored_record(key.key_ref());
             // Deleted and expired rows below the GC watermark may still be on disk, but reads hide them.
             let gc_watermark = self.env.gc_watermark(key.key_ref().slot());
             let normalized =
                 |record: &Record| normalize(&record.apply_gc_watermark(gc_watermark), key.key_ref());
-            if normalized(&read) != normalized(&scanned) {
+            if normalized(&read_result) != normalized(&scan_result) {
                 return Err(format!(
-                    "node {}: a read of {} returns {read:?}, but a scan returns {scanned:?}",
+                    "node {}: a read of {} returns {read_result:?}, but a scan returns {scan_result:?}",
                     node.index,
                     String::from_utf8_lossy(&key.name)
                 ));
             }
         }
-        if let Some((name, record)) = scanned.first_key_value() {
+        if let Some((name, record)) = scan_result.first_key_value() {
             return Err(format!(
                 "node {}: found a key that no operation wrote: {} {record:?}",
                 node.index,

@@ -42,9 +42,9 @@ pub struct SimulationOptions {
 pub(crate) struct RunPlan {
     pub(crate) seed: u64,
     pub(crate) trace: Option<crate::Trace>,
-    pub(crate) nodes: usize,
+    pub(crate) node_count: usize,
     /// The number of nodes that initially own the ring.
-    pub(crate) owners: usize,
+    pub(crate) initial_owner_count: usize,
     /// Whether nodes join, leave or change their weight during the run.
     pub(crate) has_ring_changes: bool,
     /// Whether clients use client-side caching.
@@ -65,7 +65,7 @@ pub(crate) struct RunPlan {
     /// The anti-entropy interval. `None` disables anti-entropy at least until the faults have ended.
     pub(crate) repair_interval: Option<Micros>,
     /// The tombstone grace period. `None` disables tombstone GC.
-    pub(crate) grace: Option<Micros>,
+    pub(crate) tombstone_grace: Option<Micros>,
     /// The range of times between two `FLUSHDB` commands, or `None` if the run has no such flushes.
     pub(crate) flush_gap: Option<std::ops::Range<Micros>>,
     /// The possible durations of long node outages. Empty if there are none.
@@ -79,17 +79,17 @@ pub(crate) struct RunPlan {
     /// Whether every read that misses the row cache has to wait for the disk, as if no data were in memory.
     pub(crate) has_cold_disk: bool,
     /// The maximum initial offset of a wall clock from the true time, in microseconds.
-    pub(crate) skew: Micros,
+    pub(crate) clock_skew_max: Micros,
     pub(crate) keys: Vec<Key>,
-    pub(crate) clients: usize,
+    pub(crate) client_count: usize,
     /// The maximum pause between the end of a client's operation and the start of its next one.
-    pub(crate) think_time: Micros,
+    pub(crate) think_time_max: Micros,
     /// How long a client waits for a reply.
     pub(crate) client_timeout: Micros,
     /// Whether all operations are at QUORUM.
     pub(crate) is_quorum_only: bool,
     /// The start time and duration of a partition into two halves.
-    pub(crate) half_partition: Option<(Micros, Micros)>,
+    pub(crate) partition_in_half: Option<(Micros, Micros)>,
     /// The number of operations per thousand that use sloppy quorums.
     pub(crate) sloppy_per_mille: u64,
     /// The number of operations per thousand that go to a hot key. The first key of each kind is hot.
@@ -103,7 +103,7 @@ pub(crate) struct RunPlan {
 
 /// The cluster sizes that a seed chooses from. Small sizes are favored: in a small cluster every node is a
 /// replica of every key, so every fault affects every key.
-const SIZES: [usize; 12] = [1, 2, 3, 3, 3, 4, 5, 5, 6, 8, 12, 20];
+const CLUSTER_SIZES: [usize; 12] = [1, 2, 3, 3, 3, 4, 5, 5, 6, 8, 12, 20];
 
 /// Stores treat a collection as large if it has more elements than this, deleted ones included.
 const LARGE_COLLECTION_THRESHOLD: usize = 3;
@@ -149,7 +149,7 @@ const TOMBSTONE_GC_KEYS: usize = 960;
 /// The database that is flushed periodically, in plans with flushes.
 pub(crate) const FLUSHED_DATABASE: u8 = 1;
 /// The number of keys in a client-side caching plan.
-const TRACKED_KEYS: usize = 12;
+const CLIENT_CACHING_KEYS: usize = 12;
 /// The number of keys in the `--split` scenario.
 const SPLIT_KEYS: usize = 300;
 /// The number of keys and the workload duration in the `--freeze` scenario.
@@ -163,10 +163,10 @@ impl RunPlan {
     /// The plan of `seed` under `options`.
     pub(crate) fn new(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x706c_616e));
-        let nodes = random.pick(&SIZES);
+        let node_count = random.pick(&CLUSTER_SIZES);
         let is_multi_day = options.hours.is_some_and(|hours| hours > 24.0);
-        let nodes = if is_multi_day { nodes.max(MULTI_DAY_NODES_MIN) } else { nodes };
-        let nodes = options.nodes.map_or(nodes, |nodes| nodes.clamp(1, 1_000));
+        let node_count = if is_multi_day { node_count.max(MULTI_DAY_NODES_MIN) } else { node_count };
+        let node_count = options.nodes.map_or(node_count, |node_count| node_count.clamp(1, 1_000));
         let hours = options.hours.map(|hours| (hours * HOUR as f64) as Micros);
         let duration = random.log_uniform(10 * SECOND..120 * SECOND);
         let duration = hours.unwrap_or(duration);
@@ -179,32 +179,35 @@ impl RunPlan {
         } else {
             100 * MS..40 * SECOND
         };
-        let clients = random.within(3..10) as usize;
+        let client_count = random.within(3..10) as usize;
         let is_sparse = !is_fault_free && random.chance(250);
-        let think_time = if is_long {
+        let think_time_max = if is_long {
             random.log_uniform(SECOND..20 * SECOND)
         } else {
             random.log_uniform(20 * MS..600 * MS)
         };
         let mut repair_random = Random::new(mix(seed ^ 0x636f_6d70));
-        let short = [None, None, Some(2 * SECOND), Some(10 * SECOND), Some(60 * SECOND)];
-        let repair_interval =
-            if is_long { repair_random.pick(&[None, Some(10 * MINUTE)]) } else { repair_random.pick(&short) };
+        let short_intervals = [None, None, Some(2 * SECOND), Some(10 * SECOND), Some(60 * SECOND)];
+        let repair_interval = if is_long {
+            repair_random.pick(&[None, Some(10 * MINUTE)])
+        } else {
+            repair_random.pick(&short_intervals)
+        };
         // Multi-day runs keep anti-entropy enabled throughout, as in production.
         let repair_interval = if is_multi_day { Some(10 * MINUTE) } else { repair_interval };
         let ends_with_repair = repair_interval.is_some() || repair_random.chance(500);
         let hint_bytes_max = repair_random.pick(&[None, Some(0), Some(500)]).filter(|_| ends_with_repair);
         let flush_gap = flush_gap(seed, duration, options);
         let has_flushes = flush_gap.is_some();
-        let in_database = |key: Key| match key.kind {
+        let assign_database = |key: Key| match key.kind {
             // Only these kinds of key are flushed, because for them a flush is equivalent to a deletion.
             KeyKind::Register | KeyKind::Expiring if has_flushes => Key { db: FLUSHED_DATABASE, ..key },
             _ => key,
         };
         RunPlan {
             seed,
-            nodes,
-            owners: nodes,
+            node_count,
+            initial_owner_count: node_count,
             has_ring_changes: false,
             has_client_caching: false,
             transactions: None,
@@ -214,11 +217,11 @@ impl RunPlan {
             trace: options.trace,
             network_conditions: network_conditions(&mut random, is_fault_free || is_sparse),
             slow_commits_per_mille: random.pick(&[0, 2, 20]),
-            has_idle_ticks: !is_long && nodes <= IDLE_TICKS_NODES_MAX,
+            has_idle_ticks: !is_long && node_count <= IDLE_TICKS_NODES_MAX,
             // Drawn from a separate generator, so that it does not affect the seed's other parameters.
             sweep_interval: Random::new(mix(seed ^ 0x7377_6565)).pick(&[200 * MS, SECOND, 10 * SECOND]),
             repair_interval,
-            grace: None,
+            tombstone_grace: None,
             flush_gap,
             outage_durations: Vec::new(),
             ends_with_repair,
@@ -231,20 +234,20 @@ impl RunPlan {
             ]),
             row_cache_bytes: random.pick(&[0, 600 << 10, 16 << 20, 16 << 20]),
             has_cold_disk: random.chance(300),
-            skew: random.pick(&[0, 5 * MS, 100 * MS, 240 * MS]),
+            clock_skew_max: random.pick(&[0, 5 * MS, 100 * MS, 240 * MS]),
             keys: (if is_sparse { sparse_keys() } else { keys(&mut random) })
                 .into_iter()
-                .map(in_database)
+                .map(assign_database)
                 .collect(),
-            clients,
-            think_time,
+            client_count,
+            think_time_max,
             client_timeout: random.within(SECOND..6 * SECOND),
             is_quorum_only: false,
-            half_partition: None,
+            partition_in_half: None,
             sloppy_per_mille: if is_sparse { 1_000 } else { random.pick(&[0, 200, 500, 1_000]) },
             hot_per_mille: random.pick(&[0, 100, 600]),
             faults: match (is_fault_free, is_sparse) {
-                _ if let Some(fault) = options.mutation.and_then(Mutation::trigger) => vec![fault],
+                _ if let Some(fault) = options.mutation.and_then(Mutation::triggering_fault) => vec![fault],
                 (true, _) => Vec::new(),
                 (false, true) => faults(&mut random, &SPARSE_FAULTS),
                 (false, false) if is_long || random.chance(100) => faults(&mut random, &FaultKind::ALL),
@@ -271,19 +274,19 @@ impl RunPlan {
         let kinds =
             [KeyKind::Register, KeyKind::Register, KeyKind::Mixed, KeyKind::Expiring, KeyKind::Counter];
         let keys = (0..TOMBSTONE_GC_KEYS).map(|index| Key::new(index, kinds[index % kinds.len()]));
-        let grace = scale * 36 * MINUTE;
+        let tombstone_grace = scale * 36 * MINUTE;
         let faults = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClockJumps);
-        let nodes = options.nodes.unwrap_or_else(|| random.pick(&[3, 3, 4, 5, 6]));
+        let node_count = options.nodes.unwrap_or_else(|| random.pick(&[3, 3, 4, 5, 6]));
         RunPlan {
-            nodes,
-            owners: nodes,
+            node_count,
+            initial_owner_count: node_count,
             replication_factor: 3,
             keys: keys.collect(),
-            think_time: scale * random.within(20 * SECOND..60 * SECOND),
-            clients: 6,
+            think_time_max: scale * random.within(20 * SECOND..60 * SECOND),
+            client_count: 6,
             repair_interval: Some(random.pick(&[MINUTE, 3 * MINUTE, 10 * MINUTE])),
             ends_with_repair: true,
-            grace: Some(grace),
+            tombstone_grace: Some(tombstone_grace),
             flush_gap: None,
             outage_durations: [1, 2, 40, 100].map(|minutes| scale * minutes * MINUTE).to_vec(),
             faults: self::faults(&mut random, &faults.collect::<Vec<FaultKind>>()),
@@ -296,11 +299,11 @@ impl RunPlan {
     /// The plan of a run with ring transitions. No node loses data: the data loss checks need a fixed ring.
     pub(crate) fn for_ring_changes(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7269_6e67));
-        let nodes = options.nodes.unwrap_or_else(|| random.pick(&[4, 5, 5, 6, 8]));
-        let plan = RunPlan::new(seed, SimulationOptions { nodes: Some(nodes), ..options });
+        let node_count = options.nodes.unwrap_or_else(|| random.pick(&[4, 5, 5, 6, 8]));
+        let plan = RunPlan::new(seed, SimulationOptions { nodes: Some(node_count), ..options });
         let faults: Vec<FaultKind> = RING_CHANGE_FAULTS.into_iter().filter(|_| random.chance(300)).collect();
         RunPlan {
-            owners: random.within(3..nodes.max(4) as u64) as usize,
+            initial_owner_count: random.within(3..node_count.max(4) as u64) as usize,
             has_ring_changes: true,
             replication_factor: 3,
             duration: options.hours.map_or_else(|| random.within(MINUTE..4 * MINUTE), |_| plan.duration),
@@ -319,7 +322,8 @@ impl RunPlan {
     pub(crate) fn for_client_caching(seed: u64, options: SimulationOptions) -> RunPlan {
         let plan = RunPlan::new(seed, options);
         let kinds = [KeyKind::Register, KeyKind::String, KeyKind::Register, KeyKind::Counter];
-        let keys = (0..TRACKED_KEYS).map(|index| Key::new(index, kinds[index % kinds.len()])).collect();
+        let keys =
+            (0..CLIENT_CACHING_KEYS).map(|index| Key::new(index, kinds[index % kinds.len()])).collect();
         RunPlan {
             has_client_caching: true,
             keys,
@@ -332,23 +336,23 @@ impl RunPlan {
     /// The plan of a run with transactions. Half of these runs combine many faults with STRICT quorums.
     pub(crate) fn for_transactions(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7472_616e));
-        let nodes = options.nodes.unwrap_or_else(|| random.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6]));
-        let plan = RunPlan::new(seed, SimulationOptions { nodes: Some(nodes), ..options });
+        let node_count = options.nodes.unwrap_or_else(|| random.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6]));
+        let plan = RunPlan::new(seed, SimulationOptions { nodes: Some(node_count), ..options });
         let replication_factor = random.pick(&[3, 3, 3, 5]);
         let settings = |quorum_mode, has_latency_bound| {
             let is_serializable =
-                has_latency_bound || quorum_mode == QuorumMode::Strict || nodes <= replication_factor;
+                has_latency_bound || quorum_mode == QuorumMode::Strict || node_count <= replication_factor;
             // A cluster of two nodes has no latency bound: if one node is down, there is no majority, so a
             // transaction in flight waits until it times out.
-            let has_latency_bound = has_latency_bound && nodes != 2;
+            let has_latency_bound = has_latency_bound && node_count != 2;
             Some(TransactionSettings { quorum_mode, is_serializable, has_latency_bound })
         };
         let plan = RunPlan {
-            owners: nodes,
+            initial_owner_count: node_count,
             replication_factor,
             keys: Vec::new(),
-            clients: random.within(3..9) as usize,
-            think_time: random.log_uniform(20 * MS..400 * MS),
+            client_count: random.within(3..9) as usize,
+            think_time_max: random.log_uniform(20 * MS..400 * MS),
             duration: options.hours.map_or_else(|| random.within(8 * SECOND..24 * SECOND), |_| plan.duration),
             flush_gap: None,
             ends_with_repair: true,
@@ -367,18 +371,18 @@ impl RunPlan {
                 slow_commits_per_mille: 0,
                 ..plan
             },
-            30..40 if nodes > 3 => RunPlan {
+            30..40 if node_count > 3 => RunPlan {
                 transactions: settings(QuorumMode::Strict, false),
-                owners: random.within(3..nodes as u64 + 1) as usize,
+                initial_owner_count: random.within(3..node_count as u64 + 1) as usize,
                 has_ring_changes: true,
                 replication_factor: 3,
                 repair_interval: Some(10 * SECOND),
                 duration: 3 * plan.duration,
-                think_time: 3 * plan.think_time,
+                think_time_max: 3 * plan.think_time_max,
                 faults: faults(&mut random, &RING_CHANGE_FAULTS),
                 ..plan
             },
-            roll => {
+            random_percent => {
                 // Power and sync failures would lose acknowledged writes unless every write is synced.
                 let is_allowed = |kind: &FaultKind| match kind {
                     FaultKind::PowerLosses | FaultKind::SyncFailures => plan.fsync == FsyncPolicy::Always,
@@ -388,7 +392,7 @@ impl RunPlan {
                 let kinds: Vec<FaultKind> = FaultKind::ALL.into_iter().filter(is_allowed).collect();
                 RunPlan {
                     transactions: settings(
-                        if roll < 80 { QuorumMode::Strict } else { QuorumMode::Sloppy },
+                        if random_percent < 80 { QuorumMode::Strict } else { QuorumMode::Sloppy },
                         false,
                     ),
                     faults: faults(&mut random, &kinds),
@@ -404,7 +408,7 @@ impl RunPlan {
     }
 
     /// The plan of [`crate::split`]. It has many keys, and all operations are at SLOPPY QUORUM.
-    pub(crate) fn for_split(seed: u64, nodes: usize) -> RunPlan {
+    pub(crate) fn for_split(seed: u64, node_count: usize) -> RunPlan {
         let kinds = [
             KeyKind::Register,
             KeyKind::Register,
@@ -416,32 +420,32 @@ impl RunPlan {
         ];
         RunPlan {
             duration: PARTITION_START + PARTITION_DURATION + SECOND,
-            clients: 2 * nodes,
-            think_time: SECOND,
-            half_partition: Some((PARTITION_START, PARTITION_DURATION)),
+            client_count: 2 * node_count,
+            think_time_max: SECOND,
+            partition_in_half: Some((PARTITION_START, PARTITION_DURATION)),
             hot_per_mille: 50,
-            ..RunPlan::fault_free(seed, nodes, &kinds, SPLIT_KEYS)
+            ..RunPlan::fault_free(seed, node_count, &kinds, SPLIT_KEYS)
         }
     }
 
     /// The plan of [`crate::grow`], in which a sixth of the nodes are not ring owners at the start.
-    pub(crate) fn for_grow(seed: u64, nodes: usize) -> RunPlan {
+    pub(crate) fn for_grow(seed: u64, node_count: usize) -> RunPlan {
         RunPlan {
-            owners: nodes - nodes / 6,
+            initial_owner_count: node_count - node_count / 6,
             has_ring_changes: true,
             // `grow` itself keeps the clients running until the ring transition has completed.
             duration: 0,
-            half_partition: None,
+            partition_in_half: None,
             sloppy_per_mille: 500,
             has_idle_ticks: false,
             repair_interval: Some(MINUTE),
             ends_with_repair: true,
-            ..RunPlan::for_split(seed, nodes)
+            ..RunPlan::for_split(seed, node_count)
         }
     }
 
     /// The plan of [`crate::freeze`]. Most of its writes are increments or other read-modify-writes.
-    pub(crate) fn for_freeze(seed: u64, nodes: usize) -> RunPlan {
+    pub(crate) fn for_freeze(seed: u64, node_count: usize) -> RunPlan {
         let kinds = [
             KeyKind::Register,
             KeyKind::Counter,
@@ -452,33 +456,33 @@ impl RunPlan {
         ];
         RunPlan {
             duration: FREEZE_RUN_TIME,
-            clients: 4 * nodes,
-            think_time: 100 * MS,
+            client_count: 4 * node_count,
+            think_time_max: 100 * MS,
             hot_per_mille: 200,
-            ..RunPlan::fault_free(seed, nodes, &kinds, FREEZE_KEYS)
+            ..RunPlan::fault_free(seed, node_count, &kinds, FREEZE_KEYS)
         }
     }
 
     /// The plan of [`crate::crash`], with strings and counters. It has no packet loss and no slow commits, so
     /// each write reaches its third replica before the two nodes that acknowledged it can be killed.
-    pub(crate) fn for_crash(seed: u64, nodes: usize) -> RunPlan {
+    pub(crate) fn for_crash(seed: u64, node_count: usize) -> RunPlan {
         let kinds = [KeyKind::Register, KeyKind::Register, KeyKind::Register, KeyKind::Counter, KeyKind::Log];
-        let plan = RunPlan::fault_free(seed, nodes, &kinds, CRASH_KEYS);
+        let plan = RunPlan::fault_free(seed, node_count, &kinds, CRASH_KEYS);
         RunPlan {
             network_conditions: NetworkConditions { loss_per_mille: 0, ..plan.network_conditions },
             slow_commits_per_mille: 0,
             duration: CRASH_RUN_TIME,
-            clients: 8 * nodes,
-            think_time: 100 * MS,
+            client_count: 8 * node_count,
+            think_time_max: 100 * MS,
             hot_per_mille: 100,
             ..plan
         }
     }
 
     /// A fault-free plan: a good network, equally many keys of each of `kinds`, and only SLOPPY QUORUM.
-    fn fault_free(seed: u64, nodes: usize, kinds: &[KeyKind], keys: usize) -> RunPlan {
+    fn fault_free(seed: u64, node_count: usize, kinds: &[KeyKind], keys: usize) -> RunPlan {
         let plan =
-            RunPlan::new(seed, SimulationOptions { nodes: Some(nodes), ..SimulationOptions::default() });
+            RunPlan::new(seed, SimulationOptions { nodes: Some(node_count), ..SimulationOptions::default() });
         let keys = (0..keys).map(|index| Key::new(index, kinds[index % kinds.len()]));
         RunPlan {
             replication_factor: 3,
@@ -500,7 +504,7 @@ impl RunPlan {
 
     /// Whether the plan has no faults other than a slow and lossy network.
     pub(crate) fn is_fault_free(&self) -> bool {
-        self.faults.is_empty() && self.half_partition.is_none()
+        self.faults.is_empty() && self.partition_in_half.is_none()
     }
 
     /// Whether wall clocks stay within the allowed drift of each other.
@@ -531,8 +535,8 @@ impl RunPlan {
 fn flush_gap(seed: u64, duration: Micros, options: SimulationOptions) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
     let has_flushes = options.mutation.is_none() && random.chance(250);
-    let longest = (duration / random.within(2..20)).max(2 * SECOND);
-    has_flushes.then_some(SECOND..longest)
+    let gap_max = (duration / random.within(2..20)).max(2 * SECOND);
+    has_flushes.then_some(SECOND..gap_max)
 }
 
 fn good_network() -> NetworkConditions {

@@ -12,52 +12,59 @@ use crate::node::Node;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RejectionCounts {
     /// The node had no running process, so the connection was refused.
-    pub stopped: u64,
+    pub node_stopped: u64,
     /// The node had just started, and had not yet compared its clock with the clocks of its peers.
     pub clock_unverified: u64,
     /// The node's store had failed.
     pub store_failed: u64,
     /// Under STRICT, too few replicas were known to be alive.
-    pub strict: u64,
+    pub strict_unavailable: u64,
     /// Under SLOPPY, too few nodes were known to be alive, or a read-modify-write had no available primary.
-    pub sloppy: u64,
+    pub sloppy_unavailable: u64,
     /// The node was overloaded.
     pub overloaded: u64,
 }
 
 impl RejectionCounts {
     /// Counts `operation`, which `node` rejected.
-    pub(crate) fn count(&mut self, operation: &Operation, node: &Node) {
+    pub(crate) fn count_rejection(&mut self, operation: &Operation, node: &Node) {
         let counter = match (&node.process, operation.levels.quorum_mode) {
             _ if operation.status == OperationStatus::Overloaded => &mut self.overloaded,
-            (None, _) => &mut self.stopped,
+            (None, _) => &mut self.node_stopped,
             (Some(process), _) if !process.hlc.is_trusted() => &mut self.clock_unverified,
-            (Some(process), _) if process.store.poisoned().is_some() => &mut self.store_failed,
-            (Some(_), QuorumMode::Strict) => &mut self.strict,
-            (Some(_), QuorumMode::Sloppy) => &mut self.sloppy,
+            (Some(process), _) if process.store.poison_error().is_some() => &mut self.store_failed,
+            (Some(_), QuorumMode::Strict) => &mut self.strict_unavailable,
+            (Some(_), QuorumMode::Sloppy) => &mut self.sloppy_unavailable,
         };
         *counter += 1;
     }
 
     /// Adds the counts of another run.
     pub(crate) fn add(&mut self, other: &RejectionCounts) {
-        self.stopped += other.stopped;
+        self.node_stopped += other.node_stopped;
         self.clock_unverified += other.clock_unverified;
         self.store_failed += other.store_failed;
-        self.strict += other.strict;
-        self.sloppy += other.sloppy;
+        self.strict_unavailable += other.strict_unavailable;
+        self.sloppy_unavailable += other.sloppy_unavailable;
         self.overloaded += other.overloaded;
     }
 }
 
 impl fmt::Display for RejectionCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RejectionCounts { stopped, clock_unverified, store_failed, strict, sloppy, overloaded } = self;
+        let RejectionCounts {
+            node_stopped,
+            clock_unverified,
+            store_failed,
+            strict_unavailable,
+            sloppy_unavailable,
+            overloaded,
+        } = self;
         write!(
             f,
-            "rejected operations: {stopped} on stopped nodes, {clock_unverified} on nodes that had not \
-             yet verified their clock, {store_failed} on nodes with a failed disk, {strict} \
-             under STRICT and {sloppy} under SLOPPY because too few nodes were alive, \
+            "rejected operations: {node_stopped} on stopped nodes, {clock_unverified} on nodes that had not \
+             yet verified their clock, {store_failed} on nodes with a failed disk, {strict_unavailable} \
+             under STRICT and {sloppy_unavailable} under SLOPPY because too few nodes were alive, \
              {overloaded} on overloaded nodes"
         )
     }

@@ -27,9 +27,9 @@ pub struct SimulationReport {
     /// that exists.
     pub done: u64,
     /// Operations that were rejected before any request was sent to a replica.
-    pub unavailable: u64,
+    pub rejected: u64,
     /// The rejected operations, by cause.
-    pub rejections: RejectionCounts,
+    pub rejections_by_cause: RejectionCounts,
     /// Operations that timed out.
     pub timed_out: u64,
     /// Operations whose node stopped before they ended.
@@ -37,7 +37,7 @@ pub struct SimulationReport {
     /// Operations whose clients stopped waiting for the reply.
     pub abandoned: u64,
     /// Rows that were created, each with a newly assigned version.
-    pub versions_assigned: u64,
+    pub rows_created: u64,
     /// Write batches that stores committed.
     pub commits: u64,
     /// Faults injected.
@@ -52,7 +52,7 @@ pub struct SimulationReport {
     pub stores_failed: u64,
     /// Messages that were rejected because their sender's clock was too far ahead, or because their sender
     /// was an expired member.
-    pub clock_rejections: u64,
+    pub messages_rejected: u64,
     /// Acknowledged writes that lost to an earlier write. The earlier write had the greater version, because
     /// some clock was further ahead than allowed.
     pub superseded_writes: u64,
@@ -73,7 +73,7 @@ pub struct SimulationReport {
     /// Keys whose rows tombstone GC has removed.
     pub keys_purged: u64,
     /// Expired members that rejoined empty.
-    pub expired_members: u64,
+    pub members_rejoined: u64,
     /// Steps of ring transitions that were decided by Paxos.
     pub ring_decisions: u64,
     /// Database flushes that were started.
@@ -82,7 +82,7 @@ pub struct SimulationReport {
     pub flushes_acknowledged: u64,
     /// The numbers of transactions that were committed, were rejected, and ended with an unknown outcome, in
     /// this order.
-    pub transactions: [u64; 3],
+    pub transaction_outcomes: [u64; 3],
     /// Transaction retries.
     pub transaction_retries: u64,
     /// Client-side cache entries created.
@@ -105,14 +105,14 @@ pub struct SimulationReport {
 
 impl SimulationReport {
     pub(crate) fn new(plan: &RunPlan) -> SimulationReport {
-        SimulationReport { runs: 1, nodes: plan.nodes as u64, ..SimulationReport::default() }
+        SimulationReport { runs: 1, nodes: plan.node_count as u64, ..SimulationReport::default() }
     }
 
     pub(crate) fn count_operation(&mut self, operation: &Operation) {
         self.operations += 1;
         match operation.status {
             OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
-            OperationStatus::Unavailable | OperationStatus::Overloaded => self.unavailable += 1,
+            OperationStatus::Unavailable | OperationStatus::Overloaded => self.rejected += 1,
             OperationStatus::TimedOut => self.timed_out += 1,
             OperationStatus::Lost => self.lost_in_crashes += 1,
             OperationStatus::Pending => {}
@@ -124,7 +124,7 @@ impl SimulationReport {
         self.superseded_writes = checkers.superseded_writes;
         self.hash = env.queue.hash();
         self.hours = env.queue.now() as f64 / HOUR as f64;
-        self.versions_assigned = env.journal.rows_created();
+        self.rows_created = env.journal.rows_created();
         self.commits = env.commits;
         self.undetected_clock_errors = env.undetected_clock_errors;
         self.peers_marked_down = env.peers_marked_down;
@@ -147,19 +147,19 @@ impl SimulationReport {
         self.events += other.events;
         self.operations += other.operations;
         self.done += other.done;
-        self.unavailable += other.unavailable;
-        self.rejections.add(&other.rejections);
+        self.rejected += other.rejected;
+        self.rejections_by_cause.add(&other.rejections_by_cause);
         self.timed_out += other.timed_out;
         self.lost_in_crashes += other.lost_in_crashes;
         self.abandoned += other.abandoned;
-        self.versions_assigned += other.versions_assigned;
+        self.rows_created += other.rows_created;
         self.commits += other.commits;
         self.faults_injected += other.faults_injected;
         self.crashes += other.crashes;
         self.batches_lost += other.batches_lost;
         self.disks_lost += other.disks_lost;
         self.stores_failed += other.stores_failed;
-        self.clock_rejections += other.clock_rejections;
+        self.messages_rejected += other.messages_rejected;
         self.superseded_writes += other.superseded_writes;
         self.undetected_clock_errors += other.undetected_clock_errors;
         self.peers_marked_down += other.peers_marked_down;
@@ -171,17 +171,20 @@ impl SimulationReport {
         self.keys_checked_after_handoff += other.keys_checked_after_handoff;
         self.rows_swept += other.rows_swept;
         self.keys_purged += other.keys_purged;
-        self.expired_members += other.expired_members;
+        self.members_rejoined += other.members_rejoined;
         self.ring_decisions += other.ring_decisions;
         self.flushes_started += other.flushes_started;
         self.flushes_acknowledged += other.flushes_acknowledged;
-        self.transactions.iter_mut().zip(other.transactions).for_each(|(sum, more)| *sum += more);
+        self.transaction_outcomes
+            .iter_mut()
+            .zip(other.transaction_outcomes)
+            .for_each(|(sum, count)| *sum += count);
         self.transaction_retries += other.transaction_retries;
         self.repair_sessions += other.repair_sessions;
         self.rows_repaired += other.rows_repaired;
         self.linearizable_operations += other.linearizable_operations;
-        self.convergence_after_healing.equal += other.convergence_after_healing.equal;
-        self.convergence_after_healing.different += other.convergence_after_healing.different;
+        self.convergence_after_healing.converged += other.convergence_after_healing.converged;
+        self.convergence_after_healing.diverged += other.convergence_after_healing.diverged;
     }
 }
 
@@ -198,19 +201,19 @@ impl fmt::Display for SimulationReport {
              clients stopped waiting for {}; {} passed the linearizability check",
             self.operations,
             self.done,
-            self.unavailable,
+            self.rejected,
             self.timed_out,
             self.lost_in_crashes,
             self.abandoned,
             self.linearizable_operations
         )?;
-        writeln!(f, "{}", self.rejections)?;
-        let [committed, rejected, in_doubt] = self.transactions;
+        writeln!(f, "{}", self.rejections_by_cause)?;
+        let [committed, rejected, outcome_unknown] = self.transaction_outcomes;
         if committed > 0 {
             let retries = self.transaction_retries;
             writeln!(
                 f,
-                "transactions: {committed} committed, {rejected} rejected, {in_doubt} with an \
+                "transactions: {committed} committed, {rejected} rejected, {outcome_unknown} with an \
                  unknown outcome; {retries} retries"
             )?;
         }
@@ -226,7 +229,7 @@ impl fmt::Display for SimulationReport {
             self.disks_lost,
             self.stores_failed,
             self.disks_filled,
-            self.clock_rejections,
+            self.messages_rejected,
             self.superseded_writes,
             self.undetected_clock_errors,
             self.peers_marked_down,
@@ -240,12 +243,12 @@ impl fmt::Display for SimulationReport {
              {} client-side cache entries created ({} invalidated); after all hints were delivered, the \
              replicas of {} keys were equal (hinted handoff was checked for {} keys), and those of {} \
              more keys converged later",
-            self.versions_assigned,
+            self.rows_created,
             self.commits,
             self.hints_replayed,
             self.rows_swept,
             self.keys_purged,
-            self.expired_members,
+            self.members_rejoined,
             self.flushes_acknowledged,
             self.flushes_started,
             self.rows_repaired,
@@ -253,9 +256,9 @@ impl fmt::Display for SimulationReport {
             self.ring_decisions,
             self.cache_entries,
             self.invalidations,
-            self.convergence_after_healing.equal,
+            self.convergence_after_healing.converged,
             self.keys_checked_after_handoff,
-            self.convergence_after_healing.different
+            self.convergence_after_healing.diverged
         )
     }
 }

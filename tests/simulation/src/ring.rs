@@ -26,7 +26,8 @@ impl World {
         if self.are_faults_stopped {
             return;
         }
-        let (node, member) = (self.env.random.index(self.plan.nodes), self.env.random.index(self.plan.nodes));
+        let (node, member) =
+            (self.env.random.index(self.plan.node_count), self.env.random.index(self.plan.node_count));
         let (choice, vnodes) = (self.env.random.below(10), self.env.random.within(4..16) as u32);
         self.request_ring_change(node, |topology, version| match choice {
             0..4 => {
@@ -46,7 +47,7 @@ impl World {
     pub(crate) fn request_ring_change(&mut self, node: usize, change: impl FnOnce(&mut Topology, Version)) {
         let Some(Process { topology, hlc, .. }) = &self.nodes[node].process else { return };
         let mut topology = topology.clone();
-        change(&mut topology, Version { hlc: hlc.now(), node: node_id(node).0 });
+        change(&mut topology, Version { hlc: hlc.latest(), node: node_id(node).0 });
         self.nodes[node].install_topology(&mut self.env, topology);
     }
 
@@ -58,7 +59,7 @@ impl World {
         }
         // Give the nodes that were down enough time to restart.
         self.run_until(self.env.queue.now() + 5 * SECOND)?;
-        let nodes = self.plan.nodes;
+        let nodes = self.plan.node_count;
         let version = Version { hlc: Hlc::from_millis(true_time_ms(self.env.queue.now())), node: u64::MAX };
         for node in 0..nodes {
             self.request_ring_change(node, |topology, _| {
@@ -79,9 +80,9 @@ impl World {
         if !self.plan.has_ring_changes {
             return Ok(());
         }
-        let end = self.env.queue.now() + TRANSITION_TIME_MAX;
+        let deadline = self.env.queue.now() + TRANSITION_TIME_MAX;
         while let Some(message) = self.ring_transition_blocker() {
-            if self.env.queue.now() > end {
+            if self.env.queue.now() > deadline {
                 return Err(message);
             }
             self.run_until(self.env.queue.now() + SECOND)?;
@@ -96,29 +97,29 @@ impl World {
     /// Describes why the nodes have not all reached the final ring, or returns `None` if they have.
     pub(crate) fn ring_transition_blocker(&self) -> Option<String> {
         let processes = || self.nodes.iter().filter_map(|node| Some((node.index, node.process.as_ref()?)));
-        let (_, first) = processes().next()?;
-        let plan = &first.topology.plan;
-        if plan.transition.is_some() || plan.layout.owners.len() < self.plan.nodes {
+        let (_, first_process) = processes().next()?;
+        let ring_plan = &first_process.topology.plan;
+        if ring_plan.transition.is_some() || ring_plan.layout.owners.len() < self.plan.node_count {
             let obstacles = processes().map(|(index, process)| {
                 let transition = process.control.core.transition();
                 format!("{index}: {:?} {:?}", transition.obstacle(), transition.progress())
             });
             return Some(format!(
-                "the ring transition has not completed: {plan:?}\n{}",
+                "the ring transition has not completed: {ring_plan:?}\n{}",
                 obstacles.collect::<Vec<_>>().join("\n")
             ));
         }
-        let other = processes().find(|(_, process)| process.topology.plan != *plan);
-        other.map(|(index, _)| format!("node {index} uses a different ring plan"))
+        let differing_node = processes().find(|(_, process)| process.topology.plan != *ring_plan);
+        differing_node.map(|(index, _)| format!("node {index} uses a different ring plan"))
     }
 
     /// Sends the topology of node `sender` to `peer`, as the server does on each new connection. `sender` is
     /// the node that has just opened the link between the two.
-    pub(crate) fn send_topology(&mut self, owner: usize, peer: usize) {
-        let Some(Process { topology, .. }) = &self.nodes[owner].process else { return };
+    pub(crate) fn send_topology(&mut self, sender: usize, peer: usize) {
+        let Some(Process { topology, .. }) = &self.nodes[sender].process else { return };
         if self.plan.has_ring_changes {
             let bytes = topology.encode();
-            self.nodes[owner].send_control_message(
+            self.nodes[sender].send_control_message(
                 &mut self.env,
                 node_id(peer),
                 &encoded(&Message::Topology { bytes: &bytes }),

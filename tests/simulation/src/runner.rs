@@ -22,14 +22,14 @@ pub struct SeedFailure {
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation, or the run panics.
 pub fn run_seed(seed: u64, options: SimulationOptions) -> Result<SimulationReport, SeedFailure> {
-    let plan = match options {
+    let make_plan = match options {
         SimulationOptions { has_tombstone_gc: true, .. } => RunPlan::for_tombstone_gc,
         SimulationOptions { has_ring_changes: true, .. } => RunPlan::for_ring_changes,
         SimulationOptions { has_client_caching: true, .. } => RunPlan::for_client_caching,
         SimulationOptions { has_transactions: true, .. } => RunPlan::for_transactions,
         _ => RunPlan::new,
     };
-    let run = || World::new(plan(seed, options)).run();
+    let run = || World::new(make_plan(seed, options)).run();
     match catch_unwind(AssertUnwindSafe(run)) {
         Ok(result) => result.map_err(|message| SeedFailure { seed, message }),
         Err(panic) => {
@@ -51,13 +51,13 @@ pub fn run_seeds(
     threads: usize,
     on_success: impl Fn(u64, &SimulationReport) + Sync,
 ) -> Result<SimulationReport, SeedFailure> {
-    let next = AtomicU64::new(seeds.start);
+    let next_seed = AtomicU64::new(seeds.start);
     let has_failed = AtomicBool::new(false);
     let total = Mutex::new(SimulationReport::default());
     let failures = Mutex::new(Vec::new());
-    let work = || {
+    let run_remaining_seeds = || {
         while !has_failed.load(Ordering::Relaxed) {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
+            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds.end {
                 return;
             }
@@ -75,7 +75,7 @@ pub fn run_seeds(
     };
     thread::scope(|scope| {
         for _ in 0..threads.max(1) {
-            scope.spawn(work);
+            scope.spawn(run_remaining_seeds);
         }
     });
     let mut failures = failures.into_inner().expect("no thread panicked while it held the lock");

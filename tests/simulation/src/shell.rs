@@ -52,7 +52,7 @@ pub(crate) struct SimShell<'a> {
 
 impl SimShell<'_> {
     pub(crate) fn schedule(&mut self, delay: Micros, payload: WorkerEvent) {
-        let event = Event::Worker { at: self.address, generation: self.generation, payload };
+        let event = Event::Worker { address: self.address, generation: self.generation, payload };
         self.env.queue.after(delay, event);
     }
 
@@ -63,14 +63,14 @@ impl SimShell<'_> {
     /// The record of `key` as this node would return it, or `None` if the disk has failed.
     pub(crate) fn read_store(&mut self, key: KeyRef<'_>) -> Option<Record> {
         let record = self.store.read(key).ok()?;
-        self.record_stored(key, &record);
+        self.record_stored_version(key, &record);
         Some(self.distortion.read(key, record))
     }
 
     /// Records that this node holds `record`, for the checker that verifies the replies to `WAIT`. This is
     /// done on every read, because anti-entropy stores rows without going through this shell, and the replica
     /// may later acknowledge such a row.
-    fn record_stored(&mut self, key: KeyRef<'_>, record: &Record) {
+    fn record_stored_version(&mut self, key: KeyRef<'_>, record: &Record) {
         let row = (key.hash64(), record.newest_version());
         self.env.receipts.record_stored(self.address.node, [row], self.env.queue.now());
     }
@@ -78,10 +78,10 @@ impl SimShell<'_> {
     /// Declines a read of `key` if the key holds a large collection that is not cached, and the reader has
     /// asked not to wait for a slow load. In that case, loads the collection into the row cache for later
     /// reads. Returns whether the read was declined.
-    pub(crate) fn is_too_large(&mut self, key: KeyRef<'_>) -> bool {
-        let is_too_large = key.projection == Projection::WholeIfReady
+    pub(crate) fn decline_large_read(&mut self, key: KeyRef<'_>) -> bool {
+        let is_large_and_uncached = key.projection == Projection::WholeIfReady
             && matches!(self.store.read_unless_large(key, true), Ok(None));
-        is_too_large && self.store.warm(key).is_ok()
+        is_large_and_uncached && self.store.warm_cache(key).is_ok()
     }
 
     /// Schedules the commit of the current batch, unless it is already scheduled.
@@ -92,10 +92,10 @@ impl SimShell<'_> {
         let now = self.env.queue.now();
         let delay = (self.env.commit_time() * self.disk_slowdown).min(COMMIT_TIME_MAX);
         self.pending.last_commit_at = self.pending.last_commit_at.max(now + delay);
-        let wait = self.pending.last_commit_at - now;
-        self.schedule(wait, WorkerEvent::Commit);
+        let time_until_commit = self.pending.last_commit_at - now;
+        self.schedule(time_until_commit, WorkerEvent::Commit);
         if self.env.mutation == Some(Mutation::AckBeforeApply) {
-            self.schedule(wait / 2, WorkerEvent::EarlyAcknowledgment);
+            self.schedule(time_until_commit / 2, WorkerEvent::EarlyAcknowledgment);
         }
     }
 
@@ -104,7 +104,7 @@ impl SimShell<'_> {
         self.env.journal.record_stored(row);
         self.pending.row_ids.push((row.key.hash64(), row.version));
         self.pending.waiters.push(waiter);
-        if self.distortion.needs_rows() {
+        if self.distortion.needs_committed_rows() {
             self.pending.rows.push((row.key.key.to_vec(), Record::from_row(row)));
         }
     }
@@ -112,7 +112,7 @@ impl SimShell<'_> {
     /// Reports a row that this node sends or stores as a coordinator to the *journal*, which is the checkers'
     /// list of all rows ever created. A new row is added to the journal. A row that is sent as a repair is
     /// already in it.
-    fn record_coordinated(&mut self, row: &Row<'_>) {
+    fn record_coordinated_row(&mut self, row: &Row<'_>) {
         self.last_version = Some(row.version);
         if row.version.node == node_id(self.address.node).0 {
             // Like the server, persist an upper bound of the clock before a new version leaves the node, so
@@ -127,15 +127,15 @@ impl SimShell<'_> {
 impl Shell for SimShell<'_> {
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool {
         if let Message::Apply { row, .. } | Message::Cas { row, .. } = message {
-            self.record_coordinated(row);
+            self.record_coordinated_row(row);
         }
-        if let Message::StoreHint { target, key, missed } = *message
+        if let Message::StoreHint { target, key, missed_version: missed } = *message
             && let Some(pending_hint) = pending_hint(target, key, missed)
         {
             self.env.handoff.record_hint_request(pending_hint);
         }
         // An enabled planted bug may alter or drop the message, or store the message's rows too early.
-        let distorted;
+        let distorted_message;
         let message = match (message, self.env.mutation) {
             (
                 &Message::Rmw {
@@ -144,7 +144,7 @@ impl Shell for SimShell<'_> {
                 Some(Mutation::DeadlineIgnored),
             ) => {
                 let deadline = UnixMillis(u64::MAX);
-                distorted = Message::Rmw {
+                distorted_message = Message::Rmw {
                     request,
                     key,
                     deadline,
@@ -154,7 +154,7 @@ impl Shell for SimShell<'_> {
                     levels,
                     rmw,
                 };
-                &distorted
+                &distorted_message
             }
             (
                 &Message::Rmw {
@@ -170,7 +170,7 @@ impl Shell for SimShell<'_> {
                 Some(Mutation::FailoverRunsTwice),
             ) => {
                 let former_primary = None;
-                distorted = Message::Rmw {
+                distorted_message = Message::Rmw {
                     request,
                     key,
                     deadline,
@@ -180,14 +180,14 @@ impl Shell for SimShell<'_> {
                     levels,
                     rmw,
                 };
-                &distorted
+                &distorted_message
             }
             (
                 &Message::Cas { request, mode: CasMode::Store, row, .. },
                 Some(Mutation::CasConflictIgnored),
             ) => {
-                distorted = Message::Apply { request, row, hints: HintTargets::NONE };
-                &distorted
+                distorted_message = Message::Apply { request, row, hints: HintTargets::NONE };
+                &distorted_message
             }
             (Message::Cas { row, .. }, Some(Mutation::PrimaryFirst)) => {
                 self.apply(Ticket::Ignored, row);
@@ -203,13 +203,13 @@ impl Shell for SimShell<'_> {
                 &Message::Cas { request, mode: CasMode::Store, row, .. },
                 Some(Mutation::IncrementUnchecked),
             ) if matches!(row.cell, Cell::Counter { .. }) => {
-                distorted = Message::Apply { request, row, hints: HintTargets::NONE };
-                &distorted
+                distorted_message = Message::Apply { request, row, hints: HintTargets::NONE };
+                &distorted_message
             }
             (
                 Message::Paxos { transaction, step: PaxosRequest::Promise(_), .. },
                 Some(Mutation::RecoveryDelayed),
-            ) if self.hlc.now().millis() < transaction.0.hlc.millis() + 5_000 => {
+            ) if self.hlc.latest().millis() < transaction.0.hlc.millis() + 5_000 => {
                 return false;
             }
             _ => message,
@@ -217,10 +217,10 @@ impl Shell for SimShell<'_> {
         if matches!(message, Message::Prepare { .. }) {
             // A transaction's ID is a version. Like the server, persist an upper bound of the clock before
             // the ID leaves the node, so that a restarted process cannot use it again.
-            let _ = self.store.persist_clock(self.hlc.now());
+            let _ = self.store.persist_clock(self.hlc.latest());
         }
         let Env { queue, random, network, node_indices, mutation, .. } = &mut *self.env;
-        let (to, clock) = (node_indices[&to], self.hlc.now());
+        let (to, clock) = (node_indices[&to], self.hlc.latest());
         if let (Message::Repair { request, .. }, Some(Mutation::NoReadRepair)) = (message, *mutation) {
             return *request == RequestId::NONE
                 || network.forge_response(queue, random, self.address, to, *request, clock);
@@ -250,12 +250,12 @@ impl Shell for SimShell<'_> {
             return;
         }
         let Env { queue, random, network, .. } = &mut *self.env;
-        network.respond(queue, random, self.address.node, link, message, self.hlc.now());
+        network.respond(queue, random, self.address.node, link, message, self.hlc.latest());
     }
 
-    fn may_have_newer(&self, row: &Row<'_>) -> bool {
+    fn may_have_newer_row(&self, row: &Row<'_>) -> bool {
         self.env.mutation != Some(Mutation::SupersededIgnored)
-            && self.store.may_have_newer(row.key, row.version)
+            && self.store.may_have_newer_row(row.key, row.version)
     }
 
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool {
@@ -273,13 +273,13 @@ impl Shell for SimShell<'_> {
 
     fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool {
         self.env.mutation != Some(Mutation::OldPrimaryAccepted)
-            && self.store.is_failed_over(key_hash, requested_at)
+            && self.store.may_have_failed_over(key_hash, requested_at)
     }
 
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
         self.env.trace(format_args!("{}: stores {row:?}", self.address.node));
         match ticket {
-            Ticket::Op(_) | Ticket::Versions(_) => self.record_coordinated(row),
+            Ticket::Op(_) | Ticket::Versions(_) => self.record_coordinated_row(row),
             Ticket::Peer { .. }
             | Ticket::CasAccepted { .. }
             | Ticket::Transaction(_)
@@ -296,7 +296,7 @@ impl Shell for SimShell<'_> {
 
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
         self.schedule_commit();
-        let is_stored = self.store.hint(&mut self.pending.batch, target.0, key, missed);
+        let is_stored = self.store.add_hint(&mut self.pending.batch, target.0, key, missed);
         // The hinted handoff checker knows only the keys in `RunPlan::keys`, so it skips the keys of the
         // transaction workload.
         let Some(pending_hint) = pending_hint(target, key, missed) else { return };
@@ -315,9 +315,9 @@ impl Shell for SimShell<'_> {
         }
     }
 
-    fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
+    fn set_log_entry(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
         // Like the server, persist an upper bound of the clock before the reply is sent.
-        let _ = self.store.persist_clock(self.hlc.now());
+        let _ = self.store.persist_clock(self.hlc.latest());
         self.schedule_commit();
         self.pending.batch.put_transaction_entry(key, value);
         self.pending.waiters.push(CommitWaiter { ticket, register_write: None });
@@ -333,7 +333,7 @@ impl Shell for SimShell<'_> {
 
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
         if let Ok(Some(record)) = self.store.try_read(key) {
-            self.record_stored(key, &record);
+            self.record_stored_version(key, &record);
             return Some(self.distortion.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
@@ -372,13 +372,13 @@ impl Shell for SimShell<'_> {
             let delay = self.env.random.below(200);
             let address = WorkerAddress { worker, ..self.address };
             let payload = WorkerEvent::Locked { op, key_hash };
-            self.env.queue.after(delay, Event::Worker { at: address, generation: self.generation, payload });
+            self.env.queue.after(delay, Event::Worker { address, generation: self.generation, payload });
         }
     }
 
     fn report_siblings(&mut self, key: KeyRef<'_>, alert: SiblingAlert) {
         if let (SiblingAlert::OnlyNewestKept { .. }, Some(key)) = (alert, Key::index_of(key.key)) {
-            self.env.merged_siblings.push(key);
+            self.env.keys_with_merged_siblings.push(key);
         }
     }
 

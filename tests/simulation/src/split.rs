@@ -23,7 +23,7 @@ const DETECTION_TIME_MAX: Micros = 30 * SECOND;
 
 /// Counts of the operations in one half of the cluster during the partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PartitionSideStats {
+pub struct PartitionHalfStats {
     /// Operations that the nodes of this half started.
     pub requested: u64,
     /// Operations that completed.
@@ -40,9 +40,9 @@ pub struct SplitReport {
     /// The report of the whole run.
     pub run: SimulationReport,
     /// The statistics of each half.
-    pub halves: [PartitionSideStats; 2],
+    pub halves: [PartitionHalfStats; 2],
     /// The number of plain string keys that both halves have set or deleted.
-    pub contended_keys: u64,
+    pub contended_strings: u64,
     /// The number of acknowledged writes to those keys that last-write-wins discarded. For each key, these
     /// are all writes of the half that did not write last.
     pub discarded_writes: u64,
@@ -52,7 +52,7 @@ pub struct SplitReport {
     pub contended_counters: u64,
     /// The number of keys that both halves wrote with causal contexts, and the number of acknowledged writes
     /// to those keys. Each such write either survived or was superseded by a write whose context covered it.
-    pub siblings: (u64, u64),
+    pub sibling_keys_and_writes: (u64, u64),
 }
 
 /// Partitions a cluster of `nodes` nodes into two halves. `seed` determines all random choices.
@@ -66,14 +66,14 @@ pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let half_of = |operation: &Operation| usize::from(operation.node >= nodes / 2);
     let partition_period = PARTITION_START..PARTITION_START + PARTITION_DURATION;
-    let during_partition = world.history.all().iter().filter(|operation| {
+    let operations_during_partition = world.history.all().iter().filter(|operation| {
         operation.client.is_some() && operation.started_at.is_some_and(|at| partition_period.contains(&at))
     });
-    let mut halves = [PartitionSideStats::default(); 2];
+    let mut halves = [PartitionHalfStats::default(); 2];
     let mut writes: BTreeMap<usize, [Vec<Version>; 2]> = BTreeMap::new();
-    let mut incremented: BTreeMap<usize, [bool; 2]> = BTreeMap::new();
-    let mut siblings: BTreeMap<usize, [u64; 2]> = BTreeMap::new();
-    for operation in during_partition {
+    let mut incremented_by_half: BTreeMap<usize, [bool; 2]> = BTreeMap::new();
+    let mut sibling_writes: BTreeMap<usize, [u64; 2]> = BTreeMap::new();
+    for operation in operations_during_partition {
         let half = half_of(operation);
         halves[half].count_operation(operation);
         let is_done = operation.status == OperationStatus::Done;
@@ -82,15 +82,15 @@ pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
                 writes.entry(operation.key).or_default()[half].extend(operation.version);
             }
             (KeyKind::Counter, Action::Increment { .. }) if is_done => {
-                incremented.entry(operation.key).or_default()[half] = true;
+                incremented_by_half.entry(operation.key).or_default()[half] = true;
             }
             (KeyKind::Siblings, Action::SetSibling { .. }) if is_done => {
-                siblings.entry(operation.key).or_default()[half] += 1;
+                sibling_writes.entry(operation.key).or_default()[half] += 1;
             }
             _ => {}
         }
     }
-    let written_by_both = writes.values().filter(|[a, b]| !a.is_empty() && !b.is_empty());
+    let contended_writes = writes.values().filter(|[a, b]| !a.is_empty() && !b.is_empty());
     // For each key, the half that did not write last loses. All of its writes to the key count as discarded,
     // including those that the same half had already overwritten.
     let discarded_count =
@@ -98,18 +98,19 @@ pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
     Ok(SplitReport {
         run,
         halves,
-        contended_keys: written_by_both.clone().count() as u64,
-        discarded_writes: written_by_both.map(discarded_count).sum::<usize>() as u64,
+        contended_strings: contended_writes.clone().count() as u64,
+        discarded_writes: contended_writes.map(discarded_count).sum::<usize>() as u64,
         acknowledged_writes: writes.values().flatten().map(Vec::len).sum::<usize>() as u64,
-        siblings: siblings
+        sibling_keys_and_writes: sibling_writes
             .values()
             .filter(|halves| halves.iter().all(|writes| *writes > 0))
             .fold((0, 0), |(keys, writes), halves| (keys + 1, writes + halves[0] + halves[1])),
-        contended_counters: incremented.values().filter(|halves| **halves == [true, true]).count() as u64,
+        contended_counters: incremented_by_half.values().filter(|halves| **halves == [true, true]).count()
+            as u64,
     })
 }
 
-impl PartitionSideStats {
+impl PartitionHalfStats {
     fn count_operation(&mut self, operation: &Operation) {
         self.requested += 1;
         let started_at = operation.started_at.unwrap_or_default();
@@ -141,10 +142,10 @@ impl fmt::Display for SplitReport {
              the {} values was lost on the {} keys that both halves wrote with causal contexts",
             self.discarded_writes,
             self.acknowledged_writes,
-            self.contended_keys,
+            self.contended_strings,
             self.contended_counters,
-            self.siblings.1,
-            self.siblings.0
+            self.sibling_keys_and_writes.1,
+            self.sibling_keys_and_writes.0
         )?;
         write!(f, "{}", self.run)
     }

@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Micros = SECOND;
 pub(crate) struct TimeCheck {
     checked_at: Option<Micros>,
     /// Whether the time has been correct at some point since the process started.
-    was_correct: bool,
+    has_been_correct: bool,
 }
 
 impl Node {
@@ -42,16 +42,16 @@ impl Node {
             return;
         }
         time_check.checked_at = Some(now);
-        let error_ms = hlc.at(MonoMicros(now)).wall.0.abs_diff(true_time_ms(now));
+        let error_ms = hlc.time_at(MonoMicros(now)).wall.0.abs_diff(true_time_ms(now));
         let is_correct = error_ms <= TIME_ERROR_MS_MAX;
-        if !is_correct && time_check.was_correct && env.mutation.is_none() {
+        if !is_correct && time_check.has_been_correct && env.mutation.is_none() {
             env.journal.record_violation(format!("the time of node {} is off by {error_ms} ms", self.index));
         }
         if !is_correct {
             env.undetected_clock_errors += 1;
             env.journal.record_clock_error();
         }
-        time_check.was_correct |= is_correct;
+        time_check.has_been_correct |= is_correct;
     }
 
     /// Replies to a clock probe.
@@ -62,6 +62,6 @@ impl Node {
         let reading = Some(hlc.reading(MonoMicros(now), wall_us));
         let Env { queue, random, network, .. } = env;
         let link = Network::reply_link_id(packet);
-        network.respond(queue, random, self.index, link, &Message::Pong { nonce, reading }, hlc.now());
+        network.respond(queue, random, self.index, link, &Message::Pong { nonce, reading }, hlc.latest());
     }
 }

@@ -13,23 +13,24 @@ use crate::queue::SECOND;
 #[derive(Clone, Copy, Debug)]
 pub struct Trace {
     /// The start and the end of the period, in simulated seconds.
-    pub seconds: (f64, f64),
-    pub report: fn(Arguments<'_>),
+    pub period_seconds: (f64, f64),
+    pub print_line: fn(Arguments<'_>),
 }
 
 impl Env {
     fn is_tracing(&self) -> bool {
-        self.trace.is_some_and(|Trace { seconds: (from, to), .. }| (from..to).contains(&self.seconds()))
+        self.trace
+            .is_some_and(|Trace { period_seconds: (from, to), .. }| (from..to).contains(&self.now_seconds()))
     }
 
-    fn seconds(&self) -> f64 {
+    fn now_seconds(&self) -> f64 {
         self.queue.now() as f64 / SECOND as f64
     }
 
     /// Prints `line` with the current time, if the time is within the traced period.
     pub(crate) fn trace(&self, line: Arguments<'_>) {
         if let Some(trace) = self.trace.filter(|_| self.is_tracing()) {
-            (trace.report)(format_args!("{:.6} {line}", self.seconds()));
+            (trace.print_line)(format_args!("{:.6} {line}", self.now_seconds()));
         }
     }
 
@@ -38,7 +39,7 @@ impl Env {
         match event {
             _ if !self.is_tracing() => {}
             Event::Packet(packet) => {
-                let (from, to) = packet.direction(self.network.nodes);
+                let (from, to) = packet.sender_and_receiver(self.network.nodes);
                 let message = Message::decode(&packet.bytes).expect("simulated messages are well-formed");
                 self.trace(format_args!("{from} -> {to}: {message:?}"));
             }

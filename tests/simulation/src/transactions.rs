@@ -36,7 +36,7 @@ const TRANSACTION_TAG_BIT: u64 = 1 << 60;
 /// The key index in the tag of a commit or of a single-key command. A tag encodes a transaction ID, a retry
 /// count and a key index, but only a transaction's reads need the key index, to identify the key that was
 /// read.
-const COMMIT_KEY_INDEX: u64 = 0xff;
+const NO_KEY_INDEX: u64 = 0xff;
 /// The transaction ID in the tag of an operation that only releases locks, after a transaction has used up
 /// all its attempts.
 const NO_TRANSACTION: u64 = 0;
@@ -63,13 +63,13 @@ pub(crate) struct TransactionSettings {
 #[derive(Debug, Default)]
 pub(crate) struct TransactionWorkload {
     last_id: u64,
-    in_progress: BTreeMap<u64, Attempt>,
+    in_progress: BTreeMap<u64, ActiveTransaction>,
     pub(crate) checker: TransactionChecker,
 }
 
 /// A transaction or single-key command in progress, with the state of its current attempt.
 #[derive(Debug)]
-struct Attempt {
+struct ActiveTransaction {
     client: usize,
     node: usize,
     worker: usize,
@@ -89,7 +89,7 @@ struct Attempt {
     /// When the most recent attempt to commit started. For a single-key command, when the command started.
     commit_started_at: Option<Micros>,
     /// The ID under which the locks of the previous, aborted attempt stay reserved for the next attempt.
-    held_locks: Option<RequestId>,
+    retry_id: Option<RequestId>,
     /// The values that the program has read, for the checker.
     observed: Observations,
 }
@@ -117,7 +117,7 @@ fn observe(program: Program, write_set: &mut WriteSet, now: Micros) -> Observati
 impl World {
     /// Submits a client's next transaction or command.
     pub(crate) fn submit_transaction(&mut self, client: usize) {
-        let is_busy = self.transactions.in_progress.values().any(|attempt| attempt.client == client);
+        let is_busy = self.transactions.in_progress.values().any(|transaction| transaction.client == client);
         if self.are_clients_stopped || is_busy {
             return;
         }
@@ -125,7 +125,7 @@ impl World {
         let id = self.transactions.last_id;
         let program = Program::pick(&mut self.env.random, self.transactions.checker.job_count());
         let (node, worker) = (self.clients[client].node, self.clients[client].worker);
-        let attempt = Attempt {
+        let transaction = ActiveTransaction {
             client,
             node,
             worker,
@@ -137,35 +137,35 @@ impl World {
             reads_at_quorum: false,
             started_at: self.env.queue.now(),
             commit_started_at: None,
-            held_locks: None,
+            retry_id: None,
             observed: Observations::default(),
         };
-        self.transactions.in_progress.insert(id, attempt);
+        self.transactions.in_progress.insert(id, transaction);
         let delay = self.env.random.within(20..300);
-        self.env.queue.after(delay, Event::Invoke { node, tag: tag_of(id, 0, COMMIT_KEY_INDEX) });
+        self.env.queue.after(delay, Event::Invoke { node, tag: tag_of(id, 0, NO_KEY_INDEX) });
     }
 
     /// Starts a transaction or command that has reached its node.
     pub(crate) fn begin_transaction(&mut self, node: usize, tag: Tag) {
         let id = id_of(tag);
-        let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };
-        attempt.started_at = self.env.queue.now();
-        self.transactions.checker.begin(id, attempt.program, self.env.queue.now());
+        let Some(transaction) = self.transactions.in_progress.get_mut(&id) else { return };
+        transaction.started_at = self.env.queue.now();
+        self.transactions.checker.begin(id, transaction.program, self.env.queue.now());
         if self.nodes[node].process.is_none() {
             return self.end_transaction(id, TransactionStatus::Rejected);
         }
-        if attempt.program.is_transaction() {
+        if transaction.program.is_transaction() {
             return self.read_keys(id);
         }
-        attempt.commit_started_at = Some(self.env.queue.now());
-        let (worker, program) = (attempt.worker, attempt.program);
+        transaction.commit_started_at = Some(self.env.queue.now());
+        let (worker, program) = (transaction.worker, transaction.program);
         let levels = self.levels();
         if let (Program::ReadLedger { account }, true) = (program, self.reads_wait_for_intents()) {
-            self.find_visible_transfers(account);
+            self.mark_visible_transfers(account);
         }
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             let name = program::key_name(program.keys()[0]);
-            let (key, value) = (KeyRef::new(0, &name), program::value(id));
+            let (key, value) = (KeyRef::new(0, &name), program::value_with_id(id));
             shell.env.receipts.begin(tag, key.hash64(), shell.env.queue.now());
             let mut commands = Vec::new();
             match program.single_key_rmw(&value, &mut commands) {
@@ -182,7 +182,7 @@ impl World {
     /// Examines the recent transfers to or from `account` whose outcome the checker does not know yet. If
     /// some replica already has such a transfer in the ledger of the transfer's other account, the transfer
     /// is marked as visible, which means that the read must return it too.
-    fn find_visible_transfers(&mut self, account: usize) {
+    fn mark_visible_transfers(&mut self, account: usize) {
         let now = self.env.queue.now();
         for (id, account) in
             self.transactions.checker.undecided_transfers(account, now.saturating_sub(SECOND))
@@ -194,7 +194,7 @@ impl World {
                 self.ring.replicas(key.slot()).iter().map(|id| &self.nodes[self.env.node_indices[id]]);
             let is_visible = replicas.filter(|node| node.process.is_some()).any(|node| {
                 let mut write_set = WriteSet::default();
-                write_set.read(key, node.stored_record(key));
+                write_set.add_to_read_set(key, node.stored_record(key));
                 observe(ledger_read, &mut write_set, now).ledger.contains(&id)
             });
             if is_visible {
@@ -211,32 +211,33 @@ impl World {
     /// Reads the transaction's keys. The first attempt reads locally or at ONE.
     fn read_keys(&mut self, id: u64) {
         let mut levels = self.levels();
-        let is_local = self.plan.nodes <= self.plan.replication_factor && self.env.random.chance(500);
-        let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };
-        let reads_at_quorum = attempt.reads_at_quorum;
+        let can_read_locally =
+            self.plan.node_count <= self.plan.replication_factor && self.env.random.chance(500);
+        let Some(transaction) = self.transactions.in_progress.get_mut(&id) else { return };
+        let reads_at_quorum = transaction.reads_at_quorum;
         if !reads_at_quorum {
             levels.read = Consistency::One;
         }
-        let (retries, keys) = (attempt.retries, attempt.program.keys());
-        attempt.write_set = WriteSet::default();
-        attempt.pending_reads = keys.len();
-        let (node, worker) = (attempt.node, attempt.worker);
+        let (retries, keys) = (transaction.retries, transaction.program.keys());
+        transaction.write_set = WriteSet::default();
+        transaction.pending_reads = keys.len();
+        let (node, worker) = (transaction.node, transaction.worker);
         let mut write_set = WriteSet::default();
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             for key in keys {
                 let name = program::key_name(key);
                 let key_ref = KeyRef::new(0, &name);
-                if !reads_at_quorum && is_local {
-                    write_set.read(key_ref, shell.store.read(key_ref).unwrap_or_default());
+                if !reads_at_quorum && can_read_locally {
+                    write_set.add_to_read_set(key_ref, shell.store.read(key_ref).unwrap_or_default());
                 } else {
                     let tag = tag_of(id, retries, key as u64);
                     core.read(shell, now, tag, key_ref, ReadMode::Record, levels.read_level());
                 }
             }
         });
-        if !reads_at_quorum && is_local {
-            attempt.write_set = write_set;
-            attempt.pending_reads = 0;
+        if !reads_at_quorum && can_read_locally {
+            transaction.write_set = write_set;
+            transaction.pending_reads = 0;
             self.run_transaction(id);
         }
     }
@@ -244,12 +245,12 @@ impl World {
     /// Runs the transaction on the records that were read, and commits it.
     fn run_transaction(&mut self, id: u64) {
         let levels = self.levels();
-        let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };
-        let mut write_set = std::mem::take(&mut attempt.write_set);
-        let (reads_at_quorum, held_locks) = (attempt.reads_at_quorum, attempt.held_locks.take());
-        attempt.commit_started_at = Some(self.env.queue.now());
-        let (node, worker, program) = (attempt.node, attempt.worker, attempt.program);
-        let tag = tag_of(id, attempt.retries, COMMIT_KEY_INDEX);
+        let Some(transaction) = self.transactions.in_progress.get_mut(&id) else { return };
+        let mut write_set = std::mem::take(&mut transaction.write_set);
+        let (reads_at_quorum, retry_id) = (transaction.reads_at_quorum, transaction.retry_id.take());
+        transaction.commit_started_at = Some(self.env.queue.now());
+        let (node, worker, program) = (transaction.node, transaction.worker, transaction.program);
+        let tag = tag_of(id, transaction.retries, NO_KEY_INDEX);
         let Some(process) = &self.nodes[node].process else { return };
         if !process.hlc.is_trusted() {
             // The node has not yet compared its clock with its peers' clocks, so it cannot assign versions.
@@ -274,11 +275,11 @@ impl World {
                 .filter(|part| !part.rows.is_absent())
                 .map(|part| (part.key().hash64(), part.rows.newest_version()));
             shell.env.receipts.begin_transaction(tag, rows.collect());
-            core.commit(shell, now, tag, parts, levels, reads_at_quorum, held_locks);
+            core.commit(shell, now, tag, parts, levels, reads_at_quorum, retry_id);
             observed
         });
-        if let (Some(attempt), Some(observed)) = (self.transactions.in_progress.get_mut(&id), observed) {
-            attempt.observed = observed;
+        if let (Some(transaction), Some(observed)) = (self.transactions.in_progress.get_mut(&id), observed) {
+            transaction.observed = observed;
         }
     }
 
@@ -289,57 +290,60 @@ impl World {
         if id == NO_TRANSACTION {
             return;
         }
-        let Some(attempt) =
-            self.transactions.in_progress.get_mut(&id).filter(|attempt| attempt.retries == retries)
+        let Some(transaction) =
+            self.transactions.in_progress.get_mut(&id).filter(|transaction| transaction.retries == retries)
         else {
             return self
                 .record_if_violation(Err(format!("transaction {id} ended a second time, with {outcome:?}")));
         };
-        if key_index != COMMIT_KEY_INDEX {
-            attempt.pending_reads -= 1;
+        if key_index != NO_KEY_INDEX {
+            transaction.pending_reads -= 1;
             match outcome {
                 Outcome::Record(record) => {
-                    attempt.write_set.read(KeyRef::new(0, &program::key_name(key_index as usize)), record);
+                    transaction
+                        .write_set
+                        .add_to_read_set(KeyRef::new(0, &program::key_name(key_index as usize)), record);
                 }
-                _ => attempt.has_read_failed = true,
+                _ => transaction.has_read_failed = true,
             }
-            match (attempt.pending_reads, attempt.has_read_failed) {
+            match (transaction.pending_reads, transaction.has_read_failed) {
                 (0, true) => self.end_transaction(id, TransactionStatus::Rejected),
                 (0, false) => self.run_transaction(id),
                 _ => {}
             }
             return;
         }
-        let (node, started_at) = (attempt.node, attempt.commit_started_at.unwrap_or_default());
+        let (node, started_at) = (transaction.node, transaction.commit_started_at.unwrap_or_default());
         let elapsed = self.env.queue.now() - started_at;
         if elapsed > 2 * OPERATION_TIME_MAX && self.resumed_at[node] < started_at {
-            let message = format!("transaction {id} took {} ms: {:?}", elapsed / MS, attempt.program);
+            let message = format!("transaction {id} took {} ms: {:?}", elapsed / MS, transaction.program);
             return self.record_if_violation(Err(message));
         }
         let status = match outcome {
-            Outcome::Stale { retry_id: held_locks, is_behind } if retries + 1 < ATTEMPTS_MAX => {
-                attempt.retries += 1;
-                attempt.reads_at_quorum = is_behind;
-                attempt.held_locks = Some(held_locks);
+            Outcome::Aborted { retry_id, needs_fresh_reads: is_behind } if retries + 1 < ATTEMPTS_MAX => {
+                transaction.retries += 1;
+                transaction.reads_at_quorum = is_behind;
+                transaction.retry_id = Some(retry_id);
                 self.report.transaction_retries += 1;
                 return self.read_keys(id);
             }
-            Outcome::Stale { retry_id: held_locks, .. } => {
-                let (worker, levels) = (attempt.worker, self.levels());
-                let tag = tag_of(NO_TRANSACTION, 0, COMMIT_KEY_INDEX);
+            Outcome::Aborted { retry_id, .. } => {
+                let (worker, levels) = (transaction.worker, self.levels());
+                let tag = tag_of(NO_TRANSACTION, 0, NO_KEY_INDEX);
                 self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
-                    core.commit(shell, now, tag, Vec::new(), levels, false, Some(held_locks));
+                    core.commit(shell, now, tag, Vec::new(), levels, false, Some(retry_id));
                 });
                 TransactionStatus::Rejected
             }
             Outcome::Record(record) => {
-                self.check_plain_read(id, record);
+                self.check_single_key_read(id, record);
                 TransactionStatus::Done(None)
             }
             Outcome::Committed => TransactionStatus::Done(None),
-            Outcome::Modified(reply) => {
-                if let (Program::Increment, RmwReply::Integer(number)) = (attempt.program, reply) {
-                    attempt.observed.sequence_value = Some(number);
+            Outcome::RmwDone(reply) => {
+                if let (Program::IncrementSequence, RmwReply::Integer(number)) = (transaction.program, reply)
+                {
+                    transaction.observed.sequence_value = Some(number);
                 }
                 TransactionStatus::Done(None)
             }
@@ -353,9 +357,9 @@ impl World {
                 | Failure::Overloaded,
             ) => TransactionStatus::Rejected,
             Outcome::Failed(_) => TransactionStatus::OutcomeUnknown,
-            other => {
+            other_outcome => {
                 return self.record_if_violation(Err(format!(
-                    "transaction {id} has the unexpected outcome {other:?}"
+                    "transaction {id} has the unexpected outcome {other_outcome:?}"
                 )));
             }
         };
@@ -370,71 +374,76 @@ impl World {
     }
 
     /// Checks `record`, which is the result of the single-key read with the ID `id`.
-    fn check_plain_read(&mut self, id: u64, record: Record) {
-        let (now, is_checked) = (self.env.queue.now(), self.reads_wait_for_intents());
-        let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };
+    fn check_single_key_read(&mut self, id: u64, record: Record) {
+        let (now, reads_wait_for_intents) = (self.env.queue.now(), self.reads_wait_for_intents());
+        let Some(transaction) = self.transactions.in_progress.get_mut(&id) else { return };
         let mut write_set = WriteSet::default();
-        write_set.read(KeyRef::new(0, &program::key_name(attempt.program.keys()[0])), record);
-        attempt.observed = observe(attempt.program, &mut write_set, now);
-        let (Program::ReadLedger { account }, true) = (attempt.program, is_checked) else {
-            attempt.observed.sequence_value = attempt.observed.sequence_value.filter(|_| is_checked);
+        write_set.add_to_read_set(KeyRef::new(0, &program::key_name(transaction.program.keys()[0])), record);
+        transaction.observed = observe(transaction.program, &mut write_set, now);
+        let (Program::ReadLedger { account }, true) = (transaction.program, reads_wait_for_intents) else {
+            transaction.observed.sequence_value =
+                transaction.observed.sequence_value.filter(|_| reads_wait_for_intents);
             return;
         };
         let verdict = self.transactions.checker.check_ledger_read(
             account,
-            &attempt.observed.ledger,
-            (attempt.started_at, now),
+            &transaction.observed.ledger,
+            (transaction.started_at, now),
         );
         self.record_if_violation(verdict);
     }
 
     fn end_transaction(&mut self, id: u64, status: TransactionStatus) {
-        let Some(attempt) = self.transactions.in_progress.remove(&id) else { return };
+        let Some(transaction) = self.transactions.in_progress.remove(&id) else { return };
         let now = self.env.queue.now();
         let outcome_index = match status {
             TransactionStatus::Done(_) => 0,
             TransactionStatus::Rejected => 1,
             TransactionStatus::OutcomeUnknown => 2,
         };
-        self.report.transactions[outcome_index] += 1;
+        self.report.transaction_outcomes[outcome_index] += 1;
         let (elapsed, has_latency_bound) = (
-            now - attempt.started_at,
+            now - transaction.started_at,
             self.plan.transactions.is_some_and(|settings| settings.has_latency_bound),
         );
-        let was_running =
-            self.resumed_at[attempt.node] < attempt.started_at && !self.nodes[attempt.node].is_paused;
-        if has_latency_bound && was_running && elapsed > LATENCY_MAX {
+        let was_never_paused = self.resumed_at[transaction.node] < transaction.started_at
+            && !self.nodes[transaction.node].is_paused;
+        if has_latency_bound && was_never_paused && elapsed > LATENCY_MAX {
             self.record_if_violation(Err(format!(
-                "transaction {id} took {} ms with one node down: {attempt:?}",
+                "transaction {id} took {} ms with one node down: {transaction:?}",
                 elapsed / MS
             )));
         }
         let is_serializable = self.plan.transactions.is_some_and(|settings| settings.is_serializable);
-        let since = attempt.commit_started_at.unwrap_or(now);
-        let Attempt { client, program, observed, .. } = attempt;
-        let verdict = self.transactions.checker.end(id, status, (since, now), &observed, is_serializable);
-        let verdict = verdict
-            .map_err(|message| format!("{message}\ntransaction {id} of node {}: {program:?}", attempt.node));
+        let commit_started_at = transaction.commit_started_at.unwrap_or(now);
+        let ActiveTransaction { client, program, observed, .. } = transaction;
+        let verdict =
+            self.transactions.checker.end(id, status, (commit_started_at, now), &observed, is_serializable);
+        let verdict = verdict.map_err(|message| {
+            format!("{message}\ntransaction {id} of node {}: {program:?}", transaction.node)
+        });
         self.record_if_violation(verdict);
         let has_failed = !matches!(status, TransactionStatus::Done(_));
-        let is_after_recovery = self.recovered_at.is_some_and(|at| since >= at);
-        if has_failed && is_after_recovery && is_serializable && attempt.retries + 1 < ATTEMPTS_MAX {
+        let is_after_recovery = self.recovered_at.is_some_and(|at| commit_started_at >= at);
+        if has_failed && is_after_recovery && is_serializable && transaction.retries + 1 < ATTEMPTS_MAX {
             self.record_if_violation(Err(format!(
                 "transaction {id} failed after the cluster had recovered: {program:?} {status:?}"
             )));
         }
         if has_failed && self.env.random.chance(700) || self.env.random.chance(100) {
-            self.clients[client].reconnect(&mut self.env.random, self.plan.nodes);
+            self.clients[client].reconnect(&mut self.env.random, self.plan.node_count);
         }
-        let delay = self.env.random.below(self.plan.think_time) + MS;
+        let delay = self.env.random.below(self.plan.think_time_max) + MS;
         self.env.queue.after(delay, Event::ClientStep { client });
     }
 
     /// Ends the transactions of a stopped node. A transaction that was committing has an unknown outcome.
     pub(crate) fn end_transactions_on_node(&mut self, node: usize) {
-        let on_node = |(id, attempt): (&u64, &Attempt)| (attempt.node == node).then_some(*id);
-        let lost: Vec<u64> = self.transactions.in_progress.iter().filter_map(on_node).collect();
-        for id in lost {
+        let id_if_on_node =
+            |(id, transaction): (&u64, &ActiveTransaction)| (transaction.node == node).then_some(*id);
+        let interrupted_ids: Vec<u64> =
+            self.transactions.in_progress.iter().filter_map(id_if_on_node).collect();
+        for id in interrupted_ids {
             let is_committing = self.transactions.in_progress[&id].commit_started_at.is_some();
             self.end_transaction(
                 id,
@@ -445,8 +454,15 @@ impl World {
 
     /// Adds the run's parameters to a failure message.
     pub(crate) fn describe_transaction_failure(&self, message: &str) -> String {
-        let RunPlan { nodes, replication_factor, faults, transactions, has_ring_changes, fsync, .. } =
-            &self.plan;
+        let RunPlan {
+            node_count: nodes,
+            replication_factor,
+            faults,
+            transactions,
+            has_ring_changes,
+            fsync,
+            ..
+        } = &self.plan;
         let now = self.env.queue.now() as f64 / SECOND as f64;
         format!(
             "at {now:.6} s: {message}\n{nodes} nodes, replication factor {replication_factor}, \
@@ -456,8 +472,8 @@ impl World {
 
     /// Checks the final state of the transaction workload.
     pub(crate) fn check_transactions(&mut self) -> Result<(), String> {
-        if let Some((id, attempt)) = self.transactions.in_progress.first_key_value() {
-            return Err(format!("transaction {id} never ended: {attempt:?}"));
+        if let Some((id, transaction)) = self.transactions.in_progress.first_key_value() {
+            return Err(format!("transaction {id} never ended: {transaction:?}"));
         }
         let is_serializable = self.plan.transactions.is_some_and(|settings| settings.is_serializable);
         let now = self.env.queue.now();
@@ -474,9 +490,9 @@ impl World {
                 let name = String::from_utf8_lossy(&name).into_owned();
                 return Err(format!("the replicas of {name} differ: {:?}, {:?}", records[0], records[index]));
             }
-            write_set.read(key_ref, records[0].1.clone());
+            write_set.add_to_read_set(key_ref, records[0].1.clone());
         }
-        for program in [Program::Audit, Program::ReadLists] {
+        for program in [Program::ReadAccounts, Program::ReadLists] {
             let observed = observe(program, &mut write_set, now);
             if is_serializable {
                 self.transactions.checker.check_snapshot(&observed, (now, now))?;

@@ -35,8 +35,8 @@ fn plan_operation(random: &mut Random, plan: &RunPlan) -> PlannedOperation {
         let kind = plan.keys[key].kind;
         key = plan.keys.iter().position(|key| key.kind == kind).unwrap_or(key);
     }
-    let action = action(random, plan.keys[key].kind);
-    let mut levels = levels(random, plan.keys[key].kind, action, plan);
+    let action = pick_action(random, plan.keys[key].kind);
+    let mut levels = pick_levels(random, plan.keys[key].kind, action, plan);
     if !action.is_read() && is_sequence(key, plan) {
         let (read, write) = (levels.read.max(QUORUM), levels.write.max(QUORUM));
         levels = Levels { read, write, quorum_mode: QuorumMode::Strict };
@@ -51,7 +51,7 @@ fn is_sequence(key: usize, plan: &RunPlan) -> bool {
     plan.keys[key].kind == KeyKind::Counter && key % 2 == 1 && !plan.is_quorum_only
 }
 
-fn action(random: &mut Random, kind: KeyKind) -> Action {
+fn pick_action(random: &mut Random, kind: KeyKind) -> Action {
     let ttl_ms = |random: &mut Random| Some(random.log_uniform(50..30_000));
     // The amount of an increment. Other actions reuse this random number to choose between their variants.
     let delta = 1 + random.below(9) as i64;
@@ -103,7 +103,7 @@ fn action(random: &mut Random, kind: KeyKind) -> Action {
 /// Chooses the consistency levels of an operation. Logs (strings that are only appended to) and locks are
 /// written at QUORUM, as they would be in a real application. Keys of the kind `String` always use STRICT
 /// QUORUM. All other operations use random levels.
-fn levels(random: &mut Random, kind: KeyKind, action: Action, plan: &RunPlan) -> Levels {
+fn pick_levels(random: &mut Random, kind: KeyKind, action: Action, plan: &RunPlan) -> Levels {
     let choices: &[Consistency] =
         if plan.is_quorum_only { &[QUORUM] } else { &[ONE, QUORUM, QUORUM, QUORUM, ALL] };
     let pick_level = |random: &mut Random| random.pick(choices);
@@ -119,6 +119,6 @@ fn levels(random: &mut Random, kind: KeyKind, action: Action, plan: &RunPlan) ->
 }
 
 /// How long a client pauses before its next step.
-pub(crate) fn think_time(random: &mut Random, plan: &RunPlan) -> Micros {
-    random.below(plan.think_time.max(1))
+pub(crate) fn pick_think_time(random: &mut Random, plan: &RunPlan) -> Micros {
+    random.below(plan.think_time_max.max(1))
 }

@@ -65,22 +65,22 @@ pub(crate) struct World {
     /// The number of faults injected.
     pub(crate) faults_injected: u64,
     /// The causal context that each `VC.GET` returned, keyed by the operation's tag.
-    pub(crate) contexts: BTreeMap<u64, Vec<u8>>,
+    pub(crate) causal_contexts: BTreeMap<u64, Vec<u8>>,
     /// Nodes whose disk has failed to sync, so that a restart may lose rows.
     pub(crate) nodes_with_failed_sync: BTreeSet<usize>,
     /// The client-side cache entries.
     pub(crate) cache_entries: CacheEntries,
     /// Nodes that have lost their disk.
-    pub(crate) disks_lost: BTreeSet<usize>,
+    pub(crate) nodes_with_lost_disk: BTreeSet<usize>,
     /// For each `FLUSHDB` in progress, keyed by its tag: the versions of the rows that were known to have
     /// been written when the flush started. The flush must delete those rows.
     pub(crate) pending_flushes: BTreeMap<u64, KnownVersions>,
     /// When each node's clock was last corrected.
-    pub(crate) clock_reset_at: Vec<Option<Micros>>,
+    pub(crate) clock_corrected_at: Vec<Option<Micros>>,
     /// When each node last lost rows.
     pub(crate) rows_lost_at: Vec<Option<Micros>>,
     /// The start and end of each node's last outage. The end is `None` while the outage lasts.
-    pub(crate) outages: Vec<Option<(Micros, Option<Micros>)>>,
+    pub(crate) last_outages: Vec<Option<(Micros, Option<Micros>)>>,
     /// When each node last synced its store to disk.
     pub(crate) synced_at: Vec<Micros>,
     /// When each node last resumed after a pause.
@@ -88,7 +88,7 @@ pub(crate) struct World {
     /// The periods in which the `--freeze` scenario has frozen a node or a link.
     pub(crate) freezes: Vec<Freeze>,
     /// How many times the `--crash` scenario has crashed two nodes at once.
-    pub(crate) crashes: u64,
+    pub(crate) double_crashes: u64,
     /// The state of the transaction workload.
     pub(crate) transactions: TransactionWorkload,
 }
@@ -99,8 +99,8 @@ impl World {
         let mut env = Env::new(&plan, topology);
         let ring = Arc::clone(&env.rings.current);
         let checkers = Checkers::new(&plan, &ring, &env);
-        let nodes = (0..plan.nodes).map(|index| Node::new(index, plan.store_options())).collect();
-        let clients = (0..plan.clients).map(|_| Client::new(&mut env.random, plan.nodes)).collect();
+        let nodes = (0..plan.node_count).map(|index| Node::new(index, plan.store_options())).collect();
+        let clients = (0..plan.client_count).map(|_| Client::new(&mut env.random, plan.node_count)).collect();
         let mut world = World {
             ring,
             env,
@@ -117,18 +117,18 @@ impl World {
             recovered_at: None,
             event_rate_window: (0, 0),
             faults_injected: 0,
-            contexts: BTreeMap::new(),
+            causal_contexts: BTreeMap::new(),
             nodes_with_failed_sync: BTreeSet::new(),
             cache_entries: CacheEntries::new(),
-            disks_lost: BTreeSet::new(),
+            nodes_with_lost_disk: BTreeSet::new(),
             pending_flushes: BTreeMap::new(),
-            clock_reset_at: vec![None; plan.nodes],
-            rows_lost_at: vec![None; plan.nodes],
-            outages: vec![None; plan.nodes],
-            synced_at: vec![0; plan.nodes],
-            resumed_at: vec![0; plan.nodes],
+            clock_corrected_at: vec![None; plan.node_count],
+            rows_lost_at: vec![None; plan.node_count],
+            last_outages: vec![None; plan.node_count],
+            synced_at: vec![0; plan.node_count],
+            resumed_at: vec![0; plan.node_count],
             freezes: Vec::new(),
-            crashes: 0,
+            double_crashes: 0,
             transactions: TransactionWorkload::default(),
             plan,
         };
@@ -137,8 +137,9 @@ impl World {
     }
 
     fn initialize(&mut self) {
-        for index in 0..self.plan.nodes {
-            let skew = self.env.random.below(2 * self.plan.skew + 1) as i64 - self.plan.skew as i64;
+        for index in 0..self.plan.node_count {
+            let skew = self.env.random.below(2 * self.plan.clock_skew_max + 1) as i64
+                - self.plan.clock_skew_max as i64;
             self.nodes[index].clock.jump(0, skew);
             self.nodes[index].disk.set_cold(self.plan.has_cold_disk);
             let is_started = self.nodes[index].start(&mut self.env);
@@ -148,11 +149,11 @@ impl World {
             let delay = self.env.random.within(500 * MS..2 * SECOND);
             self.env.queue.after(delay, Event::ClientStep { client });
         }
-        if let Some((at, duration)) = self.plan.half_partition {
+        if let Some((at, duration)) = self.plan.partition_in_half {
             self.env.queue.after(at, Event::Fault(FaultEvent::PartitionInHalf(duration)));
         }
         if !self.plan.outage_durations.is_empty() {
-            let delay = self.env.random.within(0..self.plan.grace.unwrap_or(1).max(1));
+            let delay = self.env.random.within(0..self.plan.tombstone_grace.unwrap_or(1).max(1));
             self.env.queue.after(delay, Event::Fault(FaultEvent::LongOutage));
         }
         // Schedule random ring changes, unless the plan's duration is zero. A duration of zero means that a
@@ -202,7 +203,7 @@ impl World {
             self.event_rate_window = (second, self.report.events);
         }
         let events = self.report.events - self.event_rate_window.1;
-        if events < EVENTS_PER_SECOND_MAX * self.plan.nodes as u64 {
+        if events < EVENTS_PER_SECOND_MAX * self.plan.node_count as u64 {
             return Ok(());
         }
         Err(format!("livelock: {events} events in one simulated second"))
@@ -216,7 +217,7 @@ impl World {
     }
 
     fn dispatch(&mut self, event: Event) {
-        if let Some(node) = event.node(self.plan.nodes)
+        if let Some(node) = event.node(self.plan.node_count)
             && self.nodes[node].is_paused
         {
             self.nodes[node].backlog.push(event);
@@ -233,7 +234,7 @@ impl World {
             }
             Event::LinkBroken { link, connection } => self.handle_link_down(link, connection),
             Event::Dial { link } => self.dial(link),
-            Event::Worker { at, generation, payload } => {
+            Event::Worker { address: at, generation, payload } => {
                 if self.nodes[at.node].generation == generation {
                     self.nodes[at.node].handle_worker_event(&mut self.env, at.worker, payload);
                     self.check_disk(at.node);
@@ -255,17 +256,17 @@ impl World {
     fn handle_packet(&mut self, packet: Packet) {
         let Env { queue, random, network, .. } = &mut self.env;
         let Some(packet) = network.try_deliver(queue, random, packet) else { return };
-        let receiver = packet.receiver(self.plan.nodes);
+        let receiver = packet.receiver(self.plan.node_count);
         if !self.nodes[receiver].receive(&mut self.env, &packet) {
-            self.report.clock_rejections += 1;
+            self.report.messages_rejected += 1;
             let (link, connection) = (packet.link, packet.connection);
             // The receiver has rejected the message's timestamp as too far ahead, and closes the link. If the
             // message was a request, the link's owner (the worker that sends requests on it) notices the
             // closure only after it has received the replies that are already in flight.
             let now = self.env.queue.now();
-            let at =
+            let noticed_at =
                 if packet.is_response { now } else { self.env.network.close_at_peer(link).max(now) + MS };
-            self.env.queue.at(at, Event::LinkBroken { link, connection });
+            self.env.queue.at(noticed_at, Event::LinkBroken { link, connection });
         }
     }
 
@@ -274,7 +275,7 @@ impl World {
         if !network.disconnect(queue, random, link, connection) {
             return;
         }
-        let (owner, peer) = (link.owner(self.plan.nodes), link.peer(self.plan.nodes));
+        let (owner, peer) = (link.owner(self.plan.node_count), link.peer(self.plan.node_count));
         self.nodes[owner.node].step(&mut self.env, owner.worker, |core, shell, now| {
             core.peer_down(shell, now, node_id(peer));
         });
@@ -284,8 +285,10 @@ impl World {
 
     /// Tells the worker that served the requests on `link` that the link has closed.
     fn notify_link_closed(&mut self, link: LinkIndex, connection: u32) {
-        let (peer, worker) =
-            (link.peer(self.plan.nodes), Network::serving_worker(link, connection, self.plan.nodes));
+        let (peer, worker) = (
+            link.peer(self.plan.node_count),
+            Network::serving_worker(link, connection, self.plan.node_count),
+        );
         let id = Network::link_id_of(link, connection);
         self.nodes[peer].step(&mut self.env, worker, |core, _, _| core.link_closed(id));
     }
@@ -293,7 +296,7 @@ impl World {
     /// Tries to connect `link` from its *owner* (the worker that sends requests on it) to its peer. Schedules
     /// another attempt if that fails.
     fn dial(&mut self, link: LinkIndex) {
-        let (owner, peer) = (link.owner(self.plan.nodes), link.peer(self.plan.nodes));
+        let (owner, peer) = (link.owner(self.plan.node_count), link.peer(self.plan.node_count));
         if self.nodes[owner.node].process.is_none() || self.env.network.is_open(link) {
             return;
         }
@@ -319,7 +322,7 @@ impl World {
     fn handle_node_event(&mut self, node: usize, payload: NodeEvent) {
         let is_sync = matches!(payload, NodeEvent::Sync | NodeEvent::Compact);
         self.nodes[node].handle_node_event(&mut self.env, payload);
-        if is_sync && !self.nodes[node].is_poisoned() {
+        if is_sync && !self.nodes[node].has_store_failed() {
             self.synced_at[node] = self.env.queue.now();
         }
         self.check_disk(node);
@@ -329,8 +332,8 @@ impl World {
     /// event in which a simulated operator repairs the disk.
     fn check_disk(&mut self, node: usize) {
         self.nodes[node].maintain_store(&mut self.env);
-        let is_new_failure = self.nodes[node].is_poisoned()
-            && !std::mem::replace(&mut self.nodes[node].is_failure_detected, true);
+        let is_new_failure = self.nodes[node].has_store_failed()
+            && !std::mem::replace(&mut self.nodes[node].is_store_failure_detected, true);
         if is_new_failure {
             self.report.stores_failed += 1;
             let delay = self.env.random.within(SECOND..10 * SECOND);
@@ -359,11 +362,11 @@ impl World {
                 self.end_as_lost(tag);
             }
         }
-        for (link, connection) in self.env.network.links_of(node) {
+        for (link, connection) in self.env.network.open_links_of(node) {
             self.notify_link_closed(link, connection);
         }
         let Env { queue, random, network, .. } = &mut self.env;
-        network.node_stopped(queue, random, node, detection_time_max);
+        network.handle_node_stop(queue, random, node, detection_time_max);
         self.env.journal.record_stop(node);
         self.env.handoff.record_stop(node, self.env.queue.now());
         let is_running_on_node = |operation: &&crate::history::Operation| {
@@ -379,13 +382,13 @@ impl World {
     /// Simulates a power failure on the machine of a stopped node: discards a random number of the newest
     /// batches that were not yet synced to disk.
     pub(crate) fn lose_unsynced_data(&mut self, node: usize) {
-        let unsynced = self.nodes[node].disk.unsynced_batches();
-        let surviving = self.env.random.index(unsynced + 1);
-        self.nodes[node].disk.crash(surviving);
-        self.report.batches_lost += (unsynced - surviving) as u64;
+        let unsynced_batches = self.nodes[node].disk.unsynced_batches();
+        let surviving_batches = self.env.random.index(unsynced_batches + 1);
+        self.nodes[node].disk.crash(surviving_batches);
+        self.report.batches_lost += (unsynced_batches - surviving_batches) as u64;
         self.rows_lost_at[node] = Some(self.env.queue.now());
         self.env.journal.record_clock_mark_loss(node);
-        if unsynced != surviving {
+        if unsynced_batches != surviving_batches {
             self.handle_data_loss(node, DataLoss::Power);
         }
     }
@@ -394,7 +397,7 @@ impl World {
     pub(crate) fn replace_disk(&mut self, node: usize) {
         self.nodes[node].lose_disk(self.plan.has_cold_disk);
         self.nodes_with_failed_sync.remove(&node);
-        self.disks_lost.insert(node);
+        self.nodes_with_lost_disk.insert(node);
         self.report.disks_lost += 1;
         self.rows_lost_at[node] = Some(self.env.queue.now());
         self.env.journal.record_clock_mark_loss(node);
@@ -420,11 +423,12 @@ impl World {
             }
             let records: Vec<Record> =
                 replicas.iter().map(|&replica| records_by_node[replica][key].clone()).collect();
-            let node_records: Vec<&Record> = records_by_node.iter().map(|records| &records[key]).collect();
+            let records_on_all_nodes: Vec<&Record> =
+                records_by_node.iter().map(|records| &records[key]).collect();
             let verdict = self.checkers.handle_data_loss(
                 key,
                 &records,
-                &node_records,
+                &records_on_all_nodes,
                 loss,
                 self.plan.fsync,
                 &self.env,
@@ -435,7 +439,8 @@ impl World {
             self.record_if_violation(verdict);
         }
         let checkers = &self.checkers;
-        self.history.taint(|operation| checkers.key(operation.key).replicas.contains(&node));
+        self.history
+            .mark_affected_by_data_loss(|operation| checkers.key(operation.key).replicas.contains(&node));
     }
 
     fn all_records(&self, node: &Node) -> Vec<Record> {

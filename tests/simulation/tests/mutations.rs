@@ -57,7 +57,7 @@ const SEED_LIMITS: [(Mutation, u64); 43] = [
 
 /// Whether the bug takes so long to catch that only `make nightly` tests it. That applies to the bugs that
 /// few seeds trigger, and to all but one of the tombstone GC bugs.
-fn is_slow(mutation: Mutation) -> bool {
+fn is_slow_to_catch(mutation: Mutation) -> bool {
     match mutation {
         Mutation::ClockMarkForgotten
         | Mutation::OwnClockTrusted
@@ -76,7 +76,7 @@ fn planted_bugs_are_caught_within_their_seed_limits() {
         Mutation::ALL,
         "SEED_LIMITS must list every mutation"
     );
-    assert_caught(|mutation| !is_slow(mutation));
+    assert_caught(|mutation| !is_slow_to_catch(mutation));
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn missing_key_locks_are_caught_by_the_transaction_workload() {
 #[test]
 #[ignore = "long: make nightly"]
 fn planted_bugs_that_take_long_to_find_are_caught() {
-    assert_caught(is_slow);
+    assert_caught(is_slow_to_catch);
 }
 
 fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
@@ -108,14 +108,14 @@ fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
             Mutation::OldPrimaryAccepted => Some(3),
             _ => None,
         };
-        let mutation_only =
+        let base_options =
             SimulationOptions { mutation: Some(mutation), nodes, ..SimulationOptions::default() };
         let options = SimulationOptions {
             has_tombstone_gc,
             has_ring_changes,
             has_client_caching,
             has_transactions,
-            ..mutation_only
+            ..base_options
         };
         let Err(SeedFailure { seed, message }) = run_seeds(0..seed_limit, options, THREADS, |_, _| ()) else {
             panic!("{} was not caught within {seed_limit} seeds", mutation.name());

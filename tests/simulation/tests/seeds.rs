@@ -77,7 +77,8 @@ fn run_tombstone_gc(seeds: Range<u64>) {
     println!("{report}");
     // A node does not always become an expired member during a long outage, so some runs have none.
     assert!(
-        report.keys_purged > 500 * seed_count && (seed_count < 10 || report.expired_members * 2 > seed_count),
+        report.keys_purged > 500 * seed_count
+            && (seed_count < 10 || report.members_rejoined * 2 > seed_count),
         "{report}"
     );
 }
@@ -107,7 +108,7 @@ fn transactions_are_atomic_under_any_fault() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
     let report = expect_pass(run_seeds(0..30, options, THREADS, |_, _| ()), options);
     println!("{report}");
-    let [committed, rejected, outcome_unknown] = report.transactions;
+    let [committed, rejected, outcome_unknown] = report.transaction_outcomes;
     assert!(committed > 30_000 && rejected + outcome_unknown < committed / 4, "{report}");
 }
 
@@ -116,11 +117,11 @@ fn transactions_are_atomic_under_any_fault() {
 fn ten_nodes_join_a_cluster_of_fifty_despite_a_partition_during_the_transition() {
     let report = grow(0, 60).unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.message));
     println!("{report}");
-    assert!(report.nodes == (50, 10) && report.run.done > 10_000, "{report}");
+    assert!(report.node_counts == (50, 10) && report.run.done > 10_000, "{report}");
     // `paxos_messages` is the mean number of Paxos messages per node. A ring transition has two steps, and to
     // decide each step, Paxos sends every owner two requests and one notification. The limit leaves room for
     // competing proposals.
-    assert!(report.paxos_messages < 40.0 && report.seconds < 300, "{report}");
+    assert!(report.paxos_messages < 40.0 && report.transition_seconds < 300, "{report}");
 }
 
 #[test]
@@ -136,8 +137,11 @@ fn a_frozen_node_or_link_delays_operations_on_other_nodes_by_less_than_one_and_a
         let report =
             freeze(seed, nodes).unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
         println!("{nodes} nodes, seed {seed}: {report}");
-        assert!(report.freezes > 5 && report.done > 10_000 && report.failed_initially > 0, "{report}");
-        assert!(report.failed_otherwise.is_empty(), "{report}");
+        assert!(
+            report.freezes > 5 && report.succeeded > 10_000 && report.failed_at_freeze_start > 0,
+            "{report}"
+        );
+        assert!(report.other_failures.is_empty(), "{report}");
         // An operation normally takes at most one second. The limit is higher because an operation may first
         // have to wait for a key lock that another delayed operation holds.
         assert!(report.latency_us_max < 1_500_000, "{report}");
@@ -172,11 +176,11 @@ fn both_sides_of_a_partition_serve_requests_and_converge_after_it_heals() {
             );
         }
         assert!(
-            report.contended_keys > 50 && report.discarded_writes > 0 && report.contended_counters > 20,
+            report.contended_strings > 50 && report.discarded_writes > 0 && report.contended_counters > 20,
             "{report}"
         );
         assert_eq!(
-            report.run.convergence_after_healing.different, 0,
+            report.run.convergence_after_healing.diverged, 0,
             "hinted handoff alone must make the replicas converge: {report}"
         );
     }

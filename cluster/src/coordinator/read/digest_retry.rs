@@ -27,7 +27,7 @@ pub(super) struct DigestRetries {
     /// The number of retries so far.
     count: u8,
     /// Set when a timer fires, to make `retry_digests` check whether the current pause is over.
-    pub(super) is_due: bool,
+    pub(super) has_timer_fired: bool,
     /// When the last pause began.
     paused_at: Option<MonoMicros>,
     /// Each replica's most recent digest, as saved by `save_digests` at the end of a pause.
@@ -39,20 +39,21 @@ impl ReadRound {
     /// waiting for matching digests, and `false` if it should fetch the records. Digests are retried only if
     /// this node is a replica and its own record is large.
     pub(super) fn retry_digests(&mut self, cx: &mut Context<'_>) -> bool {
-        let large_bytes = cx.env.config.large_bytes;
+        let large_bytes = cx.env.config.large_record_bytes;
         let is_large = |reply: &ReplicaReply| reply.record().is_some_and(|local| local.bytes() > large_bytes);
         let local = self.replicas.owner_index_of(cx.env.config.node);
         let Some(local) = local.filter(|&index| self.replies.get(index).is_some_and(is_large)) else {
             return false;
         };
-        if std::mem::take(&mut self.digest_retries.is_due) {
+        if std::mem::take(&mut self.digest_retries.has_timer_fired) {
             let (now, paused_at) = (cx.now.mono, self.digest_retries.paused_at);
             if paused_at.is_some_and(|since| now < since + POLL_INTERVAL) {
                 return true;
             }
-            let has_changed = self.record_digests();
-            let is_late = now >= self.started_at + cx.env.config.timeout / RETRY_TIME_DIVISOR;
-            if paused_at.is_some() && (!has_changed || is_late) {
+            let has_changed = self.save_digests();
+            let is_time_limit_reached =
+                now >= self.started_at + cx.env.config.request_timeout / RETRY_TIME_DIVISOR;
+            if paused_at.is_some() && (!has_changed || is_time_limit_reached) {
                 return false;
             }
             self.digest_retries.paused_at = Some(now);
@@ -88,7 +89,7 @@ impl ReadRound {
     /// Saves the digest of each replica that has replied. Returns whether the digest of any replica has
     /// changed since it was last saved. A different set of replicas may have replied each time, which does
     /// not count as a change.
-    fn record_digests(&mut self) -> bool {
+    fn save_digests(&mut self) -> bool {
         let mut has_changed = false;
         for (reply, previous) in self.replies.iter().zip(&mut self.digest_retries.digests) {
             let digest = match reply {

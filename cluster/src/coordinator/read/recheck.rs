@@ -21,23 +21,26 @@ impl ReadRound {
     /// returns `None`.
     pub(super) fn merge(&mut self, cx: &mut Context<'_>) -> Option<Record> {
         let records = self.replies.iter().filter_map(ReplicaReply::record);
-        if let Some(first) = self.first_merge.take() {
-            let add = |merged: Record, record| merged.merge(&preceding_rows(record, &first, cx.key));
-            return Some(records.fold(first.clone(), add));
+        if let Some(first_merge) = self.first_merge.take() {
+            let add_preceding_rows =
+                |merged: Record, record| merged.merge(&preceding_rows(record, &first_merge, cx.key));
+            return Some(records.fold(first_merge.clone(), add_preceding_rows));
         }
         let merged = records.fold(Record::ABSENT, |all, record| all.merge(record));
         if !merged.has_counters() && merged.elements().is_none() {
             return Some(merged);
         }
         let lacks_rows = |record: &Record| merged.rows_missing_in(record, cx.key).next().is_some();
-        let lacking =
+        let replicas_lacking_rows =
             self.replies.iter().enumerate().filter(|(_, reply)| reply.record().is_some_and(lacks_rows));
-        let lacking = lacking.fold(0, |mask, (index, _)| mask | bit(index));
-        let read_early = lacking & self.replicas.live_owners() & !self.last_read_replica;
+        let replicas_lacking_rows = replicas_lacking_rows.fold(0, |mask, (index, _)| mask | bit(index));
+        let needs_second_read_mask =
+            replicas_lacking_rows & self.replicas.live_owners() & !self.last_read_mask;
         // If each replica of a quorum has all rows of `merged`, no second read is needed: when those replicas
         // were read, at least one of them also had each earlier write.
-        let is_on_quorum = self.is_met(|reply| reply.record().is_some_and(|record| !lacks_rows(record)));
-        if read_early == 0 || is_on_quorum {
+        let is_held_by_quorum =
+            self.is_quorum_met_by(|reply| reply.record().is_some_and(|record| !lacks_rows(record)));
+        if needs_second_read_mask == 0 || is_held_by_quorum {
             return Some(merged);
         }
         // Replies to earlier requests no longer count.
@@ -45,9 +48,9 @@ impl ReadRound {
         self.replies
             .iter_mut()
             .filter(|reply| reply.is_pending())
-            .for_each(|reply| *reply = ReplicaReply::Idle);
+            .for_each(|reply| *reply = ReplicaReply::NotContacted);
         self.first_merge = Some(merged);
-        for index in (0..self.replicas.len()).filter(|&index| read_early & bit(index) != 0) {
+        for index in (0..self.replicas.len()).filter(|&index| needs_second_read_mask & bit(index) != 0) {
             self.request_record(cx, index);
         }
         None
@@ -60,10 +63,10 @@ impl ReadRound {
 /// that value, so that no replica can supply it any more. A register row cannot introduce a gap, because it
 /// depends on no earlier row.
 fn preceding_rows(record: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
-    let (newest, mut rows) = (merged.newest_version(), RecordBuilder::default());
+    let (newest_version, mut rows) = (merged.newest_version(), RecordBuilder::default());
     record
         .rows_missing_in(merged, key)
-        .filter(|row| row.version < newest || row.cell == Cell::Register && merged.has_counters())
+        .filter(|row| row.version < newest_version || row.cell == Cell::Register && merged.has_counters())
         .for_each(|row| rows.add(&row));
     rows.build()
 }

@@ -18,8 +18,8 @@ impl ReadRound {
         let in_preference_list =
             self.replies.iter().enumerate().filter(|&(index, _)| !replicas.is_extra_hint_holder(index));
         let stored = in_preference_list.filter_map(|(_, reply)| reply.record());
-        let lacking = stored.map(|stored| missing_in(stored, &merged, cx.key));
-        let lacking = lacking.fold(Record::ABSENT, |all, rows| all.merge(&rows));
+        let missing_rows = stored.map(|stored| missing_in(stored, &merged, cx.key));
+        let missing_rows = missing_rows.fold(Record::ABSENT, |all, rows| all.merge(&rows));
         self.phase = ReadPhase::Repair { merged };
         let replied = self.mask(|reply| reply.record().is_some());
         for index in (0..replicas.len())
@@ -31,8 +31,8 @@ impl ReadRound {
         // fallbacks, which probably have no rows of the key and do not need any.
         for (index, node) in self.replicas.iter().filter(|&(index, _)| replied & bit(index) == 0) {
             let is_sent = !self.replicas.is_fallback(index)
-                && !lacking.is_absent()
-                && send_repair(cx, node, RequestId::NONE, &lacking);
+                && !missing_rows.is_absent()
+                && send_repair(cx, node, RequestId::NONE, &missing_rows);
             cx.env.statistics.repairs_background += u64::from(is_sent);
         }
     }
@@ -41,13 +41,13 @@ impl ReadRound {
     fn repair(&mut self, cx: &mut Context<'_>, index: usize) {
         let ReadPhase::Repair { merged } = &self.phase else { return };
         let Some(reply) = self.replies.get_mut(index) else { return };
-        let missing = missing_in(reply.record().unwrap_or(&Record::ABSENT), merged, cx.key);
-        if missing.is_absent() {
+        let missing_rows = missing_in(reply.record().unwrap_or(&Record::ABSENT), merged, cx.key);
+        if missing_rows.is_absent() {
             return self.quorum.ack(index);
         }
         cx.env.statistics.repairs_blocking += u64::from(reply.record().is_some());
         let (node, request) = (self.replicas.contact(index), cx.op.request(self.round));
-        if !send_repair(cx, node, request, &missing) {
+        if !send_repair(cx, node, request, &missing_rows) {
             return self.quorum.fail(index);
         }
         if reply.record().is_none() {
@@ -55,9 +55,11 @@ impl ReadRound {
         }
         // If the node is a fallback, store a hint so that the rows also reach the replica that the fallback
         // replaces.
-        let newest = merged.newest_version();
-        if self.replicas.is_fallback(index) && !cx.store_hint_on(node, self.replicas.owner(index), newest) {
-            cx.shell.drop_hint(cx.key, newest);
+        let newest_version = merged.newest_version();
+        if self.replicas.is_fallback(index)
+            && !cx.store_hint_on(node, self.replicas.owner(index), newest_version)
+        {
+            cx.shell.drop_hint(cx.key, newest_version);
         }
     }
 
@@ -72,14 +74,15 @@ impl ReadRound {
             }
             // Only the replicas that replied to the read were asked to acknowledge the repair. Keep waiting
             // if their acknowledgments can still complete the quorum.
-            let (replied, pending) = (self.mask(|reply| reply.record().is_some()), self.quorum.pending());
+            let (replied, pending) =
+                (self.mask(|reply| reply.record().is_some()), self.quorum.pending_mask());
             if self.quorum.is_met_with(replied & pending) {
                 return None;
             }
-            let is_idle = |&(index, node): &(usize, NodeId)| {
+            let is_spare_replica = |&(index, node): &(usize, NodeId)| {
                 pending & !replied & bit(index) != 0 && cx.env.is_alive(node)
             };
-            let Some((index, _)) = self.replicas.iter().find(is_idle) else {
+            let Some((index, _)) = self.replicas.iter().find(is_spare_replica) else {
                 return Some(Err(self.failure()));
             };
             self.repair(cx, index);
@@ -92,9 +95,9 @@ fn missing_in(stored: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
     if stored.is_absent() && merged.elements().is_none() {
         return merged.clone();
     }
-    let mut missing = RecordBuilder::default();
-    merged.rows_missing_in(stored, key).for_each(|row| missing.add(&row));
-    missing.build()
+    let mut missing_rows = RecordBuilder::default();
+    merged.rows_missing_in(stored, key).for_each(|row| missing_rows.add(&row));
+    missing_rows.build()
 }
 
 /// Sends `rows` to `node`, which may be this node. Returns `false` if they cannot be sent.

@@ -39,7 +39,7 @@ pub(super) struct Acceptors {
     /// Whether two phases are needed, because no single acceptor forms a majority with the primary.
     is_two_phase: bool,
     /// Whether the primary counts toward the majority.
-    primary_votes: bool,
+    is_primary_counted: bool,
 }
 
 impl Acceptors {
@@ -50,20 +50,20 @@ impl Acceptors {
             return None;
         }
         let (local, majority) = (replicas.owner_index_of(primary)?, replicas.quorum(Consistency::Quorum));
-        let others = replicas.live_owners() & !bit(local);
-        let other_bits = (0..replicas.len()).map(bit).filter(|replica_bit| others & replica_bit != 0);
-        let decisive = other_bits
+        let other_replicas = replicas.live_owners() & !bit(local);
+        let other_bits = (0..replicas.len()).map(bit).filter(|replica_bit| other_replicas & replica_bit != 0);
+        let sufficient_acceptors = other_bits
             .filter(|replica_bit| majority.is_met_with(bit(local) | replica_bit))
             .fold(0, |mask, replica_bit| mask | replica_bit);
         match () {
             () if majority.is_met_with(bit(local)) => {
-                Some(Acceptors { mask: 0, is_two_phase: false, primary_votes: true })
+                Some(Acceptors { mask: 0, is_two_phase: false, is_primary_counted: true })
             }
-            () if decisive != 0 => {
-                Some(Acceptors { mask: decisive, is_two_phase: false, primary_votes: true })
+            () if sufficient_acceptors != 0 => {
+                Some(Acceptors { mask: sufficient_acceptors, is_two_phase: false, is_primary_counted: true })
             }
-            () if majority.is_met_with(bit(local) | others) => {
-                Some(Acceptors { mask: others, is_two_phase: true, primary_votes: true })
+            () if majority.is_met_with(bit(local) | other_replicas) => {
+                Some(Acceptors { mask: other_replicas, is_two_phase: true, is_primary_counted: true })
             }
             () => None,
         }
@@ -75,12 +75,12 @@ impl Acceptors {
     pub(super) fn excluding_primary(replicas: &Replicas, primary: NodeId) -> Option<Acceptors> {
         let mask = replicas.live_owners() & !replicas.index_of(primary).map_or(0, bit);
         let is_majority = replicas.quorum(Consistency::Quorum).is_met_with(mask);
-        is_majority.then_some(Acceptors { mask, is_two_phase: true, primary_votes: false })
+        is_majority.then_some(Acceptors { mask, is_two_phase: true, is_primary_counted: false })
     }
 
     /// Removes the replica at `index` from the acceptors. Returns `None` if no acceptor remains, or if a
     /// single acceptor does not form a majority with the primary.
-    pub(super) fn except(self, index: usize) -> Option<Acceptors> {
+    pub(super) fn without(self, index: usize) -> Option<Acceptors> {
         let mask = self.mask & !bit(index);
         (mask != 0 && !self.is_two_phase).then_some(Acceptors { mask, ..self })
     }
@@ -102,18 +102,18 @@ pub(super) struct CasRound {
     expected_digest: u64,
     quorum_mode: QuorumMode,
     /// The mask of the replicas that were asked to accept the row.
-    requested: u8,
+    asked_mask: u8,
     /// The mask of the replicas that reported a conflict.
-    conflicted: u8,
+    conflict_mask: u8,
     /// The mask of the replicas on which a transaction on the key is in doubt.
-    blocked: u8,
+    blocked_mask: u8,
     /// The primary's bit in these masks; 0 if the primary does not count toward the majority.
     primary_bit: u8,
     /// The index of each replica that has prepared the row, and the ID that the replica has assigned to the
     /// prepared row.
-    prepared: Vec<(usize, RequestId)>,
+    prepared_acceptors: Vec<(usize, RequestId)>,
     /// Tracks which replicas have accepted and stored the row, and whether they form a majority.
-    accepted: Quorum,
+    acceptance_quorum: Quorum,
     /// Whether the acceptors first prepare the row, and store it only after it has been decided.
     is_two_phase: bool,
     is_decided: bool,
@@ -154,16 +154,16 @@ impl CasRound {
             requested_at,
             expected_digest: record.digest(),
             quorum_mode,
-            requested: 0,
-            conflicted: 0,
-            blocked: 0,
+            asked_mask: 0,
+            conflict_mask: 0,
+            blocked_mask: 0,
             primary_bit: write
                 .replicas
                 .index_of(cx.env.config.node)
-                .filter(|_| acceptors.primary_votes)
+                .filter(|_| acceptors.is_primary_counted)
                 .map_or(0, bit),
-            prepared: Vec::new(),
-            accepted: write.replicas.quorum(Consistency::Quorum),
+            prepared_acceptors: Vec::new(),
+            acceptance_quorum: write.replicas.quorum(Consistency::Quorum),
             is_two_phase: acceptors.is_two_phase,
             is_decided: false,
             is_in_doubt: false,
@@ -186,7 +186,7 @@ impl CasRound {
         for (index, node) in write.replicas.iter().filter(|(index, _)| acceptors & bit(*index) != 0) {
             if cx.send(node, &Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row })
             {
-                self.requested |= bit(index);
+                self.asked_mask |= bit(index);
             }
         }
     }
@@ -195,7 +195,7 @@ impl CasRound {
     /// CAS has only one phase, and an acceptor has reported a conflict: that acceptor may accept the row once
     /// it has been repaired.
     pub(super) fn may_repeat(&self) -> bool {
-        !self.is_decided && !self.is_two_phase && self.conflicted != 0
+        !self.is_decided && !self.is_two_phase && self.conflict_mask != 0
     }
 
     /// Whether `record` is the one from which the row was computed, or already contains the row and no newer
@@ -208,50 +208,54 @@ impl CasRound {
     /// this new attempt.
     pub(super) fn repeat(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
         assert!(self.may_repeat() && self.is_in_doubt, "only a CAS with an unknown outcome is repeated");
-        let acceptors = std::mem::take(&mut self.conflicted);
-        (self.requested, self.accepted) = (0, self.accepted.without_replies());
+        let acceptors = std::mem::take(&mut self.conflict_mask);
+        (self.asked_mask, self.acceptance_quorum) = (0, self.acceptance_quorum.without_replies());
         self.send_to(cx, write, acceptors, CasMode::Resolve);
     }
 
     /// Handles a replica's response. The caller must already have passed the response to `write`.
     pub(super) fn on_response(&mut self, cx: &mut Context<'_>, write: &mut WriteRound, response: &Response) {
         let position = write.replicas.index_of(response.from).filter(|_| write.matches_response(response));
-        let Some(index) = position.filter(|&index| self.requested & bit(index) != 0) else { return };
-        let has_no_conflict = self.conflicted & bit(index) == 0;
+        let Some(index) = position.filter(|&index| self.asked_mask & bit(index) != 0) else { return };
+        let has_no_conflict = self.conflict_mask & bit(index) == 0;
         match response.content {
             Content::CasPrepared(prepared_id) => {
-                self.prepared.push((index, prepared_id));
+                self.prepared_acceptors.push((index, prepared_id));
                 if self.is_decided {
                     self.send_decision(cx, write);
                 }
             }
-            Content::Applied | Content::Superseded { .. } if has_no_conflict => self.accepted.ack(index),
+            Content::Applied | Content::Superseded { .. } if has_no_conflict => {
+                self.acceptance_quorum.ack(index);
+            }
             Content::Conflict => {
-                self.conflicted |= bit(index);
-                self.accepted.fail(index);
+                self.conflict_mask |= bit(index);
+                self.acceptance_quorum.fail(index);
                 if self.is_decided {
                     write.send_to(cx, &self.row.to_row(cx.key, self.version), bit(index));
                 }
             }
-            Content::Failed(_) | Content::PeerLost if has_no_conflict && !self.accepted.has_acked(index) => {
-                self.accepted.fail(index);
+            Content::Failed(_) | Content::PeerLost
+                if has_no_conflict && !self.acceptance_quorum.has_acked(index) =>
+            {
+                self.acceptance_quorum.fail(index);
                 let is_outcome_unknown =
                     matches!(response.content, Content::Failed(Reason::Storage) | Content::PeerLost);
                 self.is_in_doubt |= is_outcome_unknown && !self.is_two_phase;
                 if matches!(response.content, Content::Failed(Reason::InDoubt)) {
-                    self.blocked |= bit(index);
+                    self.blocked_mask |= bit(index);
                 }
-                self.prepared.retain(|(position, _)| *position != index);
+                self.prepared_acceptors.retain(|(position, _)| *position != index);
             }
             _ => {}
         }
-        if !self.is_decided && self.accepted.is_met_with(self.primary_bit | self.prepared_mask()) {
+        if !self.is_decided && self.acceptance_quorum.is_met_with(self.primary_bit | self.prepared_mask()) {
             self.decide(cx, write);
         }
     }
 
     fn prepared_mask(&self) -> u8 {
-        self.prepared.iter().fold(0, |mask, (index, _)| mask | bit(*index))
+        self.prepared_acceptors.iter().fold(0, |mask, (index, _)| mask | bit(*index))
     }
 
     /// Commits the row: stores it locally, on the acceptors that have prepared it, and on the replicas that
@@ -263,40 +267,42 @@ impl CasRound {
             .required_local_position
             .into_iter()
             .filter(|&local| self.primary_bit == bit(local))
-            .for_each(|local| self.accepted.ack(local));
+            .for_each(|local| self.acceptance_quorum.ack(local));
         self.send_decision(cx, write);
-        write.send_to(cx, &self.row.to_row(cx.key, self.version), !self.requested | self.conflicted);
+        write.send_to(cx, &self.row.to_row(cx.key, self.version), !self.asked_mask | self.conflict_mask);
     }
 
     /// Sends the decision to the acceptors that have prepared the row. The decision is to commit if the row
     /// has been decided. Otherwise the attempt is ending without a majority, and the decision is to abort.
     pub(super) fn send_decision(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
-        for (index, prepared_id) in std::mem::take(&mut self.prepared) {
+        for (index, prepared_id) in std::mem::take(&mut self.prepared_acceptors) {
             let (request, is_commit) = (write.request(cx), self.is_decided);
             let is_sent = cx.send(
                 write.replicas.contact(index),
                 &Message::CasDecision { request, prepared_id, is_commit },
             );
             if !is_sent {
-                self.accepted.fail(index);
+                self.acceptance_quorum.fail(index);
             }
         }
     }
 
     pub(super) fn progress(&self, write: &WriteRound) -> CasProgress {
         if self.is_decided {
-            return match (self.accepted.status(), write.status()) {
+            return match (self.acceptance_quorum.status(), write.status()) {
                 (QuorumStatus::Lost, _) | (_, QuorumStatus::Lost) => CasProgress::InDoubt,
                 (QuorumStatus::Met, QuorumStatus::Met) => CasProgress::Done,
                 _ => CasProgress::Pending,
             };
         }
-        let unanswered = self.requested & self.accepted.pending() & !self.prepared_mask();
+        let unanswered = self.asked_mask & self.acceptance_quorum.pending_mask() & !self.prepared_mask();
         match () {
             () if unanswered != 0 => CasProgress::Pending,
             () if self.is_in_doubt => CasProgress::InDoubt,
-            () if self.blocked != 0
-                && !self.accepted.is_met_with(self.primary_bit | self.requested & !self.blocked) =>
+            () if self.blocked_mask != 0
+                && !self
+                    .acceptance_quorum
+                    .is_met_with(self.primary_bit | self.asked_mask & !self.blocked_mask) =>
             {
                 CasProgress::Blocked
             }

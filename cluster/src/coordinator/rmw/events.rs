@@ -37,18 +37,20 @@ impl Operation for RmwOp {
                 &Message::CasDecision { request: RequestId::NONE, prepared_id, is_commit: false },
             );
         }
-        let is_local = response.round == self.round && cx.is_self(response.from);
+        let is_current_local_reply = response.round == self.round && cx.is_self(response.from);
         let action = match (&mut self.phase, response.content) {
             (RmwPhase::Background { .. }, _) => return self.advance_background(cx),
-            (RmwPhase::Queueing, Content::Locked) => self.on_queue_head_reached(cx),
+            (RmwPhase::InIncrementQueue, Content::Locked) => self.on_queue_head_reached(cx),
             (RmwPhase::Locking, Content::Locked) => self.on_locked(cx),
-            (RmwPhase::ReadingLocal, Content::Found(record) | Content::Versions(record)) if is_local => {
+            (RmwPhase::ReadingLocal, Content::Found(record) | Content::Versions(record))
+                if is_current_local_reply =>
+            {
                 self.on_local_record(cx, record)
             }
-            (RmwPhase::ReadingLocal, Content::Failed(Reason::LargeCollection)) if is_local => {
+            (RmwPhase::ReadingLocal, Content::Failed(Reason::LargeCollection)) if is_current_local_reply => {
                 self.change_projection(cx)
             }
-            (RmwPhase::ReadingLocal, Content::Failed(_)) if is_local => self.abstain(cx),
+            (RmwPhase::ReadingLocal, Content::Failed(_)) if is_current_local_reply => self.abstain(cx),
             (RmwPhase::ReadingQuorum(read) | RmwPhase::Resolving(read), content) => {
                 read.receive(cx, Response { content, ..response });
                 self.advance(cx)
@@ -74,8 +76,8 @@ impl Operation for RmwOp {
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
         let read = match &mut self.phase {
-            RmwPhase::Background { is_overdue } => {
-                *is_overdue = true;
+            RmwPhase::Background { skips_acks } => {
+                *skips_acks = true;
                 return self.advance_background(cx);
             }
             RmwPhase::ReadingQuorum(read) => Some(&**read),
@@ -83,7 +85,7 @@ impl Operation for RmwOp {
         };
         let action = match (read, &self.write_round) {
             (Some(read), _) => Action::fail(read.failure()),
-            (None, Some(write)) => write.give_up(),
+            (None, Some(write)) => write.failure_action(),
             (None, None) => Action::time_out(self.write_quorum().needed(), 0),
         };
         self.finalize(cx, action)
@@ -96,9 +98,9 @@ impl Operation for RmwOp {
         // The local store has finished writing the row, so release the lock without waiting for the other
         // replicas' acknowledgments.
         self.release(cx);
-        let is_overdue = matches!(self.phase, RmwPhase::Background { is_overdue: true });
+        let skips_acks = matches!(self.phase, RmwPhase::Background { skips_acks: true });
         let has_all_replies = self.write_round.as_ref().is_none_or(WriteRound::has_all_replies);
-        if is_overdue || has_all_replies { Action::Remove } else { Action::Wait }
+        if skips_acks || has_all_replies { Action::Remove } else { Action::Wait }
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {

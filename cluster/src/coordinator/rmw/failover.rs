@@ -17,7 +17,8 @@ impl RmwOp {
     /// proposed for this RMW. Links deliver messages in order, so the read that follows sees any row that was
     /// accepted earlier.
     pub(super) fn fence_former_primary(&self, cx: &mut Context<'_>) {
-        let Some(Failover { requested_at, .. }) = self.failed_over.filter(|_| self.newest_read.is_none())
+        let Some(Failover { requested_at, .. }) =
+            self.failover.filter(|_| self.newest_read_version.is_none())
         else {
             return;
         };
@@ -42,19 +43,20 @@ impl RmwOp {
     /// has stored that row. With more replicas, no such proof is possible, because the former primary may be
     /// the only replica that has stored the row.
     pub(super) fn acceptors_for(&self, cell: Cell, acceptors: Acceptors) -> Option<Acceptors> {
-        let Some(failover) = self.failed_over.filter(|_| cell != Cell::Register) else {
+        let Some(first_attempt) = self.failover.filter(|_| cell != Cell::Register) else {
             return Some(acceptors);
         };
-        let former =
-            (0..self.replicas.len()).find(|&index| self.replicas.owner(index) == failover.former_primary);
-        acceptors.except(former?).filter(|_| self.replicas.len() == 3)
+        let former_primary_index = (0..self.replicas.len())
+            .find(|&index| self.replicas.owner(index) == first_attempt.former_primary);
+        acceptors.without(former_primary_index?).filter(|_| self.replicas.len() == 3)
     }
 
     /// Returns an action that ends the operation in two cases: if this node is the new primary and `record`
     /// may already contain the former primary's row for this RMW, or if this node is the former primary and
     /// the RMW has failed over to another replica.
     pub(super) fn check_failover(&self, cx: &Context<'_>, record: &Record) -> Option<Action> {
-        if self.failed_over.is_some_and(|failover| record.newest_version().hlc > failover.requested_at) {
+        if self.failover.is_some_and(|first_attempt| record.newest_version().hlc > first_attempt.requested_at)
+        {
             return Some(Action::time_out(self.write_quorum().needed(), 0));
         }
         let is_fenced = self.is_fenced_by_failover(cx);

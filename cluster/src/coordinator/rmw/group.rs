@@ -22,23 +22,23 @@ use crate::rmw::{self, Rmw, RmwEffect, RmwError, RmwReply};
 use crate::time::Now;
 
 /// The maximum number of RMWs in a group, excluding the first.
-const JOINED_MAX: usize = 1_023;
+const JOINED_RMWS_MAX: usize = 1_023;
 /// No more RMWs may join a group once the values of those that have joined total this many bytes.
-const BYTES_MAX: usize = 1 << 20;
+const JOINED_BYTES_MAX: usize = 1 << 20;
 
 /// The RMWs that have joined an operation. That operation's own RMW is called the *first* RMW of the group.
 #[derive(Debug, Default)]
 pub(super) struct Group {
-    joined: Vec<Joined>,
+    joined: Vec<JoinedRmw>,
     /// The total size of the values of the joined RMWs.
-    bytes: usize,
+    joined_bytes: usize,
     /// The reply that each RMW of the group gets if the commit succeeds. The reply of the first RMW is
     /// followed by those of the joined RMWs, in order.
     replies: Vec<Result<RmwReply, RmwError>>,
 }
 
 #[derive(Debug)]
-struct Joined {
+struct JoinedRmw {
     op: OpId,
     rmw: RmwBuf,
     forwarder: Option<Forwarder>,
@@ -67,13 +67,14 @@ impl Coordinator {
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
-        (origin, forwarder, failed_over): (Origin, Option<Forwarder>, Option<Failover>),
+        (origin, forwarder, failover): (Origin, Option<Forwarder>, Option<Failover>),
         key: KeyRef<'_>,
         (rmw, levels, replicas): (&Rmw<'_>, Levels, Replicas),
     ) {
         let key = key.with_projection(Projection::WholeIfReady);
-        if let Some(&(_, first)) = self.env.open_groups.find(key.hash64(), |(hash, _)| *hash == key.hash64())
-            && failed_over.is_none()
+        if let Some(&(_, first)) =
+            self.env.joinable_groups.find(key.hash64(), |(hash, _)| *hash == key.hash64())
+            && failover.is_none()
             && self.overload_error().is_none()
             && self.may_join(first, key, (rmw, levels, replicas))
         {
@@ -82,13 +83,13 @@ impl Coordinator {
             let deadline = self.env.timers.requests.start(now.mono, op);
             self.operations.insert(op, key, origin, deadline, AnyOperation::Joined(joined));
             if let Some(AnyOperation::Rmw(first)) = self.operations.operation(first) {
-                first.group.bytes += rmw.payload_len();
-                first.group.joined.push(Joined { op, rmw: RmwBuf::of(rmw), forwarder });
+                first.group.joined_bytes += rmw.payload_len();
+                first.group.joined.push(JoinedRmw { op, rmw: RmwBuf::of(rmw), forwarder });
             }
             return;
         }
-        let operation = RmwOp::new_operation(rmw, levels, replicas, forwarder, failed_over);
-        self.begin(shell, now, origin, key, operation);
+        let operation = RmwOp::new_operation(rmw, levels, replicas, forwarder, failover);
+        self.start_operation(shell, now, origin, key, operation);
     }
 
     /// Whether `rmw` may join the group of the operation `first`.
@@ -103,9 +104,9 @@ impl Coordinator {
         let Some(AnyOperation::Rmw(first)) = self.operations.operation(first).filter(|_| is_same_key) else {
             return false;
         };
-        let has_capacity = first.group.joined.len() < JOINED_MAX && first.group.bytes < BYTES_MAX;
-        let is_compatible =
-            first.levels == levels && first.replicas == replicas && first.failed_over.is_none();
+        let has_capacity =
+            first.group.joined.len() < JOINED_RMWS_MAX && first.group.joined_bytes < JOINED_BYTES_MAX;
+        let is_compatible = first.levels == levels && first.replicas == replicas && first.failover.is_none();
         has_capacity && is_compatible && first.rmw.as_rmw().may_be_followed_by(rmw)
     }
 }
@@ -142,8 +143,8 @@ impl Group {
         let rmws: Vec<Rmw<'_>> = rmws.map(RmwBuf::as_rmw).collect();
         let (row, replies) = rmw::apply_all(&rmws, record, now, actor);
         self.replies = replies;
-        let last = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
-        RmwEffect { row, reply: last.cloned().unwrap_or(RmwReply::Nil), sibling_alert: None }
+        let last_reply = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
+        RmwEffect { row, reply: last_reply.cloned().unwrap_or(RmwReply::Nil), sibling_alert: None }
     }
 
     /// Derives the outcome of each RMW from the `outcome` of the whole group. Queues the outcomes of the
@@ -152,17 +153,17 @@ impl Group {
         // For increments: if the sum in `outcome` differs from the last sum that was computed here, because
         // other nodes incremented the counter concurrently, add the difference to the reply of every RMW in
         // the group.
-        let expected = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
-        let offset = match (outcome, expected) {
-            (Outcome::Modified(RmwReply::Integer(sum)), Some(RmwReply::Integer(expected))) => {
-                sum.wrapping_sub(*expected)
+        let last_computed = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
+        let offset = match (outcome, last_computed) {
+            (Outcome::RmwDone(RmwReply::Integer(sum)), Some(RmwReply::Integer(last_computed))) => {
+                sum.wrapping_sub(*last_computed)
             }
             _ => 0,
         };
         let mut outcomes = std::mem::take(&mut self.replies).into_iter().map(|reply| match reply {
-            _ if !matches!(outcome, Outcome::Modified(_)) => outcome.clone(),
-            Ok(RmwReply::Integer(sum)) => Outcome::Modified(RmwReply::Integer(sum.wrapping_add(offset))),
-            Ok(reply) => Outcome::Modified(reply),
+            _ if !matches!(outcome, Outcome::RmwDone(_)) => outcome.clone(),
+            Ok(RmwReply::Integer(sum)) => Outcome::RmwDone(RmwReply::Integer(sum.wrapping_add(offset))),
+            Ok(reply) => Outcome::RmwDone(reply),
             Err(error) => Outcome::Rejected(error),
         });
         let first = outcomes.next().unwrap_or_else(|| outcome.clone());

@@ -12,7 +12,7 @@ use crate::coordinator::operation::Action;
 use crate::coordinator::rmw_buf::RmwBuf;
 
 /// The ID of the second lock, which serves as the queue of increments for the keys that hash to `key_hash`.
-const fn queue_lock_of(key_hash: u64) -> u64 {
+const fn increment_queue_lock_id(key_hash: u64) -> u64 {
     key_hash ^ 1
 }
 
@@ -35,12 +35,12 @@ impl RmwOp {
             return if is_acquired { self.on_locked(cx) } else { Action::Wait };
         }
         let is_increment = matches!(self.rmw, RmwBuf::Add(_));
-        self.phase = if is_increment { RmwPhase::Queueing } else { RmwPhase::Locking };
-        let lock = if is_increment { queue_lock_of(key_hash) } else { key_hash };
-        if cx.shell.lock_deferred(lock, cx.op, lock_request) == LockResult::Acquired {
+        self.phase = if is_increment { RmwPhase::InIncrementQueue } else { RmwPhase::Locking };
+        let lock_id = if is_increment { increment_queue_lock_id(key_hash) } else { key_hash };
+        if cx.shell.lock_deferred(lock_id, cx.op, lock_request) == LockResult::Acquired {
             return if is_increment { self.on_queue_head_reached(cx) } else { self.on_locked(cx) };
         }
-        let group = cx.env.open_groups.entry(key_hash, |(hash, _)| *hash == key_hash, |(hash, _)| *hash);
+        let group = cx.env.joinable_groups.entry(key_hash, |(hash, _)| *hash == key_hash, |(hash, _)| *hash);
         group.insert((key_hash, cx.op));
         Action::Wait
     }
@@ -54,7 +54,9 @@ impl RmwOp {
     /// Prevents further RMWs from joining this operation's group commit.
     pub(super) fn close_group(&self, cx: &mut Context<'_>) {
         let key_hash = cx.key.hash64();
-        if let Ok(entry) = cx.env.open_groups.find_entry(key_hash, |last| *last == (key_hash, cx.op)) {
+        if let Ok(entry) =
+            cx.env.joinable_groups.find_entry(key_hash, |open_group| *open_group == (key_hash, cx.op))
+        {
             entry.remove();
         }
     }
@@ -71,11 +73,11 @@ impl RmwOp {
     /// increments.
     pub(super) fn release(&mut self, cx: &mut Context<'_>) {
         if std::mem::take(&mut self.is_reserved) {
-            cx.env.config.transactions.release(cx.key.hash64());
+            cx.env.config.transactions.release_reservation(cx.key.hash64());
         }
         self.unlock(cx);
         if std::mem::take(&mut self.is_queue_head) {
-            cx.shell.unlock(queue_lock_of(cx.key.hash64()));
+            cx.shell.unlock(increment_queue_lock_id(cx.key.hash64()));
         }
     }
 }

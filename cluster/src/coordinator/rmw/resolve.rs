@@ -57,13 +57,13 @@ impl RmwOp {
     pub(super) fn propose_again(&mut self, cx: &mut Context<'_>, record: Option<&Record>) -> Action {
         let (quorum, is_abandoned) =
             (self.write_quorum(), self.has_forwarder_timed_out(cx) || self.is_fenced_by_failover(cx));
-        let proposal = self.cas.as_mut().expect("an RMW that is resolving a CAS must have a CAS");
-        if is_abandoned || !record.is_some_and(|record| proposal.is_applicable_to(record)) {
+        let cas = self.cas.as_mut().expect("an RMW that is resolving a CAS must have a CAS");
+        if is_abandoned || !record.is_some_and(|record| cas.is_applicable_to(record)) {
             return Action::time_out(quorum.needed(), 0);
         }
         self.round = self.round.wrapping_add(1);
         let write = WriteRound::new(self.replicas, quorum, self.round, self.version);
-        proposal.repeat(cx, &write);
+        cas.repeat(cx, &write);
         (self.phase, self.write_round) = (RmwPhase::AwaitingCas, Some(write));
         self.advance(cx)
     }

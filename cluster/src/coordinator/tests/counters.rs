@@ -12,22 +12,22 @@ use gyre_storage::{Record, UnixMillis, ValueView, Version};
 /// The actor ID of the node under test, from which the ID of this node's counter cell is derived.
 const ACTOR: u64 = 11;
 
-fn add_at(harness: &mut Harness, delta: i64, level: Consistency) -> Tag {
+fn add_at_level(harness: &mut Harness, delta: i64, level: Consistency) -> Tag {
     harness.rmw(&Rmw::Add { delta }, (level, level))
 }
 
 fn add(harness: &mut Harness, delta: i64) -> Tag {
-    add_at(harness, delta, QUORUM)
+    add_at_level(harness, delta, QUORUM)
 }
 
 fn integer(number: i64) -> Outcome {
-    Outcome::Modified(RmwReply::Integer(number))
+    Outcome::RmwDone(RmwReply::Integer(number))
 }
 
 impl Harness {
     /// The row in the compare-and-set that this node has sent to node 2.
     fn cas_row(&self) -> Record {
-        match &self.requests(2)[0].1 {
+        match &self.pending_requests(2)[0].1 {
             Message::Cas { row, .. } => Record::from_row(row),
             other => panic!("{other:?}"),
         }
@@ -35,11 +35,11 @@ impl Harness {
 
     /// Answers the requests to nodes 2 and 3, as replicas that hold `remote_record` would, for enough round
     /// trips to finish the operation `tag`. Returns the outcome of that operation.
-    fn serve_all(&mut self, tag: Tag, remote: &Record) -> Outcome {
+    fn reply_until_finished(&mut self, tag: Tag, remote_record: &Record) -> Outcome {
         for _ in 0..10 {
             for node in [2, 3] {
-                if !self.requests(node).is_empty() {
-                    self.serve(node, remote);
+                if !self.pending_requests(node).is_empty() {
+                    self.reply_as_replica(node, remote_record);
                 }
             }
             self.commit_batch(true);
@@ -55,7 +55,7 @@ fn an_increment_is_stored_locally_only_after_another_replica_has_accepted_it() {
     harness.shell.record = Some(value(5, b"40"));
     let tag = add(&mut harness, 2);
     assert!(harness.shell.row_batch.is_empty());
-    harness.serve(2, &value(5, b"40"));
+    harness.reply_as_replica(2, &value(5, b"40"));
     assert!(harness.is_pending(tag));
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), integer(42));
@@ -66,19 +66,19 @@ fn an_increment_is_stored_locally_only_after_another_replica_has_accepted_it() {
 #[test]
 fn consecutive_increments_accumulate_in_one_cell() {
     let mut harness = Harness::new();
-    let mut remote = Record::ABSENT;
+    let mut remote_record = Record::ABSENT;
     for count in 1..=5 {
         let tag = add(&mut harness, 10);
         let row = harness.cas_row();
-        assert_eq!(harness.serve_all(tag, &remote), integer(10 * count));
-        remote = remote.merge(&row);
+        assert_eq!(harness.reply_until_finished(tag, &remote_record), integer(10 * count));
+        remote_record = remote_record.merge(&row);
     }
-    assert_eq!(remote.counters().count(), 1);
+    assert_eq!(remote_record.counters().count(), 1);
 }
 
 #[test]
 fn an_increment_starts_from_the_value_on_the_other_replicas() {
-    for (remote, expected) in [
+    for (remote_record, expected) in [
         (value(5, b"40").merge(&counter(99, 7, version(5), 100)), integer(142)),
         (value(6, b"1000"), integer(1002)),
         (value(6, b"text"), Outcome::Rejected(RmwError::NotAnInteger)),
@@ -86,7 +86,7 @@ fn an_increment_starts_from_the_value_on_the_other_replicas() {
         let mut harness = Harness::new();
         harness.shell.record = Some(value(5, b"40"));
         let tag = add(&mut harness, 2);
-        assert_eq!(harness.serve_all(tag, &remote), expected);
+        assert_eq!(harness.reply_until_finished(tag, &remote_record), expected);
         assert!(harness.shell.locks.is_empty());
     }
 }
@@ -95,7 +95,7 @@ fn an_increment_starts_from_the_value_on_the_other_replicas() {
 fn a_retried_increment_is_applied_before_one_that_was_requested_later() {
     let mut harness = Harness::new();
     let (first, second) = (add(&mut harness, 1), add(&mut harness, 10));
-    assert_eq!(harness.serve_all(first, &value(6, b"100")), integer(101));
+    assert_eq!(harness.reply_until_finished(first, &value(6, b"100")), integer(101));
     assert!(harness.is_pending(second));
 }
 
@@ -103,26 +103,26 @@ fn a_retried_increment_is_applied_before_one_that_was_requested_later() {
 fn an_increment_with_an_unknown_outcome_is_not_overwritten_by_the_next_one() {
     let mut harness = Harness::new();
     let tag = add(&mut harness, 5);
-    let in_doubt = harness.cas_row();
+    let row_in_doubt = harness.cas_row();
     harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
     harness.shell.sent.clear();
     add(&mut harness, 1);
-    assert_eq!(harness.cas_row().merge(&in_doubt).view(WALL_CLOCK), Some(ValueView::Integer(6)));
+    assert_eq!(harness.cas_row().merge(&row_in_doubt).view(WALL_CLOCK), Some(ValueView::Integer(6)));
 }
 
 #[test]
 fn an_increment_returns_an_error_only_if_a_quorum_read_confirms_the_value_that_causes_the_error() {
-    for (local, remote, expected) in [
+    for (local_record, remote_record, expected) in [
         (value(5, b"text"), value(5, b"text"), Outcome::Rejected(RmwError::NotAnInteger)),
         (value(5, b"text"), value(6, b"7"), integer(8)),
         (value(5, b"9223372036854775807"), value(6, b"7"), integer(8)),
     ] {
         let mut harness = Harness::new();
-        harness.shell.record = Some(local);
+        harness.shell.record = Some(local_record);
         let tag = add(&mut harness, 1);
         assert!(harness.shell.row_batch.is_empty() && harness.is_pending(tag));
-        assert_eq!(harness.serve_all(tag, &remote), expected);
+        assert_eq!(harness.reply_until_finished(tag, &remote_record), expected);
         assert!(harness.shell.locks.is_empty());
     }
 }
@@ -134,7 +134,7 @@ fn an_increment_that_would_overflow_is_rejected_and_changes_nothing() {
     harness.shell.record = Some(maximum.clone());
     let tag = add(&mut harness, 1);
     let peer = harness.shell.sent[0].to.0;
-    harness.serve(peer, &maximum);
+    harness.reply_as_replica(peer, &maximum);
     assert_eq!(harness.outcome(tag), Outcome::Rejected(RmwError::Overflow));
     assert!(harness.shell.row_batch.is_empty());
 }
@@ -145,9 +145,12 @@ fn an_increment_of_an_expired_key_writes_a_new_register() {
     let expired = Record::from_register(version(5), Some(UnixMillis(WALL_CLOCK.0 - 1)), Some(b"40"));
     harness.shell.record = Some(expired.clone());
     let tag = add(&mut harness, 2);
-    assert_eq!(harness.serve_all(tag, &expired), integer(2));
-    let local = harness.shell.record.clone().unwrap();
-    assert_eq!((local.view(WALL_CLOCK), local.expiry(WALL_CLOCK)), (Some(ValueView::Bytes(b"2")), None));
+    assert_eq!(harness.reply_until_finished(tag, &expired), integer(2));
+    let local_record = harness.shell.record.clone().unwrap();
+    assert_eq!(
+        (local_record.view(WALL_CLOCK), local_record.expiry(WALL_CLOCK)),
+        (Some(ValueView::Bytes(b"2")), None)
+    );
 }
 
 #[test]
@@ -157,30 +160,33 @@ fn an_increment_keeps_the_expiry_of_its_key() {
     let expiring = Record::from_register(version(5), Some(expiry), Some(b"40"));
     harness.shell.record = Some(expiring.clone());
     let tag = add(&mut harness, 2);
-    assert_eq!(harness.serve_all(tag, &expiring), integer(42));
-    let local = harness.shell.record.clone().unwrap();
-    assert_eq!((local.expiry(WALL_CLOCK), local.view(expiry)), (Some(expiry), None));
+    assert_eq!(harness.reply_until_finished(tag, &expiring), integer(42));
+    let local_record = harness.shell.record.clone().unwrap();
+    assert_eq!((local_record.expiry(WALL_CLOCK), local_record.view(expiry)), (Some(expiry), None));
 }
 
 #[test]
 fn a_restarted_node_does_not_modify_the_counter_cell_of_its_previous_actor() {
     let mut harness = Harness::new();
-    let before = counter(ACTOR - 1, 7, Version::ZERO, 30);
-    harness.shell.record = Some(before.clone());
+    let record_before_restart = counter(ACTOR - 1, 7, Version::ZERO, 30);
+    harness.shell.record = Some(record_before_restart.clone());
     let tag = add(&mut harness, 2);
     let row = harness.cas_row();
-    assert_eq!(harness.serve_all(tag, &before), integer(32));
+    assert_eq!(harness.reply_until_finished(tag, &record_before_restart), integer(32));
     // This node may have lost some increments that it made before its restart, under its previous actor ID.
     // Another replica may still have them. After a merge, those increments still count toward the value.
-    let more_complete = counter(ACTOR - 1, 8, Version::ZERO, 31).merge(&row);
-    assert_eq!(more_complete.merge(&before).view(WALL_CLOCK), Some(ValueView::Integer(33)));
+    let with_lost_increments = counter(ACTOR - 1, 8, Version::ZERO, 31).merge(&row);
+    assert_eq!(
+        with_lost_increments.merge(&record_before_restart).view(WALL_CLOCK),
+        Some(ValueView::Integer(33))
+    );
 }
 
 #[test]
 fn the_lock_is_held_until_the_local_commit_even_past_the_deadline() {
     let mut harness = Harness::new();
     let tag = add(&mut harness, 1);
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     harness.advance_ms(5_000);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     assert!(!harness.shell.locks.is_empty());
@@ -192,8 +198,8 @@ fn the_lock_is_held_until_the_local_commit_even_past_the_deadline() {
 fn an_increment_fails_if_the_local_store_cannot_commit_its_row() {
     let mut harness = Harness::new();
     let tag = add(&mut harness, 1);
-    harness.serve(2, &Record::ABSENT);
-    harness.serve(3, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
+    harness.reply_as_replica(3, &Record::ABSENT);
     harness.commit_batch(false);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     assert!(harness.shell.locks.is_empty());
@@ -204,7 +210,7 @@ fn at_level_one_an_increment_needs_only_the_local_store() {
     let mut harness = Harness::new();
     harness.disconnect(2);
     harness.disconnect(3);
-    let tag = add_at(&mut harness, 3, ONE);
+    let tag = add_at_level(&mut harness, 3, ONE);
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), integer(3));
 }
@@ -212,12 +218,12 @@ fn at_level_one_an_increment_needs_only_the_local_store() {
 #[test]
 fn at_level_one_a_node_with_a_failed_store_rejects_increments() {
     let mut harness = Harness::new();
-    let failed = add_at(&mut harness, 5, ONE);
+    let failed_increment = add_at_level(&mut harness, 5, ONE);
     harness.commit_batch(false);
     harness.shell.has_store_failed = true;
-    assert!(matches!(harness.outcome(failed), Outcome::Failed(Failure::Timeout { .. })));
+    assert!(matches!(harness.outcome(failed_increment), Outcome::Failed(Failure::Timeout { .. })));
     harness.shell.sent.clear();
-    let tag = add_at(&mut harness, 1, ONE);
+    let tag = add_at_level(&mut harness, 1, ONE);
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
     assert!(
         harness.shell.sent.is_empty(),
@@ -231,7 +237,7 @@ fn a_node_that_cannot_read_its_own_cell_reads_it_from_a_quorum_of_other_replicas
     for level in [ONE, QUORUM] {
         let mut harness = Harness::new();
         harness.shell.record = None;
-        let tag = add_at(&mut harness, 2, level);
+        let tag = add_at_level(&mut harness, 2, level);
         // This node reads its store twice: once to get its own counter cell, and once as a replica in the
         // quorum read. Both reads fail.
         for _ in 0..2 {
@@ -241,8 +247,8 @@ fn a_node_that_cannot_read_its_own_cell_reads_it_from_a_quorum_of_other_replicas
         }
         assert!(harness.shell.row_batch.is_empty(), "nothing is written before the quorum read ends");
         let stored = value(5, b"40").merge(&counter(ACTOR, 6, version(5), 3));
-        harness.serve(2, &stored);
-        harness.serve(3, &stored);
+        harness.reply_as_replica(2, &stored);
+        harness.reply_as_replica(3, &stored);
         if level == QUORUM {
             for node in [2, 3] {
                 assert!(harness.shell.row_batch.is_empty(), "both peers must accept the row first");

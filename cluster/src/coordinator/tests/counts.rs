@@ -15,7 +15,7 @@ fn start_count(harness: &mut Harness) -> Tag {
 
 /// The counts of two databases: database 0 is empty, and database 1 has `keys` keys, all with an expiry.
 fn keys(keys: u64) -> Vec<KeyCount> {
-    vec![KeyCount::default(), KeyCount { keys, expiring: keys, ttl_ms: 10 * keys }]
+    vec![KeyCount::default(), KeyCount { keys, expiring: keys, ttl_sum_ms: 10 * keys }]
 }
 
 /// Delivers the local store's reply to the oldest count request. The reply reports one key for each requested
@@ -53,7 +53,7 @@ fn every_slot_is_counted_exactly_once_even_if_replicas_fail() {
     let mut slots = vec![count_locally(&mut harness)];
     harness.reply(2, |_, request| Message::Failed { request, reason: Reason::Storage });
     harness.disconnect(3);
-    while let Some(node) = (2..=6).find(|&node| !harness.requests(node).is_empty()) {
+    while let Some(node) = (2..=6).find(|&node| !harness.pending_requests(node).is_empty()) {
         if node == 3 {
             // Requests sent before the node went down are never answered.
             harness
@@ -67,9 +67,9 @@ fn every_slot_is_counted_exactly_once_even_if_replicas_fail() {
         slots.push(count_on_peer(&mut harness, node));
     }
     assert_eq!(slots.iter().map(SlotSet::len).sum::<usize>(), usize::from(SLOTS));
-    let mut all = SlotSet::default();
-    slots.iter().for_each(|counted| all.union_with(counted));
-    assert!(all == SlotSet::all());
+    let mut all_counted_slots = SlotSet::default();
+    slots.iter().for_each(|counted| all_counted_slots.union_with(counted));
+    assert!(all_counted_slots == SlotSet::all());
     assert_eq!(harness.outcome(tag), Outcome::Counted(keys(u64::from(SLOTS))));
 }
 
@@ -85,8 +85,8 @@ fn counting_fails_if_a_slot_has_no_live_replica() {
 fn a_count_request_from_a_peer_is_served() {
     let mut harness = Harness::new();
     let request = RequestId(7);
-    let count = Message::Count { request, slots: SlotSet::all() };
-    harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, count);
+    let count_request = Message::Count { request, slots: SlotSet::all() };
+    harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, count_request);
     count_locally(&mut harness);
     assert_eq!(harness.responses(), [Message::Counted { request, counts: keys(u64::from(SLOTS)) }]);
 }

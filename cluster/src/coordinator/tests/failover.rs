@@ -27,7 +27,7 @@ fn harness() -> Harness {
 /// Whether the RMW that was forwarded to `node` is marked as a failover, which means that a former primary
 /// may have applied it. Returns `None` if no RMW was forwarded to `node`.
 fn forwarded_as_failover(harness: &Harness, node: u64) -> Option<bool> {
-    match harness.requests(node)[..] {
+    match harness.pending_requests(node)[..] {
         [(_, Message::Rmw { former_primary, .. })] => Some(former_primary.is_some()),
         _ => None,
     }
@@ -64,7 +64,7 @@ fn an_rmw_goes_to_the_next_replica_if_its_primary_shuts_down_gracefully_without_
     assert!(harness.is_pending(second), "the RMW was forwarded to node 2, not to node 3");
     harness.core.peer_closing(&mut harness.shell, harness.now, NodeId(2));
     harness.disconnect(2);
-    assert_eq!(harness.outcome(first), Outcome::Modified(RmwReply::Integer(1)));
+    assert_eq!(harness.outcome(first), Outcome::RmwDone(RmwReply::Integer(1)));
     assert_eq!(forwarded_as_failover(&harness, 3), Some(false));
     assert!(harness.is_pending(second));
 }
@@ -74,11 +74,14 @@ fn an_rmw_fails_over_at_most_once_and_an_increment_never_fails_over() {
     let mut harness = harness();
     let increment = harness.rmw(&ADD, (QUORUM, QUORUM));
     // An RMW that reads at the level ONE does not fail over either.
-    let at_one = harness.rmw(&APPEND, (ONE, QUORUM));
+    let append_at_level_one = harness.rmw(&APPEND, (ONE, QUORUM));
     let append = harness.rmw(&APPEND, (QUORUM, QUORUM));
-    harness.freeze([2]);
+    harness.stall_links([2]);
     harness.run_for(harness.core.env.config.stall_timeout + Duration::from_millis(50));
-    assert_eq!((harness.outcome(increment), harness.outcome(at_one)), (timeout(2, 0), timeout(2, 0)));
+    assert_eq!(
+        (harness.outcome(increment), harness.outcome(append_at_level_one)),
+        (timeout(2, 0), timeout(2, 0))
+    );
     assert_eq!(forwarded_as_failover(&harness, 3), Some(true));
     // Node 3 has applied nothing, but node 2 may have applied the RMW.
     decline(&mut harness, 3);
@@ -103,10 +106,10 @@ fn harness_after_failover(rmw: Rmw<'_>, record: &Record) -> Harness {
     harness.disconnect(3);
     harness.receive_rmw(2, rmw, (QUORUM, QUORUM), true);
     assert_eq!(harness.shell.fenced_until, REQUESTED_AT);
-    let fence = harness.requests(2).remove(0);
+    let fence = harness.pending_requests(2).remove(0);
     assert!(matches!(fence, (0, Message::Failover { requested_at: REQUESTED_AT, .. })), "{fence:?}");
     harness.shell.sent[0].is_answered = true;
-    harness.serve(2, record);
+    harness.reply_as_replica(2, record);
     harness
 }
 
@@ -114,7 +117,7 @@ fn harness_after_failover(rmw: Rmw<'_>, record: &Record) -> Harness {
 fn the_new_primary_applies_an_rmw_that_the_former_primary_has_not_applied() {
     let record = value(REQUESTED_AT.0 - 1, b"old");
     let mut harness = harness_after_failover(APPEND, &record);
-    harness.serve(2, &record);
+    harness.reply_as_replica(2, &record);
     harness.commit_batch(true);
     let result = Ok(RmwReply::Integer(4));
     assert!(
@@ -141,20 +144,20 @@ fn the_former_primary_is_not_asked_to_accept_an_rpush_that_has_failed_over() {
     let mut harness = Harness::new();
     harness.shell.record = Some(Record::ABSENT);
     harness.receive_rmw(2, Rmw::Collection { commands: &commands }, (QUORUM, QUORUM), true);
-    let reader = harness.shell.sent.last().unwrap().to.0;
+    let contacted_peer = harness.shell.sent.last().unwrap().to.0;
     // Discard the `Failover` messages to nodes 2 and 3, which need no reply.
     harness.shell.sent.drain(..2);
-    harness.serve(reader, &Record::ABSENT);
-    assert!(matches!(harness.requests(2)[..], [(_, Message::Cas { .. })]));
-    assert!(harness.requests(3).is_empty());
+    harness.reply_as_replica(contacted_peer, &Record::ABSENT);
+    assert!(matches!(harness.pending_requests(2)[..], [(_, Message::Cas { .. })]));
+    assert!(harness.pending_requests(3).is_empty());
 }
 
 #[test]
 fn a_replica_rejects_the_cas_of_a_fenced_primary() {
     let mut harness = Harness::new();
     harness.shell.record = Some(Record::ABSENT);
-    let name = harness.key.clone();
-    let key = KeyRef::new(0, name.as_bytes());
+    let key_name = harness.key.clone();
+    let key = KeyRef::new(0, key_name.as_bytes());
     let receive = |harness: &mut Harness, message| {
         harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, message);
     };
@@ -194,7 +197,7 @@ fn a_former_primary_rejects_an_rmw_that_has_already_failed_over_to_another_node(
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"old"));
     harness.shell.fenced_until = REQUESTED_AT;
-    harness.forward_from(2, APPEND, (QUORUM, Consistency::Quorum));
+    harness.receive_forwarded_rmw(2, APPEND, (QUORUM, Consistency::Quorum));
     let reason = Reason::NotReplica;
     assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason }]);
     assert!(harness.shell.sent.is_empty() && harness.shell.locks.is_empty());
@@ -207,10 +210,10 @@ fn a_primary_that_needs_fallbacks_for_a_quorum_declines_a_command_that_may_fail_
     let mut harness =
         Harness::with_nodes(6, |replicas| replicas[0] == NodeId(1) && !replicas.contains(&NodeId(6)));
     harness.replicas.clone()[1..].iter().for_each(|replica| harness.disconnect(replica.0));
-    let name = harness.key.clone();
-    let forwarded = |may_fail_over, deadline| Message::Rmw {
+    let key_name = harness.key.clone();
+    let forwarded_rmw = |may_fail_over, deadline| Message::Rmw {
         request: PEER_REQUEST_ID,
-        key: gyre_storage::KeyRef::new(0, name.as_bytes()),
+        key: gyre_storage::KeyRef::new(0, key_name.as_bytes()),
         deadline,
         requested_at: REQUESTED_AT,
         former_primary: None,
@@ -218,13 +221,13 @@ fn a_primary_that_needs_fallbacks_for_a_quorum_declines_a_command_that_may_fail_
         levels: (QUORUM, QUORUM).into(),
         rmw: APPEND,
     };
-    harness.receive_from(6, forwarded(true, harness.now.wall));
+    harness.receive_from(6, forwarded_rmw(true, harness.now.wall));
     assert_eq!(
         harness.responses(),
         [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica }]
     );
     assert!(harness.shell.sent.is_empty());
     // The primary does execute a command that cannot fail over.
-    harness.receive_from(6, forwarded(false, harness.now.wall));
+    harness.receive_from(6, forwarded_rmw(false, harness.now.wall));
     assert!(harness.responses().len() == 1 && !harness.shell.sent.is_empty(), "fallbacks are used");
 }

@@ -9,17 +9,17 @@ use super::*;
 fn harness() -> (Harness, Arc<Ring>) {
     let mut harness = Harness::new();
     harness.core.resume_at_epoch(1);
-    let others = [2, 3, 4].map(|id| RingMember::new(NodeId(id), 16));
-    (harness, Arc::new(Ring::build(&others, 3)))
+    let next_members = [2, 3, 4].map(|id| RingMember::new(NodeId(id), 16));
+    (harness, Arc::new(Ring::build(&next_members, 3)))
 }
 
 /// The last epoch announced to `node`.
-fn announced(harness: &Harness, node: u64) -> Option<u64> {
-    let announced = harness.requests(node).into_iter().filter_map(|(_, message)| match message {
+fn last_announced_epoch(harness: &Harness, node: u64) -> Option<u64> {
+    let epochs = harness.pending_requests(node).into_iter().filter_map(|(_, message)| match message {
         Message::RoutingEpoch { epoch } => Some(epoch),
         _ => None,
     });
-    announced.last()
+    epochs.last()
 }
 
 fn receive_epoch(harness: &mut Harness, epoch: u64) {
@@ -34,28 +34,28 @@ fn receive_read(harness: &mut Harness) {
 
 #[test]
 fn the_new_epoch_is_announced_only_after_the_operations_on_the_old_ring_have_ended() {
-    let (mut harness, next) = harness();
+    let (mut harness, next_ring) = harness();
     let tag = harness.set(b"v", QUORUM);
-    harness.core.set_ring(next, 2);
+    harness.core.set_ring(next_ring, 2);
     harness.advance_ms(1);
-    assert_eq!(announced(&harness, 2), None, "the write is still in flight on the old ring");
+    assert_eq!(last_announced_epoch(&harness, 2), None, "the write is still in flight on the old ring");
     // `fence` tries to set a fence at the given epoch, and returns whether the fence is set. The argument
     // `true` forces the fence, which means that it is set even if some peers have not announced the epoch.
     assert!(!harness.core.fence(2, true), "even a forced fence waits for this node's own operations");
     harness.commit_batch(true);
-    harness.serve(2, &Record::ABSENT);
-    harness.serve(3, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
+    harness.reply_as_replica(3, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     harness.advance_ms(200);
-    assert_eq!([2, 3].map(|node| announced(&harness, node)), [Some(2); 2]);
+    assert_eq!([2, 3].map(|node| last_announced_epoch(&harness, node)), [Some(2); 2]);
     assert!(harness.core.fence(2, false));
 }
 
 #[test]
 fn a_fence_rejects_peers_that_have_not_announced_its_epoch() {
-    let (mut harness, next) = harness();
+    let (mut harness, next_ring) = harness();
     receive_epoch(&mut harness, 1);
-    harness.core.set_ring(next, 2);
+    harness.core.set_ring(next_ring, 2);
     harness.advance_ms(1);
     assert!(!harness.core.fence(2, false), "a peer may still route requests by the old ring");
     receive_read(&mut harness);
@@ -72,11 +72,11 @@ fn a_fence_rejects_peers_that_have_not_announced_its_epoch() {
 
 #[test]
 fn an_rmw_routed_by_the_old_ring_is_served_until_the_fence_is_set() {
-    let (mut harness, next) = harness();
+    let (mut harness, next_ring) = harness();
     receive_epoch(&mut harness, 1);
-    harness.core.set_ring(next, 2);
+    harness.core.set_ring(next_ring, 2);
     let increment = Rmw::Add { delta: 1 };
-    harness.forward_from(2, increment, (QUORUM, QUORUM));
+    harness.receive_forwarded_rmw(2, increment, (QUORUM, QUORUM));
     assert!(harness.responses().is_empty(), "this node executes the RMW");
     assert!(!harness.shell.locks.is_empty());
     harness.advance_ms(2_000);
@@ -86,8 +86,8 @@ fn an_rmw_routed_by_the_old_ring_is_served_until_the_fence_is_set() {
     receive_epoch(&mut harness, 2);
     harness.advance_ms(1);
     assert!(harness.core.fence(2, false));
-    let before = harness.responses().len();
-    harness.forward_from(2, increment, (QUORUM, QUORUM));
+    let earlier_reply_count = harness.responses().len();
+    harness.receive_forwarded_rmw(2, increment, (QUORUM, QUORUM));
     let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica };
-    assert_eq!(harness.responses()[before..], [rejection]);
+    assert_eq!(harness.responses()[earlier_reply_count..], [rejection]);
 }

@@ -23,8 +23,8 @@ fn add(harness: &mut Harness, delta: i64) -> Tag {
     harness.rmw(&Rmw::Add { delta }, (QUORUM, QUORUM))
 }
 
-fn outcome_of(reply: Result<CollectionReply, CollectionError>) -> Outcome {
-    Outcome::Modified(RmwReply::Replies(vec![reply]))
+fn collection_outcome(reply: Result<CollectionReply, CollectionError>) -> Outcome {
+    Outcome::RmwDone(RmwReply::Replies(vec![reply]))
 }
 
 /// Notifies the next waiting operation that it has been granted the lock.
@@ -43,20 +43,20 @@ fn commands_that_wait_for_the_same_lock_are_committed_as_one_row_but_get_separat
         start_command(&mut harness, &[b"lpush", b"d"]),
         start_command(&mut harness, &[b"scard"]),
     ];
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     harness.commit_batch(true);
-    assert_eq!(harness.outcome(first), outcome_of(Ok(CollectionReply::Integer(1))));
+    assert_eq!(harness.outcome(first), collection_outcome(Ok(CollectionReply::Integer(1))));
     grant_next_lock(&mut harness);
     assert!(harness.shell.granted_locks.is_empty(), "no other operation waits for the lock");
     let stored = harness.shell.record.clone().unwrap();
-    assert_eq!(harness.requests(2).len(), 1, "one message to each replica");
-    harness.serve(2, &stored);
+    assert_eq!(harness.pending_requests(2).len(), 1, "one message to each replica");
+    harness.reply_as_replica(2, &stored);
     assert!(waiting.iter().all(|&tag| harness.is_pending(tag)));
     assert_eq!(harness.shell.row_batch.len(), 1);
     harness.commit_batch(true);
     let expected = [Ok(1), Ok(1), Err(CollectionError::WRONG_TYPE), Ok(3)];
     for (tag, expected) in waiting.into_iter().zip(expected) {
-        assert_eq!(harness.outcome(tag), outcome_of(expected.map(CollectionReply::Integer)));
+        assert_eq!(harness.outcome(tag), collection_outcome(expected.map(CollectionReply::Integer)));
     }
     assert!(harness.shell.locks.is_empty());
 }
@@ -67,13 +67,13 @@ fn waiting_increments_are_committed_as_one_row_and_each_returns_its_own_result()
     harness.shell.record = Some(value(5, b"9223372036854775800"));
     let first = add(&mut harness, 2);
     let waiting = [add(&mut harness, 3), add(&mut harness, 10), add(&mut harness, -1)];
-    harness.serve(2, &value(5, b"9223372036854775800"));
+    harness.reply_as_replica(2, &value(5, b"9223372036854775800"));
     harness.commit_batch(true);
-    let sum = |sum| Outcome::Modified(RmwReply::Integer(sum));
+    let sum = |sum| Outcome::RmwDone(RmwReply::Integer(sum));
     assert_eq!(harness.outcome(first), sum(9_223_372_036_854_775_802));
     let stored = harness.shell.record.clone().unwrap();
     grant_next_lock(&mut harness);
-    harness.serve(2, &stored);
+    harness.reply_as_replica(2, &stored);
     assert_eq!(harness.shell.row_batch.len(), 1);
     harness.commit_batch(true);
     assert_eq!(harness.outcome(waiting[0]), sum(9_223_372_036_854_775_805));
@@ -91,10 +91,14 @@ fn only_consecutive_rmws_of_the_same_kind_and_consistency_level_form_a_group() {
     // deletion.
     add(&mut harness, 1);
     harness.rmw(&Rmw::Add { delta: 1 }, (QUORUM, Consistency::All));
-    let waiting =
-        harness.shell.locks.values_mut().flat_map(|key| std::iter::from_fn(|| key.release())).count();
+    let waiter_count = harness
+        .shell
+        .locks
+        .values_mut()
+        .flat_map(|locked_key| std::iter::from_fn(|| locked_key.release()))
+        .count();
     // The first RMW holds the lock. Each of the other four waits separately, so none has joined a group.
-    assert_eq!(waiting, 4);
+    assert_eq!(waiter_count, 4);
 }
 
 #[test]
@@ -114,28 +118,28 @@ fn all_commands_of_a_group_time_out_when_the_first_command_of_the_group_does() {
         !harness.is_pending(second) && !harness.is_pending(third),
         "the third increment has joined the group of the second, and ends together with it"
     );
-    assert_eq!(harness.core.in_flight(), 0);
+    assert_eq!(harness.core.unfinished_operations(), 0);
 }
 
 #[test]
 fn the_cas_of_a_group_carries_the_request_time_of_its_oldest_forwarded_command() {
     let mut harness = Harness::new();
     start_command(&mut harness, &[b"sadd", b"a"]);
-    let local = start_command(&mut harness, &[b"sadd", b"b"]);
+    let local_command = start_command(&mut harness, &[b"sadd", b"b"]);
     let mut commands = Vec::new();
     put_command(&mut commands, b"sadd", [&b"c"[..]].into_iter());
-    harness.forward_from(2, Rmw::Collection { commands: &commands }, (QUORUM, QUORUM));
-    harness.serve(2, &Record::ABSENT);
+    harness.receive_forwarded_rmw(2, Rmw::Collection { commands: &commands }, (QUORUM, QUORUM));
+    harness.reply_as_replica(2, &Record::ABSENT);
     harness.commit_batch(true);
     grant_next_lock(&mut harness);
-    let requested_at = match harness.requests(2)[..] {
+    let requested_at = match harness.pending_requests(2)[..] {
         [(_, Message::Cas { requested_at, .. })] => requested_at,
         ref other => panic!("{other:?}"),
     };
     assert_eq!(requested_at, REQUESTED_AT);
     let stored = harness.shell.record.clone().unwrap();
-    harness.serve(2, &stored);
+    harness.reply_as_replica(2, &stored);
     harness.commit_batch(true);
-    assert_eq!(harness.outcome(local), outcome_of(Ok(CollectionReply::Integer(1))));
+    assert_eq!(harness.outcome(local_command), collection_outcome(Ok(CollectionReply::Integer(1))));
     assert!(matches!(harness.responses()[..], [Message::RmwResult { result: Ok(_), .. }]));
 }

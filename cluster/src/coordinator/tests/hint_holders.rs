@@ -9,10 +9,10 @@ use crate::gossip::HintTargetSet;
 /// the other two replicas, and the two remaining nodes, which can act as fallbacks.
 fn harness() -> (Harness, [u64; 2], [u64; 2]) {
     let harness = Harness::with_nodes(5, |replicas| replicas[0] == NodeId(1));
-    let others = [harness.replicas[1].0, harness.replicas[2].0];
+    let other_replicas = [harness.replicas[1].0, harness.replicas[2].0];
     let slot = KeyRef::new(0, harness.key.as_bytes()).slot();
     let fallbacks: Vec<u64> = harness.core.env.ring.fallbacks(slot).map(|node| node.0).collect();
-    (harness, others, fallbacks.try_into().unwrap())
+    (harness, other_replicas, fallbacks.try_into().unwrap())
 }
 
 fn hint_targets(targets: &[u64]) -> HintTargetSet {
@@ -20,17 +20,17 @@ fn hint_targets(targets: &[u64]) -> HintTargetSet {
 }
 
 /// The peers that have an unanswered request from this node.
-fn contacted(harness: &Harness) -> Vec<u64> {
-    (2..=5).filter(|&node| !harness.requests(node).is_empty()).collect()
+fn contacted_peers(harness: &Harness) -> Vec<u64> {
+    (2..=5).filter(|&node| !harness.pending_requests(node).is_empty()).collect()
 }
 
 #[test]
 fn a_stale_replica_is_skipped_if_the_other_replicas_form_a_quorum() {
-    let (mut harness, [stale, current], [hint_holder, _]) = harness();
+    let (mut harness, [stale, up_to_date_replica], [hint_holder, _]) = harness();
     harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&[stale]));
     let tag = harness.read(QUORUM);
-    assert_eq!(contacted(&harness), [current]);
-    harness.serve(current, &Record::ABSENT);
+    assert_eq!(contacted_peers(&harness), [up_to_date_replica]);
+    harness.reply_as_replica(up_to_date_replica, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(Record::ABSENT));
 }
 
@@ -41,19 +41,22 @@ fn stale_replicas_count_toward_a_quorum_only_once_their_hint_holders_have_replie
     let tag = harness.read(QUORUM);
     let mut expected = [stale[0], stale[1], hint_holder];
     expected.sort_unstable();
-    assert_eq!(contacted(&harness), expected);
-    stale.iter().for_each(|&node| harness.serve(node, &Record::ABSENT));
+    assert_eq!(contacted_peers(&harness), expected);
+    stale.iter().for_each(|&node| harness.reply_as_replica(node, &Record::ABSENT));
     assert!(harness.is_pending(tag), "all replicas agree, but two may have missed the same write");
-    let newest = value(7, b"new");
+    let newest_record = value(7, b"new");
     // The hint holder is asked for its digest first, and then for its record.
-    harness.serve(hint_holder, &newest);
-    harness.serve(hint_holder, &newest);
+    harness.reply_as_replica(hint_holder, &newest_record);
+    harness.reply_as_replica(hint_holder, &newest_record);
     // Read repair stores the row on two replicas before the read returns it. The hint holder and the other
     // fallback receive no repair.
     harness.commit_batch(true);
-    harness.serve(stale[0], &Record::ABSENT);
-    assert_eq!(harness.outcome(tag), Outcome::Record(newest));
-    assert!(harness.requests(hint_holder).is_empty() && harness.requests(other_fallback).is_empty());
+    harness.reply_as_replica(stale[0], &Record::ABSENT);
+    assert_eq!(harness.outcome(tag), Outcome::Record(newest_record));
+    assert!(
+        harness.pending_requests(hint_holder).is_empty()
+            && harness.pending_requests(other_fallback).is_empty()
+    );
 }
 
 #[test]
@@ -64,17 +67,17 @@ fn a_hint_holder_that_lacks_the_key_or_is_down_does_not_block_a_read() {
         let stored = value(7, b"v");
         harness.shell.record = Some(stored.clone());
         let tag = harness.read(QUORUM);
-        stale.iter().for_each(|&node| harness.serve(node, &stored));
+        stale.iter().for_each(|&node| harness.reply_as_replica(node, &stored));
         assert!(harness.is_pending(tag));
         if is_down {
             harness.disconnect(hint_holder);
         } else {
-            harness.serve(hint_holder, &Record::ABSENT);
+            harness.reply_as_replica(hint_holder, &Record::ABSENT);
         }
         assert_eq!(harness.outcome(tag), Outcome::Record(stored));
         // A hint holder that is down has left the read request unanswered.
         assert!(
-            harness.requests(hint_holder).len() <= usize::from(is_down),
+            harness.pending_requests(hint_holder).len() <= usize::from(is_down),
             "the hint holder receives no repair"
         );
     }
@@ -82,20 +85,20 @@ fn a_hint_holder_that_lacks_the_key_or_is_down_does_not_block_a_read() {
 
 #[test]
 fn a_replica_that_reconnects_counts_as_stale_until_gossip_has_had_time_to_report_its_hint_holders() {
-    let (mut harness, others, hint_holders) = harness();
-    for node in others {
+    let (mut harness, other_replicas, hint_holders) = harness();
+    for node in other_replicas {
         harness.disconnect(node);
         harness.core.peer_up(&mut harness.shell, NodeId(node));
     }
     harness.read(QUORUM);
     // This node does not know yet which nodes hold hints, so it asks both possible hint holders.
-    assert!(hint_holders.iter().all(|hint_holder| contacted(&harness).contains(hint_holder)));
+    assert!(hint_holders.iter().all(|hint_holder| contacted_peers(&harness).contains(hint_holder)));
     harness.advance_ms(1);
     harness.advance_ms(3_000);
     // Gossip has reported no hints in three seconds, so a read needs only one peer again.
-    let before = harness.shell.sent.len();
+    let earlier_message_count = harness.shell.sent.len();
     harness.read(QUORUM);
-    assert_eq!(harness.shell.sent.len(), before + 1);
+    assert_eq!(harness.shell.sent.len(), earlier_message_count + 1);
 }
 
 #[test]
@@ -103,6 +106,9 @@ fn an_increment_reads_from_the_hint_holder_if_the_replicas_are_stale() {
     let (mut harness, stale, [hint_holder, _]) = harness();
     harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&[1, stale[0], stale[1]]));
     let tag = harness.rmw(&Rmw::Add { delta: 1 }, (QUORUM, QUORUM));
-    assert!(matches!(harness.requests(hint_holder)[0].1, Message::Read { .. } | Message::Digest { .. }));
+    assert!(matches!(
+        harness.pending_requests(hint_holder)[0].1,
+        Message::Read { .. } | Message::Digest { .. }
+    ));
     assert!(harness.is_pending(tag) && harness.shell.row_batch.is_empty());
 }

@@ -64,7 +64,7 @@ const WALL_CLOCK: UnixMillis = UnixMillis(1_000_000);
 
 /// A message that this node has sent to a peer.
 #[derive(Debug)]
-struct Sent {
+struct SentMessage {
     to: NodeId,
     bytes: Vec<u8>,
     is_answered: bool,
@@ -73,7 +73,7 @@ struct Sent {
 /// A shell that records the coordinator's calls, and returns the results that the test has set up.
 #[derive(Default)]
 struct MockShell {
-    sent: Vec<Sent>,
+    sent: Vec<SentMessage>,
     /// The encoded replies that this node has sent to the requests of peers.
     responses: Vec<Vec<u8>>,
     /// The rows in the current batch, which is not committed yet.
@@ -97,11 +97,11 @@ struct MockShell {
     /// and the test must deliver their results.
     record: Option<Record>,
     /// An upper bound on the timestamp of any local string value.
-    newest_value: Hlc,
+    newest_value_hlc: Hlc,
     /// The timestamp of the newest RMW that has started on this node, on any key.
-    newest_rmw: Hlc,
+    newest_rmw_hlc: Hlc,
     /// The timestamp of the newest RMW whose outcome is unknown, on any key.
-    newest_in_doubt: Hlc,
+    newest_in_doubt_hlc: Hlc,
     /// The time of the failover fence: RMWs that were requested up to this time have failed over to a new
     /// primary, so this node rejects them if they come from the former primary.
     fenced_until: Hlc,
@@ -131,7 +131,11 @@ impl Shell for MockShell {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         // A request for priority expects no reply.
-        self.sent.push(Sent { to, bytes, is_answered: matches!(message, Message::RmwPriority { .. }) });
+        self.sent.push(SentMessage {
+            to,
+            bytes,
+            is_answered: matches!(message, Message::RmwPriority { .. }),
+        });
         true
     }
 
@@ -146,17 +150,17 @@ impl Shell for MockShell {
         self.responses.push(bytes);
     }
 
-    fn may_have_newer(&self, row: &Row<'_>) -> bool {
-        self.newest_value >= row.version.hlc
+    fn may_have_newer_row(&self, row: &Row<'_>) -> bool {
+        self.newest_value_hlc >= row.version.hlc
     }
 
     fn begin_rmw(&mut self, _: KeyRef<'_>, version: Version) -> bool {
-        self.newest_rmw = self.newest_rmw.max(version.hlc);
-        self.newest_in_doubt < version.hlc
+        self.newest_rmw_hlc = self.newest_rmw_hlc.max(version.hlc);
+        self.newest_in_doubt_hlc < version.hlc
     }
 
     fn mark_in_doubt(&mut self, _: KeyRef<'_>, version: Version) {
-        self.newest_in_doubt = self.newest_in_doubt.max(version.hlc);
+        self.newest_in_doubt_hlc = self.newest_in_doubt_hlc.max(version.hlc);
     }
 
     fn record_failover(&mut self, _: u64, requested_at: Hlc) {
@@ -171,7 +175,7 @@ impl Shell for MockShell {
         self.row_batch.push((ticket, Record::from_row(row)));
     }
 
-    fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
+    fn set_log_entry(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
         self.log_batch.push((ticket, key.to_vec(), value.map(<[u8]>::to_vec)));
     }
 
@@ -215,7 +219,7 @@ impl Shell for MockShell {
 
     fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
         match self.locks.entry(key_hash) {
-            Entry::Occupied(mut key) => key.get_mut().queue(lock_request, op),
+            Entry::Occupied(mut key) => key.get_mut().try_enqueue(lock_request, op),
             Entry::Vacant(vacant) => {
                 vacant.insert(LockedKey::new(lock_request));
                 LockResult::Acquired
@@ -262,9 +266,9 @@ impl Harness {
 
     /// Creates a cluster with `node_count` nodes, and chooses a key whose preference list satisfies
     /// `is_suitable`.
-    fn with_nodes(nodes: u64, is_suitable: impl Fn(&[NodeId]) -> bool) -> Harness {
+    fn with_nodes(node_count: u64, is_suitable: impl Fn(&[NodeId]) -> bool) -> Harness {
         let member = |id| RingMember::new(NodeId(id), 16);
-        let ring = Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3));
+        let ring = Arc::new(Ring::build(&(1..=node_count).map(member).collect::<Vec<_>>(), 3));
         let clock = Arc::new(HybridClock::default());
         let mut config = CoordinatorConfig::new(NodeId(1), 11);
         config.operations_max = 8;
@@ -275,12 +279,12 @@ impl Harness {
         let replicas = replicas_of(&key);
         let mut shell = MockShell { record: Some(Record::ABSENT), ..MockShell::default() };
         let now = Now { mono: MonoMicros(1_000_000), wall: WALL_CLOCK };
-        (2..=nodes).for_each(|peer| core.peer_up(&mut shell, NodeId(peer)));
+        (2..=node_count).for_each(|peer| core.peer_up(&mut shell, NodeId(peer)));
         // Pretend that the peers connected long ago, so that none of them is assumed to be waiting for hinted
         // handoff. Also pretend that this node started long ago, so that it treats a peer as down as soon as
         // the peer disconnects.
         core.env.peers.hint_holders = HintHolders::default();
-        core.env.peers.settled_at = Some(MonoMicros(0));
+        core.env.peers.liveness_known_at = Some(MonoMicros(0));
         Harness { core, shell, now, clock, key, replicas, last_tag: 0 }
     }
 
@@ -312,7 +316,7 @@ impl Harness {
     }
 
     /// Delivers an RMW that the peer `node` forwards to this node, with the request ID [`PEER_REQUEST_ID`].
-    fn forward_from(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>) {
+    fn receive_forwarded_rmw(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>) {
         self.receive_rmw(node, rmw, levels, false);
     }
 
@@ -332,8 +336,8 @@ impl Harness {
     }
 
     /// The unanswered requests to `node`, oldest first, each with its index in `sent`.
-    fn requests(&self, node: u64) -> Vec<(usize, Message<'_>)> {
-        let is_unanswered = |sent: &&Sent| sent.to == NodeId(node) && !sent.is_answered;
+    fn pending_requests(&self, node: u64) -> Vec<(usize, Message<'_>)> {
+        let is_unanswered = |sent: &&SentMessage| sent.to == NodeId(node) && !sent.is_answered;
         let sent = self.shell.sent.iter().enumerate().filter(|(_, sent)| is_unanswered(sent));
         sent.map(|(at, sent)| (at, Message::decode(&sent.bytes).unwrap())).collect()
     }
@@ -341,8 +345,8 @@ impl Harness {
     /// Answers the oldest unanswered request to `node`. The closure `reply` builds the answer from that
     /// request and its ID.
     fn reply(&mut self, node: u64, reply: impl FnOnce(&Message<'_>, RequestId) -> Message<'static>) {
-        let requests = self.requests(node);
-        let (at, message) = requests.first().expect("the node has an unanswered request");
+        let pending_requests = self.pending_requests(node);
+        let (at, message) = pending_requests.first().expect("the node has an unanswered request");
         let at = *at;
         let request = match message {
             Message::Apply { request, .. }
@@ -367,7 +371,7 @@ impl Harness {
     }
 
     /// Answers the oldest unanswered request to `node` as a replica that holds `record` would.
-    fn serve(&mut self, node: u64, record: &Record) {
+    fn reply_as_replica(&mut self, node: u64, record: &Record) {
         let record = record.clone();
         self.reply(node, |message, request| match message {
             Message::Read { .. } => Message::Found { request, record },
@@ -382,34 +386,34 @@ impl Harness {
     }
 
     /// Answers the oldest unanswered request to `node` with a storage error.
-    fn reject(&mut self, node: u64) {
+    fn reply_with_storage_error(&mut self, node: u64) {
         self.reply(node, |_, request| Message::Failed { request, reason: Reason::Storage });
     }
 
     /// Commits this node's current batch of rows and transaction log updates to the mock store. The commit
     /// succeeds if `succeeds` is set, and otherwise fails with a storage error.
-    fn commit_batch(&mut self, is_stored: bool) {
+    fn commit_batch(&mut self, succeeds: bool) {
         let row_batch = std::mem::take(&mut self.shell.row_batch);
         for (ticket, key, value) in std::mem::take(&mut self.shell.log_batch) {
             match value {
-                Some(value) if is_stored => drop(self.shell.log.insert(key, value)),
-                None if is_stored => drop(self.shell.log.remove(&key)),
+                Some(value) if succeeds => drop(self.shell.log.insert(key, value)),
+                None if succeeds => drop(self.shell.log.remove(&key)),
                 _ => {}
             }
             self.core.on_applied(
                 &mut self.shell,
                 self.now,
                 ticket,
-                is_stored.then_some(()).ok_or(Reason::Storage),
+                succeeds.then_some(()).ok_or(Reason::Storage),
             );
         }
         for (ticket, rows) in row_batch {
-            if let Some(record) = self.shell.record.as_mut().filter(|_| is_stored) {
+            if let Some(record) = self.shell.record.as_mut().filter(|_| succeeds) {
                 *record = record.merge(&rows);
             }
             let is_superseded =
-                rows.register().is_some_and(|string| string.version.hlc <= self.shell.newest_rmw);
-            if is_stored && is_superseded {
+                rows.register().is_some_and(|string| string.version.hlc <= self.shell.newest_rmw_hlc);
+            if succeeds && is_superseded {
                 self.core.on_applied_superseded(&mut self.shell, self.now, ticket);
                 continue;
             }
@@ -417,7 +421,7 @@ impl Harness {
                 &mut self.shell,
                 self.now,
                 ticket,
-                is_stored.then_some(()).ok_or(Reason::Storage),
+                succeeds.then_some(()).ok_or(Reason::Storage),
             );
         }
     }

@@ -40,14 +40,14 @@ fn rejects_transaction(harness: &mut Harness) -> bool {
 fn a_rejected_rmw_asks_for_priority_and_releases_it_even_if_it_writes_nothing() {
     let mut harness = Harness::new();
     let (tag, other) = (harness.rmw(&SET_NX, (QUORUM, QUORUM)), value(1, b"other"));
-    harness.serve(2, &other);
+    harness.reply_as_replica(2, &other);
     assert_eq!(priority_messages(&harness), []);
-    harness.serve(3, &other);
+    harness.reply_as_replica(3, &other);
     assert_eq!(priority_messages(&harness), [(2, true), (3, true)]);
-    harness.serve(2, &other);
-    harness.serve(2, &other);
+    harness.reply_as_replica(2, &other);
+    harness.reply_as_replica(2, &other);
     harness.commit_batch(true);
-    assert!(matches!(harness.outcome(tag), Outcome::Modified(_)));
+    assert!(matches!(harness.outcome(tag), Outcome::RmwDone(_)));
     assert_eq!(priority_messages(&harness), [(2, true), (3, true), (2, false), (3, false)]);
 }
 

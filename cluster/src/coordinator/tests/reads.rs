@@ -17,7 +17,7 @@ fn a_read_at_level_one_is_local_and_sends_no_message() {
     let tag = harness.read(ONE);
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
     assert!(harness.shell.sent.is_empty());
-    assert_eq!(harness.core.in_flight(), 0);
+    assert_eq!(harness.core.unfinished_operations(), 0);
 }
 
 #[test]
@@ -26,10 +26,10 @@ fn a_quorum_read_needs_one_peer_whose_digest_matches_the_local_record() {
     harness.shell.record = Some(value(1, b"v"));
     let tag = harness.read(QUORUM);
     assert_eq!(harness.shell.sent.len(), 1);
-    let other = harness.shell.sent[0].to.0;
-    assert!(matches!(harness.requests(other)[0].1, Message::Digest { .. }));
+    let peer = harness.shell.sent[0].to.0;
+    assert!(matches!(harness.pending_requests(peer)[0].1, Message::Digest { .. }));
     assert!(harness.is_pending(tag));
-    harness.serve(other, &value(1, b"v"));
+    harness.reply_as_replica(peer, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
     assert_eq!(harness.core.statistics().digest_mismatches, 0);
 }
@@ -39,17 +39,17 @@ fn a_newer_row_from_a_peer_is_stored_locally_before_the_read_returns() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"old"));
     let tag = harness.read(QUORUM);
-    let other = harness.shell.sent[0].to.0;
-    harness.serve(other, &value(2, b"new"));
-    assert!(matches!(harness.requests(other)[0].1, Message::Read { .. }));
-    harness.serve(other, &value(2, b"new"));
+    let peer = harness.shell.sent[0].to.0;
+    harness.reply_as_replica(peer, &value(2, b"new"));
+    assert!(matches!(harness.pending_requests(peer)[0].1, Message::Read { .. }));
+    harness.reply_as_replica(peer, &value(2, b"new"));
     assert!(harness.is_pending(tag));
     assert_eq!(harness.shell.row_batch[0].1, value(2, b"new"));
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"new")));
     // The third replica was not contacted, and is repaired in the background.
-    let third = if other == 2 { 3 } else { 2 };
-    let requests = harness.requests(third);
+    let third_replica = if peer == 2 { 3 } else { 2 };
+    let requests = harness.pending_requests(third_replica);
     assert!(matches!(requests[0].1, Message::Repair { request: RequestId::NONE, .. }));
     let statistics = harness.core.statistics();
     assert_eq!(
@@ -65,13 +65,13 @@ fn large_records_are_compared_by_digest_several_times_before_they_are_fetched() 
         let mut harness = Harness::new();
         harness.shell.record = Some(old);
         let tag = harness.read(QUORUM);
-        let other = harness.shell.sent[0].to.0;
-        harness.serve(other, &new);
+        let peer = harness.shell.sent[0].to.0;
+        harness.reply_as_replica(peer, &new);
         // The coordinator requests the digest again. The first few of these retries are immediate, and later
         // ones follow a pause.
-        while !harness.requests(2).is_empty() {
-            assert!(matches!(harness.requests(2)[0].1, Message::Digest { .. }));
-            harness.serve(2, &new);
+        while !harness.pending_requests(2).is_empty() {
+            assert!(matches!(harness.pending_requests(2)[0].1, Message::Digest { .. }));
+            harness.reply_as_replica(2, &new);
         }
         assert!(harness.is_pending(tag));
         if row_arrives {
@@ -80,11 +80,11 @@ fn large_records_are_compared_by_digest_several_times_before_they_are_fetched() 
             harness.advance_ms(11);
         } else {
             harness.advance_ms(11);
-            harness.serve(2, &new);
+            harness.reply_as_replica(2, &new);
             harness.advance_ms(11);
-            assert!(matches!(harness.requests(2)[0].1, Message::Read { .. }));
+            assert!(matches!(harness.pending_requests(2)[0].1, Message::Read { .. }));
         }
-        harness.serve(2, &new);
+        harness.reply_as_replica(2, &new);
         harness.commit_batch(true);
         assert_eq!(harness.outcome(tag), Outcome::Record(new));
     }
@@ -137,22 +137,22 @@ fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
     // removal, and node 2 is up to date.
     let missed_both = element(1, 1, false);
     let missed_removal = missed_both.merge(&element(2, 2, false));
-    let current = missed_removal.merge(&element(2, 3, true));
-    assert_eq!(missed_both.digest(), current.digest());
+    let up_to_date = missed_removal.merge(&element(2, 3, true));
+    assert_eq!(missed_both.digest(), up_to_date.digest());
     let mut harness = Harness::new();
     harness.shell.record = Some(missed_both);
     let tag = harness.read(ALL);
     // The read takes four round trips: it requests digests, fetches the records, reads again from the
     // replicas that lacked rows, and sends repairs.
     for _ in 0..4 {
-        for (node, record) in [(2, &current), (3, &missed_removal)] {
-            if !harness.requests(node).is_empty() {
-                harness.serve(node, record);
+        for (node, record) in [(2, &up_to_date), (3, &missed_removal)] {
+            if !harness.pending_requests(node).is_empty() {
+                harness.reply_as_replica(node, record);
             }
         }
     }
     harness.commit_batch(true);
-    assert_eq!(harness.outcome(tag), Outcome::Record(current));
+    assert_eq!(harness.outcome(tag), Outcome::Record(up_to_date));
 }
 
 #[test]
@@ -160,14 +160,14 @@ fn a_stale_replica_is_repaired_before_the_read_returns() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(2, b"new"));
     let tag = harness.read(QUORUM);
-    let other = harness.shell.sent[0].to.0;
-    harness.serve(other, &Record::ABSENT);
-    harness.serve(other, &Record::ABSENT);
+    let peer = harness.shell.sent[0].to.0;
+    harness.reply_as_replica(peer, &Record::ABSENT);
+    harness.reply_as_replica(peer, &Record::ABSENT);
     assert!(harness.is_pending(tag));
-    let requests = harness.requests(other);
+    let requests = harness.pending_requests(peer);
     let Message::Repair { record, .. } = &requests[0].1 else { panic!("not a repair: {requests:?}") };
     assert_eq!(*record, value(2, b"new"));
-    harness.serve(other, &Record::ABSENT);
+    harness.reply_as_replica(peer, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"new")));
 }
 
@@ -176,14 +176,14 @@ fn if_a_replica_dies_during_read_repair_another_replica_is_repaired_instead() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(2, b"new"));
     let tag = harness.read(QUORUM);
-    let other = harness.shell.sent[0].to.0;
-    let third = if other == 2 { 3 } else { 2 };
-    harness.serve(other, &Record::ABSENT);
-    harness.serve(other, &Record::ABSENT);
-    harness.shell.sent.retain(|sent| sent.to != NodeId(third));
-    harness.disconnect(other);
+    let peer = harness.shell.sent[0].to.0;
+    let third_replica = if peer == 2 { 3 } else { 2 };
+    harness.reply_as_replica(peer, &Record::ABSENT);
+    harness.reply_as_replica(peer, &Record::ABSENT);
+    harness.shell.sent.retain(|sent| sent.to != NodeId(third_replica));
+    harness.disconnect(peer);
     assert!(harness.is_pending(tag));
-    harness.serve(third, &Record::ABSENT);
+    harness.reply_as_replica(third_replica, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"new")));
 }
 
@@ -192,15 +192,15 @@ fn a_slow_read_is_hedged_to_another_replica() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     let tag = harness.read(QUORUM);
-    let first = harness.shell.sent[0].to.0;
-    let third = if first == 2 { 3 } else { 2 };
+    let first_peer = harness.shell.sent[0].to.0;
+    let third_replica = if first_peer == 2 { 3 } else { 2 };
     harness.advance_ms(49);
-    assert!(harness.requests(third).is_empty());
+    assert!(harness.pending_requests(third_replica).is_empty());
     harness.advance_ms(1);
     assert_eq!(harness.core.statistics().speculative_retries, 1);
-    harness.serve(third, &value(1, b"v"));
+    harness.reply_as_replica(third_replica, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
-    harness.serve(first, &value(7, b"late"));
+    harness.reply_as_replica(first_peer, &value(7, b"late"));
     assert_eq!(harness.shell.finished.len(), 1);
 }
 
@@ -212,7 +212,7 @@ fn the_hedge_delay_adapts_to_the_latency_of_peers() {
         harness.read(QUORUM);
         harness.now.mono.0 += 300;
         let peer = harness.shell.sent.last().unwrap().to.0;
-        harness.serve(peer, &value(1, b"v"));
+        harness.reply_as_replica(peer, &value(1, b"v"));
     }
     assert!((300..400).contains(&harness.core.env.latency.p99().unwrap()));
     harness.read(QUORUM);
@@ -225,10 +225,10 @@ fn a_read_immediately_replaces_a_failed_replica_and_fails_if_no_replica_is_left(
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     let tag = harness.read(QUORUM);
-    let first = harness.shell.sent[0].to.0;
-    let third = if first == 2 { 3 } else { 2 };
-    harness.disconnect(first);
-    harness.reject(third);
+    let first_peer = harness.shell.sent[0].to.0;
+    let third_replica = if first_peer == 2 { 3 } else { 2 };
+    harness.disconnect(first_peer);
+    harness.reply_with_storage_error(third_replica);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
 }
 
@@ -238,10 +238,10 @@ fn a_read_on_a_non_replica_requests_one_record_and_one_digest() {
     let tag = harness.read(QUORUM);
     let replicas = harness.replicas.clone();
     let (first, second) = (replicas[0].0, replicas[1].0);
-    assert!(matches!(harness.requests(first)[0].1, Message::Read { .. }));
-    assert!(matches!(harness.requests(second)[0].1, Message::Digest { .. }));
-    harness.serve(second, &value(1, b"v"));
-    harness.serve(first, &value(1, b"v"));
+    assert!(matches!(harness.pending_requests(first)[0].1, Message::Read { .. }));
+    assert!(matches!(harness.pending_requests(second)[0].1, Message::Digest { .. }));
+    harness.reply_as_replica(second, &value(1, b"v"));
+    harness.reply_as_replica(first, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
 }
 
@@ -250,10 +250,10 @@ fn if_the_replica_asked_for_the_record_is_slow_another_replica_is_asked() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     let tag = harness.read(QUORUM);
     let replicas = harness.replicas.clone();
-    harness.serve(replicas[1].0, &value(1, b"v"));
+    harness.reply_as_replica(replicas[1].0, &value(1, b"v"));
     harness.advance_ms(50);
-    assert!(matches!(harness.requests(replicas[2].0)[0].1, Message::Read { .. }));
-    harness.serve(replicas[2].0, &value(1, b"v"));
+    assert!(matches!(harness.pending_requests(replicas[2].0)[0].1, Message::Read { .. }));
+    harness.reply_as_replica(replicas[2].0, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
 }
 
@@ -266,8 +266,8 @@ fn a_read_at_level_one_waits_for_the_local_disk_and_asks_a_peer_if_the_disk_read
     harness.core.on_local_record(&mut harness.shell, harness.now, tickets[0], Some(value(1, b"v")));
     assert_eq!(harness.outcome(first), Outcome::Record(value(1, b"v")));
     harness.core.on_local_record(&mut harness.shell, harness.now, tickets[1], None);
-    let other = harness.shell.sent[0].to.0;
-    harness.serve(other, &value(2, b"w"));
+    let peer = harness.shell.sent[0].to.0;
+    harness.reply_as_replica(peer, &value(2, b"w"));
     assert_eq!(harness.outcome(second), Outcome::Record(value(2, b"w")));
 }
 
@@ -277,9 +277,9 @@ fn only_one_peer_is_asked_for_the_record_if_the_digests_agree_before_the_local_r
     harness.shell.record = None;
     let tag = harness.read(QUORUM);
     harness.advance_ms(100);
-    harness.serve(2, &value(1, b"v"));
-    harness.serve(3, &value(1, b"v"));
-    let record_requests = [2, 3].map(|node| harness.requests(node).len());
+    harness.reply_as_replica(2, &value(1, b"v"));
+    harness.reply_as_replica(3, &value(1, b"v"));
+    let record_requests = [2, 3].map(|node| harness.pending_requests(node).len());
     assert_eq!(record_requests.iter().sum::<usize>(), 1, "{record_requests:?}");
     let ticket = harness.shell.disk_reads.remove(0);
     harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(value(1, b"v")));
@@ -291,12 +291,12 @@ fn a_read_at_level_all_waits_until_every_replica_has_been_repaired() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     let tag = harness.read(ALL);
-    harness.serve(2, &value(1, b"v"));
-    harness.serve(3, &value(2, b"w"));
-    harness.serve(3, &value(2, b"w"));
+    harness.reply_as_replica(2, &value(1, b"v"));
+    harness.reply_as_replica(3, &value(2, b"w"));
+    harness.reply_as_replica(3, &value(2, b"w"));
     harness.commit_batch(true);
     assert!(harness.is_pending(tag));
-    harness.serve(2, &value(1, b"v"));
+    harness.reply_as_replica(2, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"w")));
 }
 
@@ -304,11 +304,11 @@ fn a_read_at_level_all_waits_until_every_replica_has_been_repaired() {
 fn an_unresponsive_replica_does_not_increase_the_hedge_delay() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
-    let (unresponsive, other) = (harness.replicas[1].0, harness.replicas[2].0);
+    let (unresponsive_peer, responsive_peer) = (harness.replicas[1].0, harness.replicas[2].0);
     for _ in 0..200 {
         let tag = harness.read(QUORUM);
         harness.advance_ms(1);
-        harness.serve(unresponsive, &value(1, b"v"));
+        harness.reply_as_replica(unresponsive_peer, &value(1, b"v"));
         assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
     }
     // From here on, `unresponsive_peer` no longer replies. Every read is hedged to `responsive_peer` within 3
@@ -316,7 +316,7 @@ fn an_unresponsive_replica_does_not_increase_the_hedge_delay() {
     for _ in 0..1_000 {
         let tag = harness.read(QUORUM);
         harness.advance_ms(3);
-        harness.serve(other, &value(1, b"v"));
+        harness.reply_as_replica(responsive_peer, &value(1, b"v"));
         assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
     }
 }
@@ -328,7 +328,7 @@ fn a_read_times_out_at_its_deadline() {
     assert!(harness.core.next_deadline().is_some());
     harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
-    assert_eq!(harness.core.in_flight(), 0);
+    assert_eq!(harness.core.unfinished_operations(), 0);
 }
 
 #[test]
@@ -345,15 +345,15 @@ fn inspect_replicas_reports_the_record_of_each_replica() {
     harness.shell.record = Some(value(1, b"v"));
     harness.disconnect(3);
     let tag = harness.tag();
-    let name = harness.key.clone();
-    harness.core.inspect_replicas(&mut harness.shell, harness.now, tag, KeyRef::new(0, name.as_bytes()));
-    harness.serve(2, &value(2, b"w"));
+    let key_name = harness.key.clone();
+    harness.core.inspect_replicas(&mut harness.shell, harness.now, tag, KeyRef::new(0, key_name.as_bytes()));
+    harness.reply_as_replica(2, &value(2, b"w"));
     let Outcome::Replicas(replicas) = harness.outcome(tag) else { panic!("unexpected outcome") };
     let state_of = |node| replicas.iter().find(|(id, _)| *id == NodeId(node)).unwrap().1.clone();
     assert_eq!(state_of(1), ReplicaState::Record(value(1, b"v")));
     assert_eq!(state_of(2), ReplicaState::Record(value(2, b"w")));
     assert_eq!(state_of(3), ReplicaState::Unresponsive);
-    assert!(harness.shell.row_batch.is_empty() && harness.requests(2).is_empty());
+    assert!(harness.shell.row_batch.is_empty() && harness.pending_requests(2).is_empty());
 }
 
 #[test]
@@ -363,41 +363,44 @@ fn a_duplicate_digest_reply_is_not_mistaken_for_the_requested_record() {
     let newer = value(2, b"new");
     let tag = harness.read(QUORUM);
     let peer = harness.shell.sent[0].to;
-    let Message::Digest { request, .. } = harness.requests(peer.0)[0].1 else {
+    let Message::Digest { request, .. } = harness.pending_requests(peer.0)[0].1 else {
         panic!("expected a digest request")
     };
-    harness.serve(peer.0, &newer);
+    harness.reply_as_replica(peer.0, &newer);
     let duplicate = Message::DigestReply { request, digest: newer.digest() };
     harness.core.receive(&mut harness.shell, harness.now, peer, LINK, duplicate);
-    harness.serve(peer.0, &newer);
+    harness.reply_as_replica(peer.0, &newer);
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Record(newer));
 }
 
 #[test]
 fn non_replica_coordinators_spread_their_reads_over_all_replicas() {
-    let mut read_from = BTreeMap::new();
+    let mut reads_by_replica = BTreeMap::new();
     for actor in 0..24 {
         let mut harness = Harness::with_nodes(5, |replicas| !replicas.contains(&NodeId(1)));
         harness.core.env.config.actor = crate::actor::Actor::new(actor);
         harness.read(QUORUM);
         assert_eq!(harness.shell.sent.len(), 2);
-        assert!(matches!(harness.requests(harness.shell.sent[0].to.0)[0].1, Message::Read { .. }));
-        *read_from.entry(harness.shell.sent[0].to).or_insert(0) += 1;
+        assert!(matches!(harness.pending_requests(harness.shell.sent[0].to.0)[0].1, Message::Read { .. }));
+        *reads_by_replica.entry(harness.shell.sent[0].to).or_insert(0) += 1;
     }
-    assert!(read_from.len() == 3 && read_from.values().all(|reads| *reads >= 6), "{read_from:?}");
+    assert!(
+        reads_by_replica.len() == 3 && reads_by_replica.values().all(|reads| *reads >= 6),
+        "{reads_by_replica:?}"
+    );
 }
 
 /// Runs a read at QUORUM, during which the local record changes from `local_before` to `local_after`. The
 /// other replica in the quorum holds `peer_record` throughout.
-fn read_during_writes(before: Record, after: Record, lagging: &Record) -> Outcome {
+fn read_during_writes(local_before: Record, local_after: Record, peer_record: &Record) -> Outcome {
     let mut harness = Harness::new();
-    harness.shell.record = Some(before);
+    harness.shell.record = Some(local_before);
     let tag = harness.read(QUORUM);
-    let other = harness.shell.sent[0].to.0;
-    harness.shell.record = Some(after);
+    let peer = harness.shell.sent[0].to.0;
+    harness.shell.record = Some(local_after);
     for _round in 0..3 {
-        harness.serve(other, lagging);
+        harness.reply_as_replica(peer, peer_record);
     }
     harness.outcome(tag)
 }
@@ -406,11 +409,15 @@ fn read_during_writes(before: Record, after: Record, lagging: &Record) -> Outcom
 fn a_read_does_not_return_an_increment_without_the_value_to_which_it_was_added() {
     // `new_increment` was added to the string value with version 3. The peer has that increment, but not that
     // value. During the read, this node receives either the value or a newer one that replaces it.
-    let (old, new) = (counter(7, 2, version(1), 2), counter(7, 4, version(3), 1));
-    let (before, lagging) = (value(1, b"55").merge(&old), value(1, b"55").merge(&new));
+    let (old_increment, new_increment) = (counter(7, 2, version(1), 2), counter(7, 4, version(3), 1));
+    let (local_before, peer_record) =
+        (value(1, b"55").merge(&old_increment), value(1, b"55").merge(&new_increment));
     for register in [value(3, b"58"), value(5, b"60")] {
-        let after = register.merge(&new);
-        assert_eq!(read_during_writes(before.clone(), after.clone(), &lagging), Outcome::Record(after));
+        let local_after = register.merge(&new_increment);
+        assert_eq!(
+            read_during_writes(local_before.clone(), local_after.clone(), &peer_record),
+            Outcome::Record(local_after)
+        );
     }
 }
 
@@ -439,8 +446,8 @@ fn large_records_are_fetched_once_their_digests_stop_changing_even_if_the_replyi
     for node in [2, 3, 2] {
         harness.advance_ms(11);
         // The node answers the current request, and all earlier ones that it has not answered yet.
-        for _ in 0..harness.requests(node).len() {
-            harness.serve(node, &value(2, &[2; 99_999]));
+        for _ in 0..harness.pending_requests(node).len() {
+            harness.reply_as_replica(node, &value(2, &[2; 99_999]));
         }
     }
     assert!(harness.core.statistics().digest_mismatches > 0);

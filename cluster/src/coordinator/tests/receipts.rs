@@ -25,7 +25,7 @@ impl Harness {
     #[track_caller]
     pub(super) fn ack_state(&self, tag: Tag) -> (u8, bool) {
         let receipt = self.core.refresh_receipt(self.receipt(tag).expect("a write has a receipt"));
-        (receipt.acked, receipt.pending.is_none())
+        (receipt.ack_count, receipt.pending_entries.is_none())
     }
 
     /// Delivers `node`'s acknowledgment of the oldest row that it was sent and has not acknowledged yet.
@@ -43,7 +43,7 @@ impl Harness {
     fn reply_as_participant(&mut self, node: u64) {
         let is_request =
             |message: &Message<'_>| matches!(message, Message::Prepare { .. } | Message::Paxos { .. });
-        while self.requests(node).first().is_some_and(|(_, message)| is_request(message)) {
+        while self.pending_requests(node).first().is_some_and(|(_, message)| is_request(message)) {
             self.reply(node, |message, request| match message {
                 Message::Prepare { .. } => Message::Prepared { request },
                 _ => Message::Voted { request, reply: COMMITTED },
@@ -103,33 +103,37 @@ fn the_commands_of_a_group_commit_share_one_ack_count() {
 #[test]
 fn a_primary_sends_the_receipt_with_its_reply() {
     let mut harness = Harness::new();
-    harness.forward_from(2, INCREMENT, (QUORUM, QUORUM));
+    harness.receive_forwarded_rmw(2, INCREMENT, (QUORUM, QUORUM));
     harness.acknowledge_row(2);
     harness.commit_batch(true);
     let [Message::RmwResult { receipt: Some(receipt), .. }] = harness.responses()[..] else {
         panic!("{:?}", harness.responses());
     };
-    assert_eq!(receipt.acked, 2);
+    assert_eq!(receipt.ack_count, 2);
     harness.acknowledge_row(3);
     assert_eq!(harness.core.refresh_receipt(receipt), Receipt::finalized(3));
 
     // A receipt whose count is not final refers to a *ledger*, the table in which the process that issued the
     // receipt counts acknowledgments. A receipt that was issued before a restart refers to another ledger, so
     // its count can no longer rise.
-    let range = receipt.pending.unwrap();
-    let ledger = LedgerId { process: range.ledger.process + 1, ..range.ledger };
-    let before_restart = Receipt { pending: Some(LedgerRange { ledger, ..range }), ..receipt };
+    let range = receipt.pending_entries.unwrap();
+    let ledger = LedgerId { process_id: range.ledger.process_id + 1, ..range.ledger };
+    let before_restart = Receipt { pending_entries: Some(LedgerRange { ledger, ..range }), ..receipt };
     assert_eq!(harness.core.refresh_receipt(before_restart), Receipt::finalized(2));
 }
 
 #[test]
 fn a_forwarded_write_has_the_receipt_of_its_primary_or_an_unknown_count_if_the_reply_is_lost() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2));
-    let (answered, lost) = (harness.rmw(&INCREMENT, (ONE, ONE)), harness.rmw(&INCREMENT, (ONE, ONE)));
+    let (answered_write, unanswered_write) =
+        (harness.rmw(&INCREMENT, (ONE, ONE)), harness.rmw(&INCREMENT, (ONE, ONE)));
     let (result, receipt) = (Ok(RmwReply::Integer(1)), Some(Receipt::finalized(2)));
     harness.reply(2, |_, request| Message::RmwResult { request, receipt, result });
     harness.disconnect(2);
-    assert_eq!((harness.receipt(answered), harness.receipt(lost)), (receipt, Some(Receipt::UNKNOWN)));
+    assert_eq!(
+        (harness.receipt(answered_write), harness.receipt(unanswered_write)),
+        (receipt, Some(Receipt::UNKNOWN))
+    );
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::message::{Levels, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::rmw::Rmw;
-use crate::tombstone_gc::retention::RowHolder;
+use crate::tombstone_gc::retention::NodeAndActor;
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
 use crate::transaction::{Intent, TransactionId};
 
@@ -46,12 +46,12 @@ impl Harness {
     /// Runs a recovery in which this node and node 3 reach `decision`. `earlier_vote` is the vote, if any,
     /// that node 3 reports in Paxos phase 1.
     #[track_caller]
-    fn decide_with_node_3(&mut self, accepted: Option<Vote>, decision: Decision) {
+    fn decide_with_node_3(&mut self, earlier_vote: Option<Vote>, decision: Decision) {
         self.commit_batch(true);
         self.reply_to_paxos(
             3,
             PaxosRequest::Promise(FIRST_BALLOT),
-            PaxosReply::Promised { ballot: FIRST_BALLOT, accepted },
+            PaxosReply::Promised { ballot: FIRST_BALLOT, accepted: earlier_vote },
         );
         self.commit_batch(true);
         self.reply_to_paxos(
@@ -64,21 +64,21 @@ impl Harness {
     }
 
     /// Whether the row of the transaction is in the local store.
-    fn has_applied(&self) -> bool {
+    fn has_applied_transaction(&self) -> bool {
         self.shell.record != Some(Record::ABSENT)
     }
 
     /// Delivers node 3's request to read the harness's key at `level`. Returns the replies that this node has
     /// sent immediately.
-    fn read_for_peer(&mut self, level: impl Into<Level>) -> Vec<Message<'_>> {
+    fn receive_peer_read(&mut self, level: impl Into<Level>) -> Vec<Message<'_>> {
         self.shell.responses.clear();
-        let name = self.key.clone();
+        let key_name = self.key.clone();
         self.receive_from(
             3,
             Message::Read {
                 request: RequestId(8),
                 level: level.into(),
-                key: KeyRef::new(0, name.as_bytes()),
+                key: KeyRef::new(0, key_name.as_bytes()),
             },
         );
         self.responses()
@@ -87,20 +87,20 @@ impl Harness {
 
 #[test]
 fn a_participant_recovers_a_transaction_as_soon_as_its_coordinator_dies() {
-    for (accepted, decision) in [(None, Decision::Abort), (Some(COORDINATOR_VOTE), Decision::Commit)] {
+    for (earlier_vote, decision) in [(None, Decision::Abort), (Some(COORDINATOR_VOTE), Decision::Commit)] {
         let mut harness = prepared_harness();
         harness.disconnect(2);
         harness.advance_ms(1);
-        harness.decide_with_node_3(accepted, decision);
-        assert_eq!(harness.has_applied(), decision == Decision::Commit);
+        harness.decide_with_node_3(earlier_vote, decision);
+        assert_eq!(harness.has_applied_transaction(), decision == Decision::Commit);
         assert!(harness.shell.locks.is_empty());
         // A node that commits a transaction during a recovery stores a hint for each of the two other
         // replicas.
-        assert_eq!(harness.shell.hints.len(), if harness.has_applied() { 2 } else { 0 });
+        assert_eq!(harness.shell.hints.len(), if harness.has_applied_transaction() { 2 } else { 0 });
 
         harness.advance_ms(10_000);
         assert!(
-            harness.requests(3).is_empty() && !harness.shell.log.is_empty(),
+            harness.pending_requests(3).is_empty() && !harness.shell.log.is_empty(),
             "the decision must stay in the log, because node 2 has not learned it yet"
         );
         harness.core.peer_up(&mut harness.shell, NodeId(2));
@@ -108,7 +108,7 @@ fn a_participant_recovers_a_transaction_as_soon_as_its_coordinator_dies() {
         for node in [2, 3] {
             harness.reply_to_paxos(node, PaxosRequest::Decide(decision), PaxosReply::Decided(decision));
         }
-        harness.assert_clean();
+        harness.assert_no_transaction_state();
     }
 }
 
@@ -126,7 +126,8 @@ fn a_decision_to_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_pr
     harness.receive_from(9, Message::Prepare { request: RequestId(5), bytes: &bytes });
     harness.commit_batch(true);
     harness.advance_ms(20);
-    let (step, aborted) = (PaxosRequest::Decide(Decision::Abort), PaxosReply::Decided(Decision::Abort));
+    let (abort_request, aborted_reply) =
+        (PaxosRequest::Decide(Decision::Abort), PaxosReply::Decided(Decision::Abort));
     harness.reply_to_paxos(
         2,
         PaxosRequest::Promise(FIRST_BALLOT),
@@ -145,13 +146,13 @@ fn a_decision_to_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_pr
         PaxosRequest::Promise(FIRST_BALLOT),
         PaxosReply::Promised { ballot: FIRST_BALLOT, accepted: None },
     );
-    [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, step, aborted));
+    [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, abort_request, aborted_reply));
     harness.advance_ms(10_000);
     harness.commit_batch(true);
     assert!(!harness.shell.log.is_empty(), "the decision must stay in the log: node 9 has not learned it");
     harness.advance_ms(30_000);
-    [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, step, aborted));
-    harness.assert_clean();
+    [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, abort_request, aborted_reply));
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -160,8 +161,8 @@ fn a_coordinator_that_was_paused_beyond_its_timeout_does_not_propose_to_commit()
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.now.mono = harness.now.mono + std::time::Duration::from_secs(60);
     harness.reply_prepared(2);
-    // `Stale` means that the transaction was aborted without effect.
-    assert!(matches!(harness.outcome(tag), Outcome::Stale { .. }));
+    // `Aborted` means that the transaction was aborted without effect.
+    assert!(matches!(harness.outcome(tag), Outcome::Aborted { .. }));
 }
 
 #[test]
@@ -178,7 +179,7 @@ fn neither_a_restart_nor_a_timeout_removes_an_intent() {
     assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::InDoubt));
     harness.advance_ms(20);
     harness.decide_with_node_3(Some(COORDINATOR_VOTE), Decision::Commit);
-    assert!(harness.has_applied());
+    assert!(harness.has_applied_transaction());
 }
 
 #[test]
@@ -191,11 +192,11 @@ fn promises_and_votes_survive_a_restart() {
     harness.commit_batch(true);
     let mut harness = harness.restarted();
     harness.receive_paxos(2, 5, PaxosRequest::Promise(Ballot { round: 3, node: 2 }));
-    assert_eq!(harness.last_vote(), PaxosReply::Rejected(ballot));
+    assert_eq!(harness.last_paxos_reply(), PaxosReply::Rejected(ballot));
     let ballot = ballot.next(2);
     harness.receive_paxos(2, 5, PaxosRequest::Promise(ballot));
     harness.commit_batch(true);
-    assert_eq!(harness.last_vote(), PaxosReply::Promised { ballot, accepted: Some(COORDINATOR_VOTE) });
+    assert_eq!(harness.last_paxos_reply(), PaxosReply::Promised { ballot, accepted: Some(COORDINATOR_VOTE) });
 }
 
 #[test]
@@ -208,8 +209,8 @@ fn a_partially_written_intent_is_deleted_after_a_restart() {
     harness.shell.log_batch.pop();
     harness.commit_batch(true);
     let mut harness = harness.restarted();
-    assert_eq!(harness.read_for_peer(QUORUM).len(), 1);
-    harness.assert_clean();
+    assert_eq!(harness.receive_peer_read(QUORUM).len(), 1);
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -217,7 +218,7 @@ fn an_acceptor_that_may_have_lost_its_votes_abstains() {
     let mut harness = Harness::new();
     harness.shell.has_lost_rows = true;
     harness.receive_paxos(3, 5, PaxosRequest::Promise(Ballot { round: 1, node: 3 }));
-    assert_eq!(harness.last_vote(), PaxosReply::Abstained);
+    assert_eq!(harness.last_paxos_reply(), PaxosReply::Abstained);
 }
 
 #[test]
@@ -256,7 +257,7 @@ fn the_decision_is_kept_for_a_participant_that_disconnects_after_it_has_prepared
     harness.reply_to_paxos(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
-    assert!(harness.requests(2).is_empty() && !harness.core.env.config.transactions.is_empty());
+    assert!(harness.pending_requests(2).is_empty() && !harness.core.env.config.transactions.is_empty());
 }
 
 #[test]
@@ -269,30 +270,33 @@ fn a_coordinator_that_loses_its_peers_after_it_has_voted_keeps_the_intent() {
     harness.disconnect(2);
     harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
-    assert!(!harness.has_applied() && harness.shell.log.len() == 2);
+    assert!(!harness.has_applied_transaction() && harness.shell.log.len() == 2);
 }
 
 #[test]
 fn a_coordinator_does_not_vote_after_its_node_has_acknowledged_an_abort() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
-    let Message::Prepare { bytes, .. } = harness.requests(2)[0].1 else { panic!("not a `Prepare`") };
+    let Message::Prepare { bytes, .. } = harness.pending_requests(2)[0].1 else { panic!("not a `Prepare`") };
     let transaction = crate::transaction::Intent::decode(bytes).unwrap().id;
-    let step = PaxosRequest::Decide(Decision::Abort);
-    harness.receive_from(2, Message::Paxos { request: RequestId(9), transaction, step, members: None });
+    let abort_request = PaxosRequest::Decide(Decision::Abort);
+    harness.receive_from(
+        2,
+        Message::Paxos { request: RequestId(9), transaction, step: abort_request, members: None },
+    );
     harness.commit_batch(true);
     harness.receive_from(2, Message::Forget { transaction });
     harness.reply_prepared(2);
     harness.commit_transaction(vec![], Some(harness.expect_stale(tag)));
-    assert!(!harness.has_applied());
-    harness.assert_clean();
+    assert!(!harness.has_applied_transaction());
+    harness.assert_no_transaction_state();
 }
 
 #[test]
 fn a_quorum_read_waits_for_a_prepared_transaction_but_a_read_at_level_one_does_not() {
     let mut harness = prepared_harness();
-    assert_eq!(harness.read_for_peer(ONE).len(), 1);
-    assert!(harness.read_for_peer(QUORUM).is_empty());
+    assert_eq!(harness.receive_peer_read(ONE).len(), 1);
+    assert!(harness.receive_peer_read(QUORUM).is_empty());
     harness.receive_paxos(2, 5, PaxosRequest::Decide(Decision::Commit));
     harness.commit_batch(true);
     assert!(matches!(&harness.responses()[1], Message::Found { record, .. } if !record.is_absent()));
@@ -302,7 +306,7 @@ fn a_quorum_read_waits_for_a_prepared_transaction_but_a_read_at_level_one_does_n
 fn without_fallbacks_both_strict_and_sloppy_reads_fail_if_a_transaction_on_the_key_is_in_doubt() {
     for level in [Level::strict(QUORUM), QUORUM.into()] {
         let mut harness = prepared_harness();
-        harness.read_for_peer(level);
+        harness.receive_peer_read(level);
         harness.advance_ms(1_250);
         assert_eq!(harness.responses(), [Message::Failed { request: RequestId(8), reason: Reason::InDoubt }]);
     }
@@ -318,7 +322,10 @@ fn a_participant_postpones_the_recovery_of_a_large_transaction_even_if_its_own_i
     harness.receive_from(2, Message::Prepare { request: RequestId(5), bytes: &intent.encode() });
     harness.commit_batch(true);
     harness.advance_ms(5_000);
-    assert!(harness.requests(3).is_empty() && harness.shell.log_batch.is_empty(), "no recovery has begun");
+    assert!(
+        harness.pending_requests(3).is_empty() && harness.shell.log_batch.is_empty(),
+        "no recovery has begun"
+    );
 }
 
 #[test]
@@ -367,13 +374,13 @@ fn a_node_that_leaves_its_cluster_applies_committed_intents_and_discards_undecid
 #[test]
 fn tombstone_gc_keeps_tombstones_that_are_newer_than_the_rows_of_an_intent() {
     let (harness, store) = (prepared_harness(), Store::in_memory());
-    let local_node = RowHolder { node: NodeId(1), actor: Actor::new(11) };
+    let local_node = NodeAndActor { node: NodeId(1), actor: Actor::new(11) };
     let oldest_retained = || {
         let (ring, clock) = (harness.core.env.ring.clone(), Hlc(u64::MAX));
         match (StorageJob::ComputeRetentionFloor {
             ring,
             holder: local_node.clone(),
-            clock,
+            hlc: clock,
             delete_before: Hlc::ZERO,
         })
         .run(&store)

@@ -14,14 +14,14 @@ use crate::rmw::RmwReply;
 
 /// The mode and the row version of the only unanswered request to node 2, which must be a CAS.
 fn pending_cas(harness: &Harness) -> (CasMode, Version) {
-    match harness.requests(2)[..] {
+    match harness.pending_requests(2)[..] {
         [(_, Message::Cas { mode, row, .. })] => (mode, row.version),
         ref other => panic!("{other:?}"),
     }
 }
 
 /// Delivers node 2's reply that rejects the pending CAS with a conflict.
-fn reject(harness: &mut Harness) {
+fn reply_with_conflict(harness: &mut Harness) {
     harness.reply(2, |_, request| Message::Conflict { request });
 }
 
@@ -30,7 +30,7 @@ fn reject(harness: &mut Harness) {
 fn start_in_doubt_cas(harness: &mut Harness) -> (Tag, Version) {
     let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
     let (_, version) = pending_cas(harness);
-    reject(harness);
+    reply_with_conflict(harness);
     harness.disconnect(3);
     (tag, version)
 }
@@ -47,12 +47,12 @@ fn the_same_row_is_proposed_again_before_any_other_write() {
     let (tag, version) = start_in_doubt_cas(&mut harness);
     assert!(harness.shell.locks.is_empty(), "holding the lock could cause a deadlock with a transaction");
     assert_eq!(write_conflict(&harness), Some(Reason::Busy));
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(pending_cas(&harness), (CasMode::Resolve, version));
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(write_conflict(&harness), Some(Reason::Busy), "this node has not stored the row yet");
     harness.commit_batch(true);
-    assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Done));
+    assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Done));
     assert_eq!(write_conflict(&harness), None);
 }
 
@@ -60,12 +60,12 @@ fn the_same_row_is_proposed_again_before_any_other_write() {
 fn the_outcome_remains_unknown_if_the_key_has_changed() {
     let mut harness = Harness::new();
     let (tag, _) = start_in_doubt_cas(&mut harness);
-    let other = value(1, b"other");
-    harness.serve(2, &other);
-    harness.serve(2, &other);
+    let changed_record = value(1, b"other");
+    harness.reply_as_replica(2, &changed_record);
+    harness.reply_as_replica(2, &changed_record);
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
-    assert_eq!((&harness.shell.record, write_conflict(&harness)), (&Some(other), None));
+    assert_eq!((&harness.shell.record, write_conflict(&harness)), (&Some(changed_record), None));
 }
 
 #[test]
@@ -82,8 +82,8 @@ fn the_row_is_proposed_again_only_a_limited_number_of_times() {
     let (tag, _) = start_in_doubt_cas(&mut harness);
     for _ in 0..3 {
         assert!(harness.is_pending(tag));
-        harness.serve(2, &Record::ABSENT);
-        reject(&mut harness);
+        harness.reply_as_replica(2, &Record::ABSENT);
+        reply_with_conflict(&mut harness);
     }
     assert_eq!((harness.outcome(tag), write_conflict(&harness)), (timeout(2, 0), None));
     assert!(harness.shell.row_batch.is_empty());

@@ -24,7 +24,7 @@ pub(super) const SET_NX: Rmw<'static> = Rmw::Set {
 const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
 
 fn is_forwarded_to(harness: &Harness, node: u64) -> bool {
-    matches!(harness.requests(node).first(), Some((_, Message::Rmw { .. })))
+    matches!(harness.pending_requests(node).first(), Some((_, Message::Rmw { .. })))
 }
 
 #[test]
@@ -32,32 +32,32 @@ fn the_primary_stores_a_row_only_after_another_replica_has_accepted_it() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&SET_NX, LEVELS);
     assert!(harness.shell.row_batch.is_empty(), "no other replica has accepted the row yet");
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(harness.shell.row_batch.len(), 1);
     assert!(harness.is_pending(tag) && !harness.shell.locks.is_empty());
     harness.commit_batch(true);
-    assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Done));
+    assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Done));
     assert!(harness.shell.locks.is_empty());
     // A replica that reports a conflict still receives the row.
-    harness.serve(3, &value(1, b"other"));
-    assert!(matches!(harness.requests(3)[..], [(_, Message::Apply { .. })]));
+    harness.reply_as_replica(3, &value(1, b"other"));
+    assert!(matches!(harness.pending_requests(3)[..], [(_, Message::Apply { .. })]));
 }
 
 #[test]
 fn a_cas_that_all_other_replicas_reject_is_retried_after_a_quorum_read() {
     let mut harness = Harness::new();
-    let (theirs, tag) = (value(5, b"theirs"), harness.rmw(&APPEND, LEVELS));
-    harness.serve(2, &theirs);
-    harness.serve(3, &theirs);
+    let (peer_record, tag) = (value(5, b"theirs"), harness.rmw(&APPEND, LEVELS));
+    harness.reply_as_replica(2, &peer_record);
+    harness.reply_as_replica(3, &peer_record);
     assert!(
         harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty(),
         "the key is unlocked during the read"
     );
-    let peer = if harness.requests(2).is_empty() { 3 } else { 2 };
-    harness.serve(peer, &theirs);
-    harness.serve(peer, &theirs);
+    let peer = if harness.pending_requests(2).is_empty() { 3 } else { 2 };
+    harness.reply_as_replica(peer, &peer_record);
+    harness.reply_as_replica(peer, &peer_record);
     harness.commit_batch(true);
-    let has_sent_cas = |harness: &Harness| match harness.requests(peer)[..] {
+    let has_sent_cas = |harness: &Harness| match harness.pending_requests(peer)[..] {
         [(_, Message::Cas { row, .. })] => row.body == Body::string(b"theirs!", Some(StringEncoding::Raw)),
         ref other => panic!("{other:?}"),
     };
@@ -82,30 +82,30 @@ fn an_rmw_that_changes_nothing_reads_at_its_consistency_level_and_writes_no_row(
     let tag = harness.rmw(&SET_NX, LEVELS);
     assert!(harness.is_pending(tag));
     let peer = harness.shell.sent[0].to.0;
-    harness.serve(peer, &value(1, b"theirs"));
-    assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Nil));
+    harness.reply_as_replica(peer, &value(1, b"theirs"));
+    assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Nil));
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 }
 
 #[test]
 fn an_rmw_writes_a_newer_version_even_if_the_stored_version_is_in_the_future() {
     let mut harness = Harness::new();
-    let future = value((super::WALL_CLOCK.0 + 3_600_000) << 16, b"future");
-    harness.shell.record = Some(future.clone());
+    let future_record = value((super::WALL_CLOCK.0 + 3_600_000) << 16, b"future");
+    harness.shell.record = Some(future_record.clone());
     harness.rmw(&APPEND, LEVELS);
     // This node's clock is behind the stored version, so this node reads the key from a quorum before it
     // writes.
     let peer = harness.shell.sent[0].to.0;
-    harness.serve(peer, &future);
-    harness.serve(peer, &future);
-    let written = &harness.shell.row_batch[0].1;
-    assert!(written.base() > future.base());
-    assert_eq!(written.register().unwrap().value, Some(&b"future!"[..]));
+    harness.reply_as_replica(peer, &future_record);
+    harness.reply_as_replica(peer, &future_record);
+    let written_record = &harness.shell.row_batch[0].1;
+    assert!(written_record.base() > future_record.base());
+    assert_eq!(written_record.register().unwrap().value, Some(&b"future!"[..]));
 }
 
 #[test]
 fn an_rmw_on_a_large_uncached_collection_reads_only_the_elements_that_it_names() {
-    let element_id = ElementId::named(ElementKind::Set, b"a");
+    let element_id = ElementId::from_name(ElementKind::Set, b"a");
     let mut element_ids = Vec::new();
     element_id.put(&mut element_ids);
     for (name, projection) in
@@ -119,13 +119,13 @@ fn an_rmw_on_a_large_uncached_collection_reads_only_the_elements_that_it_names()
         let ticket = harness.shell.disk_reads.remove(0);
         harness.core.on_large_collection(&mut harness.shell, harness.now, ticket);
         let mut patch = Patch::default();
-        patch.put(ElementId::named(ElementKind::Set, b"b"), b"b", b"");
+        patch.put(ElementId::from_name(ElementKind::Set, b"b"), b"b", b"");
         let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
         let version = super::version(1);
         let row = Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) };
         let ticket = harness.shell.disk_reads.remove(0);
         harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(Record::from_row(&row)));
-        let requests = harness.requests(2);
+        let requests = harness.pending_requests(2);
         let [(_, Message::Cas { row, .. })] = &requests[..] else { panic!("{requests:?}") };
         assert_eq!(row.key.projection, projection, "the other replica must compare the same elements");
     }
@@ -135,14 +135,15 @@ fn an_rmw_on_a_large_uncached_collection_reads_only_the_elements_that_it_names()
 fn a_second_rmw_on_the_same_key_waits_for_the_first() {
     let mut harness = Harness::new();
     let (first, second) = (harness.rmw(&SET_NX, LEVELS), harness.rmw(&SET_NX, LEVELS));
-    assert_eq!(harness.requests(2).len(), 1);
-    [2, 3].into_iter().for_each(|node| harness.serve(node, &Record::ABSENT));
+    assert_eq!(harness.pending_requests(2).len(), 1);
+    [2, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &Record::ABSENT));
     harness.commit_batch(true);
     assert!(!harness.is_pending(first) && harness.is_pending(second));
     harness.deliver_granted_locks();
-    let (peer, stored) = (harness.shell.sent.last().unwrap().to.0, harness.shell.record.clone().unwrap());
-    harness.serve(peer, &stored);
-    assert_eq!(harness.outcome(second), Outcome::Modified(RmwReply::Nil));
+    let (peer, stored_record) =
+        (harness.shell.sent.last().unwrap().to.0, harness.shell.record.clone().unwrap());
+    harness.reply_as_replica(peer, &stored_record);
+    assert_eq!(harness.outcome(second), Outcome::RmwDone(RmwReply::Nil));
     assert!(harness.shell.locks.is_empty());
 }
 
@@ -154,17 +155,17 @@ fn a_large_string_is_loaded_only_to_repair_a_replica_that_lacks_it() {
     harness.rmw(&Rmw::Delete, LEVELS);
     for peer in [2, 3] {
         assert!(matches!(
-            harness.requests(peer)[..],
+            harness.pending_requests(peer)[..],
             [(_, Message::Cas { row: Row { body: Body::Tombstone, .. }, .. })]
         ));
-        harness.serve(peer, &value(3, b"old"));
+        harness.reply_as_replica(peer, &value(3, b"old"));
     }
     // The peers have an older value, so the CAS has failed. The quorum read that follows repairs one of them
     // with the large string.
-    let peer = if harness.requests(2).is_empty() { 3 } else { 2 };
-    harness.serve(peer, &value(3, b"old"));
-    harness.serve(peer, &value(3, b"old"));
-    match &harness.requests(peer)[..] {
+    let peer = if harness.pending_requests(2).is_empty() { 3 } else { 2 };
+    harness.reply_as_replica(peer, &value(3, b"old"));
+    harness.reply_as_replica(peer, &value(3, b"old"));
+    match &harness.pending_requests(peer)[..] {
         [(_, Message::Repair { record, .. })] => {
             assert_eq!(record.register().unwrap().value, Some(&b"long"[..]));
         }
@@ -206,7 +207,7 @@ fn an_rmw_runs_on_the_first_live_replica_and_its_reply_is_relayed() {
     let tag = harness.rmw(&SET_NX, LEVELS);
     assert!(is_forwarded_to(&harness, 2) && harness.shell.locks.is_empty());
     harness.reply(2, |_, request| Message::RmwResult { request, receipt: None, result: Ok(RmwReply::Done) });
-    assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Done));
+    assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Done));
     harness.disconnect(2);
     let tag = harness.rmw(&SET_NX, LEVELS);
     assert!(is_forwarded_to(&harness, 3));
@@ -242,12 +243,12 @@ fn a_forwarded_rmw_times_out_later_on_the_forwarding_node_than_on_the_primary() 
 fn the_primary_replies_to_the_peer_that_forwarded_an_rmw() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"theirs"));
-    harness.forward_from(2, SET_NX, LEVELS);
+    harness.receive_forwarded_rmw(2, SET_NX, LEVELS);
     let peer = harness.shell.sent[0].to.0;
-    harness.serve(peer, &value(1, b"theirs"));
+    harness.reply_as_replica(peer, &value(1, b"theirs"));
     let result = Ok(RmwReply::Nil);
     assert!(
-        matches!(&harness.responses()[..], [Message::RmwResult { request: PEER_REQUEST_ID, result: sent, .. }] if *sent == result)
+        matches!(&harness.responses()[..], [Message::RmwResult { request: PEER_REQUEST_ID, result: sent_result, .. }] if *sent_result == result)
     );
     assert!(harness.shell.finished.is_empty() && harness.shell.locks.is_empty());
 }
@@ -257,11 +258,11 @@ fn the_primary_reports_why_it_rejects_a_forwarded_rmw() {
     let mut harness = Harness::new();
     harness.disconnect(2);
     harness.disconnect(3);
-    harness.forward_from(2, SET_NX, LEVELS);
+    harness.receive_forwarded_rmw(2, SET_NX, LEVELS);
     let reason = Reason::Unavailable { needed: 2, alive: 1 };
     assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason }]);
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
-    harness.forward_from(2, SET_NX, Levels { quorum_mode: QuorumMode::Strict, ..LEVELS });
+    harness.receive_forwarded_rmw(2, SET_NX, Levels { quorum_mode: QuorumMode::Strict, ..LEVELS });
     assert_eq!(
         harness.responses(),
         [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica }]

@@ -14,7 +14,7 @@ fn send_rpc(harness: &mut Harness, nodes: &[u64]) -> Tag {
     tag
 }
 
-fn replies_of(replies: &[(u64, &[u8])]) -> Outcome {
+fn outcome_with_replies(replies: &[(u64, &[u8])]) -> Outcome {
     Outcome::RpcReplies(replies.iter().map(|(node, reply)| (NodeId(*node), reply.to_vec())).collect())
 }
 
@@ -30,9 +30,9 @@ fn an_rpc_collects_the_replies_of_all_live_nodes() {
     harness.reply(4, |_, request| Message::Failed { request, reason: Reason::Overloaded });
     assert!(harness.is_pending(tag));
     harness.reply(2, |_, request| Message::RpcReply { request, bytes: b"two" });
-    assert_eq!(harness.outcome(tag), replies_of(&[(3, b"three"), (2, b"two")]));
+    assert_eq!(harness.outcome(tag), outcome_with_replies(&[(3, b"three"), (2, b"two")]));
     let tag = send_rpc(&mut harness, &[5]);
-    assert_eq!(harness.outcome(tag), replies_of(&[]));
+    assert_eq!(harness.outcome(tag), outcome_with_replies(&[]));
 }
 
 #[test]
@@ -42,5 +42,5 @@ fn an_rpc_ends_without_the_replies_of_disconnected_or_slow_nodes() {
     harness.disconnect(2);
     assert!(harness.is_pending(tag));
     harness.advance_ms(10_000);
-    assert_eq!(harness.outcome(tag), replies_of(&[]));
+    assert_eq!(harness.outcome(tag), outcome_with_replies(&[]));
 }

@@ -28,10 +28,10 @@ fn prefix(key: &LiveKey) -> u64 {
 
 /// The outcome of a scan. `unresolved` names the keys on which the replicas disagree, and `next` is the
 /// cursor at which the scan continues.
-fn scanned(keys: &[LiveKey], unresolved: &[&str], next: Option<u64>) -> Outcome {
+fn scan_outcome(keys: &[LiveKey], unresolved: &[&str], next: Option<u64>) -> Outcome {
     let mut unresolved: Vec<Vec<u8>> = unresolved.iter().map(|name| name.as_bytes().to_vec()).collect();
     unresolved.sort_by_key(|name| KeyRef::new(0, name).prefix());
-    Outcome::Scanned { keys: page(keys, None).keys, unresolved, next }
+    Outcome::Scanned { keys: page(keys, None).keys, unresolved_keys: unresolved, next }
 }
 
 fn start_scan(harness: &mut Harness, keys_max: usize, level: Consistency) -> super::Tag {
@@ -65,19 +65,19 @@ fn keys_on_which_replicas_disagree_are_reported_as_unresolved() {
         page(&[key("same", 1), key("older", 2), key("not yet here", 3)], None),
     );
     let unresolved = ["deleted there", "older", "not yet here"];
-    assert_eq!(harness.outcome(tag), scanned(&[key("same", 1)], &unresolved, None));
+    assert_eq!(harness.outcome(tag), scan_outcome(&[key("same", 1)], &unresolved, None));
 }
 
 #[test]
 fn a_merged_page_ends_where_the_shortest_page_of_any_replica_ends() {
     let mut harness = Harness::new();
     let tag = start_scan(&mut harness, 1, QUORUM);
-    let all = page(&[key("a", 1), key("b", 1), key("c", 1)], None);
-    let (first, page_end) = (all.keys[0].clone(), prefix(&all.keys[1]));
-    deliver_local_page(&mut harness, Some(all));
+    let full_page = page(&[key("a", 1), key("b", 1), key("c", 1)], None);
+    let (first, page_end) = (full_page.keys[0].clone(), prefix(&full_page.keys[1]));
+    deliver_local_page(&mut harness, Some(full_page));
     let peer = harness.shell.sent[0].to.0;
     reply_with_page(&mut harness, peer, page(std::slice::from_ref(&first), Some(page_end)));
-    assert_eq!(harness.outcome(tag), scanned(&[first], &[], Some(page_end)));
+    assert_eq!(harness.outcome(tag), scan_outcome(&[first], &[], Some(page_end)));
 }
 
 #[test]
@@ -87,9 +87,9 @@ fn a_scan_asks_another_replica_if_one_fails_or_does_not_advance_the_cursor() {
     deliver_local_page(&mut harness, Some(page(&[], Some(0))));
     let peer = harness.shell.sent[0].to.0;
     harness.disconnect(peer);
-    let other = if peer == 2 { 3 } else { 2 };
-    reply_with_page(&mut harness, other, page(&[], None));
-    assert_eq!(harness.outcome(tag), scanned(&[], &[], None));
+    let other_peer = if peer == 2 { 3 } else { 2 };
+    reply_with_page(&mut harness, other_peer, page(&[], None));
+    assert_eq!(harness.outcome(tag), scan_outcome(&[], &[], None));
 }
 
 /// A page is truncated if the store stops before the end of the requested range.
@@ -98,19 +98,19 @@ fn a_scan_returns_the_cursor_of_a_truncated_page_even_if_the_page_is_empty() {
     let mut harness = Harness::new();
     let tag = start_scan(&mut harness, 10, ONE);
     deliver_local_page(&mut harness, Some(page(&[], Some(1 << 20))));
-    assert_eq!(harness.outcome(tag), scanned(&[], &[], Some(1 << 20)));
+    assert_eq!(harness.outcome(tag), scan_outcome(&[], &[], Some(1 << 20)));
 }
 
 #[test]
 fn a_scan_requests_consecutive_ranges_of_the_ring_without_gaps() {
     let mut harness = Harness::with_nodes(6, |_| true);
     let tag = start_scan(&mut harness, 1_000, ONE);
-    let (mut covered, mut pages) = (0, 0);
-    while harness.is_pending(tag) && pages < 1_000 {
-        pages += 1;
+    let (mut scanned_until, mut page_count) = (0, 0);
+    while harness.is_pending(tag) && page_count < 1_000 {
+        page_count += 1;
         if let Some((ticket, range)) = harness.shell.scans.pop() {
-            assert_eq!(range.from, covered);
-            covered = range.end;
+            assert_eq!(range.from, scanned_until);
+            scanned_until = range.end;
             harness.core.on_scanned(&mut harness.shell, harness.now, ticket, Some(KeysPage::default()));
             continue;
         }
@@ -124,15 +124,15 @@ fn a_scan_requests_consecutive_ranges_of_the_ring_without_gaps() {
             .0;
         harness.reply(node, |message, request| {
             let Message::Scan { range, .. } = message else { panic!("not a scan: {message:?}") };
-            assert_eq!(range.from, covered);
-            covered = range.end;
+            assert_eq!(range.from, scanned_until);
+            scanned_until = range.end;
             Message::Scanned { request, page: KeysPage::default() }
         });
     }
     // The scan stops after a limited number of empty pages and returns a cursor.
     let Outcome::Scanned { next, .. } = harness.outcome(tag) else { panic!("not a scan") };
-    assert_eq!(next.unwrap_or(PREFIX_END), covered);
-    assert!(pages > 1);
+    assert_eq!(next.unwrap_or(PREFIX_END), scanned_until);
+    assert!(page_count > 1);
 }
 
 #[test]
@@ -165,15 +165,15 @@ fn flush(harness: &mut Harness) -> super::Tag {
 fn a_flush_version_is_later_than_the_clocks_of_all_members_and_is_stored_on_enough_members() {
     let mut harness = Harness::with_nodes(5, |_| true);
     let tag = flush(&mut harness);
-    let ahead = Hlc::from_millis(super::WALL_CLOCK.0 + 400);
+    let latest_clock = Hlc::from_millis(super::WALL_CLOCK.0 + 400);
     for node in 2..=5 {
         assert!(harness.shell.flushes.is_empty());
-        let clock = if node == 4 { ahead } else { Hlc::ZERO };
+        let clock = if node == 4 { latest_clock } else { Hlc::ZERO };
         harness.reply(node, |_, request| Message::ClockReply { request, clock });
     }
     let (ticket, databases, flush_version) = harness.shell.flushes[0];
     assert_eq!(databases, FLUSHED_DATABASES);
-    assert!(flush_version.hlc > ahead);
+    assert!(flush_version.hlc > latest_clock);
     // With five members and three replicas per key, four members must store the flush version, so that at
     // least two replicas of every key have it.
     harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));

@@ -12,7 +12,7 @@ use crate::topology::DatabaseRange;
 use gyre_storage::{Body, Cell, Hlc, KeyRef, KeysPage, Record, Row, Version};
 
 const REQUEST: RequestId = RequestId(5);
-const KEY: KeyRef<'static> = KeyRef::at(0, b"k", 1);
+const KEY: KeyRef<'static> = KeyRef::at_position(0, b"k", 1);
 
 fn row(hlc: u64) -> Row<'static> {
     let version = Version { hlc: Hlc(hlc), node: 2 };
@@ -38,7 +38,7 @@ fn a_row_that_could_not_be_stored_is_rejected() {
     receive(&mut harness, Message::Apply { request: REQUEST, row: row(1), hints: HintTargets::NONE });
     harness.commit_batch(false);
     assert_eq!(harness.responses(), [Message::Failed { request: REQUEST, reason: Reason::Storage }]);
-    assert_eq!(harness.core.in_flight(), 0);
+    assert_eq!(harness.core.unfinished_operations(), 0);
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn a_flush_stores_its_version_and_advances_the_clock() {
     let version = Version { hlc: Hlc::from_millis(WALL_CLOCK.0 + 300), node: 2 };
     let databases = DatabaseRange::single(4);
     receive(&mut harness, Message::Flush { request: REQUEST, databases, version });
-    let (ticket, flushed, flush_version) = harness.shell.flushes[0];
-    assert_eq!((flushed, flush_version), (databases, version));
+    let (ticket, flushed_databases, flush_version) = harness.shell.flushes[0];
+    assert_eq!((flushed_databases, flush_version), (databases, version));
     assert!(harness.clock.stamp(WALL_CLOCK) > version.hlc);
     harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
     assert_eq!(harness.responses(), [Message::Flushed { request: REQUEST }]);
@@ -108,14 +108,14 @@ fn the_page_limits_in_the_scan_request_of_a_peer_are_clamped() {
     let mut harness = Harness::new();
     let range = ScanRange { db: 0, from: 3, end: u64::MAX, keys_max: u32::MAX, bytes_max: u32::MAX };
     receive(&mut harness, Message::Scan { request: REQUEST, range });
-    for (_, bounded) in &harness.shell.scans {
-        assert_eq!((bounded.from, bounded.end), (3, PREFIX_END));
-        assert!(bounded.keys_max <= 200_000 && bounded.bytes_max <= 4 << 20);
+    for (_, clamped_range) in &harness.shell.scans {
+        assert_eq!((clamped_range.from, clamped_range.end), (3, PREFIX_END));
+        assert!(clamped_range.keys_max <= 200_000 && clamped_range.bytes_max <= 4 << 20);
     }
-    let (scan, page) = (harness.shell.scans[0].0, KeysPage { keys: Vec::new(), next: Some(9) });
-    harness.core.on_scanned(&mut harness.shell, harness.now, scan, Some(page.clone()));
-    let scanned = Message::Scanned { request: REQUEST, page };
-    assert_eq!(harness.responses(), [scanned]);
+    let (ticket, page) = (harness.shell.scans[0].0, KeysPage { keys: Vec::new(), next: Some(9) });
+    harness.core.on_scanned(&mut harness.shell, harness.now, ticket, Some(page.clone()));
+    let expected_reply = Message::Scanned { request: REQUEST, page };
+    assert_eq!(harness.responses(), [expected_reply]);
 }
 
 #[test]
@@ -131,8 +131,8 @@ fn replies_to_unknown_requests_are_ignored() {
 
 /// Delivers a compare-and-set (CAS) from node 2, for a row that node 2 has computed from `record`.
 fn receive_cas(harness: &mut Harness, record: &Record, mode: CasMode) {
-    let name = harness.key.clone();
-    let row = Row { key: KeyRef::new(0, name.as_bytes()), ..row(WALL_CLOCK.0 << 16) };
+    let key_name = harness.key.clone();
+    let row = Row { key: KeyRef::new(0, key_name.as_bytes()), ..row(WALL_CLOCK.0 << 16) };
     let (request, requested_at, expected_digest) = (REQUEST, row.version.hlc, record.digest());
     receive(
         harness,
@@ -166,18 +166,19 @@ fn a_replica_accepts_a_cas_only_if_its_record_has_the_expected_digest() {
     assert!(harness.shell.locks.is_empty());
     // A CAS is rejected while the outcome of a newer read-modify-write is unknown, because the row of that
     // read-modify-write may still arrive.
-    harness.shell.newest_in_doubt = Hlc(u64::MAX);
-    let (current, name) = (harness.shell.record.clone().unwrap(), harness.key.clone().into_bytes());
-    let other = Row { key: KeyRef::new(0, &name), ..row((WALL_CLOCK.0 << 16) + 1) };
+    harness.shell.newest_in_doubt_hlc = Hlc(u64::MAX);
+    let (current_record, key_name) =
+        (harness.shell.record.clone().unwrap(), harness.key.clone().into_bytes());
+    let next_row = Row { key: KeyRef::new(0, &key_name), ..row((WALL_CLOCK.0 << 16) + 1) };
     receive(
         &mut harness,
         Message::Cas {
             request: REQUEST,
-            requested_at: other.version.hlc,
-            expected_digest: current.digest(),
+            requested_at: next_row.version.hlc,
+            expected_digest: current_record.digest(),
             mode: CasMode::Store,
             quorum_mode: crate::level::QuorumMode::Strict,
-            row: other,
+            row: next_row,
         },
     );
     assert_eq!(harness.responses()[3], CONFLICT);
@@ -213,16 +214,20 @@ fn the_row_of_a_two_phase_cas_is_stored_only_after_the_decision_to_commit() {
 
 #[test]
 fn competing_primaries_do_not_deadlock() {
-    for (is_first, waiting) in [(true, 0), (false, 1)] {
+    for (is_this_node_first, waiting_cas_count) in [(true, 0), (false, 1)] {
         let mut harness = Harness::with_nodes(3, |replicas| {
-            (replicas[0] == NodeId(1)) == is_first && replicas[2] == NodeId(3)
+            (replicas[0] == NodeId(1)) == is_this_node_first && replicas[2] == NodeId(3)
         });
         // This node executes a forwarded increment as primary, and so holds the key's lock. Node 2 acts as
         // primary too, and sends a CAS for the same key.
-        harness.forward_from(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
+        harness.receive_forwarded_rmw(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
         receive_cas(&mut harness, &Record::ABSENT, CasMode::Store);
-        let conflicts = harness.responses().iter().filter(|response| **response == CONFLICT).count();
-        assert_eq!(conflicts, 1 - waiting, "the CAS waits only if node 2 is first in the preference list");
+        let conflict_count = harness.responses().iter().filter(|response| **response == CONFLICT).count();
+        assert_eq!(
+            conflict_count,
+            1 - waiting_cas_count,
+            "the CAS waits only if node 2 is first in the preference list"
+        );
     }
 }
 
@@ -232,7 +237,7 @@ fn competing_primaries_do_not_deadlock() {
 #[test]
 fn a_repeated_cas_waits_for_the_lock_even_if_the_lock_holder_has_a_higher_priority() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
-    harness.forward_from(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
+    harness.receive_forwarded_rmw(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
     receive_cas(&mut harness, &Record::ABSENT, CasMode::Resolve);
     assert_eq!(harness.responses(), []);
 }

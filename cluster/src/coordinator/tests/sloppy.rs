@@ -28,15 +28,15 @@ fn harness_with(is_suitable: impl Fn(&[NodeId]) -> bool) -> (Harness, Vec<NodeId
 
 impl Harness {
     /// The targets of the hints in the oldest unanswered request to `node`, which must be an `Apply` message.
-    fn hints_sent(&self, node: NodeId) -> Vec<NodeId> {
-        let requests = self.requests(node.0);
+    fn hints_sent_to(&self, node: NodeId) -> Vec<NodeId> {
+        let requests = self.pending_requests(node.0);
         let Some((_, Message::Apply { hints, .. })) = requests.first() else { panic!("no row to {node:?}") };
         hints.iter().collect()
     }
 
     /// Whether `node` has no unanswered request from this node.
     fn has_no_requests(&self, node: NodeId) -> bool {
-        self.requests(node.0).is_empty()
+        self.pending_requests(node.0).is_empty()
     }
 
     /// For each `StoreHint` message that this node has sent: the node that is asked to store the hint, and
@@ -63,7 +63,9 @@ const STRICT: Level = Level::strict(QUORUM);
 fn while_all_replicas_are_alive_there_are_no_fallbacks_or_hints() {
     let (mut harness, ring_order) = harness();
     harness.set(b"v", ALL);
-    assert!(harness.hints_sent(ring_order[1]).is_empty() && harness.hints_sent(ring_order[2]).is_empty());
+    assert!(
+        harness.hints_sent_to(ring_order[1]).is_empty() && harness.hints_sent_to(ring_order[2]).is_empty()
+    );
     assert!(harness.has_no_requests(ring_order[3]) && harness.shell.hints.is_empty());
     assert_eq!(harness.core.statistics().fallback_writes, 0);
 }
@@ -73,13 +75,13 @@ fn the_next_node_clockwise_is_the_fallback_and_counts_toward_the_quorum() {
     let (mut harness, ring_order) = harness();
     harness.disconnect(ring_order[1].0);
     let tag = harness.set(b"v", ALL);
-    assert_eq!(harness.hints_sent(ring_order[3]), [ring_order[1]]);
-    assert!(harness.hints_sent(ring_order[2]).is_empty() && harness.shell.hints.is_empty());
+    assert_eq!(harness.hints_sent_to(ring_order[3]), [ring_order[1]]);
+    assert!(harness.hints_sent_to(ring_order[2]).is_empty() && harness.shell.hints.is_empty());
     assert!(harness.has_no_requests(ring_order[1]) && harness.has_no_requests(ring_order[4]));
     harness.commit_batch(true);
-    harness.serve(ring_order[2].0, &Record::ABSENT);
+    harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
     assert!(harness.is_pending(tag));
-    harness.serve(ring_order[3].0, &Record::ABSENT);
+    harness.reply_as_replica(ring_order[3].0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     assert_eq!(harness.ack_state(tag), (3, true));
     assert!(
@@ -95,8 +97,8 @@ fn fallbacks_are_distinct_alive_and_in_ring_order() {
         harness.disconnect(node.0);
     }
     harness.set(b"v", QUORUM);
-    assert_eq!(harness.hints_sent(ring_order[3]), [ring_order[1]]);
-    assert_eq!(harness.hints_sent(ring_order[5]), [ring_order[2]]);
+    assert_eq!(harness.hints_sent_to(ring_order[3]), [ring_order[1]]);
+    assert_eq!(harness.hints_sent_to(ring_order[5]), [ring_order[2]]);
 }
 
 /// A peer is *suspected* if the failure detector considers it down, even though its link may still be open.
@@ -106,12 +108,12 @@ fn a_suspected_peer_is_treated_as_down_but_its_reply_to_an_earlier_request_still
     let tag = harness.set(b"v", ALL);
     harness.commit_batch(true);
     harness.core.suspect(ring_order[1]);
-    harness.serve(ring_order[2].0, &Record::ABSENT);
-    harness.serve(ring_order[1].0, &Record::ABSENT);
+    harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
+    harness.reply_as_replica(ring_order[1].0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     harness.set(b"v", QUORUM);
     assert!(harness.has_no_requests(ring_order[1]));
-    assert_eq!(harness.hints_sent(ring_order[3]), [ring_order[1]]);
+    assert_eq!(harness.hints_sent_to(ring_order[3]), [ring_order[1]]);
     assert!(!harness.core.live_peers().contains(&ring_order[1]));
     harness.core.clear_suspicion(ring_order[1]);
     harness.set(b"v", QUORUM);
@@ -135,10 +137,10 @@ fn a_strict_write_uses_no_fallback_and_stores_the_hint_on_a_replica() {
     let (mut harness, ring_order) = harness();
     harness.disconnect(ring_order[1].0);
     let tag = harness.set(b"v", STRICT);
-    assert!(harness.has_no_requests(ring_order[3]) && harness.hints_sent(ring_order[2]).is_empty());
+    assert!(harness.has_no_requests(ring_order[3]) && harness.hints_sent_to(ring_order[2]).is_empty());
     assert_eq!(harness.local_hints(), [ring_order[1]], "this node is the preferred hint holder");
     harness.commit_batch(true);
-    harness.serve(ring_order[2].0, &Record::ABSENT);
+    harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     harness.disconnect(ring_order[2].0);
     let tag = harness.set(b"v", STRICT);
@@ -158,8 +160,8 @@ fn without_a_fallback_a_live_replica_stores_the_hint() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     harness.disconnect(ring_order[0].0);
     harness.set(b"v", STRICT);
-    assert_eq!(harness.hints_sent(ring_order[1]), [ring_order[0]]);
-    assert!(harness.hints_sent(ring_order[2]).is_empty() && harness.shell.hints.is_empty());
+    assert_eq!(harness.hints_sent_to(ring_order[1]), [ring_order[0]]);
+    assert!(harness.hints_sent_to(ring_order[2]).is_empty() && harness.shell.hints.is_empty());
 }
 
 #[test]
@@ -195,7 +197,7 @@ fn a_hint_is_stored_at_the_deadline_for_a_replica_that_does_not_reply() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
     harness.commit_batch(true);
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     assert!(harness.shell.hints.is_empty());
     harness.advance_ms(2_000);
@@ -208,7 +210,7 @@ fn a_hint_is_stored_immediately_for_a_replica_that_rejects_the_row_or_disconnect
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
     harness.commit_batch(true);
-    harness.reject(2);
+    harness.reply_with_storage_error(2);
     harness.disconnect(3);
     assert_eq!(harness.local_hints(), [NodeId(2), NodeId(3)], "this node has the row of the failed write");
 }
@@ -217,7 +219,7 @@ fn a_hint_is_stored_immediately_for_a_replica_that_rejects_the_row_or_disconnect
 fn a_coordinator_without_the_row_asks_a_node_with_the_row_to_store_the_hints() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     harness.set(b"v", ONE);
-    harness.serve(ring_order[1].0, &Record::ABSENT);
+    harness.reply_as_replica(ring_order[1].0, &Record::ABSENT);
     harness.advance_ms(2_000);
     assert_eq!(harness.hints_requested(), [(ring_order[1], ring_order[0]), (ring_order[1], ring_order[2])]);
     assert!(harness.shell.hints.is_empty() && harness.shell.dropped_hints == 0);
@@ -227,7 +229,7 @@ fn a_coordinator_without_the_row_asks_a_node_with_the_row_to_store_the_hints() {
 fn a_hint_that_cannot_be_sent_is_reported_as_dropped() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     harness.set(b"v", ONE);
-    harness.serve(ring_order[1].0, &Record::ABSENT);
+    harness.reply_as_replica(ring_order[1].0, &Record::ABSENT);
     harness.shell.full_queues.insert(ring_order[1]);
     harness.advance_ms(2_000);
     assert_eq!((harness.shell.dropped_hints, harness.hints_requested().len()), (2, 0));
@@ -239,7 +241,7 @@ fn another_node_stores_the_hint_if_the_fallback_does_not_reply() {
     harness.disconnect(ring_order[1].0);
     harness.set(b"v", ONE);
     harness.commit_batch(true);
-    harness.serve(ring_order[2].0, &Record::ABSENT);
+    harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
     harness.advance_ms(2_000);
     assert_eq!(harness.local_hints(), [ring_order[1]], "the fallback did not acknowledge the row");
 }
@@ -280,13 +282,13 @@ fn a_read_uses_fallbacks_only_when_too_few_replicas_are_alive() {
     harness.disconnect(ring_order[1].0);
     harness.read(QUORUM);
     assert!(harness.has_no_requests(ring_order[3]) && !harness.has_no_requests(ring_order[2]));
-    harness.serve(ring_order[2].0, &value(1, b"v"));
+    harness.reply_as_replica(ring_order[2].0, &value(1, b"v"));
     harness.disconnect(ring_order[2].0);
     let tag = harness.read(QUORUM);
     assert!(harness.is_pending(tag));
-    harness.serve(ring_order[3].0, &Record::ABSENT);
-    harness.serve(ring_order[3].0, &Record::ABSENT);
-    let repairs = harness.requests(ring_order[3].0);
+    harness.reply_as_replica(ring_order[3].0, &Record::ABSENT);
+    harness.reply_as_replica(ring_order[3].0, &Record::ABSENT);
+    let repairs = harness.pending_requests(ring_order[3].0);
     let (_, Message::Repair { record, .. }) = &repairs[0] else { panic!("not repaired: {repairs:?}") };
     assert_eq!(*record, value(1, b"v"));
     assert_eq!(
@@ -294,7 +296,7 @@ fn a_read_uses_fallbacks_only_when_too_few_replicas_are_alive() {
         [(ring_order[3], ring_order[1])],
         "a fallback that is repaired also stores a hint for the replica that it replaces"
     );
-    harness.serve(ring_order[3].0, &value(1, b"v"));
+    harness.reply_as_replica(ring_order[3].0, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
 }
 
@@ -319,7 +321,7 @@ fn a_fallback_is_the_primary_only_when_no_replica_is_alive() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     harness.disconnect(ring_order[0].0);
     harness.rmw(&ADD, (QUORUM, QUORUM));
-    assert!(matches!(harness.requests(ring_order[1].0)[..], [(_, Message::Rmw { .. })]));
+    assert!(matches!(harness.pending_requests(ring_order[1].0)[..], [(_, Message::Rmw { .. })]));
     harness.disconnect(ring_order[1].0);
     harness.disconnect(ring_order[2].0);
     let tag = harness.rmw(&ADD, (QUORUM, QUORUM));
@@ -327,7 +329,7 @@ fn a_fallback_is_the_primary_only_when_no_replica_is_alive() {
     if primary == NodeId(1) {
         assert!(!harness.shell.locks.is_empty());
     } else {
-        assert!(matches!(harness.requests(primary.0)[..], [(_, Message::Rmw { .. })]));
+        assert!(matches!(harness.pending_requests(primary.0)[..], [(_, Message::Rmw { .. })]));
     }
     assert!(harness.is_pending(tag));
     let levels = Levels { read: QUORUM, write: QUORUM, quorum_mode: QuorumMode::Strict };
@@ -339,14 +341,14 @@ fn a_fallback_is_the_primary_only_when_no_replica_is_alive() {
 /// down. Replicas that seem to be down may still be serving other primaries.
 #[test]
 fn just_after_a_start_or_a_long_pause_an_rmw_fails_if_its_quorum_needs_fallbacks() {
-    for has_resumed in [false, true] {
+    for was_paused in [false, true] {
         let (mut harness, ring_order) = harness_with(|replicas| replicas[0] == NodeId(1));
-        if has_resumed {
+        if was_paused {
             harness.advance_ms(300);
         } else {
-            harness.core.env.peers.settled_at = None;
+            harness.core.env.peers.liveness_known_at = None;
         }
-        harness.advance_ms(if has_resumed { 6_000 } else { 300 });
+        harness.advance_ms(if was_paused { 6_000 } else { 300 });
         harness.disconnect(ring_order[1].0);
         harness.disconnect(ring_order[2].0);
         let tag = harness.rmw(&ADD, (QUORUM, QUORUM));
@@ -362,20 +364,20 @@ fn just_after_a_start_or_a_long_pause_an_rmw_fails_if_its_quorum_needs_fallbacks
 #[test]
 fn a_non_replica_that_receives_an_rmw_acts_as_a_fallback_and_stores_a_hint() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
-    harness.forward_from(2, ADD, (QUORUM, QUORUM));
-    let theirs = counter(99, 3, Version::ZERO, 40);
+    harness.receive_forwarded_rmw(2, ADD, (QUORUM, QUORUM));
+    let peer_record = counter(99, 3, Version::ZERO, 40);
     // This node takes the place of the third replica. As a fallback it may lack rows, so its own record
     // counts toward the read quorum only once both other replicas have replied.
     for replica in [0, 1] {
-        harness.serve(ring_order[replica].0, &theirs);
+        harness.reply_as_replica(ring_order[replica].0, &peer_record);
     }
     assert_eq!(harness.local_hints(), [ring_order[2]]);
-    assert!(harness.has_no_requests(ring_order[2]) && harness.hints_sent(ring_order[0]).is_empty());
-    harness.serve(ring_order[0].0, &theirs);
+    assert!(harness.has_no_requests(ring_order[2]) && harness.hints_sent_to(ring_order[0]).is_empty());
+    harness.reply_as_replica(ring_order[0].0, &peer_record);
     let result = Ok(RmwReply::Integer(42));
     harness.commit_batch(true);
     assert!(
-        matches!(&harness.responses()[..], [Message::RmwResult { request: PEER_REQUEST_ID, result: sent, .. }] if *sent == result)
+        matches!(&harness.responses()[..], [Message::RmwResult { request: PEER_REQUEST_ID, result: sent_result, .. }] if *sent_result == result)
     );
 }
 
@@ -383,17 +385,17 @@ fn a_non_replica_that_receives_an_rmw_acts_as_a_fallback_and_stores_a_hint() {
 fn an_increment_ends_and_releases_its_lock_before_hints_are_stored_for_slow_replicas() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&ADD, (QUORUM, QUORUM));
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     harness.commit_batch(true);
-    assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Integer(2)));
-    assert!(harness.shell.locks.is_empty() && harness.core.in_flight() == 0);
+    assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Integer(2)));
+    assert!(harness.shell.locks.is_empty() && harness.core.unfinished_operations() == 0);
     assert!(harness.shell.hints.is_empty());
     harness.advance_ms(2_000);
     assert_eq!(harness.local_hints(), [NodeId(3)]);
     let tag = harness.rmw(&ADD, (ONE, ONE));
     harness.commit_batch(true);
     // Node 3 has not yet replied to the first increment.
-    [2, 3, 3].into_iter().for_each(|node| harness.serve(node, &Record::ABSENT));
+    [2, 3, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &Record::ABSENT));
     harness.advance_ms(2_000);
     assert_eq!(
         (harness.local_hints().len(), harness.is_pending(tag)),
@@ -429,7 +431,7 @@ fn hints_from_peers_are_stored_unless_they_target_this_node() {
         assert!(harness.shell.hints.is_empty());
     }
     for (target, expected_hints) in [(NodeId(1), 0), (NodeId(8), 1)] {
-        let message = Message::StoreHint { target, key, missed: version(6) };
+        let message = Message::StoreHint { target, key, missed_version: version(6) };
         harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, message);
         assert_eq!(harness.shell.hints.len(), expected_hints);
     }
@@ -447,25 +449,25 @@ fn start_handoff(harness: &mut Harness, target: u64) -> Tag {
 #[test]
 fn a_handoff_of_a_large_collection_sends_only_the_missed_elements() {
     let mut harness = Harness::new();
-    let add = |hlc: u64, name: &[u8]| {
+    let added_member = |hlc: u64, name: &[u8]| {
         let mut patch = Patch::default();
-        patch.put(ElementId::named(ElementKind::Set, name), name, b"");
+        patch.put(ElementId::from_name(ElementKind::Set, name), name, b"");
         let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
         let row =
             Row { key, cell: Cell::Patch, version: version(hlc), expiry: None, body: Body::Value(&patch) };
         Record::from_row(&row)
     };
-    let (old, new) = (add(5, &[b'x'; 99_999]), add(6, b"new"));
-    harness.shell.record = Some(old.merge(&new));
-    for (since, sent) in [(6, new.clone()), (0, old.merge(&new))] {
+    let (old_member, new_member) = (added_member(5, &[b'x'; 99_999]), added_member(6, b"new"));
+    harness.shell.record = Some(old_member.merge(&new_member));
+    for (missed_since, expected_record) in [(6, new_member.clone()), (0, old_member.merge(&new_member))] {
         let (tag, name) = (harness.tag(), harness.key.clone());
         let key = KeyRef::new(0, name.as_bytes());
-        harness.core.replay(&mut harness.shell, harness.now, tag, (NodeId(2), Hlc(since)), key);
-        let requests = harness.requests(2);
+        harness.core.replay(&mut harness.shell, harness.now, tag, (NodeId(2), Hlc(missed_since)), key);
+        let requests = harness.pending_requests(2);
         let [(_, Message::Repair { record, .. })] = &requests[..] else { panic!("not sent: {requests:?}") };
-        assert_eq!(*record, sent);
-        harness.serve(2, &Record::ABSENT);
-        assert_eq!(harness.outcome(tag), Outcome::Replayed(old.merge(&new)));
+        assert_eq!(*record, expected_record);
+        harness.reply_as_replica(2, &Record::ABSENT);
+        assert_eq!(harness.outcome(tag), Outcome::Replayed(old_member.merge(&new_member)));
     }
 }
 
@@ -474,13 +476,13 @@ fn a_handoff_ends_when_the_target_has_the_record() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(5, b"v"));
     let tag = start_handoff(&mut harness, 2);
-    let requests = harness.requests(2);
+    let requests = harness.pending_requests(2);
     let [(_, Message::Repair { record, .. })] = &requests[..] else { panic!("not sent: {requests:?}") };
     assert_eq!(*record, value(5, b"v"));
     assert!(harness.is_pending(tag));
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Replayed(value(5, b"v")));
-    assert_eq!((harness.core.in_flight(), harness.core.statistics().replayed), (0, 1));
+    assert_eq!((harness.core.unfinished_operations(), harness.core.statistics().replayed_hints), (0, 1));
 }
 
 #[test]
@@ -490,7 +492,7 @@ fn a_handoff_waits_for_its_disk_read_and_sends_nothing_if_the_key_does_not_exist
     let tag = start_handoff(&mut harness, 2);
     let ticket = harness.shell.disk_reads[0];
     harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(value(5, b"v")));
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Replayed(value(5, b"v")));
     harness.shell.record = Some(Record::ABSENT);
     let tag = start_handoff(&mut harness, 2);
@@ -501,16 +503,16 @@ fn a_handoff_waits_for_its_disk_read_and_sends_nothing_if_the_key_does_not_exist
 fn a_handoff_fails_if_the_target_rejects_the_record_or_does_not_reply_or_is_down() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(5, b"v"));
-    let failed = timeout(1, 0);
+    let timed_out = timeout(1, 0);
     let tag = start_handoff(&mut harness, 2);
-    harness.reject(2);
-    assert_eq!(harness.outcome(tag), failed);
+    harness.reply_with_storage_error(2);
+    assert_eq!(harness.outcome(tag), timed_out);
     let tag = start_handoff(&mut harness, 2);
     harness.advance_ms(2_000);
-    assert_eq!(harness.outcome(tag), failed);
+    assert_eq!(harness.outcome(tag), timed_out);
     let tag = start_handoff(&mut harness, 3);
     harness.disconnect(3);
-    assert_eq!(harness.outcome(tag), failed);
+    assert_eq!(harness.outcome(tag), timed_out);
     let tag = start_handoff(&mut harness, 3);
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
 }
@@ -523,15 +525,15 @@ fn a_handoff_fails_if_the_target_rejects_the_record_or_does_not_reply_or_is_down
 fn a_node_uses_a_new_writer_id_each_time_a_majority_of_the_replicas_goes_down() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     let writer_id = |harness: &Harness| harness.core.writer_id(KeyRef::new(0, harness.key.as_bytes()));
-    let (healthy, replicas) = (writer_id(&harness), harness.replicas.clone());
-    let mut used = vec![healthy];
+    let (normal_id, replicas) = (writer_id(&harness), harness.replicas.clone());
+    let mut used_ids = vec![normal_id];
     for _ in 0..3 {
         harness.disconnect(replicas[0].0);
-        assert_eq!(writer_id(&harness), healthy, "a majority of the replicas is alive");
+        assert_eq!(writer_id(&harness), normal_id, "a majority of the replicas is alive");
         harness.disconnect(replicas[1].0);
-        assert!(!used.contains(&writer_id(&harness)));
-        used.push(writer_id(&harness));
+        assert!(!used_ids.contains(&writer_id(&harness)));
+        used_ids.push(writer_id(&harness));
         replicas[..2].iter().for_each(|&replica| harness.core.peer_up(&mut harness.shell, replica));
-        assert_eq!(writer_id(&harness), healthy);
+        assert_eq!(writer_id(&harness), normal_id);
     }
 }

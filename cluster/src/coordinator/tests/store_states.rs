@@ -19,48 +19,51 @@ fn disk_full(needed: usize, with_space: usize) -> Outcome {
 #[test]
 fn a_replica_with_a_full_disk_is_sent_no_new_values_and_a_fallback_stores_a_hint_for_it() {
     let mut harness = Harness::with_nodes(4, |replicas| replicas[0] == NodeId(1));
-    let (full_replica, other) = (harness.replicas[1], harness.replicas[2]);
+    let (full_replica, healthy_replica) = (harness.replicas[1], harness.replicas[2]);
     let fallback = (2..=4).map(NodeId).find(|node| !harness.replicas.contains(node)).unwrap();
     harness.core.set_disk_full(full_replica, true);
     let tag = harness.set(b"v", QUORUM);
-    assert!(harness.requests(full_replica.0).is_empty());
-    let requests = harness.requests(fallback.0);
+    assert!(harness.pending_requests(full_replica.0).is_empty());
+    let requests = harness.pending_requests(fallback.0);
     let [(_, Message::Apply { hints, .. })] = &requests[..] else { panic!("{requests:?}") };
     assert_eq!(hints.iter().collect::<Vec<_>>(), [full_replica]);
     harness.commit_batch(true);
-    harness.serve(other.0, &Record::ABSENT);
+    harness.reply_as_replica(healthy_replica.0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     // The node with the full disk has missed that write, so reads use other replicas. The node still receives
     // deletions, because they free space.
     harness.read(QUORUM);
-    assert!(harness.requests(full_replica.0).is_empty() && harness.requests(other.0).len() == 1);
-    let (tag, name) = (harness.tag(), harness.key.clone());
-    let key = KeyRef::new(0, name.as_bytes());
+    assert!(
+        harness.pending_requests(full_replica.0).is_empty()
+            && harness.pending_requests(healthy_replica.0).len() == 1
+    );
+    let (tag, key_name) = (harness.tag(), harness.key.clone());
+    let key = KeyRef::new(0, key_name.as_bytes());
     harness.core.write(&mut harness.shell, harness.now, tag, key, None, None, QUORUM);
-    harness.serve(full_replica.0, &Record::ABSENT);
+    harness.reply_as_replica(full_replica.0, &Record::ABSENT);
     assert!(harness.is_pending(tag), "the acknowledgment of a node with a full disk does not count");
     harness.core.set_disk_full(full_replica, false);
     harness.set(b"w", QUORUM);
-    assert_eq!(harness.requests(full_replica.0).len(), 1);
+    assert_eq!(harness.pending_requests(full_replica.0).len(), 1);
 }
 
 #[test]
 fn with_too_many_full_disks_writes_fail_but_reads_and_deletions_succeed() {
-    for is_local in [true, false] {
+    for is_local_disk_full in [true, false] {
         let mut harness = Harness::new();
-        if is_local {
+        if is_local_disk_full {
             harness.core.set_store_health(StoreHealth::Full);
         } else {
             harness.core.set_disk_full(NodeId(3), true);
         }
         harness.core.set_disk_full(NodeId(2), true);
-        let stored = value(7, b"old");
-        harness.shell.record = Some(stored.clone());
+        let stored_record = value(7, b"old");
+        harness.shell.record = Some(stored_record.clone());
         let set = harness.set(b"v", QUORUM);
         assert_eq!(harness.outcome(set), disk_full(2, 1));
         assert!(harness.shell.sent.is_empty());
         let append = harness.rmw(&Rmw::Append { value: b"v", bytes_max: 100 }, LEVELS);
-        if is_local {
+        if is_local_disk_full {
             // This node's disk is full, so the command is forwarded to node 3, the only replica with free
             // space. Node 3 cannot reach a quorum either, and returns the same error.
             let reason = Reason::DiskFull { needed: 2, with_space: 1 };
@@ -70,15 +73,15 @@ fn with_too_many_full_disks_writes_fail_but_reads_and_deletions_succeed() {
         assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 
         let read = harness.read(QUORUM);
-        let peer = (2..=3).find(|&node| !harness.requests(node).is_empty()).unwrap();
-        harness.serve(peer, &stored);
-        assert_eq!(harness.outcome(read), Outcome::Record(stored.clone()));
+        let peer = (2..=3).find(|&node| !harness.pending_requests(node).is_empty()).unwrap();
+        harness.reply_as_replica(peer, &stored_record);
+        assert_eq!(harness.outcome(read), Outcome::Record(stored_record.clone()));
 
         let delete = harness.rmw(&Rmw::Delete, LEVELS);
-        let peer = (2..=3).find(|&node| !harness.requests(node).is_empty()).unwrap();
-        harness.serve(peer, &stored);
+        let peer = (2..=3).find(|&node| !harness.pending_requests(node).is_empty()).unwrap();
+        harness.reply_as_replica(peer, &stored_record);
         harness.commit_batch(true);
-        assert_eq!(harness.outcome(delete), Outcome::Modified(RmwReply::Integer(1)));
+        assert_eq!(harness.outcome(delete), Outcome::RmwDone(RmwReply::Integer(1)));
     }
 }
 
@@ -96,23 +99,23 @@ fn a_node_does_not_use_its_failed_store() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(7, b"stale"));
     harness.core.set_store_health(StoreHealth::Failed);
-    let fresh = value(9, b"fresh");
-    let (first, second) = (harness.replicas[1].0, harness.replicas[2].0);
-    let one = harness.read(ONE);
-    harness.serve(first, &fresh);
-    assert_eq!(harness.outcome(one), Outcome::Record(fresh.clone()));
-    let quorum = harness.read(QUORUM);
-    harness.serve(first, &fresh);
-    harness.serve(second, &fresh);
-    assert_eq!(harness.outcome(quorum), Outcome::Record(fresh));
+    let fresh_record = value(9, b"fresh");
+    let (first_peer, second_peer) = (harness.replicas[1].0, harness.replicas[2].0);
+    let read_at_one = harness.read(ONE);
+    harness.reply_as_replica(first_peer, &fresh_record);
+    assert_eq!(harness.outcome(read_at_one), Outcome::Record(fresh_record.clone()));
+    let read_at_quorum = harness.read(QUORUM);
+    harness.reply_as_replica(first_peer, &fresh_record);
+    harness.reply_as_replica(second_peer, &fresh_record);
+    assert_eq!(harness.outcome(read_at_quorum), Outcome::Record(fresh_record));
     let tag = harness.tag();
     harness.core.count(&mut harness.shell, harness.now, tag, &SlotSet::all());
-    let is_contacted = |node| !harness.requests(node).is_empty();
+    let is_contacted = |node| !harness.pending_requests(node).is_empty();
     assert!(harness.shell.counts.is_empty() && (is_contacted(2) || is_contacted(3)));
     harness.set(b"v", QUORUM);
     assert!(harness.shell.row_batch.is_empty());
     harness.disconnect(2);
     harness.disconnect(3);
-    let one = harness.read(ONE);
-    assert_eq!(harness.outcome(one), unavailable(1, 0));
+    let read_at_one = harness.read(ONE);
+    assert_eq!(harness.outcome(read_at_one), unavailable(1, 0));
 }

@@ -20,8 +20,8 @@ pub(super) const COMMITTED: PaxosReply = PaxosReply::Decided(Decision::Commit);
 
 /// The part of a transaction that concerns `key`. The transaction has read `record` from that key, and writes
 /// a new value to it if `is_written` is set.
-pub(super) fn part(key: &str, record: &Record, writes: bool) -> Part {
-    let rows = if writes {
+pub(super) fn part(key: &str, record: &Record, is_written: bool) -> Part {
+    let rows = if is_written {
         Record::from_register(version(REQUESTED_AT.0), None, Some(b"new"))
     } else {
         Record::ABSENT
@@ -64,7 +64,7 @@ impl Harness {
     /// `reply`.
     #[track_caller]
     pub(super) fn reply_to_paxos(&mut self, node: u64, expected: PaxosRequest, reply: PaxosReply) {
-        let requests = self.requests(node);
+        let requests = self.pending_requests(node);
         assert!(
             matches!(requests.first(), Some((_, Message::Paxos { step, .. })) if *step == expected),
             "{requests:?}"
@@ -102,7 +102,7 @@ impl Harness {
     }
 
     #[track_caller]
-    pub(super) fn last_vote(&self) -> PaxosReply {
+    pub(super) fn last_paxos_reply(&self) -> PaxosReply {
         match self.responses().pop() {
             Some(Message::Voted { reply, .. }) => reply,
             other => panic!("{other:?}"),
@@ -116,23 +116,23 @@ impl Harness {
         }
     }
 
-    /// Asserts that the commit `tag` has ended with `Outcome::Stale`, which means that the transaction must
+    /// Asserts that the commit `tag` has ended with `Outcome::Aborted`, which means that the transaction must
     /// run again. Returns the ID to pass to that retry.
     #[track_caller]
     pub(super) fn expect_stale(&self, tag: Tag) -> RequestId {
         match self.outcome(tag) {
-            Outcome::Stale { retry_id, .. } => retry_id,
+            Outcome::Aborted { retry_id, .. } => retry_id,
             other => panic!("{other:?}"),
         }
     }
 
     /// Asserts that no transaction state remains, in memory or on disk.
     #[track_caller]
-    pub(super) fn assert_clean(&mut self) {
+    pub(super) fn assert_no_transaction_state(&mut self) {
         self.advance_ms(20);
         self.commit_batch(true);
         assert!(self.core.env.config.transactions.is_empty() && self.shell.locks.is_empty());
-        assert_eq!((self.shell.log.len(), self.core.in_flight()), (0, 0));
+        assert_eq!((self.shell.log.len(), self.core.unfinished_operations()), (0, 0));
     }
 }
 
@@ -141,7 +141,10 @@ fn with_three_replicas_a_transaction_commits_in_two_round_trips() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.reply_prepared(2);
-    assert!(harness.requests(2).is_empty(), "no vote is requested before this node's vote is on disk");
+    assert!(
+        harness.pending_requests(2).is_empty(),
+        "no vote is requested before this node's vote is on disk"
+    );
     harness.commit_batch(true);
     assert!(harness.shell.log.len() == 2 && harness.shell.row_batch.is_empty());
     // The vote of node 2 is *decisive*: together with this node's vote, it forms a majority.
@@ -152,8 +155,12 @@ fn with_three_replicas_a_transaction_commits_in_two_round_trips() {
     assert!(harness.shell.locks.is_empty());
     harness.reply_prepared(3);
     harness.reply_to_paxos(3, PaxosRequest::Decide(Decision::Commit), COMMITTED);
-    assert!([2, 3].iter().all(|node| matches!(harness.requests(*node)[..], [(_, Message::Forget { .. })])));
-    harness.assert_clean();
+    assert!(
+        [2, 3]
+            .iter()
+            .all(|node| matches!(harness.pending_requests(*node)[..], [(_, Message::Forget { .. })]))
+    );
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -163,7 +170,7 @@ fn on_a_single_node_a_transaction_commits_in_one_batch_without_writing_to_the_tr
     assert!(harness.shell.row_batch.len() == 2 && harness.shell.log_batch.is_empty());
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
-    harness.assert_clean();
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -173,14 +180,14 @@ fn large_values_are_applied_only_after_the_intent_and_the_decision_are_on_disk()
     parts[0].rows = value(REQUESTED_AT.0, &vec![7; 3 << 20]);
     let tag = harness.commit_transaction(parts, None);
     // The first batch logs the intent in four chunks, and the second batch logs the decision.
-    for entries in [4, 1] {
-        assert_eq!((harness.shell.log_batch.len(), harness.shell.row_batch.len()), (entries, 0));
+    for log_entry_count in [4, 1] {
+        assert_eq!((harness.shell.log_batch.len(), harness.shell.row_batch.len()), (log_entry_count, 0));
         harness.commit_batch(true);
     }
     assert!(harness.shell.row_batch.len() == 2 && harness.is_pending(tag));
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
-    harness.assert_clean();
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -195,7 +202,7 @@ fn if_a_key_has_changed_locally_the_attempt_is_aborted_and_its_locks_are_kept_fo
     }
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
     harness.commit_transaction(vec![], Some(harness.expect_stale(tag)));
-    harness.assert_clean();
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -203,7 +210,7 @@ fn locks_that_are_kept_for_a_retry_are_released_if_no_retry_follows() {
     let mut harness = Harness::new();
     harness.commit_transaction(harness.two_writes(&value(1, b"old")), None);
     harness.advance_ms(2_000);
-    harness.assert_clean();
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -228,7 +235,7 @@ fn a_transaction_that_only_reads_is_validated_by_a_majority_and_persists_nothing
     harness.reply_prepared(3);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     assert!(harness.shell.row_batch.is_empty() && harness.shell.log_batch.is_empty());
-    harness.assert_clean();
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -236,7 +243,10 @@ fn at_level_one_the_rows_are_written_without_a_prepare_phase() {
     let mut harness = Harness::new();
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
     harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
-    assert!(matches!(harness.requests(2)[..], [(_, Message::Repair { .. }), (_, Message::Repair { .. })]));
+    assert!(matches!(
+        harness.pending_requests(2)[..],
+        [(_, Message::Repair { .. }), (_, Message::Repair { .. })]
+    ));
     harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     assert!(harness.shell.locks.is_empty() && harness.shell.log.is_empty());
@@ -268,7 +278,7 @@ fn a_replica_counts_toward_the_write_quorum_only_after_it_has_acknowledged_every
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
     harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
     harness.commit_batch(false);
-    let request = harness.requests(2)[0].1.request_id().unwrap();
+    let request = harness.pending_requests(2)[0].1.request_id().unwrap();
     harness.reply(2, |_, request| Message::Applied { request });
     harness.receive_from(2, Message::Applied { request });
     assert!(harness.is_pending(tag), "a duplicate acknowledgment does not count for the second key");
@@ -289,11 +299,11 @@ fn after_the_commit_the_rows_are_sent_to_a_replica_that_was_slow_or_refused_to_p
         harness.reply_to_paxos(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
         harness.commit_batch(true);
         harness.advance_ms(60);
-        let count = |is_match: fn(&Message<'_>) -> bool| {
-            harness.requests(3).iter().filter(|(_, sent)| is_match(sent)).count()
+        let count_requests = |is_match: fn(&Message<'_>) -> bool| {
+            harness.pending_requests(3).iter().filter(|(_, sent)| is_match(sent)).count()
         };
-        assert_eq!(count(|sent| matches!(sent, Message::Repair { .. })), 2);
-        assert_eq!(count(|sent| matches!(sent, Message::Cancel { .. })), usize::from(!is_rejecting));
+        assert_eq!(count_requests(|sent| matches!(sent, Message::Repair { .. })), 2);
+        assert_eq!(count_requests(|sent| matches!(sent, Message::Cancel { .. })), usize::from(!is_rejecting));
     }
 }
 
@@ -303,12 +313,12 @@ fn keys_on_different_nodes_each_need_a_majority_of_their_own_replicas() {
     let ring = harness.core.env.ring.clone();
     let replicas = |key: &str| ring.replicas(KeyRef::new(0, key.as_bytes()).slot()).to_vec();
     let is_disjoint = |key: &String| replicas(key).iter().all(|node| !harness.replicas.contains(node));
-    let other = (0..10_000).map(|n| format!("other-{n}")).find(is_disjoint).unwrap();
-    let parts = vec![part(&other, &Record::ABSENT, true), part(&harness.key, &Record::ABSENT, true)];
+    let remote_key = (0..10_000).map(|n| format!("other-{n}")).find(is_disjoint).unwrap();
+    let parts = vec![part(&remote_key, &Record::ABSENT, true), part(&harness.key, &Record::ABSENT, true)];
     let tag = harness.commit_transaction(parts, None);
     let local_key_replica = harness.replicas.iter().map(|node| node.0).find(|node| *node != 1).unwrap();
-    let remote_key_replicas: Vec<u64> = replicas(&other).iter().map(|node| node.0).take(2).collect();
-    let Message::Prepare { bytes, .. } = harness.requests(local_key_replica)[0].1 else {
+    let remote_key_replicas: Vec<u64> = replicas(&remote_key).iter().map(|node| node.0).take(2).collect();
+    let Message::Prepare { bytes, .. } = harness.pending_requests(local_key_replica)[0].1 else {
         panic!("no prepare")
     };
     assert_eq!(Intent::decode(bytes).unwrap().parts.len(), 1, "a participant receives only its own keys");
@@ -317,7 +327,7 @@ fn keys_on_different_nodes_each_need_a_majority_of_their_own_replicas() {
     assert!(harness.shell.log_batch.is_empty(), "only one replica of the remote key has prepared");
     harness.reply_prepared(remote_key_replicas[1]);
     harness.commit_batch(true);
-    assert!(harness.requests(remote_key_replicas[0]).is_empty(), "the outcome is not decided yet");
+    assert!(harness.pending_requests(remote_key_replicas[0]).is_empty(), "the outcome is not decided yet");
     harness.reply_to_paxos(local_key_replica, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
     harness.commit_batch(true);
     for node in remote_key_replicas {
@@ -345,9 +355,9 @@ fn a_participant_replies_only_once_its_state_is_on_disk_and_applies_all_rows_or_
         (2, 2, 2)
     );
     harness.commit_batch(true);
-    assert!(harness.last_vote() == COMMITTED && harness.shell.locks.is_empty());
+    assert!(harness.last_paxos_reply() == COMMITTED && harness.shell.locks.is_empty());
     harness.receive_from(2, Message::Forget { transaction: id(5) });
-    harness.assert_clean();
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -357,8 +367,8 @@ fn an_intent_that_cannot_be_persisted_is_rejected() {
     harness.commit_batch(false);
     assert_eq!(harness.responses(), [Message::Failed { request: RequestId(5), reason: Reason::Storage }]);
     harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: true });
-    assert_eq!(harness.last_vote(), PaxosReply::Rejected(Ballot::ZERO));
-    harness.assert_clean();
+    assert_eq!(harness.last_paxos_reply(), PaxosReply::Rejected(Ballot::ZERO));
+    harness.assert_no_transaction_state();
 }
 
 #[test]
@@ -391,13 +401,13 @@ fn a_prepare_request_can_be_canceled_while_it_waits_for_a_lock_or_for_the_disk()
     harness.commit_batch(true);
     harness.deliver_granted_locks();
     assert!(!harness.responses().iter().any(|reply| matches!(reply, Message::Prepared { .. })));
-    harness.assert_clean();
+    harness.assert_no_transaction_state();
 }
 
 #[test]
 fn a_transaction_gets_one_deadline_extension_if_it_is_granted_a_lock_after_waiting() {
     let mut harness = Harness::new();
-    let timeout_ms = u64::try_from(harness.core.env.config.timeout.as_millis()).unwrap();
+    let timeout_ms = u64::try_from(harness.core.env.config.request_timeout.as_millis()).unwrap();
     let parts = harness.two_writes(&Record::ABSENT);
     let mut hashes: Vec<u64> = parts.iter().map(|part| part.key().hash64()).collect();
     hashes.sort_unstable();

@@ -20,21 +20,21 @@ const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
 
 impl Harness {
     /// Makes `nodes` unresponsive by stalling the links between them and this node.
-    pub(super) fn freeze(&mut self, nodes: impl IntoIterator<Item = u64>) {
+    pub(super) fn stall_links(&mut self, nodes: impl IntoIterator<Item = u64>) {
         let now = self.now.mono;
         self.shell.stalled.extend(nodes.into_iter().map(|node| (NodeId(node), now)));
     }
 
     /// Makes `node` responsive again.
-    fn thaw(&mut self, node: u64) {
+    fn resume_link(&mut self, node: u64) {
         self.shell.stalled.remove(&NodeId(node));
         self.core.on_peer_activity(NodeId(node));
     }
 
     /// Advances the clock by `duration`, and calls `Coordinator::tick` at regular intervals as a running
     /// worker would.
-    pub(super) fn run_for(&mut self, time: Duration) {
-        let end = self.now.mono + time;
+    pub(super) fn run_for(&mut self, duration: Duration) {
+        let end = self.now.mono + duration;
         while self.now.mono < end {
             self.advance_ms(TICK_MS);
         }
@@ -55,33 +55,37 @@ const CHECK_DELAY_MAX: Duration = Duration::from_millis(60);
 #[test]
 fn a_peer_with_a_stalled_link_is_skipped_until_it_responds() {
     let mut harness = Harness::with_nodes(6, |replicas| replicas[0] == NodeId(1));
-    let frozen = harness.replicas[1].0;
+    let stalled_peer = harness.replicas[1].0;
     harness.set(b"v", QUORUM);
-    harness.freeze([frozen]);
+    harness.stall_links([stalled_peer]);
     harness.run_for(UNRESPONSIVE_AFTER - CHECK_DELAY_MAX);
-    assert!(harness.is_live(frozen), "a brief stall is tolerated");
+    assert!(harness.is_live(stalled_peer), "a brief stall is tolerated");
     harness.run_for(2 * CHECK_DELAY_MAX);
-    assert!(!harness.is_live(frozen));
-    let before = harness.requests(frozen).len();
+    assert!(!harness.is_live(stalled_peer));
+    let request_count = harness.pending_requests(stalled_peer).len();
     harness.set(b"w", QUORUM);
-    assert_eq!(harness.requests(frozen).len(), before, "a fallback replaces the stalled peer");
+    assert_eq!(
+        harness.pending_requests(stalled_peer).len(),
+        request_count,
+        "a fallback replaces the stalled peer"
+    );
     assert_eq!(harness.core.statistics().fallback_writes, 1);
-    harness.thaw(frozen);
-    assert!(harness.is_live(frozen));
+    harness.resume_link(stalled_peer);
+    assert!(harness.is_live(stalled_peer));
     harness.set(b"x", QUORUM);
-    assert_eq!(harness.requests(frozen).len(), before + 1);
-    assert_eq!(harness.core.statistics().marked_unresponsive, 1);
+    assert_eq!(harness.pending_requests(stalled_peer).len(), request_count + 1);
+    assert_eq!(harness.core.statistics().times_marked_unresponsive, 1);
 }
 
 #[test]
 fn a_worker_detects_an_unresponsive_peer_even_if_no_operation_is_in_flight() {
     let mut harness = Harness::new();
     assert_eq!(harness.core.next_deadline(), None, "there is nothing to wait for");
-    harness.freeze([2]);
+    harness.stall_links([2]);
     let end = harness.now.mono + IDLE_TICK + UNRESPONSIVE_AFTER + CHECK_DELAY_MAX;
     while harness.now.mono < end {
-        let idle = harness.core.next_deadline().is_none();
-        harness.advance_ms(if idle { u64::try_from(IDLE_TICK.as_millis()).unwrap() } else { TICK_MS });
+        let is_idle = harness.core.next_deadline().is_none();
+        harness.advance_ms(if is_idle { u64::try_from(IDLE_TICK.as_millis()).unwrap() } else { TICK_MS });
     }
     assert!(!harness.is_live(2) && harness.is_live(3));
 }
@@ -92,7 +96,7 @@ fn a_worker_detects_an_unresponsive_peer_even_if_no_operation_is_in_flight() {
 fn if_all_peers_stall_they_are_skipped_only_after_the_full_stall_timeout() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
-    harness.freeze([2, 3]);
+    harness.stall_links([2, 3]);
     harness.run_for(STALL_TIMEOUT - CHECK_DELAY_MAX);
     assert!(harness.is_live(2) && harness.is_live(3), "the stall timeout has not passed yet");
     harness.run_for(2 * CHECK_DELAY_MAX);
@@ -103,7 +107,7 @@ fn if_all_peers_stall_they_are_skipped_only_after_the_full_stall_timeout() {
     harness.commit_batch(true);
     assert_eq!(
         harness.outcome(tag),
-        Outcome::Modified(RmwReply::Integer(1)),
+        Outcome::RmwDone(RmwReply::Integer(1)),
         "an operation at ONE still succeeds"
     );
 }
@@ -112,40 +116,47 @@ fn if_all_peers_stall_they_are_skipped_only_after_the_full_stall_timeout() {
 fn an_rmw_that_was_forwarded_to_an_unresponsive_primary_fails_over_within_a_second() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
     let first = harness.rmw(&APPEND, (QUORUM, QUORUM));
-    harness.freeze([2]);
+    harness.stall_links([2]);
     harness.run_for(UNRESPONSIVE_AFTER + CHECK_DELAY_MAX);
     assert!(harness.is_pending(first), "the original primary may still reply");
-    assert!(harness.requests(3).is_empty());
+    assert!(harness.pending_requests(3).is_empty());
     let second = harness.rmw(&APPEND, (QUORUM, QUORUM));
-    assert!(matches!(harness.requests(3)[..], [(_, Message::Rmw { .. })]), "the next replica is the primary");
+    assert!(
+        matches!(harness.pending_requests(3)[..], [(_, Message::Rmw { .. })]),
+        "the next replica is the primary"
+    );
     harness.reply(3, |_, request| Message::RmwResult {
         request,
         receipt: None,
         result: Ok(RmwReply::Integer(1)),
     });
-    assert_eq!(harness.outcome(second), Outcome::Modified(RmwReply::Integer(1)));
+    assert_eq!(harness.outcome(second), Outcome::RmwDone(RmwReply::Integer(1)));
     harness.run_for(STALL_TIMEOUT - UNRESPONSIVE_AFTER);
-    assert!(matches!(harness.requests(3)[..], [(_, Message::Rmw { former_primary: Some(_), .. })]));
+    assert!(matches!(harness.pending_requests(3)[..], [(_, Message::Rmw { former_primary: Some(_), .. })]));
     harness.reply(3, |_, request| Message::RmwResult {
         request,
         receipt: None,
         result: Ok(RmwReply::Integer(2)),
     });
-    assert_eq!(harness.outcome(first), Outcome::Modified(RmwReply::Integer(2)));
+    assert_eq!(harness.outcome(first), Outcome::RmwDone(RmwReply::Integer(2)));
 }
 
 #[test]
 fn operations_in_flight_stop_waiting_for_a_peer_after_the_stall_timeout() {
     let mut harness = Harness::new();
-    let (write, all) = (harness.set(b"v", QUORUM), harness.set(b"v", super::ALL));
+    let (write_at_quorum, write_at_all) = (harness.set(b"v", QUORUM), harness.set(b"v", super::ALL));
     harness.commit_batch(true);
-    harness.serve(3, &Record::ABSENT);
-    harness.serve(3, &Record::ABSENT);
-    assert!(matches!(harness.outcome(write), Outcome::Written(_)));
-    harness.freeze([2]);
+    harness.reply_as_replica(3, &Record::ABSENT);
+    harness.reply_as_replica(3, &Record::ABSENT);
+    assert!(matches!(harness.outcome(write_at_quorum), Outcome::Written(_)));
+    harness.stall_links([2]);
     harness.run_for(STALL_TIMEOUT + CHECK_DELAY_MAX);
-    assert_eq!(harness.outcome(all), timeout(3, 2));
-    assert_eq!(harness.ack_state(write), (2, true), "the write waits for no further acknowledgment");
+    assert_eq!(harness.outcome(write_at_all), timeout(3, 2));
+    assert_eq!(
+        harness.ack_state(write_at_quorum),
+        (2, true),
+        "the write waits for no further acknowledgment"
+    );
     assert_eq!(harness.shell.hints.len(), 2, "a hint for node 2 is stored for each of the two writes");
 }
 
@@ -153,7 +164,7 @@ fn operations_in_flight_stop_waiting_for_a_peer_after_the_stall_timeout() {
 fn a_worker_does_not_count_its_own_pause_as_a_stall() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
-    harness.freeze([2]);
+    harness.stall_links([2]);
     harness.advance_ms(10 * TICK_MS);
     // `tick` is not called for 1.5 s, as if the worker were paused. The peer may have replied during that
     // time, so the pause must not count as a stall.
@@ -172,21 +183,21 @@ fn a_primary_that_was_paused_reads_again_before_it_replies() {
     let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
     let peer = harness.shell.sent[0].to.0;
     harness.now.mono = harness.now.mono + Duration::from_secs(1);
-    harness.serve(peer, &value(1, b"old"));
+    harness.reply_as_replica(peer, &value(1, b"old"));
     assert!(harness.is_pending(tag), "another node may have acted as primary meanwhile");
     // The second read shows that another primary has deleted the key during the pause.
-    let deleted = Record::from_register(version(2), None, None);
-    harness.serve(peer, &deleted);
-    harness.serve(peer, &deleted);
+    let tombstone = Record::from_register(version(2), None, None);
+    harness.reply_as_replica(peer, &tombstone);
+    harness.reply_as_replica(peer, &tombstone);
     harness.commit_batch(true);
-    assert!(matches!(harness.requests(peer)[..], [(_, Message::Cas { .. })]));
+    assert!(matches!(harness.pending_requests(peer)[..], [(_, Message::Cas { .. })]));
 }
 
 /// Delivers an increment that node 2 forwards at the level ONE. This node must not start the increment after
 /// `deadline`.
 fn receive_increment(harness: &mut Harness, request: u64, deadline: UnixMillis) {
-    let name = harness.key.clone();
-    let key = KeyRef::new(0, name.as_bytes());
+    let key_name = harness.key.clone();
+    let key = KeyRef::new(0, key_name.as_bytes());
     let (request, levels) = (RequestId(request), (ONE, ONE).into());
     let (requested_at, former_primary, rmw) = (REQUESTED_AT, None, Rmw::Add { delta: 1 });
     let message = Message::Rmw {
@@ -236,7 +247,7 @@ fn an_rmw_that_gets_its_lock_after_the_stall_timeout_does_not_wait_for_the_stall
     let mut harness = Harness::new();
     harness.disconnect(3);
     let tags = [(); 2].map(|()| harness.rmw(&APPEND, (QUORUM, QUORUM)));
-    harness.freeze([2]);
+    harness.stall_links([2]);
     harness.run_for(STALL_TIMEOUT + CHECK_DELAY_MAX);
     assert!(!harness.is_pending(tags[0]));
     harness.deliver_granted_locks();

@@ -13,29 +13,29 @@ fn a_write_goes_to_all_replicas_and_succeeds_when_a_majority_has_it() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
     assert_eq!(
-        (harness.requests(2).len(), harness.requests(3).len(), harness.shell.row_batch.len()),
+        (harness.pending_requests(2).len(), harness.pending_requests(3).len(), harness.shell.row_batch.len()),
         (1, 1, 1)
     );
     harness.commit_batch(true);
     assert!(harness.is_pending(tag));
-    harness.serve(3, &Record::ABSENT);
+    harness.reply_as_replica(3, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     // `ack_state` returns the number of acknowledgments, and whether that number is final.
     assert_eq!(harness.ack_state(tag), (2, false));
-    harness.serve(2, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(harness.ack_state(tag), (3, true));
-    assert_eq!(harness.core.in_flight(), 0);
+    assert_eq!(harness.core.unfinished_operations(), 0);
 }
 
 #[test]
 fn every_replica_gets_the_same_row() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
-    let local = harness.shell.row_batch[0].1.clone();
+    let local_record = harness.shell.row_batch[0].1.clone();
     for node in [2, 3] {
-        let requests = harness.requests(node);
+        let requests = harness.pending_requests(node);
         let (_, Message::Apply { row, .. }) = &requests[0] else { panic!("no row") };
-        assert_eq!(Record::from_row(row), local);
+        assert_eq!(Record::from_row(row), local_record);
         assert_eq!(row.version.node, 1);
     }
 }
@@ -43,15 +43,15 @@ fn every_replica_gets_the_same_row() {
 #[test]
 fn a_write_at_level_one_needs_one_ack_and_a_write_at_level_all_needs_every_ack() {
     let mut harness = Harness::new();
-    let (one, all) = (harness.set(b"v", ONE), harness.set(b"v", ALL));
+    let (write_at_one, write_at_all) = (harness.set(b"v", ONE), harness.set(b"v", ALL));
     harness.commit_batch(true);
-    assert!(matches!(harness.outcome(one), Outcome::Written(_)));
+    assert!(matches!(harness.outcome(write_at_one), Outcome::Written(_)));
     for node in [2, 2, 3] {
-        assert!(harness.is_pending(all));
-        harness.serve(node, &Record::ABSENT);
+        assert!(harness.is_pending(write_at_all));
+        harness.reply_as_replica(node, &Record::ABSENT);
     }
-    harness.serve(3, &Record::ABSENT);
-    assert!(matches!(harness.outcome(all), Outcome::Written(_)));
+    harness.reply_as_replica(3, &Record::ABSENT);
+    assert!(matches!(harness.outcome(write_at_all), Outcome::Written(_)));
 }
 
 #[test]
@@ -62,9 +62,9 @@ fn nothing_is_sent_when_too_few_replicas_are_alive() {
     let tag = harness.set(b"v", QUORUM);
     assert_eq!(harness.outcome(tag), unavailable(2, 1));
     assert!(harness.shell.sent.is_empty() && harness.shell.row_batch.is_empty());
-    let one = harness.set(b"v", ONE);
+    let write_at_one = harness.set(b"v", ONE);
     harness.commit_batch(true);
-    assert!(matches!(harness.outcome(one), Outcome::Written(_)));
+    assert!(matches!(harness.outcome(write_at_one), Outcome::Written(_)));
     assert_eq!(harness.core.statistics().outcomes(OperationClass::Write, QUORUM).unavailable, 1);
 }
 
@@ -77,8 +77,8 @@ fn a_timeout_reports_the_ack_count_and_late_replies_are_ignored() {
     assert!(harness.is_pending(tag));
     harness.advance_ms(1);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
-    harness.serve(2, &Record::ABSENT);
-    harness.serve(3, &Record::ABSENT);
+    harness.reply_as_replica(2, &Record::ABSENT);
+    harness.reply_as_replica(3, &Record::ABSENT);
     assert_eq!(harness.shell.finished.len(), 1);
 }
 
@@ -88,7 +88,7 @@ fn the_timeout_of_a_write_restarts_when_a_replica_reports_that_it_is_still_proce
     let tag = harness.set(b"v", QUORUM);
     harness.commit_batch(true);
     harness.advance_ms(1_500);
-    let Message::Apply { request, .. } = harness.requests(2)[0].1 else { panic!("not a write") };
+    let Message::Apply { request, .. } = harness.pending_requests(2)[0].1 else { panic!("not a write") };
     harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, Message::InProgress { request });
     harness.advance_ms(1_999);
     assert!(harness.is_pending(tag));
@@ -101,7 +101,7 @@ fn a_write_fails_before_its_deadline_once_its_consistency_level_can_no_longer_be
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
     harness.commit_batch(true);
-    harness.reject(2);
+    harness.reply_with_storage_error(2);
     assert!(harness.is_pending(tag));
     harness.disconnect(3);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
@@ -112,7 +112,7 @@ fn a_replica_counts_as_failed_if_the_send_queue_to_it_is_full_or_its_store_fails
     let mut harness = Harness::new();
     harness.shell.full_queues.insert(NodeId(2));
     let tag = harness.set(b"v", QUORUM);
-    harness.serve(3, &Record::ABSENT);
+    harness.reply_as_replica(3, &Record::ABSENT);
     harness.commit_batch(false);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
 }
@@ -123,8 +123,8 @@ fn a_coordinator_that_is_not_a_replica_stores_nothing() {
     let tag = harness.set(b"v", QUORUM);
     assert!(harness.shell.row_batch.is_empty());
     let replicas = harness.replicas.clone();
-    harness.serve(replicas[2].0, &Record::ABSENT);
-    harness.serve(replicas[0].0, &Record::ABSENT);
+    harness.reply_as_replica(replicas[2].0, &Record::ABSENT);
+    harness.reply_as_replica(replicas[0].0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
 }
 
@@ -134,23 +134,23 @@ fn new_operations_are_rejected_while_too_many_are_in_flight() {
     for _ in 0..8 {
         harness.set(b"v", QUORUM);
     }
-    let sent = harness.shell.sent.len();
+    let sent_count = harness.shell.sent.len();
     let (write, read) = (harness.set(b"v", QUORUM), harness.read(QUORUM));
     assert_eq!(harness.outcome(write), Outcome::Failed(Failure::Overloaded));
     assert_eq!(harness.outcome(read), Outcome::Failed(Failure::Overloaded));
-    assert_eq!(harness.shell.sent.len(), sent);
+    assert_eq!(harness.shell.sent.len(), sent_count);
     harness.advance_ms(2_000);
-    assert_eq!(harness.core.in_flight(), 0);
+    assert_eq!(harness.core.unfinished_operations(), 0);
     harness.set(b"v", QUORUM);
-    assert_eq!(harness.core.in_flight(), 1);
+    assert_eq!(harness.core.unfinished_operations(), 1);
 }
 
 #[test]
 fn a_tombstone_has_no_expiry() {
     let mut harness = Harness::new();
     let tag = harness.tag();
-    let name = harness.key.clone();
-    let key = KeyRef::new(0, name.as_bytes());
+    let key_name = harness.key.clone();
+    let key = KeyRef::new(0, key_name.as_bytes());
     harness.core.write(&mut harness.shell, harness.now, tag, key, None, Some(super::WALL_CLOCK), ONE);
     let register = harness.shell.row_batch[0].1.register().unwrap();
     assert_eq!((register.value, register.expiry), (None, None));
@@ -162,17 +162,17 @@ fn a_superseded_write_is_resent_once_with_a_new_version() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
     harness.commit_batch(true);
-    let first = harness.shell.row_batch.len();
+    let rows_before_resend = harness.shell.row_batch.len();
     harness.reply(2, |_, request| Message::Superseded { request, by_rmw: false });
-    assert!(harness.is_pending(tag) && harness.shell.row_batch.len() > first);
+    assert!(harness.is_pending(tag) && harness.shell.row_batch.len() > rows_before_resend);
     // Node 3 acknowledges the row with the original version, which no longer counts toward the quorum.
-    harness.serve(3, &Record::ABSENT);
+    harness.reply_as_replica(3, &Record::ABSENT);
     assert!(harness.is_pending(tag));
-    let version = |harness: &Harness| match harness.requests(3)[..] {
+    let inspect_pending_row = |harness: &Harness| match harness.pending_requests(3)[..] {
         [(_, Message::Apply { row, .. })] => (row.version, row.body == Body::Value(b"v")),
         ref other => panic!("{other:?}"),
     };
-    let (resent_version, has_same_value) = version(&harness);
+    let (resent_version, has_same_value) = inspect_pending_row(&harness);
     assert!(has_same_value);
     harness.commit_batch(true);
     // The row is not resent a second time. Any row that is newer than the resent one was written
@@ -184,9 +184,9 @@ fn a_superseded_write_is_resent_once_with_a_new_version() {
 
 #[test]
 fn a_replica_reports_a_row_as_superseded_if_it_may_hold_a_newer_value() {
-    for (newest, is_superseded) in [(9, false), (10, true), (11, true)] {
+    for (newest_hlc, is_superseded) in [(9, false), (10, true), (11, true)] {
         let mut harness = Harness::new();
-        harness.shell.newest_value = Hlc(newest);
+        harness.shell.newest_value_hlc = Hlc(newest_hlc);
         let (request, key, version) = (RequestId(7), KeyRef::new(0, b"k"), Version { hlc: Hlc(10), node: 2 });
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };
         let message = Message::Apply { request, row, hints: HintTargets::NONE };

@@ -41,7 +41,7 @@ use gyre_storage::Version;
 
 use self::apply::RowRequests;
 use super::key_locks::KeyLocks;
-use super::prepare::{VALIDATING, Validation, validate, validate_response};
+use super::prepare::{VALIDATE_ROUND, Validation, validate, validate_response};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Context;
 use crate::coordinator::locks::{LockResult, WaitPolicy};
@@ -61,15 +61,15 @@ use crate::transaction::{Part, TransactionId, TransactionMembers};
 
 /// The round number of the prepare requests. A *round number* is embedded in each request ID, so that a reply
 /// can be matched to the step that sent the request. Round 1 is [`VALIDATE_ROUND`].
-const PREPARING: u8 = 2;
+const PREPARE_ROUND: u8 = 2;
 /// The round number of the requests to vote for *commit*.
-const VOTING: u8 = 3;
+const VOTE_ROUND: u8 = 3;
 /// The round number of the requests that announce the decision.
-const DECIDING: u8 = 4;
+const DECIDE_ROUND: u8 = 4;
 /// The round number of the first request that sends rows to a node that holds no intent. Each further request
 /// to that node uses the next higher number, so that a duplicate reply is not mistaken for the reply to
 /// another request.
-const SENDING_ROWS: u8 = 5;
+const FIRST_ROWS_ROUND: u8 = 5;
 
 impl Coordinator {
     /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
@@ -94,13 +94,13 @@ impl Coordinator {
     ) {
         let levels = levels.into();
         let (mut locks, rank) = retry_id.map(|retry_id| self.take_locks(retry_id)).unwrap_or_default();
-        if parts.is_empty() || !locks.covers(&parts) || self.overload_error().is_some() {
+        if parts.is_empty() || !locks.are_held_for(&parts) || self.overload_error().is_some() {
             locks.release(shell);
             locks = KeyLocks::of(parts.iter());
         }
         let commit = CommitOp::new(parts, levels, has_fresh_reads, (locks, rank));
         let origin = Origin::Client { tag, class: OperationClass::Rmw, level: levels.write };
-        self.begin(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
+        self.start_operation(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
     }
 
     /// Takes over the locks and the lock priority (`CommitOp::rank`) of the previous attempt, which
@@ -108,8 +108,8 @@ impl Coordinator {
     fn take_locks(&mut self, retry_id: RequestId) -> (KeyLocks, Version) {
         let retry_id = OpId::of_request(retry_id).0;
         match self.operations.operation(retry_id) {
-            Some(AnyOperation::Commit(stale)) if stale.phase == Phase::Stale => {
-                let (mut locks, rank) = (std::mem::take(&mut stale.locks), stale.rank);
+            Some(AnyOperation::Commit(previous_attempt)) if previous_attempt.phase == Phase::Stale => {
+                let (mut locks, rank) = (std::mem::take(&mut previous_attempt.locks), previous_attempt.rank);
                 locks.retain_acquired();
                 drop(self.operations.remove(retry_id));
                 (locks, rank)
@@ -141,20 +141,20 @@ enum Phase {
 struct KeyProgress {
     replicas: Replicas,
     /// The replicas that are asked to prepare the transaction.
-    participants: u8,
+    participant_mask: u8,
     /// Counts the replicas that have prepared the transaction.
-    prepared: Quorum,
+    prepare_quorum: Quorum,
     /// The replicas that have refused to prepare, because they hold the intent of an earlier transaction that
     /// is in doubt.
-    in_doubt: u8,
+    in_doubt_mask: u8,
     /// Counts the replicas that have stored the key's rows.
-    written: Quorum,
+    write_quorum: Quorum,
 }
 
 /// The state of a participant, as far as the coordinator knows it. The coordinator's own node may be one of
 /// the participants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Participant {
+enum ParticipantState {
     Preparing,
     /// The participant holds the intent, and has answered all requests so far.
     Prepared,
@@ -163,9 +163,9 @@ enum Participant {
     Applied,
     /// The participant holds no intent, for example because it has rejected the prepare request. It is sent
     /// the rows if the transaction commits.
-    Rejected,
+    NoIntent,
     /// The participant has stopped replying, and may hold the intent.
-    Lost,
+    Unreachable,
 }
 
 /// One attempt to commit a transaction, as described in the [module documentation](self).
@@ -190,7 +190,7 @@ pub(crate) struct CommitOp {
     /// The acceptors and all other nodes that take part in the commit. `None` if no intent is persisted,
     /// because the transaction only reads or its write level is ONE.
     members: Option<TransactionMembers>,
-    participants: BTreeMap<NodeId, Participant>,
+    participants: BTreeMap<NodeId, ParticipantState>,
     /// The participants that had prepared when *commit* was proposed, including those that stopped replying
     /// after they had prepared. The nodes keep their Paxos records, which hold the decision, until all of
     /// these participants have applied the rows.
@@ -202,7 +202,7 @@ pub(crate) struct CommitOp {
     row_requests: BTreeMap<NodeId, RowRequests>,
     /// The transaction does not time out before this time, even if the request timeout has passed. This gives
     /// a large transaction extra time, in proportion to the number of bytes that it writes.
-    allowed_until: MonoMicros,
+    earliest_deadline: MonoMicros,
     /// Whether the transaction gets more time when it reaches its deadline. The value starts as `None`. It
     /// becomes `Some(true)` when the transaction is granted a lock after waiting for it, because that is a
     /// sign of progress. When the first deadline is reached, the value becomes `Some(false)` and no longer
@@ -233,14 +233,14 @@ impl CommitOp {
             prepared_at_proposal: Vec::new(),
             learned_decision: Arc::default(),
             row_requests: BTreeMap::new(),
-            allowed_until: MonoMicros::default(),
+            earliest_deadline: MonoMicros::default(),
             may_extend_deadline: None,
             has_reported_outcome: false,
         }
     }
 
     /// Chooses the replicas and the participants of each key.
-    fn route(&mut self, cx: &Context<'_>) -> Result<(), Failure> {
+    fn choose_participants(&mut self, cx: &Context<'_>) -> Result<(), Failure> {
         let Levels { read, write, quorum_mode } = self.levels;
         for part in &mut self.parts {
             let replicas = cx.env.replicas(part.key(), quorum_mode);
@@ -253,25 +253,25 @@ impl CommitOp {
             {
                 return Err(failure);
             }
-            let mut prepared = replicas.quorum(Consistency::Quorum);
+            let mut prepare_quorum = replicas.quorum(Consistency::Quorum);
             part.needs_validation =
-                read.min(write) >= Consistency::Quorum && prepared.is_met_with(replicas.live_owners());
-            let participants = match () {
+                read.min(write) >= Consistency::Quorum && prepare_quorum.is_met_with(replicas.live_owners());
+            let participant_mask = match () {
                 () if part.needs_validation => replicas.live_owners(),
-                () if part.writes() && write >= Consistency::Quorum => replicas.live_contacts(),
+                () if part.is_write() && write >= Consistency::Quorum => replicas.live_contacts(),
                 () => 0,
             };
             // A replica that is not asked to prepare counts as failed. However, if no replica is asked, the
             // key needs no prepare phase, and all its replicas count as prepared.
-            for index in (0..replicas.len()).filter(|&index| participants & bit(index) == 0) {
-                if participants == 0 { prepared.ack(index) } else { prepared.fail(index) }
+            for index in (0..replicas.len()).filter(|&index| participant_mask & bit(index) == 0) {
+                if participant_mask == 0 { prepare_quorum.ack(index) } else { prepare_quorum.fail(index) }
             }
             self.key_progress.push(KeyProgress {
                 replicas,
-                participants,
-                prepared,
-                in_doubt: 0,
-                written: replicas.quorum(write),
+                participant_mask,
+                prepare_quorum,
+                in_doubt_mask: 0,
+                write_quorum: replicas.quorum(write),
             });
         }
         Ok(())
@@ -291,11 +291,11 @@ impl CommitOp {
 
     /// Validates the keys for which this node is a replica, starting at `first_index` in `parts`. If no key
     /// has changed, starts the prepare phase.
-    fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
-        let local = cx.env.config.node;
-        let parts = self.parts.iter().zip(&self.key_progress).enumerate().skip(first);
+    fn validate_from(&mut self, cx: &mut Context<'_>, first_index: usize) -> Action {
+        let local_node = cx.env.config.node;
+        let parts = self.parts.iter().zip(&self.key_progress).enumerate().skip(first_index);
         for (index, (part, _)) in
-            parts.filter(|(_, (_, progress))| progress.replicas.owner_index_of(local).is_some())
+            parts.filter(|(_, (_, progress))| progress.replicas.owner_index_of(local_node).is_some())
         {
             self.phase = Phase::Validating(index);
             match validate(cx, part, self.levels.quorum_mode) {
@@ -318,7 +318,7 @@ impl CommitOp {
             }
             // The key has changed. Keep the locks, so that the keys cannot change between the next attempt's
             // local reads and its validation.
-            _ => self.retry(cx, false),
+            _ => self.report_stale(cx, false),
         }
     }
 
@@ -327,16 +327,19 @@ impl CommitOp {
     /// those transactions may need the locks.
     fn retry_with_fresh_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
-        self.retry(cx, true)
+        self.report_stale(cx, true)
     }
 
     /// Reports [`Outcome::Stale`], so that the caller runs the transaction again. `is_behind` means that
     /// other replicas may have newer rows than this node. In that case the next attempt must read at the read
     /// level.
-    fn retry(&mut self, cx: &mut Context<'_>, is_behind: bool) -> Action {
+    fn report_stale(&mut self, cx: &mut Context<'_>, is_behind: bool) -> Action {
         cx.env.statistics.conflict_retries += 1;
         self.phase = Phase::Stale;
-        Action::Background(Some(Outcome::Stale { retry_id: cx.op.request(0), is_behind }))
+        Action::Background(Some(Outcome::Aborted {
+            retry_id: cx.op.request(0),
+            needs_fresh_reads: is_behind,
+        }))
     }
 
     /// Whether the coordinator may still abort the transaction on its own. That is safe until it starts to
@@ -347,20 +350,20 @@ impl CommitOp {
 
     /// The [`Part`] and the `KeyProgress` of each key that the transaction writes.
     fn written_parts(&self) -> impl Iterator<Item = (&Part, &KeyProgress)> {
-        self.parts.iter().zip(&self.key_progress).filter(|(part, _)| part.writes())
+        self.parts.iter().zip(&self.key_progress).filter(|(part, _)| part.is_write())
     }
 
     /// Counts, for each written key, the nodes that have applied the key's rows, and returns the lowest
     /// count. Returns `None` if the transaction has not committed or writes nothing.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
-        let lowest = self.written_parts().map(|(_, progress)| progress.written.acked()).min();
-        lowest.filter(|_| matches!(self.phase, Phase::Applying(_)))
+        let lowest_count = self.written_parts().map(|(_, progress)| progress.write_quorum.acked()).min();
+        lowest_count.filter(|_| matches!(self.phase, Phase::Applying(_)))
     }
 
     /// Ends the operation with an unknown outcome.
     fn time_out(&self) -> Action {
         Action::time_out(
-            self.key_progress.iter().map(|progress| progress.written.needed()).max().unwrap_or_default(),
+            self.key_progress.iter().map(|progress| progress.write_quorum.needed()).max().unwrap_or_default(),
             0,
         )
     }
@@ -378,7 +381,7 @@ impl CommitOp {
     /// Keeps the operation of a committed transaction alive after it has reported its outcome, so that the
     /// other replicas still get the rows. For such a transaction, `Action::Finish` is replaced with
     /// `Action::Background`. Any other action is returned unchanged.
-    fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
+    fn intercept_finish(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(outcome) = action else { return action };
         assert!(!self.has_reported_outcome, "a transaction reports its outcome only once");
         self.has_reported_outcome = true;
@@ -401,7 +404,7 @@ impl CommitOp {
 impl KeyProgress {
     /// The index of `node` in `replicas`, if `node` is asked to prepare this key.
     fn participant_index(&self, node: NodeId) -> Option<usize> {
-        self.replicas.index_of(node).filter(|&index| self.participants & bit(index) != 0)
+        self.replicas.index_of(node).filter(|&index| self.participant_mask & bit(index) != 0)
     }
 }
 
@@ -410,16 +413,16 @@ impl Operation for CommitOp {
         if self.parts.is_empty() {
             return Action::Finish(Outcome::Committed);
         }
-        if let Err(failure) = self.route(cx) {
+        if let Err(failure) = self.choose_participants(cx) {
             return Action::fail(failure);
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
-        self.id = TransactionId(cx.env.stamp(cx.now));
+        self.id = TransactionId(cx.env.new_version(cx.now));
         if self.rank == Version::ZERO {
             self.rank = self.id.0;
         }
         let action = self.lock(cx);
-        self.finalize(cx, action)
+        self.intercept_finish(cx, action)
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
@@ -430,7 +433,7 @@ impl Operation for CommitOp {
                 self.may_extend_deadline.get_or_insert(true);
                 self.lock(cx)
             }
-            (Phase::Validating(index), content) if is_local && response.round == VALIDATING => {
+            (Phase::Validating(index), content) if is_local && response.round == VALIDATE_ROUND => {
                 match validate_response(
                     self.parts.get(index).expect("the part being validated exists"),
                     content,
@@ -440,43 +443,43 @@ impl Operation for CommitOp {
                 }
             }
             (Phase::Locking | Phase::Validating(_) | Phase::Stale, _) => Action::Wait,
-            (Phase::Persisting, content) if is_local && response.round == VOTING => {
+            (Phase::Persisting, content) if is_local && response.round == VOTE_ROUND => {
                 self.on_persisted(cx, content)
             }
-            _ if response.round >= SENDING_ROWS => self.on_rows_reply(cx, &response),
+            _ if response.round >= FIRST_ROWS_ROUND => self.on_rows_reply(cx, &response),
             _ => {
                 self.record_reply(cx, &response);
                 self.advance(cx)
             }
         };
-        self.finalize(cx, action)
+        self.intercept_finish(cx, action)
     }
 
     /// Called periodically while replies are outstanding.
     fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
         match self.phase {
             Phase::Stale => return Action::Wait,
-            Phase::Applying(since) => self.handle_stragglers(cx, since),
+            Phase::Applying(decided_at) => self.handle_stragglers(cx, decided_at),
             _ => self.skip_unresponsive(cx),
         }
         cx.poll_soon();
         let action = self.advance(cx);
-        self.finalize(cx, action)
+        self.intercept_finish(cx, action)
     }
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.phase == Phase::Stale || self.has_reported_outcome && cx.now.mono >= self.allowed_until {
+        if self.phase == Phase::Stale || self.has_reported_outcome && cx.now.mono >= self.earliest_deadline {
             return Action::Remove;
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         let is_extended = self.may_extend_deadline.replace(false) == Some(true) && self.may_cancel();
-        if is_extended || cx.now.mono < self.allowed_until {
+        if is_extended || cx.now.mono < self.earliest_deadline {
             return Action::Wait;
         }
         // A transaction that can still be canceled has had no effect. `NoPrimary` tells the client so, with
         // an `-UNAVAILABLE` error. Otherwise the outcome is unknown.
         let action = if self.may_cancel() { Action::fail(Failure::NoPrimary) } else { self.time_out() };
-        self.finalize(cx, action)
+        self.intercept_finish(cx, action)
     }
 
     fn advance_background(&mut self, cx: &mut Context<'_>) -> Action {

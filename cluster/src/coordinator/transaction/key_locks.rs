@@ -42,11 +42,11 @@ impl KeyLocks {
         &mut self,
         cx: &mut Context<'_>,
         rank: Version,
-        first_policy: WaitPolicy,
-        rest_policy: WaitPolicy,
+        policy_without_locks: WaitPolicy,
+        policy_with_locks: WaitPolicy,
     ) -> LockResult {
         while let Some(&hash) = self.hashes.get(self.acquired_count) {
-            let wait_policy = if self.acquired_count == 0 { first_policy } else { rest_policy };
+            let wait_policy = if self.acquired_count == 0 { policy_without_locks } else { policy_with_locks };
             match cx.shell.lock(hash, cx.op, LockRequest { rank, wait_policy }) {
                 LockResult::Acquired => self.acquired_count += 1,
                 LockResult::Rejected if self.acquired_count > 0 => {
@@ -66,9 +66,9 @@ impl KeyLocks {
     }
 
     /// Whether the keys of all `parts` are locked.
-    pub(super) fn covers(&self, parts: &[Part]) -> bool {
-        let locked: BTreeSet<u64> = self.hashes.iter().take(self.acquired_count).copied().collect();
-        parts.iter().all(|part| locked.contains(&part.key().hash64()))
+    pub(super) fn are_held_for(&self, parts: &[Part]) -> bool {
+        let locked_hashes: BTreeSet<u64> = self.hashes.iter().take(self.acquired_count).copied().collect();
+        parts.iter().all(|part| locked_hashes.contains(&part.key().hash64()))
     }
 
     /// Shortens the list to the locks that are held.

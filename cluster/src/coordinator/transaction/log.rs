@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use gyre_storage::{Hlc, StorageError, Store, Version};
 
 use super::key_locks::KeyLocks;
-use super::table::{Entry, HeldIntent, Timing, TransactionTable};
+use super::table::{Entry, HeldIntent, RecoveryState, TransactionTable};
 use crate::coordinator::shell::LogKey;
 use crate::transaction::paxos::{Decision, TransactionRecord};
 use crate::transaction::{Intent, TransactionId, TransactionMembers};
@@ -33,9 +33,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 fn key(id: TransactionId, index: u32) -> LogKey {
     let mut key = [0; 20];
-    let (transaction, rest) = key.split_at_mut(16);
-    transaction.copy_from_slice(&(u128::from(id.0.hlc.0) << 64 | u128::from(id.0.node)).to_be_bytes());
-    rest.copy_from_slice(&index.to_be_bytes());
+    let (id_bytes, index_bytes) = key.split_at_mut(16);
+    id_bytes.copy_from_slice(&(u128::from(id.0.hlc.0) << 64 | u128::from(id.0.node)).to_be_bytes());
+    index_bytes.copy_from_slice(&index.to_be_bytes());
     key
 }
 
@@ -57,9 +57,9 @@ pub(super) fn chunk_keys(id: TransactionId, count: u32) -> impl Iterator<Item = 
 
 /// The log entries of an encoded intent.
 pub(super) fn chunks(id: TransactionId, intent: &[u8]) -> impl Iterator<Item = (LogKey, &[u8])> {
-    let full = intent.chunks_exact(CHUNK_BYTES);
-    let last = full.remainder();
-    chunk_keys(id, u32::MAX).zip(full.chain([last]))
+    let full_chunks = intent.chunks_exact(CHUNK_BYTES);
+    let last_chunk = full_chunks.remainder();
+    chunk_keys(id, u32::MAX).zip(full_chunks.chain([last_chunk]))
 }
 
 /// The log entries of one transaction.
@@ -70,7 +70,7 @@ struct LoggedTransaction {
     /// The concatenated chunks of the intent.
     intent: Vec<u8>,
     /// How many chunks the log has. This is less than `last_index` if a chunk is missing.
-    chunks: u32,
+    chunk_count: u32,
     /// The highest index among the entries.
     last_index: u32,
     has_last_chunk: bool,
@@ -88,18 +88,19 @@ impl TransactionTable {
         for (key, value) in log {
             let mut key = Reader::new(&key);
             let (hlc, node) = (Hlc(u64::from_be_bytes(key.array()?)), u64::from_be_bytes(key.array()?));
-            let logged = transactions.entry(TransactionId(Version { hlc, node })).or_default();
-            logged.last_index = u32::from_be_bytes(key.array()?);
-            if logged.last_index == 0 {
-                logged.record = Some(value);
+            let transaction = transactions.entry(TransactionId(Version { hlc, node })).or_default();
+            transaction.last_index = u32::from_be_bytes(key.array()?);
+            if transaction.last_index == 0 {
+                transaction.record = Some(value);
             } else {
-                (logged.chunks, logged.has_last_chunk) = (logged.chunks + 1, value.len() < CHUNK_BYTES);
-                logged.intent.extend(value);
+                (transaction.chunk_count, transaction.has_last_chunk) =
+                    (transaction.chunk_count + 1, value.len() < CHUNK_BYTES);
+                transaction.intent.extend(value);
             }
         }
         let table = TransactionTable::default();
-        for (id, logged) in transactions {
-            table.insert(&mut table.lock(), id, logged.into_entry()?);
+        for (id, transaction) in transactions {
+            table.insert(&mut table.lock(), id, transaction.into_entry()?);
         }
         Ok(table)
     }
@@ -119,7 +120,7 @@ impl TransactionTable {
         for entry in
             table.lock().entries.values().filter(|entry| entry.record.decision == Some(Decision::Commit))
         {
-            for part in entry.intent.iter().flat_map(|intent| &intent.parts).filter(|part| part.writes()) {
+            for part in entry.intent.iter().flat_map(|intent| &intent.parts).filter(|part| part.is_write()) {
                 part.rows.each_row(part.key(), |row| batch.push(row));
             }
         }
@@ -147,12 +148,12 @@ impl LoggedTransaction {
         // neither the record nor a complete intent, `members` stays empty. The first periodic check of the
         // table then deletes the table entry, and deletes its chunks from the log.
         let members = TransactionMembers { acceptors: Vec::new(), nodes: Vec::new(), slot: 0, epoch: 0 };
-        let mut entry = Entry::new(members, None, Timing::default());
-        entry.logged_chunks = self.last_index;
-        if self.has_last_chunk && self.chunks == self.last_index {
+        let mut entry = Entry::new(members, None, RecoveryState::default());
+        entry.logged_chunk_count = self.last_index;
+        if self.has_last_chunk && self.chunk_count == self.last_index {
             let Intent { members, parts, .. } = Intent::decode(&self.intent)?;
             entry.members = members.ok_or(Malformed)?;
-            entry.intent = Some(HeldIntent { parts, locks: KeyLocks::default(), unlogged_bytes: None });
+            entry.intent = Some(HeldIntent { parts, locks: KeyLocks::default(), unlogged_encoding: None });
         }
         if let Some(value) = self.record {
             let mut value = Reader::new(&value);

@@ -40,7 +40,7 @@ use crate::time::MonoMicros;
 pub(crate) struct WorkerTransactionState {
     /// When this worker next checks the table for transactions that need recovery; `None` if the table was
     /// empty at the last check.
-    check_at: Option<MonoMicros>,
+    check_table_at: Option<MonoMicros>,
     /// The keys of the entries that must be deleted from the transaction log. The deletions are added to the
     /// next write to the log, so that they usually need no disk write of their own.
     obsolete_log_keys: Vec<LogKey>,
@@ -53,13 +53,13 @@ pub(crate) struct WorkerTransactionState {
 impl WorkerTransactionState {
     /// When the worker must next call `Coordinator::tick`, to check the table or to retry blocked reads.
     pub(crate) fn next_deadline(&self) -> Option<MonoMicros> {
-        let reads = (!self.blocked_reads.is_empty()).then_some(self.retry_reads_at);
-        self.check_at.into_iter().chain(reads).min()
+        let retry_reads_at = (!self.blocked_reads.is_empty()).then_some(self.retry_reads_at);
+        self.check_table_at.into_iter().chain(retry_reads_at).min()
     }
 
     /// If a check of the table is scheduled, makes it due immediately. Called when a peer has failed, because
     /// the transactions that the peer coordinates must then be recovered.
-    pub(crate) fn check_soon(&mut self, now: MonoMicros) {
-        self.check_at = self.check_at.map(|_| now);
+    pub(crate) fn expedite_check(&mut self, now: MonoMicros) {
+        self.check_table_at = self.check_table_at.map(|_| now);
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use gyre_storage::repeated_name_bytes;
 
 use super::log;
-use super::table::{Entry, HeldIntent, State, Timing};
+use super::table::{Entry, HeldIntent, RecoveryState, TableState};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Environment;
 use crate::coordinator::operation::Content;
@@ -23,7 +23,7 @@ use crate::transaction::{Part, TransactionId, TransactionMembers};
 
 /// The assumed rate at which a node writes an intent to disk. The timeouts of a transaction are extended by
 /// the time that it would take to write the intent at this rate.
-const BYTES_PER_MS: usize = 5_000;
+const INTENT_WRITE_BYTES_PER_MS: usize = 5_000;
 
 /// The recipient of a reply.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,7 @@ pub(super) struct PendingWrite {
     /// The steps of the update that were most recently submitted to the store.
     steps: Steps,
     /// How many results the store has yet to report for those steps.
-    outstanding: usize,
+    outstanding_results: usize,
     failure: Option<Reason>,
     /// Whether the coordinator has [canceled](Environment::cancel_intent) the intent during the write.
     is_canceled: bool,
@@ -66,15 +66,19 @@ struct Steps {
 impl Environment {
     /// The extra time that a transaction gets for an intent of `bytes` bytes.
     pub(super) fn time_to_write(&self, bytes: usize) -> Duration {
-        Duration::from_millis((bytes / BYTES_PER_MS) as u64)
+        Duration::from_millis((bytes / INTENT_WRITE_BYTES_PER_MS) as u64)
     }
 
     /// The initial recovery state of an entry that is created at `now` for a transaction that writes `bytes`
     /// bytes. Recovery starts shortly before the transaction counts as in doubt. Once the transaction is in
     /// doubt, operations on its keys stop waiting for it and fail.
-    pub(super) fn new_timing(&self, now: MonoMicros, bytes: usize) -> Timing {
-        let recover_at = now + self.config.timeout / 2 + self.time_to_write(bytes);
-        Timing { recover_at, in_doubt_at: recover_at + self.config.timeout / 8, ..Timing::default() }
+    pub(super) fn new_recovery_state(&self, now: MonoMicros, bytes: usize) -> RecoveryState {
+        let recover_at = now + self.config.request_timeout / 2 + self.time_to_write(bytes);
+        RecoveryState {
+            recover_at,
+            in_doubt_at: recover_at + self.config.request_timeout / 8,
+            ..RecoveryState::default()
+        }
     }
 
     /// Adds `entry` to the table. If the transaction already has an entry, leaves the table unchanged and
@@ -122,13 +126,17 @@ impl Environment {
         if let Some(members) =
             members.filter(|members| request.creates_record() && members.nodes.contains(&self.config.node))
         {
-            self.register_transaction(now, id, Entry::new(members.clone(), None, self.new_timing(now, 0)));
+            self.register_transaction(
+                now,
+                id,
+                Entry::new(members.clone(), None, self.new_recovery_state(now, 0)),
+            );
         }
         let slot = self.config.transactions.lock().entries.get(&id).map(|entry| entry.members.slot);
         let is_store_intact = slot.is_none_or(|slot| shell.is_complete(slot));
         self.start_write(shell, id, requester, |entry| {
             if let PaxosRequest::Promise(ballot) = request {
-                entry.timing.yield_to(ballot, now);
+                entry.recovery.postpone_for(ballot, now);
             }
             let mut record = entry.record;
             let reply = record.handle(request, entry.intent.is_some(), is_store_intact);
@@ -143,7 +151,7 @@ impl Environment {
         shell: &mut dyn Shell,
         id: TransactionId,
         requester: Requester,
-        handle: impl FnOnce(&mut Entry) -> (TransactionRecord, Option<PaxosReply>),
+        compute_update: impl FnOnce(&mut Entry) -> (TransactionRecord, Option<PaxosReply>),
     ) -> Option<Content> {
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
@@ -152,13 +160,20 @@ impl Environment {
         };
         // An entry without acceptors is left over from a partially written intent, and is about to be
         // deleted.
-        if entry.write.is_some() || entry.members.acceptors.is_empty() {
+        if entry.pending_write.is_some() || entry.members.acceptors.is_empty() {
             return Some(Content::Failed(Reason::Busy));
         }
-        let (record, reply) = handle(entry);
+        let (record, reply) = compute_update(entry);
         let (steps, failure, is_canceled) = (Steps::default(), None, false);
-        entry.write =
-            Some(PendingWrite { record, requester, reply, steps, outstanding: 0, failure, is_canceled });
+        entry.pending_write = Some(PendingWrite {
+            record,
+            requester,
+            reply,
+            steps,
+            outstanding_results: 0,
+            failure,
+            is_canceled,
+        });
         self.continue_write(shell, &mut state, id).map(|(_, content)| content)
     }
 
@@ -166,36 +181,37 @@ impl Environment {
     fn continue_write(
         &mut self,
         shell: &mut dyn Shell,
-        state: &mut State,
+        state: &mut TableState,
         id: TransactionId,
     ) -> Option<(Requester, Content)> {
         let entry = state.entries.get_mut(&id).expect("an entry is not removed during its write");
-        let mut write = entry.write.take().expect("the entry has a write in progress");
-        let has_applied = write.failure.is_none() && write.steps.applies_rows;
+        let mut write = entry.pending_write.take().expect("the entry has a write in progress");
+        let has_applied_rows = write.failure.is_none() && write.steps.applies_rows;
         if write.failure.is_none() {
             entry.on_written(&write);
-            write.steps = if has_applied { Steps::default() } else { self.next_steps(entry, &write.record) };
-            write.outstanding = self.start_steps(shell, id, entry, &write);
-            if write.outstanding > 0 {
-                entry.write = Some(write);
+            write.steps =
+                if has_applied_rows { Steps::default() } else { self.next_steps(entry, &write.record) };
+            write.outstanding_results = self.start_steps(shell, id, entry, &write);
+            if write.outstanding_results > 0 {
+                entry.pending_write = Some(write);
                 return None;
             }
         }
         // Release the intent if it has been applied or aborted. Without a decision, release it only if the
         // coordinator has canceled it, or if the write for the prepare request has failed.
-        let is_resolved = match entry.record.decision {
-            _ if has_applied => true,
+        let should_release_intent = match entry.record.decision {
+            _ if has_applied_rows => true,
             Some(Decision::Commit) => write.failure.is_none(),
             Some(Decision::Abort) => true,
             None => write.is_canceled || write.reply.is_none() && write.failure.is_some(),
         };
-        if is_resolved {
+        if should_release_intent {
             self.release_intent(shell, state, id);
         }
         let content = match (write.failure, write.reply) {
             (Some(reason), _) => Content::Failed(reason),
             (None, Some(reply)) => Content::Voted(reply),
-            (None, None) if is_resolved => Content::Failed(Reason::Busy),
+            (None, None) if should_release_intent => Content::Failed(Reason::Busy),
             (None, None) => Content::Prepared,
         };
         Some((write.requester, content))
@@ -213,10 +229,12 @@ impl Environment {
             return Steps { logs_record, ..Steps::default() };
         };
         let (logs_intent, applies_rows) =
-            (intent.unlogged_bytes.is_some(), record.decision == Some(Decision::Commit));
-        let is_large =
-            intent.unlogged_bytes.as_ref().is_some_and(|bytes| bytes.len() >= self.config.large_bytes)
-                || applies_rows && intent.parts.iter().any(|part| self.is_large(part));
+            (intent.unlogged_encoding.is_some(), record.decision == Some(Decision::Commit));
+        let is_large = intent
+            .unlogged_encoding
+            .as_ref()
+            .is_some_and(|bytes| bytes.len() >= self.config.large_record_bytes)
+            || applies_rows && intent.parts.iter().any(|part| self.is_large(part));
         match is_large {
             true if logs_intent => Steps { logs_intent, ..Steps::default() },
             true if logs_record => Steps { logs_record, ..Steps::default() },
@@ -236,7 +254,7 @@ impl Environment {
         let name_bytes = |rows| repeated_name_bytes(part.key().key, rows);
         let elements = part.rows.elements().filter(|_| name_bytes(1) > 0);
         part.rows.bytes() + elements.map_or(0, |elements| name_bytes(elements.rows().count()))
-            >= self.config.large_bytes
+            >= self.config.large_record_bytes
     }
 
     /// Submits the steps of `write` to the store. Returns how many results the store will report for them.
@@ -247,54 +265,60 @@ impl Environment {
         entry: &mut Entry,
         write: &PendingWrite,
     ) -> usize {
-        let (ticket, steps, mut results) = (Ticket::Transaction(id), write.steps, 0);
+        let (ticket, steps, mut result_count) = (Ticket::Transaction(id), write.steps, 0);
         if steps == Steps::default() {
             return 0;
         }
         self.delete_obsolete_log_entries(shell);
-        if let Some(HeldIntent { unlogged_bytes: Some(bytes), .. }) =
+        if let Some(HeldIntent { unlogged_encoding: Some(bytes), .. }) =
             entry.intent.as_ref().filter(|_| steps.logs_intent)
         {
-            entry.logged_chunks = 0;
+            entry.logged_chunk_count = 0;
             for (key, chunk) in log::chunks(id, bytes) {
-                shell.log(ticket, &key, Some(chunk));
-                (entry.logged_chunks, results) = (entry.logged_chunks + 1, results + 1);
+                shell.set_log_entry(ticket, &key, Some(chunk));
+                (entry.logged_chunk_count, result_count) = (entry.logged_chunk_count + 1, result_count + 1);
             }
         }
         if steps.logs_record {
-            shell.log(ticket, &log::record_key(id), Some(&log::record_value(&write.record, &entry.members)));
-            results += 1;
+            shell.set_log_entry(
+                ticket,
+                &log::record_key(id),
+                Some(&log::record_value(&write.record, &entry.members)),
+            );
+            result_count += 1;
         }
         let parts = entry.intent.iter().filter(|_| steps.applies_rows).flat_map(|intent| &intent.parts);
-        for part in parts.filter(|part| part.writes()) {
+        for part in parts.filter(|part| part.is_write()) {
             part.rows.each_row(part.key(), |row| {
                 shell.apply(ticket, row);
-                results += 1;
+                result_count += 1;
             });
             // The coordinator normally sends the rows to the other replicas. If the transaction is being
             // recovered because the coordinator may have failed, or if this node is a fallback, store hints
             // so that hinted handoff delivers the rows.
-            let (local, replicas) = (self.config.node, self.ring.replicas(part.key().slot()));
-            if entry.timing.ballot != Ballot::ZERO || entry.timing.attempts > 0 || !replicas.contains(&local)
+            let (local_node, replicas) = (self.config.node, self.ring.replicas(part.key().slot()));
+            if entry.recovery.ballot != Ballot::ZERO
+                || entry.recovery.attempts > 0
+                || !replicas.contains(&local_node)
             {
-                for &replica in replicas.iter().filter(|&&replica| replica != local) {
+                for &replica in replicas.iter().filter(|&&replica| replica != local_node) {
                     shell.store_hint(replica, part.key(), part.rows.newest_version());
                 }
             }
         }
-        results
+        result_count
     }
 
     /// Drops the intent of transaction `id` and releases its locks. Also removes the entry, unless its record
     /// holds a promise, a vote or a decision.
-    fn release_intent(&mut self, shell: &mut dyn Shell, state: &mut State, id: TransactionId) {
+    fn release_intent(&mut self, shell: &mut dyn Shell, state: &mut TableState, id: TransactionId) {
         if let Some(mut intent) = self.config.transactions.take_intent(state, id) {
             intent.locks.release(shell);
         }
         let Some(entry) = state.entries.get_mut(&id) else { return };
         self.transaction_state
             .obsolete_log_keys
-            .extend(log::chunk_keys(id, std::mem::take(&mut entry.logged_chunks)));
+            .extend(log::chunk_keys(id, std::mem::take(&mut entry.logged_chunk_count)));
         if entry.record == TransactionRecord::default() {
             state.entries.remove(&id);
         }
@@ -307,7 +331,7 @@ impl Environment {
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
         match state.entries.get_mut(&id) {
-            Some(Entry { write: Some(write), .. }) => write.is_canceled = true,
+            Some(Entry { pending_write: Some(write), .. }) => write.is_canceled = true,
             Some(_) => self.release_intent(shell, &mut state, id),
             None => {}
         }
@@ -320,7 +344,9 @@ impl Environment {
         let mut state = table.lock();
         // An entry with a write in progress cannot be deleted now. Because the entry stays in the table, this
         // node will later recover the transaction, and that recovery ends by deleting the entry.
-        let Some(entry) = state.entries.get_mut(&id).filter(|entry| entry.write.is_none()) else { return };
+        let Some(entry) = state.entries.get_mut(&id).filter(|entry| entry.pending_write.is_none()) else {
+            return;
+        };
         if std::mem::take(&mut entry.record) != TransactionRecord::default() {
             self.transaction_state.obsolete_log_keys.push(log::record_key(id));
         }
@@ -331,7 +357,7 @@ impl Environment {
         self.transaction_state
             .obsolete_log_keys
             .drain(..)
-            .for_each(|key| shell.log(Ticket::LogDeletion(key), &key, None));
+            .for_each(|key| shell.set_log_entry(Ticket::LogDeletion(key), &key, None));
     }
 
     /// Schedules another attempt to delete the log entry `key`, after the deletion has failed because the
@@ -346,19 +372,19 @@ impl Entry {
     /// Updates the entry after the store has completed the steps of `write`.
     fn on_written(&mut self, write: &PendingWrite) {
         if let Some(intent) = self.intent.as_mut().filter(|_| write.steps.logs_intent) {
-            intent.unlogged_bytes = None;
+            intent.unlogged_encoding = None;
         }
         if write.steps.logs_record {
             debug_assert!(write.record.promised >= self.record.promised, "promised ballots never decrease");
             debug_assert!(self.record.decision.is_none(), "a decision is final");
             self.record = write.record;
         }
-        let is_decided = write.steps.logs_record || write.steps.applies_rows;
+        let is_decision_stored = write.steps.logs_record || write.steps.applies_rows;
         if let (Some(learned_decision), Some(decision), true) =
-            (&self.learned_decision, write.record.decision, is_decided)
+            (&self.learned_decision, write.record.decision, is_decision_stored)
         {
-            let learned = *learned_decision.get_or_init(|| decision);
-            assert_eq!(learned, decision, "a transaction has only one outcome");
+            let first_decision = *learned_decision.get_or_init(|| decision);
+            assert_eq!(first_decision, decision, "a transaction has only one outcome");
         }
     }
 }
@@ -398,13 +424,17 @@ impl Coordinator {
     ) {
         let table = Arc::clone(&self.env.config.transactions);
         let mut state = table.lock();
-        let write = state.entries.get_mut(&id).and_then(|entry| entry.write.as_mut());
+        let write = state.entries.get_mut(&id).and_then(|entry| entry.pending_write.as_mut());
         let write = write.expect("an entry is not removed during its write");
-        (write.outstanding, write.failure) = (write.outstanding - 1, write.failure.or(failure));
-        let ended =
-            if write.outstanding == 0 { self.env.continue_write(shell, &mut state, id) } else { None };
+        (write.outstanding_results, write.failure) =
+            (write.outstanding_results - 1, write.failure.or(failure));
+        let ready_reply = if write.outstanding_results == 0 {
+            self.env.continue_write(shell, &mut state, id)
+        } else {
+            None
+        };
         drop(state);
-        if let Some((requester, content)) = ended {
+        if let Some((requester, content)) = ready_reply {
             self.env.schedule_check(now.mono);
             self.reply(shell, now, requester, content);
             self.resume_reads(shell, now);

@@ -25,7 +25,7 @@ use crate::transaction::{Intent, Part, TransactionId};
 
 /// The round number of the local reads that validate the keys. A *round number* is embedded in each request
 /// ID, so that a result can be matched to the step that requested it.
-pub(super) const VALIDATING: u8 = 1;
+pub(super) const VALIDATE_ROUND: u8 = 1;
 
 /// The result of comparing a key's current record with the record that the transaction read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub(super) enum Validation {
 pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMode) -> Option<Validation> {
     let (key, table) = (part.key(), &cx.env.config.transactions);
     if let Some(reason) = table
-        .conflict(key.hash64(), part.writes(), quorum_mode, cx.now.mono)
+        .conflict(key.hash64(), part.is_write(), quorum_mode, cx.now.mono)
         .filter(|_| part.needs_validation)
     {
         return Some(Validation::Failed(reason));
@@ -54,21 +54,24 @@ pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMod
     if part.needs_validation && prioritized_primary.is_some_and(|primary| cx.env.is_alive(primary)) {
         return Some(Validation::Failed(Reason::Busy));
     }
-    if part.writes() && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
+    if part.is_write() && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
         return Some(Validation::Changed);
     }
     // Wait for the whole record, even if it must be loaded from disk. A read with `Projection::WholeIfReady`
     // does not wait for a large collection to load, so a collection that is not kept in the row cache could
     // never be validated.
-    let record =
-        cx.shell.read(Ticket::Versions(cx.op.request(VALIDATING)), key.with_projection(Projection::Whole))?;
+    let record = cx
+        .shell
+        .read(Ticket::Versions(cx.op.request(VALIDATE_ROUND)), key.with_projection(Projection::Whole))?;
     Some(validate_response(part, &Content::Versions(record)))
 }
 
 /// Validates `part` against `content`, the result of reading its key from the local store.
 pub(super) fn validate_response(part: &Part, content: &Content) -> Validation {
     match content {
-        Content::Found(record) | Content::Versions(record) if part.matches(record) => Validation::Unchanged,
+        Content::Found(record) | Content::Versions(record) if part.passes_validation(record) => {
+            Validation::Unchanged
+        }
         Content::Failed(reason) => Validation::Failed(*reason),
         _ => Validation::Changed,
     }
@@ -93,7 +96,7 @@ impl Coordinator {
         let locks = KeyLocks::of(intent.parts.iter().filter(|part| part.needs_validation));
         let encoded_intent = if intent.members.is_some() { bytes.to_vec() } else { Vec::new() };
         let prepare = PrepareOp { link, request, intent, encoded_intent, locks, validating_index: None };
-        self.begin(
+        self.start_operation(
             shell,
             now,
             Origin::Peer { link, request },
@@ -151,8 +154,8 @@ impl PrepareOp {
 
     /// Validates the keys, starting at `first_index` in the intent's `parts`. If no key has changed, prepares
     /// the transaction.
-    fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
-        let parts = self.intent.parts.iter().enumerate().skip(first);
+    fn validate_from(&mut self, cx: &mut Context<'_>, first_index: usize) -> Action {
+        let parts = self.intent.parts.iter().enumerate().skip(first_index);
         for (index, part) in parts.filter(|(_, part)| part.needs_validation) {
             self.validating_index = Some(index);
             match validate(cx, part, self.intent.quorum_mode) {
@@ -175,16 +178,16 @@ impl PrepareOp {
         if members.epoch < cx.env.fence_epoch || !members.nodes.contains(&cx.env.config.node) {
             return self.reject(cx, Validation::Failed(Reason::NotReplica));
         }
-        let timing = cx.env.new_timing(cx.now.mono, self.intent.total_bytes as usize);
+        let recovery = cx.env.new_recovery_state(cx.now.mono, self.intent.total_bytes as usize);
         let (parts, locks) = (std::mem::take(&mut self.intent.parts), std::mem::take(&mut self.locks));
         let intent =
-            HeldIntent { parts, locks, unlogged_bytes: Some(std::mem::take(&mut self.encoded_intent)) };
-        if let Some(rejected) =
-            cx.env.register_transaction(cx.now.mono, id, Entry::new(members, Some(intent), timing))
+            HeldIntent { parts, locks, unlogged_encoding: Some(std::mem::take(&mut self.encoded_intent)) };
+        if let Some(unregistered_entry) =
+            cx.env.register_transaction(cx.now.mono, id, Entry::new(members, Some(intent), recovery))
         {
             // The table already has an entry for this transaction, because another node has begun to recover
             // the transaction and has sent this node a Paxos request.
-            self.locks = rejected.intent.map(|intent| intent.locks).unwrap_or_default();
+            self.locks = unregistered_entry.intent.map(|intent| intent.locks).unwrap_or_default();
             return self.reject(cx, Validation::Failed(Reason::Busy));
         }
         if let Some(content) = cx.env.log_intent(cx.shell, id, Requester::Peer { link, request }) {

@@ -52,7 +52,7 @@ impl Environment {
         let table = &self.config.transactions;
         if level.consistency > Consistency::One && table.may_block(key.hash64()) {
             let state = table.lock();
-            if state.blocking(key.hash64(), false).next().is_some() {
+            if state.blocking_entries(key.hash64(), false).next().is_some() {
                 let (key, quorum_mode, last_entry_sequence) =
                     (KeyBuf::of(key), level.quorum_mode, state.inserted_count);
                 if self.transaction_state.blocked_reads.is_empty() {
@@ -77,10 +77,11 @@ impl Coordinator {
         self.env.transaction_state.retry_reads_at = now.mono + RETRY_INTERVAL;
         for read in std::mem::take(&mut self.env.transaction_state.blocked_reads) {
             let state = self.env.config.transactions.lock();
-            let earlier = state.blocking(read.key.key().hash64(), false).filter(|entry| {
-                entry.sequence <= read.last_entry_sequence && entry.timing.applies_to(read.quorum_mode)
+            let earlier_entries = state.blocking_entries(read.key.key().hash64(), false).filter(|entry| {
+                entry.sequence <= read.last_entry_sequence
+                    && entry.recovery.intent_applies_to(read.quorum_mode)
             });
-            let in_doubt_at = earlier.map(|entry| entry.timing.in_doubt_at).max();
+            let in_doubt_at = earlier_entries.map(|entry| entry.recovery.in_doubt_at).max();
             drop(state);
             match in_doubt_at {
                 Some(at) if at > now.mono => self.env.transaction_state.blocked_reads.push(read),

@@ -16,7 +16,7 @@ use std::time::Duration;
 use gyre_storage::SLOTS;
 
 use super::participant::Requester;
-use super::table::{Entry, Timing};
+use super::table::{Entry, RecoveryState};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::{Context, Environment};
 use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
@@ -39,7 +39,7 @@ const STAGGER_INTERVAL: Duration = Duration::from_millis(40);
 const STAGGER_STEPS_MAX: usize = 6;
 /// The pause after the first failed attempt. The pause doubles with each further attempt, at most
 /// [`BACKOFF_DOUBLINGS_MAX`] times.
-const BACKOFF: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
 /// How long recovery waits for an unreachable node before it continues without that node. This applies only
 /// to an acceptor that is being removed from the ring, and to a coordinator that is not in the ring.
@@ -47,36 +47,36 @@ const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The round number of the requests of Paxos phase 1. A *round number* is embedded in each request ID, so
 /// that a reply can be matched to the step that sent the request.
-const PROMISING: u8 = 1;
+const PROMISE_ROUND: u8 = 1;
 /// The round number of the requests of Paxos phase 2.
-const ACCEPTING: u8 = 2;
+const ACCEPT_ROUND: u8 = 2;
 /// The round number of the requests that announce the decision.
-const ANNOUNCING: u8 = 3;
+const ANNOUNCE_ROUND: u8 = 3;
 
-impl Timing {
+impl RecoveryState {
     /// Postpones this node's recovery of the transaction, so that the proposer that is running `ballot` has
     /// time to finish.
-    pub(super) fn yield_to(&mut self, ballot: Ballot, now: MonoMicros) {
+    pub(super) fn postpone_for(&mut self, ballot: Ballot, now: MonoMicros) {
         self.ballot = self.ballot.max(ballot);
         self.recover_at = self.recover_at.max(now + self.backoff());
     }
 
     fn backoff(&self) -> Duration {
-        BACKOFF * (1 << self.attempts.min(BACKOFF_DOUBLINGS_MAX))
+        INITIAL_BACKOFF * (1 << self.attempts.min(BACKOFF_DOUBLINGS_MAX))
     }
 }
 
 impl Environment {
     pub(super) fn schedule_check(&mut self, now: MonoMicros) {
-        self.transaction_state.check_at.get_or_insert(now + CHECK_INTERVAL);
+        self.transaction_state.check_table_at.get_or_insert(now + CHECK_INTERVAL);
     }
 
     /// Schedules the recovery of transaction `id` for the next check, unless recovery has already started.
     pub(super) fn expedite_recovery(&mut self, now: MonoMicros, id: TransactionId) {
         if let Some(entry) = self.config.transactions.lock().entries.get_mut(&id)
-            && entry.timing.attempts == 0
+            && entry.recovery.attempts == 0
         {
-            entry.timing.recover_at = entry.timing.recover_at.min(now);
+            entry.recovery.recover_at = entry.recovery.recover_at.min(now);
         }
         self.schedule_check(now);
     }
@@ -98,8 +98,9 @@ impl Environment {
     /// coordinator missed an abort and the records were deleted, a delayed prepare request could let it
     /// commit the transaction after all. The records are therefore kept until the coordinator has timed out
     /// and can no longer propose *commit*.
-    fn may_skip(&self, node: NodeId, (id, entry): (TransactionId, &Entry), now: MonoMicros) -> bool {
-        let has_timed_out = now >= entry.timing.in_doubt_at + self.config.timeout + DEPARTURE_TIMEOUT;
+    fn is_ack_optional(&self, node: NodeId, (id, entry): (TransactionId, &Entry), now: MonoMicros) -> bool {
+        let has_timed_out =
+            now >= entry.recovery.in_doubt_at + self.config.request_timeout + DEPARTURE_TIMEOUT;
         self.has_left(node, &entry.members) && (node != id.coordinator() || has_timed_out)
     }
 
@@ -115,7 +116,7 @@ impl Environment {
                 (self.ring.owner_masks(slot), self.ring.replicas(slot).iter().position(|&id| id == node));
             masks.new == 0 || index.is_some_and(|index| masks.new & bit(index) != 0)
         };
-        let is_overdue = !self.is_reachable(node) && now >= entry.timing.in_doubt_at + DEPARTURE_TIMEOUT;
+        let is_overdue = !self.is_reachable(node) && now >= entry.recovery.in_doubt_at + DEPARTURE_TIMEOUT;
         self.has_left(node, &entry.members)
             || is_overdue && self.ring.contains(node) && !(0..SLOTS).any(remains_owner)
     }
@@ -123,9 +124,9 @@ impl Environment {
     /// How long this node waits before it recovers a transaction: one [`STAGGER_INTERVAL`] for each live node
     /// in the transaction's `members` that has a lower ID than this node.
     fn stagger_delay(&self, members: &TransactionMembers) -> Duration {
-        let earlier_nodes =
+        let lower_id_count =
             members.nodes.iter().filter(|&&node| node < self.config.node && self.is_alive(node)).count();
-        STAGGER_INTERVAL * u32::try_from(earlier_nodes.min(STAGGER_STEPS_MAX)).unwrap_or_default()
+        STAGGER_INTERVAL * u32::try_from(lower_id_count.min(STAGGER_STEPS_MAX)).unwrap_or_default()
     }
 
     /// Updates the timeouts of `entry`, and releases its locks if the transaction is in doubt. Returns a
@@ -137,61 +138,67 @@ impl Environment {
         id: TransactionId,
         entry: &mut Entry,
     ) -> Option<RecoveryOp> {
-        if entry.timing.attempts == 0
-            && entry.timing.ballot == Ballot::ZERO
+        if entry.recovery.attempts == 0
+            && entry.recovery.ballot == Ballot::ZERO
             && !self.is_reachable(id.coordinator())
         {
-            entry.timing.recover_at = entry.timing.recover_at.min(now + self.stagger_delay(&entry.members));
+            entry.recovery.recover_at =
+                entry.recovery.recover_at.min(now + self.stagger_delay(&entry.members));
         }
-        if now < entry.timing.recover_at.min(entry.timing.in_doubt_at) {
+        if now < entry.recovery.recover_at.min(entry.recovery.in_doubt_at) {
             return None;
         }
         let (members, is_decided) = (&entry.members, entry.record.decision.is_some());
-        let is_abstaining: Vec<bool> =
+        let abstentions: Vec<bool> =
             members.acceptors.iter().map(|&node| self.will_never_vote(node, entry, now)).collect();
         let voters = members
             .acceptors
             .iter()
-            .zip(&is_abstaining)
+            .zip(&abstentions)
             .filter(|&(&node, &will_never_vote)| will_never_vote || self.is_reachable(node));
         let has_quorum = 2 * voters.count() > members.acceptors.len();
-        let skipped: Vec<NodeId> =
-            members.nodes.iter().copied().filter(|&node| self.may_skip(node, (id, entry), now)).collect();
-        if let Some(intent) = entry.intent.as_mut().filter(|_| now >= entry.timing.in_doubt_at) {
+        let departed_nodes: Vec<NodeId> = members
+            .nodes
+            .iter()
+            .copied()
+            .filter(|&node| self.is_ack_optional(node, (id, entry), now))
+            .collect();
+        if let Some(intent) = entry.intent.as_mut().filter(|_| now >= entry.recovery.in_doubt_at) {
             intent.locks.release(shell);
             let has_fallbacks = self.ring.members().len() > self.ring.replicas_per_slot();
-            entry.timing.is_partitioned =
-                !has_quorum && !is_decided && has_fallbacks && self.is_view_settled(now);
+            entry.recovery.is_partitioned =
+                !has_quorum && !is_decided && has_fallbacks && self.is_liveness_known(now);
         }
         let may_succeed = if is_decided {
-            let is_accounted_for = |&node: &NodeId| self.is_reachable(node) || skipped.contains(&node);
-            entry.intent.is_some() || members.nodes.iter().all(is_accounted_for)
+            let is_reachable_or_departed =
+                |&node: &NodeId| self.is_reachable(node) || departed_nodes.contains(&node);
+            entry.intent.is_some() || members.nodes.iter().all(is_reachable_or_departed)
         } else {
             has_quorum
         };
-        if now < entry.timing.recover_at || entry.write.is_some() || !may_succeed {
+        if now < entry.recovery.recover_at || entry.pending_write.is_some() || !may_succeed {
             return None;
         }
-        let timing = &mut entry.timing;
-        timing.ballot = timing.ballot.max(entry.record.promised).next(self.config.node.0);
+        let recovery = &mut entry.recovery;
+        recovery.ballot = recovery.ballot.max(entry.record.promised).next(self.config.node.0);
         // This `recover_at` only keeps a second attempt from starting while this one runs. When this attempt
         // ends, `clean_up` sets the actual time of the next one.
-        (timing.attempts, timing.recover_at) =
-            (timing.attempts.saturating_add(1), now + 2 * self.config.timeout);
-        let mut proposer = Proposer::new(timing.ballot, members.acceptors.len());
-        for index in (0..is_abstaining.len()).filter(|&index| is_abstaining.get(index) == Some(&true)) {
+        (recovery.attempts, recovery.recover_at) =
+            (recovery.attempts.saturating_add(1), now + 2 * self.config.request_timeout);
+        let mut proposer = Proposer::new(recovery.ballot, members.acceptors.len());
+        for index in (0..abstentions.len()).filter(|&index| abstentions.get(index) == Some(&true)) {
             proposer.on_reply(index, Some(PaxosReply::Abstained));
         }
-        let (members, sequence, ballot) = (members.clone(), entry.sequence, timing.ballot);
+        let (members, sequence, ballot) = (members.clone(), entry.sequence, recovery.ballot);
         Some(RecoveryOp {
             id,
             members,
             sequence,
             ballot,
             proposer,
-            round: PROMISING,
-            awaited: Vec::new(),
-            skipped,
+            round: PROMISE_ROUND,
+            awaited_nodes: Vec::new(),
+            departed_nodes,
             has_missing_ack: false,
         })
     }
@@ -202,8 +209,9 @@ impl Coordinator {
     /// startup.
     pub fn recover_transactions(&mut self, now: Now) {
         for entry in self.env.config.transactions.lock().entries.values_mut() {
-            if entry.timing.in_doubt_at == MonoMicros::default() {
-                entry.timing = Timing { recover_at: now.mono, ..self.env.new_timing(now.mono, 0) };
+            if entry.recovery.in_doubt_at == MonoMicros::default() {
+                entry.recovery =
+                    RecoveryState { recover_at: now.mono, ..self.env.new_recovery_state(now.mono, 0) };
             }
         }
         self.env.schedule_check(now.mono);
@@ -211,7 +219,7 @@ impl Coordinator {
 
     /// Resumes blocked reads, and starts the recovery attempts that are due.
     pub(in crate::coordinator) fn tick_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
-        if self.env.transaction_state.check_at.take_if(|at| *at <= now.mono).is_some() {
+        if self.env.transaction_state.check_table_at.take_if(|at| *at <= now.mono).is_some() {
             self.check_transactions(shell, now);
         }
         if self.env.transaction_state.retry_reads_at <= now.mono {
@@ -220,24 +228,30 @@ impl Coordinator {
     }
 
     fn check_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
-        let (mut due, mut incomplete) = (Vec::new(), Vec::new());
+        let (mut due_recoveries, mut incomplete_ids) = (Vec::new(), Vec::new());
         let mut state = self.env.config.transactions.lock();
         for (&id, entry) in &mut state.entries {
             if entry.members.acceptors.is_empty() {
-                incomplete.push(id);
+                incomplete_ids.push(id);
             } else if self.has_ring() {
-                due.extend(self.env.check_entry(shell, now.mono, id, entry));
+                due_recoveries.extend(self.env.check_entry(shell, now.mono, id, entry));
             }
         }
         let is_empty = state.entries.is_empty();
         drop(state);
-        incomplete.into_iter().for_each(|id| self.env.delete_record(shell, now.mono, id));
+        incomplete_ids.into_iter().for_each(|id| self.env.delete_record(shell, now.mono, id));
         self.env.delete_obsolete_log_entries(shell);
         if !is_empty {
             self.env.schedule_check(now.mono);
         }
-        for recovery in due {
-            self.begin(shell, now, Origin::Background, NO_KEY, AnyOperation::Recovery(Box::new(recovery)));
+        for recovery in due_recoveries {
+            self.start_operation(
+                shell,
+                now,
+                Origin::Background,
+                NO_KEY,
+                AnyOperation::Recovery(Box::new(recovery)),
+            );
         }
     }
 }
@@ -254,18 +268,18 @@ pub(crate) struct RecoveryOp {
     /// The round number of the current request: [`PROMISE_ROUND`], [`ACCEPT_ROUND`] or [`ANNOUNCE_ROUND`].
     round: u8,
     /// The nodes that have not yet replied to the current request.
-    awaited: Vec<NodeId>,
+    awaited_nodes: Vec<NodeId>,
     /// The nodes that have left the cluster, and need not acknowledge the decision.
-    skipped: Vec<NodeId>,
+    departed_nodes: Vec<NodeId>,
     /// Whether some node has failed to acknowledge the decision.
     has_missing_ack: bool,
 }
 
 impl RecoveryOp {
     /// Runs `access` on the table entry that is being recovered, unless that entry has been deleted.
-    fn with_entry<T>(&self, cx: &Context<'_>, inspect: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+    fn with_entry<T>(&self, cx: &Context<'_>, access: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         let mut state = cx.env.config.transactions.lock();
-        state.entries.get_mut(&self.id).filter(|entry| entry.sequence == self.sequence).map(inspect)
+        state.entries.get_mut(&self.id).filter(|entry| entry.sequence == self.sequence).map(access)
     }
 
     /// Starts the next phase of the recovery by sending the request `step`, with the number `round`, to
@@ -277,7 +291,7 @@ impl RecoveryOp {
         nodes: Vec<NodeId>,
         step: PaxosRequest,
     ) -> Action {
-        (self.round, self.awaited) = (round, nodes.clone());
+        (self.round, self.awaited_nodes) = (round, nodes.clone());
         let request = cx.op.request(round);
         let message =
             Message::Paxos { request, transaction: self.id, step, members: Some(self.members.clone()) };
@@ -301,17 +315,17 @@ impl RecoveryOp {
     }
 
     fn record_reply(&mut self, cx: &Context<'_>, from: NodeId, content: &Content) {
-        let Some(position) = self.awaited.iter().position(|&node| node == from) else { return };
-        self.awaited.swap_remove(position);
+        let Some(position) = self.awaited_nodes.iter().position(|&node| node == from) else { return };
+        self.awaited_nodes.swap_remove(position);
         let reply = if let Content::Voted(reply) = *content { Some(reply) } else { None };
-        if self.round == ANNOUNCING {
+        if self.round == ANNOUNCE_ROUND {
             self.has_missing_ack |=
-                !matches!(reply, Some(PaxosReply::Decided(_))) && !self.skipped.contains(&from);
+                !matches!(reply, Some(PaxosReply::Decided(_))) && !self.departed_nodes.contains(&from);
         } else if let Some(index) = self.members.acceptors.iter().position(|&node| node == from) {
             self.proposer.on_reply(index, reply);
         }
-        if let Some(PaxosReply::Rejected(promised)) = reply {
-            self.with_entry(cx, |entry| entry.timing.ballot = entry.timing.ballot.max(promised));
+        if let Some(PaxosReply::Rejected(promised_ballot)) = reply {
+            self.with_entry(cx, |entry| entry.recovery.ballot = entry.recovery.ballot.max(promised_ballot));
         }
     }
 
@@ -319,19 +333,19 @@ impl RecoveryOp {
         let Some(known_decision) = self.with_entry(cx, |entry| entry.record.decision) else {
             return Action::Remove;
         };
-        if self.round == ANNOUNCING {
-            return if self.awaited.is_empty() { self.finish(cx) } else { Action::Wait };
+        if self.round == ANNOUNCE_ROUND {
+            return if self.awaited_nodes.is_empty() { self.finish(cx) } else { Action::Wait };
         }
         // Only one update of a table entry can be written to the store at a time. Before this node sends
         // itself the next request, it must therefore wait for its own reply to the previous one.
-        if self.awaited.contains(&cx.env.config.node) {
+        if self.awaited_nodes.contains(&cx.env.config.node) {
             return Action::Wait;
         }
         match known_decision.map_or_else(|| self.proposer.advance(), NextStep::Decided) {
             NextStep::Pending => Action::Wait,
             NextStep::Failed => Action::Remove,
             NextStep::Propose { vote, acceptors } => {
-                let promised = self
+                let promised_acceptors = self
                     .members
                     .acceptors
                     .iter()
@@ -339,8 +353,8 @@ impl RecoveryOp {
                     .filter(|(index, _)| acceptors & bit(*index) != 0);
                 self.send_round(
                     cx,
-                    ACCEPTING,
-                    promised.map(|(_, node)| *node).collect(),
+                    ACCEPT_ROUND,
+                    promised_acceptors.map(|(_, node)| *node).collect(),
                     PaxosRequest::Accept(vote),
                 )
             }
@@ -350,7 +364,12 @@ impl RecoveryOp {
                     u64::from(known_decision.is_none() && decision == Decision::Commit);
                 statistics.recovered_aborts +=
                     u64::from(known_decision.is_none() && decision == Decision::Abort);
-                self.send_round(cx, ANNOUNCING, self.members.nodes.clone(), PaxosRequest::Decide(decision))
+                self.send_round(
+                    cx,
+                    ANNOUNCE_ROUND,
+                    self.members.nodes.clone(),
+                    PaxosRequest::Decide(decision),
+                )
             }
         }
     }
@@ -382,7 +401,7 @@ impl Operation for RecoveryOp {
         if self.with_entry(cx, |entry| entry.record.decision) == Some(None) {
             return self.send_round(
                 cx,
-                PROMISING,
+                PROMISE_ROUND,
                 self.members.acceptors.clone(),
                 PaxosRequest::Promise(self.ballot),
             );
@@ -402,7 +421,7 @@ impl Operation for RecoveryOp {
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {
-        let earliest = cx.now.mono + cx.env.stagger_delay(&self.members);
-        self.with_entry(cx, |entry| entry.timing.recover_at = earliest + entry.timing.backoff());
+        let staggered_start = cx.now.mono + cx.env.stagger_delay(&self.members);
+        self.with_entry(cx, |entry| entry.recovery.recover_at = staggered_start + entry.recovery.backoff());
     }
 }

@@ -28,27 +28,27 @@ use crate::transaction::paxos::{Ballot, Decision, TransactionRecord};
 use crate::transaction::{Part, TransactionId, TransactionMembers};
 
 /// The number of buckets in `TransactionTable::blocked_key_counts`.
-const FILTER_BUCKETS: usize = 4_096;
+const BUCKET_COUNT: usize = 4_096;
 
 /// The unfinished transactions of a node, as described in the [module documentation](self). Each node has one
 /// table, created by [`TransactionTable::load`].
 #[derive(Debug)]
 pub struct TransactionTable {
-    state: Mutex<State>,
+    state: Mutex<TableState>,
     /// For each bucket, the number of blocked, reserved or prioritized keys that hash to it. If the count in
     /// a key's bucket is zero, as it usually is, an operation on that key need not lock `state`.
-    filter: Box<[AtomicU32]>,
+    blocked_key_counts: Box<[AtomicU32]>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct TableState {
     pub(super) entries: BTreeMap<TransactionId, Entry>,
     /// The index of the blocked keys, with one item for each combination of a key's hash and a transaction
     /// whose intent blocks that key. An intent always blocks writes of the key. The item's value is `true` if
     /// the intent blocks reads too.
     blocked_keys: BTreeMap<(u64, TransactionId), bool>,
     /// The hashes of the reserved keys.
-    reserved: BTreeSet<u64>,
+    reserved_keys: BTreeSet<u64>,
     /// The hashes of the keys on which a read-modify-write has priority, each with the primary that has asked
     /// for the priority and the time at which the priority expires.
     prioritized: BTreeMap<u64, (NodeId, MonoMicros)>,
@@ -65,10 +65,10 @@ pub(super) struct Entry {
     pub(super) record: TransactionRecord,
     pub(super) intent: Option<HeldIntent>,
     /// How many chunks of the intent may be in the on-disk [transaction log](super::log).
-    pub(super) logged_chunks: u32,
+    pub(super) logged_chunk_count: u32,
     /// The update of this entry that is being written to the store. There is at most one at a time, because
     /// different workers commit separate batches, which could otherwise reach the disk in the wrong order.
-    pub(super) write: Option<PendingWrite>,
+    pub(super) pending_write: Option<PendingWrite>,
     /// The position of this entry in the order of insertion. It distinguishes this entry from one that is
     /// created later for the same transaction.
     pub(super) sequence: u64,
@@ -76,7 +76,7 @@ pub(super) struct Entry {
     /// `OnceLock` is shared with the commit operation, so that the operation can read the decision even after
     /// this entry has been deleted.
     pub(super) learned_decision: Option<Arc<OnceLock<Decision>>>,
-    pub(super) timing: Timing,
+    pub(super) recovery: RecoveryState,
 }
 
 /// An intent that has not been applied or discarded yet.
@@ -87,12 +87,12 @@ pub(super) struct HeldIntent {
     pub(super) parts: Vec<Part>,
     pub(super) locks: KeyLocks,
     /// The encoded intent, until it has been written to the log.
-    pub(super) unlogged_bytes: Option<Vec<u8>>,
+    pub(super) unlogged_encoding: Option<Vec<u8>>,
 }
 
 /// The timeouts of a transaction on this node, and the state of this node's attempts to recover it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Timing {
+pub(super) struct RecoveryState {
     /// From this time on, the transaction counts as in doubt, and operations no longer wait for its intent.
     pub(super) in_doubt_at: MonoMicros,
     /// When this node next tries to [recover](super::recovery) the transaction.
@@ -107,33 +107,37 @@ pub(super) struct Timing {
     pub(super) is_partitioned: bool,
 }
 
-impl Timing {
+impl RecoveryState {
     /// Whether operations with `quorum_mode` must respect the intent.
-    pub(super) fn applies_to(&self, quorum_mode: QuorumMode) -> bool {
+    pub(super) fn intent_applies_to(&self, quorum_mode: QuorumMode) -> bool {
         quorum_mode == QuorumMode::Strict || !self.is_partitioned
     }
 }
 
 impl Entry {
-    pub(super) fn new(members: TransactionMembers, intent: Option<HeldIntent>, timing: Timing) -> Entry {
+    pub(super) fn new(
+        members: TransactionMembers,
+        intent: Option<HeldIntent>,
+        recovery: RecoveryState,
+    ) -> Entry {
         let record = TransactionRecord::default();
         Entry {
             members,
             record,
             intent,
-            logged_chunks: 0,
-            write: None,
+            logged_chunk_count: 0,
+            pending_write: None,
             sequence: 0,
             learned_decision: None,
-            timing,
+            recovery,
         }
     }
 }
 
 impl Default for TransactionTable {
     fn default() -> TransactionTable {
-        let filter = std::iter::repeat_with(AtomicU32::default).take(FILTER_BUCKETS).collect();
-        TransactionTable { state: Mutex::default(), filter }
+        let blocked_key_counts = std::iter::repeat_with(AtomicU32::default).take(BUCKET_COUNT).collect();
+        TransactionTable { state: Mutex::default(), blocked_key_counts }
     }
 }
 
@@ -153,12 +157,12 @@ impl TransactionTable {
         self.lock().entries.values().any(|entry| entry.intent.is_some() && entry.members.epoch < epoch)
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, TableState> {
         self.state.lock()
     }
 
     /// Adds `entry`, and indexes the keys of its intent.
-    pub(super) fn insert(&self, state: &mut State, id: TransactionId, mut entry: Entry) {
+    pub(super) fn insert(&self, state: &mut TableState, id: TransactionId, mut entry: Entry) {
         state.inserted_count += 1;
         entry.sequence = state.inserted_count;
         if let Some(intent) = &entry.intent {
@@ -168,7 +172,7 @@ impl TransactionTable {
             // it does not write.
             let has_no_locks = intent.locks.is_empty();
             for part in intent.parts.iter().filter(|part| part.needs_validation) {
-                let (hash, blocks_reads) = (part.key().hash64(), part.writes() || has_no_locks);
+                let (hash, blocks_reads) = (part.key().hash64(), part.is_write() || has_no_locks);
                 *state.blocked_keys.entry((hash, id)).or_insert_with(|| {
                     self.bucket(hash).fetch_add(1, Ordering::SeqCst);
                     false
@@ -181,7 +185,7 @@ impl TransactionTable {
 
     /// Takes the intent out of the entry of `id`, and unblocks its keys. The caller must release the intent's
     /// locks.
-    pub(super) fn take_intent(&self, state: &mut State, id: TransactionId) -> Option<HeldIntent> {
+    pub(super) fn take_intent(&self, state: &mut TableState, id: TransactionId) -> Option<HeldIntent> {
         let intent = state.entries.get_mut(&id)?.intent.take()?;
         for hash in intent.parts.iter().map(|part| part.key().hash64()) {
             if state.blocked_keys.remove(&(hash, id)).is_some() {
@@ -195,13 +199,13 @@ impl TransactionTable {
     /// [`Self::release_reservation`] is called. The caller must hold the lock for `key_hash`, and
     /// [`Self::conflict`] must have returned `None` since the caller acquired that lock.
     pub(crate) fn reserve(&self, key_hash: u64) {
-        assert!(self.lock().reserved.insert(key_hash), "a key has at most one reservation");
+        assert!(self.lock().reserved_keys.insert(key_hash), "a key has at most one reservation");
         self.bucket(key_hash).fetch_add(1, Ordering::SeqCst);
     }
 
     /// Ends the [reservation](Self::reserve) of `key_hash`.
-    pub(crate) fn release(&self, key_hash: u64) {
-        assert!(self.lock().reserved.remove(&key_hash), "only a reserved key is released");
+    pub(crate) fn release_reservation(&self, key_hash: u64) {
+        assert!(self.lock().reserved_keys.remove(&key_hash), "only a reserved key is released");
         self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
     }
 
@@ -255,28 +259,31 @@ impl TransactionTable {
             return None;
         }
         let state = self.lock();
-        let applies = |entry: &&Entry| entry.timing.applies_to(quorum_mode);
-        let in_doubt_at =
-            state.blocking(key_hash, is_write).filter(applies).map(|entry| entry.timing.in_doubt_at);
+        let is_applicable = |entry: &&Entry| entry.recovery.intent_applies_to(quorum_mode);
+        let in_doubt_at = state
+            .blocking_entries(key_hash, is_write)
+            .filter(is_applicable)
+            .map(|entry| entry.recovery.in_doubt_at);
         let intent_conflict =
             in_doubt_at.min().map(|at| if at <= now { Reason::InDoubt } else { Reason::Busy });
-        intent_conflict.or((is_write && state.reserved.contains(&key_hash)).then_some(Reason::Busy))
+        intent_conflict.or((is_write && state.reserved_keys.contains(&key_hash)).then_some(Reason::Busy))
     }
 
     #[expect(clippy::indexing_slicing, reason = "the index is taken modulo the length")]
     fn bucket(&self, key_hash: u64) -> &AtomicU32 {
-        &self.filter[(key_hash >> 32) as usize % FILTER_BUCKETS]
+        &self.blocked_key_counts[(key_hash >> 32) as usize % BUCKET_COUNT]
     }
 }
 
-impl State {
+impl TableState {
     /// The entries whose intents block an access to keys that hash to `key_hash`. The access is a write if
     /// `is_write` is set, and otherwise a read.
-    pub(super) fn blocking(&self, key_hash: u64, is_write: bool) -> impl Iterator<Item = &Entry> {
-        let (first, last) = (Version::ZERO, Version { hlc: Hlc(u64::MAX), node: u64::MAX });
-        let listed =
-            self.blocked_keys.range((key_hash, TransactionId(first))..=(key_hash, TransactionId(last)));
-        listed
+    pub(super) fn blocking_entries(&self, key_hash: u64, is_write: bool) -> impl Iterator<Item = &Entry> {
+        let (version_min, version_max) = (Version::ZERO, Version { hlc: Hlc(u64::MAX), node: u64::MAX });
+        let index_items = self
+            .blocked_keys
+            .range((key_hash, TransactionId(version_min))..=(key_hash, TransactionId(version_max)));
+        index_items
             .filter(move |(_, blocks_reads)| is_write || **blocks_reads)
             .map(|((_, id), _)| self.entries.get(id).expect("a key is listed only while its entry exists"))
     }

@@ -39,14 +39,14 @@ fn messages_stay_within_the_size_limit_and_successive_pages_cover_all_members() 
     let (topology, ids) = large_cluster();
     let mut nodes =
         [node_with_full_state(0, &ids, &topology, 40_000), node_with_full_state(1, &ids, &topology, 40_001)];
-    let mut seen = BTreeSet::new();
+    let mut covered_ids = BTreeSet::new();
     let mut pages = 0;
-    while seen.len() < ids.len() {
+    while covered_ids.len() < ids.len() {
         let syn = nodes[0].build_syn();
         assert!(syn.encoded_bytes() > MESSAGE_BYTES_MAX - 2 * DIGEST_BYTES_MAX, "a page fills the message");
-        let before = seen.len();
-        seen.extend(syn.digests.iter().map(|digest| digest.id));
-        assert!(seen.len() > before, "each page starts where the previous one ended");
+        let covered_before = covered_ids.len();
+        covered_ids.extend(syn.digests.iter().map(|digest| digest.id));
+        assert!(covered_ids.len() > covered_before, "each page starts where the previous one ended");
         let (ack, _) = deliver(&mut nodes[1], ids[0], &syn, START);
         let ack = ack.unwrap();
         assert!(ack.digests.len() > 1_000, "the ACK carries the newer heartbeats: {}", ack.digests.len());
@@ -72,10 +72,10 @@ fn a_new_node_receives_the_state_of_all_members() {
     // Compare the two nodes' views of every member except `nodes[0]`. Their views of that member differ,
     // because `nodes[1]` was set up with a heartbeat counter of 7 for `nodes[0]`, whose real counter is still
     // 0.
-    let others = |gossip: &Gossip| {
+    let digests_of_other_members = |gossip: &Gossip| {
         gossip.members.iter().filter(|peer| peer.id != ids[0]).map(Peer::digest).collect::<Vec<_>>()
     };
-    assert!(others(&nodes[0]) == others(&nodes[1]));
+    assert!(digests_of_other_members(&nodes[0]) == digests_of_other_members(&nodes[1]));
 }
 
 #[test]
@@ -83,10 +83,10 @@ fn urgent_updates_are_piggybacked_on_every_page() {
     let (topology, ids) = large_cluster();
     let mut nodes =
         [node_with_full_state(0, &ids, &topology, 9), node_with_full_state(1, &ids, &topology, 9)];
-    let third = ids[2];
-    let index = nodes[0].members.find(0, third).unwrap();
+    let updated_member = ids[2];
+    let index = nodes[0].members.find(0, updated_member).unwrap();
     let delta = Delta {
-        id: third,
+        id: updated_member,
         incarnation: 1,
         after_version: 1,
         entries: [GossipEntry { kind: 5, version: 2, value: [9, 0, 0, 0].into() }].into(),
@@ -98,16 +98,19 @@ fn urgent_updates_are_piggybacked_on_every_page() {
     for round in 0..=PIGGYBACK_ROUNDS {
         nodes[0].page_start = index + 1;
         let syn = nodes[0].build_syn();
-        assert!(syn.digests.iter().any(|digest| digest.id == third), "round {round}");
+        assert!(syn.digests.iter().any(|digest| digest.id == updated_member), "round {round}");
         nodes[0].tick(at_round(round), &mut Vec::new());
     }
     nodes[0].page_start = index + 1;
-    assert!(!nodes[0].build_syn().digests.iter().any(|digest| digest.id == third), "piggybacking has ended");
+    assert!(
+        !nodes[0].build_syn().digests.iter().any(|digest| digest.id == updated_member),
+        "piggybacking has ended"
+    );
     nodes[0]
         .apply_delta(&Delta { after_version: 2, entries: load_entries(3).into(), ..delta }, &mut Vec::new());
     nodes[0].page_start = index + 1;
     assert!(
-        !nodes[0].build_syn().digests.iter().any(|digest| digest.id == third),
+        !nodes[0].build_syn().digests.iter().any(|digest| digest.id == updated_member),
         "a load change is not piggybacked"
     );
 }

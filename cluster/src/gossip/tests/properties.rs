@@ -48,7 +48,7 @@ fn message() -> impl Strategy<Value = GossipMessage> {
     let lists = (prop::collection::vec(digest, 0..20), prop::collection::vec(delta, 0..6));
     (step, number(), any::<u64>(), lists).prop_map(|(step, epoch, digest, (digests, deltas))| GossipMessage {
         step,
-        topology: TopologyFingerprint { epoch, digest },
+        topology_fingerprint: TopologyFingerprint { epoch, digest },
         digests,
         deltas,
     })
@@ -61,11 +61,11 @@ fn encoded(message: &GossipMessage) -> Vec<u8> {
 }
 
 fn merged(lists: &[&Vec<GossipEntry>]) -> GossipEntries {
-    let mut all = GossipEntries::default();
+    let mut merged_entries = GossipEntries::default();
     lists.iter().for_each(|list| {
-        all.merge(&list.as_slice().into());
+        merged_entries.merge(&list.as_slice().into());
     });
-    all
+    merged_entries
 }
 
 proptest! {
@@ -79,12 +79,12 @@ proptest! {
     #[test]
     fn truncated_messages_are_rejected_and_corrupt_ones_never_cause_a_panic(
         message in message(),
-        cut in any::<prop::sample::Index>(),
+        truncate_at in any::<prop::sample::Index>(),
         corruption in any::<(prop::sample::Index, u8)>(),
     ) {
         let mut bytes = encoded(&message);
-        let cut = cut.index(bytes.len());
-        prop_assert!(GossipMessage::decode(&bytes[..cut]).is_err());
+        let truncate_at = truncate_at.index(bytes.len());
+        prop_assert!(GossipMessage::decode(&bytes[..truncate_at]).is_err());
         let index = corruption.0.index(bytes.len());
         bytes[index] ^= corruption.1;
         if let Ok(message) = GossipMessage::decode(&bytes) {
@@ -128,17 +128,17 @@ proptest! {
             peer_addr: Endpoint::new(host, 2),
             rack,
             weight: numbers.0,
-            topology: TopologyFingerprint { epoch: numbers.1, digest: numbers.2 },
+            topology_fingerprint: TopologyFingerprint { epoch: numbers.1, digest: numbers.2 },
             build,
             load: numbers.2,
-            oldest_hint: oldest_hint.map(UnixMillis),
+            oldest_hint_at: oldest_hint.map(UnixMillis),
             // The remaining fields reuse the generated numbers as arbitrary values.
             hint_targets: HintTargetSet::new(oldest_hint.map(NodeId).into_iter()),
             retention_floor: oldest_hint.map(gyre_storage::Hlc),
             expiry_votes: oldest_hint.map(|at| ExpiryVote { member: NodeId(at | 1), incarnation: 3 }).into_iter().collect(),
-            store: [StoreHealth::Healthy, StoreHealth::Full, StoreHealth::Failed][(numbers.2 % 3) as usize],
+            store_health: [StoreHealth::Healthy, StoreHealth::Full, StoreHealth::Failed][(numbers.2 % 3) as usize],
             is_incomplete: numbers.2 % 5 == 1,
-            progress: TransitionProgress { epoch: numbers.1, fence: oldest_hint.map(|at| gyre_storage::Hlc(at | 1)), units_done: 1, units_total: numbers.0, seconds: 7, bytes: numbers.2 },
+            progress: TransitionProgress { epoch: numbers.1, fenced_at: oldest_hint.map(|at| gyre_storage::Hlc(at | 1)), units_done: 1, units_total: numbers.0, elapsed_seconds: 7, bytes_received: numbers.2 },
         };
         let mut entries = GossipEntries::default();
         entries.publish(node_state.encode_values().to_vec());
@@ -152,7 +152,7 @@ proptest! {
         history in prop::collection::vec((0usize..5, 0usize..5, any::<(bool, bool, u8)>()), 0..120),
     ) {
         let mut nodes = nodes(5);
-        let shared = topology(1..=5);
+        let shared_topology = topology(1..=5);
         let mut incarnations = [1u64; 5];
         let mut in_flight: Vec<(NodeId, usize, GossipMessage)> = Vec::new();
         for (a, b, (is_lost, is_late, action)) in history {
@@ -162,7 +162,7 @@ proptest! {
             match action % 8 {
                 0 => {
                     incarnations[a] += 1;
-                    nodes[a] = node(a as u64 + 1, incarnations[a], &shared, START);
+                    nodes[a] = node(a as u64 + 1, incarnations[a], &shared_topology, START);
                 }
                 1 => nodes[a].set_node_state(START, NodeState { weight: u32::from(action), ..node_state(a as u64 + 1) }),
                 2 => nodes[a].set_node_state(START, NodeState { build: format!("0.{action}"), ..node_state(a as u64 + 1) }),
@@ -192,12 +192,12 @@ proptest! {
             (0..5).for_each(|a| { exchange(&mut nodes, a, (a + 1) % 5, START); });
         }
         for (index, incarnation) in incarnations.into_iter().enumerate() {
-            let actual = nodes[index].peer(id(index as u64 + 1), START).unwrap();
-            prop_assert_eq!(actual.heartbeat.incarnation, incarnation);
+            let own_view = nodes[index].peer(id(index as u64 + 1), START).unwrap();
+            prop_assert_eq!(own_view.heartbeat.incarnation, incarnation);
             for observer in &nodes {
-                let seen = observer.peer(actual.id, START).unwrap();
-                prop_assert_eq!(&seen.node_state, &actual.node_state);
-                prop_assert_eq!((seen.heartbeat, seen.version), (actual.heartbeat, actual.version));
+                let observed_view = observer.peer(own_view.id, START).unwrap();
+                prop_assert_eq!(&observed_view.node_state, &own_view.node_state);
+                prop_assert_eq!((observed_view.heartbeat, observed_view.version), (own_view.heartbeat, own_view.version));
             }
         }
     }
@@ -207,15 +207,15 @@ proptest! {
 fn an_entry_of_a_known_kind_is_rejected_if_its_value_is_malformed() {
     // Each pair is a kind and a value. The kinds are the shutdown flag (1), the client address (2), the rack
     // (4), the weight (5) and the time of the oldest hint (9).
-    let bad: [(u8, &[u8]); 6] =
+    let malformed_values: [(u8, &[u8]); 6] =
         [(1, &[9]), (1, &[1, 1]), (2, &[0, 0, 1, 0]), (4, &[2]), (5, &[1, 2, 3]), (9, &[1, 2])];
-    for (kind, value) in bad {
+    for (kind, value) in malformed_values {
         let entry = GossipEntry { kind, version: 1, value: value.into() };
         assert!(node_state::validate(&entry).is_err(), "{entry:?}");
         let deltas = vec![Delta { id: id(1), incarnation: 1, after_version: 0, entries: [entry].into() }];
         let message = GossipMessage {
             step: GossipStep::Ack,
-            topology: TopologyFingerprint::default(),
+            topology_fingerprint: TopologyFingerprint::default(),
             digests: vec![],
             deltas,
         };
@@ -225,11 +225,11 @@ fn an_entry_of_a_known_kind_is_rejected_if_its_value_is_malformed() {
 
 #[test]
 fn messages_that_exceed_a_limit_are_rejected() {
-    let message = |entries: Vec<GossipEntry>, after| GossipMessage {
+    let message = |entries: Vec<GossipEntry>, after_version| GossipMessage {
         step: GossipStep::Ack,
-        topology: TopologyFingerprint::default(),
+        topology_fingerprint: TopologyFingerprint::default(),
         digests: vec![],
-        deltas: vec![Delta { id: id(1), incarnation: 1, after_version: after, entries: entries.into() }],
+        deltas: vec![Delta { id: id(1), incarnation: 1, after_version, entries: entries.into() }],
     };
     let entry = |kind, version, bytes| GossipEntry { kind, version, value: vec![0; bytes].into() };
     let decodes = |message: &GossipMessage| GossipMessage::decode(&encoded(message)).is_ok();
@@ -242,17 +242,17 @@ fn messages_that_exceed_a_limit_are_rejected() {
     );
     assert!(!decodes(&message(vec![entry(101, 1, 1), entry(100, 1, 1)], 0)), "the kinds are out of order");
     assert!(!decodes(&message(vec![entry(100, 1, 1), entry(100, 2, 1)], 0)), "a kind occurs twice");
-    let many = |count: u8| (100..100 + count).map(|kind| entry(kind, 1, 1)).collect::<Vec<_>>();
-    assert!(decodes(&message(many(32), 0)));
-    assert!(!decodes(&message(many(33), 0)), "too many entries");
-    let oversized = (100..105).map(|kind| entry(kind, 1, 500)).collect();
-    assert!(!decodes(&message(oversized, 0)), "the entries exceed the per-node size limit");
-    let mut bytes = encoded(&message(many(1), 0));
+    let small_entries = |count: u8| (100..100 + count).map(|kind| entry(kind, 1, 1)).collect::<Vec<_>>();
+    assert!(decodes(&message(small_entries(32), 0)));
+    assert!(!decodes(&message(small_entries(33), 0)), "too many entries");
+    let oversized_entries = (100..105).map(|kind| entry(kind, 1, 500)).collect();
+    assert!(!decodes(&message(oversized_entries, 0)), "the entries exceed the per-node size limit");
+    let mut bytes = encoded(&message(small_entries(1), 0));
     bytes.push(0);
     assert!(GossipMessage::decode(&bytes).is_err(), "an extra byte follows the message");
-    let mut long = vec![2u8; MESSAGE_BYTES_MAX + 1];
-    long[0] = 1;
-    assert!(GossipMessage::decode(&long).is_err());
+    let mut oversized_message = vec![2u8; MESSAGE_BYTES_MAX + 1];
+    oversized_message[0] = 1;
+    assert!(GossipMessage::decode(&oversized_message).is_err());
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn unknown_entry_kinds_are_relayed() {
 fn a_message_is_encoded_as_the_expected_bytes() {
     let message = GossipMessage {
         step: GossipStep::Ack,
-        topology: TopologyFingerprint { epoch: 300, digest: 0x0102 },
+        topology_fingerprint: TopologyFingerprint { epoch: 300, digest: 0x0102 },
         digests: vec![
             Digest { id: id(0x1000), heartbeat: Heartbeat { incarnation: 3, counter: 130 }, version: 7 },
             Digest { id: id(0x1001), heartbeat: Heartbeat::default(), version: 0 },

@@ -35,7 +35,7 @@ fn short_vec<T: std::fmt::Debug>(item: impl Strategy<Value = T>) -> impl Strateg
     prop::collection::vec(item, 0..6)
 }
 
-fn element() -> impl Strategy<Value = ElementId> {
+fn element_id() -> impl Strategy<Value = ElementId> {
     any::<u128>().prop_map(|raw| ElementId { kind: ElementKind::Set, raw })
 }
 
@@ -43,15 +43,15 @@ fn work() -> impl Strategy<Value = RepairWork> {
     let hashes = prop::collection::btree_set(any::<u64>(), 0..5);
     let request =
         (range(), hashes).prop_map(|(range, hashes)| KeyRequest::new(range, hashes.into_iter().collect()));
-    let large = || (range(), any::<u64>()).prop_map(|(range, hash)| LargeKey { range, hash });
+    let large_key = || (range(), any::<u64>()).prop_map(|(range, hash)| LargeKey { range, hash });
     let differing_buckets = (any::<u16>(), short_vec(any::<u16>()))
-        .prop_map(|(buckets, differing)| BucketDiff { buckets, differing });
-    let elements = (large(), differing_buckets, element())
+        .prop_map(|(buckets, differing)| BucketDiff { bucket_count: buckets, differing_indexes: differing });
+    let elements = (large_key(), differing_buckets, element_id())
         .prop_map(|(key, differing_buckets, from)| ElementsRequest { key, differing_buckets, from });
     prop_oneof![
-        large().prop_map(RepairWork::BucketDigests),
+        large_key().prop_map(RepairWork::BucketDigests),
         elements.prop_map(RepairWork::Elements),
-        short_vec((range(), 1u8..=16).prop_map(|(range, parts)| Split { range, parts }))
+        short_vec((range(), 1u8..=16).prop_map(|(range, parts)| Split { range, subrange_count: parts }))
             .prop_map(RepairWork::Digests),
         short_vec(range()).prop_map(RepairWork::Keys),
         short_vec(request).prop_map(RepairWork::Fetch),
@@ -61,21 +61,25 @@ fn work() -> impl Strategy<Value = RepairWork> {
 }
 
 fn output() -> impl Strategy<Value = WorkOutput> {
-    let sum = (any::<u64>(), any::<u64>())
-        .prop_map(|(sum, keys)| RangeDigest { sum: if keys > 0 { sum } else { 0 }, keys });
-    let key = (any::<u64>(), any::<u64>(), version(), any::<bool>())
-        .prop_map(|(hash, digest, newest, is_large)| KeyEntry { hash, digest, newest, is_large });
+    let range_digest = (any::<u64>(), any::<u64>())
+        .prop_map(|(range_digest, keys)| RangeDigest { sum: if keys > 0 { range_digest } else { 0 }, keys });
+    let key_entry = (any::<u64>(), any::<u64>(), version(), any::<bool>()).prop_map(
+        |(hash, digest, newest, is_large)| KeyEntry { hash, digest, newest_version: newest, is_large },
+    );
     let page_end = || {
-        prop::option::of((any::<u16>(), any::<u64>()).prop_map(|(index, prefix)| PageEnd { index, prefix }))
+        prop::option::of(
+            (any::<u16>(), any::<u64>()).prop_map(|(index, prefix)| PageEnd { range_index: index, prefix }),
+        )
     };
     prop_oneof![
-        short_vec(sum).prop_map(WorkOutput::Digests),
-        (short_vec(short_vec(key)), page_end()).prop_map(|(lists, next)| WorkOutput::Keys { lists, next }),
+        short_vec(range_digest).prop_map(WorkOutput::Digests),
+        (short_vec(short_vec(key_entry)), page_end())
+            .prop_map(|(lists, next)| WorkOutput::Keys { lists, next }),
         (short_vec(key_record()), page_end())
             .prop_map(|(entries, next)| WorkOutput::Records { entries, next }),
         short_vec(any::<u16>()).prop_map(WorkOutput::Merged),
         short_vec(any::<u64>()).prop_map(BucketDigests).prop_map(WorkOutput::BucketDigests),
-        (prop::option::of(key_record()), prop::option::of(element()))
+        (prop::option::of(key_record()), prop::option::of(element_id()))
             .prop_map(|(entry, next)| WorkOutput::Elements { entry, next }),
         Just(WorkOutput::Marked),
     ]
@@ -126,11 +130,11 @@ proptest! {
     #[test]
     fn decoding_a_truncated_or_corrupted_message_never_panics(
         message in message(),
-        cut in any::<prop::sample::Index>(),
+        truncate_at in any::<prop::sample::Index>(),
         corruption in any::<(prop::sample::Index, u8)>(),
     ) {
         let mut bytes = encoded(&message);
-        prop_assert_eq!(RepairMessage::decode(&bytes[..cut.index(bytes.len())]), Err(Malformed));
+        prop_assert_eq!(RepairMessage::decode(&bytes[..truncate_at.index(bytes.len())]), Err(Malformed));
         let index = corruption.0.index(bytes.len());
         bytes[index] ^= corruption.1;
         let _ = RepairMessage::decode(&bytes);
@@ -152,17 +156,17 @@ proptest! {
 /// request to split a range into zero subranges, and a request whose key hashes are not in ascending order.
 #[test]
 fn oversized_or_invalid_requests_are_rejected() {
-    let whole = PrefixRange { from: 0, end: PREFIX_END };
-    let oversized = [
-        RepairWork::Digests(vec![Split { range: whole, parts: 17 }]),
-        RepairWork::Digests(vec![Split { range: whole, parts: 0 }]),
-        RepairWork::Digests(vec![Split { range: whole, parts: 1 }; 129]),
-        RepairWork::Keys(vec![whole; 129]),
-        RepairWork::Fetch(vec![KeyRequest::new(whole, (0..257).collect())]),
-        RepairWork::Fetch(vec![KeyRequest::new(whole, vec![2, 1])]),
+    let whole_ring = PrefixRange { from: 0, end: PREFIX_END };
+    let invalid_requests = [
+        RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 17 }]),
+        RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 0 }]),
+        RepairWork::Digests(vec![Split { range: whole_ring, subrange_count: 1 }; 129]),
+        RepairWork::Keys(vec![whole_ring; 129]),
+        RepairWork::Fetch(vec![KeyRequest::new(whole_ring, (0..257).collect())]),
+        RepairWork::Fetch(vec![KeyRequest::new(whole_ring, vec![2, 1])]),
         RepairWork::Merge(vec![KeyRecord { db: 0, key: Vec::new(), record: Record::ABSENT }; 257]),
     ];
-    for work in oversized {
+    for work in invalid_requests {
         let bytes = encoded(&RepairMessage::Request { id: 1, work });
         assert_eq!(RepairMessage::decode(&bytes), Err(Malformed));
     }
@@ -170,7 +174,7 @@ fn oversized_or_invalid_requests_are_rejected() {
 
 #[test]
 fn the_encoding_of_a_request_does_not_change() {
-    let split = Split { range: PrefixRange { from: 256, end: 384 }, parts: 3 };
+    let split = Split { range: PrefixRange { from: 256, end: 384 }, subrange_count: 3 };
     let bytes = encoded(&RepairMessage::Request { id: 200, work: RepairWork::Digests(vec![split]) });
     assert_eq!(bytes, [1, 200, 1, 1, 1, 0, 128, 2, 128, 1, 3]);
 }

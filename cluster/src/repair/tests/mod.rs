@@ -20,7 +20,7 @@ use gyre_storage::{Body, Cell, ElementKind, Hlc, KeyRef, Row, SLOTS, SlotSet, Ve
 
 use super::{PairState, RepairError};
 use crate::node::NodeId;
-use world::{Node, World, ring, scramble, version};
+use world::{Node, World, hash_sequence_number, ring, version};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -39,10 +39,10 @@ fn responder(world: &World) -> u64 {
     if is_initiator(NodeId(1)) { 2 } else { 1 }
 }
 
-fn repair_all(world: &mut World) {
+fn request_full_repair(world: &mut World) {
     let nodes: Vec<u64> = world.nodes.keys().map(|id| id.0).collect();
     for id in nodes {
-        assert!(world.node(id).core.request(&SlotSet::all()) > 0);
+        assert!(world.node(id).core.request_repair(&SlotSet::all()) > 0);
     }
 }
 
@@ -50,8 +50,8 @@ fn repair_all(world: &mut World) {
 fn equal_replicas_exchange_few_messages_and_no_rows() {
     let mut world = two_nodes_in_sync(20_000);
     world.run_for(Duration::from_secs(30));
-    let ended: Vec<_> = world.nodes.values().flat_map(|node| &node.ended_sessions).collect();
-    assert_eq!(ended.len(), 1, "only one node initiates: {ended:?}");
+    let ended_sessions: Vec<_> = world.nodes.values().flat_map(|node| &node.ended_sessions).collect();
+    assert_eq!(ended_sessions.len(), 1, "only one node initiates: {ended_sessions:?}");
     assert_eq!((world.rows_sent(), world.stats().keys_listed), (0, 0));
     assert!(
         world.bytes_sent < 1_000 && world.messages_sent < 40,
@@ -59,11 +59,11 @@ fn equal_replicas_exchange_few_messages_and_no_rows() {
         world.bytes_sent,
         world.messages_sent
     );
-    let clocks: Vec<Hlc> =
-        [1, 2].iter().flat_map(|&id| [0, SLOTS - 1].map(|slot| world.verified(id, slot))).collect();
+    let verified_times: Vec<Hlc> =
+        [1, 2].iter().flat_map(|&id| [0, SLOTS - 1].map(|slot| world.verified_time(id, slot))).collect();
     assert!(
-        clocks.iter().all(|&clock| clock.millis() >= 1_005_000),
-        "both nodes persisted the verified time: {clocks:?}"
+        verified_times.iter().all(|&clock| clock.millis() >= 1_005_000),
+        "both nodes persisted the verified time: {verified_times:?}"
     );
 }
 
@@ -92,8 +92,8 @@ fn hardly_any_rows_are_sent_besides_those_that_differ() {
             rows as f64 <= differing_keys as f64 * 1.1 + 4.0,
             "{rows} rows were sent for {differing_keys} keys that differ"
         );
-        let per_row = world.bytes_sent / differing_keys as u64;
-        assert!(per_row < 2_500, "{per_row} bytes per differing row");
+        let bytes_per_row = world.bytes_sent / differing_keys as u64;
+        assert!(bytes_per_row < 2_500, "{bytes_per_row} bytes per differing row");
     }
 }
 
@@ -107,8 +107,11 @@ fn an_empty_node_receives_all_rows_after_few_range_comparisons() {
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
     assert_eq!(world.rows_sent(), 5_000);
-    let compared = world.stats().ranges_compared;
-    assert!(compared < 64, "{compared} ranges were compared, but ranges that one node lacks need no split");
+    let ranges_compared = world.stats().ranges_compared;
+    assert!(
+        ranges_compared < 64,
+        "{ranges_compared} ranges were compared, but ranges that one node lacks need no split"
+    );
 }
 
 /// Counts the rows sent to an empty node whose two peers both hold the same `key_count` keys. The second peer
@@ -118,10 +121,10 @@ fn rows_sent_to_empty_node(key_count: u64, delay: Duration) -> u64 {
     for n in 0..key_count {
         world.put(&[1, 2], &format!("key-{n}"), &[7; 32], version(1_000, 1));
     }
-    world.down = vec![NodeId(2)];
-    repair_all(&mut world);
+    world.disconnected_nodes = vec![NodeId(2)];
+    request_full_repair(&mut world);
     world.run_for(delay);
-    world.down.clear();
+    world.disconnected_nodes.clear();
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
     world.rows_sent()
@@ -173,13 +176,13 @@ fn a_large_collection_is_repaired_if_one_node_lacks_most_of_its_elements() {
 
 #[test]
 fn a_collection_that_needs_several_messages_is_sent_only_once_whichever_node_holds_it() {
-    for (holder, other) in [(1, 2), (2, 1)] {
+    for (holder, receiver) in [(1, 2), (2, 1)] {
         let mut world = World::new(2, 2);
         world.node(holder).put_members("set", 0..90_000, true, version(1_000, 1));
         world.run_for(Duration::from_secs(15));
         world.run_until_idle(MINUTE);
         assert_eq!(
-            world.node(other).read("set").elements().map(|set| set.len(ElementKind::Set)),
+            world.node(receiver).read("set").elements().map(|set| set.len(ElementKind::Set)),
             Some(90_000)
         );
         assert_eq!(world.rows_sent(), 90_000);
@@ -242,7 +245,7 @@ fn all_replicas_converge_in_a_larger_cluster() {
     world.run_for(Duration::from_secs(20));
     world.run_until_idle(MINUTE * 10);
     // A node passes on the rows that it has received only in its next sessions, so repair once more.
-    repair_all(&mut world);
+    request_full_repair(&mut world);
     world.run_until_idle(MINUTE * 10);
     world.assert_replicas_equal();
 }
@@ -259,10 +262,10 @@ fn a_session_completes_under_continuous_writes() {
     }));
     world.run_for(Duration::from_secs(15));
     world.run_until_idle(MINUTE * 10);
-    let ended: Vec<_> = world.nodes.values().flat_map(|node| node.ended_sessions.clone()).collect();
-    assert!(ended.iter().any(|(_, _, error)| error.is_none()), "{ended:?}");
+    let ended_sessions: Vec<_> = world.nodes.values().flat_map(|node| node.ended_sessions.clone()).collect();
+    assert!(ended_sessions.iter().any(|(_, _, error)| error.is_none()), "{ended_sessions:?}");
     world.before_work = None;
-    repair_all(&mut world);
+    request_full_repair(&mut world);
     world.run_until_idle(MINUTE * 10);
     world.assert_replicas_equal();
 }
@@ -285,7 +288,10 @@ fn both_replicas_hold_all_rows_from_before_the_verified_time() {
     for n in 0..200 {
         let key = format!("key-{n}");
         let slot = KeyRef::new(0, key.as_bytes()).slot();
-        assert!(world.verified(1, slot).millis() > 1_000_000 && world.verified(2, slot).millis() > 1_000_000);
+        assert!(
+            world.verified_time(1, slot).millis() > 1_000_000
+                && world.verified_time(2, slot).millis() > 1_000_000
+        );
         for node in [1, 2] {
             assert!(world.node(node).read(&key).base() >= version(2_000, 1), "{key} on {node}");
         }
@@ -300,10 +306,13 @@ fn the_rate_limit_bounds_the_number_of_records_transferred() {
     }
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, MINUTE, 200));
-    repair_all(&mut world);
+    request_full_repair(&mut world);
     world.run_for(Duration::from_secs(5));
-    let sent = (0..3_000).filter(|n| !world.node(2).read(&format!("key-{n}")).is_absent()).count();
-    assert!((300..=1_300).contains(&sent), "{sent} records were sent in five seconds at 200 records/s");
+    let records_sent = (0..3_000).filter(|n| !world.node(2).read(&format!("key-{n}")).is_absent()).count();
+    assert!(
+        (300..=1_300).contains(&records_sent),
+        "{records_sent} records were sent in five seconds at 200 records/s"
+    );
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
 }
@@ -316,24 +325,24 @@ fn at_most_one_portion_is_compared_again_after_a_session_is_interrupted() {
     }
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, MINUTE * 10, 1_000));
-    repair_all(&mut world);
+    request_full_repair(&mut world);
     world.run_for(Duration::from_millis(2_500));
     let progress = |world: &World| {
         world.nodes.values().flat_map(|node| node.core.status(world.now).pairs).find_map(|pair| {
             match pair.state {
-                PairState::Running { done, total, .. } => Some((done, total)),
+                PairState::Running { completed_slots: done, total_slots: total, .. } => Some((done, total)),
                 _ => None,
             }
         })
     };
     let (done, total) = progress(&world).expect("a session is running");
     assert!(done > 0 && total == usize::from(SLOTS), "{done} of {total} slots are done");
-    world.down = vec![NodeId(2)];
+    world.disconnected_nodes = vec![NodeId(2)];
     world.run_for(Duration::from_secs(30));
     assert!(!world.nodes.values().any(|node| node.ended_sessions.iter().any(|(.., error)| error.is_none())));
-    let aborted = world.nodes.values().find_map(|node| node.ended_sessions.first().copied()).unwrap();
-    assert_eq!(aborted.2, Some(RepairError::PeerLost));
-    world.down.clear();
+    let aborted_session = world.nodes.values().find_map(|node| node.ended_sessions.first().copied()).unwrap();
+    assert_eq!(aborted_session.2, Some(RepairError::PeerLost));
+    world.disconnected_nodes.clear();
     world.run_for(Duration::from_secs(1));
     let (_, remaining_slots) = progress(&world).expect("the session resumes");
     assert!(remaining_slots < total - done + 4_096, "too few slots were skipped: {remaining_slots} remain");
@@ -346,13 +355,13 @@ fn at_most_one_portion_is_compared_again_after_a_session_is_interrupted() {
 fn recently_verified_slots_are_skipped_after_a_restart() {
     let mut world = two_nodes_in_sync(100);
     world.run_for(Duration::from_secs(40));
-    let compared = world.stats().ranges_compared;
-    assert!(compared > 0);
+    let ranges_compared = world.stats().ranges_compared;
+    assert!(ranges_compared > 0);
     [1, 2].into_iter().for_each(|id| world.restart(id));
     world.run_for(Duration::from_secs(60));
-    assert_eq!(world.stats().ranges_compared, compared, "the verified times survive a restart");
+    assert_eq!(world.stats().ranges_compared, ranges_compared, "the verified times survive a restart");
     world.run_for(MINUTE * 10);
-    assert!(world.stats().ranges_compared > compared, "the next periodic session runs");
+    assert!(world.stats().ranges_compared > ranges_compared, "the next periodic session runs");
 }
 
 #[test]
@@ -361,13 +370,13 @@ fn a_slot_counts_as_verified_only_once_its_verified_time_is_persisted() {
     [1, 2].into_iter().for_each(|id| world.node(id).fail_saves());
     world.run_for(Duration::from_secs(40));
     assert!(world.stats().ranges_compared > 0);
-    assert_eq!([1, 2].map(|id| world.verified(id, 0)), [Hlc::ZERO; 2]);
+    assert_eq!([1, 2].map(|id| world.verified_time(id, 0)), [Hlc::ZERO; 2]);
 }
 
 #[test]
 fn a_peer_restart_aborts_the_session() {
     let mut world = two_nodes_in_sync(3_000);
-    repair_all(&mut world);
+    request_full_repair(&mut world);
     world.run_for(Duration::from_millis(4));
     // The initiator is not told that its peer went down, so it can detect the restart only by the new process
     // ID in the peer's replies.
@@ -380,7 +389,7 @@ fn a_peer_restart_aborts_the_session() {
         .flat_map(|node| &node.ended_sessions)
         .any(|(.., error)| *error == Some(RepairError::PeerLost));
     assert!(is_peer_lost);
-    repair_all(&mut world);
+    request_full_repair(&mut world);
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
 }
@@ -388,15 +397,15 @@ fn a_peer_restart_aborts_the_session() {
 #[test]
 fn replicas_converge_despite_message_loss() {
     let mut world = World::new(3, 3);
-    world.should_drop = |number| scramble(number) % 29 == 3;
+    world.should_drop = |number| hash_sequence_number(number) % 29 == 3;
     for n in 0..300u64 {
         world.put(&[1 + n % 3], &format!("key-{n}"), b"v", version(1_000 + n, 1));
     }
-    repair_all(&mut world);
+    request_full_repair(&mut world);
     world.run_until_idle(MINUTE * 60);
     world.should_drop = |_| false;
     for _ in 0..2 {
-        repair_all(&mut world);
+        request_full_repair(&mut world);
         world.run_until_idle(MINUTE * 10);
     }
     world.assert_replicas_equal();
@@ -406,8 +415,9 @@ fn replicas_converge_despite_message_loss() {
 fn marked_slots_are_repaired_promptly_and_their_marks_are_cleared() {
     let mut world = World::new(3, 3);
     world.run_for(MINUTE);
-    let ended = |world: &World| world.nodes.values().map(|node| node.ended_sessions.len()).sum::<usize>();
-    let before = ended(&world);
+    let session_count =
+        |world: &World| world.nodes.values().map(|node| node.ended_sessions.len()).sum::<usize>();
+    let sessions_before = session_count(&world);
     for node in [1, 2] {
         world.node(node).put("missed", b"v", version(1_030_000, 1));
         world.node(node).drop_hint("missed", version(1_030_000, 1));
@@ -416,16 +426,16 @@ fn marked_slots_are_repaired_promptly_and_their_marks_are_cleared() {
     assert!(!world.node(3).read("missed").is_absent(), "repair must not wait for the periodic session");
     world.run_for(Duration::from_secs(20));
     world.assert_replicas_equal();
-    assert!((1..=3).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
-    assert!(ended(&world) - before <= 6, "too many sessions ran for one marked slot");
+    assert!((1..=3).all(|id| world.node(id).store.repair_marks().unwrap().is_empty()));
+    assert!(session_count(&world) - sessions_before <= 6, "too many sessions ran for one marked slot");
 }
 
 #[test]
 fn marked_slots_are_not_repaired_until_all_replicas_are_up() {
     let mut world = World::new(3, 3);
     world.run_for(MINUTE);
-    world.down = vec![NodeId(3)];
-    let before: usize = world.nodes.values().map(|node| node.ended_sessions.len()).sum();
+    world.disconnected_nodes = vec![NodeId(3)];
+    let sessions_before: usize = world.nodes.values().map(|node| node.ended_sessions.len()).sum();
     for n in 0..50u64 {
         for node in [1, 2] {
             world.node(node).put("missed", b"v", version(1_060_000 + n, 1));
@@ -433,19 +443,22 @@ fn marked_slots_are_not_repaired_until_all_replicas_are_up() {
         }
         world.run_for(Duration::from_secs(5));
     }
-    let ended: usize = world.nodes.values().map(|node| node.ended_sessions.len()).sum();
-    assert_eq!(ended, before, "no session may start for a marked slot while one of its replicas is down");
-    world.down.clear();
+    let session_count: usize = world.nodes.values().map(|node| node.ended_sessions.len()).sum();
+    assert_eq!(
+        session_count, sessions_before,
+        "no session may start for a marked slot while one of its replicas is down"
+    );
+    world.disconnected_nodes.clear();
     world.run_for(Duration::from_secs(30));
     world.assert_replicas_equal();
-    assert!((1..=3).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
+    assert!((1..=3).all(|id| world.node(id).store.repair_marks().unwrap().is_empty()));
 }
 
 #[test]
 fn orphaned_rows_are_handed_off_to_their_replicas_and_then_deleted() {
     let mut world = World::new(6, 3);
     world.run_for(MINUTE);
-    let (mut orphaned, mut with_counters) = (Vec::new(), 0);
+    let (mut orphaned_keys, mut counter_key_count) = (Vec::new(), 0);
     for n in 0..400 {
         let key = format!("key-{n}");
         if world.replicas(&key).contains(&1) {
@@ -455,20 +468,20 @@ fn orphaned_rows_are_handed_off_to_their_replicas_and_then_deleted() {
         if n % 10 == 0 {
             // 1,000 is node 1's own actor ID (see `world::config`).
             world.node(1).put_counter(&key, 1_000, version(1_060_000, 1), 1, version(1_060_001, 1));
-            with_counters += 1;
+            counter_key_count += 1;
         }
         world.node(1).drop_hint(&key, version(1_060_000, 1));
-        orphaned.push(key);
+        orphaned_keys.push(key);
     }
-    assert!(orphaned.len() > 100 && with_counters > 5);
+    assert!(orphaned_keys.len() > 100 && counter_key_count > 5);
     world.run_for(MINUTE);
-    for key in &orphaned {
+    for key in &orphaned_keys {
         for replica in world.replicas(key) {
             assert!(!world.node(replica).read(key).is_absent(), "{key} on {replica}");
         }
     }
-    assert_eq!(world.node(1).deleted_records, orphaned.len() - with_counters);
-    assert!((1..=6).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
+    assert_eq!(world.node(1).deleted_records, orphaned_keys.len() - counter_key_count);
+    assert!((1..=6).all(|id| world.node(id).store.repair_marks().unwrap().is_empty()));
     world.assert_replicas_equal();
 }
 
@@ -498,22 +511,22 @@ fn orphan_handoff_does_not_wait_for_an_expired_member() {
     let names = (0..400).map(|n| format!("key-{n}"));
     let is_replicated_by_node_two =
         |key: &String| !world.replicas(key).contains(&1) && world.replicas(key).contains(&2);
-    let orphaned: Vec<String> = names.filter(is_replicated_by_node_two).collect();
-    assert!(orphaned.len() > 50);
-    for key in &orphaned {
+    let orphaned_keys: Vec<String> = names.filter(is_replicated_by_node_two).collect();
+    assert!(orphaned_keys.len() > 50);
+    for key in &orphaned_keys {
         world.node(1).put(key, b"v", version(1_060_000, 1));
         world.node(1).drop_hint(key, version(1_060_000, 1));
     }
-    world.down.push(NodeId(2));
+    world.disconnected_nodes.push(NodeId(2));
     world.run_for(10 * MINUTE);
-    assert!(!world.node(1).store.marked_slots().unwrap().is_empty(), "the marks stay while node 2 is down");
+    assert!(!world.node(1).store.repair_marks().unwrap().is_empty(), "the marks stay while node 2 is down");
     world.node(1).core.set_expired_members([NodeId(2)].into());
     world.run_for(2 * MINUTE);
-    assert!(world.node(1).store.marked_slots().unwrap().is_empty());
-    assert_eq!(world.node(1).deleted_records, orphaned.len());
-    for key in &orphaned {
-        let others = world.replicas(key).into_iter().filter(|&replica| replica != 2);
-        assert!(others.into_iter().all(|replica| !world.node(replica).read(key).is_absent()), "{key}");
+    assert!(world.node(1).store.repair_marks().unwrap().is_empty());
+    assert_eq!(world.node(1).deleted_records, orphaned_keys.len());
+    for key in &orphaned_keys {
+        let live_replicas = world.replicas(key).into_iter().filter(|&replica| replica != 2);
+        assert!(live_replicas.into_iter().all(|replica| !world.node(replica).read(key).is_absent()), "{key}");
     }
 }
 
@@ -528,7 +541,7 @@ fn requests_from_a_non_replica_are_rejected_until_the_rings_agree() {
     // Only node 1 gets a different ring, in which it is a replica of every slot.
     let larger_ring = ring(4, 4);
     world.set_ring(1, &larger_ring);
-    repair_all(&mut world);
+    request_full_repair(&mut world);
     world.run_for(MINUTE);
     let is_rejected = world
         .node(1)
@@ -536,12 +549,15 @@ fn requests_from_a_non_replica_are_rejected_until_the_rings_agree() {
         .iter()
         .any(|(.., error)| *error == Some(RepairError::Rejected(super::RepairRejection::NotReplica)));
     assert!(is_rejected, "{:?}", world.node(1).ended_sessions);
-    let stored = (0..2_000).filter(|n| !world.node(1).read(&format!("key-{n}")).is_absent()).count();
-    let owned = (0..2_000).filter(|n| world.replicas(&format!("key-{n}")).contains(&1)).count();
-    assert!(stored <= owned, "node 1 has {stored} keys, but is a replica of only {owned}");
-    let original = Arc::clone(&world.ring);
-    world.set_ring(1, &original);
-    repair_all(&mut world);
+    let stored_keys = (0..2_000).filter(|n| !world.node(1).read(&format!("key-{n}")).is_absent()).count();
+    let owned_keys = (0..2_000).filter(|n| world.replicas(&format!("key-{n}")).contains(&1)).count();
+    assert!(
+        stored_keys <= owned_keys,
+        "node 1 has {stored_keys} keys, but is a replica of only {owned_keys}"
+    );
+    let original_ring = Arc::clone(&world.ring);
+    world.set_ring(1, &original_ring);
+    request_full_repair(&mut world);
     world.run_until_idle(MINUTE * 10);
     world.assert_replicas_equal();
 }
@@ -557,9 +573,9 @@ fn only_requested_slots_are_repaired_if_the_repair_interval_is_zero() {
     single_slot.insert(77);
     // The responder asks the initiator to start the session.
     let responder = responder(&world);
-    assert_eq!(world.node(responder).core.request(&single_slot), 1);
+    assert_eq!(world.node(responder).core.request_repair(&single_slot), 1);
     world.run_until_idle(MINUTE);
     world.run_for(Duration::from_secs(20));
-    assert!(world.verified(responder, 77) > Hlc::ZERO);
-    assert_eq!(world.verified(responder, 78), Hlc::ZERO);
+    assert!(world.verified_time(responder, 77) > Hlc::ZERO);
+    assert_eq!(world.verified_time(responder, 78), Hlc::ZERO);
 }

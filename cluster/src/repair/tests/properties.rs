@@ -6,13 +6,18 @@ use std::time::Duration;
 use gyre_storage::{KeyRef, Record, SlotSet};
 use proptest::prelude::*;
 
-use super::world::{World, scramble, version};
+use super::world::{World, hash_sequence_number, version};
 use crate::node::NodeId;
 
 /// Patterns of message loss. Each function takes a message's sequence number, and returns whether to drop the
 /// message.
-const LOSS_PATTERNS: [fn(u64) -> bool; 5] =
-    [|_| false, |n| scramble(n) % 53 == 2, |n| scramble(n) % 91 == 1, |n| n < 4, |n| scramble(n) % 67 == 5];
+const LOSS_PATTERNS: [fn(u64) -> bool; 5] = [
+    |_| false,
+    |n| hash_sequence_number(n) % 53 == 2,
+    |n| hash_sequence_number(n) % 91 == 1,
+    |n| n < 4,
+    |n| hash_sequence_number(n) % 67 == 5,
+];
 
 /// A generated write. Its four parts are a bit mask of the nodes that store it (bit 0 for node 1, bit 1 for
 /// node 2), the number of the key, the operation, and the timestamp in milliseconds. Operation 0 deletes the
@@ -20,19 +25,19 @@ const LOSS_PATTERNS: [fn(u64) -> bool; 5] =
 /// the actor that makes the increment.
 type Write = (u8, u8, u8, u64);
 
-fn write(world: &mut World, (nodes, key, kind, clock): Write) {
+fn apply_write(world: &mut World, (node_mask, key, operation, timestamp_ms): Write) {
     // The keys use only three different hash tags, and therefore fall into three slots, so that the compared
     // ranges contain several keys.
     let key = format!("{{{}}}{key}", key % 3);
-    for node in [1, 2].into_iter().filter(|node| nodes >> (node - 1) & 1 == 1) {
-        let (base, stamp) = (version(5, 1), version(clock + 1, u64::from(kind)));
-        match kind {
-            0 => world.node(node).delete(&key, stamp),
-            1 => world.node(node).put(&key, &clock.to_le_bytes(), stamp),
+    for node in [1, 2].into_iter().filter(|node| node_mask >> (node - 1) & 1 == 1) {
+        let (base, row_version) = (version(5, 1), version(timestamp_ms + 1, u64::from(operation)));
+        match operation {
+            0 => world.node(node).delete(&key, row_version),
+            1 => world.node(node).put(&key, &timestamp_ms.to_le_bytes(), row_version),
             actor => {
                 // The version of an increment must be newer than its base version, whose timestamp is 5.
-                let stamp = version(clock + 6, u64::from(actor));
-                world.node(node).put_counter(&key, u64::from(actor), base, 1, stamp);
+                let row_version = version(timestamp_ms + 6, u64::from(actor));
+                world.node(node).put_counter(&key, u64::from(actor), base, 1, row_version);
             }
         }
     }
@@ -40,7 +45,7 @@ fn write(world: &mut World, (nodes, key, kind, clock): Write) {
 
 fn request_repair(world: &mut World) {
     for id in [1, 2] {
-        assert_eq!(world.node(id).core.request(&SlotSet::all()), 1);
+        assert_eq!(world.node(id).core.request_repair(&SlotSet::all()), 1);
     }
 }
 
@@ -55,10 +60,10 @@ proptest! {
     ) {
         let mut world = World::new(2, 2);
         world.should_drop = LOSS_PATTERNS[loss_pattern];
-        writes.iter().for_each(|&operation| write(&mut world, operation));
+        writes.iter().for_each(|&write| apply_write(&mut world, write));
         let keys: Vec<String> = (0..60u8).map(|key| format!("{{{}}}{key}", key % 3)).collect();
         world.run_for(Duration::from_secs(12));
-        later_writes.iter().for_each(|&operation| write(&mut world, operation));
+        later_writes.iter().for_each(|&write| apply_write(&mut world, write));
         let read = |world: &World, node: u64, key: &str| -> Record {
             world.nodes[&NodeId(node)].store.read(KeyRef::new(0, key.as_bytes())).unwrap()
         };

@@ -34,7 +34,7 @@ pub(super) struct Node {
     /// Number of orphaned records that this node has deleted after sending them to their replicas.
     pub(super) deleted_records: usize,
     /// The encoded [`VerifiedTimes`] that this node last persisted.
-    pub(super) saved: Option<Vec<u8>>,
+    pub(super) saved_verified_times: Option<Vec<u8>>,
     should_fail_saves: bool,
 }
 
@@ -51,13 +51,13 @@ pub(super) struct World {
     pub(super) ring: Arc<Ring>,
     pub(super) nodes: BTreeMap<NodeId, Node>,
     events: BTreeMap<(u64, u64), Event>,
-    sequence: u64,
+    event_sequence: u64,
     /// Total size of the messages sent, in bytes.
     pub(super) bytes_sent: u64,
     /// Number of messages sent.
     pub(super) messages_sent: u64,
     /// Nodes that can neither send nor receive messages.
-    pub(super) down: Vec<NodeId>,
+    pub(super) disconnected_nodes: Vec<NodeId>,
     /// Takes a message's sequence number, and returns whether to drop the message.
     pub(super) should_drop: fn(u64) -> bool,
     /// Called before each operation on a store, with all nodes and the ID of the node that runs the
@@ -65,22 +65,22 @@ pub(super) struct World {
     pub(super) before_work: Option<BeforeWork>,
 }
 
-pub(super) fn ring(nodes: u64, replication_factor: usize) -> Arc<Ring> {
+pub(super) fn ring(node_count: u64, replication_factor: usize) -> Arc<Ring> {
     let member = |id| RingMember::new(NodeId(id), 16);
-    Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), replication_factor))
+    Arc::new(Ring::build(&(1..=node_count).map(member).collect::<Vec<_>>(), replication_factor))
 }
 
 pub(super) fn config(node: NodeId) -> RepairConfig {
     RepairConfig { rate: 1_000_000, ..RepairConfig::new(node, node.0 * 100, node.0 * 1_000) }
 }
 
-pub(super) fn version(clock: u64, node: u64) -> Version {
-    Version { hlc: Hlc::from_millis(clock), node }
+pub(super) fn version(timestamp_ms: u64, node: u64) -> Version {
+    Version { hlc: Hlc::from_millis(timestamp_ms), node }
 }
 
 /// Hashes a message's sequence number. Tests use the hash to choose which messages to drop, because dropping
 /// every nth message could always hit the same kind of message.
-pub(super) fn scramble(number: u64) -> u64 {
+pub(super) fn hash_sequence_number(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40
 }
 
@@ -98,16 +98,16 @@ impl World {
             ring,
             nodes,
             events: BTreeMap::new(),
-            sequence: 0,
+            event_sequence: 0,
             bytes_sent: 0,
             messages_sent: 0,
-            down: Vec::new(),
+            disconnected_nodes: Vec::new(),
             should_drop: |_| false,
             before_work: None,
         }
     }
 
-    pub(super) fn wall(&self) -> UnixMillis {
+    pub(super) fn wall_time(&self) -> UnixMillis {
         UnixMillis(WALL_MS + self.now.0 / 1_000)
     }
 
@@ -131,10 +131,13 @@ impl World {
     pub(super) fn restart(&mut self, id: u64) {
         let (ring, now) = (Arc::clone(&self.ring), self.now);
         let node = self.node(id);
-        let verified =
-            node.saved.as_ref().map(|bytes| VerifiedTimes::decode(bytes).unwrap()).unwrap_or_default();
+        let verified_times = node
+            .saved_verified_times
+            .as_ref()
+            .map(|bytes| VerifiedTimes::decode(bytes).unwrap())
+            .unwrap_or_default();
         let config = RepairConfig { process_id: id * 100 + now.0, ..config(NodeId(id)) };
-        node.core = Repair::new(config, ring, verified, now);
+        node.core = Repair::new(config, ring, verified_times, now);
         self.events.retain(|_, event| !matches!(event, Event::Work { node, .. } if node.0 == id));
     }
 
@@ -150,8 +153,8 @@ impl World {
         let end = self.now + duration;
         let mut tick_at = self.now;
         while self.now < end {
-            let next = self.events.keys().next().map_or(u64::MAX, |&(at, _)| at);
-            self.now = MonoMicros(next.min(tick_at.0)).max(self.now);
+            let next_event_us = self.events.keys().next().map_or(u64::MAX, |&(at, _)| at);
+            self.now = MonoMicros(next_event_us.min(tick_at.0)).max(self.now);
             if self.now >= tick_at {
                 self.tick_all();
                 let delays = self.nodes.values().map(|node| node.core.next_tick_delay());
@@ -192,57 +195,57 @@ impl World {
     fn tick_all(&mut self) {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for &id in &ids {
-            let (now, wall) = (self.now, self.wall());
+            let (now, wall_time) = (self.now, self.wall_time());
             let mut effects = Vec::new();
-            let down = self.down.clone();
+            let disconnected_nodes = self.disconnected_nodes.clone();
             let node = self.nodes.get_mut(&id).unwrap();
             for &peer in &ids {
-                if down.contains(&peer) || down.contains(&id) {
+                if disconnected_nodes.contains(&peer) || disconnected_nodes.contains(&id) {
                     node.core.peer_down(now, peer, &mut effects);
                 } else {
                     node.core.peer_up(peer);
                 }
             }
-            node.core.tick(now, node.clock.stamp(wall), &mut effects);
+            node.core.tick(now, node.clock.stamp(wall_time), &mut effects);
             self.perform(id, effects);
         }
     }
 
     fn handle_event(&mut self, event: Event) {
-        let (now, wall) = (self.now, self.wall());
+        let (now, wall_time) = (self.now, self.wall_time());
         let mut effects = Vec::new();
         match event {
             Event::Message { from, to, bytes } => {
-                if self.down.contains(&to) || self.down.contains(&from) {
+                if self.disconnected_nodes.contains(&to) || self.disconnected_nodes.contains(&from) {
                     return;
                 }
-                let sender_clock = self.nodes[&from].clock.now();
+                let sender_clock = self.nodes[&from].clock.latest();
                 let node = self.nodes.get_mut(&to).unwrap();
-                node.clock.observe(sender_clock, wall).unwrap();
-                let clock = node.clock.stamp(wall);
+                node.clock.observe(sender_clock, wall_time).unwrap();
+                let clock = node.clock.stamp(wall_time);
                 node.core.receive(now, clock, from, &bytes, &mut effects).unwrap();
                 self.perform(to, effects);
             }
             Event::Work { node: id, work_id, work } => {
-                if let Some(before) = &mut self.before_work {
-                    before(&self.nodes, id);
+                if let Some(hook) = &mut self.before_work {
+                    hook(&self.nodes, id);
                 }
                 let node = self.nodes.get_mut(&id).unwrap();
                 let output = work.run(&node.store).ok();
-                let clock = node.clock.stamp(wall);
+                let clock = node.clock.stamp(wall_time);
                 node.core.on_work_done(now, clock, work_id, output, &mut effects);
                 self.perform(id, effects);
             }
         }
     }
 
-    fn schedule(&mut self, delay: u64, event: Event) {
-        self.sequence += 1;
-        self.events.insert((self.now.0 + delay, self.sequence), event);
+    fn schedule(&mut self, delay_us: u64, event: Event) {
+        self.event_sequence += 1;
+        self.events.insert((self.now.0 + delay_us, self.event_sequence), event);
     }
 
     fn perform(&mut self, id: NodeId, effects: Vec<RepairEffect>) {
-        let (now, wall) = (self.now, self.wall());
+        let (now, wall_time) = (self.now, self.wall_time());
         for effect in effects {
             match effect {
                 RepairEffect::Send { to, bytes } => {
@@ -257,13 +260,13 @@ impl World {
                 }
                 RepairEffect::ReadMarks => {
                     let node = self.nodes.get_mut(&id).unwrap();
-                    let marks = node.store.marked_slots().ok();
+                    let marks = node.store.repair_marks().ok();
                     let mut effects = Vec::new();
-                    let clock = node.clock.stamp(wall);
+                    let clock = node.clock.stamp(wall_time);
                     node.core.on_marks_read(now, clock, marks, &mut effects);
                     self.perform(id, effects);
                 }
-                RepairEffect::ClearMarks(marks) => self.nodes[&id].store.clear_marks(&marks).unwrap(),
+                RepairEffect::ClearMarks(marks) => self.nodes[&id].store.clear_repair_marks(&marks).unwrap(),
                 RepairEffect::DeleteRecords(entries) => {
                     let node = self.nodes.get_mut(&id).unwrap();
                     for entry in entries {
@@ -274,7 +277,8 @@ impl World {
                 RepairEffect::Save(bytes) => {
                     let node = self.nodes.get_mut(&id).unwrap();
                     let is_saved = !node.should_fail_saves;
-                    node.saved = is_saved.then_some(bytes).or(node.saved.take());
+                    node.saved_verified_times =
+                        is_saved.then_some(bytes).or(node.saved_verified_times.take());
                     node.core.on_saved(is_saved);
                 }
                 RepairEffect::SessionEnded { peer, stats, error } => {
@@ -310,7 +314,7 @@ impl World {
                 // Do not compare the keys' newest versions: a key's newest version may belong to a superseded
                 // cell that only one replica has.
                 let states: Vec<_> =
-                    states.iter().map(|state| (state.hash, state.digest, state.is_live)).collect();
+                    states.iter().map(|state| (state.hash, state.digest, state.has_value)).collect();
                 (store.range_digests(&[range]).unwrap(), states)
             });
             let first = states.next().unwrap();
@@ -320,9 +324,9 @@ impl World {
 
     /// The time up to which `node` is known to be in sync with all other replicas of `slot`, according to the
     /// state that the node has persisted.
-    pub(super) fn verified(&self, node: u64, slot: Slot) -> Hlc {
+    pub(super) fn verified_time(&self, node: u64, slot: Slot) -> Hlc {
         let core = &self.nodes[&NodeId(node)].core;
-        core.verified().slot(&self.ring, NodeId(node), slot).unwrap().min_time()
+        core.verified_times().slot(&self.ring, NodeId(node), slot).unwrap().min_time()
     }
 }
 
@@ -334,7 +338,7 @@ impl Node {
             clock: HybridClock::default(),
             ended_sessions: Vec::new(),
             deleted_records: 0,
-            saved: None,
+            saved_verified_times: None,
             should_fail_saves: false,
         }
     }
@@ -369,13 +373,13 @@ impl Node {
         &self,
         key: &str,
         members: std::ops::Range<u64>,
-        is_added: bool,
+        should_add: bool,
         version: Version,
     ) {
         let mut patch = Patch::default();
         for member in members.map(u64::to_be_bytes) {
-            let element_id = ElementId::named(ElementKind::Set, &member);
-            if is_added { patch.put(element_id, &member, b"") } else { patch.delete(element_id) }
+            let element_id = ElementId::from_name(ElementKind::Set, &member);
+            if should_add { patch.put(element_id, &member, b"") } else { patch.delete(element_id) }
         }
         let key = KeyRef::new(0, key.as_bytes());
         let body = patch.into_bytes();

@@ -18,15 +18,15 @@ const CLIENTS: usize = 3;
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// VC.GET: a client reads and merges the records of `nodes`.
-    Get { client: usize, nodes: u8 },
+    VcGet { client: usize, nodes: u8 },
     /// VC.SET on `node`, which first reads the records of the nodes in `read_from`. The row is delivered to
     /// `node` and to the nodes in `recipients`.
-    Put { client: usize, node: usize, read_from: u8, reached: u8, omits_context: bool },
+    VcSet { client: usize, node: usize, read_from: u8, recipients: u8, omits_context: bool },
     /// Like `VcSet`, but for VC.DEL.
-    Delete { client: usize, node: usize, read_from: u8, reached: u8 },
+    VcDel { client: usize, node: usize, read_from: u8, recipients: u8 },
     /// A plain SET or DEL (one without a context) on `node`. Its timestamp is backdated, to simulate a slow
     /// clock: it is roughly the timestamp that `node` would have assigned `clock_lag_writes` writes earlier.
-    Plain { node: usize, reached: u8, is_deletion: bool, clock_lag: u64 },
+    PlainWrite { node: usize, recipients: u8, is_deletion: bool, clock_lag_writes: u64 },
     /// One node merges the record of another.
     Sync { from: usize, to: usize },
     /// A node loses its disk and continues as a new actor.
@@ -36,14 +36,14 @@ enum Step {
 fn any_step() -> impl Strategy<Value = Step> {
     let (node, client, mask) = (0..NODES, 0..CLIENTS, 0..1u8 << NODES);
     prop_oneof![
-        4 => (client.clone(), mask.clone()).prop_map(|(client, nodes)| Step::Get { client, nodes }),
+        4 => (client.clone(), mask.clone()).prop_map(|(client, nodes)| Step::VcGet { client, nodes }),
         6 => (client.clone(), node.clone(), mask.clone(), mask.clone(), any::<bool>()).prop_map(
-            |(client, node, read_from, reached, omits_context)| Step::Put { client, node, read_from, reached, omits_context }
+            |(client, node, read_from, recipients, omits_context)| Step::VcSet { client, node, read_from, recipients, omits_context }
         ),
         2 => (client, node.clone(), mask.clone(), mask.clone())
-            .prop_map(|(client, node, read_from, reached)| Step::Delete { client, node, read_from, reached }),
+            .prop_map(|(client, node, read_from, recipients)| Step::VcDel { client, node, read_from, recipients }),
         1 => (node.clone(), mask, any::<bool>(), 0..60u64)
-            .prop_map(|(node, reached, is_deletion, clock_lag)| Step::Plain { node, reached, is_deletion, clock_lag }),
+            .prop_map(|(node, recipients, is_deletion, clock_lag_writes)| Step::PlainWrite { node, recipients, is_deletion, clock_lag_writes }),
         3 => (node.clone(), node.clone()).prop_map(|(from, to)| Step::Sync { from, to }),
         1 => node.prop_map(|node| Step::LoseDisk { node }),
     ]
@@ -53,7 +53,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 #[derive(Clone, Debug, Default)]
 struct ModelWrite {
     base: Version,
-    replaced: BTreeSet<u64>,
+    replaced_writes: BTreeSet<u64>,
     is_plain: bool,
     is_deletion: bool,
 }
@@ -70,13 +70,14 @@ impl History {
     /// The causal maxima, which are the values that a read must return. Only the known writes that have the
     /// newest base are considered. Such a write is a causal maximum if it is not a deletion and none of the
     /// other considered writes has replaced it.
-    fn maxima(&self) -> BTreeSet<u64> {
+    fn causal_maxima(&self) -> BTreeSet<u64> {
         let base = self.base();
-        let current = || self.0.iter().filter(|(_, model_write)| model_write.base == base);
-        let replaced: BTreeSet<u64> =
-            current().flat_map(|(_, model_write)| model_write.replaced.iter().copied()).collect();
-        current()
-            .filter(|(write_id, model_write)| !model_write.is_deletion && !replaced.contains(write_id))
+        let current_writes = || self.0.iter().filter(|(_, model_write)| model_write.base == base);
+        let replaced_writes: BTreeSet<u64> = current_writes()
+            .flat_map(|(_, model_write)| model_write.replaced_writes.iter().copied())
+            .collect();
+        current_writes()
+            .filter(|(write_id, model_write)| !model_write.is_deletion && !replaced_writes.contains(write_id))
             .map(|(write_id, _)| *write_id)
             .collect()
     }
@@ -84,7 +85,9 @@ impl History {
     fn known_writes(&self) -> BTreeSet<u64> {
         self.0
             .iter()
-            .flat_map(|(write_id, model_write)| model_write.replaced.iter().copied().chain([*write_id]))
+            .flat_map(|(write_id, model_write)| {
+                model_write.replaced_writes.iter().copied().chain([*write_id])
+            })
             .collect()
     }
 
@@ -133,36 +136,40 @@ impl World {
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Get { client, nodes } => {
+            Step::VcGet { client, nodes } => {
                 let (record, history) = self.read(nodes);
                 assert_agrees(&record, &history);
                 self.contexts[client] = (CausalContext::of(&record), history.known_writes());
             }
-            Step::Put { client, node, read_from, reached, omits_context } => {
-                let (context, replaced) =
+            Step::VcSet { client, node, read_from, recipients, omits_context } => {
+                let (context, replaced_writes) =
                     if omits_context { Default::default() } else { self.contexts[client].clone() };
                 let value = self.next_write_id.to_string();
                 let mut bytes = Vec::new();
                 context.encode(&mut bytes);
                 let set = Rmw::SetSibling { context: &bytes, value: value.as_bytes(), expiry: None };
-                self.write(node, read_from, reached, &context, replaced, &set);
+                self.write(node, read_from, recipients, &context, replaced_writes, &set);
             }
-            Step::Delete { client, node, read_from, reached } => {
-                let (context, replaced) = self.contexts[client].clone();
+            Step::VcDel { client, node, read_from, recipients } => {
+                let (context, replaced_writes) = self.contexts[client].clone();
                 let mut bytes = Vec::new();
                 context.encode(&mut bytes);
                 let delete = Rmw::DeleteSiblings { context: &bytes };
-                self.write(node, read_from, reached, &context, replaced, &delete);
+                self.write(node, read_from, recipients, &context, replaced_writes, &delete);
             }
-            Step::Plain { node, reached, is_deletion, clock_lag } => {
-                let hlc = self.clock(node, 0).saturating_sub(clock_lag * 16).max(1);
+            Step::PlainWrite { node, recipients, is_deletion, clock_lag_writes } => {
+                let hlc = self.next_timestamp(node, 0).saturating_sub(clock_lag_writes * 16).max(1);
                 let version = Version { hlc: Hlc(hlc), node: self.next_write_id };
                 let value = self.next_write_id.to_string();
                 let row =
                     Record::from_register(version, None, Some(value.as_bytes()).filter(|_| !is_deletion));
                 let model_write =
                     ModelWrite { base: version, is_plain: true, is_deletion, ..ModelWrite::default() };
-                self.deliver(reached | 1 << node, &row, &History([(self.next_write_id, model_write)].into()));
+                self.deliver(
+                    recipients | 1 << node,
+                    &row,
+                    &History([(self.next_write_id, model_write)].into()),
+                );
                 self.next_write_id += 1;
             }
             Step::Sync { from, to } => {
@@ -179,22 +186,22 @@ impl World {
 
     /// The next timestamp of `node`, which is greater than `newest_known_hlc`. Each node's clock has a
     /// different skew.
-    fn clock(&self, node: usize, seen: u64) -> u64 {
-        (Hlc::from_millis(NOW.0).0 + self.next_write_id * 16 + node as u64 * 50).max(seen + 1)
+    fn next_timestamp(&self, node: usize, newest_known_hlc: u64) -> u64 {
+        (Hlc::from_millis(NOW.0).0 + self.next_write_id * 16 + node as u64 * 50).max(newest_known_hlc + 1)
     }
 
     fn write(
         &mut self,
         node: usize,
         read_from: u8,
-        reached: u8,
+        recipients: u8,
         context: &CausalContext,
-        replaced: BTreeSet<u64>,
+        replaced_writes: BTreeSet<u64>,
         rmw: &Rmw<'_>,
     ) {
         let (record, mut history) = self.read(read_from | 1 << node);
-        let seen = newest_version_in_context(rmw, &record).unwrap().hlc.0;
-        let hlc = self.clock(node, seen);
+        let newest_known_hlc = newest_version_in_context(rmw, &record).unwrap().hlc.0;
+        let hlc = self.next_timestamp(node, newest_known_hlc);
         let dot = Dot { event: hlc, actor: self.nodes[node].actor };
         let effect = apply_in_context(rmw, &record, NOW, dot).unwrap();
         let base = history.base().max(context.base);
@@ -202,11 +209,13 @@ impl World {
         // A node that receives the row learns of all writes that the actor knows of, except for plain writes
         // (those without a context), which are stored in the register.
         history.0.retain(|_, model_write| !model_write.is_plain);
-        history.0.insert(self.next_write_id, ModelWrite { base, replaced, is_plain: false, is_deletion });
+        history
+            .0
+            .insert(self.next_write_id, ModelWrite { base, replaced_writes, is_plain: false, is_deletion });
         self.next_write_id += 1;
         let Some(row) = effect.row else { return };
         let version = Version { hlc: Hlc(hlc), node: node as u64 + 1 };
-        self.deliver(reached | 1 << node, &Record::from_row(&row.to_row(key(), version)), &history);
+        self.deliver(recipients | 1 << node, &Record::from_row(&row.to_row(key(), version)), &history);
     }
 
     fn deliver(&mut self, nodes: u8, rows: &Record, history: &History) {
@@ -221,17 +230,18 @@ impl World {
 
 /// Asserts that the record's siblings are exactly the causal maxima of the history.
 fn assert_agrees(record: &Record, history: &History) {
-    let visible: Vec<u64> = record.siblings(NOW).iter().map(|sibling| number(sibling.value)).collect();
+    let visible: Vec<u64> =
+        record.siblings(NOW).iter().map(|sibling| parse_write_id(sibling.value)).collect();
     assert_eq!(
         visible.iter().copied().collect::<BTreeSet<u64>>(),
-        history.maxima(),
+        history.causal_maxima(),
         "{record:?}\n{history:?}"
     );
-    assert_eq!(record.view(NOW).map(number), visible.first().copied());
+    assert_eq!(record.view(NOW).map(parse_write_id), visible.first().copied());
     assert_eq!(&Record::decode(record.encoded()).unwrap(), record);
 }
 
-fn number(view: ValueView<'_>) -> u64 {
+fn parse_write_id(view: ValueView<'_>) -> u64 {
     std::str::from_utf8(&view.text().unwrap()).unwrap().parse().unwrap()
 }
 
@@ -242,12 +252,12 @@ proptest! {
     fn reads_return_exactly_the_values_that_no_known_write_has_replaced(steps in prop::collection::vec(any_step(), 1..60)) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
-        let (everything, history) = world.read(u8::MAX);
-        assert_agrees(&everything, &history);
+        let (merged_record, history) = world.read(u8::MAX);
+        assert_agrees(&merged_record, &history);
         for node in &world.nodes {
-            let missing = everything.rows_missing_in(&node.record, key());
+            let missing = merged_record.rows_missing_in(&node.record, key());
             let repaired = missing.fold(node.record.clone(), |record, row| record.merge(&Record::from_row(&row)));
-            prop_assert_eq!(repaired.digest(), everything.digest());
+            prop_assert_eq!(repaired.digest(), merged_record.digest());
         }
     }
 }
@@ -291,13 +301,13 @@ impl SingleWriter {
     }
 }
 
-fn plain(version: u64, value: &[u8]) -> Record {
+fn plain_record(version: u64, value: &[u8]) -> Record {
     Record::from_register(Version { hlc: Hlc(version), node: 1 }, None, Some(value))
 }
 
 #[test]
 fn a_plain_value_that_the_context_does_not_cover_remains_as_a_sibling() {
-    let mut key = SingleWriter { record: plain(5, b"plain"), writes: 0 };
+    let mut key = SingleWriter { record: plain_record(5, b"plain"), writes: 0 };
     let context = key.context();
     key.put(b"", b"blind");
     assert_eq!(key.values(), [&b"blind"[..], b"plain"]);
@@ -311,7 +321,7 @@ fn a_context_from_before_a_plain_set_does_not_cover_the_newly_set_value() {
     key.put(b"", b"first");
     let context = key.context();
     let later = key.record.newest_version().hlc.0 + 10;
-    key.record = key.record.merge(&plain(later, b"set"));
+    key.record = key.record.merge(&plain_record(later, b"set"));
     assert_eq!(key.values(), [b"set"], "SET replaces all siblings");
     key.put(&context, b"second");
     assert_eq!(key.values(), [&b"second"[..], b"set"]);
@@ -336,7 +346,7 @@ fn an_rmw_without_a_context_reads_the_newest_sibling_and_replaces_all_siblings()
 
 #[test]
 fn a_deletion_replies_with_the_number_of_removed_values_and_writes_no_row_if_there_are_none() {
-    let mut key = SingleWriter { record: plain(5, b"plain"), writes: 0 };
+    let mut key = SingleWriter { record: plain_record(5, b"plain"), writes: 0 };
     assert_eq!(key.run(&Rmw::DeleteSiblings { context: b"" }, 1).reply, RmwReply::Integer(0));
     assert_eq!(key.writes, 0);
     key.put(b"", b"a");
@@ -347,8 +357,8 @@ fn a_deletion_replies_with_the_number_of_removed_values_and_writes_no_row_if_the
     assert_eq!(key.values(), [b"b"]);
     assert_eq!(key.run(&delete, 1).reply, RmwReply::Integer(0));
     assert_eq!(key.writes, 3, "the repeated deletion writes nothing");
-    let rest = key.context();
-    assert_eq!(key.run(&Rmw::DeleteSiblings { context: &rest }, 1).reply, RmwReply::Integer(1));
+    let latest_context = key.context();
+    assert_eq!(key.run(&Rmw::DeleteSiblings { context: &latest_context }, 1).reply, RmwReply::Integer(1));
     assert!(key.record.view(NOW).is_none() && !key.record.is_absent());
 }
 
@@ -386,25 +396,26 @@ fn many_siblings_raise_an_alert_and_at_the_limit_only_the_newest_is_kept() {
     let mut key = SingleWriter::default();
     for count in 1..SIBLINGS_MAX {
         let sibling_alert = key.put(b"", count.to_string().as_bytes()).sibling_alert;
-        let expected = (count >= SIBLINGS_WARN_THRESHOLD).then_some(SiblingAlert::Many { siblings: count });
+        let expected =
+            (count >= SIBLINGS_WARN_THRESHOLD).then_some(SiblingAlert::Many { sibling_count: count });
         assert_eq!((sibling_alert, key.values().len()), (expected, count));
     }
     let effect = key.put(b"", b"last");
-    assert_eq!(effect.sibling_alert, Some(SiblingAlert::OnlyNewestKept { dropped: SIBLINGS_MAX - 1 }));
+    assert_eq!(effect.sibling_alert, Some(SiblingAlert::OnlyNewestKept { dropped_count: SIBLINGS_MAX - 1 }));
     assert_eq!(key.values(), [b"last"]);
 }
 
 #[test]
 fn over_the_size_limit_only_the_newest_sibling_is_kept_and_an_oversized_value_is_rejected() {
     let mut key = SingleWriter::default();
-    let long = vec![b'x'; SIBLING_BYTES_MAX];
-    for _ in 0..SIBLINGS_BYTES_MAX / SIBLING_BYTES_MAX {
-        assert_eq!(key.put(b"", &long).sibling_alert, None);
+    let longest_value = vec![b'x'; SIBLING_BYTES_MAX];
+    for _ in 0..SIBLINGS_TOTAL_BYTES_MAX / SIBLING_BYTES_MAX {
+        assert_eq!(key.put(b"", &longest_value).sibling_alert, None);
     }
-    assert_eq!(key.put(b"", b"y").sibling_alert, Some(SiblingAlert::OnlyNewestKept { dropped: 4 }));
+    assert_eq!(key.put(b"", b"y").sibling_alert, Some(SiblingAlert::OnlyNewestKept { dropped_count: 4 }));
     assert_eq!(key.values(), [b"y"]);
-    let longer = vec![b'x'; SIBLING_BYTES_MAX + 1];
-    let set = Rmw::SetSibling { context: b"", value: &longer, expiry: None };
+    let oversized_value = vec![b'x'; SIBLING_BYTES_MAX + 1];
+    let set = Rmw::SetSibling { context: b"", value: &oversized_value, expiry: None };
     let dot = Dot { event: 1 << 40, actor: 1 };
     assert_eq!(apply_in_context(&set, &key.record, NOW, dot), Err(RmwError::SiblingTooLong));
 }
@@ -412,24 +423,24 @@ fn over_the_size_limit_only_the_newest_sibling_is_kept_and_an_oversized_value_is
 #[test]
 fn a_key_that_many_actors_have_written_gets_a_new_base_and_keeps_its_siblings() {
     let mut key = SingleWriter::default();
-    let mut before = Vec::new();
+    let mut previous_context = Vec::new();
     for actor in 1..=ACTORS_REBASE_THRESHOLD as u64 + 3 {
-        before = key.context();
+        previous_context = key.context();
         let value = actor.to_string();
         // Each write's context covers all earlier writes except the previous one, so two siblings remain.
-        let context = CausalContext::decode(&before).unwrap();
-        let mut seen = context.seen.clone();
+        let context = CausalContext::decode(&previous_context).unwrap();
+        let mut seen = context.seen_writes.clone();
         // Remove the entry of the previous actor from the version vector.
         seen.retain(|seen| seen + 1 != actor);
         let mut bytes = Vec::new();
-        CausalContext { seen, ..context }.encode(&mut bytes);
+        CausalContext { seen_writes: seen, ..context }.encode(&mut bytes);
         key.run(&Rmw::SetSibling { context: &bytes, value: value.as_bytes(), expiry: None }, actor);
         assert_eq!(key.values().len() as u64, 2.min(actor), "actor {actor}");
     }
     let state = key.record.sibling_state();
-    assert!(state.set.seen().len() < 10, "{} actors", state.set.seen().len());
+    assert!(state.set.version_vector().len() < 10, "{} actors", state.set.version_vector().len());
     assert!(state.base > Version::ZERO);
-    key.put(&before, b"merged");
+    key.put(&previous_context, b"merged");
     assert_eq!(
         key.values().len(),
         2,
@@ -440,20 +451,20 @@ fn a_key_that_many_actors_have_written_gets_a_new_base_and_keeps_its_siblings() 
 /// Returns three sizes in bytes: that of the newest row without its values, that of the record without its
 /// values, and that of the context token that VC.GET returns.
 fn metadata_bytes(key: &SingleWriter) -> [usize; 3] {
-    let values: usize = key.values().iter().map(Vec::len).sum();
+    let total_value_bytes: usize = key.values().iter().map(Vec::len).sum();
     let cell = key.record.sibling_cells().max_by_key(|cell| cell.version).unwrap();
     let value_bytes: usize =
         SiblingSet::decode(cell.set).unwrap().siblings().iter().map(|s| s.value.len()).sum();
     // A row's value consists of a header byte, the base version and the sibling set.
     let row = 1 + 16 + cell.set.len() - value_bytes;
     let token = CausalContext::of(&key.record).token(7, super::tests::key()).len();
-    [row, key.record.encoded().len() - values, token]
+    [row, key.record.encoded().len() - total_value_bytes, token]
 }
 
 /// Checks the table of metadata sizes in `docs/siblings.md`.
 #[test]
 fn metadata_sizes_for_one_five_and_twenty_actors_match_the_documentation() {
-    for (actors, merged, concurrent) in [
+    for (actors, merged_sizes, concurrent_sizes) in [
         (1, [40, 76, 62], [40, 76, 62]),
         (5, [104, 140, 147], [120, 156, 147]),
         (20, [344, 380, 467], [420, 456, 467]),
@@ -465,11 +476,15 @@ fn metadata_sizes_for_one_five_and_twenty_actors_match_the_documentation() {
             merged_key.run(&Rmw::SetSibling { context: &context, value: &value, expiry: None }, actor);
             concurrent_key.run(&Rmw::SetSibling { context: b"", value: &value, expiry: None }, actor);
         }
-        assert_eq!((metadata_bytes(&merged_key), merged_key.values().len()), (merged, 1), "{actors} actors");
+        assert_eq!(
+            (metadata_bytes(&merged_key), merged_key.values().len()),
+            (merged_sizes, 1),
+            "{actors} actors"
+        );
         let count = usize::try_from(actors).unwrap();
         assert_eq!(
             (metadata_bytes(&concurrent_key), concurrent_key.values().len()),
-            (concurrent, count),
+            (concurrent_sizes, count),
             "{actors} actors"
         );
     }

@@ -16,10 +16,10 @@ struct World {
     ring: Ring,
     now: MonoMicros,
     nodes: BTreeMap<NodeId, DowntimeTracker>,
-    saved: BTreeMap<NodeId, Vec<u8>>,
-    down: BTreeSet<NodeId>,
+    saved_downtimes: BTreeMap<NodeId, Vec<u8>>,
+    down_nodes: BTreeSet<NodeId>,
     /// Nodes that have rejoined with an empty store, and that anti-entropy has not repaired yet.
-    empty: BTreeSet<NodeId>,
+    unrepaired_nodes: BTreeSet<NodeId>,
     expired_members: BTreeSet<NodeId>,
     incarnations: BTreeMap<NodeId, u64>,
 }
@@ -32,9 +32,9 @@ impl World {
         World {
             nodes: ids.iter().map(|&id| (id, DowntimeTracker::new(id, None, now).unwrap())).collect(),
             incarnations: ids.iter().map(|&id| (id, 1)).collect(),
-            saved: BTreeMap::new(),
-            down: BTreeSet::new(),
-            empty: BTreeSet::new(),
+            saved_downtimes: BTreeMap::new(),
+            down_nodes: BTreeSet::new(),
+            unrepaired_nodes: BTreeSet::new(),
             expired_members: BTreeSet::new(),
             ring,
             now,
@@ -42,14 +42,14 @@ impl World {
     }
 
     fn observed(&self, observer: NodeId) -> BTreeMap<NodeId, ObservedMember> {
-        let others = self.ring.members().iter().copied().filter(|&id| id != observer);
+        let other_members = self.ring.members().iter().copied().filter(|&id| id != observer);
         let observed = |id: NodeId| ObservedMember {
-            is_up: !self.down.contains(&id),
+            is_up: !self.down_nodes.contains(&id),
             incarnation: self.incarnations[&id],
-            has_complete_data: !self.empty.contains(&id),
+            has_complete_data: !self.unrepaired_nodes.contains(&id),
             votes: self.nodes[&id].votes().to_vec(),
         };
-        others.map(|id| (id, observed(id))).collect()
+        other_members.map(|id| (id, observed(id))).collect()
     }
 
     /// Advances by `duration`, in steps of `STEP`.
@@ -57,17 +57,22 @@ impl World {
         for _ in 0..duration.as_secs() / STEP.as_secs() {
             self.now = self.now + STEP;
             for id in self.ring.members().to_vec() {
-                if self.down.contains(&id) {
+                if self.down_nodes.contains(&id) {
                     continue;
                 }
                 let observed = self.observed(id);
-                let is_complete = !self.empty.contains(&id);
+                let has_complete_data = !self.unrepaired_nodes.contains(&id);
                 let node = self.nodes.get_mut(&id).unwrap();
-                for effect in
-                    node.step(self.now, GRACE, &self.ring, &observed, &self.expired_members, is_complete)
-                {
+                for effect in node.step(
+                    self.now,
+                    GRACE,
+                    &self.ring,
+                    &observed,
+                    &self.expired_members,
+                    has_complete_data,
+                ) {
                     match effect {
-                        MemberExpiryEffect::Save(bytes) => drop(self.saved.insert(id, bytes)),
+                        MemberExpiryEffect::Save(bytes) => drop(self.saved_downtimes.insert(id, bytes)),
                         MemberExpiryEffect::Expire(vote) => drop(self.expired_members.insert(vote.member)),
                     }
                 }
@@ -76,15 +81,16 @@ impl World {
     }
 
     fn stop(&mut self, id: u64) {
-        self.down.insert(NodeId(id));
+        self.down_nodes.insert(NodeId(id));
     }
 
     /// Restarts a node from its persisted downtimes.
     fn start(&mut self, id: u64) {
         let id = NodeId(id);
-        self.down.remove(&id);
+        self.down_nodes.remove(&id);
         *self.incarnations.get_mut(&id).unwrap() += 1;
-        let tracker = DowntimeTracker::new(id, self.saved.get(&id).map(Vec::as_slice), self.now).unwrap();
+        let tracker =
+            DowntimeTracker::new(id, self.saved_downtimes.get(&id).map(Vec::as_slice), self.now).unwrap();
         self.nodes.insert(id, tracker);
     }
 
@@ -157,9 +163,9 @@ fn no_downtime_accrues_while_the_observer_is_frozen() {
 
 #[test]
 fn no_member_expires_unless_a_majority_is_up() {
-    for (nodes, down) in [(5, vec![1, 2, 3]), (4, vec![1, 2]), (2, vec![1])] {
+    for (nodes, down_nodes) in [(5, vec![1, 2, 3]), (4, vec![1, 2]), (2, vec![1])] {
         let mut world = World::new(nodes, 3);
-        down.into_iter().for_each(|id| world.stop(id));
+        down_nodes.into_iter().for_each(|id| world.stop(id));
         world.run_for(3 * GRACE);
         assert!(world.expired_members().is_empty(), "{nodes} nodes");
     }
@@ -189,11 +195,11 @@ fn a_second_member_expires_only_after_the_first_has_rejoined_and_been_repaired()
     // Node 4 returns with an empty store, and another node goes down before node 4 is repaired.
     world.start(4);
     world.expired_members.clear();
-    world.empty.insert(NodeId(4));
+    world.unrepaired_nodes.insert(NodeId(4));
     world.stop(1);
     world.run_for(3 * GRACE);
     assert!(world.expired_members().is_empty());
-    world.empty.clear();
+    world.unrepaired_nodes.clear();
     world.run_for(STEP);
     assert_eq!(world.expired_members(), [1]);
 }
@@ -222,15 +228,15 @@ fn downtimes_round_trip_and_malformed_records_are_rejected() {
     let mut world = World::new(3, 3);
     world.stop(3);
     world.run_for(GRACE / 2);
-    let bytes = world.saved[&NodeId(1)].clone();
+    let bytes = world.saved_downtimes[&NodeId(1)].clone();
     let restored = DowntimeTracker::new(NodeId(1), Some(&bytes), MonoMicros(0)).unwrap();
     assert!(restored.downtime(NodeId(3)) > Some(GRACE / 3));
-    for cut in 0..bytes.len() {
-        assert!(DowntimeTracker::new(NodeId(1), Some(&bytes[..cut]), MonoMicros(0)).is_err());
+    for length in 0..bytes.len() {
+        assert!(DowntimeTracker::new(NodeId(1), Some(&bytes[..length]), MonoMicros(0)).is_err());
     }
     assert!(DowntimeTracker::new(NodeId(1), Some(&[9, 0, 0]), MonoMicros(0)).is_err());
     // Once the member is up again, it is removed from the persisted record.
     world.start(3);
     world.run_for(STEP);
-    assert_eq!(world.saved[&NodeId(1)], [FORMAT, 0, 0]);
+    assert_eq!(world.saved_downtimes[&NodeId(1)], [FORMAT, 0, 0]);
 }

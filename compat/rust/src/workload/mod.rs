@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use crate::adapter::{Adapter, Reply, ReplyResult};
 use crate::job::Job;
 
-const CASE_SECONDS: u64 = 40;
+const CASE_TIMEOUT_SECONDS: u64 = 40;
 
 /// The result of a case. An error describes the expected and the actual reply.
 type CaseResult = Result<(), String>;
@@ -28,39 +28,40 @@ use call;
 pub async fn run<A: Adapter>(job: &Job) {
     for case in &job.cases {
         let started = Instant::now();
-        let limit = Duration::from_secs(CASE_SECONDS);
+        let limit = Duration::from_secs(CASE_TIMEOUT_SECONDS);
         let result = tokio::time::timeout(limit, run_case::<A>(job, case)).await;
-        let result = result.unwrap_or_else(|_| Err(format!("the case took more than {CASE_SECONDS} s")));
+        let result =
+            result.unwrap_or_else(|_| Err(format!("the case took more than {CASE_TIMEOUT_SECONDS} s")));
         job.report(case, result, started.elapsed());
     }
 }
 
 async fn run_case<A: Adapter>(job: &Job, case: &str) -> CaseResult {
-    let mut c = A::open(job, &job.entry, 0).await?;
+    let mut client = A::open(job, &job.entry, 0).await?;
     let result = match case {
-        "connect" => wire::connect(&mut c, job).await,
-        "set" => values::set(&mut c, job).await,
-        "strings" => values::strings(&mut c, job).await,
-        "collections" => c.collections(job).await,
-        "binary" => values::binary(&mut c, job).await,
-        "empty" => values::empty(&mut c, job).await,
-        "unicode" => values::unicode(&mut c, job).await,
-        "1mib" => values::big_value(&mut c, &job.key(case, ""), 1 << 20).await,
-        "64mib" => values::big_value(&mut c, &job.key(case, ""), 64 << 20).await,
-        "counters" => values::counters(&mut c, job).await,
-        "expiry" => keys::expiry(&mut c, job).await,
-        "mget-mset" => keys::mget(&mut c, job).await,
-        "del-exists" => keys::del_exists(&mut c, job).await,
-        "scan" => keys::scan(&mut c, job).await,
-        "pipeline" => wire::pipeline(&mut c, job).await,
-        "errors" => wire::errors(&mut c, job).await,
-        "unknown" => wire::unknown(&mut c).await,
-        "reconnect" => wire::reconnect(&mut c, job).await,
-        "databases" => wire::databases(&mut c, job).await,
-        "nodes" => wire::nodes::<A>(job).await,
+        "connect" => wire::connect(&mut client, job).await,
+        "set" => values::set(&mut client, job).await,
+        "strings" => values::strings(&mut client, job).await,
+        "collections" => client.collections(job).await,
+        "binary" => values::binary(&mut client, job).await,
+        "empty" => values::empty(&mut client, job).await,
+        "unicode" => values::unicode(&mut client, job).await,
+        "1mib" => values::big_value(&mut client, &job.key(case, ""), 1 << 20).await,
+        "64mib" => values::big_value(&mut client, &job.key(case, ""), 64 << 20).await,
+        "counters" => values::counters(&mut client, job).await,
+        "expiry" => keys::expiry(&mut client, job).await,
+        "mget-mset" => keys::mget_mset(&mut client, job).await,
+        "del-exists" => keys::del_exists(&mut client, job).await,
+        "scan" => keys::scan(&mut client, job).await,
+        "pipeline" => wire::pipeline(&mut client, job).await,
+        "errors" => wire::errors(&mut client, job).await,
+        "unknown" => wire::unknown_commands(&mut client).await,
+        "reconnect" => wire::reconnect(&mut client, job).await,
+        "databases" => wire::databases(&mut client, job).await,
+        "nodes" => wire::read_through_every_node::<A>(job).await,
         other => Err(format!("no such case: {other}")),
     };
-    c.close().await;
+    client.close().await;
     result
 }
 
@@ -82,16 +83,16 @@ fn expect_range(reply: ReplyResult, low: i64, high: i64, label: &str) -> CaseRes
 }
 
 /// Fails unless the reply is an error that contains `part`.
-fn expect_error(reply: ReplyResult, part: &str) -> CaseResult {
+fn expect_error(reply: ReplyResult, substring: &str) -> CaseResult {
     match reply {
-        Err(error) if error.contains(part) => Ok(()),
-        other => Err(format!("expected an error {part:?}, got {other:?}")),
+        Err(error) if error.contains(substring) => Ok(()),
+        other => Err(format!("expected an error {substring:?}, got {other:?}")),
     }
 }
 
 /// Fails with the message `label` unless `condition` is true.
-fn ensure(condition: bool, label: impl Into<String>) -> CaseResult {
-    if condition { Ok(()) } else { Err(label.into()) }
+fn ensure(condition: bool, message: impl Into<String>) -> CaseResult {
+    if condition { Ok(()) } else { Err(message.into()) }
 }
 
 /// A reply that a test expects, converted from a literal.
@@ -132,6 +133,6 @@ fn abbreviate(reply: &Reply) -> String {
 
 /// Returns the current time in seconds since the Unix epoch.
 fn unix_seconds() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is before 1970");
-    i64::try_from(since.as_secs()).expect("the Unix time overflows i64")
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is before 1970");
+    i64::try_from(since_epoch.as_secs()).expect("the Unix time overflows i64")
 }

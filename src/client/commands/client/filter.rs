@@ -1,6 +1,6 @@
 //! The filters that select connections for `CLIENT LIST` and `CLIENT KILL`.
 
-use gyre_protocol::{Args, integer};
+use gyre_protocol::{Args, parse_i64};
 
 use crate::client::commands::CommandError;
 use crate::client::commands::args::{is, parse_switch, printable, text_error};
@@ -58,7 +58,7 @@ impl ListFilter {
                 let ids = args
                     .from(3)
                     .iter()
-                    .map(|id| integer(id).ok_or(CommandError::text("ERR Invalid client ID")));
+                    .map(|id| parse_i64(id).ok_or(CommandError::text("ERR Invalid client ID")));
                 Ok(ListFilter::Ids(ids.collect::<Result<_, _>>()?))
             }
             _ => Err(CommandError::SYNTAX),
@@ -107,16 +107,16 @@ impl KillFilter {
         }
         let mut options = args.from(2).into_iter();
         while let Some(option) = options.next() {
-            filter.option(option, options.next().ok_or(CommandError::SYNTAX)?)?;
+            filter.add_condition(option, options.next().ok_or(CommandError::SYNTAX)?)?;
         }
         Ok(filter)
     }
 
     /// Adds the condition given by `option` and its `value` to the filter.
-    fn option(&mut self, option: &[u8], value: &[u8]) -> Result<(), CommandError> {
+    fn add_condition(&mut self, option: &[u8], value: &[u8]) -> Result<(), CommandError> {
         match () {
             () if is(option, "ID") => {
-                let id = integer(value).filter(|id| *id > 0);
+                let id = parse_i64(value).filter(|id| *id > 0);
                 self.id = Some(id.ok_or(CommandError::text("ERR client-id should be greater than 0"))?);
             }
             () if is(option, "TYPE") => self.kind = Some(ClientKind::parse(value)?),
@@ -131,8 +131,10 @@ impl KillFilter {
 
     /// Whether `entry` matches the filter. `own_id` is the ID of the connection that sent the command.
     pub fn includes(&self, entry: &ClientEntry, own_id: u64) -> bool {
-        let matches_address = |wanted: &Option<Vec<u8>>, address: std::net::SocketAddr| {
-            wanted.as_ref().is_none_or(|wanted| address.to_string().as_bytes() == wanted.as_slice())
+        let matches_address = |wanted_address: &Option<Vec<u8>>, address: std::net::SocketAddr| {
+            wanted_address
+                .as_ref()
+                .is_none_or(|wanted_address| address.to_string().as_bytes() == wanted_address.as_slice())
         };
         !(self.skip_me && entry.id == own_id)
             && self.id.is_none_or(|id| u64::try_from(id) == Ok(entry.id))

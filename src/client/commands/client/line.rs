@@ -28,16 +28,21 @@ pub fn write(
 ) {
     let age = now.since(entry.connected_at).as_secs();
     let idle = now.since(entry.last_active()).as_secs();
-    let ClientEntry { id, address, local_address, descriptor, .. } = entry;
+    let ClientEntry { id, address, local_address, file_descriptor: descriptor, .. } = entry;
     let resp = match settings.resp {
         Resp::Two => 2,
         Resp::Three => 3,
     };
-    let redirection = tracking::redirect_id(settings);
-    let ByKind { channels, patterns, shards } = settings.subscriptions;
-    let multi = settings.multi.map_or("-1".into(), |multi| multi.count.to_string());
-    let BufferSizes { input_bytes, input_free_bytes, output_bytes, unsent_bytes, total_bytes } =
-        *entry.buffers.lock();
+    let redirect_id = tracking::redirect_id(settings);
+    let ByKind { channels, patterns, shard_channels: shards } = settings.subscriptions;
+    let multi = settings.multi.map_or("-1".into(), |multi| multi.command_count.to_string());
+    let BufferSizes {
+        input_bytes,
+        input_free_bytes,
+        output_capacity_bytes: output_bytes,
+        unsent_bytes,
+        total_bytes,
+    } = *entry.buffer_sizes.lock();
     let queued_bytes = settings.multi.map_or(0, |multi| multi.bytes);
     let events = if unsent_bytes > 0 { "rw" } else { "r" };
     // Writing to a vector cannot fail, so the writes are chained and their result is ignored.
@@ -54,7 +59,7 @@ pub fn write(
         })
         .and_then(|()| write!(out, " cmd={command} user="))
         .and_then(|()| out.write_all(&settings.user.name))
-        .and_then(|()| write!(out, " redir={redirection} resp={resp} lib-name="))
+        .and_then(|()| write!(out, " redir={redirect_id} resp={resp} lib-name="))
         .and_then(|()| out.write_all(&settings.library_name))
         .and_then(|()| out.write_all(b" lib-ver="))
         .and_then(|()| out.write_all(&settings.library_version));
@@ -82,8 +87,9 @@ fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
             'R',
         ),
     ];
-    let set: String = letters.iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();
-    if set.is_empty() { "N".into() } else { set }
+    let set_letters: String =
+        letters.iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();
+    if set_letters.is_empty() { "N".into() } else { set_letters }
 }
 
 #[cfg(test)]
@@ -98,7 +104,7 @@ mod tests {
         let mut client_settings = settings();
         client_settings.library_name = b"redis-py".to_vec();
         client_settings.no_touch = true;
-        client_settings.subscriptions = ByKind { channels: 1, patterns: 2, shards: 3 };
+        client_settings.subscriptions = ByKind { channels: 1, patterns: 2, shard_channels: 3 };
         let entry = connect(&clients, client_settings.clone(), 5000);
         entry.mark_active(MonoMicros(4_500_000));
         let mut line = Vec::new();

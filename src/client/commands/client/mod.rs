@@ -6,7 +6,7 @@ pub mod tracking;
 
 use std::sync::atomic::Ordering;
 
-use gyre_protocol::{Args, Reply, integer};
+use gyre_protocol::{Args, Reply, parse_i64};
 
 use crate::client::acl::Users;
 use crate::client::commands::ImmediateContext;
@@ -70,7 +70,7 @@ pub fn unblock(clients: &ClientRegistry, args: Args<'_>) -> CommandResult {
             return Err(CommandError::text("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"));
         }
     };
-    let id = integer(args.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
+    let id = parse_i64(args.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let client = u64::try_from(id).ok().and_then(|id| clients.get(id));
     Ok(Reply::Integer(client.is_some_and(|client| client.unblock(reason)).into()))
 }
@@ -91,8 +91,8 @@ pub fn list(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
         if entry.id == cx.settings.id {
             line::write(&mut text, entry, cx.settings, "client|list", cx.now.mono);
         } else {
-            let command = table::all().get(entry.last_command.load(Ordering::Relaxed));
-            let command = command.filter(|_| entry.commands.load(Ordering::Relaxed) > 0);
+            let command = table::all().get(entry.last_command_index.load(Ordering::Relaxed));
+            let command = command.filter(|_| entry.command_count.load(Ordering::Relaxed) > 0);
             let command = command.map_or("NULL", |command| command.name);
             line::write(&mut text, entry, &entry.settings.lock().clone(), command, cx.now.mono);
         }
@@ -111,15 +111,15 @@ pub fn kill(
     if let Some(name) = filter.user.as_ref().filter(|name| users.get(name).is_none()) {
         return Err(text_error(format!("ERR No such user '{}'", printable(name))));
     }
-    let mut killed = 0;
+    let mut killed_count = 0;
     for entry in clients.all().iter().filter(|entry| filter.includes(entry, own_id)) {
         close_connection(settings, entry);
-        killed += 1;
+        killed_count += 1;
     }
-    match killed {
+    match killed_count {
         0 if filter.is_old_form => Err(CommandError::text("ERR No such client")),
         _ if filter.is_old_form => Ok(Reply::Ok),
-        killed => Ok(Reply::Integer(killed)),
+        killed_count => Ok(Reply::Integer(killed_count)),
     }
 }
 
@@ -188,10 +188,10 @@ mod tests {
         assert_eq!(getname(&settings), Reply::Null);
         assert_eq!(setname(&mut settings, args("CLIENT SETNAME me").args()), Ok(Reply::Ok));
         assert_eq!(getname(&settings), Reply::bulk("me"));
-        let spaced: OwnedArgs = ["CLIENT", "SETNAME", "a b"].into_iter().collect();
-        assert_eq!(setname(&mut settings, spaced.args()), Err(BAD_CLIENT_NAME));
-        let empty: OwnedArgs = ["CLIENT", "SETNAME", ""].into_iter().collect();
-        assert_eq!(setname(&mut settings, empty.args()), Ok(Reply::Ok));
+        let args_with_space: OwnedArgs = ["CLIENT", "SETNAME", "a b"].into_iter().collect();
+        assert_eq!(setname(&mut settings, args_with_space.args()), Err(BAD_CLIENT_NAME));
+        let args_with_empty_name: OwnedArgs = ["CLIENT", "SETNAME", ""].into_iter().collect();
+        assert_eq!(setname(&mut settings, args_with_empty_name.args()), Ok(Reply::Ok));
         assert_eq!(getname(&settings), Reply::Null);
     }
 
@@ -204,9 +204,9 @@ mod tests {
             (&settings.library_name[..], &settings.library_version[..]),
             (&b"redis-py"[..], &b"5.0"[..])
         );
-        let spaced: OwnedArgs = ["CLIENT", "SETINFO", "lib-ver", "a b"].into_iter().collect();
+        let args_with_space: OwnedArgs = ["CLIENT", "SETINFO", "lib-ver", "a b"].into_iter().collect();
         assert_eq!(
-            error_text(setinfo(&mut settings, spaced.args())),
+            error_text(setinfo(&mut settings, args_with_space.args())),
             "ERR lib-ver cannot contain spaces, newlines or special characters."
         );
         assert_eq!(

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gyre_cluster::control::ControlInput;
-use gyre_protocol::{Args, Reply, integer};
+use gyre_protocol::{Args, Reply, parse_i64};
 
 use crate::client::commands::args::{is, parse_switch, printable};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
@@ -16,7 +16,7 @@ const PREFIX_NEEDS_BCAST: CommandError =
     CommandError::text("ERR PREFIX option requires BCAST mode to be enabled");
 const OPTIN_OR_OPTOUT_WITH_BCAST: CommandError =
     CommandError::text("ERR OPTIN and OPTOUT are not compatible with BCAST");
-const BCAST_SWITCH: CommandError = CommandError::text(
+const CANNOT_SWITCH_BCAST: CommandError = CommandError::text(
     "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a \
      different mode.",
 );
@@ -33,10 +33,11 @@ const TOO_MANY_PREFIXES_ON_NODE: CommandError =
 /// The text is copied from Redis, including the missing "to".
 const NO_SUCH_REDIRECT_TARGET: CommandError =
     CommandError::text("ERR The client ID you want redirect to does not exist");
-const TWO_REDIRECTS: CommandError =
+const MULTIPLE_REDIRECTS: CommandError =
     CommandError::text("ERR A client can only redirect to a single other client");
-const TWO_MODES: CommandError = CommandError::text("ERR You can't specify both OPTIN mode and OPTOUT mode");
-const MODE_SWITCH: CommandError = CommandError::text(
+const BOTH_OPTIN_AND_OPTOUT: CommandError =
+    CommandError::text("ERR You can't specify both OPTIN mode and OPTOUT mode");
+const CANNOT_SWITCH_MODE: CommandError = CommandError::text(
     "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling it with a \
      different mode.",
 );
@@ -61,7 +62,7 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let is_on = options.is_on;
     let previous = cx.with_immediate_context(|cx| cx.settings.tracking.clone()).flatten();
     let result = cx.with_immediate_context(|cx| {
-        let result = options.apply(cx.settings, &cx.node.trackers, &cx.shared.clients);
+        let result = options.apply(cx.settings, &cx.node.tracking_clients, &cx.shared.clients);
         cx.client.publish_settings(cx.settings);
         result.map(|()| cx.settings.tracking.as_ref().map(|tracking| tracking.prefixes.clone()))
     });
@@ -76,7 +77,7 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
     }
     if let Some(connection) = cx.connection() {
         let session = &mut *connection.session.borrow_mut();
-        if !cx.shared().tracking_table.lock().set_prefixes(cx.handle(), prefixes) {
+        if !cx.shared().tracking_table.lock().set_prefixes(cx.client_handle(), prefixes) {
             session.settings.tracking = previous;
             session.entry.publish_settings(&session.settings);
             return Err(TOO_MANY_PREFIXES_ON_NODE);
@@ -122,14 +123,14 @@ impl TrackingOptions {
                     continue;
                 }
                 () if is(arg, "REDIRECT") => {
-                    let id = integer(args.next().ok_or(CommandError::SYNTAX)?);
+                    let id = parse_i64(args.next().ok_or(CommandError::SYNTAX)?);
                     let id = id.ok_or(CommandError::NOT_AN_INTEGER)?;
                     if options
                         .redirect
                         .replace(u64::try_from(id).map_err(|_| NO_SUCH_REDIRECT_TARGET)?)
                         .is_some()
                     {
-                        return Err(TWO_REDIRECTS);
+                        return Err(MULTIPLE_REDIRECTS);
                     }
                     continue;
                 }
@@ -144,7 +145,7 @@ impl TrackingOptions {
                 () => return Err(CommandError::SYNTAX),
             };
             if ![TrackingMode::All, mode].contains(&options.mode) {
-                return Err(TWO_MODES);
+                return Err(BOTH_OPTIN_AND_OPTOUT);
             }
             options.mode = mode;
         }
@@ -154,38 +155,50 @@ impl TrackingOptions {
     /// Validates the new prefixes, and merges them with the prefixes in `previous_tracking`, the client's
     /// tracking state before this command. `BCAST` without a prefix adds the empty prefix, which matches
     /// every key. So a client is in broadcast mode if and only if it has at least one prefix.
-    fn prefixes(&self, before: Option<&ClientTracking>) -> Result<Vec<Vec<u8>>, CommandError> {
-        let existing = before.map_or(&[][..], |tracking| &tracking.prefixes);
+    fn prefixes(&self, previous_tracking: Option<&ClientTracking>) -> Result<Vec<Vec<u8>>, CommandError> {
+        let existing_prefixes = previous_tracking.map_or(&[][..], |tracking| &tracking.prefixes);
         match () {
             () if !self.is_on => return Ok(Vec::new()),
             () if !self.is_broadcast && !self.prefixes.is_empty() => return Err(PREFIX_NEEDS_BCAST),
-            () if before.is_some() && existing.is_empty() == self.is_broadcast => return Err(BCAST_SWITCH),
+            () if previous_tracking.is_some() && existing_prefixes.is_empty() == self.is_broadcast => {
+                return Err(CANNOT_SWITCH_BCAST);
+            }
             () if self.is_broadcast && self.mode != TrackingMode::All => {
                 return Err(OPTIN_OR_OPTOUT_WITH_BCAST);
             }
-            () if existing.len() + self.prefixes.len() > PREFIXES_MAX => return Err(TOO_MANY_PREFIXES),
-            () if existing.iter().chain(&self.prefixes).map(Vec::len).sum::<usize>() > PREFIX_BYTES_MAX => {
+            () if existing_prefixes.len() + self.prefixes.len() > PREFIXES_MAX => {
+                return Err(TOO_MANY_PREFIXES);
+            }
+            () if existing_prefixes.iter().chain(&self.prefixes).map(Vec::len).sum::<usize>()
+                > PREFIX_BYTES_MAX =>
+            {
                 return Err(PREFIXES_TOO_LONG);
             }
             () => {}
         }
-        for (index, new) in self.prefixes.iter().enumerate() {
-            let provided = self.prefixes.iter().skip(index + 1).map(|other| ("another provided", other));
-            let mut others = existing.iter().map(|other| ("an existing", other)).chain(provided);
-            if let Some((which, other)) =
-                others.find(|(_, other)| other.starts_with(new) || new.starts_with(other))
-            {
-                let (new, other) = (printable(new), printable(other));
+        for (index, new_prefix) in self.prefixes.iter().enumerate() {
+            let later_prefixes =
+                self.prefixes.iter().skip(index + 1).map(|other_prefix| ("another provided", other_prefix));
+            let mut other_prefixes = existing_prefixes
+                .iter()
+                .map(|other_prefix| ("an existing", other_prefix))
+                .chain(later_prefixes);
+            if let Some((description, other_prefix)) = other_prefixes.find(|(_, other_prefix)| {
+                other_prefix.starts_with(new_prefix) || new_prefix.starts_with(other_prefix)
+            }) {
+                let (new_prefix, other_prefix) = (printable(new_prefix), printable(other_prefix));
                 let rule = "Prefixes for a single client must not overlap.";
-                let text = format!("ERR Prefix '{new}' overlaps with {which} prefix '{other}'. {rule}");
+                let text = format!(
+                    "ERR Prefix '{new_prefix}' overlaps with {description} prefix '{other_prefix}'. {rule}"
+                );
                 return Err(CommandError::Text(text.into()));
             }
         }
-        let mut all = [existing, &self.prefixes].concat();
-        all.extend((self.is_broadcast && self.prefixes.is_empty()).then(Vec::new));
-        all.sort();
-        all.dedup();
-        Ok(all)
+        let mut merged_prefixes = [existing_prefixes, &self.prefixes].concat();
+        merged_prefixes.extend((self.is_broadcast && self.prefixes.is_empty()).then(Vec::new));
+        merged_prefixes.sort();
+        merged_prefixes.dedup();
+        Ok(merged_prefixes)
     }
 
     /// Turns tracking on or off in `settings`. Every connection that has tracking on holds a clone of
@@ -197,16 +210,16 @@ impl TrackingOptions {
         clients: &ClientRegistry,
     ) -> Result<(), CommandError> {
         let TrackingOptions { is_on, mode, no_loop, redirect, .. } = self;
-        let find = |client| -> Result<Redirect, CommandError> {
+        let find_target = |client| -> Result<Redirect, CommandError> {
             let handle =
                 clients.get(client).and_then(|entry| entry.handle()).ok_or(NO_SUCH_REDIRECT_TARGET)?;
             Ok(Redirect { client, handle, is_broken: false })
         };
-        let redirect = redirect.map(find).transpose()?;
+        let redirect = redirect.map(find_target).transpose()?;
         let prefixes = self.prefixes(settings.tracking.as_ref())?;
         let previous_mode = settings.tracking.as_ref().map_or(TrackingMode::All, |tracking| tracking.mode);
         if is_on && mode != previous_mode && ![mode, previous_mode].contains(&TrackingMode::All) {
-            return Err(MODE_SWITCH);
+            return Err(CANNOT_SWITCH_MODE);
         }
         settings.tracking = is_on.then(|| ClientTracking {
             mode,
@@ -228,12 +241,12 @@ pub fn caching(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult 
         .as_mut()
         .filter(|tracking| tracking.mode != TrackingMode::All)
         .ok_or(CACHING_NEEDS_OPTIN_OR_OPTOUT)?;
-    let is_cached = parse_switch(args.arg(2), "yes", "no")?;
+    let should_cache = parse_switch(args.arg(2), "yes", "no")?;
     match tracking.mode {
-        TrackingMode::OptOut if is_cached => Err(CACHING_YES_NEEDS_OPTIN),
-        TrackingMode::OptIn if !is_cached => Err(CACHING_NO_NEEDS_OPTOUT),
+        TrackingMode::OptOut if should_cache => Err(CACHING_YES_NEEDS_OPTIN),
+        TrackingMode::OptIn if !should_cache => Err(CACHING_NO_NEEDS_OPTOUT),
         _ => {
-            tracking.caching_override = Some(is_cached);
+            tracking.caching_override = Some(should_cache);
             Ok(Reply::Ok)
         }
     }
@@ -334,19 +347,19 @@ mod tests {
     #[test]
     fn client_caching_applies_only_to_the_next_command_and_requires_the_matching_tracking_mode() {
         let mut settings = settings();
-        let cache = |settings: &mut SessionSettings, arg| {
+        let run_caching = |settings: &mut SessionSettings, arg| {
             caching(settings, args(&format!("CLIENT CACHING {arg}")).args())
         };
-        assert_eq!(cache(&mut settings, "yes"), Err(CACHING_NEEDS_OPTIN_OR_OPTOUT));
+        assert_eq!(run_caching(&mut settings, "yes"), Err(CACHING_NEEDS_OPTIN_OR_OPTOUT));
         track(&mut settings, "ON OPTIN").unwrap();
-        assert_eq!(cache(&mut settings, "no"), Err(CACHING_NO_NEEDS_OPTOUT));
-        assert_eq!(cache(&mut settings, "YES"), Ok(Reply::Ok));
+        assert_eq!(run_caching(&mut settings, "no"), Err(CACHING_NO_NEEDS_OPTOUT));
+        assert_eq!(run_caching(&mut settings, "YES"), Ok(Reply::Ok));
         let tracking = settings.tracking.as_mut().unwrap();
         assert_eq!([tracking.take_caching_decision(), tracking.take_caching_decision()], [true, false]);
         track(&mut settings, "OFF").unwrap();
         track(&mut settings, "ON OPTOUT").unwrap();
-        assert_eq!(cache(&mut settings, "yes"), Err(CACHING_YES_NEEDS_OPTIN));
-        assert_eq!(cache(&mut settings, "NO"), Ok(Reply::Ok));
+        assert_eq!(run_caching(&mut settings, "yes"), Err(CACHING_YES_NEEDS_OPTIN));
+        assert_eq!(run_caching(&mut settings, "NO"), Ok(Reply::Ok));
         let tracking = settings.tracking.as_mut().unwrap();
         assert_eq!([tracking.take_caching_decision(), tracking.take_caching_decision()], [false, true]);
     }

@@ -55,19 +55,22 @@ pub fn keyslot(args: Args<'_>) -> Reply {
 /// `CLUSTER LINKS`: returns one entry for each live peer. Each worker of this node has its own link to the
 /// peer, and the entry summarizes all of those links.
 pub fn links(cx: &ImmediateContext<'_>) -> Reply {
-    let link = |(id, queued): (NodeId, usize)| {
+    let link = |(id, queued_bytes): (NodeId, usize)| {
         Reply::map([
             ("direction", Reply::text("to")),
             ("node", Reply::text(id.to_string())),
             ("create-time", Reply::Integer(0)),
             ("events", Reply::text("rw")),
-            ("send-buffer-allocated", Reply::count(queued)),
-            ("send-buffer-used", Reply::count(queued)),
+            ("send-buffer-allocated", Reply::count(queued_bytes)),
+            ("send-buffer-used", Reply::count(queued_bytes)),
         ])
     };
-    let peers = cx.node.peers.all().into_iter();
+    let peers = cx.node.peers.snapshot().into_iter();
     Reply::Array(
-        peers.filter(|(_, is_up, _)| *is_up).map(|(id, _, traffic)| link((id, traffic.queued()))).collect(),
+        peers
+            .filter(|(_, is_up, _)| *is_up)
+            .map(|(id, _, traffic)| link((id, traffic.queued_bytes())))
+            .collect(),
     )
 }
 
@@ -88,8 +91,8 @@ pub fn replicas(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
 
 /// Finds the member with the 40-digit node ID `id`.
 fn find_node<'v>(view: &'v AdvertisedCluster, id: &[u8]) -> Result<&'v AdvertisedNode, CommandError> {
-    let parsed = std::str::from_utf8(id).ok().and_then(|id| id.parse::<NodeId>().ok());
-    parsed
+    let parsed_id = std::str::from_utf8(id).ok().and_then(|id| id.parse::<NodeId>().ok());
+    parsed_id
         .and_then(|id| view.node(id))
         .ok_or_else(|| text_error(format!("ERR Unknown node {}", printable(id))))
 }
@@ -101,7 +104,7 @@ struct ViewCacheKey {
     ring: *const Ring,
     topology: *const Option<Topology>,
     /// For each current member, whether it is up.
-    up: Vec<bool>,
+    is_member_up: Vec<bool>,
     /// Whether the view is for clients that use TLS.
     uses_tls: bool,
 }
@@ -125,9 +128,10 @@ pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
     let (ring, topology) = (cx.node.ring(), cx.node.topology.load_full());
     let members: Vec<&Member> =
         topology.as_ref().as_ref().map(|topology| topology.current_members().collect()).unwrap_or_default();
-    let up: Vec<bool> = members.iter().map(|member| cx.node.peers.is_up(member.id)).collect();
+    let is_member_up: Vec<bool> = members.iter().map(|member| cx.node.peers.is_up(member.id)).collect();
     let uses_tls = uses_tls(cx);
-    let cache_key = ViewCacheKey { ring: Arc::as_ptr(&ring), topology: Arc::as_ptr(&topology), up, uses_tls };
+    let cache_key =
+        ViewCacheKey { ring: Arc::as_ptr(&ring), topology: Arc::as_ptr(&topology), is_member_up, uses_tls };
     LATEST.with_borrow_mut(|latest| {
         if let Some(cached) = latest.as_ref().filter(|cached| cached.cache_key == cache_key) {
             return Rc::clone(&cached.view);
@@ -168,7 +172,7 @@ fn advertised_nodes(members: &[&Member], cache_key: &ViewCacheKey) -> Vec<Advert
         is_up: *is_up,
         ranges: Vec::new(),
     };
-    members.iter().zip(&cache_key.up).map(advertise).collect()
+    members.iter().zip(&cache_key.is_member_up).map(advertise).collect()
 }
 
 /// Describes this node before bootstrap, when there is no list of members yet. Unless `announce-host` is set,

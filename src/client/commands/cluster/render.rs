@@ -36,7 +36,7 @@ fn node_line(view: &AdvertisedCluster, node: &AdvertisedNode) -> String {
 /// `CLUSTER SLOTS`: lists one node per slot range.
 pub fn slots(view: &AdvertisedCluster) -> Reply {
     let entry = |range: &AdvertisedRange| {
-        let node = view.nodes.get(range.node)?;
+        let node = view.nodes.get(range.node_index)?;
         let endpoint = Reply::Array(vec![
             Reply::text(node.host.as_str()),
             Reply::Integer(node.port.into()),
@@ -83,17 +83,17 @@ fn shard_node(node: &AdvertisedNode) -> Reply {
 /// if any slot is not `ok`, or if `is_ready` is false. A node is ready once it has compared its clock with
 /// its peers' clocks and loaded the ACL users.
 pub fn info(view: &AdvertisedCluster, is_ready: bool) -> Reply {
-    let health = view.health;
-    let serving = view.nodes.iter().filter(|node| !node.ranges.is_empty()).count();
+    let coverage = view.coverage;
+    let serving_node_count = view.nodes.iter().filter(|node| !node.ranges.is_empty()).count();
     Reply::verbatim(format!(
         "cluster_state:{}\r\ncluster_slots_assigned:{}\r\ncluster_slots_ok:{}\r\ncluster_slots_pfail:{}\r\n\
-         cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{serving}\r\ncluster_current_epoch:{}\r\n\
+         cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{serving_node_count}\r\ncluster_current_epoch:{}\r\n\
          cluster_my_epoch:{}\r\n",
-        if view.is_ok() && is_ready { "ok" } else { "fail" },
-        health.assigned,
-        health.majority,
-        health.minority,
-        health.lost,
+        if view.has_quorum_for_every_slot() && is_ready { "ok" } else { "fail" },
+        coverage.assigned_slots,
+        coverage.majority_slots,
+        coverage.minority_slots,
+        coverage.unavailable_slots,
         view.nodes.len(),
         view.epoch,
         view.epoch,
@@ -120,11 +120,14 @@ mod tests {
         let text = text(&nodes(&view));
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 3);
-        let dead = NodeId(2);
-        assert!(lines.contains(&&*format!("{dead} 127.0.0.1:7002@17002 master,fail - 0 0 4 disconnected")));
-        let own = lines.iter().find(|line| line.contains("myself,master")).unwrap();
+        let dead_id = NodeId(2);
         assert!(
-            own.starts_with(&format!("{} 127.0.0.1:7001@17001 myself,master - 0 0 4 connected ", NodeId(1)))
+            lines.contains(&&*format!("{dead_id} 127.0.0.1:7002@17002 master,fail - 0 0 4 disconnected"))
+        );
+        let own_line = lines.iter().find(|line| line.contains("myself,master")).unwrap();
+        assert!(
+            own_line
+                .starts_with(&format!("{} 127.0.0.1:7001@17001 myself,master - 0 0 4 connected ", NodeId(1)))
         );
         assert!(lines.iter().filter(|line| !line.contains("fail")).all(|line| line.split(' ').count() > 8));
     }
@@ -158,18 +161,18 @@ mod tests {
     fn cluster_shards_reports_which_nodes_are_online() {
         let (view, _) = view(3, &[3]);
         let Reply::Array(shards) = shards(&view) else { panic!("expected an array") };
-        let health: Vec<String> = shards
+        let coverage: Vec<String> = shards
             .iter()
             .map(|shard| format!("{shard:?}"))
             .map(|shard| if shard.contains(&format!("{:?}", b"online")) { "online" } else { "fail" }.into())
             .collect();
-        assert_eq!(health, ["online", "online", "fail"]);
+        assert_eq!(coverage, ["online", "online", "fail"]);
     }
 
     #[test]
     fn cluster_info_reports_ok_only_if_every_slot_has_a_quorum_and_the_node_is_ready() {
-        let (healthy, _) = view(3, &[2]);
-        let lines = text(&info(&healthy, true));
+        let (healthy_view, _) = view(3, &[2]);
+        let lines = text(&info(&healthy_view, true));
         for line in [
             "cluster_state:ok",
             "cluster_slots_assigned:16384",
@@ -180,8 +183,8 @@ mod tests {
         ] {
             assert!(lines.contains(&format!("{line}\r\n")), "{line}");
         }
-        let (broken, _) = view(6, &[2, 3, 4]);
-        for (view, is_ready) in [(&broken, true), (&healthy, false)] {
+        let (view_without_quorum, _) = view(6, &[2, 3, 4]);
+        for (view, is_ready) in [(&view_without_quorum, true), (&healthy_view, false)] {
             assert!(text(&info(view, is_ready)).starts_with("cluster_state:fail\r\n"));
         }
     }

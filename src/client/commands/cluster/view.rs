@@ -32,7 +32,7 @@ pub struct AdvertisedRange {
     pub first: Slot,
     pub last: Slot,
     /// The node's index in [`AdvertisedCluster::nodes`].
-    pub node: usize,
+    pub node_index: usize,
 }
 
 /// A snapshot of the cluster as clients see it.
@@ -45,7 +45,7 @@ pub struct AdvertisedCluster {
     pub ranges: Vec<AdvertisedRange>,
     /// The number of slots for which a majority of the replicas is up, for which only a minority is up, and
     /// for which no replica is up.
-    pub health: Coverage,
+    pub coverage: Coverage,
     /// The epoch of the topology; 0 before bootstrap.
     pub epoch: u64,
 }
@@ -62,43 +62,43 @@ impl AdvertisedCluster {
         nodes.sort_by_key(|node| node.id);
         let mut ranges: Vec<AdvertisedRange> = Vec::new();
         for slot in 0..SLOTS {
-            let Some(assigned_node) = assigned_node(&nodes, ring, slot) else { continue };
+            let Some(node_index) = assigned_node_index(&nodes, ring, slot) else { continue };
             match ranges.last_mut() {
-                Some(range) if range.node == assigned_node && range.last + 1 == slot => range.last = slot,
-                _ => ranges.push(AdvertisedRange { first: slot, last: slot, node: assigned_node }),
+                Some(range) if range.node_index == node_index && range.last + 1 == slot => range.last = slot,
+                _ => ranges.push(AdvertisedRange { first: slot, last: slot, node_index }),
             }
         }
         for range in &ranges {
-            if let Some(node) = nodes.get_mut(range.node) {
+            if let Some(node) = nodes.get_mut(range.node_index) {
                 node.ranges.push((range.first, range.last));
             }
         }
-        let health = ring.coverage(|id| is_up(&nodes, id));
-        AdvertisedCluster { nodes, myself, ranges, health, epoch }
+        let coverage = ring.coverage(|id| is_up(&nodes, id));
+        AdvertisedCluster { nodes, myself, ranges, coverage, epoch }
     }
 
     /// The member with the given ID.
     pub fn node(&self, id: NodeId) -> Option<&AdvertisedNode> {
-        position(&self.nodes, id).and_then(|index| self.nodes.get(index))
+        index_of(&self.nodes, id).and_then(|index| self.nodes.get(index))
     }
 
     /// Whether a majority of the replicas of every slot is up.
-    pub fn is_ok(&self) -> bool {
-        self.health.is_complete()
+    pub fn has_quorum_for_every_slot(&self) -> bool {
+        self.coverage.has_majority_everywhere()
     }
 }
 
 /// The node to which `slot` is assigned, as an index into `nodes`, which must be sorted by ID.
-fn assigned_node(nodes: &[AdvertisedNode], ring: &Ring, slot: Slot) -> Option<usize> {
+fn assigned_node_index(nodes: &[AdvertisedNode], ring: &Ring, slot: Slot) -> Option<usize> {
     let replica = ring.replicas(slot).iter().copied().find(|id| is_up(nodes, *id));
-    position(nodes, replica.or_else(|| ring.fallbacks(slot).find(|id| is_up(nodes, *id)))?)
+    index_of(nodes, replica.or_else(|| ring.fallbacks(slot).find(|id| is_up(nodes, *id)))?)
 }
 
 fn is_up(nodes: &[AdvertisedNode], id: NodeId) -> bool {
-    position(nodes, id).and_then(|index| nodes.get(index)).is_some_and(|node| node.is_up)
+    index_of(nodes, id).and_then(|index| nodes.get(index)).is_some_and(|node| node.is_up)
 }
 
-fn position(nodes: &[AdvertisedNode], id: NodeId) -> Option<usize> {
+fn index_of(nodes: &[AdvertisedNode], id: NodeId) -> Option<usize> {
     nodes.binary_search_by_key(&id, |node| node.id).ok()
 }
 
@@ -112,7 +112,7 @@ pub(super) mod tests {
 
     /// Builds a cluster of nodes 1 to `count`, with three replicas per slot, and returns node 1's view of the
     /// cluster, together with the ring. The nodes in `down_ids` are down.
-    pub(in super::super) fn view(count: u64, down: &[u64]) -> (AdvertisedCluster, Ring) {
+    pub(in super::super) fn view(count: u64, down_ids: &[u64]) -> (AdvertisedCluster, Ring) {
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let members: Vec<RingMember> = ids.iter().map(|&id| RingMember::new(id, 150)).collect();
         let ring = Ring::build(&members, 3);
@@ -122,7 +122,7 @@ pub(super) mod tests {
             port: 7000 + u16::try_from(id.0).unwrap(),
             tls_port: 0,
             peer_port: 17000 + u16::try_from(id.0).unwrap(),
-            is_up: !down.contains(&id.0),
+            is_up: !down_ids.contains(&id.0),
             ranges: Vec::new(),
         });
         (AdvertisedCluster::build(nodes.collect(), NodeId(1), &ring, 4), ring)
@@ -137,11 +137,11 @@ pub(super) mod tests {
         let (view, ring) = view(6, &[]);
         assert_eq!(covered_slots(&view), (0..SLOTS).collect::<Vec<_>>());
         for range in &view.ranges {
-            let id = view.nodes[range.node].id;
+            let id = view.nodes[range.node_index].id;
             assert!((range.first..=range.last).all(|slot| ring.primary(slot) == Some(id)));
         }
         assert!(view.nodes.iter().all(|node| !node.ranges.is_empty()));
-        assert!(view.is_ok());
+        assert!(view.has_quorum_for_every_slot());
     }
 
     #[test]
@@ -149,40 +149,40 @@ pub(super) mod tests {
         let (view, ring) = view(6, &[2]);
         assert_eq!(covered_slots(&view), (0..SLOTS).collect::<Vec<_>>());
         for range in &view.ranges {
-            let id = view.nodes[range.node].id;
+            let id = view.nodes[range.node_index].id;
             for slot in range.first..=range.last {
                 let first_live = ring.replicas(slot).iter().find(|id| id.0 != 2);
                 assert_eq!(first_live, Some(&id));
             }
         }
         assert!(view.node(NodeId(2)).unwrap().ranges.is_empty());
-        assert!(view.is_ok());
-        assert_eq!(view.health.majority, u32::from(SLOTS));
+        assert!(view.has_quorum_for_every_slot());
+        assert_eq!(view.coverage.majority_slots, u32::from(SLOTS));
     }
 
     #[test]
     fn adjacent_slots_of_one_node_form_one_range() {
         let (view, _) = view(3, &[2, 3]);
-        assert_eq!(view.ranges, [AdvertisedRange { first: 0, last: SLOTS - 1, node: 0 }]);
-        assert_eq!((view.health.majority, view.health.minority), (0, 16384));
-        assert!(!view.is_ok());
+        assert_eq!(view.ranges, [AdvertisedRange { first: 0, last: SLOTS - 1, node_index: 0 }]);
+        assert_eq!((view.coverage.majority_slots, view.coverage.minority_slots), (0, 16384));
+        assert!(!view.has_quorum_for_every_slot());
     }
 
     #[test]
     fn a_slot_without_live_replicas_is_assigned_to_another_node_and_the_cluster_is_not_ok() {
         let (view, ring) = view(6, &[2, 3, 4]);
         assert_eq!(covered_slots(&view), (0..SLOTS).collect::<Vec<_>>());
-        let lost =
+        let lost_slot_count =
             (0..SLOTS).filter(|&slot| ring.replicas(slot).iter().all(|id| (2..=4).contains(&id.0))).count();
-        assert!(lost > 0);
-        assert_eq!(usize::try_from(view.health.lost), Ok(lost));
-        assert!(!view.is_ok());
+        assert!(lost_slot_count > 0);
+        assert_eq!(usize::try_from(view.coverage.unavailable_slots), Ok(lost_slot_count));
+        assert!(!view.has_quorum_for_every_slot());
     }
 
     #[test]
     fn no_slot_is_assigned_before_the_cluster_has_formed() {
-        let (formed, _) = view(1, &[]);
-        let view = AdvertisedCluster::build(formed.nodes, NodeId(1), &Ring::empty(), 0);
-        assert!(view.ranges.is_empty() && !view.is_ok());
+        let (formed_view, _) = view(1, &[]);
+        let view = AdvertisedCluster::build(formed_view.nodes, NodeId(1), &Ring::empty(), 0);
+        assert!(view.ranges.is_empty() && !view.has_quorum_for_every_slot());
     }
 }

@@ -23,10 +23,13 @@ impl CommandContext {
             core.scan(shell, now, tag, db, from, end, keys_max, self.levels.read_level());
         });
         match outcome.await {
-            Outcome::Scanned { mut keys, unresolved, next } => {
+            Outcome::Scanned { mut keys, unresolved_keys: unresolved, next } => {
                 if !unresolved.is_empty() {
                     keys.extend(
-                        gather(unresolved, |name| self.live_key(db, name)).await?.into_iter().flatten(),
+                        gather(unresolved, |name| self.read_unresolved_key(db, name))
+                            .await?
+                            .into_iter()
+                            .flatten(),
                     );
                     keys.sort_by_cached_key(|key| KeyRef::new(db, &key.name).prefix());
                 }
@@ -43,7 +46,7 @@ impl CommandContext {
     /// Reads the key `name`, for which the replicas returned different results during the scan. If the key
     /// exists, returns the entry to add to the scan's page. Like the scan itself, this read uses a strict
     /// quorum, and so never asks a fallback.
-    async fn live_key(&self, db: u8, name: Vec<u8>) -> Result<Option<LiveKey>, CommandError> {
+    async fn read_unresolved_key(&self, db: u8, name: Vec<u8>) -> Result<Option<LiveKey>, CommandError> {
         let level = Level::strict(self.levels.read);
         let (record, now) = (
             self.read_projection(KeyRef::new(db, &name), (ReadMode::Record, level), || Some(Vec::new()))
@@ -54,14 +57,14 @@ impl CommandContext {
             name,
             digest: record.digest(),
             expiry: record.expiry(now),
-            kind: record.kind(now),
+            kind: record.collection_kind(now),
         }))
     }
 
     /// Counts the live keys (those neither deleted nor expired) in `slots`, using one replica of each slot.
     /// The result is indexed by database number. A database whose number is beyond the end of the vector has
     /// no keys.
-    pub async fn count(&self, slots: &SlotSet) -> Result<Vec<KeyCount>, CommandError> {
+    pub async fn count_keys(&self, slots: &SlotSet) -> Result<Vec<KeyCount>, CommandError> {
         match self.worker.execute(|core, shell, now, tag| core.count(shell, now, tag, slots)).await {
             Outcome::Counted(counts) => Ok(counts),
             other => Err(outcome_error(other)),
@@ -69,12 +72,12 @@ impl CommandContext {
     }
 
     /// How many live keys the connection's database has in `slots`.
-    pub async fn count_in_db(&self, slots: &SlotSet) -> CommandResult {
-        let counts = self.count(slots).await?;
-        let keys = counts.get(usize::from(self.db())).map_or(0, |count| count.keys);
-        let growth = self.transaction.as_ref().map_or(0, |transaction| {
+    pub async fn count_keys_in_db(&self, slots: &SlotSet) -> CommandResult {
+        let counts = self.count_keys(slots).await?;
+        let key_count = counts.get(usize::from(self.db())).map_or(0, |count| count.keys);
+        let uncommitted_delta = self.transaction.as_ref().map_or(0, |transaction| {
             transaction.write_set.borrow().key_count_delta(self.db(), slots, self.now())
         });
-        Ok(number(keys.saturating_add_signed(growth)))
+        Ok(number(key_count.saturating_add_signed(uncommitted_delta)))
     }
 }

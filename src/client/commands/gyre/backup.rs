@@ -36,7 +36,7 @@ const CONNECTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// `GYRE BACKUP` creates a checkpoint and lists its files. `GYRE BACKUP file offset` returns a chunk of one
 /// file.
 pub async fn backup(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    if let Some(user) = cx.restrictions()
+    if let Some(user) = cx.restricted_user()
         && !table::resolve(args.args())
             .is_ok_and(|command| user.may_run_and_read_all_keys(command, args.args()))
     {
@@ -44,12 +44,12 @@ pub async fn backup(cx: &CommandContext, args: &Arguments) -> CommandResult {
     }
     let connection =
         cx.connection().ok_or(CommandError::text("ERR a backup requires a client connection"))?;
-    let client = connection.session.borrow().settings.id;
-    let dir = cx.node().config.load().dir.join(CHECKPOINTS_DIR).join(client.to_string());
+    let client_id = connection.session.borrow().settings.id;
+    let dir = cx.node().config.load().dir.join(CHECKPOINTS_DIR).join(client_id.to_string());
     match args.len() {
         2 => create_backup_checkpoint(cx, dir).await,
         4 => {
-            let name = str::from_utf8(args.get(2)).ok().filter(|name| is_plain_name(name));
+            let name = str::from_utf8(args.get(2)).ok().filter(|name| is_plain_file_name(name));
             let file = dir.join(name.ok_or(CommandError::text("ERR invalid checkpoint file name"))?);
             let offset = u64::try_from(integer(args.get(3))?).map_err(|_| CommandError::NOT_AN_INTEGER)?;
             run_blocking(move || read_chunk(&file, offset)).await
@@ -59,8 +59,8 @@ pub async fn backup(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// Whether `name` is a single path component, so that it cannot escape the directory that it is joined to.
-pub fn is_plain_name(name: &str) -> bool {
-    Path::new(name).file_name().is_some_and(|last| last == name)
+pub fn is_plain_file_name(name: &str) -> bool {
+    Path::new(name).file_name().is_some_and(|file_name| file_name == name)
 }
 
 async fn create_backup_checkpoint(cx: &CommandContext, dir: PathBuf) -> CommandResult {
@@ -69,16 +69,16 @@ async fn create_backup_checkpoint(cx: &CommandContext, dir: PathBuf) -> CommandR
             "ERR cannot back up an expired member: this node was down for too long",
         ));
     }
-    let (store, to, now) = (Arc::clone(&cx.node().store), dir.clone(), cx.now());
-    let files = run_blocking(move || checkpoint(&store, &to)).await?;
+    let (store, checkpoint_dir, now) = (Arc::clone(&cx.node().store), dir.clone(), cx.now());
+    let files = run_blocking(move || create_and_list_checkpoint(&store, &checkpoint_dir)).await?;
     spawn_local(remove_when_disconnected(cx.copy(), dir));
     let id = Reply::text(cx.node().id.to_string());
     Ok(Reply::map([("id", id), ("taken-at-ms", number(now.0)), ("files", files)]))
 }
 
-fn checkpoint(store: &Store, to: &Path) -> io::Result<Reply> {
-    to.parent().map_or(Ok(()), fs::create_dir_all)?;
-    store.checkpoint(to).map_err(io::Error::other)?;
+fn create_and_list_checkpoint(store: &Store, checkpoint_dir: &Path) -> io::Result<Reply> {
+    checkpoint_dir.parent().map_or(Ok(()), fs::create_dir_all)?;
+    store.checkpoint(checkpoint_dir).map_err(io::Error::other)?;
     let describe = |entry: fs::DirEntry| {
         let metadata = entry.metadata()?;
         Ok(Reply::map([
@@ -92,8 +92,9 @@ fn checkpoint(store: &Store, to: &Path) -> io::Result<Reply> {
             ),
         ]))
     };
-    let files = fs::read_dir(to).and_then(|entries| entries.map(|entry| describe(entry?)).collect());
-    files.map(Reply::Array).inspect_err(|_| remove(to))
+    let files =
+        fs::read_dir(checkpoint_dir).and_then(|entries| entries.map(|entry| describe(entry?)).collect());
+    files.map(Reply::Array).inspect_err(|_| remove_dir_or_warn(checkpoint_dir))
 }
 
 fn read_chunk(path: &Path, offset: u64) -> io::Result<Reply> {
@@ -112,15 +113,15 @@ async fn remove_when_disconnected(cx: CommandContext, dir: PathBuf) {
     while cx.connection().is_some() {
         tokio::time::sleep(CONNECTION_POLL_INTERVAL).await;
     }
-    spawn_blocking(move || remove(&dir));
+    spawn_blocking(move || remove_dir_or_warn(&dir));
 }
 
 /// Removes the checkpoints that an earlier process left in the data directory `dir`.
 pub fn remove_checkpoints(dir: &Path) {
-    remove(&dir.join(CHECKPOINTS_DIR));
+    remove_dir_or_warn(&dir.join(CHECKPOINTS_DIR));
 }
 
-fn remove(dir: &Path) {
+fn remove_dir_or_warn(dir: &Path) {
     if let Err(error) = fs::remove_dir_all(dir)
         && error.kind() != io::ErrorKind::NotFound
     {
@@ -137,10 +138,10 @@ pub fn tombstone_cutoff(node: &Node) -> Reply {
     // been shorter in the past, in which case newer tombstones may already have been purged. So use the later
     // of two times: the current time minus the grace period, and the newest GC watermark of any slot.
     let watermarks = (0..SLOTS).map(|slot| node.store.gc_watermark(slot).hidden.millis());
-    let watermark = watermarks.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
+    let purged_up_to_ms = watermarks.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
     // A backup may lack a deletion that was still in flight when the backup was taken. Tombstone GC assumes
     // that a write is in flight for at most a sixth of the grace period, so add the same margin here.
-    number(watermark.saturating_add(grace_ms / 6))
+    number(purged_up_to_ms.saturating_add(grace_ms / 6))
 }
 
 /// `GYRE RESTORE key database rows`, where `rows` is an [encoded](Record::encoded) record from a backup.
@@ -149,7 +150,7 @@ pub fn tombstone_cutoff(node: &Node) -> Reply {
 pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     // Only a user with all permissions may restore. Any other user could gain permissions by overwriting the
     // key that stores the ACL users.
-    if cx.restrictions().is_some() {
+    if cx.restricted_user().is_some() {
         return Err(CommandError::text("ERR restoring a backup requires a user with all permissions"));
     }
     let node = cx.node();

@@ -21,7 +21,7 @@ const COUNT_MAX: i64 = 128;
 pub async fn hotkeys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let count = if args.len() > 2 { integer(args.get(2))? } else { COUNT_DEFAULT };
     let count = usize::try_from(count.clamp(0, COUNT_MAX)).unwrap_or_default();
-    let keys = hottest(cx, count).await;
+    let keys = hottest_keys(cx, count).await;
     let entries = gather(keys, |((db, key), (reads, writes))| async move {
         let record = cx.read(db, &key).await?;
         Ok::<_, CommandError>(Reply::map([
@@ -37,15 +37,15 @@ pub async fn hotkeys(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// The `count` most frequently accessed keys, in descending order of access rate, each as
 /// `((database, key), (reads, writes))`. `reads` and `writes` are rates per second.
-pub async fn hottest(cx: &CommandContext, count: usize) -> Vec<((u8, Vec<u8>), (u64, u64))> {
+pub async fn hottest_keys(cx: &CommandContext, count: usize) -> Vec<((u8, Vec<u8>), (u64, u64))> {
     let mut keys: HashMap<(u8, Vec<u8>), (u64, u64)> = HashMap::new();
     // Omit internal keys, such as the key that stores the ACL users. Clients can use only the database
     // numbers below the `databases` setting, and internal keys are in higher-numbered databases.
     let databases = cx.node().config.load().databases;
     let client_keys = cx.hot_keys().await.into_iter().filter(|hot_key| usize::from(hot_key.db) < databases);
-    for HotKey { db, key, reads, writes } in client_keys {
-        let sum = keys.entry((db, key)).or_default();
-        (sum.0, sum.1) = (sum.0 + reads, sum.1 + writes);
+    for HotKey { db, key, reads_per_second: reads, writes_per_second: writes } in client_keys {
+        let total_rates = keys.entry((db, key)).or_default();
+        (total_rates.0, total_rates.1) = (total_rates.0 + reads, total_rates.1 + writes);
     }
     let mut keys: Vec<_> = keys.into_iter().collect();
     keys.sort_by_key(|(_, (reads, writes))| Reverse(reads + writes));

@@ -40,13 +40,13 @@ pub fn ring(node: &Node, args: Args<'_>) -> CommandResult {
 /// progress.
 pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
     let input = match (args.len(), args.arg(2)) {
-        (2, _) => ControlInput::Repair,
+        (2, _) => ControlInput::RepairOwnSlots,
         (3, option) if is(option, "STATUS") => return Ok(repair::reply(node)),
         (3, option) if is(option, "ALL") => ControlInput::RepairEverywhere(SlotSet::all()),
         (4, option) if is(option, "SLOT") => {
             let slot = std::str::from_utf8(args.arg(3)).ok().and_then(|text| text.parse::<u16>().ok());
             let slot = slot.filter(|slot| *slot < SLOTS).ok_or(CommandError::text("ERR Invalid slot"))?;
-            ControlInput::RepairEverywhere(SlotSet::of(&[SlotRun { first: slot, last: slot }]))
+            ControlInput::RepairEverywhere(SlotSet::from_runs(&[SlotRun { first: slot, last: slot }]))
         }
         _ => return Err(CommandError::SYNTAX),
     };
@@ -62,7 +62,7 @@ fn key_placement(
     is_up: impl Fn(NodeId) -> bool,
 ) -> Reply {
     let slot = slot_of(key);
-    let replica = |id: &NodeId| {
+    let describe_replica = |id: &NodeId| {
         let member = topology.and_then(|topology| topology.members.get(id));
         let address = member.map(|member| member.client_addr.to_string()).unwrap_or_default();
         Reply::map([
@@ -74,7 +74,7 @@ fn key_placement(
     Reply::map([
         ("key", Reply::bulk(key)),
         ("slot", Reply::Integer(slot.into())),
-        ("replicas", Reply::Array(ring.replicas(slot).iter().map(replica).collect())),
+        ("replicas", Reply::Array(ring.replicas(slot).iter().map(describe_replica).collect())),
     ])
 }
 

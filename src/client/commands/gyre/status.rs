@@ -22,45 +22,48 @@ use crate::worker::node::Node;
 pub fn status(node: &Node) -> Reply {
     let topology = node.topology.load();
     let ring = node.ring();
-    let health = health::of(node);
-    let mut pairs = vec![
+    let health = health::check(node);
+    let mut fields = vec![
         ("state", Reply::text(health.state.name())),
         ("reason", Reply::text(health.reason)),
         ("can-stop", Reply::Boolean(health.cannot_stop_reason.is_none())),
         ("cannot-stop-reason", health.cannot_stop_reason.map_or(Reply::Null, Reply::text)),
         ("node", Reply::text(node.id.to_string())),
     ];
-    pairs.push(("version", Reply::text(env!("CARGO_PKG_VERSION"))));
-    pairs.push(("uptime-seconds", number(node.uptime().as_secs())));
-    pairs.push(("incarnation", number(node.incarnation())));
-    pairs.push(("clients", Reply::count(node.clients.load(Ordering::Relaxed))));
-    pairs.extend(clock_fields(node));
-    let oldest =
-        repair::oldest_unverified_seconds(&node.control.load().repair, node.now().wall, node.started_at);
-    pairs.push(("oldest-unverified-seconds", oldest.map_or(Reply::Null, number)));
-    pairs.extend(tombstone_gc::status_fields(node));
+    fields.push(("version", Reply::text(env!("CARGO_PKG_VERSION"))));
+    fields.push(("uptime-seconds", number(node.uptime().as_secs())));
+    fields.push(("incarnation", number(node.incarnation())));
+    fields.push(("clients", Reply::count(node.client_count.load(Ordering::Relaxed))));
+    fields.extend(clock_fields(node));
+    let oldest_unverified_seconds = repair::oldest_unverified_seconds(
+        &node.control_status.load().repair,
+        node.now().wall,
+        node.started_at,
+    );
+    fields.push(("oldest-unverified-seconds", oldest_unverified_seconds.map_or(Reply::Null, number)));
+    fields.extend(tombstone_gc::status_fields(node));
     if let Some(topology) = (**topology).as_ref() {
-        pairs.extend(cluster_fields(topology));
-        pairs.push(("transition", describe_transition(node).map_or(Reply::Null, Reply::text)));
-        let skews = &node.control.load().skews;
+        fields.extend(cluster_fields(topology));
+        fields.push(("transition", describe_transition(node).map_or(Reply::Null, Reply::text)));
+        let skews = &node.control_status.load().skews;
         let members = topology.members.values().map(|member| describe_member(node, &ring, member, skews));
-        pairs.push(("nodes", Reply::Array(members.collect())));
+        fields.push(("nodes", Reply::Array(members.collect())));
     } else {
-        pairs.push(("cluster-name", Reply::text(node.config.load().cluster_name.as_str())));
-        pairs.push(("nodes", Reply::Array(Vec::new())));
+        fields.push(("cluster-name", Reply::text(node.config.load().cluster_name.as_str())));
+        fields.push(("nodes", Reply::Array(Vec::new())));
     }
-    Reply::map(pairs)
+    Reply::map(fields)
 }
 
 /// The fields of `GYRE STATUS` that describe how this node's clock compares with its peers' clocks, followed
 /// by a field with the [`warnings`].
 fn clock_fields(node: &Node) -> [(&'static str, Reply); 5] {
-    let control = node.control.load();
+    let control = node.control_status.load();
     let ahead_ms = node.clock.ahead_ms(node.now().wall);
     [
-        ("clock", Reply::text(control.clock.state.name())),
-        ("clock-correction-ms", Reply::Double(millis(control.clock.correction_us))),
-        ("clock-votes", Reply::count(control.clock.votes)),
+        ("clock", Reply::text(control.clock_verdict.state.name())),
+        ("clock-correction-ms", Reply::Double(millis(control.clock_verdict.correction_us))),
+        ("clock-votes", Reply::count(control.clock_verdict.vote_count)),
         ("clock-hlc-ahead-ms", number(ahead_ms)),
         ("warnings", Reply::Array(warnings(node).into_iter().map(Reply::text).collect())),
     ]
@@ -68,8 +71,8 @@ fn clock_fields(node: &Node) -> [(&'static str, Reply); 5] {
 
 /// Warnings for the operator about this node's clock and store.
 pub fn warnings(node: &Node) -> Vec<String> {
-    let clock_warnings = clocks::warnings(&node.control.load(), &node.clock, node.now());
-    clock_warnings.into_iter().chain(maintenance::warning(node)).collect()
+    let clock_warnings = clocks::warnings(&node.control_status.load(), &node.clock, node.now());
+    clock_warnings.into_iter().chain(maintenance::disk_space_warning(node)).collect()
 }
 
 fn millis(micros: i64) -> f64 {
@@ -81,11 +84,11 @@ fn millis(micros: i64) -> f64 {
 pub fn ring(node: &Node) -> Reply {
     let topology = node.topology.load();
     let ring = node.ring();
-    let mut pairs = Vec::new();
+    let mut fields = Vec::new();
     if let Some(topology) = (**topology).as_ref() {
-        pairs.extend(cluster_fields(topology));
+        fields.extend(cluster_fields(topology));
     }
-    let replica = |id: &NodeId| {
+    let describe_replica = |id: &NodeId| {
         let member = (**topology).as_ref().and_then(|topology| topology.members.get(id));
         let address = member.map_or_else(String::new, |member| member.client_addr.to_string());
         Reply::map([("id", Reply::text(id.to_string())), ("address", Reply::text(address))])
@@ -94,11 +97,11 @@ pub fn ring(node: &Node) -> Reply {
         Reply::map([
             ("first-slot", number(u64::from(first))),
             ("last-slot", number(u64::from(last))),
-            ("replicas", Reply::Array(replicas.iter().map(replica).collect())),
+            ("replicas", Reply::Array(replicas.iter().map(describe_replica).collect())),
         ])
     });
-    pairs.push(("ranges", Reply::Array(ranges.collect())));
-    Reply::map(pairs)
+    fields.push(("ranges", Reply::Array(ranges.collect())));
+    Reply::map(fields)
 }
 
 /// The reply to `GYRE HINTS`: statistics on the hints that this node holds, in total and for each *target*.
@@ -106,24 +109,24 @@ pub fn ring(node: &Node) -> Reply {
 pub fn hints(node: &Node) -> Reply {
     let (counts, now) = (node.store.hint_counts(), node.now().wall);
     let topology = node.topology.load();
-    let control = node.control.load();
-    let target = |stat: &HintStats| {
-        let id = NodeId(stat.target);
+    let control = node.control_status.load();
+    let describe_target = |stats: &HintStats| {
+        let id = NodeId(stats.target);
         let member = (**topology).as_ref().and_then(|topology| topology.members.get(&id));
         let address = member.map_or(Reply::Null, |member| Reply::text(member.client_addr.to_string()));
-        let replay = control.hints.iter().find(|status| status.target == id);
-        let age_ms = now.0.saturating_sub(stat.oldest.millis());
+        let replay_status = control.hints.iter().find(|status| status.target == id);
+        let age_ms = now.0.saturating_sub(stats.oldest_missed_hlc.millis());
         Reply::map([
             ("id", Reply::text(id.to_string())),
             ("address", address),
-            ("up", Reply::Boolean(replay.is_some_and(|status| status.is_up))),
-            ("keys", number(stat.keys)),
-            ("bytes", number(stat.bytes)),
+            ("up", Reply::Boolean(replay_status.is_some_and(|status| status.is_up))),
+            ("keys", number(stats.keys)),
+            ("bytes", number(stats.bytes)),
             ("oldest-seconds", number(age_ms / 1_000)),
-            ("keys-per-second", number(replay.map_or(0, |status| status.rate))),
-            ("replayed", number(replay.map_or(0, |status| status.replayed))),
-            ("in-flight", number(replay.map_or(0, |status| status.in_flight as u64))),
-            ("failures", number(replay.map_or(0, |status| u64::from(status.failures)))),
+            ("keys-per-second", number(replay_status.map_or(0, |status| status.rate))),
+            ("replayed", number(replay_status.map_or(0, |status| status.replayed_keys))),
+            ("in-flight", number(replay_status.map_or(0, |status| status.in_flight as u64))),
+            ("failures", number(replay_status.map_or(0, |status| u64::from(status.consecutive_failures)))),
         ])
     };
     let config = node.config.load();
@@ -137,7 +140,7 @@ pub fn hints(node: &Node) -> Reply {
         ("dropped", number(counts.dropped)),
         ("expired", number(counts.expired)),
         ("fallback-keys-deleted", number(counts.handed_off)),
-        ("targets", Reply::Array(node.store.hint_stats().iter().map(target).collect())),
+        ("targets", Reply::Array(node.store.hint_stats().iter().map(describe_target).collect())),
     ])
 }
 
@@ -151,18 +154,18 @@ fn cluster_fields(topology: &Topology) -> [(&'static str, Reply); 4] {
 }
 
 fn describe_member(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) -> Reply {
-    let owned = ring.ownership(member.id);
+    let ownership = ring.ownership(member.id);
     let phi = phi_of(node, member.id);
     let health = health_of(node, member.id);
     let skew = skews.iter().find(|skew| skew.peer == member.id);
     let skew_ms =
         |field: fn(&Skew) -> i64| skew.map_or(Reply::Null, |skew| Reply::Double(millis(field(skew))));
-    let traffic = node.peers.all().into_iter().find(|(id, _, _)| *id == member.id);
-    let (queued, sent, dropped) = traffic.map_or((0, 0, 0), |(_, _, statistics)| {
-        (statistics.queued() as u64, statistics.sent_bytes(), statistics.dropped())
+    let traffic = node.peers.snapshot().into_iter().find(|(id, _, _)| *id == member.id);
+    let (queued_bytes, sent_bytes, dropped_messages) = traffic.map_or((0, 0, 0), |(_, _, statistics)| {
+        (statistics.queued_bytes() as u64, statistics.sent_bytes(), statistics.dropped_messages())
     });
     let topology = node.topology.load();
-    let state = (**topology).as_ref().and_then(|topology| topology.state(member.id));
+    let state = (**topology).as_ref().and_then(|topology| topology.member_state(member.id));
     Reply::map([
         ("id", Reply::text(member.id.to_string())),
         ("address", Reply::text(member.client_addr.to_string())),
@@ -178,24 +181,24 @@ fn describe_member(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) ->
         ("clock-skew-error-ms", skew_ms(|skew| i64::try_from(skew.error_us).unwrap_or(i64::MAX))),
         ("myself", Reply::Boolean(member.id == node.id)),
         ("vnodes", number(u64::from(member.vnodes))),
-        ("primary-slots", number(u64::from(owned.primary_slots))),
-        ("replica-slots", number(u64::from(owned.replica_slots))),
-        ("primary-share", Reply::Double(owned.primary_share())),
-        ("replica-share", Reply::Double(owned.replica_share())),
+        ("primary-slots", number(u64::from(ownership.primary_slots))),
+        ("replica-slots", number(u64::from(ownership.replica_slots))),
+        ("primary-share", Reply::Double(ownership.primary_share())),
+        ("replica-share", Reply::Double(ownership.replica_share())),
         ("incarnation", number(member.incarnation)),
         ("expired", Reply::Boolean(node.is_expired_member(member.id, member.incarnation))),
         (
             "down-seconds",
-            node.control
+            node.control_status
                 .load()
                 .downtimes
                 .get(&member.id)
-                .map_or(Reply::Null, |down_for| number(down_for.as_secs())),
+                .map_or(Reply::Null, |downtime| number(downtime.as_secs())),
         ),
         ("version", Reply::text(member.build.as_str())),
-        ("queued-bytes", number(queued)),
-        ("sent-bytes", number(sent)),
-        ("dropped-messages", number(dropped)),
+        ("queued-bytes", number(queued_bytes)),
+        ("sent-bytes", number(sent_bytes)),
+        ("dropped-messages", number(dropped_messages)),
     ])
 }
 
@@ -203,23 +206,23 @@ fn describe_member(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) ->
 /// longer accepts writes). `None` if no report from the peer has arrived yet. `peer` may also be this node
 /// itself.
 pub fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
-    let health = |store, otherwise| match store {
+    let health_name = |store_health, name_if_healthy| match store_health {
         StoreHealth::Failed => "failed",
         StoreHealth::Full => "full",
-        StoreHealth::Healthy => otherwise,
+        StoreHealth::Healthy => name_if_healthy,
     };
     if peer == node.id {
-        return Some(health(StoreHealth::of(&node.store), "ok"));
+        return Some(health_name(StoreHealth::of(&node.store), "ok"));
     }
-    let control = node.control.load();
+    let control = node.control_status.load();
     let peer_state = control.peer(peer)?.node_state.as_ref()?;
-    Some(health(peer_state.store, if peer_state.is_stopping { "stopping" } else { "ok" }))
+    Some(health_name(peer_state.store_health, if peer_state.is_stopping { "stopping" } else { "ok" }))
 }
 
 /// The phi accrual suspicion level of `peer` at the last gossip round; `None` if `peer` is this node itself,
 /// or if no heartbeat has arrived from it yet.
 pub fn phi_of(node: &Node, peer: NodeId) -> Option<f64> {
-    node.control.load().peer(peer).and_then(|view| view.phi)
+    node.control_status.load().peer(peer).and_then(|view| view.phi)
 }
 
 /// The ranges of consecutive slots with identical preference lists, as (first slot, last slot, preference
@@ -232,7 +235,7 @@ fn ranges(ring: &Ring) -> Vec<(u16, u16, Vec<NodeId>)> {
             continue;
         }
         match ranges.last_mut() {
-            Some((_, last, list)) if list == replicas => *last = slot,
+            Some((_, last, range_replicas)) if range_replicas == replicas => *last = slot,
             _ => ranges.push((slot, slot, replicas.to_vec())),
         }
     }

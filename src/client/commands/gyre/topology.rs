@@ -27,7 +27,9 @@ pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
         }),
         [arg] if is(arg, "LEAVE") => leave(node, node.id.to_string().as_bytes(), false),
         [arg, member] if is(arg, "LEAVE") => leave(node, member, false),
-        [arg, member, dead] if is(arg, "LEAVE") && is(dead, "DEAD") => leave(node, member, true),
+        [arg, member, dead_keyword] if is(arg, "LEAVE") && is(dead_keyword, "DEAD") => {
+            leave(node, member, true)
+        }
         [arg, factor] if is(arg, "FACTOR") => update_topology(node, |topology, version| {
             let factor = parse_number(factor).ok_or("the replication factor must be from 1 to 7")?;
             let is_valid = topology.set_replication_factor(version, factor);
@@ -35,7 +37,7 @@ pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
         }),
         [arg, ref members @ ..] if is(arg, "RECOVER") && !members.is_empty() => recover(node, members),
         [arg, member, ref options @ ..] if is(arg, "SET") && !options.is_empty() => {
-            set(node, member, options)
+            set_vnodes_or_rack(node, member, options)
         }
         _ => Err(CommandError::SYNTAX),
     }
@@ -48,7 +50,7 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
         let member = find_member(topology, member)?;
         let (id, address) = (member.id, member.client_addr.to_string());
         let is_up = id == node.id || node.peers.is_up(id);
-        match (topology.state(id), is_up, is_dead) {
+        match (topology.member_state(id), is_up, is_dead) {
             (Some(MemberState::Left), _, _) => return Err(format!("{address} has already left the cluster")),
             (_, true, true) => {
                 return Err(format!("{address} is not dead: it is responding. Decommission it instead"));
@@ -59,11 +61,11 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
             _ => {}
         }
         topology.set_directive(id, version, Directive::Leave { is_dead });
-        let target = topology.desired_layout();
-        let (remaining, factor) = (target.owners.len(), target.replication_factor);
-        if remaining < usize::from(factor) && remaining < topology.plan.layout.owners.len() {
+        let desired_layout = topology.desired_layout();
+        let (owners_left, factor) = (desired_layout.owners.len(), desired_layout.replication_factor);
+        if owners_left < usize::from(factor) && owners_left < topology.plan.layout.owners.len() {
             return Err(format!(
-                "only {remaining} nodes would remain for {factor} replicas of each key: add a node first, or \
+                "only {owners_left} nodes would remain for {factor} replicas of each key: add a node first, or \
                  lower the replication factor"
             ));
         }
@@ -75,33 +77,37 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
 /// remaining owners are not a majority, and so cannot decide a normal ring transition by Paxos.
 fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
     update_topology(node, |topology, version| {
-        let mut lost = BTreeSet::new();
+        let mut lost_ids = BTreeSet::new();
         for name in members {
             let member = find_member(topology, name)?;
             let is_up = member.id == node.id || node.peers.is_up(member.id);
             if is_up && !topology.has_lost_disk(member.id) {
                 return Err(format!("{} is not lost: it is responding", member.client_addr));
             }
-            lost.insert(member.id);
+            lost_ids.insert(member.id);
         }
         let owners = &topology.plan.layout.owners;
-        let remaining = owners.keys().filter(|id| !lost.contains(id)).count();
-        if 2 * remaining > owners.len() {
+        let owners_left = owners.keys().filter(|id| !lost_ids.contains(id)).count();
+        if 2 * owners_left > owners.len() {
             return Err(
                 "a majority of the owners remains: remove the lost nodes one at a time instead, which loses no data".into(),
             );
         }
-        topology.force_recovery(&lost, version).then_some(()).ok_or_else(|| "no owner would be left".into())
+        topology
+            .force_recovery(&lost_ids, version)
+            .then_some(())
+            .ok_or_else(|| "no owner would be left".into())
     })
 }
 
 /// Changes the number of virtual nodes or the rack of `member`.
-fn set(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
+fn set_vnodes_or_rack(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
     update_topology(node, |topology, version| {
         let id = find_member(topology, member)?.id;
-        let target = topology.desired_layout();
-        let share = target.owners.get(&id).ok_or("that node is leaving or has left the cluster")?;
-        let (mut rack, mut vnodes) = (share.rack.clone(), share.vnodes);
+        let desired_layout = topology.desired_layout();
+        let owner_share =
+            desired_layout.owners.get(&id).ok_or("that node is leaving or has left the cluster")?;
+        let (mut rack, mut vnodes) = (owner_share.rack.clone(), owner_share.vnodes);
         for pair in options.chunks(2) {
             match *pair {
                 [arg, value] if is(arg, "VNODES") => {
@@ -131,12 +137,12 @@ fn update_topology(
     }
     let version = Version { hlc: node.clock.stamp(node.now().wall), node: node.id.0 };
     let mut rejection = Some("the cluster has not formed yet".to_string());
-    let installed = node.install_topology(|current| {
+    let install_result = node.install_topology(|current| {
         let mut topology = current?.clone();
         rejection = update(&mut topology, version).err();
         rejection.is_none().then_some(topology)
     });
-    match (installed, rejection) {
+    match (install_result, rejection) {
         (_, Some(rejection)) => Err(CommandError::Text(format!("ERR {rejection}").into())),
         (Err(error), _) => Err(CommandError::Text(format!("ERR {error}").into())),
         (Ok(_), None) => Ok(Reply::Ok),
@@ -147,12 +153,12 @@ fn update_topology(
 /// have at least four digits.
 fn find_member<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, String> {
     let name = String::from_utf8_lossy(name);
-    let is_named = |member: &&Member| {
-        let is_id = name.len() >= 4 && member.id.to_string().starts_with(&*name);
-        is_id || [&member.client_addr, &member.peer_addr].iter().any(|addr| addr.to_string() == name)
+    let matches_name = |member: &&Member| {
+        let matches_id = name.len() >= 4 && member.id.to_string().starts_with(&*name);
+        matches_id || [&member.client_addr, &member.peer_addr].iter().any(|addr| addr.to_string() == name)
     };
-    let mut found = topology.members.values().filter(is_named);
-    match (found.next(), found.next()) {
+    let mut matching_members = topology.members.values().filter(matches_name);
+    match (matching_members.next(), matching_members.next()) {
         (Some(member), None) => Ok(member),
         (None, _) => Err(format!("no node has the ID or address {name}")),
         _ => Err(format!("several nodes match {name}: use a longer ID prefix")),
@@ -167,50 +173,55 @@ fn parse_number<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
 /// If a transition has been requested but cannot start, returns the reason instead. Returns `None` if no
 /// transition is in progress or blocked.
 pub fn describe_transition(node: &Node) -> Option<String> {
-    let (topology, control) = (node.topology.load(), node.control.load());
+    let (topology, control) = (node.topology.load(), node.control_status.load());
     let topology = (**topology).as_ref()?;
-    let waiting = control.obstacle.as_ref().map(ToString::to_string);
-    let Some(step) = topology.plan.phase() else { return waiting };
-    let all = topology.members.keys().map(|&id| progress(node, &control, topology.plan.epoch, id));
-    let all: Vec<TransitionProgress> = all.filter(|progress| !progress.is_complete()).collect();
-    let percent = all.iter().map(TransitionProgress::percent).min().unwrap_or(100);
-    let remaining = all.iter().filter_map(TransitionProgress::seconds_left).max();
-    let remaining = remaining.map(|seconds| format!(", about {seconds} s left")).unwrap_or_default();
-    let bytes = HumanBytes(all.iter().map(|progress| progress.bytes).sum());
-    let waiting = waiting.map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
-    Some(format!("{}: {percent} %, {bytes} copied{remaining}{waiting}", step.name()))
+    let obstacle_text = control.transition_obstacle.as_ref().map(ToString::to_string);
+    let Some(step) = topology.plan.phase() else { return obstacle_text };
+    let node_progress = topology.members.keys().map(|&id| progress(node, &control, topology.plan.epoch, id));
+    let node_progress: Vec<TransitionProgress> =
+        node_progress.filter(|progress| !progress.is_complete()).collect();
+    let percent = node_progress.iter().map(TransitionProgress::percent).min().unwrap_or(100);
+    let time_left = node_progress.iter().filter_map(TransitionProgress::seconds_left).max();
+    let time_left = time_left.map(|seconds| format!(", about {seconds} s left")).unwrap_or_default();
+    let bytes = HumanBytes(node_progress.iter().map(|progress| progress.bytes_received).sum());
+    let obstacle_text = obstacle_text.map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
+    Some(format!("{}: {percent} %, {bytes} copied{time_left}{obstacle_text}", step.name()))
 }
 
 /// The progress that node `id` has reported for the transition step whose sequence number is `epoch`.
 pub fn progress(node: &Node, control: &ControlStatus, epoch: u64, id: NodeId) -> TransitionProgress {
-    let reported =
+    let reported_progress =
         control.peer(id).and_then(|view| view.node_state.as_ref()).map(|peer_state| peer_state.progress);
-    let reported = if id == node.id { Some(control.progress) } else { reported };
-    reported.filter(|reported| reported.epoch == epoch).unwrap_or_default()
+    let reported_progress = if id == node.id { Some(control.transition_progress) } else { reported_progress };
+    reported_progress.filter(|reported_progress| reported_progress.epoch == epoch).unwrap_or_default()
 }
 
 /// The step of the current ring transition, what it is waiting for, and the progress of each node.
 fn status(node: &Node) -> Reply {
-    let (topology, control) = (node.topology.load(), node.control.load());
+    let (topology, control) = (node.topology.load(), node.control_status.load());
     let Some(topology) = (**topology).as_ref() else {
         return Reply::map([("step", Reply::text("bootstrapping")), ("nodes", Reply::Array(Vec::new()))]);
     };
     let plan = &topology.plan;
     let step = plan.phase().map_or("none", TransitionPhase::name);
-    let is_target_ring = topology.desired_layout().is_same_ring(&plan.layout);
-    let is_changing = plan.transition.is_some() || (!is_target_ring && control.obstacle.is_none());
+    let is_desired_ring = topology.desired_layout().is_same_ring(&plan.layout);
+    let is_changing =
+        plan.transition.is_some() || (!is_desired_ring && control.transition_obstacle.is_none());
     let nodes = topology.members.values().filter_map(|member| {
         let progress = progress(node, &control, plan.epoch, member.id);
-        let state = topology.state(member.id)?;
+        let state = topology.member_state(member.id)?;
         Some(Reply::map([
             ("id", Reply::text(member.id.to_string())),
             ("address", Reply::text(member.client_addr.to_string())),
             ("state", Reply::text(state.name())),
             ("percent", number(progress.percent().into())),
-            ("bytes", number(progress.bytes)),
-            ("bytes-per-second", number(progress.bytes / u64::from(progress.seconds.max(1)))),
+            ("bytes", number(progress.bytes_received)),
+            (
+                "bytes-per-second",
+                number(progress.bytes_received / u64::from(progress.elapsed_seconds.max(1))),
+            ),
             ("seconds-left", progress.seconds_left().map_or(Reply::Null, number)),
-            ("fenced", Reply::Boolean(progress.fence.is_some())),
+            ("fenced", Reply::Boolean(progress.fenced_at.is_some())),
         ]))
     });
     Reply::map([
@@ -219,7 +230,10 @@ fn status(node: &Node) -> Reply {
         ("changing", Reply::Boolean(is_changing)),
         (
             "waiting",
-            control.obstacle.as_ref().map_or(Reply::Null, |obstacle| Reply::text(obstacle.to_string())),
+            control
+                .transition_obstacle
+                .as_ref()
+                .map_or(Reply::Null, |obstacle| Reply::text(obstacle.to_string())),
         ),
         ("replication-factor", number(u64::from(plan.layout.replication_factor))),
         ("nodes", Reply::Array(nodes.collect())),

@@ -36,7 +36,7 @@ pub async fn info(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let needs_key_counts = sections.contains(&Section::Keyspace);
     // Many clients send `INFO` when they connect, so it must reply quickly. If the counts do not arrive in
     // time, the keyspace section lists no databases.
-    let counts = async { if needs_key_counts { cx.count(&SlotSet::all()).await.ok() } else { None } };
+    let counts = async { if needs_key_counts { cx.count_keys(&SlotSet::all()).await.ok() } else { None } };
     let counts = tokio::time::timeout(KEY_COUNT_TIMEOUT, counts).await.ok().flatten().unwrap_or_default();
     Ok(cx.with_immediate_context(|cx| render(cx, &sections, &counts)).unwrap_or(Reply::Null))
 }
@@ -77,7 +77,7 @@ fn server(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.field("redis_mode", config.client_mode.name());
     text.field(
         "os",
-        format_args!("{} {} {}", os_name(), ProcessStats::read().kernel, std::env::consts::ARCH),
+        format_args!("{} {} {}", os_name(), ProcessStats::read().kernel_version, std::env::consts::ARCH),
     );
     text.field("arch_bits", usize::BITS);
     text.field("monotonic_clock", "POSIX clock_gettime");
@@ -110,7 +110,7 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.field("node_id", cx.node.id);
     text.field("incarnation", cx.node.incarnation());
     text.field("cluster_name", &config.cluster_name);
-    let health = health::of(cx.node);
+    let health = health::check(cx.node);
     text.field("health", health.state.name());
     text.field("health_reason", health.reason);
     text.field("cluster_formed", u8::from(cx.node.is_bootstrapped()));
@@ -118,56 +118,66 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
         text.field("cluster_id", format_args!("{:032x}", topology.cluster_id));
         text.field("topology_epoch", topology.plan.epoch);
         text.field("replication_factor", topology.plan.layout.replication_factor);
-        text.field("joining", u8::from(topology.state(cx.node.id) == Some(MemberState::Joining)));
+        text.field("joining", u8::from(topology.member_state(cx.node.id) == Some(MemberState::Joining)));
     }
     text.field("members", view.nodes.len());
     text.field("members_up", view.nodes.iter().filter(|node| node.is_up).count());
-    text.field("slots_with_quorum", view.health.majority);
+    text.field("slots_with_quorum", view.coverage.majority_slots);
     text.field("read_consistency", config.read_consistency.name());
     text.field("write_consistency", config.write_consistency.name());
     text.field("consistency_mode", config.quorum_mode.name());
     text.field("workers", config.workers);
     text.field("peer_port", config.peer_port);
-    let control = cx.node.control.load();
+    let control = cx.node.control_status.load();
     let repair = &control.repair;
-    let oldest = gyre::repair::oldest_unverified_seconds(repair, cx.now.wall, cx.node.started_at);
-    text.field("repair_oldest_unverified_seconds", oldest.unwrap_or(0));
+    let oldest_unverified_seconds =
+        gyre::repair::oldest_unverified_seconds(repair, cx.now.wall, cx.node.started_at);
+    text.field("repair_oldest_unverified_seconds", oldest_unverified_seconds.unwrap_or(0));
     text.field("repair_rows_sent", repair.totals.rows_sent);
     text.field("repair_rows_received", repair.totals.rows_received);
-    text.field("repair_marked_slots", repair.marked);
-    coordination(text, cx);
+    text.field("repair_marked_slots", repair.marked_slot_count);
+    coordinator_counters(text, cx);
 }
 
 /// Adds the counters of the coordinators, such as the number of read repairs. Each worker has its own
 /// counters, which start at zero when the node starts. Each field is the sum over all workers.
-fn coordination(text: &mut InfoText, cx: &ImmediateContext<'_>) {
-    let all = cx.node.coordinator_statistics();
-    text.field("digest_mismatches", all.iter().map(|coordinator| coordinator.digest_mismatches).sum::<u64>());
-    let repairs = all
+fn coordinator_counters(text: &mut InfoText, cx: &ImmediateContext<'_>) {
+    let statistics = cx.node.coordinator_statistics();
+    text.field(
+        "digest_mismatches",
+        statistics.iter().map(|coordinator| coordinator.digest_mismatches).sum::<u64>(),
+    );
+    let repairs = statistics
         .iter()
         .map(|coordinator| coordinator.repairs_blocking + coordinator.repairs_background)
         .sum::<u64>();
     text.field("read_repairs", repairs);
     text.field(
         "speculative_retries",
-        all.iter().map(|coordinator| coordinator.speculative_retries).sum::<u64>(),
+        statistics.iter().map(|coordinator| coordinator.speculative_retries).sum::<u64>(),
     );
-    text.field("rmws_forwarded", all.iter().map(|coordinator| coordinator.forwarded).sum::<u64>());
-    text.field("replica_requests_served", all.iter().map(|coordinator| coordinator.served).sum::<u64>());
+    text.field(
+        "rmws_forwarded",
+        statistics.iter().map(|coordinator| coordinator.forwarded_rmws).sum::<u64>(),
+    );
+    text.field(
+        "replica_requests_served",
+        statistics.iter().map(|coordinator| coordinator.served_requests).sum::<u64>(),
+    );
 }
 
 fn clients(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.section("Clients");
     text.field("connected_clients", cx.shared.clients.len());
-    text.field("cluster_connections", cx.node.peers.links());
+    text.field("cluster_connections", cx.node.peers.link_count());
     text.field("maxclients", config.maxclients);
     text.field("blocked_clients", cx.shared.blocked_clients.load(Ordering::Relaxed));
-    let all = cx.shared.clients.all();
+    let entries = cx.shared.clients.all();
     text.field(
         "tracking_clients",
-        all.iter().filter(|client| client.settings.lock().tracking.is_some()).count(),
+        entries.iter().filter(|client| client.settings.lock().tracking.is_some()).count(),
     );
-    text.zeros(&["clients_in_timeout_table", "total_blocking_keys", "total_blocking_keys_on_nokey"]);
+    text.zero_fields(&["clients_in_timeout_table", "total_blocking_keys", "total_blocking_keys_on_nokey"]);
 }
 
 /// `used_memory` is the resident set size: all memory that the process occupies, including caches and
@@ -176,36 +186,36 @@ fn memory(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let (process, store) = (ProcessStats::read(), cx.node.store.stats());
     let config = cx.node.config.load();
     text.section("Memory");
-    text.size("used_memory", process.resident_bytes);
-    text.size("used_memory_rss", process.resident_bytes);
-    text.size("used_memory_peak", process.resident_peak_bytes);
+    text.size_field("used_memory", process.resident_bytes);
+    text.size_field("used_memory_rss", process.resident_bytes);
+    text.size_field("used_memory_peak", process.resident_peak_bytes);
     let percent = format_ratio(process.resident_bytes.saturating_mul(100), process.resident_peak_bytes);
     text.field("used_memory_peak_perc", format_args!("{percent}%"));
     text.field("used_memory_row_cache", store.cache_bytes);
     text.field("used_memory_memtables", store.engine.memtable_bytes);
     text.field("used_memory_block_cache", store.engine.block_cache_bytes);
-    text.size("total_system_memory", process.machine_bytes);
-    text.size("maxmemory", 0);
+    text.size_field("total_system_memory", process.machine_memory_bytes);
+    text.size_field("maxmemory", 0);
     text.field("maxmemory_policy", config.maxmemory_policy.name());
-    text.size("max_data", config.max_data as u64);
-    text.size("used_data", cx.node.control.load().eviction.bytes);
+    text.size_field("max_data", config.max_data as u64);
+    text.size_field("used_data", cx.node.control_status.load().eviction.data_bytes);
     text.field("mem_fragmentation_ratio", "1.00");
     text.field("number_of_cached_scripts", cx.shared.scripts.cache(cx.node).len());
-    text.zeros(&["mem_replication_backlog", "mem_clients_slaves", "active_defrag_running"]);
+    text.zero_fields(&["mem_replication_backlog", "mem_clients_slaves", "active_defrag_running"]);
     text.field("mem_allocator", "jemalloc");
 }
 
 fn persistence(text: &mut InfoText, cx: &ImmediateContext<'_>) {
-    let status = if cx.node.store.poisoned().is_some() { "err" } else { "ok" };
+    let status = if cx.node.store.poison_error().is_some() { "err" } else { "ok" };
     text.section("Persistence");
-    text.zeros(&["loading", "async_loading", "current_cow_size", "current_fork_perc"]);
-    text.zeros(&["rdb_changes_since_last_save", "rdb_bgsave_in_progress"]);
+    text.zero_fields(&["loading", "async_loading", "current_cow_size", "current_fork_perc"]);
+    text.zero_fields(&["rdb_changes_since_last_save", "rdb_bgsave_in_progress"]);
     text.field("rdb_last_save_time", cx.node.started_at.0 / 1000);
     text.field("rdb_last_bgsave_status", "ok");
     text.field("rdb_last_bgsave_time_sec", -1);
     text.field("rdb_current_bgsave_time_sec", -1);
     text.field("aof_enabled", 1);
-    text.zeros(&["aof_rewrite_in_progress", "aof_rewrite_scheduled"]);
+    text.zero_fields(&["aof_rewrite_in_progress", "aof_rewrite_scheduled"]);
     text.field("aof_last_rewrite_time_sec", -1);
     text.field("aof_current_rewrite_time_sec", -1);
     text.field("aof_last_bgrewrite_status", "ok");
@@ -217,27 +227,28 @@ fn stats(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let (totals, rates) =
         (metrics.totals(), metrics.rates(cx.node.uptime().as_millis().try_into().unwrap_or(u64::MAX)));
     text.section("Stats");
-    text.field("total_connections_received", cx.shared.clients.accepted.load(Ordering::Relaxed));
+    text.field("total_connections_received", cx.shared.clients.accepted_count.load(Ordering::Relaxed));
     text.field("total_commands_processed", totals.commands);
     text.field("instantaneous_ops_per_sec", rates.commands);
     text.field("total_net_input_bytes", totals.bytes_in);
     text.field("total_net_output_bytes", totals.bytes_out);
     text.field("instantaneous_input_kbps", format_ratio(rates.bytes_in, 1024));
     text.field("instantaneous_output_kbps", format_ratio(rates.bytes_out, 1024));
-    text.field("rejected_connections", cx.shared.clients.rejected.load(Ordering::Relaxed));
-    text.zeros(&["sync_full", "sync_partial_ok", "sync_partial_err"]);
-    let (expired, evicted) = metrics.expired_and_evicted(&cx.node.control.load());
-    text.field("expired_keys", expired);
-    text.field("evicted_keys", evicted);
+    text.field("rejected_connections", cx.shared.clients.rejected_count.load(Ordering::Relaxed));
+    text.zero_fields(&["sync_full", "sync_partial_ok", "sync_partial_err"]);
+    let (expired_keys, evicted_keys) = metrics.expired_and_evicted(&cx.node.control_status.load());
+    text.field("expired_keys", expired_keys);
+    text.field("evicted_keys", evicted_keys);
     text.field("evicted_scripts", cx.shared.scripts.cache(cx.node).evictions());
     text.field("keyspace_hits", totals.hits);
     text.field("keyspace_misses", totals.misses);
-    let ByKind { channels, patterns, shards } = cx.shared.channels.lock().subscribed_name_counts();
+    let ByKind { channels, patterns, shard_channels: shards } =
+        cx.shared.pubsub.lock().subscribed_name_counts();
     text.field("pubsub_channels", channels);
     text.field("pubsub_patterns", patterns);
     text.field("pubsubshard_channels", shards);
-    text.zeros(&["latest_fork_usec", "total_forks"]);
-    let (keys, entries) = cx.shared.tracking_table.lock().count();
+    text.zero_fields(&["latest_fork_usec", "total_forks"]);
+    let (keys, entries) = cx.shared.tracking_table.lock().key_and_entry_counts();
     text.field("tracking_total_keys", keys);
     text.field("tracking_total_items", entries);
     text.field("tracking_total_prefixes", cx.shared.tracking_table.lock().count_prefixes());
@@ -255,7 +266,7 @@ fn replication(text: &mut InfoText, run_id: &str) {
     text.field("master_replid2", "0".repeat(40));
     text.field("master_repl_offset", 0);
     text.field("second_repl_offset", -1);
-    text.zeros(&[
+    text.zero_fields(&[
         "repl_backlog_active",
         "repl_backlog_size",
         "repl_backlog_first_byte_offset",
@@ -296,7 +307,7 @@ fn error_stats(text: &mut InfoText, errors: &[(String, u64)]) {
 fn latency_stats(text: &mut InfoText, commands: &[CommandStats]) {
     text.section("Latencystats");
     for command in commands.iter().filter(|command| command.calls > 0) {
-        let micros = |share| command.latency.quantile(share);
+        let micros = |quantile| command.latency.quantile(quantile);
         text.field(
             format_args!("latency_percentiles_usec_{}", command.name),
             format_args!("p50={}.000,p99={}.000,p99.9={}.000", micros(0.5), micros(0.99), micros(0.999)),
@@ -314,7 +325,7 @@ fn cluster_mode(text: &mut InfoText, config: &Config) {
 fn keyspace(text: &mut InfoText, databases: usize, counts: &[KeyCount]) {
     text.section("Keyspace");
     for (db, count) in counts.iter().enumerate().take(databases).filter(|(_, count)| count.keys > 0) {
-        let KeyCount { keys, expiring, ttl_ms } = count;
+        let KeyCount { keys, expiring, ttl_sum_ms: ttl_ms } = count;
         let avg_ttl = ttl_ms / expiring.max(&1);
         text.field(format_args!("db{db}"), format_args!("keys={keys},expires={expiring},avg_ttl={avg_ttl}"));
     }
@@ -355,7 +366,7 @@ mod tests {
         let counts = [
             KeyCount { keys: 1, ..KeyCount::default() },
             KeyCount::default(),
-            KeyCount { keys: 5, expiring: 2, ttl_ms: 3_001 },
+            KeyCount { keys: 5, expiring: 2, ttl_sum_ms: 3_001 },
         ];
         assert_eq!(
             rendered(|text| keyspace(text, 16, &counts)),

@@ -18,24 +18,24 @@ pub struct ProcessStats {
     /// CPU time in the kernel, in milliseconds.
     pub system_millis: u64,
     /// The total memory of the machine, in bytes.
-    pub machine_bytes: u64,
+    pub machine_memory_bytes: u64,
     /// The version of the Linux kernel.
-    pub kernel: String,
+    pub kernel_version: String,
 }
 
 impl ProcessStats {
     /// Reads the current statistics of this process.
     pub fn read() -> ProcessStats {
-        let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
-        let status = text("/proc/self/status");
-        let (user_millis, system_millis) = cpu_millis(&text("/proc/self/stat"));
+        let read_file = |path: &str| fs::read_to_string(path).unwrap_or_default();
+        let status = read_file("/proc/self/status");
+        let (user_millis, system_millis) = cpu_millis(&read_file("/proc/self/stat"));
         ProcessStats {
             resident_bytes: kib_field(&status, "VmRSS:"),
             resident_peak_bytes: kib_field(&status, "VmHWM:"),
             user_millis,
             system_millis,
-            machine_bytes: kib_field(&text("/proc/meminfo"), "MemTotal:"),
-            kernel: text("/proc/sys/kernel/osrelease").trim().to_string(),
+            machine_memory_bytes: kib_field(&read_file("/proc/meminfo"), "MemTotal:"),
+            kernel_version: read_file("/proc/sys/kernel/osrelease").trim().to_string(),
         }
     }
 }
@@ -52,9 +52,9 @@ fn kib_field(text: &str, name: &str) -> u64 {
 fn cpu_millis(stat: &str) -> (u64, u64) {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let mut fields = after_name.split_whitespace().skip(11);
-    let mut millis =
+    let mut next_field_millis =
         || fields.next().and_then(|ticks| ticks.parse::<u64>().ok()).unwrap_or(0) * 1000 / TICKS_PER_SECOND;
-    (millis(), millis())
+    (next_field_millis(), next_field_millis())
 }
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
         if cfg!(target_os = "linux") {
             let process = ProcessStats::read();
             assert!(process.resident_bytes > 0 && process.resident_peak_bytes >= process.resident_bytes);
-            assert!(process.machine_bytes > process.resident_bytes);
+            assert!(process.machine_memory_bytes > process.resident_bytes);
         }
     }
 }

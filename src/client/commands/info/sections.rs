@@ -53,33 +53,39 @@ const SECTIONS: [(Section, &str, bool); 14] = [
 
 /// The sections that the arguments of `INFO` select, each once, in output order. Unknown names are ignored.
 pub fn selected(names: &[&[u8]]) -> Vec<Section> {
-    let has = |name: &str| names.iter().any(|given| is(given, name));
-    let (all, default) = (has("all") || has("everything"), names.is_empty() || has("default"));
-    let wanted = SECTIONS.iter().filter(|(_, name, is_default)| all || (default && *is_default) || has(name));
-    wanted.map(|(section, _, _)| *section).collect()
+    let is_requested = |name: &str| names.iter().any(|given_name| is(given_name, name));
+    let (wants_all, wants_default) =
+        (is_requested("all") || is_requested("everything"), names.is_empty() || is_requested("default"));
+    let wanted_sections = SECTIONS
+        .iter()
+        .filter(|(_, name, is_default)| wants_all || (wants_default && *is_default) || is_requested(name));
+    wanted_sections.map(|(section, _, _)| *section).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn of(names: &str) -> Vec<Section> {
+    fn sections_for(names: &str) -> Vec<Section> {
         selected(&names.split_whitespace().map(str::as_bytes).collect::<Vec<_>>())
     }
 
     #[test]
     fn each_selected_section_appears_once_and_in_a_fixed_order() {
-        assert_eq!(of("memory SERVER memory"), [Section::Server, Section::Memory]);
-        assert_eq!(of("nosuch"), []);
-        assert_eq!(of("all").len(), SECTIONS.len());
-        assert_eq!(of("everything"), of("all"));
+        assert_eq!(sections_for("memory SERVER memory"), [Section::Server, Section::Memory]);
+        assert_eq!(sections_for("nosuch"), []);
+        assert_eq!(sections_for("all").len(), SECTIONS.len());
+        assert_eq!(sections_for("everything"), sections_for("all"));
     }
 
     #[test]
     fn command_statistics_appear_only_on_request() {
-        let default = of("");
-        assert_eq!(default, of("default"));
-        assert!(!default.contains(&Section::Commandstats) && default.contains(&Section::Keyspace));
-        assert!(of("default commandstats").contains(&Section::Commandstats));
+        let default_sections = sections_for("");
+        assert_eq!(default_sections, sections_for("default"));
+        assert!(
+            !default_sections.contains(&Section::Commandstats)
+                && default_sections.contains(&Section::Keyspace)
+        );
+        assert!(sections_for("default commandstats").contains(&Section::Commandstats));
     }
 }

@@ -12,24 +12,24 @@ impl InfoText {
         if !self.0.is_empty() {
             self.0.push_str("\r\n");
         }
-        self.put(format_args!("# {title}\r\n"));
+        self.append(format_args!("# {title}\r\n"));
     }
 
     /// Adds a field to the current section.
     pub fn field(&mut self, name: impl Display, value: impl Display) {
-        self.put(format_args!("{name}:{value}\r\n"));
+        self.append(format_args!("{name}:{value}\r\n"));
     }
 
     /// Adds fields that are always 0, because they describe Redis features or statistics that Gyre does not
     /// have.
-    pub fn zeros(&mut self, names: &[&str]) {
+    pub fn zero_fields(&mut self, names: &[&str]) {
         for name in names {
             self.field(name, 0);
         }
     }
 
     /// Adds a size in bytes, and its human-readable form as the field `<name>_human`.
-    pub fn size(&mut self, name: &str, bytes: u64) {
+    pub fn size_field(&mut self, name: &str, bytes: u64) {
         self.field(name, bytes);
         self.field(format_args!("{name}_human"), human_bytes(bytes));
     }
@@ -39,7 +39,7 @@ impl InfoText {
         self.0.into_bytes()
     }
 
-    fn put(&mut self, text: std::fmt::Arguments<'_>) {
+    fn append(&mut self, text: std::fmt::Arguments<'_>) {
         // Writing to a string cannot fail.
         let _infallible = self.0.write_fmt(text);
     }
@@ -48,14 +48,16 @@ impl InfoText {
 /// Formats `bytes` in Redis's human-readable form, such as `894.81K`.
 pub fn human_bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] = [("T", 1 << 40), ("G", 1 << 30), ("M", 1 << 20), ("K", 1 << 10)];
-    let unit = UNITS.iter().find(|(_, size)| bytes >= *size);
-    unit.map_or(format!("{bytes}B"), |(unit, size)| format!("{}{unit}", format_ratio(bytes, *size)))
+    let unit = UNITS.iter().find(|(_, unit_bytes)| bytes >= *unit_bytes);
+    unit.map_or(format!("{bytes}B"), |(unit, unit_bytes)| {
+        format!("{}{unit}", format_ratio(bytes, *unit_bytes))
+    })
 }
 
 /// Formats `numerator / denominator` with two decimal places, rounded down; `0.00` if `denominator` is 0.
-pub fn format_ratio(part: u64, whole: u64) -> String {
-    let scaled = (u128::from(part) * 100).checked_div(whole.into()).unwrap_or(0);
-    format!("{}.{:02}", scaled / 100, scaled % 100)
+pub fn format_ratio(numerator: u64, denominator: u64) -> String {
+    let hundredths = (u128::from(numerator) * 100).checked_div(denominator.into()).unwrap_or(0);
+    format!("{}.{:02}", hundredths / 100, hundredths % 100)
 }
 
 #[cfg(test)]
@@ -68,7 +70,7 @@ mod tests {
         text.section("Server");
         text.field("a", 1);
         text.section("Memory");
-        text.size("used", 2048);
+        text.size_field("used", 2048);
         assert_eq!(
             String::from_utf8(text.into_bytes()).unwrap(),
             "# Server\r\na:1\r\n\r\n# Memory\r\nused:2048\r\nused_human:2.00K\r\n"

@@ -8,30 +8,30 @@ fn split_args(text: &'static str) -> impl Iterator<Item = &'static [u8]> {
     text.split(' ').filter(|arg| !arg.is_empty()).map(str::as_bytes)
 }
 
-fn set(text: &'static str) -> Result<SetOptions, CommandError> {
+fn set_options(text: &'static str) -> Result<SetOptions, CommandError> {
     parse_set(split_args(text), NOW)
 }
 
-fn at(millis: u64) -> ExpiryChange {
+fn expires_at(millis: u64) -> ExpiryChange {
     ExpiryChange::At(UnixMillis(millis))
 }
 
 #[test]
 fn set_options_combine_as_in_redis() {
-    assert_eq!(set(""), Ok(SetOptions::default()));
+    assert_eq!(set_options(""), Ok(SetOptions::default()));
     assert_eq!(
-        set("nX Ex 10 gEt"),
-        Ok(SetOptions { condition: SetCondition::Nx, expiry: at(1_010_000), get: true })
+        set_options("nX Ex 10 gEt"),
+        Ok(SetOptions { condition: SetCondition::Nx, expiry: expires_at(1_010_000), get: true })
     );
-    assert_eq!(set("px 5").unwrap().expiry, at(1_000_005));
-    assert_eq!(set("exat 5 xx").unwrap().expiry, at(5_000));
-    assert_eq!(set("pxat 5").unwrap().expiry, at(5));
-    assert_eq!(set("keepttl").unwrap().expiry, ExpiryChange::Keep);
-    assert_eq!(set("ex 5 ex 6").unwrap().expiry, at(1_006_000));
+    assert_eq!(set_options("px 5").unwrap().expiry, expires_at(1_000_005));
+    assert_eq!(set_options("exat 5 xx").unwrap().expiry, expires_at(5_000));
+    assert_eq!(set_options("pxat 5").unwrap().expiry, expires_at(5));
+    assert_eq!(set_options("keepttl").unwrap().expiry, ExpiryChange::Keep);
+    assert_eq!(set_options("ex 5 ex 6").unwrap().expiry, expires_at(1_006_000));
     for text in
         ["nx xx", "xx nx", "ex", "ex 5 px 5", "ex 5 keepttl", "keepttl ex 5", "persist", "foo", "ex abc zz"]
     {
-        assert_eq!(set(text), Err(CommandError::SYNTAX), "{text}");
+        assert_eq!(set_options(text), Err(CommandError::SYNTAX), "{text}");
     }
 }
 
@@ -39,11 +39,11 @@ fn set_options_combine_as_in_redis() {
 fn set_rejects_expiry_times_that_are_not_positive_or_overflow() {
     let invalid = || Err(CommandError::text("ERR invalid expire time in 'set' command"));
     for text in ["ex 0", "ex -1", "px 0", "pxat -5", "ex 9223372036854775807", "px 9223372036854775807"] {
-        assert_eq!(set(text), invalid(), "{text}");
+        assert_eq!(set_options(text), invalid(), "{text}");
     }
-    assert_eq!(set("exat 9223372036854775").unwrap().expiry, at(9_223_372_036_854_775_000));
+    assert_eq!(set_options("exat 9223372036854775").unwrap().expiry, expires_at(9_223_372_036_854_775_000));
     for text in ["ex 1.5", "ex abc", "px 99999999999999999999"] {
-        assert_eq!(set(text), Err(CommandError::NOT_AN_INTEGER), "{text}");
+        assert_eq!(set_options(text), Err(CommandError::NOT_AN_INTEGER), "{text}");
     }
 }
 
@@ -52,7 +52,7 @@ fn getex_accepts_one_expiry_option() {
     let getex = |text| parse_getex(split_args(text), NOW);
     assert_eq!(getex(""), Ok(ExpiryChange::Keep));
     assert_eq!(getex("persist"), Ok(ExpiryChange::Clear));
-    assert_eq!(getex("PX 7"), Ok(at(1_000_007)));
+    assert_eq!(getex("PX 7"), Ok(expires_at(1_000_007)));
     for text in ["persist ex 5", "ex 5 persist", "ex 5 exat 5", "nx", "keepttl", "ex"] {
         assert_eq!(getex(text), Err(CommandError::SYNTAX), "{text}");
     }
@@ -61,8 +61,9 @@ fn getex_accepts_one_expiry_option() {
 
 #[test]
 fn expire_accepts_times_in_the_past_and_compatible_conditions() {
-    let expire =
-        |time: &str, text| parse_expire(time.as_bytes(), split_args(text), TimeUnit::SECONDS, NOW, "expire");
+    let expire = |time: &str, text| {
+        parse_expire_command(time.as_bytes(), split_args(text), TimeFormat::SECONDS, NOW, "expire")
+    };
     assert_eq!(expire("10", ""), Ok((UnixMillis(1_010_000), ExpireCondition::Always)));
     assert_eq!(expire("-10", "gt"), Ok((UnixMillis(990_000), ExpireCondition::Gt)));
     assert_eq!(expire("-99999999", "nx"), Ok((UnixMillis(0), ExpireCondition::Nx)));

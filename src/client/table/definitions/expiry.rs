@@ -2,7 +2,7 @@
 
 use crate::client::commands::expiry;
 use crate::client::commands::expiry::ExpiryFormat;
-use crate::client::commands::options::TimeUnit;
+use crate::client::commands::options::TimeFormat;
 use crate::client::table::{self, Command, Handler, categories, flags, keys};
 
 /// Default values for the entries in this file.
@@ -11,7 +11,7 @@ const DEFAULTS: Command = Command { categories: categories("keyspace"), ..table:
 pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "expire",
-        handler: Handler::Task(|cx, args| Box::pin(expiry::expire(cx, args, TimeUnit::SECONDS, "expire"))),
+        handler: Handler::Task(|cx, args| Box::pin(expiry::expire(cx, args, TimeFormat::SECONDS, "expire"))),
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -22,7 +22,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "pexpire",
-        handler: Handler::Task(|cx, args| Box::pin(expiry::expire(cx, args, TimeUnit::MILLIS, "pexpire"))),
+        handler: Handler::Task(|cx, args| Box::pin(expiry::expire(cx, args, TimeFormat::MILLIS, "pexpire"))),
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -34,7 +34,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "expireat",
         handler: Handler::Task(|cx, args| {
-            Box::pin(expiry::expire(cx, args, TimeUnit::AT_SECONDS, "expireat"))
+            Box::pin(expiry::expire(cx, args, TimeFormat::AT_SECONDS, "expireat"))
         }),
         arity: -3,
         flags: flags("write fast"),
@@ -47,7 +47,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "pexpireat",
         handler: Handler::Task(|cx, args| {
-            Box::pin(expiry::expire(cx, args, TimeUnit::AT_MILLIS, "pexpireat"))
+            Box::pin(expiry::expire(cx, args, TimeFormat::AT_MILLIS, "pexpireat"))
         }),
         arity: -3,
         flags: flags("write fast"),
@@ -59,7 +59,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "expiretime",
-        handler: Handler::Task(|cx, args| Box::pin(expiry::ttl(cx, args, ExpiryFormat::AtSeconds))),
+        handler: Handler::Task(|cx, args| Box::pin(expiry::ttl(cx, args, ExpiryFormat::UnixTimeSeconds))),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -70,7 +70,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "pexpiretime",
-        handler: Handler::Task(|cx, args| Box::pin(expiry::ttl(cx, args, ExpiryFormat::AtMillis))),
+        handler: Handler::Task(|cx, args| Box::pin(expiry::ttl(cx, args, ExpiryFormat::UnixTimeMillis))),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -81,7 +81,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "ttl",
-        handler: Handler::Task(|cx, args| Box::pin(expiry::ttl(cx, args, ExpiryFormat::Seconds))),
+        handler: Handler::Task(|cx, args| Box::pin(expiry::ttl(cx, args, ExpiryFormat::RemainingSeconds))),
         arity: 2,
         flags: flags("readonly fast"),
         tips: &["nondeterministic_output"],
@@ -93,7 +93,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "pttl",
-        handler: Handler::Task(|cx, args| Box::pin(expiry::ttl(cx, args, ExpiryFormat::Millis))),
+        handler: Handler::Task(|cx, args| Box::pin(expiry::ttl(cx, args, ExpiryFormat::RemainingMillis))),
         arity: 2,
         flags: flags("readonly fast"),
         tips: &["nondeterministic_output"],

@@ -129,7 +129,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "move",
-        handler: Handler::Task(|cx, args| Box::pin(keys::move_to(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(keys::move_to_db(cx, args))),
         arity: 3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access update")],

@@ -10,7 +10,8 @@ const DEFAULTS: Command =
     Command { group: Group::PubSub, flags: flags("pubsub loading stale"), ..table::DEFAULTS };
 
 /// Default values for the commands that change subscriptions.
-const SUBSCRIBE: Command = Command { arity: -2, flags: flags("pubsub noscript loading stale"), ..DEFAULTS };
+const SUBSCRIPTION_DEFAULTS: Command =
+    Command { arity: -2, flags: flags("pubsub noscript loading stale"), ..DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -20,7 +21,7 @@ pub(super) const COMMANDS: &[Command] = &[
         summary: "Start receiving the messages that any client of the cluster publishes on the named channels",
         complexity: "O(M) for M channels",
         arguments: "channel...",
-        ..SUBSCRIBE
+        ..SUBSCRIPTION_DEFAULTS
     },
     Command {
         name: "unsubscribe",
@@ -30,7 +31,7 @@ pub(super) const COMMANDS: &[Command] = &[
         summary: "Cancel the named SUBSCRIBE subscriptions, or all of them",
         complexity: "O(M) for M channels",
         arguments: "[channel...]",
-        ..SUBSCRIBE
+        ..SUBSCRIPTION_DEFAULTS
     },
     Command {
         name: "psubscribe",
@@ -39,7 +40,7 @@ pub(super) const COMMANDS: &[Command] = &[
         summary: "Like SUBSCRIBE, for every channel whose name matches a glob",
         complexity: "O(M) for M patterns",
         arguments: "pattern...",
-        ..SUBSCRIBE
+        ..SUBSCRIPTION_DEFAULTS
     },
     Command {
         name: "punsubscribe",
@@ -49,7 +50,7 @@ pub(super) const COMMANDS: &[Command] = &[
         summary: "Cancel the named PSUBSCRIBE subscriptions, or all of them",
         complexity: "O(M) for M patterns",
         arguments: "[pattern...]",
-        ..SUBSCRIBE
+        ..SUBSCRIPTION_DEFAULTS
     },
     Command {
         name: "publish",
@@ -129,7 +130,7 @@ pub(super) const COMMANDS: &[Command] = &[
         summary: "Start receiving the messages that SPUBLISH sends to the named shard channels; any node accepts any shard channel",
         complexity: "O(M) for M shard channels",
         arguments: "shardchannel...",
-        ..SUBSCRIBE
+        ..SUBSCRIPTION_DEFAULTS
     },
     Command {
         name: "sunsubscribe",
@@ -141,7 +142,7 @@ pub(super) const COMMANDS: &[Command] = &[
         summary: "Cancel the named SSUBSCRIBE subscriptions, or all of them",
         complexity: "O(M) for M shard channels",
         arguments: "[shardchannel...]",
-        ..SUBSCRIBE
+        ..SUBSCRIPTION_DEFAULTS
     },
     Command {
         name: "spublish",

@@ -1,6 +1,6 @@
 //! Strings.
 
-use crate::client::commands::options::TimeUnit;
+use crate::client::commands::options::TimeFormat;
 use crate::client::commands::{lcs, multi_key, strings};
 use crate::client::fast_path;
 use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, keys};
@@ -48,7 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "setex",
-        handler: Handler::Task(|cx, args| Box::pin(strings::setex(cx, args, TimeUnit::SECONDS, "setex"))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::setex(cx, args, TimeFormat::SECONDS, "setex"))),
         arity: 4,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update")],
@@ -60,7 +60,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "psetex",
-        handler: Handler::Task(|cx, args| Box::pin(strings::setex(cx, args, TimeUnit::MILLIS, "psetex"))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::setex(cx, args, TimeFormat::MILLIS, "psetex"))),
         arity: 4,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update")],

@@ -25,10 +25,10 @@ const FIRST_CHECK_DELAY: Duration = Duration::from_millis(100);
 pub(super) fn with_flush_watchdog<T>(db: &DB, work: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         // `_stop_sender` is dropped when `work` returns or unwinds, which stops the watchdog thread.
-        let (_running, finished) = mpsc::channel::<()>();
-        let watch = move || {
+        let (_stop_sender, stop_receiver) = mpsc::channel::<()>();
+        let watchdog = move || {
             let mut delay = FIRST_CHECK_DELAY;
-            while finished.recv_timeout(delay) == Err(RecvTimeoutError::Timeout) {
+            while stop_receiver.recv_timeout(delay) == Err(RecvTimeoutError::Timeout) {
                 if is_flush_lost(db) {
                     request_flush(db);
                 }
@@ -36,7 +36,7 @@ pub(super) fn with_flush_watchdog<T>(db: &DB, work: impl FnOnce() -> T) -> T {
             }
         };
         // If no thread can be spawned, run without the watchdog.
-        let _ = thread::Builder::new().name("gyre-flushing".into()).spawn_scoped(scope, watch);
+        let _ = thread::Builder::new().name("gyre-flushing".into()).spawn_scoped(scope, watchdog);
         work()
     })
 }
@@ -75,21 +75,21 @@ mod tests {
         options.set_min_write_buffer_number_to_merge(8);
         options.set_max_write_buffer_number(16);
         let db = DB::open(&options, dir.path()).unwrap();
-        let unflushed = || int_property(&db, properties::NUM_IMMUTABLE_MEM_TABLE);
+        let unflushed_memtables = || int_property(&db, properties::NUM_IMMUTABLE_MEM_TABLE);
         for key in 0_u32.. {
             db.put(key.to_be_bytes(), [0; 1 << 10]).unwrap();
-            if unflushed() == 2 {
+            if unflushed_memtables() == 2 {
                 break;
             }
         }
         assert!(is_flush_lost(&db));
-        let started = Instant::now();
+        let started_at = Instant::now();
         with_flush_watchdog(&db, || {
-            while unflushed() > 0 {
+            while unflushed_memtables() > 0 {
                 assert!(
-                    started.elapsed() < Duration::from_secs(60),
+                    started_at.elapsed() < Duration::from_secs(60),
                     "{} memtables are still unflushed",
-                    unflushed()
+                    unflushed_memtables()
                 );
                 thread::sleep(Duration::from_millis(1));
             }

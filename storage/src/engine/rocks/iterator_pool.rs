@@ -34,9 +34,9 @@ self_cell!(
 
 #[derive(Default)]
 struct PoolEntry {
-    pooled: Option<PooledIterator>,
+    pooled_iterator: Option<PooledIterator>,
     /// Whether the iterator was used since the last call of [`IteratorPool::release_idle`].
-    is_used: bool,
+    was_used: bool,
 }
 
 /// One iterator for each reading thread. The iterators are for reading a single key: after a seek, they
@@ -59,7 +59,7 @@ impl IteratorPool {
     }
 
     /// Calls `work` with an iterator that sees every completed write.
-    pub(super) fn with<R>(
+    pub(super) fn with_iterator<R>(
         &self,
         db: &Arc<DB>,
         work: impl FnOnce(&mut DBRawIterator<'_>) -> Result<R, StorageError>,
@@ -72,31 +72,34 @@ impl IteratorPool {
         let Some(mut entry) = self.entries.get(entry).and_then(Mutex::try_lock) else {
             return work(&mut db.raw_iterator_opt(options(self.tier)));
         };
-        entry.is_used = true;
+        entry.was_used = true;
         // Refreshing fails if the database is read-only. A new iterator is then created instead.
-        let refreshed = entry.pooled.take().and_then(|mut pooled| {
-            pooled.with_dependent_mut(|_, iterator| iterator.refresh()).is_ok().then_some(pooled)
+        let refreshed_iterator = entry.pooled_iterator.take().and_then(|mut pooled_iterator| {
+            pooled_iterator
+                .with_dependent_mut(|_, iterator| iterator.refresh())
+                .is_ok()
+                .then_some(pooled_iterator)
         });
-        let mut pooled = refreshed.unwrap_or_else(|| {
+        let mut pooled_iterator = refreshed_iterator.unwrap_or_else(|| {
             PooledIterator::new(Arc::clone(db), |db| db.raw_iterator_opt(options(self.tier)))
         });
-        let result = pooled.with_dependent_mut(|_, iterator| work(iterator));
-        entry.pooled = result.is_ok().then_some(pooled);
+        let result = pooled_iterator.with_dependent_mut(|_, iterator| work(iterator));
+        entry.pooled_iterator = result.is_ok().then_some(pooled_iterator);
         result
     }
 
     /// Drops all iterators. No read may be in progress.
     pub(super) fn close(&self) {
         for entry in &self.entries {
-            entry.lock().pooled = None;
+            entry.lock().pooled_iterator = None;
         }
     }
 
     /// Drops the iterators that were not used since the last call.
     pub(super) fn release_idle(&self) {
         for mut entry in self.entries.iter().filter_map(Mutex::try_lock) {
-            if !std::mem::take(&mut entry.is_used) {
-                entry.pooled = None;
+            if !std::mem::take(&mut entry.was_used) {
+                entry.pooled_iterator = None;
             }
         }
     }

@@ -21,17 +21,17 @@ static CRC32C: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 /// Checks the manifest of the database in `dir`. If the manifest cannot be read, the check passes, and
 /// RocksDB reports the error when it opens the database.
 pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
-    let name = fs::read_to_string(dir.join("CURRENT")).unwrap_or_default();
-    let manifest = fs::read(dir.join(name.trim())).unwrap_or_default();
+    let manifest_name = fs::read_to_string(dir.join("CURRENT")).unwrap_or_default();
+    let manifest = fs::read(dir.join(manifest_name.trim())).unwrap_or_default();
     // Check only the last block, because RocksDB detects a corrupt length in all earlier blocks.
-    let mut rest = manifest.chunks(BLOCK_BYTES).next_back().unwrap_or_default();
-    while let Some((&[a, b, c, d, low, high], record)) = rest.split_first_chunk() {
-        match record.get(1 + usize::from(u16::from_le_bytes([low, high]))..) {
-            Some(next) => rest = next,
+    let mut remaining = manifest.chunks(BLOCK_BYTES).next_back().unwrap_or_default();
+    while let Some((&[a, b, c, d, length_low, length_high], record)) = remaining.split_first_chunk() {
+        match record.get(1 + usize::from(u16::from_le_bytes([length_low, length_high]))..) {
+            Some(after_record) => remaining = after_record,
             None if begins_with_record(record, u32::from_le_bytes([a, b, c, d])) => {
                 return Err(StorageError::corrupt(format!(
                     "a record in {} has an invalid length",
-                    name.trim()
+                    manifest_name.trim()
                 )));
             }
             None => break,

@@ -5,7 +5,7 @@ use rocksdb::Options;
 
 /// The number of buckets is the memtable's size divided by this value, which gives about one bucket per small
 /// row.
-const BUCKET_BYTES: usize = 256;
+const MEMTABLE_BYTES_PER_BUCKET: usize = 256;
 
 /// Options for the memtable of `storage/memtable/rows.cc`, with enough buckets for a memtable of size
 /// `memtable_bytes`. The database must not allow concurrent memtable writes.
@@ -16,11 +16,11 @@ const BUCKET_BYTES: usize = 256;
     clippy::expect_used,
     reason = "the memtable is statically linked, so its option string always parses"
 )]
-pub(super) fn bucketed_memtable_options(bytes: usize) -> Options {
+pub(super) fn bucketed_memtable_options(memtable_bytes: usize) -> Options {
     // The memtable rounds the number of buckets up to a power of two.
-    let buckets = bytes / BUCKET_BYTES;
+    let bucket_count = memtable_bytes / MEMTABLE_BYTES_PER_BUCKET;
     Options::default()
-        .get_options_from_string(format!("memtable_factory={{id=GyreRows;buckets={buckets}}}"))
+        .get_options_from_string(format!("memtable_factory={{id=GyreRows;buckets={bucket_count}}}"))
         .expect("the GyreRows memtable is registered")
 }
 
@@ -52,7 +52,7 @@ mod tests {
         (dir, db)
     }
 
-    fn item(iterator: &DBRawIterator<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
+    fn current_entry(iterator: &DBRawIterator<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
         iterator.item().map(|(key, value)| (key.to_vec(), value.to_vec()))
     }
 
@@ -62,13 +62,13 @@ mod tests {
         let mut iterator = db.raw_iterator();
         let mut forward = Vec::new();
         iterator.seek_to_first();
-        while let Some(entry) = item(&iterator) {
+        while let Some(entry) = current_entry(&iterator) {
             forward.push(entry);
             iterator.next();
         }
         let mut backward = Vec::new();
         iterator.seek_to_last();
-        while let Some(entry) = item(&iterator) {
+        while let Some(entry) = current_entry(&iterator) {
             backward.push(entry);
             iterator.prev();
         }
@@ -101,7 +101,7 @@ mod tests {
         ];
         let positioned_key = (position, prop::collection::vec(0..4_u8, 0..4));
         prop_oneof![
-            9 => positioned_key.prop_map(|(position, rest)| [&position.to_be_bytes(), rest.as_slice()].concat()),
+            9 => positioned_key.prop_map(|(position, suffix)| [&position.to_be_bytes(), suffix.as_slice()].concat()),
             1 => prop::collection::vec(any::<u8>(), 0..4),
             // Key lengths around the point at which the length prefix of a memtable entry, a varint, needs a
             // second byte.
@@ -114,11 +114,11 @@ mod tests {
 
         #[test]
         fn the_memtable_behaves_like_an_ordered_map(
-            bytes in prop_oneof![Just(0), Just(16 << 10), Just(2_usize << 20)],
+            memtable_bytes in prop_oneof![Just(0), Just(16 << 10), Just(2_usize << 20)],
             writes in prop::collection::vec((any_key(), prop::option::weighted(0.9, any::<u16>())), 0..300),
             probes in prop::collection::vec(any_key(), 20),
         ) {
-            let (_dir, db) = open(bytes);
+            let (_dir, db) = open(memtable_bytes);
             let mut model = BTreeMap::new();
             for (key, value) in &writes {
                 if let Some(value) = value {
@@ -129,16 +129,16 @@ mod tests {
                     model.remove(key);
                 }
             }
-            let all: Vec<_> = model.clone().into_iter().collect();
-            prop_assert_eq!(forward_and_backward(&db), [all.clone(), all]);
-            let owned = |(key, value): (&Vec<u8>, &Vec<u8>)| (key.clone(), value.clone());
+            let expected_entries: Vec<_> = model.clone().into_iter().collect();
+            prop_assert_eq!(forward_and_backward(&db), [expected_entries.clone(), expected_entries]);
+            let to_owned_entry = |(key, value): (&Vec<u8>, &Vec<u8>)| (key.clone(), value.clone());
             let mut iterator = db.raw_iterator();
             for probe in writes.iter().map(|(key, _)| key).chain(&probes) {
                 prop_assert_eq!(db.get(probe).unwrap(), model.get(probe).cloned());
                 iterator.seek(probe);
-                prop_assert_eq!(item(&iterator), model.range(probe.clone()..).next().map(owned));
+                prop_assert_eq!(current_entry(&iterator), model.range(probe.clone()..).next().map(to_owned_entry));
                 iterator.seek_for_prev(probe);
-                prop_assert_eq!(item(&iterator), model.range(..=probe.clone()).next_back().map(owned));
+                prop_assert_eq!(current_entry(&iterator), model.range(..=probe.clone()).next_back().map(to_owned_entry));
             }
             prop_assert_eq!(db.property_int_value(properties::NUM_ENTRIES_ACTIVE_MEM_TABLE).unwrap(), Some(writes.len() as u64));
         }
@@ -159,45 +159,46 @@ mod tests {
     #[test]
     fn a_reader_sees_consistent_snapshots_during_concurrent_writes() {
         let (_dir, db) = open(1 << 20);
-        let written: [AtomicU32; WRITERS as usize] = Default::default();
+        let completed_writes: [AtomicU32; WRITERS as usize] = Default::default();
         thread::scope(|scope| {
-            for (writer, written) in (0_u32..).zip(&written) {
+            for (writer, completed_writes) in (0_u32..).zip(&completed_writes) {
                 let db = &db;
                 scope.spawn(move || {
                     for number in 0..KEYS_PER_WRITER {
                         db.put(key_of(writer, number), []).unwrap();
-                        written.store(number + 1, Ordering::Release);
+                        completed_writes.store(number + 1, Ordering::Release);
                     }
                 });
             }
-            let counts =
-                || -> Vec<u32> { written.iter().map(|count| count.load(Ordering::Acquire)).collect() };
+            let counts = || -> Vec<u32> {
+                completed_writes.iter().map(|count| count.load(Ordering::Acquire)).collect()
+            };
             loop {
-                let before = counts();
+                let counts_before = counts();
                 let [forward, backward] = forward_and_backward(&db);
                 assert!(forward.is_sorted_by(|a, b| a.0 < b.0));
                 assert!(
-                    forward.len() >= before.iter().sum::<u32>() as usize,
-                    "read {} keys, but the writers had completed {before:?} writes",
+                    forward.len() >= counts_before.iter().sum::<u32>() as usize,
+                    "read {} keys, but the writers had completed {counts_before:?} writes",
                     forward.len()
                 );
                 assert_eq!(forward, backward, "both directions of one iterator must see the same snapshot");
-                for (writer, count) in (0..).zip(&before).filter(|(_, count)| **count > 0) {
-                    let last = key_of(writer, count - 1);
-                    assert!(db.get(&last).unwrap().is_some());
-                    assert!(forward.binary_search_by(|(key, _)| key.cmp(&last)).is_ok());
+                for (writer, count) in (0..).zip(&counts_before).filter(|(_, count)| **count > 0) {
+                    let last_key = key_of(writer, count - 1);
+                    assert!(db.get(&last_key).unwrap().is_some());
+                    assert!(forward.binary_search_by(|(key, _)| key.cmp(&last_key)).is_ok());
                 }
-                if before.iter().all(|count| *count == KEYS_PER_WRITER) {
+                if counts_before.iter().all(|count| *count == KEYS_PER_WRITER) {
                     break;
                 }
             }
         });
-        let mut expected: Vec<_> = (0..WRITERS)
+        let mut expected_keys: Vec<_> = (0..WRITERS)
             .flat_map(|writer| (0..KEYS_PER_WRITER).map(move |number| key_of(writer, number)))
             .collect();
-        expected.sort();
-        expected.dedup();
-        let found: Vec<_> = forward_and_backward(&db)[0].iter().map(|(key, _)| key.clone()).collect();
-        assert!(found == expected, "found {} of {} keys", found.len(), expected.len());
+        expected_keys.sort();
+        expected_keys.dedup();
+        let found_keys: Vec<_> = forward_and_backward(&db)[0].iter().map(|(key, _)| key.clone()).collect();
+        assert!(found_keys == expected_keys, "found {} of {} keys", found_keys.len(), expected_keys.len());
     }
 }

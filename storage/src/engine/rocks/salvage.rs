@@ -22,7 +22,7 @@ use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{DB, DBRawIterator, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions, properties};
 
 use super::flush_watchdog::with_flush_watchdog;
-use super::swap::{self, SCRATCH};
+use super::swap::{self, SCRATCH_DIR};
 use super::{RocksEngine, family, int_property, path_error, storage_error};
 use crate::batch::Batch;
 use crate::encode::{PREFIX_BYTES, assemble_row, decode_row_key, decode_row_value, put_expiry_key};
@@ -34,9 +34,9 @@ use crate::scan::PREFIX_END;
 use crate::tree::PrefixRange;
 
 /// The subdirectory of the scratch directory that holds the new database.
-const COPY: &str = "copy";
+const COPY_DIR: &str = "copy";
 /// The subdirectory of the scratch directory that holds the repaired checkpoint.
-const REPAIRED: &str = "rest";
+const REPAIRED_CHECKPOINT_DIR: &str = "rest";
 /// Approximate size of the batches in which entries are copied.
 const BATCH_BYTES: usize = 256 << 10;
 /// How many times the write-ahead log is replayed into the copy before the final pass, which blocks reads and
@@ -56,15 +56,15 @@ impl RocksEngine {
     /// Implements [`Engine::salvage`].
     pub(super) fn salvage_by_copy(
         &self,
-        has_replicas: bool,
+        has_other_replicas: bool,
         finish: &mut FinishSalvage<'_>,
     ) -> Result<(), StorageError> {
-        let _exclusive = self.maintenance.lock();
+        let _maintenance_guard = self.maintenance_lock.lock();
         let source = Arc::clone(&*self.database()?);
-        let needed = int_property(&source, properties::LIVE_SST_FILES_SIZE);
-        if self.space().free < needed {
+        let needed_bytes = int_property(&source, properties::LIVE_SST_FILES_SIZE);
+        if self.disk_space().free_bytes < needed_bytes {
             return Err(StorageError::Full {
-                detail: format!("salvage needs {} MiB of free space", needed >> 20),
+                detail: format!("salvage needs {} MiB of free space", needed_bytes >> 20),
             });
         }
         // A compaction that reads a corrupt block would stop all writes.
@@ -72,7 +72,7 @@ impl RocksEngine {
         // Retain the log files until they have been replayed.
         source.disable_file_deletions().map_err(storage_error)?;
         let weak_source = Arc::downgrade(&source);
-        let result = self.copy(source, has_replicas).and_then(|(copy, gaps)| {
+        let result = self.copy(source, has_other_replicas).and_then(|(copy, gaps)| {
             let mut copy = Some(copy);
             finish(&gaps, &mut |final_batch| {
                 copy.take().map_or(Ok(()), |copy| self.install_copy(copy, final_batch))
@@ -91,22 +91,22 @@ impl RocksEngine {
     fn copy(
         &self,
         source: Arc<DB>,
-        has_replicas: bool,
+        has_other_replicas: bool,
     ) -> Result<(SalvageCopy, Vec<PrefixRange>), StorageError> {
         swap::remove_scratch(&self.dir)?;
-        let scratch = self.dir.join(SCRATCH);
+        let scratch = self.dir.join(SCRATCH_DIR);
         fs::create_dir(&scratch).map_err(|error| path_error(&scratch, &error))?;
         let replayed_sequence = source.latest_sequence_number();
-        let target = self.tuning.open(&scratch.join(COPY), true)?;
+        let target = self.tuning.open(&scratch.join(COPY_DIR), true)?;
         let mut copy = SalvageCopy { source, target, replayed_sequence, options: WriteOptions::default() };
         copy.copy_family(Family::Meta)?;
         copy.copy_family(Family::Hints)?;
         copy.copy_family(Family::Transactions)?;
         let gaps = copy.copy_rows(&copy.source, PrefixRange::ALL)?;
-        if has_replicas {
+        if has_other_replicas {
             copy.remove_partial_keys(&gaps)?;
         } else if !gaps.is_empty() {
-            let checkpoint = open_repaired_checkpoint(&copy.source, &scratch.join(REPAIRED))?;
+            let checkpoint = open_repaired_checkpoint(&copy.source, &scratch.join(REPAIRED_CHECKPOINT_DIR))?;
             gaps.iter().try_for_each(|gap| copy.copy_rows(&checkpoint, *gap).map(drop))?;
         }
         copy.flush()?;
@@ -116,21 +116,21 @@ impl RocksEngine {
 
     /// Writes `final_batch` to `copy`, and replaces the database with the copy. Blocks reads and writes.
     fn install_copy(&self, mut copy: SalvageCopy, final_batch: &mut Batch) -> Result<(), StorageError> {
-        let mut open = self.open.write();
+        let mut locked_db = self.open.write();
         copy.replay_log()?;
         copy.target
-            .write_opt(WriteBatch::from_data(final_batch.encoded()), &self.synced_write)
+            .write_opt(WriteBatch::from_data(final_batch.encoded()), &self.synced_write_options)
             .map_err(storage_error)?;
         drop(copy);
-        self.close(&mut open);
-        let swapped = swap::begin(&self.dir, &self.dir.join(SCRATCH).join(COPY));
+        self.close(&mut locked_db);
+        let swap_result = swap::begin(&self.dir, &self.dir.join(SCRATCH_DIR).join(COPY_DIR));
         swap::complete_pending(&self.dir)?;
-        if swapped.is_ok() {
+        if swap_result.is_ok() {
             let mut corruption = self.corruption_stats.lock();
             (corruption.needs_salvage, corruption.salvages) = (false, corruption.salvages + 1);
         }
-        self.reopen(&mut open)?;
-        swapped
+        self.reopen(&mut locked_db)?;
+        swap_result
     }
 }
 
@@ -142,11 +142,11 @@ impl SalvageCopy {
         entries.seek_to_first();
         while let Some((key, value)) = entries.item() {
             batch.put(column_family, key, value);
-            self.write(&mut batch, BATCH_BYTES)?;
+            self.write_if_large_enough(&mut batch, BATCH_BYTES)?;
             entries.next();
         }
         entries.status().map_err(storage_error)?;
-        self.write(&mut batch, 0)
+        self.write_if_large_enough(&mut batch, 0)
     }
 
     /// Copies the readable rows in `range` from the database `source`, with their expiry index entries.
@@ -155,12 +155,12 @@ impl SalvageCopy {
         let mut batch = Batch::default();
         let gaps = for_each_readable_row(source, range, |key, value| {
             batch.put(Family::Rows, key, value);
-            if let Some(entry) = expiry_entry(key, value) {
+            if let Some(entry) = expiry_index_key(key, value) {
                 batch.put(Family::Expiry, &entry, &[]);
             }
-            self.write(&mut batch, BATCH_BYTES)
+            self.write_if_large_enough(&mut batch, BATCH_BYTES)
         })?;
-        self.write(&mut batch, 0)?;
+        self.write_if_large_enough(&mut batch, 0)?;
         Ok(gaps)
     }
 
@@ -170,7 +170,9 @@ impl SalvageCopy {
     /// would never repair the string.
     fn remove_partial_keys(&self, gaps: &[PrefixRange]) -> Result<(), StorageError> {
         let mut batch = WriteBatch::default();
-        gaps.iter().for_each(|gap| batch.delete_range(start_of(gap.from), start_of(gap.from + 1)));
+        gaps.iter().for_each(|gap| {
+            batch.delete_range(first_key_of_prefix(gap.from), first_key_of_prefix(gap.from + 1));
+        });
         self.target.write_opt(batch, &self.options).map_err(storage_error)
     }
 
@@ -187,16 +189,16 @@ impl SalvageCopy {
     fn replay_log(&mut self) -> Result<(), StorageError> {
         let end = self.source.latest_sequence_number();
         while self.replayed_sequence < end {
-            let before = self.replayed_sequence;
-            for update in self.source.get_updates_since(before).map_err(storage_error)? {
-                let (first, batch) = update.map_err(storage_error)?;
-                self.replayed_sequence = first + batch.len() as u64 - 1;
+            let sequence_before = self.replayed_sequence;
+            for update in self.source.get_updates_since(sequence_before).map_err(storage_error)? {
+                let (first_sequence, batch) = update.map_err(storage_error)?;
+                self.replayed_sequence = first_sequence + batch.len() as u64 - 1;
                 self.target.write_opt(batch, &self.options).map_err(storage_error)?;
                 if self.replayed_sequence >= end {
                     break;
                 }
             }
-            if self.replayed_sequence == before {
+            if self.replayed_sequence == sequence_before {
                 return Err(StorageError::corrupt("the write-ahead log ends before the latest write"));
             }
         }
@@ -204,7 +206,7 @@ impl SalvageCopy {
     }
 
     /// Writes `batch` to the copy and clears it, if it has at least `bytes_min` bytes.
-    fn write(&self, batch: &mut Batch, bytes_min: usize) -> Result<(), StorageError> {
+    fn write_if_large_enough(&self, batch: &mut Batch, bytes_min: usize) -> Result<(), StorageError> {
         if batch.is_empty() || batch.bytes() < bytes_min {
             return Ok(());
         }
@@ -226,9 +228,9 @@ fn open_repaired_checkpoint(db: &DB, dir: &Path) -> Result<DB, StorageError> {
 }
 
 /// The row's key in the expiry index, or `None` if the row needs no entry in that index.
-fn expiry_entry(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+fn expiry_index_key(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let (decoded_key, value) = (decode_row_key(row_key).ok()?, decode_row_value(value).ok()?);
-    let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
+    let key = KeyRef::at_position(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
     let row = assemble_row(key, &decoded_key, &value);
     let mut entry = Vec::new();
     put_expiry_key(&mut entry, row.due_at()?, &row);
@@ -272,13 +274,13 @@ fn end_of_gap(db: &DB, start: u64) -> Result<u64, StorageError> {
         width *= 2;
     }
     // The gap ends between the last two prefixes that were tried. Find its end by binary search.
-    let (mut unreadable, mut end) = (start + width / 2, (start + width).min(PREFIX_END));
-    while end - unreadable > 1 {
-        let middle = unreadable.midpoint(end);
+    let (mut unreadable_prefix, mut end) = (start + width / 2, (start + width).min(PREFIX_END));
+    while end - unreadable_prefix > 1 {
+        let middle = unreadable_prefix.midpoint(end);
         if is_readable(middle)? {
             end = middle;
         } else {
-            unreadable = middle;
+            unreadable_prefix = middle;
         }
     }
     Ok(end)
@@ -292,7 +294,7 @@ fn rows_from(db: &DB, prefix: u64) -> DBRawIterator<'_> {
     options.set_total_order_seek(true);
     options.fill_cache(false);
     let mut rows = db.raw_iterator_opt(options);
-    rows.seek(start_of(prefix));
+    rows.seek(first_key_of_prefix(prefix));
     rows
 }
 
@@ -311,7 +313,7 @@ fn prefix_of(row_key: &[u8]) -> u64 {
 
 /// The engine key at which `prefix` begins: rows with `prefix` or a greater one sort at or after this key,
 /// and all other rows sort before it.
-fn start_of(prefix: u64) -> Vec<u8> {
+fn first_key_of_prefix(prefix: u64) -> Vec<u8> {
     // `PREFIX_END` does not fit in four bytes. It maps to 16 bytes of `0xff`, which sort after every row key.
     u32::try_from(prefix).map_or_else(|_| vec![u8::MAX; 16], |prefix| prefix.to_be_bytes().to_vec())
 }

@@ -20,7 +20,7 @@ use crate::superseded::SupersededFilter;
 /// checks the filters of several files, and a false positive in any of them causes a useless disk read. In a
 /// measurement with only 10 bits per key, one in fifteen `INCR` commands on a nonexistent key caused such a
 /// disk read.
-const BLOOM_BITS: f64 = 15.0;
+const BLOOM_BITS_PER_KEY: f64 = 15.0;
 /// Memtable size for rarely written column families.
 const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
 /// The write buffer for rows ([`StoreOptions::memtable_bytes`]) is split into at most this many small
@@ -32,12 +32,12 @@ const MEMTABLES_PER_FLUSH_MAX: usize = 32;
 const ROW_MEMTABLE_BYTES_MIN: usize = 1 << 20;
 /// Maximum number of pending memtable flushes, each of about [`StoreOptions::memtable_bytes`]. RocksDB blocks
 /// writes when that much row data is waiting to be flushed.
-pub(super) const FLUSHES_WAITING_MAX: usize = 3;
+pub(super) const PENDING_FLUSHES_MAX: usize = 3;
 /// The numbers of level-0 files that trigger a compaction, a write slowdown, and a write stop. Allowing more
 /// files means fewer compactions. That saves work, because each compaction also rewrites data of the next
 /// level: about as much as the level-0 files hold, or the whole data set if that is smaller. But more files
 /// slow down reads, which check one Bloom filter per file.
-const LEVEL0_FILES: [i32; 3] = [8, 24, 48];
+const LEVEL0_FILE_LIMITS: [i32; 3] = [8, 24, 48];
 /// The fraction of a memtable used for its Bloom filter: about 20 bits per 100-byte row.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 /// An expiry index file is compacted if `DELETIONS_WINDOW` consecutive entries include `DELETIONS_TRIGGER`
@@ -60,7 +60,7 @@ const LOG_FILES_MAX: usize = 4;
 
 /// Options for the database and its column families.
 pub(super) struct Tuning {
-    pub(super) database: Options,
+    pub(super) database_options: Options,
     pub(super) memtable_bytes: usize,
     memtable: Memtable,
     cache: Cache,
@@ -71,7 +71,7 @@ impl Tuning {
     pub(super) fn new(options: &StoreOptions, flush_versions: FlushVersions) -> Tuning {
         let memtable_bytes = options.memtable_bytes;
         Tuning {
-            database: database(options),
+            database_options: database_options(options),
             memtable_bytes,
             memtable: options.memtable,
             cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0),
@@ -80,27 +80,28 @@ impl Tuning {
     }
 
     /// Options for the column family `name`.
-    pub(super) fn family(&self, name: &str) -> Options {
+    pub(super) fn family_options(&self, name: &str) -> Options {
         match name {
-            _ if name == Family::Rows.name() => self.rows(),
-            _ if name == Family::Expiry.name() => self.expiry(),
-            _ => self.rarely_written(),
+            _ if name == Family::Rows.name() => self.row_family_options(),
+            _ if name == Family::Expiry.name() => self.expiry_family_options(),
+            _ => self.rarely_written_family_options(),
         }
     }
 
-    fn rows(&self) -> Options {
+    fn row_family_options(&self) -> Options {
         let memtables_per_flush =
             (self.memtable_bytes / ROW_MEMTABLE_BYTES_MIN).clamp(1, MEMTABLES_PER_FLUSH_MAX);
         let bytes_per_memtable = self.memtable_bytes / memtables_per_flush;
-        let mut options = self.common(match self.memtable {
+        let mut options = self.with_common_settings(match self.memtable {
             Memtable::Buckets => bucketed_memtable_options(bytes_per_memtable),
             Memtable::SkipList => Options::default(),
         });
         options.set_write_buffer_size(bytes_per_memtable);
         options.set_min_write_buffer_number_to_merge(saturating_i32(memtables_per_flush));
-        options.set_max_write_buffer_number(saturating_i32(memtables_per_flush * FLUSHES_WAITING_MAX));
-        options
-            .set_max_bytes_for_level_base(self.memtable_bytes as u64 * LEVEL0_FILES[0].unsigned_abs() as u64);
+        options.set_max_write_buffer_number(saturating_i32(memtables_per_flush * PENDING_FLUSHES_MAX));
+        options.set_max_bytes_for_level_base(
+            self.memtable_bytes as u64 * LEVEL0_FILE_LIMITS[0].unsigned_abs() as u64,
+        );
         options.set_target_file_size_base(self.memtable_bytes as u64);
         // A row key begins with its position prefix (the slot and 18 bits of the Redis key's hash), which has
         // a fixed length and is rarely the same for two Redis keys. So a Bloom filter on that prefix works
@@ -117,57 +118,57 @@ impl Tuning {
     /// The expiry index is a queue: entries are deleted at the front as fast as they are added at the back.
     /// Every pass of the expiry sweeper must skip the deleted entries until they are compacted, so files with
     /// a high proportion of deletions are compacted early.
-    fn expiry(&self) -> Options {
-        let mut options = self.rarely_written();
+    fn expiry_family_options(&self) -> Options {
+        let mut options = self.rarely_written_family_options();
         options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_TRIGGER, 0.0);
         options
     }
 
-    fn rarely_written(&self) -> Options {
-        let mut options = self.common(Options::default());
+    fn rarely_written_family_options(&self) -> Options {
+        let mut options = self.with_common_settings(Options::default());
         options.set_write_buffer_size(SMALL_MEMTABLE_BYTES);
         options
     }
 
     /// Adds the settings shared by all column families to `options`.
-    fn common(&self, mut options: Options) -> Options {
-        let mut table = BlockBasedOptions::default();
-        table.set_block_cache(&self.cache);
-        table.set_block_size(BLOCK_BYTES);
-        table.set_bloom_filter(BLOOM_BITS, false);
-        table.set_whole_key_filtering(false);
-        table.set_cache_index_and_filter_blocks(true);
-        table.set_cache_index_and_filter_blocks_with_high_priority(true);
-        table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        table.set_format_version(6);
-        options.set_block_based_table_factory(&table);
-        options.set_level_zero_file_num_compaction_trigger(LEVEL0_FILES[0]);
-        options.set_level_zero_slowdown_writes_trigger(LEVEL0_FILES[1]);
-        options.set_level_zero_stop_writes_trigger(LEVEL0_FILES[2]);
+    fn with_common_settings(&self, mut options: Options) -> Options {
+        let mut table_options = BlockBasedOptions::default();
+        table_options.set_block_cache(&self.cache);
+        table_options.set_block_size(BLOCK_BYTES);
+        table_options.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
+        table_options.set_whole_key_filtering(false);
+        table_options.set_cache_index_and_filter_blocks(true);
+        table_options.set_cache_index_and_filter_blocks_with_high_priority(true);
+        table_options.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        table_options.set_format_version(6);
+        options.set_block_based_table_factory(&table_options);
+        options.set_level_zero_file_num_compaction_trigger(LEVEL0_FILE_LIMITS[0]);
+        options.set_level_zero_slowdown_writes_trigger(LEVEL0_FILE_LIMITS[1]);
+        options.set_level_zero_stop_writes_trigger(LEVEL0_FILE_LIMITS[2]);
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_compression_per_level(&COMPRESSION);
         options
     }
 }
 
-fn database(options: &StoreOptions) -> Options {
-    let mut database = Options::default();
-    database.create_if_missing(true);
-    database.create_missing_column_families(true);
-    database.set_max_background_jobs(saturating_i32(options.background_jobs.max(2)));
-    database.set_max_open_files(saturating_i32(options.open_sst_files_max));
+fn database_options(options: &StoreOptions) -> Options {
+    let mut database_options = Options::default();
+    database_options.create_if_missing(true);
+    database_options.create_missing_column_families(true);
+    database_options.set_max_background_jobs(saturating_i32(options.background_jobs.max(2)));
+    database_options.set_max_open_files(saturating_i32(options.open_sst_files_max));
     // Gyre's own memtable (`Memtable::Buckets`) supports only one writer at a time.
-    database.set_allow_concurrent_memtable_write(options.memtable == Memtable::SkipList);
+    database_options.set_allow_concurrent_memtable_write(options.memtable == Memtable::SkipList);
     // A crash or power failure can leave a partly written record only at the end of the write-ahead log. Any
     // other invalid record is corruption.
-    database.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    database_options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     // A write-ahead log file is deleted only once every column family has flushed the writes in it. This
     // limit forces a flush, so that a rarely written family does not keep old log files forever.
-    database.set_max_total_wal_size(options.memtable_bytes as u64 * 6);
-    database.set_bytes_per_sync(SYNC_STEP_BYTES);
-    database.set_max_log_file_size(LOG_BYTES_MAX);
-    database.set_keep_log_file_num(LOG_FILES_MAX);
-    database
+    database_options.set_max_total_wal_size(options.memtable_bytes as u64 * 6);
+    database_options.set_bytes_per_sync(SYNC_STEP_BYTES);
+    database_options.set_max_log_file_size(LOG_BYTES_MAX);
+    database_options.set_keep_log_file_num(LOG_FILES_MAX);
+    database_options
 }
 
 fn saturating_i32(number: usize) -> i32 {

@@ -50,19 +50,19 @@ fn key_count(store: &Store) -> u64 {
 fn cached_keys_are_counted_without_reading_a_row() {
     let disk = MemoryDisk::new();
     let store = open(&disk, 8 << 20);
-    let reads = disk.rows_read();
+    let rows_read_before = disk.rows_read();
     // Commit one key at a time. The row cache hashes keys into groups, and if several keys of a batch fall
     // into the same group, only one of those keys is cached.
-    let one = |key| key..key + 1;
-    (0..3_000).for_each(|key| set(&store, one(key), 1));
-    (0..2_000).for_each(|key| set(&store, one(key), 2));
+    let single_key = |key| key..key + 1;
+    (0..3_000).for_each(|key| set(&store, single_key(key), 1));
+    (0..2_000).for_each(|key| set(&store, single_key(key), 2));
     let counter = Body::Counter { base: Version::ZERO, sum: 1 };
-    (3_000..3_500).for_each(|key| commit(&store, one(key), 2, Cell::Counter { actor: 7 }, counter));
-    (0..1_000).for_each(|key| delete(&store, one(key), 3));
+    (3_000..3_500).for_each(|key| commit(&store, single_key(key), 2, Cell::Counter { actor: 7 }, counter));
+    (0..1_000).for_each(|key| delete(&store, single_key(key), 3));
     assert_eq!(key_count(&store), 2_500);
-    (1_000..3_500).for_each(|key| delete(&store, one(key), 4));
+    (1_000..3_500).for_each(|key| delete(&store, single_key(key), 4));
     assert_eq!(key_count(&store), 0);
-    assert_eq!(disk.rows_read(), reads);
+    assert_eq!(disk.rows_read(), rows_read_before);
 }
 
 /// A regression test for a bug that the simulation found (seed 1365, three nodes).
@@ -71,9 +71,9 @@ fn a_slot_counted_while_the_clock_was_ahead_is_recounted_after_the_clock_is_corr
     let disk = MemoryDisk::new();
     set(&open(&disk, 8 << 20), 0..1, 1);
     let store = open(&disk, 8 << 20);
-    let ahead = UnixMillis(NOW.0 + 3_600_000);
-    assert_eq!(store.count_keys(&SlotSet::all(), ahead).unwrap()[0].keys, 1);
-    assert!(!store.recount_step(ahead, usize::MAX).unwrap());
+    let future_time = UnixMillis(NOW.0 + 3_600_000);
+    assert_eq!(store.count_keys(&SlotSet::all(), future_time).unwrap()[0].keys, 1);
+    assert!(!store.recount_step(future_time, usize::MAX).unwrap());
     let (mut batch, expiry) = (store.batch(), Some(UnixMillis(NOW.0 + 1_000)));
     let key = KeyRef::new(0, b"expiring");
     batch.push(&Row { key, cell: Cell::Register, version: version(2), expiry, body: Body::Value(b"v") });
@@ -86,13 +86,13 @@ fn a_slot_counted_while_the_clock_was_ahead_is_recounted_after_the_clock_is_corr
 #[test]
 fn a_counter_key_is_left_out_of_the_key_count_until_its_base_register_arrives() {
     let store = open(&MemoryDisk::new(), 8 << 20);
-    let add = |base, hlc| {
+    let increment_and_count_keys = |base, hlc| {
         let counter = Body::Counter { base: version(base), sum: 1 };
         commit(&store, 0..1, hlc, Cell::Counter { actor: 7 }, counter);
         key_count(&store)
     };
     delete(&store, 0..1, 1);
-    assert_eq!((add(1, 2), add(3, 4)), (1, 0));
+    assert_eq!((increment_and_count_keys(1, 2), increment_and_count_keys(3, 4)), (1, 0));
     delete(&store, 0..1, 3);
     assert_eq!(key_count(&store), 1);
 }
@@ -104,10 +104,10 @@ fn a_flush_resets_the_key_count_without_a_scan() {
     // Without a cache, every count is inexact.
     set(&store, 0..3_000, 1);
     set(&store, 0..3_000, 2);
-    let reads = disk.rows_read();
+    let rows_read_before = disk.rows_read();
     store.set_flush_versions(&[version(3)]).unwrap();
     assert_eq!(key_count(&store), 0);
-    assert_eq!(disk.rows_read(), reads);
+    assert_eq!(disk.rows_read(), rows_read_before);
     set(&store, 0..3, 4);
     assert_eq!(key_count(&store), 3);
 }
@@ -200,12 +200,12 @@ fn the_key_filter_stays_incomplete_if_there_are_too_many_keys() {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     /// Writes a row of the given `kind`: 0 is a tombstone, 1 is a counter row, 2 is a value, and anything
-    /// higher is a value that expires after `ttl_ms` milliseconds.
+    /// higher is a value that expires after `ttl_sum_ms` milliseconds.
     Write {
         db: u8,
         key: u8,
         kind: u8,
-        expiry: u64,
+        ttl_ms: u64,
     },
     Sweep,
     DeleteFallbackRows {
@@ -214,12 +214,12 @@ enum Event {
     /// Flushes `db` at the version that was current `events_ago` events earlier.
     Flush {
         db: u8,
-        ago: u64,
+        events_ago: u64,
     },
     /// Runs tombstone GC: removes the keys that the previous `Purge` hid, then hides the keys that were dead
     /// (deleted or expired) `events_ago` events earlier.
     Purge {
-        ago: u64,
+        events_ago: u64,
     },
     Recount,
     Reopen,
@@ -233,11 +233,11 @@ enum Event {
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         12 => (0..2u8, 0..6u8, 0..5u8, 1..400u64)
-            .prop_map(|(db, key, kind, expiry)| Event::Write { db, key, kind, expiry }),
+            .prop_map(|(db, key, kind, ttl_ms)| Event::Write { db, key, kind, ttl_ms }),
         2 => Just(Event::Sweep),
         1 => (0..6u8).prop_map(|key| Event::DeleteFallbackRows { key }),
-        1 => (0..2u8, 0..6u64).prop_map(|(db, ago)| Event::Flush { db, ago }),
-        1 => (0..6u64).prop_map(|ago| Event::Purge { ago }),
+        1 => (0..2u8, 0..6u64).prop_map(|(db, events_ago)| Event::Flush { db, events_ago }),
+        1 => (0..6u64).prop_map(|events_ago| Event::Purge { events_ago }),
         1 => Just(Event::Recount),
         1 => Just(Event::Reopen),
         3 => (1..200u64).prop_map(|ms| Event::Wait { ms }),
@@ -258,23 +258,23 @@ impl World {
     fn apply(&mut self, event: Event) {
         self.hlc += 1;
         match event {
-            Event::Write { db, key, kind, expiry } => self.write(db, &[key], kind, expiry),
+            Event::Write { db, key, kind, ttl_ms } => self.write(db, &[key], kind, ttl_ms),
             Event::Sweep => drop(self.store.sweep(SweepPass::default(), self.now, 100).unwrap()),
             Event::DeleteFallbackRows { key } => {
                 let name = [key];
                 let record = self.store.read(KeyRef::new(0, &name)).unwrap();
                 self.store.delete_fallback_rows(KeyRef::new(0, &name), &record).unwrap();
             }
-            Event::Flush { db, ago } => {
+            Event::Flush { db, events_ago } => {
                 let mut flush_versions = vec![Version::ZERO; 2];
-                flush_versions[usize::from(db)] = version(self.hlc.saturating_sub(ago));
+                flush_versions[usize::from(db)] = version(self.hlc.saturating_sub(events_ago));
                 self.store.set_flush_versions(&flush_versions).unwrap();
             }
-            Event::Purge { ago } => self.purge(Hlc(self.hlc.saturating_sub(ago))),
+            Event::Purge { events_ago } => self.purge(Hlc(self.hlc.saturating_sub(events_ago))),
             Event::Recount => drop(self.store.recount_step(self.now, 2).unwrap()),
             Event::Reopen => self.store = open(&self.disk, self.row_cache_bytes),
             Event::Wait { ms } => self.now = UnixMillis(self.now.0 + ms),
-            Event::Count => self.check(),
+            Event::Count => self.check_key_counts(),
         }
     }
 
@@ -291,11 +291,11 @@ impl World {
     fn write(&self, db: u8, name: &[u8], kind: u8, expiry: u64) {
         let key = KeyRef::new(db, name);
         let record = self.store.read(key).unwrap();
-        let at = (kind > 2).then_some(UnixMillis(self.now.0 + expiry));
+        let expires_at = (kind > 2).then_some(UnixMillis(self.now.0 + expiry));
         let (cell, expiry, body) = match kind {
             0 => (Cell::Register, None, Body::Tombstone),
             1 => (Cell::Counter { actor: 3 }, None, Body::Counter { base: record.base(), sum: 1 }),
-            _ => (Cell::Register, at, Body::Value(b"7")),
+            _ => (Cell::Register, expires_at, Body::Value(b"7")),
         };
         let mut batch: Batch = self.store.batch();
         batch.push(&Row { key, cell, version: version(self.hlc), expiry, body });
@@ -303,16 +303,23 @@ impl World {
     }
 
     /// Checks that exactly the keys visible to readers are counted.
-    fn check(&self) {
+    fn check_key_counts(&self) {
         let counts = self.store.count_keys(&SlotSet::all(), self.now).unwrap();
         for db in 0..2u8 {
             let names: Vec<[u8; 1]> = (0..6).map(|key| [key]).collect();
             let records: Vec<_> =
                 names.iter().map(|name| self.store.read(KeyRef::new(db, name)).unwrap()).collect();
-            let live = records.iter().filter(|record| record.view(self.now).is_some()).count() as u64;
-            let ttls =
-                records.iter().filter_map(|record| record.expiry(self.now)).map(|at| at.0 - self.now.0);
-            let expected = KeyCount { keys: live, expiring: ttls.clone().count() as u64, ttl_ms: ttls.sum() };
+            let live_key_count =
+                records.iter().filter(|record| record.view(self.now).is_some()).count() as u64;
+            let ttls = records
+                .iter()
+                .filter_map(|record| record.expiry(self.now))
+                .map(|expires_at| expires_at.0 - self.now.0);
+            let expected = KeyCount {
+                keys: live_key_count,
+                expiring: ttls.clone().count() as u64,
+                ttl_sum_ms: ttls.sum(),
+            };
             assert_eq!(counts.get(usize::from(db)).copied().unwrap_or_default(), expected, "database {db}");
         }
     }
@@ -332,6 +339,6 @@ proptest! {
         for event in events {
             world.apply(event);
         }
-        world.check();
+        world.check_key_counts();
     }
 }

@@ -29,13 +29,13 @@ fn open(disk: &MemoryDisk) -> Store {
     Store::open_memory(disk, &StoreOptions::new("")).unwrap()
 }
 
-fn slot() -> Slot {
+fn first_key_slot() -> Slot {
     KeyRef::new(0, KEYS[0]).slot()
 }
 
 /// Checks that the tree's digest, after rehashing the dirty segments, equals the digest computed from all
 /// rows.
-fn check(store: &Store, steps: &[Step]) {
+fn check_digests(store: &Store, steps: &[Step]) {
     for key in [KEYS[0], KEYS[2]] {
         let range = PrefixRange::of_slot(KeyRef::new(0, key).slot());
         let digest = store.range_digests(&[range]).unwrap()[0];
@@ -85,7 +85,7 @@ impl<'a> World<'a> {
         match step {
             Step::Begin(commit) => {
                 let (batch, pending_marks) = &mut self.commits[commit];
-                *pending_marks = Some(self.store.tree.begin(batch));
+                *pending_marks = Some(self.store.tree.begin_commit(batch));
             }
             Step::Write(commit) => {
                 self.store.engine.write(self.commits[commit].0.encoded(), false).unwrap();
@@ -115,17 +115,17 @@ fn interleavings(threads: &[&[Step]]) -> Vec<Vec<Step>> {
     if threads.iter().all(|thread| thread.is_empty()) {
         return vec![Vec::new()];
     }
-    let mut found = Vec::new();
-    for at in 0..threads.len() {
-        let Some((first, rest)) = threads[at].split_first() else { continue };
+    let mut orders = Vec::new();
+    for thread_index in 0..threads.len() {
+        let Some((first, later_steps)) = threads[thread_index].split_first() else { continue };
         let mut remaining = threads.to_vec();
-        remaining[at] = rest;
+        remaining[thread_index] = later_steps;
         for mut order in interleavings(&remaining) {
             order.insert(0, *first);
-            found.push(order);
+            orders.push(order);
         }
     }
-    found
+    orders
 }
 
 /// A disk on which the first of the two segments of [`KEYS`] is clean, and the second is dirty.
@@ -148,7 +148,7 @@ fn initial_disk() -> MemoryDisk {
 /// Runs `steps` on a new disk, and checks the Merkle trees. If `surviving_batches` is given, a power failure
 /// is simulated before the check, and only that many unsynced batches survive it. Returns the number of
 /// unsynced batches after the steps, or `None` if this interleaving would block.
-fn run(steps: &[Step], surviving: Option<usize>) -> Option<usize> {
+fn run(steps: &[Step], surviving_batches: Option<usize>) -> Option<usize> {
     let disk = initial_disk();
     let store = open(&disk);
     let mut world = World::new(&store);
@@ -157,17 +157,17 @@ fn run(steps: &[Step], surviving: Option<usize>) -> Option<usize> {
             return None;
         }
     }
-    let batches = disk.unsynced_batches();
-    match surviving {
-        Some(surviving) => {
+    let unsynced_batches = disk.unsynced_batches();
+    match surviving_batches {
+        Some(surviving_batches) => {
             drop(world);
             drop(store);
-            disk.crash(surviving);
-            check(&open(&disk), steps);
+            disk.crash(surviving_batches);
+            check_digests(&open(&disk), steps);
         }
-        None => check(&store, steps),
+        None => check_digests(&store, steps),
     }
-    Some(batches)
+    Some(unsynced_batches)
 }
 
 #[test]
@@ -192,11 +192,11 @@ fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
             if !is_write || !prefixes_seen.insert(format!("{:?}", &order[..end])) {
                 continue;
             }
-            let batches = run(&order[..end], Some(usize::MAX)).unwrap();
-            for surviving in 0..batches {
-                run(&order[..end], Some(surviving)).unwrap();
+            let unsynced_batches = run(&order[..end], Some(usize::MAX)).unwrap();
+            for surviving_batches in 0..unsynced_batches {
+                run(&order[..end], Some(surviving_batches)).unwrap();
             }
-            crashes += batches + 1;
+            crashes += unsynced_batches + 1;
         }
     }
     assert!(orders_run > 500 && crashes > 1_500, "{orders_run} orders, {crashes} crashes");
@@ -207,24 +207,24 @@ fn ending_a_generation_waits_for_its_commits_to_finish() {
     let store = Store::in_memory();
     let mut batch = store.batch();
     batch.push(&row(KEYS[0], 1));
-    let pending_marks = store.tree.begin(&mut batch);
+    let pending_marks = store.tree.begin_commit(&mut batch);
     let has_generation_ended = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            store.tree.marks.take(&[]);
+            store.tree.marks.advance_generation(&[]);
             has_generation_ended.store(true, Ordering::SeqCst);
         });
         std::thread::sleep(std::time::Duration::from_millis(100));
         assert!(!has_generation_ended.load(Ordering::SeqCst));
         // `advance_generation` does not wait for a commit of the next generation.
-        let later = store.tree.begin(&mut store.batch());
+        let next_generation_commit = store.tree.begin_commit(&mut store.batch());
         pending_marks.confirm_written();
         while !has_generation_ended.load(Ordering::SeqCst) {
             std::thread::yield_now();
         }
-        later.confirm_written();
+        next_generation_commit.confirm_written();
     });
-    assert_eq!(store.tree.marks.count(), 1, "the commit's dirty mark is carried over");
+    assert_eq!(store.tree.marks.dirty_segment_count(), 1, "the commit's dirty mark is carried over");
 }
 
 #[test]
@@ -236,43 +236,43 @@ fn digests_are_discarded_if_a_flush_version_advances_during_hashing() {
         store.commit(&mut batch).unwrap();
     }
     let segments = store.dirty_segments(&[PrefixRange::ALL]);
-    let ended_generation = store.tree.marks.take(&segments);
+    let ended_generation = store.tree.marks.advance_generation(&segments);
     let mut hashed = store.hash_segments(&segments).unwrap();
     store.delete_marks(&segments, ended_generation, &mut hashed.batch).unwrap();
     store.set_flush_versions(&[Version { hlc: Hlc(7), node: 1 }]).unwrap();
     assert!(!store.store_digests(&segments, hashed).unwrap());
-    store.tree.marks.set(segments);
-    check(&store, &[]);
+    store.tree.marks.set_dirty(segments);
+    check_digests(&store, &[]);
     assert_eq!(store.range_digests(&[PrefixRange::ALL]).unwrap(), [RangeDigest::default()]);
 }
 
 #[test]
 fn corrupt_tree_entries_are_rebuilt() {
-    let many: Vec<Vec<u8>> = (0..500).map(|number| format!("{{slot}}{number}").into_bytes()).collect();
-    let range = PrefixRange::of_slot(slot());
-    let half = PrefixRange { end: (range.from + range.end) / 2 + 1, ..range };
+    let keys: Vec<Vec<u8>> = (0..500).map(|number| format!("{{slot}}{number}").into_bytes()).collect();
+    let range = PrefixRange::of_slot(first_key_slot());
+    let half_range = PrefixRange { end: (range.from + range.end) / 2 + 1, ..range };
     let corruptions: [fn(&mut Batch); 4] = [
-        |batch| batch.put(Family::Tree, &root_key(slot()), b"\xff"),
-        |batch| batch.put(Family::Tree, &leaves_key(slot()), b"\x01"),
-        |batch| batch.delete(Family::Tree, &leaves_key(slot())),
+        |batch| batch.put(Family::Tree, &root_key(first_key_slot()), b"\xff"),
+        |batch| batch.put(Family::Tree, &leaves_key(first_key_slot()), b"\x01"),
+        |batch| batch.delete(Family::Tree, &leaves_key(first_key_slot())),
         |batch| batch.put_meta("storage.tree", b"\xffwhat is this"),
     ];
     for corrupt in corruptions {
         let disk = MemoryDisk::new();
         let store = open(&disk);
         let mut batch = store.batch();
-        for (number, key) in many.iter().enumerate() {
+        for (number, key) in keys.iter().enumerate() {
             batch.push(&Row { key: KeyRef::new(0, key), ..row(KEYS[0], number as u64 + 1) });
         }
         store.commit(&mut batch).unwrap();
-        let expected = store.range_digests(&[range, half]).unwrap();
+        let expected = store.range_digests(&[range, half_range]).unwrap();
         assert!(expected[0].keys > expected[1].keys && expected[1].keys > 0);
         corrupt(&mut batch);
         store.engine.write(batch.encoded(), true).unwrap();
         drop(store);
         for _ in 0..2 {
             let store = open(&disk);
-            assert_eq!(store.range_digests(&[half, range]).unwrap(), [expected[1], expected[0]]);
+            assert_eq!(store.range_digests(&[half_range, range]).unwrap(), [expected[1], expected[0]]);
             disk.crash(usize::MAX);
         }
         let store = open(&disk);

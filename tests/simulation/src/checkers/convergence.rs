@@ -13,9 +13,9 @@ use crate::node::Node;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConvergenceCounts {
     /// The number of keys whose replicas all agree in every cell.
-    pub equal: usize,
+    pub converged: usize,
     /// The number of keys whose replicas differ.
-    pub different: usize,
+    pub diverged: usize,
 }
 
 impl Checkers {
@@ -23,31 +23,31 @@ impl Checkers {
     /// `read_time` is the wall-clock time of that read.
     pub(crate) fn check_final_state(
         &self,
-        key: usize,
+        key_index: usize,
         record: &Record,
-        wall: UnixMillis,
+        read_time: UnixMillis,
         env: &Env,
     ) -> Verdict {
-        let checker = self.key(key);
+        let checker = self.key(key_index);
         if checker.kind == KeyKind::Siblings {
-            checker.siblings.check_final_state(record, wall)?;
+            checker.siblings.check_final_state(record, read_time)?;
         }
         if checker.has_elements() {
             checker.elements.check_final_state(record)?;
         }
         ensure!(
             checker.contains_version(record, checker.acknowledged.version, env),
-            "key {key} ended with {:?}, but {:?} was acknowledged",
+            "key {key_index} ended with {:?}, but {:?} was acknowledged",
             record.base(),
             checker.acknowledged.version
         );
         if checker.kind == KeyKind::Counter {
             let value = counter_value(record).unwrap_or(i64::MIN);
             ensure!(
-                (checker.acknowledged.counter_value..=checker.requested_sum).contains(&value),
-                "counter {key} ended as {value}, outside the range from {} (acknowledged) to {} (requested)",
+                (checker.acknowledged.counter_value..=checker.requested_increment_sum).contains(&value),
+                "counter {key_index} ended as {value}, outside the range from {} (acknowledged) to {} (requested)",
                 checker.acknowledged.counter_value,
-                checker.requested_sum
+                checker.requested_increment_sum
             );
         }
         Ok(())
@@ -58,8 +58,8 @@ impl Checkers {
         let mut counts = ConvergenceCounts::default();
         for (index, key) in keys.iter().enumerate() {
             match self.check_replicas_equal(index, key, nodes, env) {
-                Ok(()) => counts.equal += 1,
-                Err(_) => counts.different += 1,
+                Ok(()) => counts.converged += 1,
+                Err(_) => counts.diverged += 1,
             }
         }
         counts
@@ -75,9 +75,9 @@ impl Checkers {
             let record = nodes[node].stored_record(key.key_ref()).apply_gc_watermark(gc_watermark);
             match &first {
                 None => first = Some((node, record)),
-                Some((other, expected)) => ensure!(
+                Some((first_node, expected)) => ensure!(
                     normalize(expected, key.key_ref()) == normalize(&record, key.key_ref()),
-                    "key {} differs: node {other} has {expected:?}, node {node} has {record:?}",
+                    "key {} differs: node {first_node} has {expected:?}, node {node} has {record:?}",
                     String::from_utf8_lossy(&key.name)
                 ),
             }
@@ -95,14 +95,14 @@ pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
         record.counters().filter(|cell| cell.base < base).map(|cell| cell.actor).collect();
     // Replicas may also legitimately differ in the tombstones of elements, in a collection's metadata row,
     // and in the expiry of a collection that has no live elements, so those rows are dropped too.
-    let elements = record.elements().filter(|elements| elements.kind().is_some());
+    let live_collection = record.elements().filter(|live_collection| live_collection.kind().is_some());
     let mut builder = gyre_storage::RecordBuilder::default();
     for row in record.rows(key) {
         let is_redundant = match row.cell {
             Cell::Register => false,
             Cell::Counter { actor } => superseded_actors.contains(&actor),
             Cell::Siblings { actor } => record.sibling_cells().all(|cell| cell.actor != actor),
-            Cell::Element { id: ElementId::EXPIRY } => elements.is_none(),
+            Cell::Element { id: ElementId::EXPIRY } => live_collection.is_none(),
             Cell::Element { id: element_id } => {
                 element_id.kind == gyre_storage::ElementKind::Metadata || row.body == Body::Tombstone
             }

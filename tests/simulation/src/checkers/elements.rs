@@ -35,8 +35,8 @@ pub(crate) struct ElementLowerBound {
 impl ElementLowerBound {
     /// Keeps only the additions and removals that at least `count` of `records` reflect.
     fn retain_replicated(&mut self, records: &[&Record], count: usize, element_ids: &ElementIds) {
-        let is_replicated = |has_seen: &dyn Fn(&Record) -> bool| {
-            records.iter().filter(|record| has_seen(record)).count() >= count
+        let is_replicated = |is_reflected_in: &dyn Fn(&Record) -> bool| {
+            records.iter().filter(|record| is_reflected_in(record)).count() >= count
         };
         let contains = |record: &Record, member| {
             let elements = record.elements();
@@ -44,9 +44,11 @@ impl ElementLowerBound {
                 .zip(element_ids.get(&member))
                 .is_some_and(|(elements, element_id)| elements.get(*element_id).is_some())
         };
-        self.added.retain(|member| is_replicated(&|record| has_seen(record, *member, element_ids)));
+        self.added.retain(|member| is_replicated(&|record| reflects_addition(record, *member, element_ids)));
         self.removed.retain(|member| {
-            is_replicated(&|record| has_seen(record, *member, element_ids) && !contains(record, *member))
+            is_replicated(&|record| {
+                reflects_addition(record, *member, element_ids) && !contains(record, *member)
+            })
         });
     }
 }
@@ -55,49 +57,49 @@ impl ElementLowerBound {
 #[derive(Debug)]
 pub(crate) struct ElementChecker {
     /// Members whose addition was requested.
-    requested: BTreeSet<u64>,
+    addition_requested: BTreeSet<u64>,
     /// Members whose removal was requested, or that were popped.
     removal_requested: BTreeSet<u64>,
     /// The tags of the pops that are in progress or have an unknown outcome.
-    pops_in_doubt: BTreeSet<u64>,
+    unresolved_pops: BTreeSet<u64>,
     /// Members that were popped at consistency levels that guarantee at-most-once delivery.
-    delivered: BTreeSet<u64>,
+    delivered_members: BTreeSet<u64>,
     /// The entry at index `h - 1` holds the additions and removals that at least `h` replicas have applied.
     by_holder_count: Vec<ElementLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: ElementLowerBound,
     /// Operations that were stored on at least two nodes at the time of their acknowledgment.
-    durable: ElementLowerBound,
+    acked_on_two_nodes: ElementLowerBound,
     /// The operations of `acked_on_two_nodes` that at least two nodes still hold, despite any data loss since
     /// then.
-    on_two_nodes: ElementLowerBound,
+    still_on_two_nodes: ElementLowerBound,
 }
 
 impl ElementChecker {
     pub(crate) fn new(replicas: usize) -> ElementChecker {
         ElementChecker {
-            requested: BTreeSet::new(),
+            addition_requested: BTreeSet::new(),
             removal_requested: BTreeSet::new(),
-            pops_in_doubt: BTreeSet::new(),
-            delivered: BTreeSet::new(),
+            unresolved_pops: BTreeSet::new(),
+            delivered_members: BTreeSet::new(),
             by_holder_count: vec![ElementLowerBound::default(); replicas],
             acknowledged: ElementLowerBound::default(),
-            durable: ElementLowerBound::default(),
-            on_two_nodes: ElementLowerBound::default(),
+            acked_on_two_nodes: ElementLowerBound::default(),
+            still_on_two_nodes: ElementLowerBound::default(),
         }
     }
 
     /// Whether clients have requested the addition of [`MEMBERS_MAX`] members, so that they must add no more.
-    pub(crate) fn is_full(&self) -> bool {
-        self.requested.len() >= MEMBERS_MAX
+    pub(crate) fn has_reached_limit(&self) -> bool {
+        self.addition_requested.len() >= MEMBERS_MAX
     }
 
     /// Records that a node has started an operation.
     pub(crate) fn begin(&mut self, operation: &Operation) {
         match operation.action {
-            Action::AddMember | Action::Push { .. } => drop(self.requested.insert(operation.tag.0)),
+            Action::AddMember | Action::Push { .. } => drop(self.addition_requested.insert(operation.tag.0)),
             Action::RemoveMember { added_by } => drop(self.removal_requested.insert(added_by.0)),
-            Action::Pop { .. } => drop(self.pops_in_doubt.insert(operation.tag.0)),
+            Action::Pop { .. } => drop(self.unresolved_pops.insert(operation.tag.0)),
             _ => {}
         }
     }
@@ -105,14 +107,14 @@ impl ElementChecker {
     /// Records that an operation has ended.
     pub(crate) fn end(&mut self, operation: &Operation) {
         if operation.status != OperationStatus::TimedOut {
-            self.pops_in_doubt.remove(&operation.tag.0);
+            self.unresolved_pops.remove(&operation.tag.0);
         }
     }
 
     /// The additions and removals that a read must observe if it queries `replicas_needed` replicas.
     pub(crate) fn lower_bound(&self, replicas_needed: usize) -> ElementLowerBound {
         let index = self.by_holder_count.len().checked_sub(replicas_needed);
-        index.and_then(|at| self.by_holder_count.get(at)).cloned().unwrap_or_default()
+        index.and_then(|entry_index| self.by_holder_count.get(entry_index)).cloned().unwrap_or_default()
     }
 
     /// Checks that a completed read may return `record`. `holder_count` is the number of replicas that are
@@ -123,10 +125,10 @@ impl ElementChecker {
         record: &Record,
         holder_count: Option<usize>,
     ) -> Verdict {
-        let visible = self.members(record).map_err(|message| format!("{message}\n{operation}"))?;
-        self.check_visible(operation, &visible)?;
+        let visible_members = self.members(record).map_err(|message| format!("{message}\n{operation}"))?;
+        self.check_visible_members(operation, &visible_members)?;
         for lower_bound in self.by_holder_count.iter_mut().take(holder_count.unwrap_or_default()) {
-            lower_bound.added.extend(&visible);
+            lower_bound.added.extend(&visible_members);
         }
         Ok(())
     }
@@ -146,12 +148,15 @@ impl ElementChecker {
             (Action::RemoveMember { .. }, CollectionReply::Integer(0)) => return Ok(()),
             (Action::Pop { .. }, CollectionReply::Bytes(value)) => (self.check_pop(operation, value)?, false),
             (Action::Pop { .. }, CollectionReply::Nil) => {
-                return self.check_visible(operation, &BTreeSet::new());
+                return self.check_visible_members(operation, &BTreeSet::new());
             }
             _ => return Err(format!("unexpected reply {reply:?}\n{operation}")),
         };
-        ensure!(self.requested.contains(&member), "a member that was never added was removed\n{operation}");
-        if operation.is_tainted {
+        ensure!(
+            self.addition_requested.contains(&member),
+            "a member that was never added was removed\n{operation}"
+        );
+        if operation.is_affected_by_data_loss {
             return Ok(());
         }
         let record_in = |lower_bound: &mut ElementLowerBound| {
@@ -166,8 +171,8 @@ impl ElementChecker {
         }
         record_in(&mut self.acknowledged);
         if holder_count >= 2 {
-            record_in(&mut self.durable);
-            record_in(&mut self.on_two_nodes);
+            record_in(&mut self.acked_on_two_nodes);
+            record_in(&mut self.still_on_two_nodes);
         }
         Ok(())
     }
@@ -184,9 +189,10 @@ impl ElementChecker {
             "the pop returned member #{member}, which was removed before the pop started\n{operation}"
         );
         let levels = operation.levels;
-        let is_serial = operation.can_be_relied_on() && levels.read.min(levels.write) >= Consistency::Quorum;
+        let is_at_most_once =
+            operation.constrains_later_operations() && levels.read.min(levels.write) >= Consistency::Quorum;
         ensure!(
-            !is_serial || self.delivered.insert(member),
+            !is_at_most_once || self.delivered_members.insert(member),
             "member #{member} was popped twice\n{operation}"
         );
         Ok(member)
@@ -194,7 +200,7 @@ impl ElementChecker {
 
     /// Checks the final state. `record` is the result of a read at ALL.
     pub(crate) fn check_final_state(&self, record: &Record) -> Verdict {
-        self.check(&self.members(record)?, &self.acknowledged)
+        self.check_against_bound(&self.members(record)?, &self.acknowledged)
     }
 
     /// Handles data loss on a replica. `replica_records` holds the key's record on each of its replicas after
@@ -203,10 +209,10 @@ impl ElementChecker {
         &mut self,
         replica_records: &[Record],
         node_records: &[&Record],
-        guaranteed: SurvivalGuarantee,
+        guarantee: SurvivalGuarantee,
         element_ids: &ElementIds,
     ) -> Verdict {
-        self.delivered.clear();
+        self.delivered_members.clear();
         for holder_count in 1..=self.by_holder_count.len() {
             self.by_holder_count[holder_count - 1].retain_replicated(
                 &replica_records.iter().collect::<Vec<&Record>>(),
@@ -214,23 +220,24 @@ impl ElementChecker {
                 element_ids,
             );
         }
-        let guaranteed = match guaranteed {
-            SurvivalGuarantee::OnTwoNodes => Some(&self.on_two_nodes),
-            SurvivalGuarantee::Durable => Some(&self.durable),
+        let guarantee = match guarantee {
+            SurvivalGuarantee::StillOnTwoNodes => Some(&self.still_on_two_nodes),
+            SurvivalGuarantee::AckedOnTwoNodes => Some(&self.acked_on_two_nodes),
             SurvivalGuarantee::Nothing => None,
         };
-        if let Some(lower_bound) = guaranteed {
+        if let Some(lower_bound) = guarantee {
             // Only additions are checked. A removal may leave no trace, because tombstone GC eventually
             // removes the member's tombstone.
-            let is_present =
-                |member: &u64| node_records.iter().any(|record| has_seen(record, *member, element_ids));
-            self.check_lost(lower_bound, is_present).map_err(|message| {
+            let is_present = |member: &u64| {
+                node_records.iter().any(|record| reflects_addition(record, *member, element_ids))
+            };
+            self.check_no_member_lost(lower_bound, is_present).map_err(|message| {
                 format!("writes that two nodes had acknowledged are gone after a node lost data: {message}")
             })?;
         }
         self.acknowledged.retain_replicated(node_records, 1, element_ids);
-        self.durable.retain_replicated(node_records, 1, element_ids);
-        self.on_two_nodes.retain_replicated(node_records, 2, element_ids);
+        self.acked_on_two_nodes.retain_replicated(node_records, 1, element_ids);
+        self.still_on_two_nodes.retain_replicated(node_records, 2, element_ids);
         Ok(())
     }
 
@@ -241,7 +248,7 @@ impl ElementChecker {
         for element in elements.flat_map(|elements| kinds.into_iter().flat_map(|kind| elements.iter(kind, 0)))
         {
             let member = last_marker_tag(element.name()).or_else(|| last_marker_tag(element.value()));
-            let Some(member) = member.filter(|member| self.requested.contains(member)) else {
+            let Some(member) = member.filter(|member| self.addition_requested.contains(member)) else {
                 return Err(format!("found a member that was never added: {element:?}"));
             };
             ensure!(members.insert(member), "member #{member} occurs twice");
@@ -251,33 +258,44 @@ impl ElementChecker {
 
     /// Checks that `visible_members`, the set of members that the operation observed, reflects every addition
     /// and removal in the operation's lower bound.
-    fn check_visible(&self, operation: &Operation, visible: &BTreeSet<u64>) -> Verdict {
+    fn check_visible_members(&self, operation: &Operation, visible_members: &BTreeSet<u64>) -> Verdict {
         let lower_bound = operation.element_bound.as_deref();
         lower_bound
-            .map_or(Ok(()), |lower_bound| self.check(visible, lower_bound))
+            .map_or(Ok(()), |lower_bound| self.check_against_bound(visible_members, lower_bound))
             .map_err(|message| format!("{message}\n{operation}"))
     }
 
     /// Checks that no member that `lower_bound` lists as added is lost, and that none that it lists as
     /// removed has reappeared.
-    fn check(&self, visible: &BTreeSet<u64>, lower_bound: &ElementLowerBound) -> Verdict {
-        self.check_lost(lower_bound, |member| visible.contains(member))?;
-        let resurrected = lower_bound.removed.iter().find(|member| visible.contains(member));
-        ensure!(resurrected.is_none(), "member #{resurrected:?} was resurrected: {visible:?}");
+    fn check_against_bound(
+        &self,
+        visible_members: &BTreeSet<u64>,
+        lower_bound: &ElementLowerBound,
+    ) -> Verdict {
+        self.check_no_member_lost(lower_bound, |member| visible_members.contains(member))?;
+        let resurrected_member = lower_bound.removed.iter().find(|member| visible_members.contains(member));
+        ensure!(
+            resurrected_member.is_none(),
+            "member #{resurrected_member:?} was resurrected: {visible_members:?}"
+        );
         Ok(())
     }
 
     /// Checks that every missing member was removed by a client, or may have been.
-    fn check_lost(&self, lower_bound: &ElementLowerBound, is_present: impl Fn(&u64) -> bool) -> Verdict {
-        let lost = lower_bound
+    fn check_no_member_lost(
+        &self,
+        lower_bound: &ElementLowerBound,
+        is_present: impl Fn(&u64) -> bool,
+    ) -> Verdict {
+        let lost_members = lower_bound
             .added
             .iter()
             .filter(|member| !self.removal_requested.contains(member) && !is_present(member));
-        let lost: Vec<&u64> = lost.collect();
-        let in_doubt = self.pops_in_doubt.len();
+        let lost_members: Vec<&u64> = lost_members.collect();
+        let unresolved_pop_count = self.unresolved_pops.len();
         ensure!(
-            lost.len() <= in_doubt,
-            "members {lost:?} are lost: no client removed them, and only {in_doubt} pops have no reply"
+            lost_members.len() <= unresolved_pop_count,
+            "members {lost_members:?} are lost: no client removed them, and only {unresolved_pop_count} pops have no reply"
         );
         Ok(())
     }
@@ -285,7 +303,7 @@ impl ElementChecker {
 
 /// Whether `record` reflects the addition of `member`: it contains the member, the member's tombstone, or a
 /// trim watermark that covers the member.
-fn has_seen(record: &Record, member: u64, element_ids: &ElementIds) -> bool {
+fn reflects_addition(record: &Record, member: u64, element_ids: &ElementIds) -> bool {
     let elements = record.elements().zip(element_ids.get(&member));
     elements.is_some_and(|(elements, element_id)| {
         elements.version_of(*element_id).is_some() || elements.is_below_watermark(*element_id)

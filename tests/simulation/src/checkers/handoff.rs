@@ -40,13 +40,13 @@ pub(crate) struct PendingHint {
 #[derive(Default)]
 pub(crate) struct HandoffChecker {
     /// Hints that were requested but are not yet stored.
-    requested: BTreeSet<PendingHint>,
+    pending_hints: BTreeSet<PendingHint>,
     /// The key index and the version of each row for which a hint was not stored.
     exempt_rows: BTreeSet<(usize, Version)>,
     /// Every stop of a process, as the index of the node and the time of the stop.
-    stops: Vec<(usize, Micros)>,
+    process_stops: Vec<(usize, Micros)>,
     /// The most recent time at which a machine lost rows or a hint expired.
-    lost_at: Option<Micros>,
+    last_loss_at: Option<Micros>,
     /// Whether a disk failure may have left orphaned rows on a fallback. This happens if the fallback deletes
     /// a hint, but then fails to delete the rows that it held for that hint.
     has_orphaned_rows: bool,
@@ -55,12 +55,12 @@ pub(crate) struct HandoffChecker {
 impl HandoffChecker {
     /// Records that a node has asked another node to store a hint.
     pub(crate) fn record_hint_request(&mut self, hint: PendingHint) {
-        self.requested.insert(hint);
+        self.pending_hints.insert(hint);
     }
 
     /// Records that a hint was stored.
     pub(crate) fn record_stored_hint(&mut self, hint: PendingHint) {
-        self.requested.remove(&hint);
+        self.pending_hints.remove(&hint);
     }
 
     /// Exempts a row from the check, because a hint for it will not be stored.
@@ -70,13 +70,13 @@ impl HandoffChecker {
 
     /// Records that the process of `node` has stopped.
     pub(crate) fn record_stop(&mut self, node: usize, now: Micros) {
-        self.stops.push((node, now));
+        self.process_stops.push((node, now));
     }
 
     /// Records that a machine lost unsynced data or that hints expired. Replicas may then lack any write that
     /// started before `now`.
     pub(crate) fn record_hint_loss(&mut self, now: Micros) {
-        self.lost_at = Some(now);
+        self.last_loss_at = Some(now);
     }
 
     /// Records that a store failed while it was deleting hints and their rows.
@@ -86,10 +86,10 @@ impl HandoffChecker {
 
     /// Whether a hint for the row was requested but never stored.
     fn is_hint_missing(&self, key: usize, version: Version) -> bool {
-        let first = PendingHint { key, version, target: 0 };
+        let first_possible_hint = PendingHint { key, version, target: 0 };
         let is_pending = self
-            .requested
-            .range(first..)
+            .pending_hints
+            .range(first_possible_hint..)
             .next()
             .is_some_and(|hint| (hint.key, hint.version) == (key, version));
         is_pending || self.exempt_rows.contains(&(key, version))
@@ -97,12 +97,12 @@ impl HandoffChecker {
 
     /// Whether a replica is allowed to lack the row of `version`, whose write started at `started_at`.
     fn is_exempt(&self, key: usize, version: Version, started_at: Micros) -> bool {
-        let is_stopped = |&(node, at): &(usize, Micros)| {
+        let is_coordinator_stop = |&(node, at): &(usize, Micros)| {
             node_id(node).0 == version.node && (started_at..started_at + HINT_CREATION_TIME_MAX).contains(&at)
         };
         self.is_hint_missing(key, version)
-            || self.stops.iter().any(is_stopped)
-            || self.lost_at.is_some_and(|at| at >= started_at)
+            || self.process_stops.iter().any(is_coordinator_stop)
+            || self.last_loss_at.is_some_and(|at| at >= started_at)
     }
 
     /// Checks that every fallback, when it deleted a hint, also deleted the rows that it held for that hint.
@@ -111,7 +111,7 @@ impl HandoffChecker {
     /// once a process has stopped, a hint has expired or a disk has rejected a write: in those cases, a
     /// fallback may be left with orphaned rows, which tombstone GC finds later.
     pub(crate) fn check_fallback_rows_deleted(&self, nodes: &[Node], ring: &Ring) -> Verdict {
-        if !self.stops.is_empty() || self.lost_at.is_some() || self.has_orphaned_rows {
+        if !self.process_stops.is_empty() || self.last_loss_at.is_some() || self.has_orphaned_rows {
             return Ok(());
         }
         for node in nodes {
@@ -123,7 +123,7 @@ impl HandoffChecker {
                     .is_some_and(|key| self.is_hint_missing(key, record.newest_version()));
                 ensure!(
                     ring.is_replica(node, KeyRef::new(db, &name).slot())
-                        || has_own_cell(&record, |other| is_same_process(actor.current(), other))
+                        || has_own_cell(&record, |cell_actor| is_same_process(actor.current(), cell_actor))
                         || is_hint_missing,
                     "{} still stores {record:?} of {} as a fallback, although its hints were delivered",
                     node,
@@ -145,35 +145,35 @@ impl Checkers {
         history: &History,
         handoff: &HandoffChecker,
     ) -> Result<usize, String> {
-        let mut checked = 0;
+        let mut checked_keys = 0;
         for (index, key) in plan.keys.iter().enumerate() {
             let replicas = &self.key(index).replicas;
             let versions: Vec<Version> =
                 replicas.iter().map(|&node| nodes[node].stored_record(key.key_ref()).base()).collect();
-            let newest = versions.iter().copied().max().unwrap_or_default();
+            let newest_version = versions.iter().copied().max().unwrap_or_default();
             let writer =
-                history.writer(index, newest).filter(|writer| writer.status == OperationStatus::Done);
+                history.writer(index, newest_version).filter(|writer| writer.status == OperationStatus::Done);
             let Some(started_at) = writer.and_then(|writer| writer.started_at) else { continue };
-            if handoff.is_exempt(index, newest, started_at) {
+            if handoff.is_exempt(index, newest_version, started_at) {
                 continue;
             }
-            checked += 1;
-            check_replicas_have_version(index, &versions, newest, replicas)?;
+            checked_keys += 1;
+            check_replicas_have_version(index, &versions, newest_version, replicas)?;
         }
-        Ok(checked)
+        Ok(checked_keys)
     }
 }
 
 fn check_replicas_have_version(
     key: usize,
     versions: &[Version],
-    newest: Version,
+    newest_version: Version,
     replicas: &[usize],
 ) -> Verdict {
     for (version, node) in versions.iter().zip(replicas) {
         ensure!(
-            *version == newest,
-            "hinted handoff has not delivered {newest:?} of key {key} to node {node}, which has {version:?}"
+            *version == newest_version,
+            "hinted handoff has not delivered {newest_version:?} of key {key} to node {node}, which has {version:?}"
         );
     }
     Ok(())

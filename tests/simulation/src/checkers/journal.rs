@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gyre_cluster::clock::CLOCK_DRIFT_MS_MAX;
+use gyre_cluster::clock::DRIFT_MS_MAX_DEFAULT;
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
 use gyre_storage::{
     Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, PatchedElement, Record, Row, UnixMillis, Version,
@@ -35,7 +35,7 @@ struct JournalEntry {
     content_hash: u64,
     expiry_ms: Option<u64>,
     is_tombstone: bool,
-    is_sibling: bool,
+    is_sibling_row: bool,
 }
 
 #[derive(Default)]
@@ -49,7 +49,7 @@ struct KeyRows {
     /// The dot (the unique ID in a dotted version vector) of the sibling that each operation wrote.
     dots: BTreeMap<u64, Dot>,
     /// The hash of each sibling's value.
-    siblings: BTreeMap<Dot, u64>,
+    sibling_hashes: BTreeMap<Dot, u64>,
     /// The ID of the element that each operation added.
     element_ids: BTreeMap<u64, ElementId>,
 }
@@ -66,14 +66,14 @@ pub(crate) struct Journal {
     /// Whether every node has used approximately the correct time so far.
     is_time_correct: bool,
     /// The versions that read-modify-writes in progress have reserved, each with the index of its key.
-    reserved: BTreeSet<(usize, Version)>,
+    reserved_versions: BTreeSet<(usize, Version)>,
     violation: Option<String>,
     rows_created: u64,
     /// The versions of all flushes (`FLUSHDB`). Each acts as a tombstone for all keys of the flushed
     /// database.
     flush_versions: BTreeSet<Version>,
     /// The end time of each operation that has timed out, by tag.
-    in_doubt: BTreeMap<u64, Micros>,
+    timed_out_at: BTreeMap<u64, Micros>,
 }
 
 impl Journal {
@@ -81,19 +81,19 @@ impl Journal {
         Journal {
             keys: std::iter::repeat_with(KeyRows::default).take(plan.keys.len()).collect(),
             known_versions: BTreeMap::new(),
-            reserved: BTreeSet::new(),
+            reserved_versions: BTreeSet::new(),
             acknowledged: BTreeMap::new(),
             is_time_correct: plan.are_most_clocks_correct(),
             violation: None,
             rows_created: 0,
             flush_versions: BTreeSet::new(),
-            in_doubt: BTreeMap::new(),
+            timed_out_at: BTreeMap::new(),
         }
     }
 
     /// Records that an operation timed out at `now`, so that its outcome is unknown.
-    pub(crate) fn record_in_doubt(&mut self, tag: u64, now: Micros) {
-        self.in_doubt.insert(tag, now);
+    pub(crate) fn record_timeout(&mut self, tag: u64, now: Micros) {
+        self.timed_out_at.insert(tag, now);
     }
 
     /// Records that `node` has started a read-modify-write of `key`, and has reserved `version` for the row
@@ -101,18 +101,18 @@ impl Journal {
     pub(crate) fn record_reservation(&mut self, node: usize, key: KeyRef<'_>, version: Version) {
         if let Some(key) = Key::index_of(key.key).filter(|_| version.node == node_id(node).0) {
             self.check_new_version(node, key, version);
-            self.reserved.insert((key, version));
+            self.reserved_versions.insert((key, version));
         }
     }
 
     /// Checks that `version`, which `node` has just assigned, exceeds every version of `key` that the node
     /// has previously assigned or returned.
     fn check_new_version(&mut self, node: usize, key: usize, version: Version) {
-        let greatest = self.known_versions.entry((node, key)).or_default();
-        let before = std::mem::replace(greatest, version.max(*greatest));
-        if version <= before {
+        let greatest_version = self.known_versions.entry((node, key)).or_default();
+        let previous_greatest = std::mem::replace(greatest_version, version.max(*greatest_version));
+        if version <= previous_greatest {
             let message = format!(
-                "node {node} assigned {version:?} to key {key} after it had assigned or returned {before:?}"
+                "node {node} assigned {version:?} to key {key} after it had assigned or returned {previous_greatest:?}"
             );
             self.record_violation(message);
         }
@@ -122,7 +122,7 @@ impl Journal {
     /// existing row that it resends to repair a replica. `latest_wall_ms` is the highest reading of the
     /// node's wall clock so far.
     pub(crate) fn record_sent(&mut self, row: &Row<'_>, node: usize, latest_wall_ms: u64, now: Micros) {
-        let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
+        let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush_tombstone(row)) else { return };
         let id = (row.cell, row.version);
         if self.keys[key].rows.contains_key(&id) {
             return self.check_received(row);
@@ -134,13 +134,13 @@ impl Journal {
                 name()
             ));
         }
-        let bound_ms = latest_wall_ms + CLOCK_DRIFT_MS_MAX + CLOCK_MARK_LEAD_MS;
+        let bound_ms = latest_wall_ms + DRIFT_MS_MAX_DEFAULT + CLOCK_MARK_LEAD_MS;
         if self.is_time_correct && row.version.hlc.millis() > bound_ms {
             return self.record_violation(format!(
                 "node {node} created {row:?}, but its clock allows at most {bound_ms} ms"
             ));
         }
-        if !self.reserved.remove(&(key, row.version)) {
+        if !self.reserved_versions.remove(&(key, row.version)) {
             self.check_new_version(node, key, row.version);
         }
         self.rows_created += 1;
@@ -149,20 +149,23 @@ impl Journal {
         // A patch is a row that changes several elements. Record each element as a separate row.
         if let (Cell::Patch, Body::Value(patch)) = (row.cell, row.body) {
             for PatchedElement { id, version, content } in
-                Patch::read(patch, row.version).expect("a sent patch is well-formed")
+                Patch::decode(patch, row.version).expect("a sent patch is well-formed")
             {
                 let (cell, body) = (Cell::Element { id }, content.map_or(Body::Tombstone, Body::Value));
                 rows.rows.insert((cell, version), journal_entry(&Row { cell, version, body, ..*row }));
             }
         }
         if let Some(tag) = writer_tag(row) {
-            let lowest = rows.versions_by_tag.get(&tag).copied();
-            rows.versions_by_tag.insert(tag, lowest.map_or(row.version, |lowest| lowest.min(row.version)));
+            let lowest_version = rows.versions_by_tag.get(&tag).copied();
+            rows.versions_by_tag.insert(
+                tag,
+                lowest_version.map_or(row.version, |lowest_version| lowest_version.min(row.version)),
+            );
             // GETEX copies the value of a sibling, including its marker, into a register row. That is not an
             // execution of the operation that wrote the sibling.
-            let is_first_execution = lowest.is_none() && !rows.dots.contains_key(&tag);
+            let is_first_execution = lowest_version.is_none() && !rows.dots.contains_key(&tag);
             let is_late =
-                self.in_doubt.get(&tag).is_some_and(|ended_at| ended_at + LATE_WRITE_DELAY_MAX < now);
+                self.timed_out_at.get(&tag).is_some_and(|ended_at| ended_at + LATE_WRITE_DELAY_MAX < now);
             if is_first_execution && is_late && self.is_time_correct {
                 self.record_violation(format!(
                     "node {node} executed #{tag} long after its client timed out: {row:?}"
@@ -176,7 +179,7 @@ impl Journal {
                 if let Some(tag) = last_marker_tag(sibling.value) {
                     rows.dots.entry(tag).or_insert(sibling.dot);
                 }
-                rows.siblings.entry(sibling.dot).or_insert(hash_of(sibling.value));
+                rows.sibling_hashes.entry(sibling.dot).or_insert(hash_of(sibling.value));
             }
             self.check_siblings(key, row);
         }
@@ -188,7 +191,7 @@ impl Journal {
     }
 
     /// Whether `row` is a tombstone that results from a flush.
-    fn is_flush(&self, row: &Row<'_>) -> bool {
+    fn is_flush_tombstone(&self, row: &Row<'_>) -> bool {
         row.cell == Cell::Register
             && row.body == Body::Tombstone
             && self.flush_versions.contains(&row.version)
@@ -214,7 +217,7 @@ impl Journal {
             return;
         };
         for PatchedElement { id: element_id, content, .. } in
-            Patch::read(patch, row.version).unwrap_or_default()
+            Patch::decode(patch, row.version).unwrap_or_default()
         {
             let tag = content.and_then(last_marker_tag);
             self.keys[key].element_ids.extend(tag.map(|tag| (tag, element_id)));
@@ -224,7 +227,7 @@ impl Journal {
     /// Checks that a row that a replica receives is in the journal, with the same content. The only change
     /// allowed is that the expiry sweeper has turned an expired value into a tombstone.
     pub(crate) fn check_received(&mut self, row: &Row<'_>) {
-        let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
+        let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush_tombstone(row)) else { return };
         let entry = self.keys[key].rows.get(&(row.cell, row.version));
         let is_swept = |entry: &JournalEntry| {
             matches!(row.body, Body::Tombstone)
@@ -244,9 +247,11 @@ impl Journal {
     fn check_siblings(&mut self, key: usize, row: &Row<'_>) {
         let Body::Siblings { set, .. } = row.body else { return };
         let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
-        let values = &self.keys[key].siblings;
+        let sibling_hashes = &self.keys[key].sibling_hashes;
         let is_known = |sibling: &Sibling<'_>| {
-            values.get(&sibling.dot).is_some_and(|hash| sibling.is_swept || *hash == hash_of(sibling.value))
+            sibling_hashes
+                .get(&sibling.dot)
+                .is_some_and(|hash| sibling.is_swept || *hash == hash_of(sibling.value))
         };
         if !set.siblings().iter().all(is_known) {
             self.record_violation(format!("found siblings that no operation wrote: {set:?} of {row:?}"));
@@ -257,8 +262,8 @@ impl Journal {
     pub(crate) fn record_returned(&mut self, key_ref: KeyRef<'_>, record: &Record, node: usize) {
         let Some(key) = Key::index_of(key_ref.key) else { return };
         record.rows(key_ref).for_each(|row| self.check_received(&row));
-        let greatest = self.known_versions.entry((node, key)).or_default();
-        *greatest = record.newest_version().max(*greatest);
+        let greatest_version = self.known_versions.entry((node, key)).or_default();
+        *greatest_version = record.newest_version().max(*greatest_version);
     }
 
     /// Records the acknowledgment of a write to which `node` assigned `version`.
@@ -273,15 +278,16 @@ impl Journal {
     /// assigned and acknowledged. They need not exceed the versions that it only returned to clients, because
     /// those rows may not be in its own store.
     pub(crate) fn record_stop(&mut self, node: usize) {
-        self.known_versions.retain(|(owner, _), _| *owner != node);
-        self.known_versions.extend(self.acknowledged.iter().filter(|((owner, _), _)| *owner == node));
+        self.known_versions.retain(|(entry_node, _), _| *entry_node != node);
+        self.known_versions
+            .extend(self.acknowledged.iter().filter(|((entry_node, _), _)| *entry_node == node));
     }
 
     /// Records that a node has lost its unsynced data, which may include its clock mark (the persisted upper
     /// bound of its clock). The node's new versions then need not exceed its earlier ones.
     pub(crate) fn record_clock_mark_loss(&mut self, node: usize) {
-        self.known_versions.retain(|(owner, _), _| *owner != node);
-        self.acknowledged.retain(|(owner, _), _| *owner != node);
+        self.known_versions.retain(|(entry_node, _), _| *entry_node != node);
+        self.acknowledged.retain(|(entry_node, _), _| *entry_node != node);
     }
 
     /// Records that a node uses the wrong time because of a clock fault that no node could detect.
@@ -306,12 +312,12 @@ impl Journal {
     pub(crate) fn is_purgeable(&self, key: usize, version: Version, gc_watermark: Hlc) -> bool {
         let is_deletion = |entry: &JournalEntry| {
             entry.is_tombstone
-                || entry.is_sibling
+                || entry.is_sibling_row
                 || entry.expiry_ms.is_some_and(|at| at <= gc_watermark.millis())
         };
         let rows = self.keys[key].rows.iter();
-        let mut later = rows.filter(|((_, at), _)| *at >= version && at.hlc <= gc_watermark);
-        version.hlc <= gc_watermark && later.any(|(_, entry)| is_deletion(entry))
+        let mut later_rows = rows.filter(|((_, at), _)| *at >= version && at.hlc <= gc_watermark);
+        version.hlc <= gc_watermark && later_rows.any(|(_, entry)| is_deletion(entry))
     }
 
     /// The number of rows created.
@@ -335,7 +341,7 @@ fn journal_entry(row: &Row<'_>) -> JournalEntry {
         content_hash: content_hash(row),
         expiry_ms: row.expiry.map(|at| at.0),
         is_tombstone: row.body == Body::Tombstone,
-        is_sibling: matches!(row.cell, Cell::Siblings { .. }),
+        is_sibling_row: matches!(row.cell, Cell::Siblings { .. }),
     }
 }
 
@@ -348,14 +354,16 @@ fn content_hash(row: &Row<'_>) -> u64 {
         // values from the row.
         Body::Siblings { base, set } => {
             let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
-            let seen = set.seen().iter().map(|dot| (dot, 0));
-            let live = set
+            let version_vector_dots = set.version_vector().iter().map(|dot| (dot, 0));
+            let sibling_dots = set
                 .siblings()
                 .iter()
                 .map(|sibling| (sibling.dot, 1 + sibling.expiry.map_or(0, |at| at.0 + 1)));
-            seen.chain(live).fold(mix(4 ^ base.hlc.0) ^ base.node, |hash, (dot, detail)| {
-                mix(mix(mix(hash ^ dot.actor) ^ dot.event) ^ detail)
-            })
+            version_vector_dots
+                .chain(sibling_dots)
+                .fold(mix(4 ^ base.hlc.0) ^ base.node, |hash, (dot, detail)| {
+                    mix(mix(mix(hash ^ dot.actor) ^ dot.event) ^ detail)
+                })
         }
         Body::Counter { base, sum } => mix(mix(mix(3 ^ base.hlc.0) ^ base.node) ^ sum as u64),
     }
@@ -380,7 +388,7 @@ fn writer_tag(row: &Row<'_>) -> Option<u64> {
         // cannot be searched directly: the header of each element may contain any byte, and a marker may be
         // split between two chunks. So search only the concatenated contents of the elements.
         (Cell::Patch, Body::Value(patch)) => {
-            let elements = Patch::read(patch, row.version)?
+            let elements = Patch::decode(patch, row.version)?
                 .into_iter()
                 .filter(|element| element.id.kind != ElementKind::Metadata);
             let contents: Vec<&[u8]> = elements.filter_map(|element| element.content?.get(1..)).collect();

@@ -40,17 +40,17 @@ pub(crate) struct KeyChecker {
     pub(super) flush_version: Version,
     /// The greatest version among the writes that at least two nodes had stored at the time of their
     /// acknowledgment.
-    pub(super) durable: Version,
+    pub(super) acked_on_two_nodes: Version,
     /// The same as `acked_on_two_nodes`, except that data loss lowers it to a version that at least two nodes
     /// still hold.
-    pub(super) on_two_nodes: Version,
+    pub(super) still_on_two_nodes: Version,
     /// The versions of acknowledged writes.
     pub(super) acknowledged_versions: Vec<Version>,
     /// The sum of all increments ever requested.
-    pub(super) requested_sum: i64,
+    pub(super) requested_increment_sum: i64,
     /// Whether all writes so far were at STRICT QUORUM or above, and no replica has lost rows. While this is
     /// true, read-modify-writes must be serial (take effect one at a time), whatever faults occur.
-    pub(super) is_strict: bool,
+    pub(super) has_strict_guarantees: bool,
     pub(super) log: LogChecker,
     pub(super) lock: LockChecker,
     pub(super) sequence: SequenceChecker,
@@ -123,40 +123,43 @@ impl KeyChecker {
                 "a value that expired at {expiry_ms:?} was read at true time {true_time_ms}\n{operation}"
             );
         }
-        let expired =
+        let expired_sibling =
             record.siblings(wall).into_iter().find(|sibling| sibling.expiry.is_some_and(|at| at <= wall));
-        ensure!(expired.is_none(), "an expired sibling was read at {wall:?}: {expired:?}\n{operation}");
-        let swept_early = record
+        ensure!(
+            expired_sibling.is_none(),
+            "an expired sibling was read at {wall:?}: {expired_sibling:?}\n{operation}"
+        );
+        let register_swept_early = record
             .register()
             .filter(|register| register.is_swept() && register.expiry.is_some_and(|at| at > wall));
         ensure!(
-            swept_early.is_none() || !clocks_are_close,
-            "the expiry sweeper removed a value too early, at {wall:?}: {swept_early:?}\n{operation}"
+            register_swept_early.is_none() || !clocks_are_close,
+            "the expiry sweeper removed a value too early, at {wall:?}: {register_swept_early:?}\n{operation}"
         );
-        let mut seen = LowerBound { version: record.base(), counter_value: 0 };
+        let mut observed_state = LowerBound { version: record.base(), counter_value: 0 };
         if self.kind == KeyKind::Counter {
             let value = counter_value(record)
                 .ok_or_else(|| format!("a counter is not a number: {record:?}\n{operation}"))?;
             self.check_counter_value(value, lower_bound.counter_value, operation)?;
             operation.counter_value = Some(value);
-            seen.counter_value = value;
+            observed_state.counter_value = value;
         }
         if self.kind == KeyKind::Siblings {
             let holder_count =
-                operation.can_be_relied_on().then(|| self.replicas_needed(operation.levels.read));
+                operation.constrains_later_operations().then(|| self.replicas_needed(operation.levels.read));
             self.siblings.check_read(operation, record, wall, holder_count)?;
         }
         if self.has_elements() {
             let holder_count =
-                operation.can_be_relied_on().then(|| self.replicas_needed(operation.levels.read));
+                operation.constrains_later_operations().then(|| self.replicas_needed(operation.levels.read));
             self.elements.check_read(operation, record, holder_count)?;
         }
         if let (KeyKind::Log, Some(ValueView::Bytes(value))) = (self.kind, record.view(wall)) {
             self.log.check_read(value, operation)?;
         }
-        if operation.can_be_relied_on() {
+        if operation.constrains_later_operations() {
             let holder_count = self.replicas_needed(operation.levels.read);
-            self.bounds.raise(holder_count, seen);
+            self.bounds.raise(holder_count, observed_state);
         }
         Ok(())
     }
@@ -172,27 +175,26 @@ impl KeyChecker {
     /// at or below the GC watermark, because all replicas are known to have those writes.
     fn check_not_resurrected(&self, record: &Record, env: &Env, operation: &Operation) -> Verdict {
         let gc_watermark = env.gc_watermark(self.slot);
-        let agreed_version =
+        let fully_replicated_version =
             self.acknowledged_versions.iter().filter(|version| version.hlc <= gc_watermark).max();
-        let returned = record.register().filter(|register| register.value.is_some());
+        let returned_register = record.register().filter(|register| register.value.is_some());
         ensure!(
-            agreed_version.is_none_or(
-                |agreed_version| returned.is_none_or(|returned| returned.version >= *agreed_version)
-            ),
-            "a read saw {returned:?}, but all replicas have {agreed_version:?} or later\n{operation}"
+            fully_replicated_version.is_none_or(|fully_replicated_version| returned_register
+                .is_none_or(|returned_register| returned_register.version >= *fully_replicated_version)),
+            "a read saw {returned_register:?}, but all replicas have {fully_replicated_version:?} or later\n{operation}"
         );
         Ok(())
     }
 
-    fn check_counter_value(&self, value: i64, at_least: i64, operation: &Operation) -> Verdict {
+    fn check_counter_value(&self, value: i64, minimum: i64, operation: &Operation) -> Verdict {
         ensure!(
-            value >= at_least,
-            "a counter was {value}, but earlier operations prove that it was at least {at_least}\n{operation}"
+            value >= minimum,
+            "a counter was {value}, but earlier operations prove that it was at least {minimum}\n{operation}"
         );
         ensure!(
-            value <= self.requested_sum,
+            value <= self.requested_increment_sum,
             "a counter was {value}, but all requested increments sum to only {}\n{operation}",
-            self.requested_sum
+            self.requested_increment_sum
         );
         Ok(())
     }
@@ -209,9 +211,9 @@ impl KeyChecker {
             operation.expiry_ms
         );
         ensure!(
-            version > operation.must_supersede || !operation.can_be_relied_on(),
+            version > operation.version_to_supersede || !operation.constrains_later_operations(),
             "the write's version {version:?} does not supersede {:?}, which was acknowledged before it began\n{operation}",
-            operation.must_supersede
+            operation.version_to_supersede
         );
         self.record_acknowledgment(operation, version);
         Ok(())
@@ -219,7 +221,7 @@ impl KeyChecker {
 
     /// Records that as many replicas as the operation's write level requires hold the row of `version`.
     fn record_acknowledgment(&mut self, operation: &Operation, version: Version) {
-        if operation.is_tainted {
+        if operation.is_affected_by_data_loss {
             return;
         }
         let holder_count = self.replicas_needed(operation.levels.write);
@@ -229,8 +231,8 @@ impl KeyChecker {
         self.acknowledged.version = self.acknowledged.version.max(version);
         self.acknowledged_versions.push(version);
         if holder_count >= 2 {
-            self.durable = self.durable.max(version);
-            self.on_two_nodes = self.on_two_nodes.max(version);
+            self.acked_on_two_nodes = self.acked_on_two_nodes.max(version);
+            self.still_on_two_nodes = self.still_on_two_nodes.max(version);
         }
     }
 
@@ -240,16 +242,16 @@ impl KeyChecker {
             (Action::Increment { delta }, RmwReply::Integer(value)) if self.kind == KeyKind::Counter => {
                 operation.counter_value = Some(*value);
                 self.check_counter_value(*value, operation.lower_bound.counter_value + delta, operation)?;
-                if operation.can_be_relied_on() {
+                if operation.constrains_later_operations() {
                     let (read, write) = (operation.levels.read, operation.levels.write);
                     self.bounds.add_increment(self.replicas_needed(write), delta);
-                    let seen = LowerBound { version: Version::ZERO, counter_value: *value };
+                    let observed_state = LowerBound { version: Version::ZERO, counter_value: *value };
                     // The reply combines the value that was read with this increment. The read level
                     // determines how many replicas are known to hold that value, and the write level how many
                     // hold the increment. So use the lower of the two levels.
-                    self.bounds.raise(self.replicas_needed(read.min(write)), seen);
+                    self.bounds.raise(self.replicas_needed(read.min(write)), observed_state);
                 }
-                if !operation.is_tainted {
+                if !operation.is_affected_by_data_loss {
                     self.acknowledged.counter_value += delta;
                 }
             }
@@ -291,18 +293,18 @@ impl KeyChecker {
 
     /// Runs the additional checks that apply while read-modify-writes are serial, that is, while they take
     /// effect one at a time.
-    pub(super) fn check_serial(&mut self, operation: &Operation, outcome: &Outcome) -> Verdict {
+    pub(super) fn check_serial_execution(&mut self, operation: &Operation, outcome: &Outcome) -> Verdict {
         match (self.kind, operation.action, outcome) {
-            (KeyKind::Log, Action::Append, Outcome::Modified(_)) => self.log.appended(operation),
+            (KeyKind::Log, Action::Append, Outcome::RmwDone(_)) => self.log.appended(operation),
             (KeyKind::Log, Action::Get, Outcome::Record(record)) => {
-                self.log.check_complete(record, operation)?;
+                self.log.check_no_append_missing(record, operation)?;
             }
-            (KeyKind::Counter, Action::Increment { delta }, Outcome::Modified(RmwReply::Integer(reply)))
-                if self.is_strict =>
+            (KeyKind::Counter, Action::Increment { delta }, Outcome::RmwDone(RmwReply::Integer(reply)))
+                if self.has_strict_guarantees =>
             {
                 self.sequence.check_increment(operation, delta, *reply)?;
             }
-            (KeyKind::Lock, Action::Acquire, Outcome::Modified(RmwReply::Done)) => {
+            (KeyKind::Lock, Action::Acquire, Outcome::RmwDone(RmwReply::Done)) => {
                 self.lock.check_acquisition(operation)?;
             }
             _ => {}

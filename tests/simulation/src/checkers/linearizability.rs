@@ -38,7 +38,7 @@ type Value = Option<Vec<u64>>;
 pub(crate) struct LinearizabilityChecker {
     calls: BTreeMap<u64, Call>,
     /// Set once a replica has lost rows. Nothing is added to the history after that.
-    is_closed: bool,
+    is_recording_stopped: bool,
 }
 
 /// One operation of the history.
@@ -65,12 +65,12 @@ enum CallResult {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     value: Value,
-    applied: Vec<u64>,
+    applied_tags: Vec<u64>,
 }
 
 impl LinearizabilityChecker {
     pub(crate) fn begin(&mut self, operation: &Operation) {
-        if let (false, Some(started_at)) = (self.is_closed, operation.started_at) {
+        if let (false, Some(started_at)) = (self.is_recording_stopped, operation.started_at) {
             self.calls.insert(operation.tag.0, Call { action: operation.action, started_at, end: None });
         }
     }
@@ -81,7 +81,7 @@ impl LinearizabilityChecker {
             // The operation was rejected before anything was sent to a replica, so it had no effect.
             self.calls.remove(&operation.tag.0);
         }
-        let call = self.calls.get_mut(&operation.tag.0).filter(|_| !self.is_closed);
+        let call = self.calls.get_mut(&operation.tag.0).filter(|_| !self.is_recording_stopped);
         let (Some(call), Some(at)) = (call, operation.ended_at) else {
             return;
         };
@@ -90,14 +90,14 @@ impl LinearizabilityChecker {
                 Some(ValueView::Bytes(value)) => Some(marker_tags(value)),
                 _ => None,
             }),
-            (Action::GetDelete, Outcome::Modified(RmwReply::Bytes(value))) => {
+            (Action::GetDelete, Outcome::RmwDone(RmwReply::Bytes(value))) => {
                 CallResult::Value(Some(marker_tags(value)))
             }
-            (Action::GetDelete, Outcome::Modified(RmwReply::Nil)) => CallResult::Value(None),
-            (Action::Append | Action::Release { .. }, Outcome::Modified(RmwReply::Integer(number))) => {
+            (Action::GetDelete, Outcome::RmwDone(RmwReply::Nil)) => CallResult::Value(None),
+            (Action::Append | Action::Release { .. }, Outcome::RmwDone(RmwReply::Integer(number))) => {
                 CallResult::Number(*number)
             }
-            (Action::Acquire, Outcome::Modified(reply)) => CallResult::IsSet(*reply == RmwReply::Done),
+            (Action::Acquire, Outcome::RmwDone(reply)) => CallResult::IsSet(*reply == RmwReply::Done),
             (_, Outcome::Written(_)) => CallResult::Done,
             _ => return,
         };
@@ -107,7 +107,7 @@ impl LinearizabilityChecker {
     /// Stops recording the history, because a replica has lost data. The operations that were recorded before
     /// the loss are still checked, and those that are still pending are treated as having an unknown outcome.
     pub(crate) fn handle_data_loss(&mut self) {
-        self.is_closed = true;
+        self.is_recording_stopped = true;
     }
 
     /// Checks the whole history. Returns the number of operations checked, which is lower than the total if
@@ -123,20 +123,22 @@ impl LinearizabilityChecker {
             events.extend(call.end.as_ref().map(|(at, _)| (*at, true, tag)));
         }
         events.sort_unstable();
-        let (mut states, mut pending) =
-            (HashSet::from([State { value: None, applied: Vec::new() }]), Vec::new());
-        let mut checked = 0;
+        let (mut states, mut pending_tags) =
+            (HashSet::from([State { value: None, applied_tags: Vec::new() }]), Vec::new());
+        let mut checked_count = 0;
         for (_, is_end, tag) in events {
             if !is_end {
-                pending.push(tag);
+                pending_tags.push(tag);
                 continue;
             }
-            let Some(states_after) = self.states_after(&states, &pending, tag) else { return Ok(checked) };
-            pending.retain(|&other| other != tag);
-            checked += 1;
+            let Some(states_after) = self.states_after(&states, &pending_tags, tag) else {
+                return Ok(checked_count);
+            };
+            pending_tags.retain(|&other| other != tag);
+            checked_count += 1;
             if states_after.is_empty() {
                 let call = &self.calls[&tag];
-                let before = self
+                let preceding_calls = self
                     .calls
                     .range(..tag)
                     .rev()
@@ -145,47 +147,53 @@ impl LinearizabilityChecker {
                 return Err(format!(
                     "#{tag} is not linearizable: {call:?}\npossible values of the key: {:?}; preceding calls:\n{}",
                     states.iter().take(5).map(|state| &state.value).collect::<Vec<_>>(),
-                    before.collect::<Vec<String>>().join("\n")
+                    preceding_calls.collect::<Vec<String>>().join("\n")
                 ));
             }
             states = states_after;
         }
-        Ok(checked)
+        Ok(checked_count)
     }
 
     /// The possible states once operation `tag` has completed. Starting from each of `states`, tries all
     /// orderings of the `pending` operations, and keeps the results in which `tag` has taken effect. Returns
     /// `None` if the search exceeds [`STATES_MAX`] states.
-    fn states_after(&self, states: &HashSet<State>, pending: &[u64], tag: u64) -> Option<HashSet<State>> {
-        let (mut states_after, mut seen) = (HashSet::new(), states.clone());
+    fn states_after(
+        &self,
+        states: &HashSet<State>,
+        pending_tags: &[u64],
+        tag: u64,
+    ) -> Option<HashSet<State>> {
+        let (mut states_after, mut explored_states) = (HashSet::new(), states.clone());
         let mut stack: Vec<State> = states.iter().cloned().collect();
         while let Some(state) = stack.pop() {
-            if let Ok(at) = state.applied.binary_search(&tag) {
-                let mut applied = state.applied.clone();
-                applied.remove(at);
-                states_after.insert(State { value: state.value.clone(), applied });
+            if let Ok(index) = state.applied_tags.binary_search(&tag) {
+                let mut applied_tags = state.applied_tags.clone();
+                applied_tags.remove(index);
+                states_after.insert(State { value: state.value.clone(), applied_tags });
                 if !matches!(self.calls[&tag].action, Action::Set { .. } | Action::Delete) {
                     continue;
                 }
             }
-            for &next in pending {
-                let call = &self.calls[&next];
-                let position = state.applied.binary_search(&next);
+            for &candidate_tag in pending_tags {
+                let call = &self.calls[&candidate_tag];
+                let position = state.applied_tags.binary_search(&candidate_tag);
                 let is_blind = matches!(call.action, Action::Set { .. } | Action::Delete);
-                let Some(value) = call.apply(next, &state.value).filter(|_| position.is_err() || is_blind)
+                let Some(value) =
+                    call.apply(candidate_tag, &state.value).filter(|_| position.is_err() || is_blind)
                 else {
                     continue;
                 };
-                let mut applied = state.applied.clone();
-                if let Err(at) = position {
-                    applied.insert(at, next);
+                let mut applied_tags = state.applied_tags.clone();
+                if let Err(index) = position {
+                    applied_tags.insert(index, candidate_tag);
                 }
-                let state = State { value, applied };
-                if seen.insert(state.clone()) {
+                let state = State { value, applied_tags };
+                if explored_states.insert(state.clone()) {
                     stack.push(state);
                 }
             }
-            if seen.len() > STATES_MAX {
+            if explored_states.len() > STATES_MAX {
                 return None;
             }
         }
@@ -195,12 +203,12 @@ impl LinearizabilityChecker {
     /// Whether `read` is a GET that returned a write that was not yet acknowledged when the GET started. Such
     /// reads are left out of the check.
     fn reads_pending_write(&self, read: &Call) -> bool {
-        let Some((_, CallResult::Value(Some(returned)))) =
+        let Some((_, CallResult::Value(Some(returned_tags)))) =
             read.end.as_ref().filter(|_| read.action == Action::Get)
         else {
             return false;
         };
-        let writer = returned.last().and_then(|tag| self.calls.get(tag));
+        let writer = returned_tags.last().and_then(|tag| self.calls.get(tag));
         writer.is_some_and(|writer| writer.end.as_ref().is_none_or(|(at, _)| *at >= read.started_at))
     }
 }
@@ -209,8 +217,8 @@ impl Call {
     /// Applies this operation, whose tag is `tag`, to `value`, and returns the new value. Returns `None` if
     /// the reply would differ from the recorded one.
     fn apply(&self, tag: u64, value: &Value) -> Option<Value> {
-        let appended = || Some([value.clone().unwrap_or_default(), vec![tag]].concat());
-        let (after, result) = match self.action {
+        let appended_value = || Some([value.clone().unwrap_or_default(), vec![tag]].concat());
+        let (new_value, result) = match self.action {
             Action::Get => (value.clone(), CallResult::Value(value.clone())),
             Action::GetDelete => (None, CallResult::Value(value.clone())),
             Action::Set { .. } => (Some(vec![tag]), CallResult::Done),
@@ -220,12 +228,12 @@ impl Call {
             Action::Release { holder } if *value == Some(vec![holder.0]) => (None, CallResult::Number(1)),
             Action::Release { .. } => (value.clone(), CallResult::Number(0)),
             _ => {
-                let after = appended();
-                let length = after.iter().flatten().map(|&tag| marker(tag).len()).sum::<usize>();
-                (after, CallResult::Number(length as i64))
+                let new_value = appended_value();
+                let length = new_value.iter().flatten().map(|&tag| marker(tag).len()).sum::<usize>();
+                (new_value, CallResult::Number(length as i64))
             }
         };
-        self.end.as_ref().is_none_or(|(_, recorded)| *recorded == result).then_some(after)
+        self.end.as_ref().is_none_or(|(_, recorded_result)| *recorded_result == result).then_some(new_value)
     }
 }
 
@@ -246,11 +254,11 @@ mod tests {
 
     type End = Option<(Micros, CallResult)>;
 
-    fn history(calls: &[(Action, Micros, End)]) -> Result<usize, String> {
+    fn check_history(calls: &[(Action, Micros, End)]) -> Result<usize, String> {
         let calls = calls.iter().zip(1..).map(|((action, started_at, end), tag)| {
             (tag, Call { action: *action, started_at: *started_at, end: end.clone() })
         });
-        LinearizabilityChecker { calls: calls.collect(), is_closed: false }.check()
+        LinearizabilityChecker { calls: calls.collect(), is_recording_stopped: false }.check()
     }
 
     const SET: Action = Action::Set { ttl_ms: None };
@@ -258,39 +266,42 @@ mod tests {
     #[test]
     fn the_checker_accepts_only_linearizable_histories() {
         let (is_set, value) = (CallResult::IsSet, |tags: &[u64]| CallResult::Value(Some(tags.to_vec())));
-        let lock = |first, second| {
-            history(&[
+        let check_two_acquisitions = |first, second| {
+            check_history(&[
                 (Action::Acquire, 0, Some((10, is_set(first)))),
                 (Action::Acquire, 5, Some((15, is_set(second)))),
             ])
         };
-        assert_eq!((lock(true, false), lock(false, true)), (Ok(2), Ok(2)));
-        assert!(lock(true, true).is_err() && lock(false, false).is_err());
+        assert_eq!(
+            (check_two_acquisitions(true, false), check_two_acquisitions(false, true)),
+            (Ok(2), Ok(2))
+        );
+        assert!(check_two_acquisitions(true, true).is_err() && check_two_acquisitions(false, false).is_err());
         // A lost update: the second APPEND does not observe the first.
-        let appends = |length| {
-            history(&[
+        let check_two_appends = |length| {
+            check_history(&[
                 (SET, 0, Some((1, CallResult::Done))),
                 (Action::Append, 2, Some((9, CallResult::Number(6)))),
                 (Action::Append, 3, Some((9, CallResult::Number(length)))),
             ])
         };
-        assert_eq!(appends(9), Ok(3));
-        assert!(appends(6).is_err());
+        assert_eq!(check_two_appends(9), Ok(3));
+        assert!(check_two_appends(6).is_err());
         // It is a violation if a write is lost, unless the write's outcome was unknown.
-        let lost =
-            |end| history(&[(SET, 0, end), (Action::GetDelete, 5, Some((6, CallResult::Value(None))))]);
-        assert!(lost(Some((1, CallResult::Done))).is_err());
-        assert_eq!(lost(None), Ok(1));
+        let check_lost_write =
+            |end| check_history(&[(SET, 0, end), (Action::GetDelete, 5, Some((6, CallResult::Value(None))))]);
+        assert!(check_lost_write(Some((1, CallResult::Done))).is_err());
+        assert_eq!(check_lost_write(None), Ok(1));
         // A read returns a write, and the write then disappears. That is allowed only if the write is still
         // pending.
-        let seen = |end| {
-            history(&[
+        let check_write_lost_after_read = |end| {
+            check_history(&[
                 (SET, 0, Some((end, CallResult::Done))),
                 (Action::Get, 2, Some((3, value(&[1])))),
                 (Action::GetDelete, 5, Some((6, CallResult::Value(None)))),
             ])
         };
-        assert_eq!(seen(9), Ok(2));
-        assert!(seen(1).is_err());
+        assert_eq!(check_write_lost_after_read(9), Ok(2));
+        assert!(check_write_lost_after_read(1).is_err());
     }
 }

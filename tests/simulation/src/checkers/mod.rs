@@ -58,7 +58,7 @@ pub(crate) struct Checkers {
     pub(crate) superseded_writes: u64,
     /// Whether the run injects no faults, and no node has been unresponsive so far. While this is true, no
     /// fallback is used, and the read-modify-writes of each key are *serial*: they take effect one at a time.
-    is_serial: bool,
+    is_fault_free_so_far: bool,
 }
 
 /// The result of a check. The error describes the violation.
@@ -77,19 +77,19 @@ pub(crate) enum DataLoss {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SurvivalGuarantee {
     /// Every write that two nodes have held ever since it was acknowledged.
-    OnTwoNodes,
+    StillOnTwoNodes,
     /// Every write that two nodes had stored when it was acknowledged. One of the two copies always remains,
     /// because the simulation never makes two nodes lose rows that were written within the same second.
-    Durable,
+    AckedOnTwoNodes,
     /// No write is guaranteed to survive.
     Nothing,
 }
 
 fn guarantee_after(loss: DataLoss, fsync: FsyncPolicy) -> SurvivalGuarantee {
     match (loss, fsync) {
-        (DataLoss::Disk, _) => SurvivalGuarantee::OnTwoNodes,
+        (DataLoss::Disk, _) => SurvivalGuarantee::StillOnTwoNodes,
         (DataLoss::Power, FsyncPolicy::No) => SurvivalGuarantee::Nothing,
-        (DataLoss::Power, _) => SurvivalGuarantee::Durable,
+        (DataLoss::Power, _) => SurvivalGuarantee::AckedOnTwoNodes,
     }
 }
 
@@ -119,10 +119,10 @@ impl Checkers {
                 replicas,
                 acknowledged: LowerBound::default(),
                 flush_version: Version::ZERO,
-                durable: Version::ZERO,
-                on_two_nodes: Version::ZERO,
-                requested_sum: 0,
-                is_strict: true,
+                acked_on_two_nodes: Version::ZERO,
+                still_on_two_nodes: Version::ZERO,
+                requested_increment_sum: 0,
+                has_strict_guarantees: true,
                 log: LogChecker::default(),
                 lock: LockChecker::default(),
                 sequence: SequenceChecker::default(),
@@ -134,7 +134,7 @@ impl Checkers {
             keys: plan.keys.iter().enumerate().map(checker).collect(),
             clocks_are_close: plan.clocks_are_close(),
             superseded_writes: 0,
-            is_serial: plan.is_fault_free(),
+            is_fault_free_so_far: plan.is_fault_free(),
         }
     }
 
@@ -158,14 +158,14 @@ impl Checkers {
     /// Whether `key` has reached the simulation's limit for operations like `action`. The limits keep the
     /// simulation fast: each row of a log key (a string to which clients keep appending) contains everything
     /// that was appended so far, and the checkers for siblings and elements keep state for every write.
-    pub(crate) fn is_full(&self, key: usize, action: Action) -> bool {
+    pub(crate) fn has_reached_limit(&self, key: usize, action: Action) -> bool {
         let checker = &self.keys[key];
         match action {
             Action::Append => {
                 checker.kind == KeyKind::Log && checker.log.appends_requested >= LOG_APPENDS_MAX
             }
-            Action::SetSibling { .. } | Action::DeleteSiblings { .. } => checker.siblings.is_full(),
-            Action::AddMember | Action::Push { .. } => checker.elements.is_full(),
+            Action::SetSibling { .. } | Action::DeleteSiblings { .. } => checker.siblings.has_reached_limit(),
+            Action::AddMember | Action::Push { .. } => checker.elements.has_reached_limit(),
             _ => false,
         }
     }
@@ -198,22 +198,23 @@ impl Checkers {
     /// Records that some node considers another node unresponsive. From now on, nodes may disagree about
     /// which node is the primary of a key.
     pub(crate) fn record_unresponsive_peer(&mut self) {
-        self.is_serial = false;
+        self.is_fault_free_so_far = false;
     }
 
     /// Records that a node has started an operation, and sets the operation's lower bounds: the oldest state
     /// of the key that it may observe.
     pub(crate) fn begin(&mut self, operation: &mut Operation) {
-        let has_strict_quorum = self.is_serial || operation.levels.quorum_mode == QuorumMode::Strict;
+        let has_strict_quorum =
+            self.is_fault_free_so_far || operation.levels.quorum_mode == QuorumMode::Strict;
         let key = &mut self.keys[operation.key];
         operation.has_strict_quorum = has_strict_quorum;
         let Levels { read, write, quorum_mode } = operation.levels;
-        let is_strict = quorum_mode == QuorumMode::Strict && read.min(write) >= Consistency::Quorum;
-        key.is_strict &= is_strict || operation.action.is_read();
+        let is_at_strict_quorum = quorum_mode == QuorumMode::Strict && read.min(write) >= Consistency::Quorum;
+        key.has_strict_guarantees &= is_at_strict_quorum || operation.action.is_read();
         if has_strict_quorum {
             let replicas_needed = operation.levels.read.needed(key.bounds.replicas());
             operation.lower_bound = key.bounds.visible_to_read(replicas_needed);
-            operation.must_supersede =
+            operation.version_to_supersede =
                 key.bounds.visible_to_read(key.replicas_needed(operation.levels.write)).version;
             if replicas_needed + key.replicas_needed(FLUSH_LEVEL) > key.replicas.len() {
                 operation.flush_version = key.flush_version;
@@ -238,9 +239,9 @@ impl Checkers {
             key.linearizability.begin(operation);
         }
         match operation.action {
-            Action::Increment { delta } => key.requested_sum += delta,
+            Action::Increment { delta } => key.requested_increment_sum += delta,
             Action::Append => key.log.appends_requested += 1,
-            Action::Release { holder } => key.lock.release(holder),
+            Action::Release { holder } => key.lock.record_release(holder),
             _ => {}
         }
     }
@@ -256,7 +257,7 @@ impl Checkers {
     ) -> Verdict {
         let key = &mut self.keys[operation.key];
         if operation.has_strict_quorum
-            && !self.is_serial
+            && !self.is_fault_free_so_far
             && operation.levels.quorum_mode == QuorumMode::Sloppy
         {
             operation.mark_sloppy();
@@ -270,7 +271,7 @@ impl Checkers {
             ) => OperationStatus::Unavailable,
             Outcome::Failed(Failure::Overloaded) => OperationStatus::Overloaded,
             Outcome::Failed(_) => OperationStatus::TimedOut,
-            Outcome::Rejected(_) | Outcome::Modified(RmwReply::Nil) => OperationStatus::NoEffect,
+            Outcome::Rejected(_) | Outcome::RmwDone(RmwReply::Nil) => OperationStatus::NoEffect,
             _ => OperationStatus::Done,
         };
         key.linearizability.end(operation, outcome);
@@ -292,18 +293,19 @@ impl Checkers {
                     "the write has version {version:?}, but a much earlier write has a greater one\n{operation}"
                 );
             }
-            Outcome::Modified(reply) => key.check_rmw(operation, reply, env)?,
+            Outcome::RmwDone(reply) => key.check_rmw(operation, reply, env)?,
             // The node rejected a causal context because it contains a timestamp that is ahead of the node's
             // clock. That can legitimately happen if some clock was wrong, or just after a restart.
-            Outcome::Rejected(RmwError::ContextAhead) => {}
+            Outcome::Rejected(RmwError::ContextAheadOfClock) => {}
             Outcome::Rejected(_) => {
                 ensure!(key.kind == KeyKind::Mixed, "a {:?} key rejected {operation}", key.kind);
             }
             other => return Err(format!("{operation} has the unexpected outcome {other:?}")),
         }
         key.record_end(operation);
-        let is_serial = self.is_serial || key.is_strict && operation.can_be_relied_on();
-        if is_serial { key.check_serial(operation, outcome) } else { Ok(()) }
+        let must_be_serial =
+            self.is_fault_free_so_far || key.has_strict_guarantees && operation.constrains_later_operations();
+        if must_be_serial { key.check_serial_execution(operation, outcome) } else { Ok(()) }
     }
 
     /// Handles data loss on a replica of `key`. `replica_records` holds the key's record on each of its
@@ -343,32 +345,34 @@ impl Checkers {
             )?;
         }
         checker.linearizability.handle_data_loss();
-        checker.is_strict = false;
+        checker.has_strict_guarantees = false;
         checker.bounds.lower_to(replica_records);
         checker.acknowledged_versions.clear();
         if loss == DataLoss::Disk {
             checker.flush_version = Version::ZERO;
         }
-        let remaining = LowerBound::from_record(
-            &node_records.iter().fold(Record::ABSENT, |all, record| all.merge(record)),
+        let surviving_state = LowerBound::from_record(
+            &node_records.iter().fold(Record::ABSENT, |merged, record| merged.merge(record)),
         );
-        checker.acknowledged.version = checker.acknowledged.version.min(remaining.version);
-        checker.acknowledged.counter_value = checker.acknowledged.counter_value.min(remaining.counter_value);
-        let guaranteed = match guarantee_after(loss, fsync) {
-            SurvivalGuarantee::OnTwoNodes => checker.on_two_nodes,
-            SurvivalGuarantee::Durable => checker.durable,
+        checker.acknowledged.version = checker.acknowledged.version.min(surviving_state.version);
+        checker.acknowledged.counter_value =
+            checker.acknowledged.counter_value.min(surviving_state.counter_value);
+        let guaranteed_version = match guarantee_after(loss, fsync) {
+            SurvivalGuarantee::StillOnTwoNodes => checker.still_on_two_nodes,
+            SurvivalGuarantee::AckedOnTwoNodes => checker.acked_on_two_nodes,
             SurvivalGuarantee::Nothing => Version::ZERO,
         };
-        let is_purged = env.journal.is_purgeable(key, guaranteed, env.gc_watermark(checker.slot));
+        let is_purged = env.journal.is_purgeable(key, guaranteed_version, env.gc_watermark(checker.slot));
         ensure!(
-            guaranteed <= remaining.version || remaining.version == Version::ZERO && is_purged,
-            "after data loss on one node ({loss:?}), key {key} lacks {guaranteed:?}, which two nodes had acknowledged"
+            guaranteed_version <= surviving_state.version
+                || surviving_state.version == Version::ZERO && is_purged,
+            "after data loss on one node ({loss:?}), key {key} lacks {guaranteed_version:?}, which two nodes had acknowledged"
         );
-        checker.durable = checker.durable.min(remaining.version);
+        checker.acked_on_two_nodes = checker.acked_on_two_nodes.min(surviving_state.version);
         let mut versions: Vec<Version> = node_records.iter().map(|record| record.base()).collect();
         versions.sort_unstable();
-        let on_two_nodes = versions.iter().rev().nth(1).copied().unwrap_or_default();
-        checker.on_two_nodes = checker.on_two_nodes.min(on_two_nodes);
+        let version_on_two_nodes = versions.iter().rev().nth(1).copied().unwrap_or_default();
+        checker.still_on_two_nodes = checker.still_on_two_nodes.min(version_on_two_nodes);
         Ok(())
     }
 }

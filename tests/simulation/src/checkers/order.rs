@@ -26,8 +26,9 @@ pub(crate) struct OrderChecker(Vec<(Micros, Version)>);
 impl OrderChecker {
     /// Records that a write of `version` has ended at the time `at`, with any outcome.
     pub(crate) fn record_end(&mut self, at: Micros, version: Version) {
-        let greatest = self.0.last().map_or(version, |(_, greatest)| version.max(*greatest));
-        self.0.push((at, greatest));
+        let greatest_version =
+            self.0.last().map_or(version, |(_, greatest_version)| version.max(*greatest_version));
+        self.0.push((at, greatest_version));
     }
 
     /// Whether `operation`, an acknowledged write of `version`, has a lower version than a write that ended
@@ -39,11 +40,11 @@ impl OrderChecker {
         clocks_are_close: bool,
     ) -> bool {
         let separation = if clocks_are_close { SEPARATION } else { SEPARATION_WITH_WRONG_CLOCKS };
-        let before = operation.started_at.unwrap_or_default().saturating_sub(separation);
-        let earlier = self.0.partition_point(|(at, _)| *at < before);
-        earlier
+        let cutoff = operation.started_at.unwrap_or_default().saturating_sub(separation);
+        let earlier_write_count = self.0.partition_point(|(at, _)| *at < cutoff);
+        earlier_write_count
             .checked_sub(1)
-            .and_then(|last| self.0.get(last))
-            .is_some_and(|(_, greatest)| *greatest > version)
+            .and_then(|last_index| self.0.get(last_index))
+            .is_some_and(|(_, greatest_version)| *greatest_version > version)
     }
 }

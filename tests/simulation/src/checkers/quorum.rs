@@ -75,15 +75,17 @@ impl QuorumBounds {
 
     /// Records that `holder_count` replicas have applied a new increment by `delta`.
     pub(crate) fn add_increment(&mut self, holder_count: usize, delta: i64) {
-        self.increment_sums.iter_mut().take(holder_count).for_each(|increment_sums| *increment_sums += delta);
+        self.increment_sums.iter_mut().take(holder_count).for_each(|sum| *sum += delta);
     }
 
     /// The lower bound for a read that queries `replicas_needed` replicas.
     pub(crate) fn visible_to_read(&self, replicas_needed: usize) -> LowerBound {
-        let Some(at) = self.replicas().checked_sub(replicas_needed) else { return LowerBound::default() };
-        let mut lower_bound = self.by_holder_count.get(at).copied().unwrap_or_default();
+        let Some(entry_index) = self.replicas().checked_sub(replicas_needed) else {
+            return LowerBound::default();
+        };
+        let mut lower_bound = self.by_holder_count.get(entry_index).copied().unwrap_or_default();
         lower_bound.counter_value =
-            lower_bound.counter_value.max(self.increment_sums.get(at).copied().unwrap_or(0));
+            lower_bound.counter_value.max(self.increment_sums.get(entry_index).copied().unwrap_or(0));
         lower_bound
     }
 
@@ -92,10 +94,10 @@ impl QuorumBounds {
     pub(crate) fn lower_to(&mut self, records: &[Record]) {
         let replicas = self.replicas();
         for holder_count in 1..=replicas {
-            let min = min_merged_state(records, replicas - holder_count + 1);
-            self.by_holder_count[holder_count - 1].lower_to(min);
+            let oldest_state = min_merged_state(records, replicas - holder_count + 1);
+            self.by_holder_count[holder_count - 1].lower_to(oldest_state);
             self.increment_sums[holder_count - 1] =
-                self.increment_sums[holder_count - 1].min(min.counter_value);
+                self.increment_sums[holder_count - 1].min(oldest_state.counter_value);
         }
     }
 }
@@ -103,20 +105,21 @@ impl QuorumBounds {
 /// The oldest state that a read of `subset_size` replicas could return. The function merges the records of
 /// each subset of that size, and takes the minimum of the results.
 fn min_merged_state(records: &[Record], subset_size: usize) -> LowerBound {
-    let mut min: Option<LowerBound> = None;
+    let mut oldest_state: Option<LowerBound> = None;
     for subset in 0u32..1 << records.len() {
         if subset.count_ones() as usize != subset_size {
             continue;
         }
-        let chosen = records.iter().enumerate().filter(|(index, _)| subset >> index & 1 == 1);
-        let merged =
-            LowerBound::from_record(&chosen.fold(Record::ABSENT, |all, (_, record)| all.merge(record)));
-        match &mut min {
-            Some(min) => min.lower_to(merged),
-            None => min = Some(merged),
+        let chosen_records = records.iter().enumerate().filter(|(index, _)| subset >> index & 1 == 1);
+        let merged = LowerBound::from_record(
+            &chosen_records.fold(Record::ABSENT, |merged_so_far, (_, record)| merged_so_far.merge(record)),
+        );
+        match &mut oldest_state {
+            Some(oldest_state) => oldest_state.lower_to(merged),
+            None => oldest_state = Some(merged),
         }
     }
-    min.unwrap_or_default()
+    oldest_state.unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -135,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_read_must_see_a_write_only_if_their_quorums_overlap() {
-        for (written, read, is_visible) in [
+        for (write_replica_count, read_replica_count, is_visible) in [
             (1, 1, false),
             (1, 2, false),
             (1, 3, true),
@@ -146,11 +149,11 @@ mod tests {
             (3, 2, true),
         ] {
             let mut bounds = QuorumBounds::new(3);
-            bounds.raise(written, lower_bound(7));
+            bounds.raise(write_replica_count, lower_bound(7));
             assert_eq!(
-                bounds.visible_to_read(read).version == version(7),
+                bounds.visible_to_read(read_replica_count).version == version(7),
                 is_visible,
-                "written to {written} replicas, read from {read}"
+                "written to {write_replica_count} replicas, read from {read_replica_count}"
             );
         }
     }
@@ -168,11 +171,11 @@ mod tests {
 
     #[test]
     fn data_loss_on_a_replica_lowers_the_bounds() {
-        let at = |hlc| Record::from_register(version(hlc), None, Some(b"x"));
+        let record_at = |hlc| Record::from_register(version(hlc), None, Some(b"x"));
         let mut bounds = QuorumBounds::new(3);
         bounds.raise(2, lower_bound(9));
         bounds.raise(3, lower_bound(4));
-        bounds.lower_to(&[at(9), at(4), at(5)]);
+        bounds.lower_to(&[record_at(9), record_at(4), record_at(5)]);
         assert_eq!(
             [1, 2, 3].map(|replicas_needed| bounds.visible_to_read(replicas_needed).version.hlc.0),
             [4, 5, 9]

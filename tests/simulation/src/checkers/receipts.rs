@@ -35,7 +35,7 @@ enum CoveredRows {
 struct IssuedReceipt {
     tag: Tag,
     receipt: Receipt,
-    write: CoveredRows,
+    covered_rows: CoveredRows,
     /// The amount that a planted bug adds to the receipt's count. A planted bug ([`Mutation`]) is a
     /// deliberate defect that tests the checkers.
     overcount: usize,
@@ -51,21 +51,22 @@ pub(crate) struct ReceiptChecker {
     /// first stored that version.
     first_stored: BTreeMap<u64, Vec<(Micros, Version)>>,
     /// The rows of each write that is in progress, by the tag (the unique number) of its operation.
-    writes: BTreeMap<u64, CoveredRows>,
+    writes_in_progress: BTreeMap<u64, CoveredRows>,
     /// The receipts whose count can still rise, by the node and worker that collect their acknowledgments.
-    pending: BTreeMap<(NodeId, usize), Vec<IssuedReceipt>>,
+    pending_receipts: BTreeMap<(NodeId, usize), Vec<IssuedReceipt>>,
     violation: Option<String>,
 }
 
 impl ReceiptChecker {
     /// Records that a client starts the write or read-modify-write whose tag is `tag`.
     pub(crate) fn begin(&mut self, tag: Tag, key_hash: u64, started_at: Micros) {
-        self.writes.insert(tag.0, CoveredRows::AnyRow { key_hash, period: started_at..=Micros::MAX });
+        self.writes_in_progress
+            .insert(tag.0, CoveredRows::AnyRow { key_hash, period: started_at..=Micros::MAX });
     }
 
     /// Records that a client commits a transaction that writes `rows`.
     pub(crate) fn begin_transaction(&mut self, tag: Tag, rows: Vec<RowId>) {
-        self.writes.insert(tag.0, CoveredRows::Rows(rows));
+        self.writes_in_progress.insert(tag.0, CoveredRows::Rows(rows));
     }
 
     /// Records that `node` has committed `rows`.
@@ -90,39 +91,41 @@ impl ReceiptChecker {
         bug: Option<Mutation>,
         now: Micros,
     ) {
-        let (Some(write), Some(receipt)) = (self.writes.remove(&tag.0), receipt) else { return };
+        let (Some(covered_rows), Some(receipt)) = (self.writes_in_progress.remove(&tag.0), receipt) else {
+            return;
+        };
         let is_overcounted = match bug {
             None => false,
-            Some(Mutation::WaitOvercounts) => matches!(outcome, Outcome::Modified(_)),
+            Some(Mutation::WaitOvercounts) => matches!(outcome, Outcome::RmwDone(_)),
             Some(Mutation::WaitCountsIntents) => matches!(outcome, Outcome::Committed),
             // Skip the check under all other planted bugs. Several of those bugs forge acknowledgments. This
             // checker would report the forgery first, and the checker that the bug is meant to test would
             // never be exercised.
             Some(_) => return,
         };
-        let write = match (write, outcome) {
+        let covered_rows = match (covered_rows, outcome) {
             (CoveredRows::AnyRow { key_hash, .. }, Outcome::Written(version)) => {
                 CoveredRows::Rows(vec![(key_hash, *version)])
             }
-            (CoveredRows::AnyRow { key_hash, period }, Outcome::Modified(_)) => {
+            (CoveredRows::AnyRow { key_hash, period }, Outcome::RmwDone(_)) => {
                 CoveredRows::AnyRow { key_hash, period: *period.start()..=now }
             }
             // Leave the period open-ended, because the row of a write that timed out may still be stored
             // later.
-            (write, _) => write,
+            (covered_rows, _) => covered_rows,
         };
-        let overcount = usize::from(is_overcounted && receipt.pending.is_some());
-        self.check(IssuedReceipt { tag, receipt, write, overcount });
+        let overcount = usize::from(is_overcounted && receipt.pending_entries.is_some());
+        self.check(IssuedReceipt { tag, receipt, covered_rows, overcount });
     }
 
     /// Refreshes and rechecks the pending receipts of `worker` on `node`, after the worker's coordinator
     /// `core` has handled an input.
     pub(crate) fn refresh(&mut self, node: NodeId, worker: usize, core: &Coordinator) {
-        for issued in self.pending.remove(&(node, worker)).unwrap_or_default() {
+        for issued_receipt in self.pending_receipts.remove(&(node, worker)).unwrap_or_default() {
             self.check(IssuedReceipt {
-                receipt: core.refresh_receipt(issued.receipt),
+                receipt: core.refresh_receipt(issued_receipt.receipt),
                 overcount: 0,
-                ..issued
+                ..issued_receipt
             });
         }
     }
@@ -130,9 +133,9 @@ impl ReceiptChecker {
     /// How many nodes have stored `covered_rows`. If the receipt covers all rows of a list, the least
     /// replicated row determines the result. If it covers any one of several rows, the most replicated row
     /// does.
-    fn stored_count(&self, write: &CoveredRows) -> usize {
+    fn stored_count(&self, covered_rows: &CoveredRows) -> usize {
         let holders = |row: RowId| self.holders.get(&row).map_or(0, Vec::len);
-        let stored_count = match write {
+        let stored_count = match covered_rows {
             CoveredRows::Rows(rows) => rows.iter().copied().map(holders).min(),
             CoveredRows::AnyRow { key_hash, period } => {
                 let newest_first = self.first_stored.get(key_hash).into_iter().flatten().rev();
@@ -146,19 +149,22 @@ impl ReceiptChecker {
     }
 
     /// Checks the count of a receipt. If the count can still rise, keeps the receipt for later checks.
-    fn check(&mut self, issued: IssuedReceipt) {
-        let stored_count = self.stored_count(&issued.write);
-        let count = usize::from(issued.receipt.acked) + issued.overcount;
+    fn check(&mut self, issued_receipt: IssuedReceipt) {
+        let stored_count = self.stored_count(&issued_receipt.covered_rows);
+        let count = usize::from(issued_receipt.receipt.ack_count) + issued_receipt.overcount;
         if count > stored_count {
-            let IssuedReceipt { tag, write, .. } = &issued;
+            let IssuedReceipt { tag, covered_rows, .. } = &issued_receipt;
             let message = format!(
-                "WAIT counts {count} replicas of write #{}, but only {stored_count} stored it: {write:?}",
+                "WAIT counts {count} replicas of write #{}, but only {stored_count} stored it: {covered_rows:?}",
                 tag.0
             );
             self.violation.get_or_insert(message);
         }
-        if let Some(ledger) = issued.receipt.ledger() {
-            self.pending.entry((ledger.node, ledger.worker.into())).or_default().push(issued);
+        if let Some(ledger) = issued_receipt.receipt.ledger() {
+            self.pending_receipts
+                .entry((ledger.node, ledger.worker.into()))
+                .or_default()
+                .push(issued_receipt);
         }
     }
 

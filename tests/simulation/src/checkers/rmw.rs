@@ -45,18 +45,18 @@ impl LogChecker {
     /// Checks that a read returns every APPEND that was acknowledged before the read started. The check
     /// applies only while RMWs are required to be serial, and only if the read's quorum overlaps the quorums
     /// of the writes.
-    pub(crate) fn check_complete(&self, record: &Record, operation: &Operation) -> Verdict {
+    pub(crate) fn check_no_append_missing(&self, record: &Record, operation: &Operation) -> Verdict {
         let levels = operation.levels;
         if levels.read == gyre_cluster::level::Consistency::One {
             return Ok(());
         }
-        let present = match record.view(UnixMillis(0)) {
+        let present_tags = match record.view(UnixMillis(0)) {
             Some(ValueView::Bytes(value)) => marker_tags(value),
             _ => Vec::new(),
         };
         let started_at = operation.started_at.unwrap_or_default();
         for (tag, _) in self.appended.iter().filter(|(_, ended_at)| **ended_at < started_at) {
-            ensure!(present.contains(tag), "the acknowledged APPEND #{tag} is missing\n{operation}");
+            ensure!(present_tags.contains(tag), "the acknowledged APPEND #{tag} is missing\n{operation}");
         }
         Ok(())
     }
@@ -76,15 +76,17 @@ impl SequenceChecker {
     /// range `reply - delta + 1..=reply`, and no other increment may have covered any of those numbers. In
     /// particular, no two increments may have the same reply.
     pub(crate) fn check_increment(&mut self, operation: &Operation, delta: i64, reply: i64) -> Verdict {
-        let before = reply - delta;
-        if let Some((other_reply, (other_before, other))) = self.ranges.range(before + 1..).next() {
+        let value_before = reply - delta;
+        if let Some((other_reply, (other_value_before, other_tag))) =
+            self.ranges.range(value_before + 1..).next()
+        {
             ensure!(
-                *other_before >= reply,
-                "increments overlap: this one went from {before} to {reply}, and #{} from {other_before} to {other_reply}\n{operation}",
-                other.0
+                *other_value_before >= reply,
+                "increments overlap: this one went from {value_before} to {reply}, and #{} from {other_value_before} to {other_reply}\n{operation}",
+                other_tag.0
             );
         }
-        self.ranges.insert(reply, (before, operation.tag));
+        self.ranges.insert(reply, (value_before, operation.tag));
         Ok(())
     }
 }
@@ -113,7 +115,7 @@ impl LockChecker {
     }
 
     /// Records that the holder is about to release the lock.
-    pub(crate) fn release(&mut self, holder: Tag) {
+    pub(crate) fn record_release(&mut self, holder: Tag) {
         if self.holder == Some(holder) {
             self.holder = None;
         }

@@ -33,7 +33,7 @@ const WRITES_MAX: usize = 400;
 pub(crate) struct SiblingLowerBound {
     /// The writes and deletions that the read must reflect, each identified by its *tag*, the unique number
     /// of the operation.
-    known: BTreeSet<u64>,
+    reflected: BTreeSet<u64>,
     /// Writes that have been superseded, and that the read therefore must not return.
     superseded: BTreeSet<u64>,
 }
@@ -41,9 +41,9 @@ pub(crate) struct SiblingLowerBound {
 /// The checker state of one key.
 pub(crate) struct SiblingChecker {
     /// The tag of every requested write, with the write's expiry time if it has one.
-    requested: BTreeMap<u64, Option<u64>>,
+    requested_writes: BTreeMap<u64, Option<u64>>,
     /// The writes that each read returned.
-    returned: BTreeMap<u64, BTreeSet<u64>>,
+    writes_by_read: BTreeMap<u64, BTreeSet<u64>>,
     /// The writes that each write or deletion superseded, directly or transitively.
     causal_past: BTreeMap<u64, BTreeSet<u64>>,
     /// Writes that the context of some requested write or deletion covers. They are superseded if that
@@ -54,10 +54,10 @@ pub(crate) struct SiblingChecker {
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: BTreeSet<u64>,
     /// Operations that were stored on at least two nodes at the time of their acknowledgment.
-    durable: BTreeSet<u64>,
+    acked_on_two_nodes: BTreeSet<u64>,
     /// The operations of `acked_on_two_nodes` that at least two nodes still hold, despite any data loss since
     /// then.
-    on_two_nodes: BTreeSet<u64>,
+    still_on_two_nodes: BTreeSet<u64>,
     /// Whether a write has exceeded the limit on the number of siblings, so that some siblings were merged.
     /// Such a merge may lose values.
     has_merged_siblings: bool,
@@ -66,20 +66,20 @@ pub(crate) struct SiblingChecker {
 impl SiblingChecker {
     pub(crate) fn new(replicas: usize) -> SiblingChecker {
         SiblingChecker {
-            requested: BTreeMap::new(),
-            returned: BTreeMap::new(),
+            requested_writes: BTreeMap::new(),
+            writes_by_read: BTreeMap::new(),
             causal_past: BTreeMap::new(),
             possibly_superseded: BTreeSet::new(),
             by_holder_count: vec![SiblingLowerBound::default(); replicas],
             acknowledged: BTreeSet::new(),
-            durable: BTreeSet::new(),
-            on_two_nodes: BTreeSet::new(),
+            acked_on_two_nodes: BTreeSet::new(),
+            still_on_two_nodes: BTreeSet::new(),
             has_merged_siblings: false,
         }
     }
 
     /// Whether the key has had [`WRITES_MAX`] writes and deletions, so that clients must request no more.
-    pub(crate) fn is_full(&self) -> bool {
+    pub(crate) fn has_reached_limit(&self) -> bool {
         self.causal_past.len() >= WRITES_MAX
     }
 
@@ -88,29 +88,29 @@ impl SiblingChecker {
         let tag = operation.tag.0;
         let context_from = match operation.action {
             Action::SetSibling { context_from, .. } => {
-                self.requested.insert(tag, operation.expiry_ms);
+                self.requested_writes.insert(tag, operation.expiry_ms);
                 context_from
             }
             Action::DeleteSiblings { context_from } => Some(context_from),
             _ => return,
         };
-        let returned = context_from
-            .and_then(|context_from| self.returned.get(&context_from.0))
+        let returned_writes = context_from
+            .and_then(|context_from| self.writes_by_read.get(&context_from.0))
             .cloned()
             .unwrap_or_default();
-        let mut causal_past = returned.clone();
-        returned
+        let mut causal_past = returned_writes.clone();
+        returned_writes
             .iter()
             .filter_map(|write| self.causal_past.get(write))
             .for_each(|older| causal_past.extend(older));
         self.causal_past.insert(tag, causal_past);
-        self.possibly_superseded.extend(returned);
+        self.possibly_superseded.extend(returned_writes);
     }
 
     /// The writes that a read must observe if it queries `replicas_needed` replicas.
     pub(crate) fn lower_bound(&self, replicas_needed: usize) -> SiblingLowerBound {
         let index = self.by_holder_count.len().checked_sub(replicas_needed);
-        index.and_then(|at| self.by_holder_count.get(at)).cloned().unwrap_or_default()
+        index.and_then(|entry_index| self.by_holder_count.get(entry_index)).cloned().unwrap_or_default()
     }
 
     /// Checks that a completed read may return `record` at time `wall`. `holder_count` is the number of
@@ -123,39 +123,42 @@ impl SiblingChecker {
         wall: UnixMillis,
         holder_count: Option<usize>,
     ) -> Verdict {
-        let returned = self.values(record, wall).map_err(|message| format!("{message}\n{operation}"))?;
+        let returned_writes =
+            self.live_writes(record, wall).map_err(|message| format!("{message}\n{operation}"))?;
         let lower_bound = operation.sibling_bound.as_deref().cloned().unwrap_or_default();
-        self.check(&returned, &lower_bound).map_err(|message| format!("{message}\n{operation}"))?;
+        self.check_against_bound(&returned_writes, &lower_bound)
+            .map_err(|message| format!("{message}\n{operation}"))?;
         if let Some(holder_count) = holder_count {
             // A missing value with an expiry does not count as superseded. It may have expired according to
             // the clock of this read's coordinator, but not according to another node's clock, so a later
             // read may still return it.
-            let is_superseded = |write: &&u64| !returned.contains(write) && !self.may_be_absent(write);
-            let missing: Vec<u64> = lower_bound.known.iter().filter(is_superseded).copied().collect();
+            let is_superseded = |write: &&u64| !returned_writes.contains(write) && !self.may_be_absent(write);
+            let missing_writes: Vec<u64> =
+                lower_bound.reflected.iter().filter(is_superseded).copied().collect();
             for lower_bound in self.by_holder_count.iter_mut().take(holder_count) {
-                lower_bound.known.extend(&returned);
-                lower_bound.superseded.extend(&missing);
+                lower_bound.reflected.extend(&returned_writes);
+                lower_bound.superseded.extend(&missing_writes);
             }
         }
-        self.returned.insert(operation.tag.0, returned);
+        self.writes_by_read.insert(operation.tag.0, returned_writes);
         Ok(())
     }
 
     /// Records that a write or deletion was acknowledged, and that `holder_count` replicas have applied it.
     pub(crate) fn record_acknowledgment(&mut self, operation: &Operation, holder_count: usize) {
         let tag = operation.tag.0;
-        if operation.is_tainted {
+        if operation.is_affected_by_data_loss {
             return;
         }
         if operation.has_strict_quorum {
             for lower_bound in self.by_holder_count.iter_mut().take(holder_count) {
-                lower_bound.known.insert(tag);
+                lower_bound.reflected.insert(tag);
             }
         }
         self.acknowledged.insert(tag);
         if holder_count >= 2 {
-            self.durable.insert(tag);
-            self.on_two_nodes.insert(tag);
+            self.acked_on_two_nodes.insert(tag);
+            self.still_on_two_nodes.insert(tag);
         }
     }
 
@@ -167,9 +170,10 @@ impl SiblingChecker {
 
     /// Checks the final state. `record` is the result of a read at ALL.
     pub(crate) fn check_final_state(&self, record: &Record, wall: UnixMillis) -> Verdict {
-        let returned = self.values(record, wall)?;
-        let lower_bound = SiblingLowerBound { known: self.acknowledged.clone(), superseded: BTreeSet::new() };
-        self.check(&returned, &lower_bound)
+        let returned_writes = self.live_writes(record, wall)?;
+        let lower_bound =
+            SiblingLowerBound { reflected: self.acknowledged.clone(), superseded: BTreeSet::new() };
+        self.check_against_bound(&returned_writes, &lower_bound)
     }
 
     /// Handles data loss on a replica. `replica_records` holds the key's record on each of its replicas after
@@ -178,7 +182,7 @@ impl SiblingChecker {
         &mut self,
         replica_records: &[Record],
         node_records: &[&Record],
-        guaranteed: SurvivalGuarantee,
+        guarantee: SurvivalGuarantee,
         dots: &BTreeMap<u64, Dot>,
     ) -> Verdict {
         for holder_count in 1..=self.by_holder_count.len() {
@@ -187,41 +191,42 @@ impl SiblingChecker {
             };
             let mut lower_bound = std::mem::take(&mut self.by_holder_count[holder_count - 1]);
             lower_bound
-                .known
-                .retain(|&tag| count(&|record| self.has_seen(record, tag, dots)) >= holder_count);
+                .reflected
+                .retain(|&tag| count(&|record| self.reflects_operation(record, tag, dots)) >= holder_count);
             lower_bound
                 .superseded
                 .retain(|&write| count(&|record| is_superseded(record, write, dots)) >= holder_count);
             self.by_holder_count[holder_count - 1] = lower_bound;
         }
-        let all = node_records.iter().fold(Record::ABSENT, |all, record| all.merge(record));
-        let survives = |tag: &u64| self.has_seen(&all, *tag, dots);
-        let lost = match guaranteed {
-            SurvivalGuarantee::OnTwoNodes => self.on_two_nodes.iter().find(|tag| !survives(tag)),
-            SurvivalGuarantee::Durable => self.durable.iter().find(|tag| !survives(tag)),
+        let merged = node_records.iter().fold(Record::ABSENT, |merged, record| merged.merge(record));
+        let survives = |tag: &u64| self.reflects_operation(&merged, *tag, dots);
+        let lost_write = match guarantee {
+            SurvivalGuarantee::StillOnTwoNodes => self.still_on_two_nodes.iter().find(|tag| !survives(tag)),
+            SurvivalGuarantee::AckedOnTwoNodes => self.acked_on_two_nodes.iter().find(|tag| !survives(tag)),
             SurvivalGuarantee::Nothing => None,
         };
         ensure!(
-            lost.is_none(),
-            "write #{lost:?}, which two nodes had acknowledged, did not survive data loss on one node"
+            lost_write.is_none(),
+            "write #{lost_write:?}, which two nodes had acknowledged, did not survive data loss on one node"
         );
-        let is_on_two_nodes =
-            |tag: &u64| node_records.iter().filter(|record| self.has_seen(record, *tag, dots)).count() >= 2;
+        let is_on_two_nodes = |tag: &u64| {
+            node_records.iter().filter(|record| self.reflects_operation(record, *tag, dots)).count() >= 2
+        };
         let filter_tags = |tags: &BTreeSet<u64>, predicate: &dyn Fn(&u64) -> bool| {
             tags.iter().filter(|tag| predicate(tag)).copied().collect()
         };
         let acknowledged: BTreeSet<u64> = filter_tags(&self.acknowledged, &survives);
-        let durable: BTreeSet<u64> = filter_tags(&self.durable, &survives);
-        self.on_two_nodes = filter_tags(&self.on_two_nodes, &is_on_two_nodes);
-        (self.acknowledged, self.durable) = (acknowledged, durable);
+        let acked_on_two_nodes: BTreeSet<u64> = filter_tags(&self.acked_on_two_nodes, &survives);
+        self.still_on_two_nodes = filter_tags(&self.still_on_two_nodes, &is_on_two_nodes);
+        (self.acknowledged, self.acked_on_two_nodes) = (acknowledged, acked_on_two_nodes);
         Ok(())
     }
 
     /// Whether `record` reflects the write or deletion `tag`, even if the written value has since been
     /// superseded. `dots` holds the dot (the ID in the dotted version vector) of each write, by tag.
-    fn has_seen(&self, record: &Record, tag: u64, dots: &BTreeMap<u64, Dot>) -> bool {
+    fn reflects_operation(&self, record: &Record, tag: u64, dots: &BTreeMap<u64, Dot>) -> bool {
         if let Some(dot) = dots.get(&tag) {
-            return record.sibling_state().set.seen().covers(*dot);
+            return record.sibling_state().set.version_vector().covers(*dot);
         }
         // The operation has no dot, so it was either a deletion, or a write of a value that had already
         // expired. Its only effect was to supersede other writes.
@@ -231,47 +236,53 @@ impl SiblingChecker {
     }
 
     /// The writes whose values are live in `record`.
-    fn values(&self, record: &Record, wall: UnixMillis) -> Result<BTreeSet<u64>, String> {
-        let mut returned = BTreeSet::new();
+    fn live_writes(&self, record: &Record, wall: UnixMillis) -> Result<BTreeSet<u64>, String> {
+        let mut returned_writes = BTreeSet::new();
         for sibling in record.siblings(wall) {
             let tag = if let ValueView::Bytes(value) = sibling.value { last_marker_tag(value) } else { None };
-            let write = tag.filter(|tag| self.requested.contains_key(tag));
+            let write = tag.filter(|tag| self.requested_writes.contains_key(tag));
             let write = write.ok_or_else(|| format!("found a value that no operation wrote: {sibling:?}"))?;
-            ensure!(returned.insert(write), "write #{write} was returned twice");
+            ensure!(returned_writes.insert(write), "write #{write} was returned twice");
         }
-        Ok(returned)
+        Ok(returned_writes)
     }
 
     /// Whether a read may omit `write` even if nothing has superseded it. That is the case if the written
     /// value has an expiry, or if `write` is a deletion and so has no value.
     fn may_be_absent(&self, write: &u64) -> bool {
-        self.requested.get(write).is_none_or(Option::is_some)
+        self.requested_writes.get(write).is_none_or(Option::is_some)
     }
 
     /// Checks the writes that a read has returned for lost siblings and false siblings.
-    fn check(&self, returned: &BTreeSet<u64>, lower_bound: &SiblingLowerBound) -> Verdict {
-        for write in lower_bound.known.iter().filter(|write| !returned.contains(write)) {
+    fn check_against_bound(
+        &self,
+        returned_writes: &BTreeSet<u64>,
+        lower_bound: &SiblingLowerBound,
+    ) -> Verdict {
+        for write in lower_bound.reflected.iter().filter(|write| !returned_writes.contains(write)) {
             // A deletion has no value that a read could return. A value with an expiry may be missing too,
             // because it expires slightly earlier on a node whose clock is ahead.
             ensure!(
                 self.possibly_superseded.contains(write)
                     || self.may_be_absent(write)
                     || self.has_merged_siblings,
-                "write #{write} is lost: no write superseded it, and the read returned {returned:?}"
+                "write #{write} is lost: no write superseded it, and the read returned {returned_writes:?}"
             );
         }
-        for write in lower_bound.known.iter().chain(returned) {
+        for write in lower_bound.reflected.iter().chain(returned_writes) {
             let causal_past = self.causal_past.get(write);
-            if let Some(stale_write) =
-                causal_past.and_then(|causal_past| causal_past.iter().find(|older| returned.contains(older)))
+            if let Some(stale_write) = causal_past
+                .and_then(|causal_past| causal_past.iter().find(|older| returned_writes.contains(older)))
             {
                 return Err(format!(
-                    "write #{stale_write} was returned although #{write} superseded it: {returned:?}"
+                    "write #{stale_write} was returned although #{write} superseded it: {returned_writes:?}"
                 ));
             }
         }
-        if let Some(resurrected) = lower_bound.superseded.iter().find(|write| returned.contains(write)) {
-            return Err(format!("write #{resurrected} was resurrected: {returned:?}"));
+        if let Some(resurrected_write) =
+            lower_bound.superseded.iter().find(|write| returned_writes.contains(write))
+        {
+            return Err(format!("write #{resurrected_write} was resurrected: {returned_writes:?}"));
         }
         Ok(())
     }
@@ -283,6 +294,6 @@ fn is_superseded(record: &Record, write: u64, dots: &BTreeMap<u64, Dot>) -> bool
     let state = record.sibling_state();
     dots.get(&write).is_some_and(|dot| {
         let is_live = state.set.siblings().iter().any(|sibling| sibling.dot == *dot);
-        state.set.seen().covers(*dot) && !is_live
+        state.set.version_vector().covers(*dot) && !is_live
     })
 }

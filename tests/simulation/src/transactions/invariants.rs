@@ -52,11 +52,11 @@ struct HistoryEntry {
 impl HistoryEntry {
     /// Returns `Some(true)` if a read that began at `read_start` must observe the entry's writes,
     /// `Some(false)` if it must not observe them, and `None` if both results are valid.
-    fn must_be_seen(&self, since: Micros) -> Option<bool> {
+    fn required_visibility(&self, read_start: Micros) -> Option<bool> {
         match self.ended {
-            Some((at, TransactionStatus::Done(_))) if at < since => Some(true),
+            Some((at, TransactionStatus::Done(_))) if at < read_start => Some(true),
             Some((_, TransactionStatus::Rejected)) => Some(false),
-            _ => self.visible_at.is_some_and(|at| at < since).then_some(true),
+            _ => self.visible_at.is_some_and(|at| at < read_start).then_some(true),
         }
     }
 
@@ -112,7 +112,7 @@ impl TransactionChecker {
         &mut self,
         id: u64,
         status: TransactionStatus,
-        (since, now): (Micros, Micros),
+        (start, now): (Micros, Micros),
         observed: &Observations,
         is_serializable: bool,
     ) -> Verdict {
@@ -137,9 +137,9 @@ impl TransactionChecker {
             ensure!(self.moved_jobs.insert((job, from)), "job {job} was taken twice from list {from}");
         }
         if let Some(number) = observed.sequence_value {
-            self.check_sequence_value(program, number, (since, now))?;
+            self.check_sequence_value(program, number, (start, now))?;
         }
-        self.check_snapshot(observed, (since, now))
+        self.check_snapshot(observed, (start, now))
     }
 
     /// Checks the `ledger` of `account` that a plain read returned. The read ran from `start` to `now`.
@@ -147,14 +147,14 @@ impl TransactionChecker {
         &mut self,
         account: usize,
         ledger: &[u64],
-        (since, now): (Micros, Micros),
+        (start, now): (Micros, Micros),
     ) -> Verdict {
-        let returned: BTreeSet<u64> = ledger.iter().copied().collect();
+        let returned_ids: BTreeSet<u64> = ledger.iter().copied().collect();
         for (id, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.other_account(account).is_some())
         {
-            let is_returned = returned.contains(id);
+            let is_returned = returned_ids.contains(id);
             ensure!(
-                entry.must_be_seen(since).is_none_or(|expected| expected == is_returned),
+                entry.required_visibility(start).is_none_or(|expected| expected == is_returned),
                 "ledger {account} wrongly includes or omits transfer {id} (included: {is_returned}): \
                  {entry:?}"
             );
@@ -168,9 +168,10 @@ impl TransactionChecker {
     /// The transfers from or to `account` that began after `since`, and that are not known to be committed or
     /// aborted. Each is returned as its ID and the other account that it involves.
     pub(super) fn undecided_transfers(&self, account: usize, since: Micros) -> Vec<(u64, usize)> {
-        let recent = self.entries.iter().rev().take_while(|(_, entry)| entry.started_at > since);
-        let undecided = recent.filter(|(_, entry)| entry.must_be_seen(Micros::MAX).is_none());
-        undecided.filter_map(|(id, entry)| Some((*id, entry.other_account(account)?))).collect()
+        let recent_entries = self.entries.iter().rev().take_while(|(_, entry)| entry.started_at > since);
+        let undecided_entries =
+            recent_entries.filter(|(_, entry)| entry.required_visibility(Micros::MAX).is_none());
+        undecided_entries.filter_map(|(id, entry)| Some((*id, entry.other_account(account)?))).collect()
     }
 
     /// Records that a read at ONE could have returned transfer `id` before `now`.
@@ -183,15 +184,15 @@ impl TransactionChecker {
         &mut self,
         program: Program,
         number: i64,
-        (since, now): (Micros, Micros),
+        (start, now): (Micros, Micros),
     ) -> Verdict {
         let increments = || {
-            self.entries
-                .values()
-                .filter(|entry| matches!(entry.program, Program::Increment | Program::IncrementByScript))
+            self.entries.values().filter(|entry| {
+                matches!(entry.program, Program::IncrementSequence | Program::IncrementSequenceByScript)
+            })
         };
-        let max = increments().filter(|entry| entry.must_be_seen(since) != Some(false)).count();
-        let min = increments().filter(|entry| entry.must_be_seen(since) == Some(true)).count();
+        let max = increments().filter(|entry| entry.required_visibility(start) != Some(false)).count();
+        let min = increments().filter(|entry| entry.required_visibility(start) == Some(true)).count();
         ensure!(
             (min..=max).contains(&(number as usize)),
             "the sequence is {number}, but between {min} and {max} increments have taken effect"
@@ -200,20 +201,28 @@ impl TransactionChecker {
         // does not (`docs/consistency.md`). In that case, compare `number` only with the values that
         // increments issued, and ignore the values that reads returned.
         let is_outcome_unknown = |entry: &HistoryEntry| {
-            entry.program == Program::Increment
+            entry.program == Program::IncrementSequence
                 && matches!(entry.ended, Some((_, TransactionStatus::OutcomeUnknown)))
         };
         let has_unknown_outcome = increments().any(is_outcome_unknown);
-        let earlier = self
+        let earlier_values = self
             .sequence_values
             .iter()
-            .filter(|&&(at, _, is_issued)| at < since && (is_issued || !has_unknown_outcome));
-        let (before, is_issued) =
-            (earlier.map(|(_, number, _)| *number).max().unwrap_or(0), program != Program::ReadSequence);
-        ensure!(number >= before + i64::from(is_issued), "the sequence went from {before} to {number}");
-        let is_repeated = is_issued
-            && self.sequence_values.iter().any(|&(_, other, is_issued)| is_issued && other == number);
-        ensure!(!is_repeated, "sequence number {number} was issued twice");
+            .filter(|&&(at, _, is_issued)| at < start && (is_issued || !has_unknown_outcome));
+        let (previous_max, is_issued) = (
+            earlier_values.map(|(_, number, _)| *number).max().unwrap_or(0),
+            program != Program::ReadSequence,
+        );
+        ensure!(
+            number >= previous_max + i64::from(is_issued),
+            "the sequence went from {previous_max} to {number}"
+        );
+        let is_duplicate = is_issued
+            && self
+                .sequence_values
+                .iter()
+                .any(|&(_, earlier_number, is_issued)| is_issued && earlier_number == number);
+        ensure!(!is_duplicate, "sequence number {number} was issued twice");
         self.sequence_values.push((now, number, is_issued));
         Ok(())
     }
@@ -225,14 +234,14 @@ impl TransactionChecker {
 
     /// Checks the accounts and job lists that a transaction read (`observed`). They must show the state at a
     /// single instant within `period`, which is a pair of a start time and an end time.
-    pub(super) fn check_snapshot(&self, observed: &Observations, time: (Micros, Micros)) -> Verdict {
+    pub(super) fn check_snapshot(&self, observed: &Observations, period: (Micros, Micros)) -> Verdict {
         if !observed.accounts.is_empty() {
-            self.check_accounts(observed, time)?;
+            self.check_accounts(observed, period)?;
         }
-        if observed.lists.is_empty() { Ok(()) } else { self.check_jobs(observed, time.0) }
+        if observed.lists.is_empty() { Ok(()) } else { self.check_jobs(observed, period.0) }
     }
 
-    fn check_accounts(&self, observed: &Observations, (since, now): (Micros, Micros)) -> Verdict {
+    fn check_accounts(&self, observed: &Observations, (start, now): (Micros, Micros)) -> Verdict {
         let ledger = |(_, ledger): &(i64, Vec<u64>)| ledger.iter().copied().collect();
         let ledgers: Vec<BTreeSet<u64>> = observed.accounts.iter().map(ledger).collect();
         let ledger_contains = |account: usize, id: &u64| ledgers[account].contains(id);
@@ -241,8 +250,10 @@ impl TransactionChecker {
         for (id, entry) in &self.entries {
             match entry.program {
                 Program::Transfer { from, to, amount, .. } => {
-                    let (expected, is_present) =
-                        (entry.must_be_seen(since), [ledger_contains(from, id), ledger_contains(to, id)]);
+                    let (expected, is_present) = (
+                        entry.required_visibility(start),
+                        [ledger_contains(from, id), ledger_contains(to, id)],
+                    );
                     ensure!(
                         is_present[0] == is_present[1],
                         "transfer {id} is in only one of its two ledgers ({is_present:?}): {entry:?}"
@@ -258,7 +269,7 @@ impl TransactionChecker {
                     }
                 }
                 Program::Deposit { account, amount } if entry.started_at <= now => {
-                    let expected = entry.must_be_seen(since);
+                    let expected = entry.required_visibility(start);
                     balance_ranges[account].0 += if expected == Some(true) { amount } else { 0 };
                     balance_ranges[account].1 += if expected == Some(false) { 0 } else { amount };
                 }
@@ -268,8 +279,8 @@ impl TransactionChecker {
         for (account, ((balance, ledger), (min, max))) in
             observed.accounts.iter().zip(balance_ranges).enumerate()
         {
-            let repeated = duplicates(ledger.iter().copied());
-            ensure!(repeated.is_empty(), "transfers {repeated:?} occur twice in ledger {account}");
+            let duplicate_ids = duplicates(ledger.iter().copied());
+            ensure!(duplicate_ids.is_empty(), "transfers {duplicate_ids:?} occur twice in ledger {account}");
             ensure!(
                 (min..=max).contains(balance),
                 "account {account} has balance {balance}, but its ledger and deposits imply {min}..={max}"
@@ -278,17 +289,17 @@ impl TransactionChecker {
         Ok(())
     }
 
-    fn check_jobs(&self, observed: &Observations, since: Micros) -> Verdict {
-        let repeated = duplicates(observed.lists.iter().flatten().copied());
-        ensure!(repeated.is_empty(), "jobs {repeated:?} occur twice: {:?}", observed.lists);
-        let all: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
+    fn check_jobs(&self, observed: &Observations, start: Micros) -> Verdict {
+        let duplicate_ids = duplicates(observed.lists.iter().flatten().copied());
+        ensure!(duplicate_ids.is_empty(), "jobs {duplicate_ids:?} occur twice: {:?}", observed.lists);
+        let jobs_on_lists: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
         for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.program == Program::PushJob) {
-            let expected = entry.must_be_seen(since);
-            let is_wrong = expected.is_some_and(|expected| expected != all.contains(id));
+            let expected = entry.required_visibility(start);
+            let is_wrong = expected.is_some_and(|expected| expected != jobs_on_lists.contains(id));
             ensure!(
                 !is_wrong,
                 "the lists wrongly include or omit job {id} (included: {}): {entry:?}",
-                all.contains(id)
+                jobs_on_lists.contains(id)
             );
         }
         Ok(())
@@ -302,7 +313,7 @@ impl TransactionChecker {
             if let (Program::Transfer { from, to, .. }, false) = (entry.program, observed.accounts.is_empty())
             {
                 let accounts_with_set_ledger =
-                    [from, to].into_iter().filter(|account| super::program::has_set_ledger(*account));
+                    [from, to].into_iter().filter(|account| super::program::is_ledger_a_set(*account));
                 let is_present: BTreeSet<bool> = accounts_with_set_ledger
                     .map(|account| observed.accounts[account].1.contains(id))
                     .collect();
@@ -324,7 +335,7 @@ impl TransactionChecker {
                     // Only ledgers that are sets are checked. A ledger that is a string may lose a transfer,
                     // because the last write wins.
                     for account in
-                        [from, to].into_iter().filter(|account| super::program::has_set_ledger(*account))
+                        [from, to].into_iter().filter(|account| super::program::is_ledger_a_set(*account))
                     {
                         let is_present = observed.accounts[account].1.contains(id);
                         ensure!(is_present, "transfer {id} is lost from ledger {account}: {entry:?}");
@@ -339,10 +350,11 @@ impl TransactionChecker {
     /// Checks for lost updates: no transaction overwrote an acknowledged write that it had not read.
     pub(super) fn check_lost_updates(&self) -> Verdict {
         for (register, RegisterHistory { updates, plain_writes }) in self.registers.iter().enumerate() {
-            let all = updates.iter().map(|(_, after)| after).chain(plain_writes);
-            for version in all {
-                let skips_version = |(read, after): &&(Version, Version)| read < version && version < after;
-                let lost_update = updates.iter().find(skips_version);
+            let written_versions = updates.iter().map(|(_, written)| written).chain(plain_writes);
+            for version in written_versions {
+                let spans_version =
+                    |(read, written): &&(Version, Version)| read < version && version < written;
+                let lost_update = updates.iter().find(spans_version);
                 ensure!(
                     lost_update.is_none(),
                     "lost update: {version:?} of register {register} lies between the versions that a \

@@ -37,7 +37,7 @@ pub(super) enum Program {
     /// Transfers money from one account to another, and adds the transfer's ID to the ledgers of both.
     Transfer { from: usize, to: usize, amount: i64 },
     /// Reads the balances and ledgers of all accounts.
-    Audit,
+    ReadAccounts,
     /// Moves a job from one list to the next.
     MoveJob { from: usize },
     /// Reads all lists.
@@ -49,9 +49,9 @@ pub(super) enum Program {
     /// `INCRBY` of an account's balance, outside a transaction.
     Deposit { account: usize, amount: i64 },
     /// `INCR` of the sequence, outside a transaction.
-    Increment,
+    IncrementSequence,
     /// Increments the sequence with `GET` and `SET` in one transaction, as a script would.
-    IncrementByScript,
+    IncrementSequenceByScript,
     /// `GET` of the sequence, outside a transaction.
     ReadSequence,
     /// `RPUSH` of a new job, outside a transaction.
@@ -102,7 +102,7 @@ pub(super) fn key_name(key: usize) -> Vec<u8> {
 
 /// The value that transaction `id` writes to a ledger, a list or a register: a string that contains `id`, so
 /// that a read reveals which transaction wrote it.
-pub(super) fn value(id: u64) -> Vec<u8> {
+pub(super) fn value_with_id(id: u64) -> Vec<u8> {
     marker(id).into_bytes()
 }
 
@@ -113,14 +113,14 @@ impl Program {
         let account = random.index(ACCOUNT_COUNT);
         match random.below(170) {
             160.. => Program::ReadSequence,
-            150.. => Program::IncrementByScript,
-            125.. => Program::Increment,
+            150.. => Program::IncrementSequenceByScript,
+            125.. => Program::IncrementSequence,
             100.. => Program::ReadLedger { account },
             0..35 => {
                 let to = (account + random.within(1..ACCOUNT_COUNT as u64) as usize) % ACCOUNT_COUNT;
                 Program::Transfer { from: account, to, amount }
             }
-            35..45 => Program::Audit,
+            35..45 => Program::ReadAccounts,
             45..60 => Program::MoveJob { from: random.index(LIST_COUNT - 1) },
             60..68 => Program::ReadLists,
             68..75 => Program::WriteAllRegisters,
@@ -132,18 +132,20 @@ impl Program {
 
     /// Whether the program is a transaction, and not a single command.
     pub(super) fn is_transaction(self) -> bool {
-        self == Program::IncrementByScript || self.keys().len() > 1
+        self == Program::IncrementSequenceByScript || self.keys().len() > 1
     }
 
     /// The keys that the program reads or writes.
     pub(super) fn keys(self) -> Vec<usize> {
         match self {
             Program::Transfer { from, to, .. } => vec![from, to, FIRST_LEDGER + from, FIRST_LEDGER + to],
-            Program::Audit => (0..FIRST_LIST).collect(),
+            Program::ReadAccounts => (0..FIRST_LIST).collect(),
             Program::MoveJob { from } => vec![FIRST_LIST + from, FIRST_LIST + from + 1],
             Program::ReadLists => (FIRST_LIST..FIRST_REGISTER).collect(),
             Program::WriteAllRegisters => (FIRST_REGISTER..SEQUENCE_KEY).collect(),
-            Program::Increment | Program::IncrementByScript | Program::ReadSequence => vec![SEQUENCE_KEY],
+            Program::IncrementSequence | Program::IncrementSequenceByScript | Program::ReadSequence => {
+                vec![SEQUENCE_KEY]
+            }
             Program::Deposit { account, .. } => vec![account],
             Program::ReadLedger { account } => vec![FIRST_LEDGER + account],
             Program::PushJob => vec![FIRST_LIST],
@@ -157,7 +159,7 @@ impl Program {
     pub(super) fn single_key_rmw<'a>(self, value: &'a [u8], commands: &'a mut Vec<u8>) -> Option<Rmw<'a>> {
         match self {
             Program::Deposit { amount, .. } => Some(Rmw::Add { delta: amount }),
-            Program::Increment => Some(Rmw::Add { delta: 1 }),
+            Program::IncrementSequence => Some(Rmw::Add { delta: 1 }),
             Program::PushJob => {
                 put_command(commands, b"rpush", [value].into_iter());
                 Some(Rmw::Collection { commands })
@@ -177,20 +179,21 @@ impl Program {
                     append_to_ledger(write_set, account, id, env);
                 }
             }
-            Program::Audit => {
-                let read = |account| (read_integer(write_set, account, env), ledger(write_set, account, env));
+            Program::ReadAccounts => {
+                let read =
+                    |account| (read_integer(write_set, account, env), read_ledger(write_set, account, env));
                 observed.accounts = (0..ACCOUNT_COUNT).map(read).collect();
             }
             Program::MoveJob { from } => {
                 if let Some(CollectionReply::Bytes(job)) =
-                    command(write_set, FIRST_LIST + from, b"lpop", &[], env)
+                    run_command(write_set, FIRST_LIST + from, b"lpop", &[], env)
                 {
                     observed.moved_job = marker_tags(&job).first().copied();
-                    command(write_set, FIRST_LIST + from + 1, b"rpush", &[&job], env);
+                    run_command(write_set, FIRST_LIST + from + 1, b"rpush", &[&job], env);
                 }
             }
             Program::ReadLists => {
-                let read = |list| ids_in_reply(command(write_set, list, b"lrange", &[b"0", b"-1"], env));
+                let read = |list| ids_in_reply(run_command(write_set, list, b"lrange", &[b"0", b"-1"], env));
                 observed.lists = (FIRST_LIST..FIRST_REGISTER).map(read).collect();
             }
             Program::WriteAllRegisters => {
@@ -200,22 +203,24 @@ impl Program {
                         .map(gyre_storage::Record::newest_version)
                 };
                 for register in FIRST_REGISTER..SEQUENCE_KEY {
-                    let before = version(write_set, register).unwrap_or_default();
-                    set(write_set, register, &value(id), env);
-                    observed.registers.push((before, version(write_set, register).unwrap_or_default()));
+                    let read_version = version(write_set, register).unwrap_or_default();
+                    set_string(write_set, register, &value_with_id(id), env);
+                    observed.registers.push((read_version, version(write_set, register).unwrap_or_default()));
                 }
             }
-            Program::ReadLedger { account } => observed.ledger = ledger(write_set, account, env),
+            Program::ReadLedger { account } => observed.ledger = read_ledger(write_set, account, env),
             Program::ReadSequence => {
                 observed.sequence_value = Some(read_integer(write_set, SEQUENCE_KEY, env));
             }
-            Program::IncrementByScript => {
+            Program::IncrementSequenceByScript => {
                 let sequence_value =
                     *observed.sequence_value.insert(read_integer(write_set, SEQUENCE_KEY, env) + 1);
-                set(write_set, SEQUENCE_KEY, sequence_value.to_string().as_bytes(), env);
+                set_string(write_set, SEQUENCE_KEY, sequence_value.to_string().as_bytes(), env);
             }
-            Program::Deposit { .. } | Program::Increment | Program::PushJob | Program::SetRegister { .. } => {
-            }
+            Program::Deposit { .. }
+            | Program::IncrementSequence
+            | Program::PushJob
+            | Program::SetRegister { .. } => {}
         }
         observed
     }
@@ -225,17 +230,17 @@ fn apply_rmw(write_set: &mut WriteSet, key: usize, rmw: &Rmw<'_>, env: &ProgramE
     let (name, &ProgramEnv { now, actor, writer_id, stamp }) = (key_name(key), env);
     let key = KeyRef::new(0, &name);
     write_set
-        .apply_rmw(key, rmw, &WriteSetEnv { now, actor, writer_id: writer_id(key), stamp })
+        .apply_rmw(key, rmw, &WriteSetEnv { now, actor, writer_id: writer_id(key), version_after: stamp })
         .expect("the key was read, and has the right type")
 }
 
-fn set(write_set: &mut WriteSet, key: usize, value: &[u8], env: &ProgramEnv<'_>) {
+fn set_string(write_set: &mut WriteSet, key: usize, value: &[u8], env: &ProgramEnv<'_>) {
     let (condition, expiry) = (SetCondition::Always, ExpiryChange::Clear);
     apply_rmw(write_set, key, &Rmw::Set { value, encoding: None, condition, expiry, get: false }, env);
 }
 
 /// Runs one command on a collection and returns its reply.
-fn command(
+fn run_command(
     write_set: &mut WriteSet,
     key: usize,
     name: &[u8],
@@ -274,8 +279,8 @@ fn read_integer(write_set: &WriteSet, key: usize, env: &ProgramEnv<'_>) -> i64 {
 /// `INCRBY` if it is odd.
 fn add_to_balance(write_set: &mut WriteSet, account: usize, delta: i64, env: &ProgramEnv<'_>) {
     if account.is_multiple_of(2) {
-        let after = read_integer(write_set, account, env) + delta;
-        set(write_set, account, after.to_string().as_bytes(), env);
+        let new_balance = read_integer(write_set, account, env) + delta;
+        set_string(write_set, account, new_balance.to_string().as_bytes(), env);
     } else {
         apply_rmw(write_set, account, &Rmw::Add { delta }, env);
     }
@@ -283,22 +288,22 @@ fn add_to_balance(write_set: &mut WriteSet, account: usize, delta: i64, env: &Pr
 
 /// Whether the ledger of `account` is a set, as it is for even-numbered accounts. The ledger of an
 /// odd-numbered account is a string to which each transfer is appended.
-pub(super) fn has_set_ledger(account: usize) -> bool {
+pub(super) fn is_ledger_a_set(account: usize) -> bool {
     account.is_multiple_of(2)
 }
 
 fn append_to_ledger(write_set: &mut WriteSet, account: usize, id: u64, env: &ProgramEnv<'_>) {
-    let (key, value) = (FIRST_LEDGER + account, value(id));
-    if has_set_ledger(account) {
-        command(write_set, key, b"sadd", &[&value], env);
+    let (key, value) = (FIRST_LEDGER + account, value_with_id(id));
+    if is_ledger_a_set(account) {
+        run_command(write_set, key, b"sadd", &[&value], env);
     } else {
         apply_rmw(write_set, key, &Rmw::Append { value: &value, bytes_max: STRING_BYTES_MAX }, env);
     }
 }
 
-fn ledger(write_set: &mut WriteSet, account: usize, env: &ProgramEnv<'_>) -> Vec<u64> {
-    if has_set_ledger(account) {
-        return ids_in_reply(command(write_set, FIRST_LEDGER + account, b"smembers", &[], env));
+fn read_ledger(write_set: &mut WriteSet, account: usize, env: &ProgramEnv<'_>) -> Vec<u64> {
+    if is_ledger_a_set(account) {
+        return ids_in_reply(run_command(write_set, FIRST_LEDGER + account, b"smembers", &[], env));
     }
     let record = write_set.get(KeyRef::new(0, &key_name(FIRST_LEDGER + account)));
     let text = record.and_then(|record| record.view(env.now)).and_then(ValueView::text);
@@ -307,6 +312,6 @@ fn ledger(write_set: &mut WriteSet, account: usize, env: &ProgramEnv<'_>) -> Vec
 
 /// The IDs that occur more than once in `ids`.
 pub(super) fn duplicates(ids: impl Iterator<Item = u64>) -> BTreeSet<u64> {
-    let mut known = BTreeSet::new();
-    ids.filter(|id| !known.insert(*id)).collect()
+    let mut earlier_ids = BTreeSet::new();
+    ids.filter(|id| !earlier_ids.insert(*id)).collect()
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{CommitOp, DECIDING, KeyProgress, PREPARING, Participant, Phase, SENDING_ROWS};
+use super::{CommitOp, DECIDE_ROUND, FIRST_ROWS_ROUND, KeyProgress, PREPARE_ROUND, ParticipantState, Phase};
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Content, Response};
 use crate::coordinator::shell::Ticket;
@@ -35,7 +35,7 @@ pub(super) struct RowRequests {
     /// numbers have wrapped around.
     outstanding: BTreeMap<u8, usize>,
     /// The round number of the latest request.
-    round: u8,
+    latest_round: u8,
     /// Whether the node has failed to store a row.
     has_failed: bool,
 }
@@ -43,14 +43,14 @@ pub(super) struct RowRequests {
 impl RowRequests {
     /// Registers a request, and returns its round number. A round number is a single byte, so the numbers
     /// wrap around after about 250 requests.
-    fn add(&mut self) -> u8 {
-        self.round = self.round.wrapping_add(1).max(SENDING_ROWS);
-        *self.outstanding.entry(self.round).or_default() += 1;
-        self.round
+    fn register_request(&mut self) -> u8 {
+        self.latest_round = self.latest_round.wrapping_add(1).max(FIRST_ROWS_ROUND);
+        *self.outstanding.entry(self.latest_round).or_default() += 1;
+        self.latest_round
     }
 
     /// Registers a reply. Returns whether a request with the number `round` was outstanding.
-    fn remove(&mut self, round: u8) -> bool {
+    fn register_reply(&mut self, round: u8) -> bool {
         let Some(count) = self.outstanding.get_mut(&round) else { return false };
         *count -= 1;
         if *count == 0 {
@@ -68,9 +68,9 @@ impl CommitOp {
     /// Starts the apply phase of a committed transaction.
     pub(super) fn begin_apply(&mut self, cx: &mut Context<'_>) -> Action {
         self.phase = Phase::Applying(cx.now.mono);
-        let local = cx.env.config.node;
+        let local_node = cx.env.config.node;
         if self.members.is_some()
-            && self.participants.get(&local).is_none_or(|state| *state == Participant::Rejected)
+            && self.participants.get(&local_node).is_none_or(|state| *state == ParticipantState::NoIntent)
         {
             // This node has prepared no rows, so its entry in the transaction table holds nothing but the key
             // locks. Release those locks.
@@ -84,10 +84,10 @@ impl CommitOp {
                 .filter(|&(_, node)| progress.participant_index(node).is_none())
                 .collect::<Vec<_>>()
             {
-                if progress.replicas.is_reachable(index) {
+                if progress.replicas.has_live_contact(index) {
                     non_participants.insert(node);
                 } else {
-                    progress.written.fail(index);
+                    progress.write_quorum.fail(index);
                 }
             }
         }
@@ -96,7 +96,7 @@ impl CommitOp {
             .into_iter()
             .for_each(|node| self.send_decision_or_rows(cx, node));
         for (part, KeyProgress { replicas, .. }) in
-            self.written_parts().filter(|(_, progress)| progress.replicas.index_of(local).is_some())
+            self.written_parts().filter(|(_, progress)| progress.replicas.index_of(local_node).is_some())
         {
             for index in (0..replicas.len()).filter(|&index| replicas.is_absent(index)) {
                 cx.shell.store_hint(replicas.owner(index), part.key(), part.rows.newest_version());
@@ -109,9 +109,9 @@ impl CommitOp {
     /// holds no intent. Does nothing if the participant is in any other state.
     pub(super) fn send_decision_or_rows(&mut self, cx: &mut Context<'_>, node: NodeId) {
         match self.participants.get(&node) {
-            Some(Participant::Prepared) => {
-                self.participants.insert(node, Participant::Applying);
-                let (request, step) = (cx.op.request(DECIDING), PaxosRequest::Decide(Decision::Commit));
+            Some(ParticipantState::Prepared) => {
+                self.participants.insert(node, ParticipantState::Applying);
+                let (request, step) = (cx.op.request(DECIDE_ROUND), PaxosRequest::Decide(Decision::Commit));
                 let reply = if cx.is_self(node) {
                     cx.env.handle_paxos_request(
                         cx.shell,
@@ -125,10 +125,10 @@ impl CommitOp {
                     (!cx.shell.send(node, &message)).then_some(Content::PeerLost)
                 };
                 if let Some(content) = reply {
-                    self.record_reply(cx, &Response { from: node, round: DECIDING, content });
+                    self.record_reply(cx, &Response { from: node, round: DECIDE_ROUND, content });
                 }
             }
-            Some(Participant::Rejected) => self.send_rows(cx, node, true),
+            Some(ParticipantState::NoIntent) => self.send_rows(cx, node, true),
             _ => {}
         }
     }
@@ -139,7 +139,7 @@ impl CommitOp {
     fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
         let requests = self.row_requests.entry(node).or_default();
         for (part, progress) in
-            self.parts.iter().zip(&mut self.key_progress).filter(|(part, _)| part.writes())
+            self.parts.iter().zip(&mut self.key_progress).filter(|(part, _)| part.is_write())
         {
             let position = progress.replicas.index_of(node);
             let Some(index) =
@@ -150,13 +150,15 @@ impl CommitOp {
             let key = part.key();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, key);
             if cx.is_self(node) {
-                part.rows.each_row(key, |row| cx.shell.apply(Ticket::Op(cx.op.request(requests.add())), row));
+                part.rows.each_row(key, |row| {
+                    cx.shell.apply(Ticket::Op(cx.op.request(requests.register_request())), row);
+                });
             } else {
-                let round = requests.add();
+                let round = requests.register_request();
                 let request = cx.op.request(round);
                 if !cx.send(node, &Message::Repair { request, key, record: part.rows.clone() }) {
-                    requests.remove(round);
-                    progress.written.fail(index);
+                    requests.register_reply(round);
+                    progress.write_quorum.fail(index);
                     continue;
                 }
             }
@@ -172,7 +174,7 @@ impl CommitOp {
     pub(super) fn on_rows_reply(&mut self, cx: &mut Context<'_>, response: &Response) -> Action {
         let node = response.from;
         let Some(requests) = self.row_requests.get_mut(&node) else { return Action::Wait };
-        if !requests.remove(response.round) {
+        if !requests.register_reply(response.round) {
             return Action::Wait;
         }
         requests.has_failed |= !matches!(response.content, Content::Applied | Content::Superseded { .. });
@@ -180,11 +182,11 @@ impl CommitOp {
             return Action::Wait;
         }
         let is_stored = !requests.has_failed;
-        let has_rejected = self.participants.get(&node) == Some(&Participant::Rejected);
+        let has_no_intent = self.participants.get(&node) == Some(&ParticipantState::NoIntent);
         self.for_each_key_of(node, |progress, index| {
-            match (progress.participant_index(node).is_none() || has_rejected, is_stored) {
-                (true, true) if !progress.written.has_failed(index) => progress.written.ack(index),
-                (true, _) => progress.written.fail(index),
+            match (progress.participant_index(node).is_none() || has_no_intent, is_stored) {
+                (true, true) if !progress.write_quorum.has_failed(index) => progress.write_quorum.ack(index),
+                (true, _) => progress.write_quorum.fail(index),
                 (false, _) => {}
             }
         });
@@ -195,17 +197,18 @@ impl CommitOp {
     /// result of another Paxos request. Also cancels the prepare requests that are still unanswered after
     /// [`STRAGGLER_TIMEOUT`], and sends the rows to those participants instead.
     pub(super) fn handle_stragglers(&mut self, cx: &mut Context<'_>, decided_at: MonoMicros) {
-        let is_late = cx.now.mono >= decided_at.max(self.allowed_until) + STRAGGLER_TIMEOUT;
-        for (node, participant) in self.participants.clone() {
-            match participant {
-                Participant::Preparing if is_late => {
+        let is_past_straggler_timeout =
+            cx.now.mono >= decided_at.max(self.earliest_deadline) + STRAGGLER_TIMEOUT;
+        for (node, state) in self.participants.clone() {
+            match state {
+                ParticipantState::Preparing if is_past_straggler_timeout => {
                     cx.shell.send(
                         node,
-                        &Message::Cancel { request: cx.op.request(PREPARING), transaction: self.id },
+                        &Message::Cancel { request: cx.op.request(PREPARE_ROUND), transaction: self.id },
                     );
-                    self.participants.insert(node, Participant::Rejected);
+                    self.participants.insert(node, ParticipantState::NoIntent);
                 }
-                Participant::Prepared => {}
+                ParticipantState::Prepared => {}
                 _ => continue,
             }
             self.send_decision_or_rows(cx, node);
@@ -215,12 +218,15 @@ impl CommitOp {
     /// Reports the outcome once this node has applied its own rows and every written key has reached the
     /// write level. After that, ends the operation once all other nodes have replied.
     pub(super) fn advance_applying(&mut self, cx: &mut Context<'_>) -> Action {
-        let local = cx.env.config.node;
-        let is_awaited = |participant: &Participant| {
-            !matches!(participant, Participant::Applied | Participant::Rejected | Participant::Lost)
+        let local_node = cx.env.config.node;
+        let is_awaited = |state: &ParticipantState| {
+            !matches!(
+                state,
+                ParticipantState::Applied | ParticipantState::NoIntent | ParticipantState::Unreachable
+            )
         };
-        if self.row_requests.get(&local).is_some_and(RowRequests::is_waiting)
-            || self.participants.get(&local).is_some_and(is_awaited)
+        if self.row_requests.get(&local_node).is_some_and(RowRequests::is_waiting)
+            || self.participants.get(&local_node).is_some_and(is_awaited)
         {
             return Action::Wait;
         }
@@ -230,10 +236,10 @@ impl CommitOp {
                 && !self.participants.values().any(is_awaited);
             return if has_all_replies { Action::Remove } else { Action::Wait };
         }
-        if self.written_parts().any(|(_, progress)| progress.written.status() == QuorumStatus::Lost) {
+        if self.written_parts().any(|(_, progress)| progress.write_quorum.status() == QuorumStatus::Lost) {
             return self.time_out();
         }
-        if self.written_parts().all(|(_, progress)| progress.written.status() == QuorumStatus::Met) {
+        if self.written_parts().all(|(_, progress)| progress.write_quorum.status() == QuorumStatus::Met) {
             return Action::Finish(Outcome::Committed);
         }
         Action::Wait
@@ -244,33 +250,36 @@ impl CommitOp {
     /// participant that still holds the intent may need the records to learn the decision.
     pub(super) fn finish_apply(&self, cx: &mut Context<'_>) {
         self.store_missing_hints(cx);
-        let has_applied = |node: &NodeId| self.participants.get(node) == Some(&Participant::Applied);
+        let has_applied = |node: &NodeId| self.participants.get(node) == Some(&ParticipantState::Applied);
         if self.members.is_some() && self.prepared_at_proposal.iter().all(has_applied) {
-            let local = cx.env.config.node;
-            let others = self.participants.keys().copied().filter(|node| *node != local && has_applied(node));
-            cx.forget_transaction(self.id, others.chain([local]));
+            let local_node = cx.env.config.node;
+            let other_nodes =
+                self.participants.keys().copied().filter(|node| *node != local_node && has_applied(node));
+            cx.forget_transaction(self.id, other_nodes.chain([local_node]));
         }
     }
 
     /// For each replica that may lack a key's rows, stores a hint on a node that has them.
     fn store_missing_hints(&self, cx: &mut Context<'_>) {
-        let local = cx.env.config.node;
-        for (part, KeyProgress { replicas, written, .. }) in self.written_parts() {
-            if written.acked() == 0 || !replicas.has_absent() && written.is_unanimous() {
+        let local_node = cx.env.config.node;
+        for (part, KeyProgress { replicas, write_quorum, .. }) in self.written_parts() {
+            if write_quorum.acked() == 0 || !replicas.has_absent_owners() && write_quorum.have_all_acked() {
                 continue;
             }
-            let has_local_rows = replicas.index_of(local).is_some_and(|index| written.has_acked(index));
-            let missed = part.rows.newest_version();
+            let has_local_rows =
+                replicas.index_of(local_node).is_some_and(|index| write_quorum.has_acked(index));
+            let missed_version = part.rows.newest_version();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, part.key());
             for index in 0..replicas.len() {
-                let is_covered = written.has_acked(index) || has_local_rows && replicas.is_absent(index);
+                let has_rows_or_hint =
+                    write_quorum.has_acked(index) || has_local_rows && replicas.is_absent(index);
                 let holders =
-                    replicas.iter().filter(|&(index, _)| written.has_acked(index)).map(|(_, node)| node);
-                let mut holders = has_local_rows.then_some(local).into_iter().chain(holders);
-                if !is_covered
-                    && !holders.any(|holder| cx.store_hint_on(holder, replicas.owner(index), missed))
+                    replicas.iter().filter(|&(index, _)| write_quorum.has_acked(index)).map(|(_, node)| node);
+                let mut holders = has_local_rows.then_some(local_node).into_iter().chain(holders);
+                if !has_rows_or_hint
+                    && !holders.any(|holder| cx.store_hint_on(holder, replicas.owner(index), missed_version))
                 {
-                    cx.shell.drop_hint(part.key(), missed);
+                    cx.shell.drop_hint(part.key(), missed_version);
                 }
             }
         }

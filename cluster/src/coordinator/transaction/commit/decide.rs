@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use super::{CommitOp, DECIDING, KeyProgress, PREPARING, Participant, Phase, VOTING};
+use super::{CommitOp, DECIDE_ROUND, KeyProgress, PREPARE_ROUND, ParticipantState, Phase, VOTE_ROUND};
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Content, Response};
 use crate::coordinator::transaction::participant::Requester;
@@ -24,9 +24,9 @@ impl CommitOp {
             return self.retry_with_fresh_reads(cx);
         }
         self.phase = Phase::Preparing;
-        for KeyProgress { replicas, participants, .. } in &self.key_progress {
-            let nodes = replicas.iter().filter(|(index, _)| participants & bit(*index) != 0);
-            self.participants.extend(nodes.map(|(_, node)| (node, Participant::Preparing)));
+        for KeyProgress { replicas, participant_mask, .. } in &self.key_progress {
+            let nodes = replicas.iter().filter(|(index, _)| participant_mask & bit(*index) != 0);
+            self.participants.extend(nodes.map(|(_, node)| (node, ParticipantState::Preparing)));
         }
         self.members = self.choose_members(cx);
         let (started_at, quorum_mode, members) =
@@ -34,30 +34,32 @@ impl CommitOp {
         let bytes: usize =
             self.written_parts().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
         let total_bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let header = Intent { id: self.id, started_at, total_bytes, quorum_mode, members, parts: Vec::new() };
-        let (local, request) = (cx.env.config.node, cx.op.request(PREPARING));
-        self.register(cx, &header, bytes);
+        let intent_without_parts =
+            Intent { id: self.id, started_at, total_bytes, quorum_mode, members, parts: Vec::new() };
+        let (local_node, request) = (cx.env.config.node, cx.op.request(PREPARE_ROUND));
+        self.add_to_table(cx, &intent_without_parts, bytes);
         // The participants that store all keys of the transaction receive the same intent, so it is encoded
         // only once for them.
         let mut shared_encoding = None;
         for node in Vec::from_iter(self.participants.keys().copied()) {
-            let reply = if node == local {
+            let reply = if node == local_node {
                 Some(if self.is_abstaining { Content::Failed(Reason::Storage) } else { Content::Prepared })
             } else {
                 let has_all_keys =
                     self.key_progress.iter().all(|progress| progress.participant_index(node).is_some());
-                let subset = (!has_all_keys).then(|| header.encode_with(self.parts_of(node)));
-                let bytes = subset.as_ref().unwrap_or_else(|| {
-                    shared_encoding.get_or_insert_with(|| header.encode_with(self.parts.iter()))
+                let subset_encoding =
+                    (!has_all_keys).then(|| intent_without_parts.encode_with(self.parts_of(node)));
+                let bytes = subset_encoding.as_ref().unwrap_or_else(|| {
+                    shared_encoding.get_or_insert_with(|| intent_without_parts.encode_with(self.parts.iter()))
                 });
                 (!cx.send(node, &Message::Prepare { request, bytes }))
                     .then_some(Content::Failed(Reason::Overloaded))
             };
             if let Some(content) = reply {
-                self.record_reply(cx, &Response { from: node, round: PREPARING, content });
+                self.record_reply(cx, &Response { from: node, round: PREPARE_ROUND, content });
             }
         }
-        if self.participants.keys().any(|&node| node != local) {
+        if self.participants.keys().any(|&node| node != local_node) {
             cx.poll_soon();
         }
         self.advance(cx)
@@ -74,7 +76,7 @@ impl CommitOp {
             cx.env.add_hint_holders(&mut replicas, part.key(), self.levels.quorum_mode);
             read > Consistency::Quorum
                 || read > Consistency::One && !part.needs_validation
-                || replicas.has_stale()
+                || replicas.has_stale_owners()
         })
     }
 
@@ -90,12 +92,12 @@ impl CommitOp {
     /// The acceptors are the replicas of one key. If possible, it is a key that this node stores. This node
     /// is then an acceptor itself, and its own vote saves a round trip.
     fn choose_members(&self, cx: &Context<'_>) -> Option<TransactionMembers> {
-        let local = cx.env.config.node;
-        self.written_parts().find(|(_, progress)| progress.participants != 0)?;
+        let local_node = cx.env.config.node;
+        self.written_parts().find(|(_, progress)| progress.participant_mask != 0)?;
         let candidates =
-            self.parts.iter().zip(&self.key_progress).filter(|(_, progress)| progress.participants != 0);
+            self.parts.iter().zip(&self.key_progress).filter(|(_, progress)| progress.participant_mask != 0);
         let (part, progress) = candidates.min_by_key(|(part, progress)| {
-            (!part.needs_validation, progress.participant_index(local).is_none())
+            (!part.needs_validation, progress.participant_index(local_node).is_none())
         })?;
         let replicas = progress.replicas.current_owners_only();
         let acceptors: Vec<NodeId> = if part.needs_validation {
@@ -103,12 +105,12 @@ impl CommitOp {
         } else {
             replicas
                 .iter()
-                .filter(|(index, _)| progress.participants & bit(*index) != 0)
+                .filter(|(index, _)| progress.participant_mask & bit(*index) != 0)
                 .map(|(_, node)| node)
                 .collect()
         };
         let mut nodes: Vec<NodeId> =
-            self.participants.keys().chain(&acceptors).copied().chain([local]).collect();
+            self.participants.keys().chain(&acceptors).copied().chain([local_node]).collect();
         nodes.sort_unstable();
         nodes.dedup();
         Some(TransactionMembers { acceptors, nodes, slot: part.key().slot(), epoch: cx.env.epoch })
@@ -116,16 +118,19 @@ impl CommitOp {
 
     /// Adds the transaction to this node's transaction table, before any other node can know of the
     /// transaction. The new table entry takes over the key locks.
-    fn register(&mut self, cx: &mut Context<'_>, header: &Intent, bytes: usize) {
+    fn add_to_table(&mut self, cx: &mut Context<'_>, intent_without_parts: &Intent, written_bytes: usize) {
         let Some(members) = self.members.clone() else { return };
-        let local = cx.env.config.node;
-        let parts: Vec<Part> = self.parts_of(local).filter(|_| !self.is_abstaining).cloned().collect();
-        let is_one_batch = members.nodes == [local] && !parts.iter().any(|part| cx.env.is_large(part));
-        let unlogged = (!parts.is_empty() && !is_one_batch).then(|| header.encode_with(parts.iter()));
-        let intent = HeldIntent { parts, locks: std::mem::take(&mut self.locks), unlogged_bytes: unlogged };
-        let mut entry = Entry::new(members, Some(intent), cx.env.new_timing(cx.now.mono, bytes));
+        let local_node = cx.env.config.node;
+        let parts: Vec<Part> = self.parts_of(local_node).filter(|_| !self.is_abstaining).cloned().collect();
+        let commits_in_one_batch =
+            members.nodes == [local_node] && !parts.iter().any(|part| cx.env.is_large(part));
+        let unlogged_encoding = (!parts.is_empty() && !commits_in_one_batch)
+            .then(|| intent_without_parts.encode_with(parts.iter()));
+        let intent = HeldIntent { parts, locks: std::mem::take(&mut self.locks), unlogged_encoding };
+        let mut entry =
+            Entry::new(members, Some(intent), cx.env.new_recovery_state(cx.now.mono, written_bytes));
         entry.learned_decision = Some(Arc::clone(&self.learned_decision));
-        self.allowed_until = cx.now.mono + 2 * cx.env.time_to_write(bytes);
+        self.earliest_deadline = cx.now.mono + 2 * cx.env.time_to_write(written_bytes);
         assert!(
             cx.env.register_transaction(cx.now.mono, self.id, entry).is_none(),
             "transaction IDs are unique"
@@ -139,31 +144,33 @@ impl CommitOp {
         let (node, content) = (response.from, &response.content);
         if matches!(content, Content::PeerLost) {
             self.row_requests.remove(&node);
-            self.for_each_key_of(node, |progress, index| progress.written.fail(index));
+            self.for_each_key_of(node, |progress, index| progress.write_quorum.fail(index));
         }
-        let Some(&current) = self.participants.get(&node) else { return };
-        let next = match (current, response.round, content) {
-            (Participant::Applied | Participant::Rejected, ..) => return,
-            (_, _, Content::PeerLost) => Participant::Lost,
-            (Participant::Preparing, PREPARING, Content::Prepared) => Participant::Prepared,
-            (Participant::Preparing, PREPARING, _) => Participant::Rejected,
-            (Participant::Voting, VOTING, Content::Voted(PaxosReply::Decided(Decision::Commit)))
-            | (Participant::Applying, DECIDING, Content::Voted(PaxosReply::Decided(Decision::Commit))) => {
-                Participant::Applied
-            }
-            (Participant::Voting, VOTING, _) => Participant::Prepared,
+        let Some(&current_state) = self.participants.get(&node) else { return };
+        let next_state = match (current_state, response.round, content) {
+            (ParticipantState::Applied | ParticipantState::NoIntent, ..) => return,
+            (_, _, Content::PeerLost) => ParticipantState::Unreachable,
+            (ParticipantState::Preparing, PREPARE_ROUND, Content::Prepared) => ParticipantState::Prepared,
+            (ParticipantState::Preparing, PREPARE_ROUND, _) => ParticipantState::NoIntent,
+            (ParticipantState::Voting, VOTE_ROUND, Content::Voted(PaxosReply::Decided(Decision::Commit)))
+            | (
+                ParticipantState::Applying,
+                DECIDE_ROUND,
+                Content::Voted(PaxosReply::Decided(Decision::Commit)),
+            ) => ParticipantState::Applied,
+            (ParticipantState::Voting, VOTE_ROUND, _) => ParticipantState::Prepared,
             // The participant is still persisting the result of another Paxos request, sent by a node that is
             // recovering this transaction. The next call of `on_slow` resends the decision.
-            (Participant::Applying, DECIDING, Content::Failed(Reason::Busy)) => {
-                self.participants.insert(node, Participant::Prepared);
+            (ParticipantState::Applying, DECIDE_ROUND, Content::Failed(Reason::Busy)) => {
+                self.participants.insert(node, ParticipantState::Prepared);
                 return;
             }
-            (Participant::Applying, DECIDING, _) => Participant::Rejected,
+            (ParticipantState::Applying, DECIDE_ROUND, _) => ParticipantState::NoIntent,
             _ => return,
         };
-        self.participants.insert(node, next);
-        if current == Participant::Preparing
-            && next == Participant::Prepared
+        self.participants.insert(node, next_state);
+        if current_state == ParticipantState::Preparing
+            && next_state == ParticipantState::Prepared
             && matches!(self.phase, Phase::Preparing | Phase::Persisting)
         {
             self.prepared_at_proposal.push(node);
@@ -171,14 +178,14 @@ impl CommitOp {
         let is_in_doubt = matches!(content, Content::Failed(Reason::InDoubt));
         for progress in &mut self.key_progress {
             let Some(index) = progress.participant_index(node) else { continue };
-            match next {
-                Participant::Prepared => progress.prepared.ack(index),
-                Participant::Applied => progress.written.ack(index),
-                _ => progress.prepared.fail(index),
+            match next_state {
+                ParticipantState::Prepared => progress.prepare_quorum.ack(index),
+                ParticipantState::Applied => progress.write_quorum.ack(index),
+                _ => progress.prepare_quorum.fail(index),
             }
-            progress.in_doubt |= if is_in_doubt { bit(index) } else { 0 };
+            progress.in_doubt_mask |= if is_in_doubt { bit(index) } else { 0 };
         }
-        if current == Participant::Voting {
+        if current_state == ParticipantState::Voting {
             self.count_vote(node, if let Content::Voted(reply) = content { Some(*reply) } else { None });
         }
         if matches!(self.phase, Phase::Applying(_)) {
@@ -208,14 +215,14 @@ impl CommitOp {
     /// If such a node replies later, its reply still counts.
     pub(super) fn skip_unresponsive(&mut self, cx: &Context<'_>) {
         let is_unresponsive = |node: NodeId| !cx.is_self(node) && !cx.env.is_alive(node);
-        for (node, participant) in
+        for (node, state) in
             Vec::from_iter(self.participants.clone()).into_iter().filter(|(node, _)| is_unresponsive(*node))
         {
-            match participant {
-                Participant::Preparing => {
-                    self.for_each_key_of(node, |progress, index| progress.prepared.fail(index));
+            match state {
+                ParticipantState::Preparing => {
+                    self.for_each_key_of(node, |progress, index| progress.prepare_quorum.fail(index));
                 }
-                Participant::Voting => self.count_vote(node, None),
+                ParticipantState::Voting => self.count_vote(node, None),
                 _ => {}
             }
         }
@@ -227,45 +234,50 @@ impl CommitOp {
         // Fail instead of retrying if so many of a key's replicas are blocked by a transaction in doubt that
         // the remaining ones are not a majority.
         if self.key_progress.iter().any(|progress| {
-            !progress.prepared.without_replies().is_met_with(progress.participants & !progress.in_doubt)
-                && progress.in_doubt != 0
+            !progress
+                .prepare_quorum
+                .without_replies()
+                .is_met_with(progress.participant_mask & !progress.in_doubt_mask)
+                && progress.in_doubt_mask != 0
         }) {
             return Action::fail(Failure::InDoubt);
         }
-        if self.key_progress.iter().any(|progress| progress.prepared.status() == QuorumStatus::Lost)
+        if self.key_progress.iter().any(|progress| progress.prepare_quorum.status() == QuorumStatus::Lost)
             || self.learned_decision.get().is_some()
         {
             return self.retry_with_fresh_reads(cx);
         }
-        if self.key_progress.iter().any(|progress| progress.prepared.status() == QuorumStatus::Pending) {
+        if self.key_progress.iter().any(|progress| progress.prepare_quorum.status() == QuorumStatus::Pending)
+        {
             return Action::Wait;
         }
         if self.written_parts().next().is_none() {
             return Action::Finish(Outcome::Committed);
         }
         let Some(members) = &self.members else { return self.begin_apply(cx) };
-        if cx.now.mono > self.allowed_until + cx.env.config.timeout {
+        if cx.now.mono > self.earliest_deadline + cx.env.config.request_timeout {
             // The deadline has passed although its timer has not fired, so this process must have been
             // paused. In the meantime, another node may have aborted the transaction and deleted the Paxos
             // records without waiting for this node. Proposing *commit* now could contradict that abort.
             return self.retry_with_fresh_reads(cx);
         }
-        let local = cx.env.config.node;
+        let local_node = cx.env.config.node;
         self.phase = Phase::Persisting;
         // This node persists a vote only if it is a participant. It can be an acceptor without being a
         // participant if its disk is full or its store has failed.
-        let is_voting =
-            |state: &Participant| *state == Participant::Prepared || members.acceptors.contains(&local);
-        if !self.participants.get(&local).is_some_and(is_voting) {
+        let is_voting = |state: &ParticipantState| {
+            *state == ParticipantState::Prepared || members.acceptors.contains(&local_node)
+        };
+        if !self.participants.get(&local_node).is_some_and(is_voting) {
             return self.propose(cx, None);
         }
-        let step = PaxosRequest::Commit { is_decisive: members.acceptors == [local] };
+        let step = PaxosRequest::Commit { is_decisive: members.acceptors == [local_node] };
         match cx.env.handle_paxos_request(
             cx.shell,
             cx.now.mono,
             (self.id, None),
             step,
-            Requester::Local(cx.op.request(VOTING)),
+            Requester::Local(cx.op.request(VOTE_ROUND)),
         ) {
             Some(content) => self.on_persisted(cx, &content),
             None => Action::Wait,
@@ -278,8 +290,8 @@ impl CommitOp {
             (Content::Voted(PaxosReply::Decided(Decision::Commit)), Some(Decision::Commit)) => {
                 let (from, content) =
                     (cx.env.config.node, Content::Voted(PaxosReply::Decided(Decision::Commit)));
-                self.participants.entry(from).and_modify(|state| *state = Participant::Voting);
-                self.record_reply(cx, &Response { from, round: VOTING, content });
+                self.participants.entry(from).and_modify(|state| *state = ParticipantState::Voting);
+                self.record_reply(cx, &Response { from, round: VOTE_ROUND, content });
                 self.begin_apply(cx)
             }
             (_, Some(Decision::Commit)) => self.begin_apply(cx),
@@ -308,16 +320,16 @@ impl CommitOp {
         }
         let acceptors =
             &self.members.as_ref().expect("only a transaction with acceptors is proposed").acceptors;
-        let (local, mut proposer) = (cx.env.config.node, Proposer::new(Ballot::ZERO, acceptors.len()));
-        if let Some(index) = acceptors.iter().position(|&acceptor| acceptor == local) {
+        let (local_node, mut proposer) = (cx.env.config.node, Proposer::new(Ballot::ZERO, acceptors.len()));
+        if let Some(index) = acceptors.iter().position(|&acceptor| acceptor == local_node) {
             proposer.on_reply(index, own_vote);
         }
         let (request, step) =
-            (cx.op.request(VOTING), PaxosRequest::Commit { is_decisive: proposer.is_one_vote_short() });
+            (cx.op.request(VOTE_ROUND), PaxosRequest::Commit { is_decisive: proposer.is_one_vote_short() });
         let message = Message::Paxos { request, transaction: self.id, step, members: None };
-        for (index, &node) in acceptors.iter().enumerate().filter(|&(_, &node)| node != local) {
-            if self.participants.get(&node) == Some(&Participant::Prepared) && cx.send(node, &message) {
-                self.participants.insert(node, Participant::Voting);
+        for (index, &node) in acceptors.iter().enumerate().filter(|&(_, &node)| node != local_node) {
+            if self.participants.get(&node) == Some(&ParticipantState::Prepared) && cx.send(node, &message) {
+                self.participants.insert(node, ParticipantState::Voting);
             } else {
                 proposer.on_reply(index, None);
             }
@@ -363,12 +375,12 @@ impl CommitOp {
             Some(&Decision::Commit),
             "a committed transaction must not be canceled"
         );
-        let message = Message::Cancel { request: cx.op.request(PREPARING), transaction: self.id };
+        let message = Message::Cancel { request: cx.op.request(PREPARE_ROUND), transaction: self.id };
         let has_table_entry = self.members.take().is_some();
-        for (node, participant) in std::mem::take(&mut self.participants) {
-            let may_hold_state = participant == Participant::Preparing
-                || has_table_entry && participant != Participant::Rejected;
-            if may_hold_state && !cx.is_self(node) {
+        for (node, state) in std::mem::take(&mut self.participants) {
+            let may_hold_locks_or_intent = state == ParticipantState::Preparing
+                || has_table_entry && state != ParticipantState::NoIntent;
+            if may_hold_locks_or_intent && !cx.is_self(node) {
                 cx.shell.send(node, &message);
             }
         }
