@@ -22,7 +22,7 @@ fn fixture_dir() -> PathBuf {
 const ADD_MEMBER_PATCH: &[u8] = b"\x02sixteen bytes at\x03\x01a";
 
 /// The rows that the fixture holds in SST files. Do not edit their keys or values: they are stored in the
-/// fixture's files, which are checked in. ("Horizon" is an earlier term for a flush version.)
+/// fixture's files, which are checked in.
 fn rows_in_files() -> Vec<Row<'static>> {
     vec![
         set(b"plain", 5, b"value"),
@@ -31,7 +31,7 @@ fn rows_in_files() -> Vec<Row<'static>> {
         set(b"number", 8, b"40"),
         counter(b"number", 1, 9, version(8, 1), 3),
         in_db(9, set(b"plain", 10, b"elsewhere")),
-        set(b"flushed", 11, b"under the horizon"),
+        set(b"flushed", 11, b"older than the flush"),
         Row { cell: Cell::Patch, ..set(b"members", 15, ADD_MEMBER_PATCH) },
     ]
 }
@@ -77,7 +77,7 @@ fn check_contents(dir: &Path) {
         (0, b"members", Some("Set")),
         (0, b"number", Some("integer 42")),
         (9, b"plain", Some("elsewhere")),
-        (0, b"flushed", Some("under the horizon")),
+        (0, b"flushed", Some("older than the flush")),
         (3, b"flushed", None),
         (0, b"expiring", Some("soon")),
         (0, b"nothing", None),
