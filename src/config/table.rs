@@ -44,6 +44,7 @@ impl Setting {
             "workers" => Some("number of cores minus 1"),
             "tombstone-grace" => Some("72 hours, or 1 hour with max-data and an allkeys eviction policy"),
             "peer-port" => Some("port + 10000"),
+            "http-port" => Some("port + 1000"),
             "memory" => Some("half of the machine's or container's memory"),
             "memtable-size" | "block-cache-size" | "row-cache-size" => Some("derived from memory"),
             _ => None,
@@ -283,8 +284,8 @@ pub static SETTINGS: &[Setting] = &[
         "Server mode that HELLO and INFO report (standalone or cluster); CLUSTER commands work in both modes",
         client_mode, |mode: &ClientMode| mode.name().to_string(), ClientMode::parse),
     setting!("http-port" "PORT" "a port, 0 to 65535" start,
-        "HTTP port for /kv, /metrics and /healthz; 0 disables HTTP. If this is set, the port is opened on \
-         the addresses in bind. Otherwise the node uses the client port + 1000, on loopback only",
+        "HTTP port for /kv, /metrics and /healthz; 0 disables HTTP. A configured port is opened on the \
+         addresses in bind, the default port only on loopback",
         |config| config.http_port().unwrap_or(0).to_string(),
     |config, text| { config.http_port = Some(text.parse().ok()?); Some(()) }),
     plain!("tls-http-port" "PORT" "a port, 0 to 65535" start,

@@ -151,7 +151,7 @@ fn command() -> Command {
         .subcommand(topology_command())
         .subcommand(transition_command(
             "decommission",
-            "Transfer a node's data to the other nodes and remove it from the cluster permanently",
+            "Transfer a node's data to the other nodes, then remove the node from the cluster permanently",
         ))
         .subcommand(
             transition_command(

@@ -139,7 +139,7 @@ fn render_text(status: &Json) -> String {
         get("marked-slots")
     );
     text += &format!(
-        "Totals   {} sessions completed, {} failed; {} rows sent, {} received; {} bytes sent, {} received\n",
+        "Totals   sessions: {} completed, {} failed; rows: {} sent, {} received; bytes: {} sent, {} received\n",
         get("completed"),
         get("failed"),
         get("rows-sent"),
