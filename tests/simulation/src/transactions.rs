@@ -37,8 +37,8 @@ const TRANSACTION_TAG_BIT: u64 = 1 << 60;
 /// count and a key index, but only a transaction's reads need the key index, to identify the key that was
 /// read.
 const NO_KEY_INDEX: u64 = 0xff;
-/// The transaction ID in the tag of an operation that only releases locks, after a transaction has used up
-/// all its attempts.
+/// The transaction ID in the tag of an operation that only releases locks, after a transaction has been
+/// abandoned.
 const NO_TRANSACTION: u64 = 0;
 /// The maximum number of attempts per transaction.
 const ATTEMPTS_MAX: u64 = 12;
@@ -320,19 +320,15 @@ impl World {
             return self.record_if_violation(Err(message));
         }
         let status = match outcome {
-            Outcome::Aborted { retry_id, needs_fresh_reads: is_behind } if retries + 1 < ATTEMPTS_MAX => {
+            Outcome::Aborted { retry_id, needs_fresh_reads } if retries + 1 < ATTEMPTS_MAX => {
                 transaction.retries += 1;
-                transaction.reads_at_quorum = is_behind;
+                transaction.reads_at_quorum = needs_fresh_reads;
                 transaction.retry_id = Some(retry_id);
                 self.report.transaction_retries += 1;
                 return self.read_keys(id);
             }
             Outcome::Aborted { retry_id, .. } => {
-                let (worker, levels) = (transaction.worker, self.levels());
-                let tag = tag_of(NO_TRANSACTION, 0, NO_KEY_INDEX);
-                self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
-                    core.commit(shell, now, tag, Vec::new(), levels, false, Some(retry_id));
-                });
+                transaction.retry_id = Some(retry_id);
                 TransactionStatus::Rejected
             }
             Outcome::Record(record) => {
@@ -395,6 +391,13 @@ impl World {
 
     fn end_transaction(&mut self, id: u64, status: TransactionStatus) {
         let Some(transaction) = self.transactions.in_progress.remove(&id) else { return };
+        if transaction.retry_id.is_some() {
+            // As in the server, an empty commit releases the locks that were kept for the next attempt.
+            let (tag, levels) = (tag_of(NO_TRANSACTION, 0, NO_KEY_INDEX), self.levels());
+            self.nodes[transaction.node].step(&mut self.env, transaction.worker, |core, shell, now| {
+                core.commit(shell, now, tag, Vec::new(), levels, false, transaction.retry_id);
+            });
+        }
         let now = self.env.queue.now();
         let outcome_index = match status {
             TransactionStatus::Done(_) => 0,
