@@ -216,6 +216,17 @@ fn no_key_is_imported_from_a_corrupted_dump_that_is_read_from_a_pipe() {
 }
 
 #[test]
+fn a_key_that_the_user_may_not_write_is_reported_and_the_other_keys_are_imported() {
+    let cluster = Cluster::start(1);
+    assert_eq!(cluster.client(0).run("ACL SETUSER limited on >secret +@all ~allowed"), Reply::ok());
+    let log = encode_commands(&["SET allowed 1", "SET forbidden 2"]);
+    let text =
+        expect_failure(&import_content(&cluster, &log, &["--user", "limited", "--password", "secret"]));
+    assert!(text.contains("1 could not") && text.contains("forbidden"), "{text}");
+    assert_eq!(cluster.client(0).run("GET allowed").text(), "1");
+}
+
+#[test]
 fn missing_permissions_on_the_source_server_are_reported() {
     let (source, cluster) = (Cluster::start(1), Cluster::start(1));
     let mut client = source.client(0);

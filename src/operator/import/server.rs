@@ -3,9 +3,13 @@
 //!
 //! The result is not a point-in-time snapshot: each key is copied with the value that it has when it is read,
 //! and later changes or deletes are not picked up.
+//!
+//! A write between `DUMP` and `PTTL` would pair a value with the expiry of another value. The expiry is
+//! therefore read both before and after the `DUMP`, and if it has changed, the key is read again in a
+//! transaction. Using a transaction for every key would be much slower if the source is a Gyre cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use gyre_rdb::restore;
 use indicatif::ProgressBar;
@@ -225,7 +229,7 @@ fn masters(
         let node = range.get(2)?.as_sequence()?;
         let host = String::from_redis_value_ref(node.first()?).ok().filter(|host| !host.is_empty());
         let default_host = || match address {
-            ConnectionAddr::Tcp(host, _) => host.clone(),
+            ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } => host.clone(),
             _ => "127.0.0.1".into(),
         };
         Some((host.unwrap_or_else(default_host), u16::from_redis_value_ref(node.get(1)?).ok()?))
@@ -253,7 +257,7 @@ pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, Red
 
 /// Calls `visit` with each key of database `db`, and advances `bar`. `name` identifies the server in errors.
 pub(super) fn for_each_key(
-    connection: &mut Connection,
+    connection: &mut impl ConnectionLike,
     name: &str,
     (db, expiry_source): (u64, ExpirySource),
     bar: &ProgressBar,
@@ -263,30 +267,39 @@ pub(super) fn for_each_key(
     redis::cmd("SELECT").arg(db).exec(connection).map_err(to_error)?;
     let (mut cursor, mut key_names): (u64, Vec<Vec<u8>>) =
         redis::cmd("SCAN").arg(0).arg("COUNT").arg(SCAN_COUNT).query(connection).map_err(to_error)?;
-    let mut pipeline_keys = PIPELINE_KEYS_INITIAL;
+    let (mut pipeline_keys, expiry_command) = (PIPELINE_KEYS_INITIAL, expiry_source.command());
     while !key_names.is_empty() || cursor != 0 {
         let remaining_names = key_names.split_off(pipeline_keys.min(key_names.len()));
         let mut pipe = redis::pipe();
         for name in &key_names {
-            pipe.cmd("DUMP").arg(name).cmd(expiry_source.command()).arg(name);
+            pipe.cmd(expiry_command).arg(name).cmd("DUMP").arg(name).cmd(expiry_command).arg(name);
         }
         // Pipeline the next `SCAN` with the last keys of the current page.
         let includes_scan = remaining_names.is_empty() && cursor != 0;
         if includes_scan {
             pipe.cmd("SCAN").arg(cursor).arg("COUNT").arg(SCAN_COUNT);
         }
-        let reply_count = key_names.len() * 2 + usize::from(includes_scan);
+        let (reply_count, sent_at) = (key_names.len() * 3 + usize::from(includes_scan), Instant::now());
         let replies =
             connection.req_packed_commands(&pipe.get_packed_pipeline(), 0, reply_count).map_err(to_error)?;
         let mut replies = replies.into_iter().map(|reply| reply.extract_error().map_err(to_error));
         let (mut bytes, key_count, base_time_ms) = (0, key_names.len(), expiry_source.base_time_ms());
+        let elapsed = sent_at.elapsed();
         for name in key_names {
-            let (payload, ttl) = (replies.next().transpose()?, replies.next().transpose()?);
+            let mut next_reply = || replies.next().unwrap_or(Ok(Value::Nil));
+            let (ttl_before, mut payload, mut ttl) = (next_reply()?, next_reply()?, next_reply()?);
+            let mut base_time_ms = base_time_ms;
+            if !is_same_expiry(&ttl_before, &ttl, elapsed) {
+                let mut transaction = redis::pipe();
+                transaction.atomic().cmd("DUMP").arg(&name).cmd(expiry_command).arg(&name);
+                (payload, ttl) = transaction.query(connection).map_err(to_error)?;
+                base_time_ms = expiry_source.base_time_ms();
+            }
             bar.inc(1);
             // Skip a key that was deleted since the `SCAN`.
-            if let (Some(Value::BulkString(payload)), Some(Value::Int(ttl @ -1..))) = (payload, ttl) {
+            if let (Value::BulkString(payload), Value::Int(ttl @ -1..)) = (payload, ttl) {
                 bytes += payload.len();
-                let expiry_ms = u64::try_from(ttl).ok().map(|ms| base_time_ms.saturating_add(ms));
+                let expiry_ms = (ttl >= 0).then(|| ttl.saturating_add_unsigned(base_time_ms).unsigned_abs());
                 visit(DumpedKey { name, expiry_ms, payload })?;
             }
         }
@@ -301,9 +314,84 @@ pub(super) fn for_each_key(
     Ok(())
 }
 
+/// Whether two replies to `PTTL` or `PEXPIRETIME`, which the server computed at most `elapsed` apart, describe
+/// the same expiry. A negative reply means that the key has no expiry or does not exist.
+fn is_same_expiry(first: &Value, second: &Value, elapsed: Duration) -> bool {
+    match (first, second) {
+        (Value::Int(first @ 0..), Value::Int(second @ 0..)) => {
+            u128::try_from(first - second).is_ok_and(|decrease_ms| decrease_ms <= elapsed.as_millis() + 1)
+        }
+        _ => first == second,
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+
+    use redis::RedisResult;
+
     use super::*;
+
+    /// A server that answers each command with the next of these replies.
+    struct ScriptedServer(VecDeque<Value>);
+
+    impl ConnectionLike for ScriptedServer {
+        fn req_packed_command(&mut self, _: &[u8]) -> RedisResult<Value> {
+            Ok(self.0.pop_front().unwrap())
+        }
+
+        fn req_packed_commands(&mut self, _: &[u8], skipped: usize, count: usize) -> RedisResult<Vec<Value>> {
+            Ok(self.0.drain(..skipped + count).skip(skipped).collect())
+        }
+
+        fn get_db(&self) -> i64 {
+            0
+        }
+
+        fn check_connection(&mut self) -> bool {
+            true
+        }
+
+        fn is_open(&self) -> bool {
+            true
+        }
+    }
+
+    fn bulk(text: &str) -> Value {
+        Value::BulkString(text.into())
+    }
+
+    /// Reads the only key of a server that reports `ttls` before and after the `DUMP`. A transaction would
+    /// find a new value without an expiry. Returns the payload and the expiry time that are imported.
+    fn read_key(ttls: [i64; 2]) -> (Vec<u8>, Option<u64>) {
+        let scan = [Value::Okay, Value::Array(vec![bulk("0"), Value::Array(vec![bulk("key")])])];
+        let reads = [Value::Int(ttls[0]), bulk("old"), Value::Int(ttls[1])];
+        let transaction =
+            [Value::Okay, Value::Okay, Value::Okay, Value::Array(vec![bulk("new"), Value::Int(-1)])];
+        let mut server = ScriptedServer(scan.into_iter().chain(reads).chain(transaction).collect());
+        let (source, mut keys) = ((0, ExpirySource::Relative { skew_ms: 0 }), Vec::new());
+        let collect = |key: DumpedKey| {
+            keys.push((key.payload, key.expiry_ms));
+            Ok(())
+        };
+        for_each_key(&mut server, "source", source, &ProgressBar::hidden(), collect).unwrap();
+        keys.pop().unwrap()
+    }
+
+    #[test]
+    fn a_key_is_read_again_if_its_expiry_changes_during_the_read() {
+        for ttls in [[5_000, -1], [-1, 5_000], [5_000, 9_000], [900_000_000, 5_000], [-2, -1]] {
+            assert_eq!(read_key(ttls), (b"new".to_vec(), None), "{ttls:?}");
+        }
+        assert_eq!(read_key([-1, -1]), (b"old".to_vec(), None));
+        assert_eq!(read_key([5_000, 4_999]).0, b"old");
+    }
+
+    #[test]
+    fn an_expiry_time_does_not_exceed_the_largest_one_that_a_node_accepts() {
+        assert_eq!(read_key([i64::MAX - 5; 2]).1, Some(i64::MAX.unsigned_abs()));
+    }
 
     #[test]
     fn the_optional_database_number_is_parsed_from_a_url() {

@@ -252,7 +252,7 @@ impl BatchWriter {
 /// Whether the error is permanent, so that a retry would fail in the same way.
 pub(super) fn is_permanent(error: &ServerError) -> bool {
     let is_transient = error.details().is_some_and(|details| details.contains("try again"));
-    matches!(error.code(), "ERR" | "ResponseError" | "BUSYKEY" | "WRONGTYPE") && !is_transient
+    matches!(error.code(), "ERR" | "ResponseError" | "BUSYKEY" | "WRONGTYPE" | "NOPERM") && !is_transient
 }
 
 /// The server's error message.
