@@ -36,7 +36,7 @@ use remote::RemoteSubscriptions;
 
 /// The limit on the [cost of matching](PubSubRouter::matching_cost) a channel name against all patterns. That
 /// many comparisons take about a tenth of a second.
-pub const MATCHING_COST_MAX: usize = 1 << 26;
+pub const MATCHING_COST_MAX: usize = 1 << 24;
 
 /// Whether a message on `channel` is matched against patterns whose costs per byte add up to `pattern_cost`.
 /// `PUBLISH` rejects a message that exceeds the limit. The limit is checked again here for keyspace

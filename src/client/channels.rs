@@ -151,6 +151,7 @@ pub async fn publish(
     while shared.delivery_queues.is_congested() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    yield_before_matching(shared, kind, channel).await;
     match replica_to_query(worker, shared, channel) {
         None => Ok(fan_out(worker, shared, (kind, channel), message).await),
         Some(replica) => {
@@ -169,6 +170,17 @@ pub async fn publish(
     }
 }
 
+/// Lets the worker serve other clients before `channel` is matched against the subscribed patterns: always if
+/// the matching may take long, and otherwise now and then. One request can publish any number of messages, by
+/// means of a transaction, a script or keyspace notifications.
+async fn yield_before_matching(shared: &SharedState, kind: SubscriptionKind, channel: &[u8]) {
+    if shared.pubsub.lock().matching_cost(kind, channel) > INLINE_MATCHING_COST_MAX {
+        tokio::task::yield_now().await;
+    } else {
+        tokio::task::coop::consume_budget().await;
+    }
+}
+
 /// The number of clients that would receive a message published to `channel`. Unlike [`subscriber_count`],
 /// this includes pattern subscribers, except when this node has to ask a replica of the channel.
 pub async fn recipient_count(
@@ -177,6 +189,7 @@ pub async fn recipient_count(
     kind: SubscriptionKind,
     channel: &[u8],
 ) -> u64 {
+    yield_before_matching(shared, kind, channel).await;
     match replica_to_query(worker, shared, channel) {
         None => shared.pubsub.lock().recipients(kind, channel).recipient_count as u64,
         Some(_) => subscriber_count(worker, shared, kind, channel).await,

@@ -484,7 +484,7 @@ fn watched_keys_count_against_the_budget_until_they_are_unwatched() {
 fn a_channel_name_that_is_too_costly_to_match_against_the_patterns_is_rejected_on_every_node() {
     let cluster = Cluster::start(2);
     let mut subscriber = cluster.client(0);
-    for number in 0..200 {
+    for number in 0..50 {
         subscriber.run(&format!("PSUBSCRIBE *{}b{number}", "a".repeat(500)));
     }
     let (overlong_key, matching) = ("a".repeat(MIB), format!("{}b7", "a".repeat(500)));
@@ -518,4 +518,22 @@ fn the_prefixes_that_all_clients_of_a_node_track_are_limited() {
     assert_eq!(last.run("CLIENT GETREDIR"), Reply::Integer(-1), "tracking is still off");
     assert_eq!(first.run("CLIENT TRACKING OFF"), Reply::ok());
     assert_eq!(last.run(&request), Reply::ok());
+}
+
+#[test]
+fn other_clients_are_served_while_the_messages_of_a_transaction_are_matched_against_patterns() {
+    let cluster = Cluster::start(1);
+    let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
+    subscriber.run(&format!("PSUBSCRIBE *{}b", "a".repeat(100)));
+    subscriber.run("SUBSCRIBE marker");
+    let script = "redis.call('PUBLISH', 'marker', 'first') \
+        for i = 1, 100 do redis.call('PUBLISH', string.rep('a', 60000), 'm') end \
+        redis.call('PUBLISH', 'marker', 'last')";
+    let mut other = cluster.client(0);
+    let script_thread = std::thread::spawn(move || eval(&mut publisher, script));
+    let mut next_payload = || subscriber.read().array().pop().unwrap().text();
+    assert_eq!(next_payload(), "first");
+    assert_eq!(other.run("PUBLISH marker between"), integer_reply(1));
+    assert_eq!([next_payload(), next_payload()], ["between", "last"]);
+    script_thread.join().unwrap();
 }
