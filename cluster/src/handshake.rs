@@ -435,7 +435,7 @@ impl Handshake {
     fn check_peer(
         &mut self,
         theirs: Introduction,
-        version: Option<u16>,
+        protocol_version: Option<u16>,
         last_seen_incarnation: u64,
     ) -> Result<(), HandshakeError> {
         let (ours, worker) = (&self.own.identity, theirs.worker);
@@ -443,7 +443,7 @@ impl Handshake {
         if theirs.instance_id == ours.instance_id {
             return Err(HandshakeError::SelfConnection);
         }
-        let Some(version) = version else {
+        let Some(protocol_version) = protocol_version else {
             return Err(HandshakeError::UnsupportedVersion {
                 ours: ours.protocol_versions,
                 theirs: theirs.protocol_versions,
@@ -458,12 +458,8 @@ impl Handshake {
             let (ours, theirs) = (ours.cluster_id, theirs.cluster_id);
             return Err(HandshakeError::OtherClusterId { ours, theirs });
         }
-        self.peer = Some(AuthenticatedPeer {
-            identity: theirs,
-            worker,
-            protocol_version: version,
-            last_seen_incarnation,
-        });
+        self.peer =
+            Some(AuthenticatedPeer { identity: theirs, worker, protocol_version, last_seen_incarnation });
         Ok(())
     }
 

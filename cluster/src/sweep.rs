@@ -105,15 +105,15 @@ impl Sweeper {
     /// The step to run now, if one is due.
     pub fn step(&mut self, now: Now) -> Option<SweepRequest> {
         let (started_at, pass) = match &mut self.phase {
-            Phase::Idle { until } if *until <= now.mono => (now.mono, SweepPass::default()),
-            Phase::Paused { until, started_at, pass } if *until <= now.mono => {
+            Phase::Idle { until: expired_by } if *expired_by <= now.mono => (now.mono, SweepPass::default()),
+            Phase::Paused { until: expired_by, started_at, pass } if *expired_by <= now.mono => {
                 (*started_at, std::mem::take(pass))
             }
             _ => return None,
         };
-        let until = UnixMillis(now.wall.0.saturating_sub(self.drift_ms));
-        self.phase = Phase::Running { started_at, expired_by: until };
-        Some(SweepRequest { pass, expired_by: until, entries_max: STEP_ENTRIES_MAX })
+        let expired_by = UnixMillis(now.wall.0.saturating_sub(self.drift_ms));
+        self.phase = Phase::Running { started_at, expired_by };
+        Some(SweepRequest { pass, expired_by, entries_max: STEP_ENTRIES_MAX })
     }
 
     /// Reports the duration and the `result` of a step. `result` is `None` if the step failed.

@@ -148,9 +148,9 @@ mod tests {
         LedgerId { node: NodeId(node), process_id: 1, worker: 1 }
     }
 
-    fn pending(acked: u8, node: u64, number: u64) -> Receipt {
+    fn pending(ack_count: u8, node: u64, number: u64) -> Receipt {
         Receipt {
-            ack_count: acked,
+            ack_count,
             pending_entries: Some(LedgerRange { ledger: ledger(node), first: number, last: number }),
         }
     }

@@ -191,18 +191,13 @@ impl Connections {
     ) -> std::io::Result<()> {
         let stream = stream.attach()?;
         let (address, local_address) = (stream.socket().peer_addr()?, stream.socket().local_addr()?);
-        let descriptor = stream.socket().as_raw_fd();
+        let file_descriptor = stream.socket().as_raw_fd();
         let (config, node) = (worker.config(), worker.node());
         let mut settings = SessionSettings::new(self.shared.clients.next_id(), &config);
         settings.log_in_anonymously(&self.shared.users, &config);
         let mailbox = node.mailboxes.get(worker.index).cloned().ok_or(std::io::ErrorKind::NotFound)?;
-        let accepted = AcceptedConnection {
-            address,
-            local_address,
-            file_descriptor: descriptor,
-            mailbox,
-            now: worker.now().mono,
-        };
+        let accepted =
+            AcceptedConnection { address, local_address, file_descriptor, mailbox, now: worker.now().mono };
         let entry = self.shared.clients.insert(settings.clone(), accepted);
         self.publish_client_count(worker);
         let (reader, writer) = stream.split();

@@ -498,8 +498,8 @@ async fn run_in_one_transaction(
                 }
                 return replies;
             }
-            Outcome::Aborted { retry_id: next_retry_id, needs_fresh_reads: is_behind } => {
-                (retry_id, reads_at_client_level) = (Some(next_retry_id), is_behind);
+            Outcome::Aborted { retry_id: next_retry_id, needs_fresh_reads } => {
+                (retry_id, reads_at_client_level) = (Some(next_retry_id), needs_fresh_reads);
                 if attempt == ATTEMPTS_BEFORE_CONTENDED
                     && members.iter().all(|member| !member.request.is_contended)
                 {

@@ -9,11 +9,15 @@ use gyre_cluster::time::Now;
 /// Logs the result of comparing this node's wall clock with those of its peers. The log field `votes` is the
 /// number of clocks compared, including this node's.
 pub(super) fn log_verdict(verdict: ClockVerdict) {
-    let ClockVerdict { vote_count: votes, state, .. } = verdict;
+    let ClockVerdict { vote_count, state, .. } = verdict;
     match describe_clock_problem(verdict) {
-        Some(problem) => tracing::warn!(votes, "{problem}"),
+        Some(problem) => tracing::warn!(vote_count, "{problem}"),
         None => {
-            tracing::info!(votes, state = state.name(), "compared this node's clock with those of its peers");
+            tracing::info!(
+                vote_count,
+                state = state.name(),
+                "compared this node's clock with those of its peers"
+            );
         }
     }
 }
@@ -94,11 +98,11 @@ mod tests {
     #[test]
     fn peer_skew_is_reported_only_if_it_exceeds_the_limit_plus_the_measurement_error() {
         let warning_count = |ahead_us| {
-            let clock = ClockVerdict { state: ClockState::Agreed, ..ClockVerdict::default() };
+            let clock_verdict = ClockVerdict { state: ClockState::Agreed, ..ClockVerdict::default() };
             let skews = vec![Skew { peer: NodeId(1), ahead_us, error_us: 100_000 }];
             let now = Now { mono: MonoMicros(0), wall: UnixMillis(0) };
             warnings(
-                &ControlStatus { clock_verdict: clock, skews, ..ControlStatus::default() },
+                &ControlStatus { clock_verdict, skews, ..ControlStatus::default() },
                 &HybridClock::new(500),
                 now,
             )

@@ -119,8 +119,8 @@ impl ControlPlane for ControlShell {
     fn link_opened(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget) {
         let id = peer.identity.node;
         self.input(ControlInput::LinkChanged { peer: id, is_linked: true });
-        if let DialTarget::Seed(seed) = *target {
-            self.input(ControlInput::Seed { seed_index: seed, event: SeedEvent::Linked(id) });
+        if let DialTarget::Seed(seed_index) = *target {
+            self.input(ControlInput::Seed { seed_index, event: SeedEvent::Linked(id) });
         }
         bootstrap::send_topology(&self.worker, peer);
     }
@@ -129,8 +129,8 @@ impl ControlPlane for ControlShell {
         if is_lost {
             self.input(ControlInput::LinkChanged { peer, is_linked: false });
         }
-        if let DialTarget::Seed(seed) = *target {
-            self.input(ControlInput::Seed { seed_index: seed, event: SeedEvent::LinkClosed });
+        if let DialTarget::Seed(seed_index) = *target {
+            self.input(ControlInput::Seed { seed_index, event: SeedEvent::LinkClosed });
         }
     }
 
@@ -277,7 +277,7 @@ impl ControlShell {
             ControlEffect::Evict(victims) => node.on_worker(BACKGROUND_WORKER, move |worker| {
                 spawn_local(evict(Rc::clone(worker), victims));
             }),
-            ControlEffect::PeerLiveness { peer, down_cause: down } => set_peer_liveness(node, peer, down),
+            ControlEffect::PeerLiveness { peer, down_cause } => set_peer_liveness(node, peer, down_cause),
             ControlEffect::PeerDiskSpace { peer, has_free_space } => {
                 match has_free_space {
                     true => tracing::info!(peer = %peer, "the peer's disk has free space again"),

@@ -193,8 +193,8 @@ fn add_client_metrics(out: &mut MetricFamilies, metrics: &Metrics, snapshot: &Me
         "Client connections closed because they exceeded client-output-buffer-limit.",
         snapshot.connections_overflowed,
     );
-    let ByKind { channels, patterns, shard_channels: shards } = snapshot.subscriptions;
-    let counts = [("channel", channels), ("pattern", patterns), ("shard", shards)];
+    let ByKind { channels, patterns, shard_channels } = snapshot.subscriptions;
+    let counts = [("channel", channels), ("pattern", patterns), ("shard", shard_channels)];
     let counts = counts.map(|(kind, counts)| ([("kind", kind)], counts as u64));
     out.gauges(
         "gyre_pubsub_subscriptions",
@@ -438,13 +438,17 @@ fn add_eviction_metrics(out: &mut MetricFamilies, status: &EvictionStatus) {
 
 /// Adds the metrics of the expiry sweeper.
 fn add_expiry_sweep_metrics(out: &mut MetricFamilies, status: &SweepStatus) {
-    let SweepStatus { entries_processed: due, rows_swept: swept, bytes_freed, lag_ms } = *status;
+    let SweepStatus { entries_processed, rows_swept, bytes_freed, lag_ms } = *status;
     out.counter(
         "gyre_expiry_sweep_due_entries_total",
         "Entries of the expiry index that the sweeper has processed because their expiry time had passed.",
-        due,
+        entries_processed,
     );
-    out.counter("gyre_expiry_sweep_rows_total", "Expired rows whose values the sweeper has freed.", swept);
+    out.counter(
+        "gyre_expiry_sweep_rows_total",
+        "Expired rows whose values the sweeper has freed.",
+        rows_swept,
+    );
     out.counter(
         "gyre_expiry_sweep_freed_bytes_total",
         "Bytes of expired values that the sweeper has freed.",

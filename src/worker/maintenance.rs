@@ -75,7 +75,7 @@ pub fn announce_state(node: &Node) {
 /// A warning for the operator if the disk is full or nearly full.
 pub fn disk_space_warning(node: &Node) -> Option<String> {
     let disk = node.store.disk_stats();
-    let DiskStats { free_bytes: free, reserve_bytes: reserve, is_full, .. } = disk;
+    let DiskStats { free_bytes, reserve_bytes, is_full, .. } = disk;
     let dir = node.config.load().dir.display().to_string();
     let message = match (is_full, disk.is_low()) {
         (true, _) => "the disk is full: this node rejects all writes except deletes until space is freed",
@@ -84,7 +84,11 @@ pub fn disk_space_warning(node: &Node) -> Option<String> {
         }
         (false, false) => return None,
     };
-    Some(format!("{message} ({dir}: {} MiB free, disk-reserve {} MiB)", free >> 20, reserve >> 20))
+    Some(format!(
+        "{message} ({dir}: {} MiB free, disk-reserve {} MiB)",
+        free_bytes >> 20,
+        reserve_bytes >> 20
+    ))
 }
 
 /// Logs a failed store operation. Two kinds of error are logged only at debug level. The first kind means

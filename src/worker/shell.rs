@@ -397,11 +397,11 @@ impl coordinator::Shell for WorkerShell {
         // Truncate the key: it is user data, and may be long.
         let name = String::from_utf8_lossy(key.key.get(..LOGGED_KEY_BYTES_MAX).unwrap_or(key.key));
         match alert {
-            SiblingAlert::Many { sibling_count: siblings } => {
-                tracing::warn!(key = %name, db = key.db, siblings, "a key has many siblings: its clients are not merging them");
+            SiblingAlert::Many { sibling_count } => {
+                tracing::warn!(key = %name, db = key.db, sibling_count, "a key has many siblings: its clients are not merging them");
             }
-            SiblingAlert::OnlyNewestKept { dropped_count: dropped } => {
-                tracing::error!(key = %name, db = key.db, dropped, "too many siblings: only the newest was kept");
+            SiblingAlert::OnlyNewestKept { dropped_count } => {
+                tracing::error!(key = %name, db = key.db, dropped_count, "too many siblings: only the newest was kept");
             }
         }
     }

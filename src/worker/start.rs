@@ -65,11 +65,11 @@ async fn run(
     on_start: fn(&Rc<Worker>),
 ) {
     let config = node.config.load_full();
-    let timeout = Duration::from_millis(config.request_timeout_ms);
+    let request_timeout = Duration::from_millis(config.request_timeout_ms);
     let stall_timeout = Duration::from_millis(config.stall_timeout_ms);
     let (writer_id, transactions) = (Arc::clone(&node.writer_id), Arc::clone(&node.transactions));
     let core_config = CoordinatorConfig {
-        request_timeout: timeout,
+        request_timeout,
         stall_timeout,
         actor: node.actor.clone(),
         writer_id,

@@ -364,9 +364,11 @@ impl RowCache {
     pub(crate) fn begin_exclusive(&self, hash: u64) -> bool {
         let location = GroupLocation::of(hash);
         let _stripe = self.stripes[location.stripe].lock();
-        let Group { rows_started: started, rows_finished: finished, .. } = &self.groups[location.group];
-        let finished = finished.load(Ordering::SeqCst);
-        started.compare_exchange(finished, finished + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok()
+        let Group { rows_started, rows_finished, .. } = &self.groups[location.group];
+        let rows_finished = rows_finished.load(Ordering::SeqCst);
+        rows_started
+            .compare_exchange(rows_finished, rows_finished + 1, Ordering::SeqCst, Ordering::SeqCst)
+            .is_ok()
     }
 
     /// Ends a sweep that was registered as a row in flight. Applies `tombstone` to the key's entry, unless

@@ -47,14 +47,14 @@ impl SupersededFilter {
     /// Whether the row or part with this key and value may be dropped. An entry whose key cannot be decoded
     /// is kept.
     pub(crate) fn should_drop(&mut self, row_key: &[u8], value: &[u8]) -> bool {
-        let Ok(RowKey { db, cell, part_index: part, version, shared_bytes: key_bytes, .. }) =
+        let Ok(RowKey { db, cell, part_index, version, shared_bytes: key_bytes, .. }) =
             decode_row_key(row_key)
         else {
             return false;
         };
         let flush_version = flush_version::for_db(&self.flush_versions, db);
         let is_flushed = flush_version != Version::ZERO && version <= flush_version;
-        if part.is_some() {
+        if part_index.is_some() {
             let is_same_key =
                 row_key.get(..key_bytes).is_some_and(|key_prefix| self.cell_prefix.starts_with(key_prefix));
             return is_flushed || is_same_key && self.register_version.is_some_and(|newest| version < newest);
@@ -197,13 +197,13 @@ mod tests {
             raw: ms << 64 | rank << RANK_SHIFT,
         };
         let element = |id, hlc| encoded_row_key(0, b"k", Cell::Element { id }, hlc);
-        let (watermark_id, retained) =
+        let (watermark_id, retained_ids) =
             (ElementId { kind: ElementKind::Metadata, raw: 3 << 64 }, vec![entry(4, 0)]);
         let trim = StreamTrim {
             watermark_id,
             up_to: entry(5, 0).raw,
             rows_to_rescan: 0,
-            retained_ids: retained,
+            retained_ids,
             observed_writes: [].into(),
         };
         let (content, mut value) = (trim.content(), Vec::new());

@@ -531,7 +531,7 @@ fn other_clients_are_served_while_the_messages_of_a_transaction_are_matched_agai
         redis.call('PUBLISH', 'marker', 'last')";
     let mut other = cluster.client(0);
     let script_thread = std::thread::spawn(move || eval(&mut publisher, script));
-    let mut next_payload = || subscriber.read().array().pop().unwrap().text();
+    let mut next_payload = || subscriber.receive().unwrap().array().pop().unwrap().text();
     assert_eq!(next_payload(), "first");
     assert_eq!(other.run("PUBLISH marker between"), integer_reply(1));
     assert_eq!([next_payload(), next_payload()], ["between", "last"]);

@@ -262,7 +262,7 @@ impl<'a> LoadClient<'a> {
                 AttemptOutcome::Rejected | AttemptOutcome::NoReply { was_sent: false } => {}
                 AttemptOutcome::TimedOut => register.last_attempted = value,
                 AttemptOutcome::NoReply { was_sent: true } => {
-                    (register.last_attempted, register.is_retired) = (value, true)
+                    (register.last_attempted, register.is_retired) = (value, true);
                 }
             }
             true
@@ -286,7 +286,7 @@ impl<'a> LoadClient<'a> {
                 AttemptOutcome::Replied(_) => return false,
                 AttemptOutcome::Rejected | AttemptOutcome::NoReply { was_sent: false } => {}
                 AttemptOutcome::TimedOut | AttemptOutcome::NoReply { was_sent: true } => {
-                    counter.attempted += 1
+                    counter.attempted += 1;
                 }
             }
             true

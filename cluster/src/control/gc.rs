@@ -68,8 +68,8 @@ impl Control {
             tombstone_gc::GcEffect::RaiseWatermarks(watermarks) => {
                 ControlEffect::Job(StorageJob::RaiseWatermarks(watermarks))
             }
-            tombstone_gc::GcEffect::Purge { slots, keys_max: keys } => {
-                ControlEffect::Job(StorageJob::Purge { slots, keys_max: keys })
+            tombstone_gc::GcEffect::Purge { slots, keys_max } => {
+                ControlEffect::Job(StorageJob::Purge { slots, keys_max })
             }
         }));
         let (next_run, blocked_by) = (now + gc.next_step_delay(now), gc.status().blocked_by());

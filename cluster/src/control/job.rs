@@ -154,18 +154,18 @@ impl StorageJob {
     /// Runs the job. May block on disk I/O.
     pub fn run(self, store: &Store) -> JobResult {
         match self {
-            StorageJob::Sweep(SweepRequest { pass, expired_by: until, entries_max: limit }) => {
-                JobResult::Swept(store.sweep(pass, until, limit))
+            StorageJob::Sweep(SweepRequest { pass, expired_by, entries_max }) => {
+                JobResult::Swept(store.sweep(pass, expired_by, entries_max))
             }
             StorageJob::Measure(request) => JobResult::Measured(store.measure(&request)),
-            StorageJob::ReadHints { target, after, limit } => {
-                JobResult::HintsRead(target, store.hints_page(target.0, after.as_ref(), limit))
+            StorageJob::ReadHints { target, after, limit: entries_max } => {
+                JobResult::HintsRead(target, store.hints_page(target.0, after.as_ref(), entries_max))
             }
             StorageJob::DropHints { target, replayed } => {
                 JobResult::HintsDropped(target, drop_hints(store, target, &replayed))
             }
-            StorageJob::ExpireHints { pass, older_than, limit } => {
-                JobResult::HintsExpired(store.expire_hints(pass, older_than, limit))
+            StorageJob::ExpireHints { pass, older_than, limit: entries_max } => {
+                JobResult::HintsExpired(store.expire_hints(pass, older_than, entries_max))
             }
             StorageJob::Repair { work_id, work } => JobResult::RepairStepDone(work_id, work.run(store)),
             StorageJob::ReadMarks => JobResult::MarksRead(store.repair_marks()),
@@ -212,8 +212,8 @@ impl StorageJob {
 fn drop_hints(store: &Store, target: NodeId, replayed: &[DeliveredHint]) -> Result<(), StorageError> {
     let hints: Vec<Hint> = replayed.iter().map(|replayed| replayed.hint.clone()).collect();
     store.remove_delivered_hints(target.0, &hints)?;
-    for DeliveredHint { hint, record_to_delete: to_delete } in replayed {
-        if let Some(record) = to_delete {
+    for DeliveredHint { hint, record_to_delete } in replayed {
+        if let Some(record) = record_to_delete {
             store.delete_fallback_rows(hint.key(), record)?;
         }
     }

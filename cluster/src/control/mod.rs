@@ -357,11 +357,11 @@ impl Control {
                 ("Paxos", self.on_paxos_message(context, from, bytes, effects))
             }
             // To invalidate client-side caches, nodes ask each other which keys have changed.
-            Ok(Message::ChangesRequest { requested_at, run_id: process, from_sequence: first_change }) => {
-                return self.on_changes_request(from, (requested_at, process, first_change), effects);
+            Ok(Message::ChangesRequest { requested_at, run_id, from_sequence: first_change }) => {
+                return self.on_changes_request(from, (requested_at, run_id, first_change), effects);
             }
-            Ok(Message::Changes { requested_at, run_id: process, changes }) => {
-                return self.on_changes_response(context, from, (requested_at, process, changes), effects);
+            Ok(Message::Changes { requested_at, run_id, changes }) => {
+                return self.on_changes_response(context, from, (requested_at, run_id, changes), effects);
             }
             _ => return,
         };

@@ -48,8 +48,8 @@ impl Control {
                     ControlEffect::Job(StorageJob::ReadHints { target, after, limit })
                 }
                 hints::ReplayEffect::Replay { target, hint } => ControlEffect::ReplayHint { target, hint },
-                hints::ReplayEffect::DeleteHints { target, delivered: replayed } => {
-                    ControlEffect::Job(StorageJob::DropHints { target, replayed })
+                hints::ReplayEffect::DeleteHints { target, delivered } => {
+                    ControlEffect::Job(StorageJob::DropHints { target, replayed: delivered })
                 }
                 hints::ReplayEffect::ExpireHints { pass, cutoff: older_than, limit } => {
                     ControlEffect::Job(StorageJob::ExpireHints { pass, older_than, limit })

@@ -68,9 +68,9 @@ impl Coordinator {
     /// is `false`. The transition must wait for that transaction, because new replicas copy only rows and
     /// would miss the writes in the intent.
     pub fn fence(&mut self, epoch: u64, is_forced: bool) -> bool {
-        let RoutingEpochs { oldest_active_epoch, announced_epochs: announced, .. } = &self.routing;
+        let RoutingEpochs { oldest_active_epoch, announced_epochs, .. } = &self.routing;
         if *oldest_active_epoch < epoch
-            || (!is_forced && announced.iter().any(|&(_, announced)| announced < epoch))
+            || (!is_forced && announced_epochs.iter().any(|&(_, announced_epochs)| announced_epochs < epoch))
         {
             return false;
         }

@@ -147,11 +147,11 @@ impl Coordinator {
         if let AnyOperation::Forward(forward) = &in_flight.operation {
             return forward.receipt;
         }
-        let acked = ack_count(&in_flight.operation)?;
-        in_flight.ledger_entry = keeps_counting.then(|| self.ledger.open(op, acked));
-        let pending =
+        let ack_count = ack_count(&in_flight.operation)?;
+        in_flight.ledger_entry = keeps_counting.then(|| self.ledger.open(op, ack_count));
+        let pending_entries =
             in_flight.ledger_entry.map(|number| LedgerRange { ledger, first: number, last: number });
-        Some(Receipt { ack_count: acked, pending_entries: pending })
+        Some(Receipt { ack_count, pending_entries })
     }
 
     /// Closes ledger entry `number` with the final acknowledgment count of `operation`, which is being

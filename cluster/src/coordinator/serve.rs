@@ -52,8 +52,8 @@ impl Coordinator {
             Message::CasDecision { request, prepared_id, is_commit } => {
                 self.serve_cas_decision(shell, now, from, (link, request), prepared_id, is_commit);
             }
-            Message::StoreHint { target, key, missed_version: missed } if target != self.env.config.node => {
-                shell.store_hint(target, key, missed);
+            Message::StoreHint { target, key, missed_version } if target != self.env.config.node => {
+                shell.store_hint(target, key, missed_version);
             }
             Message::Repair { request: RequestId::NONE, key, record } => {
                 apply_rows(shell, Ticket::Ignored, key, &record);
@@ -145,8 +145,8 @@ pub(super) fn reply_message(
         (Content::Found(record), PeerReplyKind::DigestReply) => {
             Message::DigestReply { request, digest: record.digest() }
         }
-        (Content::Found(record), PeerReplyKind::FoundWithinLimit { bytes_max: bytes })
-            if record.elements().is_some() && record.bytes() > bytes =>
+        (Content::Found(record), PeerReplyKind::FoundWithinLimit { bytes_max })
+            if record.elements().is_some() && record.bytes() > bytes_max =>
         {
             Message::Failed { request, reason: Reason::LargeCollection }
         }

@@ -119,9 +119,9 @@ impl Statistics {
     pub(crate) fn count_sibling_alert(&mut self, sibling_alert: SiblingAlert) {
         match sibling_alert {
             SiblingAlert::Many { .. } => self.writes_with_many_siblings += 1,
-            SiblingAlert::OnlyNewestKept { dropped_count: dropped } => {
+            SiblingAlert::OnlyNewestKept { dropped_count } => {
                 self.writes_that_dropped_siblings += 1;
-                self.siblings_dropped += dropped as u64;
+                self.siblings_dropped += dropped_count as u64;
             }
         }
     }

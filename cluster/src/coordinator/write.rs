@@ -377,13 +377,13 @@ impl Context<'_> {
 
     /// Asks `node` to store a hint that the replica `target` has missed the version `missed`. `node` must
     /// have the rows that `target` has missed. Returns `false` if the request cannot be sent.
-    pub(crate) fn store_hint_on(&mut self, node: NodeId, target: NodeId, missed: Version) -> bool {
+    pub(crate) fn store_hint_on(&mut self, node: NodeId, target: NodeId, missed_version: Version) -> bool {
         let key = self.key;
         if self.is_self(node) {
-            self.shell.store_hint(target, key, missed);
+            self.shell.store_hint(target, key, missed_version);
             return true;
         }
-        self.send(node, &Message::StoreHint { target, key, missed_version: missed })
+        self.send(node, &Message::StoreHint { target, key, missed_version })
     }
 }
 

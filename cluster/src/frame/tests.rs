@@ -78,8 +78,8 @@ fn the_reassembler_reports_how_many_bytes_it_needs_for_an_incomplete_frame() {
     let mut reassembler = Reassembler::default();
     for prefix_len in 0..outbox.len() {
         let result = reassembler.next(&outbox[..prefix_len]).unwrap();
-        let needed = if prefix_len < FRAME_HEADER_BYTES { FRAME_HEADER_BYTES } else { outbox.len() };
-        assert_eq!(result, Reassembled { consumed_bytes: 0, message: None, needed_bytes: needed });
+        let needed_bytes = if prefix_len < FRAME_HEADER_BYTES { FRAME_HEADER_BYTES } else { outbox.len() };
+        assert_eq!(result, Reassembled { consumed_bytes: 0, message: None, needed_bytes });
     }
 }
 

@@ -322,11 +322,11 @@ const PROGRESS_COUNTERS_OFFSET: usize = 18;
 
 fn read_progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {
     let (is_complete, percent) = (reader.bool()?, reader.u8()?);
-    let (epoch, fence) = (reader.u64()?, Some(Hlc(reader.u64()?)).filter(|fence| fence.0 > 0));
+    let (epoch, fenced_at) = (reader.u64()?, Some(Hlc(reader.u64()?)).filter(|fenced_at| fenced_at.0 > 0));
     let (units_done, units_total) = (reader.u32()?, reader.u32()?);
     let progress = TransitionProgress {
         epoch,
-        fenced_at: fence,
+        fenced_at,
         units_done,
         units_total,
         elapsed_seconds: reader.u32()?,

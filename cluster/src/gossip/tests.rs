@@ -433,8 +433,8 @@ fn an_announcement_is_sent_without_waiting_for_the_next_gossip_round() {
 fn a_node_with_a_full_disk_stays_up_and_is_reported_as_full() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 1, 0, START);
-    for (store, has_free_space) in [(StoreHealth::Full, false), (StoreHealth::Healthy, true)] {
-        nodes[1].set_node_state(START, NodeState { store_health: store, ..node_state(2) });
+    for (store_health, has_free_space) in [(StoreHealth::Full, false), (StoreHealth::Healthy, true)] {
+        nodes[1].set_node_state(START, NodeState { store_health, ..node_state(2) });
         let (_, node_1_effects) = exchange(&mut nodes, 1, 0, START);
         assert_eq!(node_1_effects, [GossipEffect::DiskSpaceChanged { peer: id(2), has_free_space }]);
         assert_eq!(nodes[0].liveness(id(2)), Liveness::Up);

@@ -104,18 +104,18 @@ impl World {
                 self.handoff.on_page(self.now.mono, target, Some(page));
             }
             ReplayEffect::Replay { target, hint } => self.in_flight.push((target, hint)),
-            ReplayEffect::DeleteHints { target, delivered: replayed } => {
-                let hints: Vec<Hint> = replayed.iter().map(|replayed| replayed.hint.clone()).collect();
+            ReplayEffect::DeleteHints { target, delivered } => {
+                let hints: Vec<Hint> = delivered.iter().map(|delivered| delivered.hint.clone()).collect();
                 self.store.remove_delivered_hints(target.0, &hints).unwrap();
-                for DeliveredHint { hint, record_to_delete: to_delete } in replayed {
-                    if let Some(record) = to_delete {
+                for DeliveredHint { hint, record_to_delete } in delivered {
+                    if let Some(record) = record_to_delete {
                         self.store.delete_fallback_rows(hint.key(), &record).unwrap();
                     }
                 }
                 self.handoff.on_hints_deleted(target);
             }
-            ReplayEffect::ExpireHints { pass, cutoff: before, limit } => {
-                let pass = self.store.expire_hints(pass, before, limit).unwrap();
+            ReplayEffect::ExpireHints { pass, cutoff, limit } => {
+                let pass = self.store.expire_hints(pass, cutoff, limit).unwrap();
                 self.handoff.on_expiry_step(self.now.mono, pass);
             }
             ReplayEffect::StopStoringHints { target } => {

@@ -209,8 +209,8 @@ impl<'a> Reader<'a> {
                 Message::Pong { nonce, reading }
             }
             kind::STORE_HINT => {
-                let (target, missed) = (NodeId(self.u64()?), self.version()?);
-                Message::StoreHint { target, missed_version: missed, key: self.key()? }
+                let (target, missed_version) = (NodeId(self.u64()?), self.version()?);
+                Message::StoreHint { target, missed_version, key: self.key()? }
             }
             unknown => return Err(DecodeError::UnknownKind(unknown)),
         })
@@ -318,7 +318,7 @@ impl<'a> Reader<'a> {
 
     /// Reads the changed keys of a [`Message::Changes`], up to the end of the message.
     fn changes(&mut self) -> Result<KeyChanges, DecodeError> {
-        let (next, is_list_complete) = (self.u64()?, self.bool()?);
+        let (next_position, is_list_complete) = (self.u64()?, self.bool()?);
         let mut changes = Vec::new();
         while is_list_complete && !self.bytes.is_empty() {
             changes.push(KeyChange {
@@ -327,7 +327,7 @@ impl<'a> Reader<'a> {
                 version: self.version()?,
             });
         }
-        Ok(KeyChanges { next_position: next, changes: is_list_complete.then_some(changes) })
+        Ok(KeyChanges { next_position, changes: is_list_complete.then_some(changes) })
     }
 
     fn scan_range(&mut self) -> Result<ScanRange, DecodeError> {

@@ -135,8 +135,8 @@ impl Message<'_> {
             }
             Message::Counted { request, counts } => {
                 put_header(out, kind::COUNTED, *request);
-                for KeyCount { keys, expiring, ttl_sum_ms: ttl_ms } in counts {
-                    [keys, expiring, ttl_ms].into_iter().for_each(|number| put_u64(out, *number));
+                for KeyCount { keys, expiring, ttl_sum_ms } in counts {
+                    [keys, expiring, ttl_sum_ms].into_iter().for_each(|number| put_u64(out, *number));
                 }
             }
             Message::ClockRead { request } => put_header(out, kind::CLOCK_READ, *request),
@@ -161,13 +161,13 @@ impl Message<'_> {
             Message::PubSub { request, .. } => put_header(out, kind::PUB_SUB, *request),
             Message::RpcReply { request, .. } => put_header(out, kind::RPC_REPLY, *request),
             Message::RunTransaction { request, .. } => put_header(out, kind::RUN_TRANSACTION, *request),
-            Message::ChangesRequest { requested_at, run_id: process, from_sequence: from } => {
+            Message::ChangesRequest { requested_at, run_id, from_sequence } => {
                 out.push(kind::CHANGES_REQUEST);
-                [requested_at.0, *process, *from].into_iter().for_each(|number| put_u64(out, number));
+                [requested_at.0, *run_id, *from_sequence].into_iter().for_each(|number| put_u64(out, number));
             }
-            Message::Changes { requested_at, run_id: process, changes } => {
+            Message::Changes { requested_at, run_id, changes } => {
                 out.push(kind::CHANGES);
-                [requested_at.0, *process, changes.next_position]
+                [requested_at.0, *run_id, changes.next_position]
                     .into_iter()
                     .for_each(|number| put_u64(out, number));
                 out.push(u8::from(changes.changes.is_some()));
@@ -185,10 +185,10 @@ impl Message<'_> {
                     put_optional_u64(out, reading.cluster_time_us);
                 }
             }
-            Message::StoreHint { target, key, missed_version: missed } => {
+            Message::StoreHint { target, key, missed_version } => {
                 out.push(kind::STORE_HINT);
                 put_u64(out, target.0);
-                put_version(out, *missed);
+                put_version(out, *missed_version);
                 put_key(out, key);
             }
         }

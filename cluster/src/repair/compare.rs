@@ -255,13 +255,13 @@ mod tests {
         #[test]
         fn splitting_at_a_page_end_preserves_all_prefixes(
             boundaries in prop::collection::btree_set(0u64..1_000, 2..12),
-            index in 0u16..8,
+            range_index in 0u16..8,
             prefix in 0u64..1_100,
         ) {
             let boundaries: Vec<u64> = boundaries.into_iter().collect();
             let ranges: Vec<PrefixRange> =
                 boundaries.chunks_exact(2).map(|pair| PrefixRange { from: pair[0], end: pair[1] }).collect();
-            let (covered, remaining) = split_at_page_end(&ranges, Some(PageEnd { range_index: index, prefix }));
+            let (covered, remaining) = split_at_page_end(&ranges, Some(PageEnd { range_index, prefix }));
             let prefixes = |ranges: &[PrefixRange]| -> Vec<u64> { ranges.iter().flat_map(|r| r.from..r.end).collect() };
             prop_assert_eq!([prefixes(&covered), prefixes(&remaining)].concat(), prefixes(&ranges));
         }
@@ -349,8 +349,8 @@ mod tests {
 
     #[test]
     fn the_subranges_of_a_split_cover_its_range() {
-        for (from, end, parts) in [(0, 1 << 32, 16), (5, 12, 7), (5, 13, 3)] {
-            let split = Split { range: PrefixRange { from, end }, subrange_count: parts };
+        for (from, end, subrange_count) in [(0, 1 << 32, 16), (5, 12, 7), (5, 13, 3)] {
+            let split = Split { range: PrefixRange { from, end }, subrange_count };
             let boundaries: Vec<u64> = split.iter().flat_map(|part| [part.from, part.end]).collect();
             assert_eq!((boundaries.first(), boundaries.last()), (Some(&from), Some(&end)));
             assert!(boundaries.chunks(2).all(|pair| pair[0] < pair[1]));

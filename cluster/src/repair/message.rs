@@ -257,9 +257,9 @@ fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
     let mut range_codec = RangeDeltaCodec::default();
     Ok(match reader.u8()? {
         1 => RepairWork::Digests(reader.list(SPLITS_MAX, |reader| {
-            let (range, parts) = (range_codec.read(reader)?, reader.u8()?);
-            if (1..=SPLIT_SUBRANGES_MAX).contains(&parts) {
-                Ok(Split { range, subrange_count: parts })
+            let (range, subrange_count) = (range_codec.read(reader)?, reader.u8()?);
+            if (1..=SPLIT_SUBRANGES_MAX).contains(&subrange_count) {
+                Ok(Split { range, subrange_count })
             } else {
                 Err(Malformed)
             }
@@ -385,9 +385,9 @@ fn read_output(reader: &mut Reader<'_>) -> Result<WorkOutput, Malformed> {
             let lists = reader.list(LISTED_RANGES_MAX, |reader| {
                 let list = reader.list(keys_left, |reader| {
                     let (hash, digest) = (reader.u64()?, reader.u64()?);
-                    let newest = Version { hlc: Hlc(reader.u64()?), node: reader.u64()? };
+                    let newest_version = Version { hlc: Hlc(reader.u64()?), node: reader.u64()? };
                     let is_large = reader.u8()? != 0;
-                    Ok(KeyEntry { hash, digest, newest_version: newest, is_large })
+                    Ok(KeyEntry { hash, digest, newest_version, is_large })
                 })?;
                 keys_left -= list.len();
                 Ok(list)

@@ -132,25 +132,29 @@ impl Repair {
     fn advance_session(
         &mut self,
         now: MonoMicros,
-        clock: Hlc,
+        verified_time: Hlc,
         peer: NodeId,
         effects: &mut Vec<RepairEffect>,
     ) {
         loop {
             let Some(pair) = self.pairs.get_mut(&peer) else { return };
             let Some(session) = &mut pair.session else { return };
-            match session.next(now, clock, &mut self.rate_limiter) {
+            match session.next(now, verified_time, &mut self.rate_limiter) {
                 NextAction::Wait => return,
                 NextAction::Throttled => return self.is_throttled = true,
                 NextAction::Run { local, remote } => {
                     return self.start_step(now, peer, local, remote, effects);
                 }
-                NextAction::Verified { runs, verified_time: clock, peer_process_id: process_id } => {
+                NextAction::Verified { runs, verified_time, peer_process_id } => {
                     pair.consecutive_failures = 0;
                     pair.last_verified_at = Some(now);
-                    self.verified_times.record(peer, &runs, clock);
+                    self.verified_times.record(peer, &runs, verified_time);
                     self.needs_save = true;
-                    self.send(peer, &RepairMessage::Verified { process_id, clock, runs }, effects);
+                    self.send(
+                        peer,
+                        &RepairMessage::Verified { process_id: peer_process_id, clock: verified_time, runs },
+                        effects,
+                    );
                 }
                 NextAction::Done => return self.end_session(now, peer, None, effects),
             }

@@ -68,7 +68,7 @@ impl<'a> Rmw<'a> {
                 out.extend_from_slice(&[SET_BIT, u8::from(bit)]);
                 out.extend_from_slice(&offset.to_le_bytes());
             }
-            Rmw::BitField { subcommands: steps } => put_tagged(out, BIT_FIELD, steps),
+            Rmw::BitField { subcommands } => put_tagged(out, BIT_FIELD, subcommands),
             Rmw::Add { delta } => put_tagged(out, ADD, &delta.to_le_bytes()),
             Rmw::AddFloat { delta } => put_tagged(out, ADD_FLOAT, delta),
             Rmw::Delete => out.push(DELETE),
@@ -122,9 +122,9 @@ impl<'a> Rmw<'a> {
                 Rmw::SetBit { offset: reader.u64()?, bit }
             }
             BIT_FIELD => {
-                let steps = reader.take_remaining();
-                bitfield::decode_subcommands(steps).ok_or(MalformedRmw)?;
-                Rmw::BitField { subcommands: steps }
+                let subcommands = reader.take_remaining();
+                bitfield::decode_subcommands(subcommands).ok_or(MalformedRmw)?;
+                Rmw::BitField { subcommands }
             }
             ADD => Rmw::Add { delta: reader.i64()? },
             ADD_FLOAT => Rmw::AddFloat { delta: reader.take_remaining() },

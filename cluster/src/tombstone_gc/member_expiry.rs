@@ -100,16 +100,20 @@ pub struct DowntimeTracker {
 
 impl DowntimeTracker {
     /// Creates the tracker of `node`, resuming from the persisted record `saved`, if any.
-    pub fn new(node: NodeId, saved: Option<&[u8]>, now: MonoMicros) -> Result<DowntimeTracker, Malformed> {
-        let downtimes = saved.map_or(Ok(BTreeMap::new()), decode)?;
-        let saved = downtimes.keys().copied().collect();
+    pub fn new(
+        node: NodeId,
+        saved_members: Option<&[u8]>,
+        now: MonoMicros,
+    ) -> Result<DowntimeTracker, Malformed> {
+        let downtimes = saved_members.map_or(Ok(BTreeMap::new()), decode)?;
+        let saved_members = downtimes.keys().copied().collect();
         Ok(DowntimeTracker {
             node,
             downtimes,
             votes: Vec::new(),
             stepped_at: now,
             saved_at: now,
-            saved_members: saved,
+            saved_members,
         })
     }
 

@@ -296,7 +296,7 @@ impl TombstoneGc {
         let next_check_at =
             if self.pending_watermarks.is_some() { now + RUNNING_POLL_INTERVAL } else { self.next_check_at };
         let next_removal_at = match self.removal_state {
-            RemovalState::Idle { next_step_at: until } if !self.pending_passes.is_empty() => until,
+            RemovalState::Idle { next_step_at } if !self.pending_passes.is_empty() => next_step_at,
             _ => now + RUNNING_POLL_INTERVAL,
         };
         next_check_at.min(self.next_report_at).min(next_removal_at).since(now)

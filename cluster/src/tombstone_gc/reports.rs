@@ -103,15 +103,15 @@ pub(super) fn build_reports(
     progress: impl Fn(Slot) -> SlotGcProgress,
 ) -> BTreeMap<NodeId, Vec<RangeGcProgress>> {
     let mut reports_by_peer: BTreeMap<NodeId, Vec<RangeGcProgress>> = BTreeMap::new();
-    for slot in (0..SLOTS).filter(|&slot| ring.is_replica(node, slot)) {
-        let progress = progress(slot);
-        for &peer in ring.replicas(slot).iter().filter(|&&peer| peer != node) {
+    for last_slot in (0..SLOTS).filter(|&last_slot| ring.is_replica(node, last_slot)) {
+        let progress = progress(last_slot);
+        for &peer in ring.replicas(last_slot).iter().filter(|&&peer| peer != node) {
             let ranges = reports_by_peer.entry(peer).or_default();
             match ranges.last_mut() {
-                Some(previous) if previous.last_slot + 1 == slot && previous.progress == progress => {
-                    previous.last_slot = slot;
+                Some(previous) if previous.last_slot + 1 == last_slot && previous.progress == progress => {
+                    previous.last_slot = last_slot;
                 }
-                _ => ranges.push(RangeGcProgress { first_slot: slot, last_slot: slot, progress }),
+                _ => ranges.push(RangeGcProgress { first_slot: last_slot, last_slot, progress }),
             }
         }
     }

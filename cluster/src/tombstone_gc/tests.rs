@@ -127,9 +127,9 @@ impl World {
                 store.raise_gc_watermarks(&raised).unwrap();
                 core.on_watermarks_raised(mono, at, true);
             }
-            GcEffect::Purge { slots, keys_max: keys } => {
+            GcEffect::Purge { slots, keys_max } => {
                 let Replica { store, core, .. } = self.replicas.get_mut(&node).unwrap();
-                let steps = store.purge_slots(&slots, keys).unwrap();
+                let steps = store.purge_slots(&slots, keys_max).unwrap();
                 core.on_purged(mono, Duration::ZERO, Some(steps));
             }
         }
@@ -338,14 +338,14 @@ fn a_pass_is_repeated_until_it_skips_no_busy_key() {
         core.on_watermarks_raised(MonoMicros(0), clock(0), true);
     };
     let at = MonoMicros(10_000_000);
-    let step = |core: &mut TombstoneGc, busy, next| {
+    let step = |core: &mut TombstoneGc, keys_skipped, next| {
         let mut effects = Vec::new();
         core.removal_state = RemovalState::Idle { next_step_at: at };
         core.start_removal_step(at, &mut effects);
         core.on_purged(
             at,
             Duration::ZERO,
-            Some(vec![PurgeStep { keys_skipped: busy, next, ..PurgeStep::default() }]),
+            Some(vec![PurgeStep { keys_skipped, next, ..PurgeStep::default() }]),
         );
         effects
     };

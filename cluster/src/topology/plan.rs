@@ -234,28 +234,24 @@ impl Plan {
     /// Reads one plan from `reader`. Unlike [`Plan::decode`], it allows further bytes to follow the plan.
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Plan, Malformed> {
         let (epoch, routing_epoch) = (reader.u64()?, reader.u64()?);
-        let layout = Layout::decode(reader)?;
+        let target_layout = Layout::decode(reader)?;
         let transition = reader.option(|reader| {
             let phase = match reader.u8()? {
                 0 => TransitionPhase::Streaming,
                 1 => TransitionPhase::Bridge,
                 _ => return Err(Malformed),
             };
-            let layout = Layout::decode(reader)?;
+            let target_layout = Layout::decode(reader)?;
             let dead_owners = reader.list(MEMBERS_MAX, |reader| reader.u64().map(NodeId))?;
             if !dead_owners.is_sorted_by(|a, b| a < b) {
                 return Err(Malformed);
             }
-            Ok(RingTransition {
-                phase,
-                target_layout: layout,
-                dead_owners: dead_owners.into_iter().collect(),
-            })
+            Ok(RingTransition { phase, target_layout, dead_owners: dead_owners.into_iter().collect() })
         })?;
         if routing_epoch > epoch {
             return Err(Malformed);
         }
-        Ok(Plan { epoch, routing_epoch, layout, transition })
+        Ok(Plan { epoch, routing_epoch, layout: target_layout, transition })
     }
 
     /// Decodes a plan that occupies all of `bytes`.

@@ -86,19 +86,20 @@ fn any_plan() -> impl Strategy<Value = Plan> {
             token_source: NodeId(token_source),
         },
     );
-    let layout = (1u8..4, btree_map((1u64..6).prop_map(NodeId), share, 0..4))
+    let target_layout = (1u8..4, btree_map((1u64..6).prop_map(NodeId), share, 0..4))
         .prop_map(|(replication_factor, owners)| Layout { replication_factor, owners });
     let phase = prop_oneof![Just(TransitionPhase::Streaming), Just(TransitionPhase::Bridge)];
     let dead_owners = proptest::collection::btree_set((1u64..6).prop_map(NodeId), 0..2);
-    let transition = (phase, layout.clone(), dead_owners).prop_map(|(phase, layout, dead_owners)| {
-        RingTransition { phase, target_layout: layout, dead_owners }
-    });
-    (0u64..4, layout, proptest::option::of(transition)).prop_map(|(epoch, layout, transition)| Plan {
-        epoch,
-        routing_epoch: epoch,
-        layout,
-        transition,
-    })
+    let transition = (phase, target_layout.clone(), dead_owners)
+        .prop_map(|(phase, target_layout, dead_owners)| RingTransition { phase, target_layout, dead_owners });
+    (0u64..4, target_layout, proptest::option::of(transition)).prop_map(
+        |(epoch, target_layout, transition)| Plan {
+            epoch,
+            routing_epoch: epoch,
+            layout: target_layout,
+            transition,
+        },
+    )
 }
 
 fn merged(left: &Topology, right: &Topology) -> Topology {

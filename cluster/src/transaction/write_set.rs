@@ -69,12 +69,12 @@ impl WriteSet {
     /// Adds `record` to the read set, unless `key` is already in it.
     pub fn add_to_read_set(&mut self, key: KeyRef<'_>, record: Record) {
         if self.get(key).is_none() {
-            let (original, rows) = (record.clone(), Record::ABSENT);
+            let (original, written_rows) = (record.clone(), Record::ABSENT);
             let entry = Entry {
                 key: KeyBuf::of(key.with_projection(Projection::Whole)),
                 original,
                 current: record,
-                written_rows: rows,
+                written_rows,
             };
             self.entries.insert_unique(key.hash64(), entry, Entry::hash);
         }

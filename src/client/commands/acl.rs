@@ -185,8 +185,8 @@ pub fn log(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn entry_reply(entry: AclLogEntry, now_ms: u64) -> Reply {
-    let AclLogEntry { id, count, violation, first_at: first, last_at: last } = entry;
-    let age_seconds = now_ms.saturating_sub(last.0) as f64 / 1_000.0;
+    let AclLogEntry { id, count, violation, first_at, last_at } = entry;
+    let age_seconds = now_ms.saturating_sub(last_at.0) as f64 / 1_000.0;
     Reply::map([
         ("count", number(count)),
         ("reason", Reply::text(violation.reason)),
@@ -196,8 +196,8 @@ fn entry_reply(entry: AclLogEntry, now_ms: u64) -> Reply {
         ("age-seconds", Reply::Double(age_seconds)),
         ("client-info", Reply::Bulk(violation.client)),
         ("entry-id", number(id)),
-        ("timestamp-created", number(first.0)),
-        ("timestamp-last-updated", number(last.0)),
+        ("timestamp-created", number(first_at.0)),
+        ("timestamp-last-updated", number(last_at.0)),
     ])
 }
 

@@ -102,8 +102,8 @@ async fn update_subscriptions(
 /// The subscription count that is reported to the client. As in Redis, channels and patterns share one count,
 /// and shard channels have a count of their own.
 fn reported_subscription_count(settings: &SessionSettings, kind: SubscriptionKind) -> usize {
-    let ByKind { channels, patterns, shard_channels: shards } = settings.subscriptions;
-    if kind == SubscriptionKind::Shard { shards } else { channels + patterns }
+    let ByKind { channels, patterns, shard_channels } = settings.subscriptions;
+    if kind == SubscriptionKind::Shard { shard_channels } else { channels + patterns }
 }
 
 /// `PUBLISH channel message`, `SPUBLISH shardchannel message`: returns the number of subscribers.

@@ -338,10 +338,10 @@ fn print(text: &str) {
 mod tests {
     use super::*;
 
-    fn options(nodes: u16, port: u16) -> DevOptions {
+    fn options(node_count: u16, first_port: u16) -> DevOptions {
         DevOptions {
-            node_count: nodes,
-            first_port: port,
+            node_count,
+            first_port,
             dir: "/d".into(),
             requires_tls: false,
             server_flags: vec!["--log-level".into(), "debug".into()],

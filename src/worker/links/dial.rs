@@ -80,8 +80,8 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
                 Ok(()) => (retry_delay, last_error) = (RETRY_DELAY_MIN, String::new()),
                 Err(ConnectError::AlreadyConnected(id)) => seed_node = Some(id),
                 Err(ConnectError::Handshake(HandshakeError::SelfConnection)) => {
-                    if let (DialTarget::Seed(seed), Some(plane)) = (target, worker.control_plane()) {
-                        plane.handle(ControlInput::Seed { seed_index: seed, event: SeedEvent::IsSelf });
+                    if let (DialTarget::Seed(seed_index), Some(plane)) = (target, worker.control_plane()) {
+                        plane.handle(ControlInput::Seed { seed_index, event: SeedEvent::IsSelf });
                     }
                     return;
                 }
@@ -90,9 +90,10 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
                     let text = error.to_string();
                     if text != last_error {
                         tracing::info!(address, error = %text, "cannot connect to a peer yet, retrying");
-                        if let (DialTarget::Seed(seed), Some(plane)) = (&target, worker.control_plane()) {
+                        if let (DialTarget::Seed(seed_index), Some(plane)) = (&target, worker.control_plane())
+                        {
                             plane.handle(ControlInput::Seed {
-                                seed_index: *seed,
+                                seed_index: *seed_index,
                                 event: SeedEvent::Failed(text.clone()),
                             });
                         }

@@ -278,9 +278,9 @@ impl Engine for MemoryEngine {
     }
 
     fn disk_space(&self) -> DiskSpace {
-        self.disk.state.read().free_bytes.map_or(DiskSpace::UNLIMITED, |free| DiskSpace {
+        self.disk.state.read().free_bytes.map_or(DiskSpace::UNLIMITED, |free_bytes| DiskSpace {
             size_bytes: LIMITED_DISK_BYTES,
-            free_bytes: free,
+            free_bytes,
         })
     }
 

@@ -315,8 +315,8 @@ impl Engine for RocksEngine {
         let Ok(disk) = rustix::fs::statvfs(&self.dir) else { return DiskSpace::UNLIMITED };
         let memtable_bytes =
             self.database().map_or(0, |db| int_property(&db, properties::CUR_SIZE_ALL_MEM_TABLES));
-        let free = (disk.f_bavail * disk.f_frsize).saturating_sub(memtable_bytes);
-        DiskSpace { size_bytes: disk.f_blocks * disk.f_frsize, free_bytes: free }
+        let free_bytes = (disk.f_bavail * disk.f_frsize).saturating_sub(memtable_bytes);
+        DiskSpace { size_bytes: disk.f_blocks * disk.f_frsize, free_bytes }
     }
 
     /// Reopens the database. Reads are blocked until it is open again.

@@ -110,17 +110,17 @@ impl Store {
         }
         let _salvage_guard = self.salvage_lock.read();
         let (visibility, is_filling_filter) = (self.visibility(), self.is_filling_filter());
-        let (mut results, mut keys_scanned, mut keys_left) = (Vec::new(), 0, keys_max);
+        let (mut results, mut keys_scanned, mut keys_max) = (Vec::new(), 0, keys_max);
         for run in slots.runs() {
-            if keys_left == 0 {
+            if keys_max == 0 {
                 break;
             }
             let mut pending_recount = self.key_counts.begin_recount(run);
             let mut progress =
-                RecountProgress { now, keys_max: keys_left, is_filling_filter, ..RecountProgress::default() };
+                RecountProgress { now, keys_max, is_filling_filter, ..RecountProgress::default() };
             self.scan_run(run, &visibility, &mut progress)?;
             keys_scanned += progress.keys_scanned;
-            keys_left = keys_left.saturating_sub(progress.keys_scanned + SEEK_COST_KEYS);
+            keys_max = keys_max.saturating_sub(progress.keys_scanned + SEEK_COST_KEYS);
             // If the scan stopped early, the result applies only to the slots that it covered.
             pending_recount.end_before(progress.stopped_at);
             results.push((pending_recount, progress.counts));

@@ -126,9 +126,9 @@ impl Recorder<'_> {
         prefix: &str,
         input: W::Input,
     ) -> WorkloadOperation<W> {
-        let invoked = self.started.elapsed();
+        let invoked_at = self.started.elapsed();
         let outcome = W::execute(session, prefix, &input);
-        Operation { node, invoked_at: invoked, completed_at: self.started.elapsed(), input, outcome }
+        Operation { node, invoked_at, completed_at: self.started.elapsed(), input, outcome }
     }
 }
 

@@ -172,10 +172,10 @@ impl Node {
                 });
             }
             ControlEffect::Evict(_) => unreachable!("simulated nodes have no data size limit"),
-            ControlEffect::PeerLiveness { peer, down_cause: down } => {
-                env.peers_marked_down += u64::from(down.is_some());
+            ControlEffect::PeerLiveness { peer, down_cause } => {
+                env.peers_marked_down += u64::from(down_cause.is_some());
                 self.for_each_coordinator(env, |core| {
-                    if down.is_none() { core.clear_suspicion(peer) } else { core.suspect(peer) }
+                    if down_cause.is_none() { core.clear_suspicion(peer) } else { core.suspect(peer) }
                 });
                 self.republish_distorted_topology(env);
             }

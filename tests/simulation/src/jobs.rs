@@ -80,8 +80,8 @@ impl Process {
                 }
                 result
             }
-            StorageJob::Purge { slots, keys_max: keys } => {
-                let steps = store.purge_slots(&slots, keys);
+            StorageJob::Purge { slots, keys_max } => {
+                let steps = store.purge_slots(&slots, keys_max);
                 for (&(slot, _), step) in slots.iter().zip(steps.iter().flatten()) {
                     env.keys_purged += step.keys_purged as u64;
                     if step.keys_purged > 0 {

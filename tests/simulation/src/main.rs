@@ -149,7 +149,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
             .get("--trace")
             .map(|text| parse_period(text))
             .transpose()?
-            .map(|seconds| Trace { period_seconds: seconds, print_line: |line| println!("{line}") }),
+            .map(|period_seconds| Trace { period_seconds, print_line: |line| println!("{line}") }),
     };
     Ok(Arguments {
         seeds: seed.map_or(from..from + count, |seed| seed..seed + 1),

@@ -324,13 +324,13 @@ impl Node {
         call: impl FnOnce(&mut Coordinator, &mut SimShell<'_>, Now) -> R,
     ) -> Option<R> {
         let now = self.now(env.queue.now());
-        let at = WorkerAddress { node: self.index, worker };
+        let address = WorkerAddress { node: self.index, worker };
         let Process { store, hlc, locks, distortion, workers, .. } = self.process.as_mut()?;
         let Worker { core, pending, wakeup_at } = &mut workers[worker];
         let (generation, disk_slowdown) = (self.generation, self.disk_slowdown);
         let latest_wall_ms = self.latest_wall_ms;
         let mut shell = SimShell {
-            address: at,
+            address,
             generation,
             latest_wall_ms,
             store,
@@ -348,11 +348,11 @@ impl Node {
         env.link_stalls += core.statistics().times_marked_unresponsive - stalls_before;
         let idle_tick_at = env.has_idle_ticks.then(|| now.mono + IDLE_TICK);
         if let Some(deadline) = core.next_deadline().or(idle_tick_at)
-            && wakeup_at.is_none_or(|at| at > deadline.0)
+            && wakeup_at.is_none_or(|address| address > deadline.0)
         {
             *wakeup_at = Some(deadline.0);
             let payload = WorkerEvent::Tick { at: deadline.0 };
-            env.queue.at(deadline.0, Event::Worker { address: at, generation, payload });
+            env.queue.at(deadline.0, Event::Worker { address, generation, payload });
         }
         Some(result)
     }

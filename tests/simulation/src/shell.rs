@@ -129,8 +129,8 @@ impl Shell for SimShell<'_> {
         if let Message::Apply { row, .. } | Message::Cas { row, .. } = message {
             self.record_coordinated_row(row);
         }
-        if let Message::StoreHint { target, key, missed_version: missed } = *message
-            && let Some(pending_hint) = pending_hint(target, key, missed)
+        if let Message::StoreHint { target, key, missed_version } = *message
+            && let Some(pending_hint) = pending_hint(target, key, missed_version)
         {
             self.env.handoff.record_hint_request(pending_hint);
         }

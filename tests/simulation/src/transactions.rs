@@ -457,18 +457,11 @@ impl World {
 
     /// Adds the run's parameters to a failure message.
     pub(crate) fn describe_transaction_failure(&self, message: &str) -> String {
-        let RunPlan {
-            node_count: nodes,
-            replication_factor,
-            faults,
-            transactions,
-            has_ring_changes,
-            fsync,
-            ..
-        } = &self.plan;
+        let RunPlan { node_count, replication_factor, faults, transactions, has_ring_changes, fsync, .. } =
+            &self.plan;
         let now = self.env.queue.now() as f64 / SECOND as f64;
         format!(
-            "at {now:.6} s: {message}\n{nodes} nodes, replication factor {replication_factor}, \
+            "at {now:.6} s: {message}\n{node_count} nodes, replication factor {replication_factor}, \
              {transactions:?}, fsync policy {fsync:?}, ring changes: {has_ring_changes}, faults {faults:?}"
         )
     }

@@ -234,10 +234,10 @@ impl World {
             }
             Event::LinkBroken { link, connection } => self.handle_link_down(link, connection),
             Event::Dial { link } => self.dial(link),
-            Event::Worker { address: at, generation, payload } => {
-                if self.nodes[at.node].generation == generation {
-                    self.nodes[at.node].handle_worker_event(&mut self.env, at.worker, payload);
-                    self.check_disk(at.node);
+            Event::Worker { address, generation, payload } => {
+                if self.nodes[address.node].generation == generation {
+                    self.nodes[address.node].handle_worker_event(&mut self.env, address.worker, payload);
+                    self.check_disk(address.node);
                 }
             }
             Event::Node { node, generation, payload } => {

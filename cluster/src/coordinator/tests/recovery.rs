@@ -376,11 +376,11 @@ fn tombstone_gc_keeps_tombstones_that_are_newer_than_the_rows_of_an_intent() {
     let (harness, store) = (prepared_harness(), Store::in_memory());
     let local_node = NodeAndActor { node: NodeId(1), actor: Actor::new(11) };
     let oldest_retained = || {
-        let (ring, clock) = (harness.core.env.ring.clone(), Hlc(u64::MAX));
+        let (ring, hlc) = (harness.core.env.ring.clone(), Hlc(u64::MAX));
         match (StorageJob::ComputeRetentionFloor {
             ring,
             holder: local_node.clone(),
-            hlc: clock,
+            hlc,
             delete_before: Hlc::ZERO,
         })
         .run(&store)

@@ -28,10 +28,11 @@ fn prefix(key: &LiveKey) -> u64 {
 
 /// The outcome of a scan. `unresolved` names the keys on which the replicas disagree, and `next` is the
 /// cursor at which the scan continues.
-fn scan_outcome(keys: &[LiveKey], unresolved: &[&str], next: Option<u64>) -> Outcome {
-    let mut unresolved: Vec<Vec<u8>> = unresolved.iter().map(|name| name.as_bytes().to_vec()).collect();
-    unresolved.sort_by_key(|name| KeyRef::new(0, name).prefix());
-    Outcome::Scanned { keys: page(keys, None).keys, unresolved_keys: unresolved, next }
+fn scan_outcome(keys: &[LiveKey], unresolved_keys: &[&str], next: Option<u64>) -> Outcome {
+    let mut unresolved_keys: Vec<Vec<u8>> =
+        unresolved_keys.iter().map(|name| name.as_bytes().to_vec()).collect();
+    unresolved_keys.sort_by_key(|name| KeyRef::new(0, name).prefix());
+    Outcome::Scanned { keys: page(keys, None).keys, unresolved_keys, next }
 }
 
 fn start_scan(harness: &mut Harness, keys_max: usize, level: Consistency) -> super::Tag {

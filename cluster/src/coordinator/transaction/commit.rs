@@ -330,16 +330,13 @@ impl CommitOp {
         self.report_stale(cx, true)
     }
 
-    /// Reports [`Outcome::Stale`], so that the caller runs the transaction again. `is_behind` means that
+    /// Reports [`Outcome::Stale`], so that the caller runs the transaction again. `needs_fresh_reads` means that
     /// other replicas may have newer rows than this node. In that case the next attempt must read at the read
     /// level.
-    fn report_stale(&mut self, cx: &mut Context<'_>, is_behind: bool) -> Action {
+    fn report_stale(&mut self, cx: &mut Context<'_>, needs_fresh_reads: bool) -> Action {
         cx.env.statistics.conflict_retries += 1;
         self.phase = Phase::Stale;
-        Action::Background(Some(Outcome::Aborted {
-            retry_id: cx.op.request(0),
-            needs_fresh_reads: is_behind,
-        }))
+        Action::Background(Some(Outcome::Aborted { retry_id: cx.op.request(0), needs_fresh_reads }))
     }
 
     /// Whether the coordinator may still abort the transaction on its own. That is safe until it starts to

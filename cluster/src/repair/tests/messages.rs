@@ -45,13 +45,13 @@ fn work() -> impl Strategy<Value = RepairWork> {
         (range(), hashes).prop_map(|(range, hashes)| KeyRequest::new(range, hashes.into_iter().collect()));
     let large_key = || (range(), any::<u64>()).prop_map(|(range, hash)| LargeKey { range, hash });
     let differing_buckets = (any::<u16>(), short_vec(any::<u16>()))
-        .prop_map(|(buckets, differing)| BucketDiff { bucket_count: buckets, differing_indexes: differing });
+        .prop_map(|(bucket_count, differing_indexes)| BucketDiff { bucket_count, differing_indexes });
     let elements = (large_key(), differing_buckets, element_id())
         .prop_map(|(key, differing_buckets, from)| ElementsRequest { key, differing_buckets, from });
     prop_oneof![
         large_key().prop_map(RepairWork::BucketDigests),
         elements.prop_map(RepairWork::Elements),
-        short_vec((range(), 1u8..=16).prop_map(|(range, parts)| Split { range, subrange_count: parts }))
+        short_vec((range(), 1u8..=16).prop_map(|(range, subrange_count)| Split { range, subrange_count }))
             .prop_map(RepairWork::Digests),
         short_vec(range()).prop_map(RepairWork::Keys),
         short_vec(request).prop_map(RepairWork::Fetch),
@@ -64,11 +64,11 @@ fn output() -> impl Strategy<Value = WorkOutput> {
     let range_digest = (any::<u64>(), any::<u64>())
         .prop_map(|(range_digest, keys)| RangeDigest { sum: if keys > 0 { range_digest } else { 0 }, keys });
     let key_entry = (any::<u64>(), any::<u64>(), version(), any::<bool>()).prop_map(
-        |(hash, digest, newest, is_large)| KeyEntry { hash, digest, newest_version: newest, is_large },
+        |(hash, digest, newest_version, is_large)| KeyEntry { hash, digest, newest_version, is_large },
     );
     let page_end = || {
         prop::option::of(
-            (any::<u16>(), any::<u64>()).prop_map(|(index, prefix)| PageEnd { range_index: index, prefix }),
+            (any::<u16>(), any::<u64>()).prop_map(|(range_index, prefix)| PageEnd { range_index, prefix }),
         )
     };
     prop_oneof![

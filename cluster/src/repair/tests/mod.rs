@@ -330,13 +330,18 @@ fn at_most_one_portion_is_compared_again_after_a_session_is_interrupted() {
     let progress = |world: &World| {
         world.nodes.values().flat_map(|node| node.core.status(world.now).pairs).find_map(|pair| {
             match pair.state {
-                PairState::Running { completed_slots: done, total_slots: total, .. } => Some((done, total)),
+                PairState::Running { completed_slots, total_slots, .. } => {
+                    Some((completed_slots, total_slots))
+                }
                 _ => None,
             }
         })
     };
-    let (done, total) = progress(&world).expect("a session is running");
-    assert!(done > 0 && total == usize::from(SLOTS), "{done} of {total} slots are done");
+    let (completed_slots, total_slots) = progress(&world).expect("a session is running");
+    assert!(
+        completed_slots > 0 && total_slots == usize::from(SLOTS),
+        "{completed_slots} of {total_slots} slots are done"
+    );
     world.disconnected_nodes = vec![NodeId(2)];
     world.run_for(Duration::from_secs(30));
     assert!(!world.nodes.values().any(|node| node.ended_sessions.iter().any(|(.., error)| error.is_none())));
@@ -345,7 +350,10 @@ fn at_most_one_portion_is_compared_again_after_a_session_is_interrupted() {
     world.disconnected_nodes.clear();
     world.run_for(Duration::from_secs(1));
     let (_, remaining_slots) = progress(&world).expect("the session resumes");
-    assert!(remaining_slots < total - done + 4_096, "too few slots were skipped: {remaining_slots} remain");
+    assert!(
+        remaining_slots < total_slots - completed_slots + 4_096,
+        "too few slots were skipped: {remaining_slots} remain"
+    );
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
     assert!(world.rows_sent() < 4_300, "{} rows were sent for 4,000 missing keys", world.rows_sent());

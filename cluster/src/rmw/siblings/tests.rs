@@ -429,11 +429,11 @@ fn a_key_that_many_actors_have_written_gets_a_new_base_and_keeps_its_siblings() 
         let value = actor.to_string();
         // Each write's context covers all earlier writes except the previous one, so two siblings remain.
         let context = CausalContext::decode(&previous_context).unwrap();
-        let mut seen = context.seen_writes.clone();
+        let mut seen_writes = context.seen_writes.clone();
         // Remove the entry of the previous actor from the version vector.
-        seen.retain(|seen| seen + 1 != actor);
+        seen_writes.retain(|seen_writes| seen_writes + 1 != actor);
         let mut bytes = Vec::new();
-        CausalContext { seen_writes: seen, ..context }.encode(&mut bytes);
+        CausalContext { seen_writes, ..context }.encode(&mut bytes);
         key.run(&Rmw::SetSibling { context: &bytes, value: value.as_bytes(), expiry: None }, actor);
         assert_eq!(key.values().len() as u64, 2.min(actor), "actor {actor}");
     }

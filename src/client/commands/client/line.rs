@@ -28,32 +28,27 @@ pub fn write(
 ) {
     let age = now.since(entry.connected_at).as_secs();
     let idle = now.since(entry.last_active()).as_secs();
-    let ClientEntry { id, address, local_address, file_descriptor: descriptor, .. } = entry;
+    let ClientEntry { id, address, local_address, file_descriptor, .. } = entry;
     let resp = match settings.resp {
         Resp::Two => 2,
         Resp::Three => 3,
     };
     let redirect_id = tracking::redirect_id(settings);
-    let ByKind { channels, patterns, shard_channels: shards } = settings.subscriptions;
+    let ByKind { channels, patterns, shard_channels } = settings.subscriptions;
     let multi = settings.multi.map_or("-1".into(), |multi| multi.command_count.to_string());
-    let BufferSizes {
-        input_bytes,
-        input_free_bytes,
-        output_capacity_bytes: output_bytes,
-        unsent_bytes,
-        total_bytes,
-    } = *entry.buffer_sizes.lock();
+    let BufferSizes { input_bytes, input_free_bytes, output_capacity_bytes, unsent_bytes, total_bytes } =
+        *entry.buffer_sizes.lock();
     let queued_bytes = settings.multi.map_or(0, |multi| multi.bytes);
     let events = if unsent_bytes > 0 { "rw" } else { "r" };
     // Writing to a vector cannot fail, so the writes are chained and their result is ignored.
-    let _infallible = write!(out, "id={id} addr={address} laddr={local_address} fd={descriptor} name=")
+    let _infallible = write!(out, "id={id} addr={address} laddr={local_address} fd={file_descriptor} name=")
         .and_then(|()| out.write_all(&settings.name))
         .and_then(|()| {
             write!(out, " age={age} idle={idle} flags={} db={}", flags(settings, entry), settings.db)
         })
-        .and_then(|()| write!(out, " sub={channels} psub={patterns} ssub={shards} multi={multi}"))
+        .and_then(|()| write!(out, " sub={channels} psub={patterns} ssub={shard_channels} multi={multi}"))
         .and_then(|()| write!(out, " qbuf={input_bytes} qbuf-free={input_free_bytes} argv-mem=0"))
-        .and_then(|()| write!(out, " multi-mem={queued_bytes} rbs={output_bytes} rbp=0 obl=0 oll=0"))
+        .and_then(|()| write!(out, " multi-mem={queued_bytes} rbs={output_capacity_bytes} rbp=0 obl=0 oll=0"))
         .and_then(|()| {
             write!(out, " omem={unsent_bytes} tot-mem={} events={events}", total_bytes + queued_bytes)
         })

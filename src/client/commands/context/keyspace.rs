@@ -23,10 +23,10 @@ impl CommandContext {
             core.scan(shell, now, tag, db, from, end, keys_max, self.levels.read_level());
         });
         match outcome.await {
-            Outcome::Scanned { mut keys, unresolved_keys: unresolved, next } => {
-                if !unresolved.is_empty() {
+            Outcome::Scanned { mut keys, unresolved_keys, next } => {
+                if !unresolved_keys.is_empty() {
                     keys.extend(
-                        gather(unresolved, |name| self.read_unresolved_key(db, name))
+                        gather(unresolved_keys, |name| self.read_unresolved_key(db, name))
                             .await?
                             .into_iter()
                             .flatten(),

@@ -43,12 +43,15 @@ pub async fn hottest_keys(cx: &CommandContext, count: usize) -> Vec<((u8, Vec<u8
     // numbers below the `databases` setting, and internal keys are in higher-numbered databases.
     let databases = cx.node().config.load().databases;
     let client_keys = cx.hot_keys().await.into_iter().filter(|hot_key| usize::from(hot_key.db) < databases);
-    for HotKey { db, key, reads_per_second: reads, writes_per_second: writes } in client_keys {
+    for HotKey { db, key, reads_per_second, writes_per_second } in client_keys {
         let total_rates = keys.entry((db, key)).or_default();
-        (total_rates.0, total_rates.1) = (total_rates.0 + reads, total_rates.1 + writes);
+        (total_rates.0, total_rates.1) =
+            (total_rates.0 + reads_per_second, total_rates.1 + writes_per_second);
     }
     let mut keys: Vec<_> = keys.into_iter().collect();
-    keys.sort_by_key(|(_, (reads, writes))| Reverse(reads + writes));
+    keys.sort_by_key(|(_, (reads_per_second, writes_per_second))| {
+        Reverse(reads_per_second + writes_per_second)
+    });
     keys.truncate(count);
     keys
 }

@@ -242,11 +242,10 @@ fn stats(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     text.field("evicted_scripts", cx.shared.scripts.cache(cx.node).evictions());
     text.field("keyspace_hits", totals.hits);
     text.field("keyspace_misses", totals.misses);
-    let ByKind { channels, patterns, shard_channels: shards } =
-        cx.shared.pubsub.lock().subscribed_name_counts();
+    let ByKind { channels, patterns, shard_channels } = cx.shared.pubsub.lock().subscribed_name_counts();
     text.field("pubsub_channels", channels);
     text.field("pubsub_patterns", patterns);
-    text.field("pubsubshard_channels", shards);
+    text.field("pubsubshard_channels", shard_channels);
     text.zero_fields(&["latest_fork_usec", "total_forks"]);
     let (keys, entries) = cx.shared.tracking_table.lock().key_and_entry_counts();
     text.field("tracking_total_keys", keys);
@@ -325,8 +324,8 @@ fn cluster_mode(text: &mut InfoText, config: &Config) {
 fn keyspace(text: &mut InfoText, databases: usize, counts: &[KeyCount]) {
     text.section("Keyspace");
     for (db, count) in counts.iter().enumerate().take(databases).filter(|(_, count)| count.keys > 0) {
-        let KeyCount { keys, expiring, ttl_sum_ms: ttl_ms } = count;
-        let avg_ttl = ttl_ms / expiring.max(&1);
+        let KeyCount { keys, expiring, ttl_sum_ms } = count;
+        let avg_ttl = ttl_sum_ms / expiring.max(&1);
         text.field(format_args!("db{db}"), format_args!("keys={keys},expires={expiring},avg_ttl={avg_ttl}"));
     }
 }

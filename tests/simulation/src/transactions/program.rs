@@ -227,10 +227,10 @@ impl Program {
 }
 
 fn apply_rmw(write_set: &mut WriteSet, key: usize, rmw: &Rmw<'_>, env: &ProgramEnv<'_>) -> RmwReply {
-    let (name, &ProgramEnv { now, actor, writer_id, stamp }) = (key_name(key), env);
+    let (name, &ProgramEnv { now, actor, writer_id, stamp: version_after }) = (key_name(key), env);
     let key = KeyRef::new(0, &name);
     write_set
-        .apply_rmw(key, rmw, &WriteSetEnv { now, actor, writer_id: writer_id(key), version_after: stamp })
+        .apply_rmw(key, rmw, &WriteSetEnv { now, actor, writer_id: writer_id(key), version_after })
         .expect("the key was read, and has the right type")
 }
 
