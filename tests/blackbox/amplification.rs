@@ -522,7 +522,7 @@ fn the_prefixes_that_all_clients_of_a_node_track_are_limited() {
 
 #[test]
 fn other_clients_are_served_while_the_messages_of_a_transaction_are_matched_against_patterns() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with(1, &["--workers", "1"]);
     let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
     subscriber.run(&format!("PSUBSCRIBE *{}b", "a".repeat(100)));
     subscriber.run("SUBSCRIBE marker");
