@@ -73,7 +73,7 @@ def main():
         for batch in range(10):
             cluster.call(1, "MSET", *(f"item:{batch}:{number}" for number in range(1000)))
         for address in cluster.addresses:
-            threading.Thread(target=generate_load, args=(address,), daemon=True).start()
+            threading.Thread(target=generate_load, args=(address, "last-order"), daemon=True).start()
         check_alerts_and_dashboard(cluster)
         check_top(cluster)
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
@@ -82,14 +82,16 @@ def main():
     print("all checks passed: Prometheus alerts, Grafana dashboard, gyre top, web page")
 
 
-def generate_load(address):
-    """Simulates the traffic of an online store until the connection to the node is lost."""
+def generate_load(address, string_key):
+    """Simulates the traffic of an online store until the connection to the node is lost. `string_key` is the
+    key that `SET` writes.
+    """
     with contextlib.suppress(OSError), Resp(address, TIMEOUT_SECONDS) as node:
         while True:
             user_id = int(random.paretovariate(1))
             with contextlib.suppress(RespError):
                 node.call("GET", f"session:{user_id}")
-                node.call(*random.choice([("INCR", "visits"), ("HSET", f"cart:{user_id}", "tea", 1), ("SET", HTML_LIKE_KEY, 1)]))
+                node.call(*random.choice([("INCR", "visits"), ("HSET", f"cart:{user_id}", "tea", 1), ("SET", string_key, 1)]))
 
 
 def check_alerts_and_dashboard(cluster):
@@ -143,7 +145,6 @@ def check_page(cluster, browser, screenshot_dir):
     page.goto(base_url)
     expect(page.locator("#nodes-up")).to_have_text("3 of 3 up")
     expect(page.locator("#commands")).to_contain_text("hset")
-    expect(page.locator("#hot")).to_contain_text(HTML_LIKE_KEY)
 
     # `check_login` later logs in as this user.
     cluster.call(0, "ACL", "SETUSER", "watcher", "on", ">correct", "+gyre|overview")
@@ -152,6 +153,9 @@ def check_page(cluster, browser, screenshot_dir):
     expect(page.locator("#notes")).to_contain_text("streaming")
     if screenshot_dir:
         page.screenshot(path=os.path.join(screenshot_dir, "page.png"), full_page=True)
+
+    threading.Thread(target=generate_load, args=(cluster.addresses[0], HTML_LIKE_KEY), daemon=True).start()
+    expect(page.locator("#hot")).to_contain_text(HTML_LIKE_KEY)
 
     # Enable the slow log on node 3 only, and log every command there. Node 0's web page must show the entry.
     for index in range(len(cluster.ports)):
