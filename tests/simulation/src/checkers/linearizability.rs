@@ -113,7 +113,10 @@ impl LinearizabilityChecker {
     /// Checks the whole history. Returns the number of operations checked, which is lower than the total if
     /// the search gave up (see [`STATES_MAX`]).
     pub(crate) fn check(&self) -> Result<usize, String> {
-        let calls = self.calls.iter().filter(|(_, call)| !self.reads_pending_write(call));
+        let calls = self
+            .calls
+            .iter()
+            .filter(|(_, call)| !self.reads_pending_write(call) && !self.reads_replaced_deletion(call));
         // Each event is the start or the end of an operation: (time, whether it is the end, tag).
         let mut events: Vec<(Micros, bool, u64)> = Vec::new();
         for (&tag, call) in calls {
@@ -211,6 +214,24 @@ impl LinearizabilityChecker {
         let writer = returned_tags.last().and_then(|tag| self.calls.get(tag));
         writer.is_some_and(|writer| writer.end.as_ref().is_none_or(|(at, _)| *at >= read.started_at))
     }
+
+    /// Whether `read` is a GET that may have found the key absent because of a deletion with an unknown
+    /// outcome, which a concurrent write has then replaced without having seen it. Such reads are left out of the
+    /// check too. An absent key does not show which operation deleted it, so this function relies on timing.
+    fn reads_replaced_deletion(&self, read: &Call) -> bool {
+        let (Action::Get, Some((ended_at, CallResult::Value(None)))) = (read.action, &read.end) else {
+            return false;
+        };
+        let is_unacknowledged_deletion = |call: &Call| {
+            call.end.is_none()
+                && matches!(call.action, Action::Delete | Action::GetDelete | Action::Release { .. })
+        };
+        let is_concurrent_append = |call: &Call| {
+            call.action == Action::Append && call.end.as_ref().is_some_and(|(at, _)| *at >= read.started_at)
+        };
+        let mut earlier_calls = self.calls.values().filter(|call| call.started_at <= *ended_at);
+        earlier_calls.clone().any(is_unacknowledged_deletion) && earlier_calls.any(is_concurrent_append)
+    }
 }
 
 impl Call {
@@ -303,5 +324,17 @@ mod tests {
         };
         assert_eq!(check_write_lost_after_read(9), Ok(2));
         assert!(check_write_lost_after_read(1).is_err());
+        // A read returns a deletion with an unknown outcome, which an APPEND has not seen. That is allowed only
+        // if the APPEND is concurrent with the read.
+        let check_replaced_deletion = |append_started_at| {
+            check_history(&[
+                (SET, 0, Some((1, CallResult::Done))),
+                (Action::GetDelete, 2, None),
+                (Action::Get, 3, Some((5, CallResult::Value(None)))),
+                (Action::Append, append_started_at, Some((7, CallResult::Number(6)))),
+                (Action::Get, 8, Some((9, value(&[1, 4])))),
+            ])
+        };
+        assert!(check_replaced_deletion(4).is_ok() && check_replaced_deletion(6).is_err());
     }
 }
