@@ -60,10 +60,19 @@ pub struct TransferSummary {
     incomplete_keys: HashSet<(u64, Vec<u8>)>,
 }
 
+/// One line that reports a failure. The name comes from the imported data, and the reason may quote that data,
+/// so control characters in both are escaped.
+fn failure_line(name: &[u8], reason: &str) -> String {
+    let escape = |character: char| {
+        if character.is_control() { character.escape_default().to_string() } else { character.to_string() }
+    };
+    format!("{}: {reason}", String::from_utf8_lossy(name)).chars().map(escape).collect()
+}
+
 impl TransferSummary {
     fn record_failure(&mut self, name: &[u8], reason: &str) {
         self.failure_count += 1;
-        let line = format!("{}: {reason}", String::from_utf8_lossy(name));
+        let line = failure_line(name, reason);
         eprintln!("failed: {line}");
         if self.example_failures.len() < EXAMPLE_FAILURES_MAX {
             self.example_failures.push(line);
@@ -152,6 +161,11 @@ pub fn progress_bar(length: u64, template: &str) -> ProgressBar {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_name_cannot_forge_a_line_of_output() {
+        assert_eq!(failure_line("é\n\x1b[2K".as_bytes(), "a\rb"), "é\\n\\u{1b}[2K: a\\rb");
+    }
 
     #[test]
     fn adding_summaries_sums_their_counts_and_keeps_only_the_first_few_example_failures() {
