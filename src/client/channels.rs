@@ -104,7 +104,7 @@ impl DeliveryQueues {
         queued_bytes == 0 || queued_bytes + bytes <= QUEUED_BYTES_MAX
     }
 
-    fn record_dropped_message(&self) {
+    pub(super) fn record_dropped_message(&self) {
         self.dropped_count.fetch_add(1, Ordering::Relaxed);
     }
 

@@ -492,10 +492,7 @@ async fn run_in_one_transaction(
                 if written_keys.iter().any(|key| is_users_key(key.key().db, key.key().key)) {
                     rpc::refresh_users_on_all_nodes(&cx).await;
                 }
-                for PendingMessage { kind, channel, message } in transaction.messages.take() {
-                    // Messages are delivered at most once, so a failure is not retried.
-                    let _ = channels::publish(cx.worker(), cx.shared(), (kind, &channel), &message).await;
-                }
+                publish_messages(&cx, transaction.messages.take()).await;
                 return replies;
             }
             Outcome::Aborted { retry_id: next_retry_id, needs_fresh_reads } => {
@@ -523,6 +520,20 @@ async fn run_in_one_transaction(
     }
     release_locks(&cx, retry_id).await;
     vec![TOO_MANY_CONFLICTS.into(); members.len()]
+}
+
+/// Publishes the `messages` of a committed transaction. They are delivered at most once, so a failure is not
+/// retried. The next transactions of the group wait meanwhile, so the messages that remain after
+/// `script-timeout-ms` are dropped.
+async fn publish_messages(cx: &CommandContext, messages: Vec<PendingMessage>) {
+    let (started_at, timeout_ms) = (cx.worker().now().mono, cx.node().config.load().script_timeout_ms);
+    for PendingMessage { kind, channel, message } in messages {
+        if timeout_ms > 0 && cx.worker().now().mono.since(started_at) > Duration::from_millis(timeout_ms) {
+            cx.shared().delivery_queues.record_dropped_message();
+        } else {
+            let _ = channels::publish(cx.worker(), cx.shared(), (kind, &channel), &message).await;
+        }
+    }
 }
 
 /// Runs each of `members` in a transaction of its own, after their shared transaction has failed without
