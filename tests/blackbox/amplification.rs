@@ -537,3 +537,30 @@ fn other_clients_are_served_while_the_messages_of_a_transaction_are_matched_agai
     assert_eq!([next_payload(), next_payload()], ["between", "last"]);
     script_thread.join().unwrap();
 }
+
+#[test]
+fn the_keys_that_a_blocked_client_waits_for_count_against_the_budget() {
+    let cluster = Cluster::start(1);
+    let (mut client, keys) = (cluster.client(0), number_arguments(0..300_000));
+    for line in [
+        format!("BLPOP{keys} 0.01"),
+        format!("BZMPOP 0.01 300000{keys} MIN"),
+        format!("XREAD BLOCK 10 STREAMS{keys}{}", " 0".repeat(300_000)),
+    ] {
+        assert_fails(&client.run(&line), "OOM");
+    }
+    assert_eq!(client.run("RPUSH 999 element"), integer_reply(1));
+    assert_eq!(client.run(&format!("BLPOP{} 0", number_arguments(0..1_000))).array().len(), 2);
+}
+
+#[test]
+fn the_messages_of_a_transaction_are_dropped_once_publishing_them_exceeds_the_script_timeout() {
+    let cluster = Cluster::start_with(1, &["--script-timeout-ms", "1"]);
+    let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
+    subscriber.run(&format!("PSUBSCRIBE *{}b", "a".repeat(200)));
+    subscriber.run("SUBSCRIBE marker");
+    let costly = format!("PUBLISH {} m", "a".repeat(60_000));
+    transaction(&mut publisher, [costly.clone(), costly, "PUBLISH marker dropped".into()]);
+    assert_eq!(publisher.run("PUBLISH marker later"), integer_reply(1));
+    assert_eq!(subscriber.receive().unwrap().array().pop().unwrap().text(), "later");
+}

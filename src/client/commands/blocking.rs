@@ -18,6 +18,7 @@ use crate::client::acl::{CommandOrigin, Denial};
 use crate::client::commands::args::is;
 use crate::client::commands::collections::{mpop, write};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, collections};
+use crate::client::footprint::Footprint;
 use crate::client::registry::UnblockReason;
 use crate::client::rpc;
 use crate::client::transaction_request::{self, TransactionRequest};
@@ -29,6 +30,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A timeout of this length or more is treated as unlimited, because adding it to the current time could
 /// overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
+
+/// Half the memory that waiting for one key takes, excluding the key's name. The memory budget counts each
+/// value twice.
+const WAIT_BYTES_PER_KEY: usize = 1_280;
 
 const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 
@@ -117,6 +122,7 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 /// `timeout`.
 ///
 /// # Errors
+/// Fails with `OOM` if waiting for all `keys` would exceed the memory budget.
 /// Fails if `attempt` fails. Fails with [`UNBLOCKED`] if another client ends the wait with
 /// `CLIENT UNBLOCK … ERROR`. Fails with `NOPERM` if the user loses the permission to run `request`, which is
 /// the blocking command.
@@ -128,6 +134,10 @@ pub async fn wait(
     timeout: Option<Duration>,
     attempt: impl AsyncFn() -> Result<Option<Reply>, CommandError>,
 ) -> Result<Option<Reply>, CommandError> {
+    let footprint = Footprint::default();
+    if cx.transaction().is_none() {
+        footprint.add_values(cx, keys.iter().map(|key| WAIT_BYTES_PER_KEY + key.len()).sum())?;
+    }
     let waiting_since = cx.node().clock.mark(cx.now());
     if let Some(reply) = attempt().await? {
         return Ok(Some(reply));
