@@ -6,7 +6,7 @@
 //! *plain* value is one that such a command has written.
 
 use crate::support::cart::{CartCluster, NetworkEvent, Side, run_cart_example};
-use crate::support::{Client, Cluster, Reply};
+use crate::support::{Client, Cluster, Reply, eventually_equals};
 
 /// Returns the causal context and the sibling values of a key.
 fn vc_get(client: &mut Client, key: &str) -> (String, Vec<String>) {
@@ -293,6 +293,8 @@ fn siblings_survive_a_restart_of_all_nodes_and_old_contexts_remain_valid() {
         vc_set(client, "many", "", &count.to_string());
     }
     assert_eq!(vc_get(client, "many").1.len(), 30);
-    let replicas = client.run("GYRE REPLICAS many");
-    assert_eq!(replicas.field("agree"), Some(&Reply::Integer(1)));
+    // The writes were acknowledged by a quorum, so the third replica may still be storing the last one.
+    eventually_equals("the replicas agree", &Some(Reply::Integer(1)), || {
+        client.run("GYRE REPLICAS many").field("agree").cloned()
+    });
 }
