@@ -147,10 +147,7 @@ impl AofReplay {
                 // A transient error aborts the replay. So does a rejected `SELECT`, because the following
                 // commands would change the wrong database.
                 Value::ServerError(error) if !is_permanent(&error) || is_keyword(args.arg(0), "select") => {
-                    return Err(ImportError::staging(format!(
-                        "{}: {error}",
-                        String::from_utf8_lossy(&label())
-                    )));
+                    return Err(ImportError::staging(super::failure_line(&label(), &error.to_string())));
                 }
                 _ if reads_incomplete_key(db, args, &summary.incomplete_keys) => {
                     ("the command reads a key that could not be imported".into(), true)
