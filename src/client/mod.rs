@@ -37,6 +37,7 @@ pub mod health;
 pub mod metrics;
 pub mod monitoring;
 mod notifications;
+mod pending_messages;
 pub mod registry;
 mod rpc;
 pub mod scripts;

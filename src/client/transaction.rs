@@ -28,10 +28,10 @@ use hashbrown::{HashMap, HashSet};
 use tokio::sync::oneshot;
 
 use crate::client::acl::users::is_users_key;
-use crate::client::channels;
 use crate::client::commands::gather::gather;
 use crate::client::commands::{CommandContext, CommandError};
 use crate::client::footprint::Footprint;
+use crate::client::pending_messages::{self, PendingMessage};
 use crate::client::rpc;
 use crate::client::transaction_request::{ChangedKeys, TransactionRequest};
 
@@ -56,6 +56,10 @@ const TOO_MANY_CONFLICTS: CommandError = CommandError::text(
     "UNAVAILABLE the transaction kept conflicting with concurrent writes to its keys: try again",
 );
 
+const TIMED_OUT: CommandError = CommandError::text(
+    "ERR the transaction exceeded script-timeout-ms and was stopped; it has written nothing",
+);
+
 /// The failure that reads and writes return once their transaction has been aborted. It is only a
 /// placeholder: the client receives the error that caused the abort.
 const ABORTED_PLACEHOLDER: Failure = Failure::Overloaded;
@@ -73,8 +77,8 @@ pub struct Transaction {
     reads_all_replicas: bool,
     /// Set if a WATCH check has failed on a read that may be stale. See [`Transaction::retry_if_stale`].
     needs_retry_at_client_level: Cell<bool>,
-    /// Whether a script in this attempt was killed, so that the attempt's writes must be discarded.
-    is_script_killed: Cell<bool>,
+    /// Whether the running request was stopped, so that the attempt's writes must be discarded.
+    is_request_stopped: Cell<bool>,
     /// Why a read in this attempt has failed, if one has.
     failure: Cell<Option<Failure>>,
     /// Set if the attempt has exceeded a limit, such as the memory budget. The whole transaction then fails
@@ -82,19 +86,14 @@ pub struct Transaction {
     abort_error: RefCell<Option<CommandError>>,
     /// Charges the read set, write set, replies and pub/sub messages to the node's memory budget.
     pub footprint: Footprint,
+    /// When the running request started. All scripts of an `EXEC` share one time limit, which begins then.
+    pub request_started_at: Cell<Instant>,
     /// When this attempt started, or last yielded to the event loop.
     slice_started_at: Cell<Instant>,
     messages: RefCell<Vec<PendingMessage>>,
     /// Collects the keys that the currently running request changes, if they are needed to invalidate
     /// client-side caches (see [`TransactionRequest::changed_keys`]).
     changed_keys: RefCell<Option<ChangedKeys>>,
-}
-
-/// A pub/sub message that is published after the commit.
-struct PendingMessage {
-    kind: SubscriptionKind,
-    channel: Vec<u8>,
-    message: Vec<u8>,
 }
 
 impl Transaction {
@@ -105,10 +104,11 @@ impl Transaction {
             reads_at_client_level,
             reads_all_replicas: reads_at_client_level && attempt >= READ_ALL_FROM_ATTEMPT,
             needs_retry_at_client_level: Cell::new(false),
-            is_script_killed: Cell::new(false),
+            is_request_stopped: Cell::new(false),
             failure: Cell::new(None),
             abort_error: RefCell::default(),
             footprint: Footprint::default(),
+            request_started_at: Cell::new(Instant::now()),
             slice_started_at: Cell::new(Instant::now()),
             messages: RefCell::default(),
             changed_keys: RefCell::default(),
@@ -267,21 +267,28 @@ impl Transaction {
         self.needs_retry_at_client_level.set(!self.reads_at_client_level);
     }
 
-    /// Marks the running script as killed. The attempt is discarded, and the other requests in its group run
-    /// again.
-    pub fn mark_script_killed(&self) {
-        self.is_script_killed.set(true);
+    /// Stops the running request, because it has timed out or its script was killed. The attempt is discarded,
+    /// and the other requests in its group run again.
+    pub fn stop_request(&self) {
+        self.is_request_stopped.set(true);
+    }
+
+    /// Called after each command of an `EXEC`. If the request must not continue, returns the error with
+    /// which it ends. `last_reply` is the reply to the previous command.
+    pub fn stop_error(&self, cx: &CommandContext, last_reply: &Reply) -> Option<Reply> {
+        if self.is_request_stopped.get() {
+            return Some(last_reply.clone());
+        }
+        let timeout = cx.node().config.load().script_timeout();
+        self.is_request_stopped.set(self.request_started_at.get().elapsed() >= timeout);
+        self.is_request_stopped.get().then(|| TIMED_OUT.into())
     }
 
     /// Queues `message` to be published after the commit. Aborts the transaction if the message does not fit
     /// in the memory budget. `cx` must be the context of a command that runs in this transaction.
     pub fn queue_message(&self, cx: &CommandContext, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
         if self.footprint.add_value(cx, size_of::<PendingMessage>() + channel.len() + message.len()).is_ok() {
-            self.messages.borrow_mut().push(PendingMessage {
-                kind,
-                channel: channel.to_vec(),
-                message: message.to_vec(),
-            });
+            self.messages.borrow_mut().push(PendingMessage::new(cx, kind, channel, message));
         }
     }
 }
@@ -300,8 +307,8 @@ pub struct GroupMember {
     cx: CommandContext,
     request: Rc<TransactionRequest>,
     reply_sender: Option<oneshot::Sender<Reply>>,
-    /// The reply of a request whose script was killed. Such a request does not run again.
-    killed_script_reply: Option<Reply>,
+    /// The reply of a request that was stopped. Such a request does not run again.
+    stop_reply: Option<Reply>,
     /// The memory that the request's arguments take. It counts against the memory budget while the request is
     /// queued.
     queued_memory: Cell<Footprint>,
@@ -398,18 +405,19 @@ impl GroupMember {
             cx: cx.copy(),
             request: Rc::clone(request),
             reply_sender: None,
-            killed_script_reply: None,
+            stop_reply: None,
             queued_memory: Cell::default(),
         }
     }
 
     async fn run(&self, transaction: &Rc<Transaction>) -> Reply {
         drop(self.queued_memory.take());
+        transaction.request_started_at.set(Instant::now());
         // Discard the changed keys of an earlier attempt.
         transaction.changed_keys.replace(
             self.request.changed_keys.clone().inspect(|changed_keys| changed_keys.borrow_mut().clear()),
         );
-        match &self.killed_script_reply {
+        match &self.stop_reply {
             Some(reply) => reply.clone(),
             None => {
                 self.request
@@ -422,7 +430,7 @@ impl GroupMember {
     /// Runs the request again, in the group of contended requests. `keys` are the keys that the conflicting
     /// attempt tried to write.
     async fn run_contended(&self, keys: &[KeyBuf]) -> Reply {
-        match &self.killed_script_reply {
+        match &self.stop_reply {
             Some(reply) => reply.clone(),
             None => Box::pin(self.request.run_contended(&self.cx, keys)).await,
         }
@@ -455,16 +463,16 @@ async fn run_in_one_transaction(
         let mut replies = Vec::new();
         while let Some(member) = members.get(replies.len()) {
             replies.push(member.run(&transaction).await);
-            if transaction.is_script_killed.get() || transaction.is_aborted() {
+            if transaction.is_request_stopped.get() || transaction.is_aborted() {
                 break;
             }
             if replies.len() == members.len() {
                 add_members(members);
             }
         }
-        if transaction.is_script_killed.get() {
+        if transaction.is_request_stopped.get() {
             if let Some(member) = members.get_mut(replies.len().saturating_sub(1)) {
-                member.killed_script_reply = replies.pop();
+                member.stop_reply = replies.pop();
             }
             continue;
         }
@@ -492,7 +500,7 @@ async fn run_in_one_transaction(
                 if written_keys.iter().any(|key| is_users_key(key.key().db, key.key().key)) {
                     rpc::refresh_users_on_all_nodes(&cx).await;
                 }
-                publish_messages(&cx, transaction.messages.take()).await;
+                pending_messages::publish(&cx, transaction.messages.take()).await;
                 return replies;
             }
             Outcome::Aborted { retry_id: next_retry_id, needs_fresh_reads } => {
@@ -522,20 +530,6 @@ async fn run_in_one_transaction(
     vec![TOO_MANY_CONFLICTS.into(); members.len()]
 }
 
-/// Publishes the `messages` of a committed transaction. They are delivered at most once, so a failure is not
-/// retried. The next transactions of the group wait meanwhile, so the messages that remain after
-/// `script-timeout-ms` are dropped.
-async fn publish_messages(cx: &CommandContext, messages: Vec<PendingMessage>) {
-    let (started_at, timeout_ms) = (cx.worker().now().mono, cx.node().config.load().script_timeout_ms);
-    for PendingMessage { kind, channel, message } in messages {
-        if timeout_ms > 0 && cx.worker().now().mono.since(started_at) > Duration::from_millis(timeout_ms) {
-            cx.shared().delivery_queues.record_dropped_message();
-        } else {
-            let _ = channels::publish(cx.worker(), cx.shared(), (kind, &channel), &message).await;
-        }
-    }
-}
-
 /// Runs each of `members` in a transaction of its own, after their shared transaction has failed without
 /// writing anything. One member may have caused the failure, and the others should not fail with it. If the
 /// group has only one member, that member does not run again, and receives `error_reply`.
@@ -546,7 +540,7 @@ async fn run_individually(members: &[GroupMember], error_reply: Reply) -> Vec<Re
     let mut replies = Vec::new();
     for member in members {
         let mut group = vec![GroupMember {
-            killed_script_reply: member.killed_script_reply.clone(),
+            stop_reply: member.stop_reply.clone(),
             ..GroupMember::new(&member.cx, &member.request)
         }];
         let reply = Box::pin(run_in_one_transaction(&mut group, |_| ())).await;

@@ -291,6 +291,9 @@ impl TransactionRequest {
                 if let Err(error) = transaction.footprint.add_value(cx, reply.memory_bytes()) {
                     return error.into();
                 }
+                if let Some(error) = self.is_exec.then(|| transaction.stop_error(cx, reply)).flatten() {
+                    return error;
+                }
                 transaction.yield_if_due().await;
             }
         }

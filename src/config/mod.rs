@@ -23,6 +23,7 @@ pub mod view;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use gyre_cluster::evict::EvictionPolicy;
 use gyre_cluster::hints::REPLAY_RATE_DEFAULT;
@@ -328,6 +329,15 @@ impl Config {
     /// The port from which the default peer and HTTP ports derive: `port`, or `tls-port` if `port` is 0.
     pub fn client_port(&self) -> u16 {
         if self.port == 0 { self.tls_port } else { self.port }
+    }
+
+    /// The time limit of a script or transaction; [`Duration::MAX`] if there is none.
+    pub fn script_timeout(&self) -> Duration {
+        if self.script_timeout_ms == 0 {
+            Duration::MAX
+        } else {
+            Duration::from_millis(self.script_timeout_ms)
+        }
     }
 
     /// Whether node certificates are verified with a separate CA (`tls-cluster-ca-cert-file`).

@@ -308,7 +308,7 @@ pub static SETTINGS: &[Setting] = &[
          response is due). New requests already avoid the peer after 3/8 of this time",
         stall_timeout_ms, show, |text| integer_in_range(text, 100, 600_000)),
     plain!("script-timeout-ms" "MS" "a number of milliseconds from 0 to 86400000" runtime,
-        "How long a script or function may run before it is stopped and its writes are discarded; 0 means no limit",
+        "How long a script, function or EXEC may run before it is stopped and its writes are discarded; 0 means no limit",
         script_timeout_ms, show, |text| integer_in_range(text, 0, 86_400_000)),
     plain!("vnodes" "N" "a number from 1 to 4096" start,
         "Number of virtual nodes (ring tokens), which determines this node's share of the data", vnodes, show,

@@ -554,13 +554,21 @@ fn the_keys_that_a_blocked_client_waits_for_count_against_the_budget() {
 }
 
 #[test]
-fn the_messages_of_a_transaction_are_dropped_once_publishing_them_exceeds_the_script_timeout() {
-    let cluster = Cluster::start_with(1, &["--script-timeout-ms", "1"]);
-    let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
-    subscriber.run(&format!("PSUBSCRIBE *{}b", "a".repeat(200)));
+fn a_request_that_takes_too_long_to_publish_loses_only_its_own_messages() {
+    let cluster = Cluster::start_with(1, &["--script-timeout-ms", "1000"]);
+    let (mut subscriber, mut slow, mut other) = (cluster.client(0), cluster.client(0), cluster.client(0));
     subscriber.run("SUBSCRIBE marker");
-    let costly = format!("PUBLISH {} m", "a".repeat(60_000));
-    transaction(&mut publisher, [costly.clone(), costly, "PUBLISH marker dropped".into()]);
-    assert_eq!(publisher.run("PUBLISH marker later"), integer_reply(1));
-    assert_eq!(subscriber.receive().unwrap().array().pop().unwrap().text(), "later");
+    // The messages become costly only once they are queued, because the pattern is subscribed to afterward.
+    let script = "for i = 1, 2000 do redis.call('PUBLISH', ARGV[1], 'm') end \
+        redis.call('PUBLISH', 'marker', 'dropped') \
+        while redis.call('PUBLISH', string.rep('a', 200) .. 'b', '') == 0 do end";
+    slow.send_raw(&encode(&[b"EVAL", script.as_bytes(), b"1", b"key", &vec![b'a'; 20_000]])).unwrap();
+    std::thread::sleep(std::time::Duration::from_millis(300));
+    // This request joins the group commit of the running script.
+    other
+        .send_raw(&encode(&[b"EVAL", b"redis.call('PUBLISH', 'marker', 'delivered')", b"1", b"key"]))
+        .unwrap();
+    let mut pattern_subscriber = cluster.client(0);
+    pattern_subscriber.run(&format!("PSUBSCRIBE *{}b", "a".repeat(200)));
+    assert_eq!(subscriber.receive().unwrap().array().pop().unwrap().text(), "delivered");
 }

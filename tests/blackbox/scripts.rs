@@ -118,3 +118,42 @@ fn a_script_cannot_forge_a_log_line() {
     eval(&mut cluster.client(0), r"redis.log(redis.LOG_WARNING, 'one\nforged\rline')", "k");
     cluster.nodes[0].wait_for_log(r"script: one\nforged\rline");
 }
+
+/// Sends a transaction that sets `key`, and then runs `script` 1,000 times. Returns once `EXEC` has been sent.
+fn start_exec_of_scripts(client: &mut Client, script: &str) {
+    assert_eq!(client.run("MULTI"), Reply::ok());
+    client.run("SET key value");
+    (0..1_000).for_each(|_| drop(eval(client, script, "key")));
+    client.send_raw(&encode(&[b"EXEC"])).unwrap();
+}
+
+#[test]
+fn killing_one_script_of_an_exec_discards_the_whole_transaction() {
+    let cluster = Cluster::start(1);
+    let (mut client, mut admin) = (cluster.client(0), cluster.client(0));
+    start_exec_of_scripts(&mut client, "while true do end");
+    eventually_equals("a script is killed", &Reply::ok(), || admin.run("SCRIPT KILL"));
+    assert!(client.receive().unwrap().error().contains("killed"));
+    assert_eq!(admin.run("EXISTS key"), Reply::Integer(0));
+}
+
+#[test]
+fn the_commands_of_an_exec_share_one_time_limit() {
+    let cluster = Cluster::start_with(1, &["--script-timeout-ms", "200"]);
+    let mut client = cluster.client(0);
+    start_exec_of_scripts(&mut client, "for i = 1, 1000000 do end");
+    assert!(client.receive().unwrap().error().contains("exceeded script-timeout-ms"));
+    client.run(&format!("SETRANGE long {} x", 8 << 20));
+    let commands = std::iter::repeat_n("BITOP NOT copy long", 2_000);
+    let lines: Vec<String> =
+        ["MULTI"].into_iter().chain(commands).chain(["EXEC"]).map(String::from).collect();
+    assert!(client.pipeline(&lines).last().unwrap().error().contains("the transaction exceeded"));
+    assert_eq!(client.run("EXISTS key copy"), Reply::Integer(0));
+}
+
+#[test]
+fn a_read_only_script_cannot_publish() {
+    let cluster = Cluster::start(1);
+    let reply = cluster.client(0).call(&[b"EVAL_RO", b"return redis.call('PUBLISH', 'channel', 'm')", b"0"]);
+    assert!(reply.error().contains("Write commands are not allowed"));
+}

@@ -167,7 +167,7 @@ async fn call_command(
     if let Err(denial) = cx.authorize(CommandOrigin::Script, arguments.args()) {
         return Reply::Error(format!("ERR ACL failure in script: {}", denial.message).into());
     }
-    if is_read_only && command.flags.contains("write") {
+    if is_read_only && (command.flags.contains("write") || matches!(command.name, "publish" | "spublish")) {
         return Reply::error("ERR Write commands are not allowed from read-only scripts.");
     }
     // Once a script has written, its further commands are allowed even if the node exceeds `max-data`. Redis

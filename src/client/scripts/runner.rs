@@ -76,15 +76,17 @@ pub async fn run_to_completion(
     execute: impl AsyncFn(Vec<Vec<u8>>) -> Reply,
 ) -> Result<ScriptOutput, CommandError> {
     let interpreters = &cx.connections().interpreters;
-    let registration = cx.shared().scripts.running.register(&call.code, cx.txn_id());
+    let started_at =
+        cx.transaction().map_or_else(Instant::now, |transaction| transaction.request_started_at.get());
+    let registration = cx.shared().scripts.running.register(&call.code, cx.txn_id(), started_at);
     let script = &*registration.script;
     let _permit = interpreters.permits.acquire().await;
     let mut execution = interpreters.take(cx)?.begin(call);
-    let (mut input, mut slice_started_at, mut has_warned) = (ScriptInput::Continue, script.started_at, false);
+    let (mut input, mut slice_started_at, mut has_warned) = (ScriptInput::Continue, Instant::now(), false);
     loop {
         if let Some(reason) = script.stop_reason.get() {
             if let Some(transaction) = cx.transaction() {
-                transaction.mark_script_killed();
+                transaction.stop_request();
             }
             input = ScriptInput::Stop(reason.error().into());
         }
@@ -109,8 +111,8 @@ pub async fn run_to_completion(
 /// function does two more things: it logs a warning (only once), and it stops the script if the ACL user who
 /// started the script has been deleted.
 fn supervise(cx: &CommandContext, script: &RunningScript, has_warned: &mut bool) {
-    let (elapsed, timeout_ms) = (script.started_at.elapsed(), cx.node().config.load().script_timeout_ms);
-    if timeout_ms > 0 && elapsed >= Duration::from_millis(timeout_ms) {
+    let elapsed = script.started_at.elapsed();
+    if elapsed >= cx.node().config.load().script_timeout() {
         _ = script.stop_reason.set(StopReason::TimedOut);
     } else if elapsed >= SLOW_AFTER {
         if cx.user().is_some_and(|user| !cx.shared().users.contains(user)) {

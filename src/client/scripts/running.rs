@@ -51,6 +51,7 @@ pub struct RunningScript {
     function_name: Option<String>,
     /// The ID of the [`TransactionRequest`] that the script is part of.
     txn_id: u64,
+    /// When that request started. In an `EXEC`, the time of the earlier commands thus counts too.
     pub started_at: Instant,
     /// Any thread can set this to stop the script. The script stops the next time that it is resumed.
     pub stop_reason: OnceLock<StopReason>,
@@ -81,21 +82,17 @@ impl Drop for Registration<'_> {
 }
 
 impl RunningScripts {
-    /// Records that the script or function in `code` starts now, as part of the transaction `txn_id`.
-    pub fn register(&self, code: &ScriptCode, txn_id: u64) -> Registration<'_> {
+    /// Records that the script or function in `code` is running, as part of the transaction `txn_id`, which
+    /// began at `started_at`.
+    pub fn register(&self, code: &ScriptCode, txn_id: u64, started_at: Instant) -> Registration<'_> {
         let (sha, function_name) = match code {
             ScriptCode::Script(source) | ScriptCode::CompileOnly(source) | ScriptCode::Library(source) => {
                 (source.sha(), None)
             }
             ScriptCode::Function { library, name } => (library.sha(), Some(name.clone())),
         };
-        let script = Arc::new(RunningScript {
-            sha,
-            function_name,
-            txn_id,
-            started_at: Instant::now(),
-            stop_reason: OnceLock::new(),
-        });
+        let script =
+            Arc::new(RunningScript { sha, function_name, txn_id, started_at, stop_reason: OnceLock::new() });
         Registration { running_scripts: self, index: self.0.lock().insert(Arc::clone(&script)), script }
     }
 
