@@ -27,7 +27,7 @@ use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, UnixMillis, Ve
 use hashbrown::{HashMap, HashSet};
 use tokio::sync::oneshot;
 
-use crate::client::acl::users::is_users_key;
+use crate::client::acl::users::{have_same_rules, is_users_key};
 use crate::client::commands::gather::gather;
 use crate::client::commands::{CommandContext, CommandError};
 use crate::client::footprint::Footprint;
@@ -75,7 +75,8 @@ pub struct Transaction {
     reads_at_client_level: bool,
     /// Whether each read is preceded by a read at level ALL, which repairs all replicas.
     reads_all_replicas: bool,
-    /// Set if a WATCH check has failed on a read that may be stale. See [`Transaction::retry_if_stale`].
+    /// Set if a WATCH check has failed on a read that [may be stale](Transaction::retry_if_stale), or if ACL
+    /// rules have changed during the attempt.
     needs_retry_at_client_level: Cell<bool>,
     /// Whether the running request was stopped, so that the attempt's writes must be discarded.
     is_request_stopped: Cell<bool>,
@@ -417,14 +418,21 @@ impl GroupMember {
         transaction.changed_keys.replace(
             self.request.changed_keys.clone().inspect(|changed_keys| changed_keys.borrow_mut().clear()),
         );
-        match &self.stop_reply {
-            Some(reply) => reply.clone(),
-            None => {
-                self.request
-                    .run_once(&self.cx.within_transaction(Rc::clone(transaction), self.request.id))
-                    .await
-            }
+        if let Some(reply) = &self.stop_reply {
+            return reply.clone();
         }
+        if let Some(connection) = self.cx.connection().filter(|_| self.request.is_exec) {
+            // Undo any `SELECT` of an earlier attempt.
+            connection.session.borrow_mut().settings.db = self.request.db;
+        }
+        let user = self.cx.restricted_user();
+        let cx = self.cx.within_transaction(Rc::clone(transaction), self.request.id);
+        let reply = self.request.run_once(&cx).await;
+        if !have_same_rules(user.as_ref(), self.cx.restricted_user().as_ref()) {
+            // Run the request again. Otherwise only the commands before the ACL change might be committed.
+            transaction.needs_retry_at_client_level.set(true);
+        }
+        reply
     }
 
     /// Runs the request again, in the group of contended requests. `keys` are the keys that the conflicting

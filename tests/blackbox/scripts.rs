@@ -157,3 +157,42 @@ fn a_read_only_script_cannot_publish() {
     let reply = cluster.client(0).call(&[b"EVAL_RO", b"return redis.call('PUBLISH', 'channel', 'm')", b"0"]);
     assert!(reply.error().contains("Write commands are not allowed"));
 }
+
+/// Sends a transaction that runs the commands `before`, a slow script, and the commands `after`.
+/// Returns once the script is running.
+fn start_slow_exec(client: &mut Client, admin: &mut Client, before: &[&str], after: &[&str]) {
+    client.run("MULTI");
+    before.iter().for_each(|line| drop(client.run(line)));
+    eval(client, "for i = 1, 200000000 do end", "first");
+    after.iter().for_each(|line| drop(client.run(line)));
+    client.send_raw(&encode(&[b"EXEC"])).unwrap();
+    eventually("the script is running", || running_script(admin).ok_or_else(String::new));
+}
+
+#[test]
+fn an_acl_change_during_an_exec_applies_to_all_of_its_commands_or_to_none() {
+    let cluster = Cluster::start(1);
+    let (mut client, mut admin) = (cluster.client(0), cluster.client(0));
+    admin.run("ACL SETUSER app on >secret +@all ~*");
+    client.run("AUTH app secret");
+    start_slow_exec(&mut client, &mut admin, &["INCR first"], &["INCR second"]);
+    assert_eq!(admin.run("ACL SETUSER app -incr"), Reply::ok());
+    client.receive().unwrap();
+    assert_eq!(admin.run("GET first"), admin.run("GET second"));
+}
+
+#[test]
+fn a_select_in_a_discarded_attempt_has_no_effect() {
+    let cluster = Cluster::start(1);
+    let (mut client, mut admin) = (cluster.client(0), cluster.client(0));
+    start_slow_exec(&mut client, &mut admin, &["PING", "INCR first", "SELECT 1"], &[]);
+    // This write makes the transaction run again.
+    admin.run("SET first 10");
+    client.receive().unwrap();
+    assert_eq!(admin.run("GET first").text(), "11");
+
+    start_slow_exec(&mut client, &mut admin, &["SELECT 2"], &["SELECT 1"]);
+    admin.run("SCRIPT KILL");
+    client.receive().unwrap();
+    assert!(client.run("CLIENT INFO").text().contains(" db=1 "));
+}

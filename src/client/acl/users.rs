@@ -27,6 +27,14 @@ pub fn is_users_key(db: u8, key: &[u8]) -> bool {
     (db, key) == (USERS_DB, USERS_KEY)
 }
 
+/// Whether two results of [`Users::user_if_restricted`] have the same rules.
+pub fn have_same_rules(first: Option<&Arc<User>>, second: Option<&Arc<User>>) -> bool {
+    match (first, second) {
+        (Some(first), Some(second)) => Arc::ptr_eq(first, second) || first.describe() == second.describe(),
+        _ => first.is_none() && second.is_none(),
+    }
+}
+
 /// The name and the encoded form of each user in `record`, which is a record of the key [`USERS_KEY`].
 pub fn encoded_users(record: &Record) -> impl Iterator<Item = (&[u8], &[u8])> {
     let elements = record.elements().into_iter().flat_map(|all| all.iter(ElementKind::Hash, 0));

@@ -85,7 +85,14 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
                 commands,
                 ..TransactionRequest::for_command(cx, resp, Arguments::default())
             };
-            Ok(Rc::new(request).submit(cx).await)
+            let db_selected_by = connection.session.borrow().settings.db_selected_by;
+            let reply = Rc::new(request).submit(cx).await;
+            if !matches!(reply, Reply::Array(_)) {
+                // The transaction was discarded, so a `SELECT` in it must have no effect either.
+                let settings = &mut connection.session.borrow_mut().settings;
+                (settings.db, settings.db_selected_by) = (cx.db(), db_selected_by);
+            }
+            Ok(reply)
         }
     }
 }
