@@ -7,7 +7,7 @@ use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_cluster::tracking::Invalidation;
 use gyre_protocol::{Args, Reply};
 
-use crate::client::acl::{CommandOrigin, User, Users, authorize};
+use crate::client::acl::{CommandOrigin, DeniedPart, User, Users, authorize};
 use crate::client::commands::Arguments;
 use crate::client::commands::client::line;
 use crate::client::session::Session;
@@ -36,6 +36,25 @@ pub fn users_not_loaded_reason(node: &Node) -> String {
     } else {
         format!("the cluster has not formed yet: {}", node.control_status.load().bootstrap_wait_reason)
     }
+}
+
+/// The error for a command that was allowed when it was queued, but that the user may no longer run at
+/// `EXEC`.
+pub fn acl_changed_error(denied: DeniedPart) -> Reply {
+    let reason = match denied {
+        DeniedPart::Command => "no permission to execute the command or subcommand",
+        DeniedPart::Key(_) => "no permission to touch the specified keys",
+        DeniedPart::Channel(_) => "no permission to access one of the channels used as arguments",
+    };
+    let text = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
+                command is no longer allowed for the following reason:";
+    Reply::Error(format!("{text} {reason}").into())
+}
+
+/// Whether `user` may run `SELECT db`.
+pub fn may_select(user: &User, db: u8) -> bool {
+    let request: Arguments = ["select", &db.to_string()].into_iter().collect();
+    table::resolve(request.args()).is_ok_and(|select| user.check(select, request.args()).is_ok())
 }
 
 /// Whether a connection has authenticated, and whether its requests need ACL checks.
@@ -74,20 +93,20 @@ impl SessionSettings {
     pub fn may_receive_invalidation(&self, invalidation: &Invalidation) -> bool {
         let (Some(key), Some(db)) = (&invalidation.key, invalidation.broadcast_db) else { return true };
         self.auth_state == AuthState::Unrestricted
-            || self.user.may_read_key(key) && (db == self.db || self.may_select(db))
-    }
-
-    fn may_select(&self, db: u8) -> bool {
-        let request: Arguments = ["select", &db.to_string()].into_iter().collect();
-        table::resolve(request.args()).is_ok_and(|select| self.user.check(select, request.args()).is_ok())
+            || self.user.may_read_key(key) && (db == self.db || may_select(&self.user, db))
     }
 
     /// Whether the connection may keep using the selected database. Database 0 needs no permission. For any
     /// other database, the user that ran the `SELECT` must still be permitted to select it. If the client has
     /// logged in as another user since the `SELECT`, nothing is checked: as in Redis, the client keeps the
     /// database even if the new user may not select it.
-    fn may_use_database(&self) -> bool {
-        self.db == 0 || self.db_selected_by != Some(self.user.id) || self.may_select(self.db)
+    pub fn may_use_database(&self) -> bool {
+        !self.needs_select_permission() || may_select(&self.user, self.db)
+    }
+
+    /// Whether [`Self::may_use_database`] depends on the user's permission for `SELECT`.
+    pub fn needs_select_permission(&self) -> bool {
+        self.db != 0 && self.db_selected_by == Some(self.user.id)
     }
 }
 

@@ -18,10 +18,10 @@ use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, parse_i64
 use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
 use tokio::sync::oneshot;
 
-use crate::client::access::users_not_loaded_reason;
+use crate::client::access::{acl_changed_error, may_select, users_not_loaded_reason};
 use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl::refresh::refresh;
-use crate::client::acl::{CommandOrigin, DeniedPart, UserId};
+use crate::client::acl::{CommandOrigin, UserId};
 use crate::client::commands::{Arguments, CommandContext, CommandError};
 use crate::client::connections::Connections;
 use crate::client::footprint::Footprint;
@@ -62,6 +62,8 @@ pub struct TransactionRequest {
     pub is_contended: bool,
     /// The ACL user that runs the commands; `None` if they need no authorization.
     pub user: Option<UserId>,
+    /// Whether `user` must have the permission to select `db`.
+    pub needs_select_permission: bool,
     /// The keys that must not have changed since WATCH.
     pub watched: Vec<WatchedKey>,
     pub commands: Vec<Arguments>,
@@ -162,6 +164,9 @@ impl TransactionRequest {
             is_exec,
             is_contended,
             user,
+            needs_select_permission: cx
+                .connection()
+                .is_some_and(|connection| connection.session.borrow().settings.needs_select_permission()),
             watched: Vec::new(),
             commands: vec![command],
             changed_keys,
@@ -268,6 +273,11 @@ impl TransactionRequest {
 
     /// Checks the watched keys and runs the commands once, in the transaction of `cx`.
     pub async fn run_once(&self, cx: &CommandContext) -> Reply {
+        if self.needs_select_permission
+            && cx.restricted_user().is_some_and(|user| !may_select(&user, self.db))
+        {
+            return Reply::error("NOPERM the user may no longer use the selected database");
+        }
         for watched in &self.watched {
             let record = cx.peek(watched.db, &watched.key).await;
             let flush_version = cx.node().store.flush_version(watched.db);
@@ -313,6 +323,7 @@ impl TransactionRequest {
             self.user.map_or_else(Vec::new, |user| user.0.cast_signed().to_string().into_bytes()),
             u8::from(self.changed_keys.is_some()).to_string().into_bytes(),
             self.id.cast_signed().to_string().into_bytes(),
+            u8::from(self.needs_select_permission).to_string().into_bytes(),
         ];
         for WatchedKey { db, key, digest, change_threshold, existed } in &self.watched {
             let numbers = [u64::from(*db), *digest, u64::from(*existed), change_threshold.0];
@@ -343,7 +354,7 @@ impl TransactionRequest {
         let mut watched = Vec::new();
         let number = |index| parse_i64(header.get(index)).map(i64::cast_unsigned);
         let user = if header.get(6).is_empty() { None } else { Some(UserId(number(6)?)) };
-        for offset in (9..header.len()).step_by(5) {
+        for offset in (10..header.len()).step_by(5) {
             watched.push(WatchedKey {
                 db: byte(offset + 1)?,
                 key: header.get(offset).to_vec(),
@@ -363,6 +374,7 @@ impl TransactionRequest {
             is_exec,
             is_contended,
             user,
+            needs_select_permission: byte(9)? == 1,
             watched,
             commands,
             changed_keys,
@@ -407,19 +419,6 @@ impl TransactionRequest {
 fn outcome_unknown(cx: &CommandContext) -> Reply {
     cx.add_receipts([Receipt::UNKNOWN]);
     OUTCOME_UNKNOWN.into()
-}
-
-/// The error for a command that was allowed when it was queued, but that the user may no longer run at
-/// `EXEC`.
-fn acl_changed_error(denied: DeniedPart) -> Reply {
-    let reason = match denied {
-        DeniedPart::Command => "no permission to execute the command or subcommand",
-        DeniedPart::Key(_) => "no permission to touch the specified keys",
-        DeniedPart::Channel(_) => "no permission to access one of the channels used as arguments",
-    };
-    let text = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
-                command is no longer allowed for the following reason:";
-    Reply::Error(format!("{text} {reason}").into())
 }
 
 /// Parses the request at the start of `bytes`, and returns it with the remaining bytes.
@@ -556,6 +555,7 @@ mod tests {
             is_exec: true,
             is_contended: true,
             user: Some(UserId(u64::MAX)),
+            needs_select_permission: true,
             changed_keys: Some(ChangedKeys::default()),
             watched: vec![
                 WatchedKey::new(3, b"a\r\n", &record, now),

@@ -196,3 +196,21 @@ fn a_select_in_a_discarded_attempt_has_no_effect() {
     client.receive().unwrap();
     assert!(client.run("CLIENT INFO").text().contains(" db=1 "));
 }
+
+#[test]
+fn a_database_that_is_revoked_during_an_exec_can_no_longer_be_used() {
+    let cluster = Cluster::start(3);
+    let mut admin = cluster.client(0);
+    // Without `SELECT`, the transaction is forwarded from at least two of the nodes.
+    for (node, before) in [(0, "SELECT 0"), (0, "INCR first"), (1, "INCR first"), (2, "INCR first")] {
+        assert_eq!(admin.run("ACL SETUSER app on >secret +@all ~*"), Reply::ok());
+        let mut client = cluster.client(node);
+        assert_eq!([client.run("AUTH app secret"), client.run("SELECT 1")], [Reply::ok(), Reply::ok()]);
+        start_slow_exec(&mut client, &mut admin, &[before], &[]);
+        assert_eq!(admin.run("ACL SETUSER app -select"), Reply::ok());
+        assert!(client.receive().unwrap().error().starts_with("NOPERM"));
+        assert!(client.try_run("GET first").is_err(), "the connection is closed");
+    }
+    admin.run("SELECT 1");
+    assert_eq!(admin.run("EXISTS first"), Reply::Integer(0));
+}

@@ -87,10 +87,14 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
             };
             let db_selected_by = connection.session.borrow().settings.db_selected_by;
             let reply = Rc::new(request).submit(cx).await;
+            let session = &mut *connection.session.borrow_mut();
             if !matches!(reply, Reply::Array(_)) {
                 // The transaction was discarded, so a `SELECT` in it must have no effect either.
-                let settings = &mut connection.session.borrow_mut().settings;
-                (settings.db, settings.db_selected_by) = (cx.db(), db_selected_by);
+                (session.settings.db, session.settings.db_selected_by) = (cx.db(), db_selected_by);
+            }
+            // An ACL change during the `EXEC` was checked against the database that was selected at the time.
+            if !session.settings.may_use_database() {
+                session.start_closing();
             }
             Ok(reply)
         }
