@@ -490,6 +490,7 @@ impl Store {
         self.tree.make_stale(&self.tree.slots_with_keys(), batch, |batch| {
             self.write_meta(batch)?;
             self.flush_versions.install(merged);
+            self.commits.fetch_add(1, Ordering::Relaxed);
             Ok(())
         })?;
         Ok(true)
@@ -553,7 +554,8 @@ impl Store {
         }
     }
 
-    /// Number of batches written to the engine. Callers watch it to tell whether writes are making progress.
+    /// Number of batches of rows or flush versions written to the engine. Callers watch it to tell whether
+    /// writes are making progress, and whether data may have been deleted.
     pub fn commits(&self) -> u64 {
         self.commits.load(Ordering::Relaxed)
     }

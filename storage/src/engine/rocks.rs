@@ -6,11 +6,14 @@ mod manifest;
 mod memtable;
 mod salvage;
 mod swap;
+#[cfg(test)]
+mod tests;
 mod tuning;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rocksdb::checkpoint::Checkpoint;
@@ -38,6 +41,9 @@ const LARGE_BATCH_BYTES: usize = 1 << 20;
 /// [`StoreOptions::memtable_bytes`]. RocksDB itself limits only the number of memtables. That limit does not
 /// bound their total size, because a memtable grows to hold a batch of any size.
 const MEMTABLE_LIMIT_FACTOR: usize = 4;
+/// How long reopening the database waits for a manual compaction or a copy to end. If that operation has
+/// filled the disk, it is about to fail.
+const MAINTENANCE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The RocksDB error messages that are taken to mean that the disk is full. The second message says only that
 /// an earlier write failed. Treating it as a full disk hides no error, because the real cause was already
@@ -55,6 +61,9 @@ pub(crate) struct RocksEngine {
     /// Set after a write has failed, or if the database could not be opened for writing. Writes are rejected
     /// until the database is reopened.
     is_read_only: AtomicBool,
+    /// Whether the last attempt to open the database for writing has failed. Reopening is expensive, so failed
+    /// writes then leave further attempts to the periodic call of `make_writable`.
+    has_reopen_failed: AtomicBool,
     /// Whether the database became read-only while it may have had unsynced writes. `sync` then fails until
     /// the database is reopened.
     has_unsynced_writes: AtomicBool,
@@ -113,6 +122,7 @@ impl RocksEngine {
             disk_iterators: IteratorPool::new(Tier::Disk),
             open: RwLock::new(Some(Arc::new(db))),
             is_read_only: AtomicBool::new(is_read_only),
+            has_reopen_failed: AtomicBool::new(is_read_only),
             has_unsynced_writes: AtomicBool::default(),
             dir,
             tuning,
@@ -140,6 +150,7 @@ impl RocksEngine {
         let is_corrupt = self.corruption_stats.lock().needs_salvage;
         let open_result = self.tuning.open(&self.dir, !is_corrupt);
         self.is_read_only.store(open_result.is_err(), Ordering::Release);
+        self.has_reopen_failed.store(open_result.is_err(), Ordering::Release);
         match open_result {
             Ok(db) => {
                 **locked_db = Some(Arc::new(db));
@@ -176,6 +187,30 @@ impl RocksEngine {
             _ => {}
         }
         error
+    }
+
+    /// Runs `write`. If RocksDB has stopped accepting writes, reopens the database and runs `write` once more.
+    ///
+    /// The cause is usually a compaction that has read a corrupt block, or whose unfinished output has filled
+    /// the disk. Reopening ends the compaction and deletes that output.
+    fn retry_after_reopen(&self, write: impl Fn() -> Result<(), StorageError>) -> Result<(), StorageError> {
+        match write() {
+            Err(StorageError::Corrupt { .. } | StorageError::Full { .. })
+                if !self.has_reopen_failed.load(Ordering::Acquire) =>
+            {
+                self.make_writable()?;
+                write()
+            }
+            result => result,
+        }
+    }
+
+    fn try_sync(&self) -> Result<(), StorageError> {
+        let db = self.database()?;
+        if !self.is_read_only.load(Ordering::Acquire) {
+            return db.flush_wal(true).map_err(|error| self.handle_error(error));
+        }
+        if self.has_unsynced_writes.load(Ordering::Acquire) { Err(read_only_error()) } else { Ok(()) }
     }
 
     fn try_write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
@@ -246,13 +281,7 @@ fn int_property(db: &DB, name: &rocksdb::properties::PropName) -> u64 {
 
 impl Engine for RocksEngine {
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
-        match self.try_write(batch, sync) {
-            Err(StorageError::Corrupt { .. }) => {
-                self.make_writable()?;
-                self.try_write(batch, sync)
-            }
-            result => result,
-        }
+        self.retry_after_reopen(|| self.try_write(batch, sync))
     }
 
     fn wait_for_flush_backlog(&self) -> Result<(), StorageError> {
@@ -301,14 +330,7 @@ impl Engine for RocksEngine {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        if self.is_read_only.load(Ordering::Acquire) {
-            return if self.has_unsynced_writes.load(Ordering::Acquire) {
-                Err(read_only_error())
-            } else {
-                Ok(())
-            };
-        }
-        self.database()?.flush_wal(true).map_err(|error| self.handle_error(error))
+        self.retry_after_reopen(|| self.try_sync())
     }
 
     fn disk_space(&self) -> DiskSpace {
@@ -321,11 +343,17 @@ impl Engine for RocksEngine {
 
     /// Reopens the database. Reads are blocked until it is open again.
     fn make_writable(&self) -> Result<(), StorageError> {
-        let mut locked_db = self.open.write();
         if !self.is_read_only.load(Ordering::Acquire) {
             return Ok(());
         }
-        if self.maintenance_lock.is_locked() {
+        let maintenance_guard = self.maintenance_lock.try_lock_for(MAINTENANCE_WAIT_MAX);
+        let mut locked_db = self.open.write();
+        // Another thread may have reopened the database in the meantime.
+        if !self.is_read_only.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        if maintenance_guard.is_none() {
+            self.has_reopen_failed.store(true, Ordering::Release);
             return Err(read_only_error());
         }
         self.close(&mut locked_db);

@@ -319,3 +319,11 @@ fn the_startup_delay_lasts_until_the_wall_clock_reaches_the_clock_mark() {
     assert_eq!([delay_ms(1_100), delay_ms(1_400)], [300, 0]);
     assert_eq!(delay_ms(5), 400, "a wall clock that was set back does not prolong the wait");
 }
+
+/// A node with a full disk compacts again only after the number of commits has changed.
+#[test]
+fn a_flush_counts_as_a_commit() {
+    let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
+    store.set_flush_versions(&[Version { hlc: Hlc(1), node: 1 }]).unwrap();
+    assert_eq!(store.commits(), 1);
+}

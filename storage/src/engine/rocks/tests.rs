@@ -1,0 +1,44 @@
+//! Tests of the recovery from failed writes. `stop_writes` puts the engine into the state that follows an
+//! out-of-space error; `tests/faults/disk.rs` fills a real disk.
+
+#![allow(clippy::unwrap_used, reason = "a panic in a test is a test failure")]
+
+use super::*;
+use crate::batch::Batch;
+
+fn put(engine: &RocksEngine, name: &str) -> Result<(), StorageError> {
+    let mut batch = Batch::default();
+    batch.put_meta(name, b"value");
+    engine.write(batch.encoded(), false)
+}
+
+fn open(dir: &Path) -> RocksEngine {
+    RocksEngine::open(&StoreOptions::new(dir), FlushVersions::default()).unwrap()
+}
+
+#[test]
+fn writes_and_syncs_succeed_immediately_after_the_disk_was_briefly_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    put(&engine, "before").unwrap();
+    engine.stop_writes();
+    put(&engine, "after").unwrap();
+    engine.stop_writes();
+    engine.sync().unwrap();
+    for name in ["before", "after"] {
+        assert!(engine.get(Family::Meta, name.as_bytes()).unwrap().is_some(), "{name}");
+    }
+}
+
+#[test]
+fn writes_do_not_repeat_a_failed_attempt_to_reopen_the_database() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    engine.stop_writes();
+    let maintenance_guard = engine.maintenance_lock.lock();
+    assert!(matches!(put(&engine, "a"), Err(StorageError::Full { .. })));
+    drop(maintenance_guard);
+    assert!(matches!(put(&engine, "a"), Err(StorageError::Full { .. })));
+    engine.make_writable().unwrap();
+    put(&engine, "a").unwrap();
+}
