@@ -27,7 +27,7 @@ mod joint;
 use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::key::murmur3_128;
-use gyre_storage::{SLOTS, Slot};
+use gyre_storage::{SLOTS, Slot, SlotRun};
 
 use crate::node::NodeId;
 
@@ -88,6 +88,12 @@ pub struct SlotRange<'a> {
 }
 
 impl SlotRange<'_> {
+    /// The slots of the range.
+    #[must_use]
+    pub fn slots(&self) -> SlotRun {
+        SlotRun { first: self.first, last: self.last }
+    }
+
     /// The primary of the first slot. In a range from [`Ring::primary_ranges`], all slots have this primary.
     #[must_use]
     pub fn primary(&self) -> Option<NodeId> {
@@ -181,8 +187,7 @@ impl Ring {
     /// slot.
     ///
     /// With fewer members than the replication factor, every preference list contains all members. If several
-    /// entries of `members` have the same ID, the first is used. Building a ring of 50 members takes about 20
-    /// ms on one core, when compiled with this workspace's `dev` Cargo profile.
+    /// entries of `members` have the same ID, the first is used.
     #[must_use]
     pub fn build(members: &[RingMember], replication_factor: usize) -> Ring {
         let mut by_id: BTreeMap<NodeId, &RingMember> = BTreeMap::new();
@@ -291,6 +296,18 @@ impl Ring {
         self.group_slots(|left, right| left.iter().all(|node| right.contains(node)))
     }
 
+    /// Divides the slots into ranges in which all slots have the same preference list and the same
+    /// [owner masks](Ring::owner_masks), in ascending order. Use it to do work once per range instead of once
+    /// per slot.
+    pub fn ranges(&self) -> impl Iterator<Item = SlotRange<'_>> {
+        let mut end: Slot = 0;
+        self.list_index.chunk_by(u16::eq).map(move |run| {
+            let first = end;
+            end += Slot::try_from(run.len()).expect("there is one entry per slot");
+            SlotRange { first, last: end - 1, replicas: self.replicas(first) }
+        })
+    }
+
     /// How much of the ring `node` holds.
     #[must_use]
     pub fn ownership(&self, node: NodeId) -> Ownership {
@@ -306,12 +323,10 @@ impl Ring {
     /// for the preference list of the range's first slot and the slot's own preference list.
     fn group_slots(&self, belongs_to_range: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
         let mut ranges: Vec<SlotRange<'_>> = Vec::new();
-        for slot in 0..SLOTS {
-            let replicas = self.replicas(slot);
+        for next in self.ranges().filter(|range| !range.replicas.is_empty()) {
             match ranges.last_mut() {
-                Some(range) if belongs_to_range(range.replicas, replicas) => range.last = slot,
-                _ if replicas.is_empty() => {}
-                _ => ranges.push(SlotRange { first: slot, last: slot, replicas }),
+                Some(range) if belongs_to_range(range.replicas, next.replicas) => range.last = next.last,
+                _ => ranges.push(next),
             }
         }
         ranges
@@ -332,7 +347,10 @@ impl Ring {
     fn build_lists(&mut self, rack_numbers: &[u32]) {
         let rack_count = rack_numbers.iter().collect::<BTreeSet<_>>().len();
         let mut list_indexes: BTreeMap<Vec<NodeId>, u16> = BTreeMap::new();
-        for slot in 0..SLOTS {
+        // All slots between two vnodes have the same list.
+        let run_lengths: Vec<usize> = self.first_vnode_indexes.chunk_by(u32::eq).map(<[u32]>::len).collect();
+        for run_length in run_lengths {
+            let slot = Slot::try_from(self.list_index.len()).expect("there is one entry per slot");
             let list = self.compute_list(slot, rack_numbers, rack_count.min(self.replicas_per_slot));
             let masks = OwnerMasks { old: first_replicas_mask(list.len()), new: 0 };
             let index = match list_indexes.get(&list) {
@@ -343,7 +361,7 @@ impl Ring {
                     index
                 }
             };
-            self.list_index.push(index);
+            self.list_index.extend(std::iter::repeat_n(index, run_length));
         }
     }
 
@@ -426,11 +444,10 @@ fn place_vnodes<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<Vnode>
 /// For each slot, the index of the first vnode at or after it, clockwise.
 fn first_vnode_indexes(vnodes: &[Vnode]) -> Vec<u32> {
     let mut first_vnode_indexes = Vec::with_capacity(usize::from(SLOTS));
-    let mut indexed_vnodes = (0u32..).zip(vnodes).peekable();
-    for slot in 0..SLOTS {
-        while indexed_vnodes.next_if(|(_, vnode)| vnode.slot() < slot).is_some() {}
-        first_vnode_indexes.push(indexed_vnodes.peek().map_or(0, |&(index, _)| index));
+    for (index, vnode) in (0u32..).zip(vnodes) {
+        first_vnode_indexes.resize(usize::from(vnode.slot()) + 1, index);
     }
+    first_vnode_indexes.resize(usize::from(SLOTS), 0);
     first_vnode_indexes
 }
 

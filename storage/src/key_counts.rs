@@ -98,13 +98,14 @@ struct Counts {
     databases: Vec<Vec<SlotCount>>,
     /// The flush versions, per database, that the counts reflect.
     flush_versions: Arc<Vec<Version>>,
-    /// A superset of the slots whose count is inexact or includes expiring keys.
-    /// [`KeyCounts::slots_to_recount`] examines only these slots, and removes a slot from the set if it is
-    /// exact and has no expiring keys.
+    /// A superset of the counted slots whose count is inexact or includes expiring keys.
+    /// [`KeyCounts::slots_to_recount`] examines only these slots, and removes all others that it finds.
     recount_candidates: SlotSet,
-    /// The time at which the candidates were last examined. If the clock goes back, all slots are candidates
-    /// again.
-    examined_at: UnixMillis,
+    /// The slots whose accuracy is [`Accuracy::Uncounted`].
+    uncounted_slots: SlotSet,
+    /// The latest time that the count of any slot refers to. If the clock goes back before this time, all slots
+    /// are candidates again.
+    latest_as_of: UnixMillis,
 }
 
 /// A recount in progress: the slots being recounted, each with the value that its change counter had when the
@@ -192,13 +193,13 @@ impl KeyCounts {
     /// Creates the counts with every slot uncounted.
     pub(crate) fn new(flush_versions: Arc<Vec<Version>>) -> KeyCounts {
         let slots = vec![SlotState::default(); usize::from(SLOTS)].into_boxed_slice();
-        let (recount_candidates, examined_at) = (SlotSet::all(), UnixMillis(0));
         KeyCounts(Mutex::new(Counts {
             slots,
             databases: Vec::new(),
             flush_versions,
-            recount_candidates,
-            examined_at,
+            recount_candidates: SlotSet::default(),
+            uncounted_slots: SlotSet::all(),
+            latest_as_of: UnixMillis(0),
         }))
     }
 
@@ -206,6 +207,7 @@ impl KeyCounts {
     pub(crate) fn set_empty(&self) {
         let mut counts = self.0.lock();
         counts.databases.clear();
+        counts.uncounted_slots = SlotSet::default();
         counts.slots.fill(SlotState { accuracy: Accuracy::Exact, ..SlotState::default() });
     }
 
@@ -213,7 +215,7 @@ impl KeyCounts {
     pub(crate) fn invalidate(&self) {
         let mut counts = self.0.lock();
         counts.slots.iter_mut().for_each(|slot| slot.record_change(Accuracy::Uncounted));
-        counts.recount_candidates = SlotSet::all();
+        counts.uncounted_slots = SlotSet::all();
     }
 
     /// Updates the counts for `transitions`. `flush_versions` must be the flush versions that were in effect
@@ -279,20 +281,21 @@ impl KeyCounts {
     /// Returns two subsets of `slots`: the uncounted slots and the inexact slots.
     pub(crate) fn slots_to_recount(&self, slots: &SlotSet, now: UnixMillis) -> (SlotSet, SlotSet) {
         let mut counts = self.0.lock();
-        let (mut uncounted, mut inexact) = (SlotSet::default(), SlotSet::default());
-        if now < std::mem::replace(&mut counts.examined_at, now) {
+        if now < counts.latest_as_of {
+            counts.latest_as_of = counts.slots.iter().map(|slot| slot.as_of).max().unwrap_or_default();
             counts.recount_candidates = SlotSet::all();
         }
-        let mut recount_candidates = counts.recount_candidates.clone();
+        let (mut recount_candidates, mut inexact) = (counts.recount_candidates.clone(), SlotSet::default());
         recount_candidates.intersect_with(slots);
         for slot in recount_candidates.iter() {
             match counts.accuracy(slot, now) {
-                Accuracy::Uncounted => uncounted.insert(slot),
                 Accuracy::Inexact => inexact.insert(slot),
                 Accuracy::Exact if counts.has_expiring(slot) => {}
-                Accuracy::Exact => drop(counts.recount_candidates.remove(slot)),
+                Accuracy::Exact | Accuracy::Uncounted => drop(counts.recount_candidates.remove(slot)),
             }
         }
+        let mut uncounted = counts.uncounted_slots.clone();
+        uncounted.intersect_with(slots);
         (uncounted, inexact)
     }
 
@@ -420,7 +423,8 @@ impl Counts {
             return false;
         };
         (state.accuracy, state.as_of) = (Accuracy::Exact, as_of);
-        self.recount_candidates.insert(slot);
+        self.uncounted_slots.remove(slot);
+        self.latest_as_of = self.latest_as_of.max(as_of);
         let slot_counts =
             self.databases.iter_mut().filter_map(|slot_counts| slot_counts.get_mut(usize::from(slot)));
         slot_counts.for_each(|slot_count| *slot_count = SlotCount::default());

@@ -68,7 +68,7 @@ impl SlotSet {
 
     pub fn from_runs(runs: &[SlotRun]) -> SlotSet {
         let mut set = SlotSet::default();
-        runs.iter().flat_map(|run| run.iter()).for_each(|slot| set.insert(slot));
+        runs.iter().for_each(|run| set.insert_run(*run));
         set
     }
 
@@ -98,6 +98,16 @@ impl SlotSet {
         }
     }
 
+    /// Adds the slots of `run`.
+    pub fn insert_run(&mut self, run: SlotRun) {
+        let (first, last) = (usize::from(run.first), usize::from(run.last));
+        for (index, word) in self.0.iter_mut().enumerate().take(last / 64 + 1).skip(first / 64) {
+            let (bits_before, bits_after) =
+                (first.saturating_sub(index * 64), (index * 64 + 63).saturating_sub(last));
+            *word |= (u64::MAX << bits_before) & (u64::MAX >> bits_after);
+        }
+    }
+
     /// Removes `slot`. Returns whether it was present.
     pub fn remove(&mut self, slot: Slot) -> bool {
         let was_present = self.contains(slot);
@@ -114,7 +124,7 @@ impl SlotSet {
 
     /// Whether the set contains all slots of `run`.
     pub fn contains_run(&self, run: SlotRun) -> bool {
-        run.iter().all(|slot| self.contains(slot))
+        run.last < self.find(run.first, false).unwrap_or(SLOTS)
     }
 
     /// Number of slots.
@@ -150,7 +160,7 @@ impl SlotSet {
     /// The slots from `first` on, ascending. Fast for a sparse set, because it skips the words of the bitmap
     /// that are zero.
     pub fn iter_from(&self, first: Slot) -> impl Iterator<Item = Slot> + '_ {
-        std::iter::successors(self.find(first, true), |&slot| self.find(slot + 1, true))
+        self.runs_from(first).flat_map(|run| run.first..run.last + 1)
     }
 
     /// Searches from the slot `first` on. Returns the first slot that is in the set if `is_member` is `true`,
@@ -169,11 +179,15 @@ impl SlotSet {
 
     /// The set as a list of runs in ascending order. Each run is as long as possible.
     pub fn runs(&self) -> Vec<SlotRun> {
-        let run_from = |from: Slot| {
+        self.runs_from(0).collect()
+    }
+
+    fn runs_from(&self, first: Slot) -> impl Iterator<Item = SlotRun> + '_ {
+        let run_from = move |from: Slot| {
             let first = self.find(from, true)?;
             Some(SlotRun { first, last: self.find(first, false).unwrap_or(SLOTS) - 1 })
         };
-        std::iter::successors(run_from(0), |run| run_from(run.last + 1)).collect()
+        std::iter::successors(run_from(first), move |run| run_from(run.last + 1))
     }
 }
 
@@ -192,6 +206,15 @@ mod tests {
     use super::*;
 
     proptest! {
+        #[test]
+        fn inserting_a_run_adds_exactly_its_slots(first in 0..SLOTS, length in 0u16..300) {
+            let run = SlotRun { first, last: (first + length).min(SLOTS - 1) };
+            let set = SlotSet::from_runs(&[run]);
+            prop_assert!(set == run.iter().collect());
+            let longer_run = SlotRun { last: run.last + 1, ..run };
+            prop_assert!(set.contains_run(run) && !set.contains_run(longer_run));
+        }
+
         #[test]
         fn a_set_round_trips_through_runs_and_bytes(slots in prop::collection::btree_set(0..SLOTS, 0..200)) {
             let mut set = SlotSet::default();

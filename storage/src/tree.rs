@@ -291,6 +291,21 @@ impl MerkleTrees {
         self.roots.lock().get(usize::from(slot)).copied().unwrap_or_default()
     }
 
+    /// The combined digest of the slots that lie entirely in `range`. Also returns the slots that have keys and
+    /// lie only partly in `range`, in the form of [`PrefixRange::slots`].
+    pub(crate) fn digest_of_whole_slots(&self, range: PrefixRange) -> (RangeDigest, Vec<(Slot, u32, u32)>) {
+        let roots = self.roots.lock();
+        let (mut total, mut partial_slots) = (RangeDigest::default(), Vec::new());
+        for (slot, from, end) in range.slots() {
+            match roots.get(usize::from(slot)).filter(|root| root.digest.keys > 0) {
+                Some(root) if end - from == 1 << SLOT_SHIFT => total += root.digest,
+                Some(_) => partial_slots.push((slot, from, end)),
+                None => {}
+            }
+        }
+        (total, partial_slots)
+    }
+
     pub(crate) fn set_roots(&self, new_roots: impl IntoIterator<Item = (Slot, Root)>) {
         let mut roots = self.roots.lock();
         for (slot, root) in new_roots {

@@ -1,6 +1,5 @@
 //! The timer table of the control plane: the next deadline of each background task.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::time::MonoMicros;
@@ -51,9 +50,9 @@ pub(super) enum Task {
     PollChangedKeys,
 }
 
-/// The next deadline of each task.
+/// The next deadline of each task, in the order of [`Task`].
 #[derive(Debug)]
-pub(super) struct Timers(BTreeMap<Task, MonoMicros>);
+pub(super) struct Timers(Vec<(Task, MonoMicros)>);
 
 impl Timers {
     /// Schedules every task for `now`.
@@ -80,27 +79,31 @@ impl Timers {
     }
 
     pub(super) fn next_due_task(&self, now: MonoMicros) -> Option<Task> {
-        self.0.iter().find(|(_, deadline)| **deadline <= now).map(|(task, _)| *task)
+        self.0.iter().find(|(_, deadline)| *deadline <= now).map(|(task, _)| *task)
     }
 
     /// The earliest deadline of any task.
     pub(super) fn next_deadline(&self) -> MonoMicros {
-        self.0.values().copied().min().unwrap_or(MonoMicros(u64::MAX))
+        self.0.iter().map(|(_, deadline)| *deadline).min().unwrap_or(MonoMicros(u64::MAX))
     }
 
     /// Reschedules `task`, which ran at `now`, for `deadline`.
     pub(super) fn reschedule(&mut self, task: Task, deadline: MonoMicros, now: MonoMicros) {
-        self.0.insert(task, deadline.max(now + RESCHEDULE_DELAY_MIN));
+        *self.deadline_mut(task) = deadline.max(now + RESCHEDULE_DELAY_MIN);
     }
 
     /// Schedules `task` for `deadline`, unless it is already due earlier.
     pub(super) fn schedule(&mut self, task: Task, deadline: MonoMicros) {
-        let current_deadline = self.0.entry(task).or_insert(deadline);
+        let current_deadline = self.deadline_mut(task);
         *current_deadline = deadline.min(*current_deadline);
     }
 
     /// Schedules `task` to run after a short delay, so that it can handle any further inputs in the same run.
     pub(super) fn schedule_soon(&mut self, task: Task, now: MonoMicros) {
         self.schedule(task, now + BATCH_WINDOW);
+    }
+
+    fn deadline_mut(&mut self, task: Task) -> &mut MonoMicros {
+        &mut self.0.iter_mut().find(|(other, _)| *other == task).expect("every task has a deadline").1
     }
 }

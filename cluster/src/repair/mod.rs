@@ -274,10 +274,10 @@ impl Repair {
         let node = self.config.node;
         let mut shared_slots_by_peer: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
         self.own_slots = SlotSet::default();
-        for slot in (0..gyre_storage::SLOTS).filter(|&slot| ring.is_replica(node, slot)) {
-            self.own_slots.insert(slot);
-            for &peer in ring.replicas(slot).iter().filter(|&&peer| peer != node) {
-                shared_slots_by_peer.entry(peer).or_default().insert(slot);
+        for range in ring.ranges().filter(|range| range.replicas.contains(&node)) {
+            self.own_slots.insert_run(range.slots());
+            for &peer in range.replicas.iter().filter(|&&peer| peer != node) {
+                shared_slots_by_peer.entry(peer).or_default().insert_run(range.slots());
             }
         }
         for pair in self.pairs.values_mut() {

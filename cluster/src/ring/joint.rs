@@ -47,7 +47,7 @@ impl Ring {
     /// Whether every slot's old and new owners together fit within [`PREFERENCE_LIST_LEN_MAX`].
     #[must_use]
     pub fn can_transition_to(&self, next: &Ring) -> bool {
-        (0..SLOTS).all(|slot| {
+        self.ranges().chain(next.ranges()).map(|range| range.first).all(|slot| {
             let current_replicas = self.replicas(slot);
             let added_count =
                 next.replicas(slot).iter().filter(|node| !current_replicas.contains(node)).count();

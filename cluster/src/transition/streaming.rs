@@ -76,8 +76,8 @@ pub(super) fn nodes_that_hand_off(joint_ring: &Ring) -> BTreeSet<NodeId> {
 /// preference list, and the bitmasks of the slot's old and new owners.
 fn nodes_where(joint_ring: &Ring, predicate: impl Fn(usize, OwnerMasks) -> bool) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
-    for slot in 0..SLOTS {
-        let (replicas, masks) = (joint_ring.replicas(slot), joint_ring.owner_masks(slot));
+    for range in joint_ring.ranges() {
+        let (replicas, masks) = (range.replicas, joint_ring.owner_masks(range.first));
         let matching = replicas.iter().enumerate().filter(|&(index, _)| predicate(index, masks));
         nodes.extend(matching.map(|(_, &node)| node));
     }

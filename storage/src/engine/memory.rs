@@ -324,33 +324,28 @@ struct MapCursor<'a> {
     /// Counts the visited entries; `None` unless the cursor is on [`Family::Rows`].
     rows_read: Option<&'a AtomicU64>,
     current: Option<(&'a Vec<u8>, &'a Vec<u8>)>,
+    /// The entries after `current`.
+    following: std::collections::btree_map::Range<'a, Vec<u8>, Vec<u8>>,
 }
 
 impl<'a> MapCursor<'a> {
     fn new(disk: &'a RwLockReadGuard<'_, DiskState>, family: Family) -> MapCursor<'a> {
         let rows_read = (family == Family::Rows).then_some(&disk.rows_read);
-        MapCursor { entries: disk.entries(family), rows_read, current: None }
-    }
-
-    fn go_to(&mut self, entry: Option<(&'a Vec<u8>, &'a Vec<u8>)>) {
-        if let (Some(_), Some(rows_read)) = (entry, self.rows_read) {
-            rows_read.fetch_add(1, Ordering::Relaxed);
-        }
-        self.current = entry;
-    }
-
-    fn first_from(&self, bound: Bound<&[u8]>) -> Option<(&'a Vec<u8>, &'a Vec<u8>)> {
-        self.entries.range::<[u8], _>((bound, Bound::Unbounded)).next()
+        MapCursor { entries: disk.entries(family), rows_read, current: None, following: Default::default() }
     }
 }
 
 impl Cursor for MapCursor<'_> {
     fn seek(&mut self, key: &[u8]) {
-        self.go_to(self.first_from(Bound::Included(key)));
+        self.following = self.entries.range::<[u8], _>((Bound::Included(key), Bound::Unbounded));
+        self.advance();
     }
 
     fn advance(&mut self) {
-        self.go_to(self.current.and_then(|(key, _)| self.first_from(Bound::Excluded(key))));
+        self.current = self.following.next();
+        if let (Some(_), Some(rows_read)) = (self.current, self.rows_read) {
+            rows_read.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     fn entry(&self) -> Option<(&[u8], &[u8])> {

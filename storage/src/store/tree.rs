@@ -334,14 +334,9 @@ impl Store {
     }
 
     fn digest_of(&self, range: PrefixRange) -> Result<RangeDigest, StorageError> {
-        let mut total = RangeDigest::default();
-        for (slot, from, end) in range.slots() {
-            let root = self.tree.root(slot);
-            total += if (from, end) == (0, 1 << DEPTH_MAX) || root.digest.keys == 0 {
-                root.digest
-            } else {
-                self.digest_of_subrange(slot, root, from, end)?
-            };
+        let (mut total, partial_slots) = self.tree.digest_of_whole_slots(range);
+        for (slot, from, end) in partial_slots {
+            total += self.digest_of_subrange(slot, self.tree.root(slot), from, end)?;
         }
         Ok(total)
     }
@@ -395,7 +390,7 @@ fn put_slot_tree(batch: &mut Batch, slot: Slot, leaves: &Leaves) -> Root {
 /// The segments of a slot that overlap `from..end`, a range of offsets from the slot's first prefix.
 fn overlapping_segments(from: u32, end: u32) -> SegmentMask {
     let width = (1u32 << DEPTH_MAX) / SEGMENTS_PER_SLOT;
-    (from / width..end.div_ceil(width)).fold(0, |mask, segment| mask | 1 << segment)
+    SegmentMask::MAX.unbounded_shl(from / width) & !SegmentMask::MAX.unbounded_shl(end.div_ceil(width))
 }
 
 fn count_segments(step: &[(Slot, SegmentMask)]) -> usize {

@@ -16,7 +16,7 @@ use gyre_cluster::outcome::Outcome;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::{Plan, Topology};
-use gyre_storage::{Hint, Hlc, KeyRef, PREFIX_END, Record, SLOTS, Slot, Store};
+use gyre_storage::{Hint, Hlc, KeyRef, PREFIX_END, Record, SlotSet, Store};
 
 use crate::environment::Env;
 use crate::event::{Event, NodeEvent};
@@ -313,11 +313,18 @@ impl Node {
         let Some(process) = &self.process else { return false };
         let is_marked = process.store.repair_marks().map_or(true, |marks| !marks.is_empty());
         let verified = process.control.core.verified_times();
-        let is_verified = |slot: Slot| {
-            let verification = verified.slot(ring, node_id(self.index), slot);
-            verification.is_none_or(|verification| verification.min_time() >= timestamp)
-        };
-        !is_marked && (0..SLOTS).all(is_verified)
+        let node = node_id(self.index);
+        let mut shared_slots: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
+        for range in ring.ranges().filter(|range| range.replicas.contains(&node)) {
+            for &peer in range.replicas.iter().filter(|&&peer| peer != node) {
+                shared_slots.entry(peer).or_default().insert_run(range.slots());
+            }
+        }
+        !is_marked
+            && shared_slots.into_iter().all(|(peer, mut slots)| {
+                slots.subtract(&verified.slots_verified_since(peer, timestamp));
+                slots.is_empty()
+            })
     }
 
     /// Describes a record that is still on disk although its key had been deleted or had expired by

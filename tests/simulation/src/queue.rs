@@ -102,7 +102,8 @@ impl<E> PartialOrd for Scheduled<E> {
 impl<E> Ord for Scheduled<E> {
     /// Earlier events compare greater, because `BinaryHeap` is a max-heap.
     fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.sequence).cmp(&(self.at, self.sequence))
+        let sort_key = |event: &Self| u128::from(event.at) << 64 | u128::from(event.sequence);
+        sort_key(other).cmp(&sort_key(self))
     }
 }
 

@@ -408,8 +408,8 @@ pub(crate) fn last_marker_tag(value: &[u8]) -> Option<u64> {
 
 /// The tags of all markers in `value`, in order.
 pub(crate) fn marker_tags(value: &[u8]) -> Vec<u64> {
-    let text = String::from_utf8_lossy(value);
-    text.split('#').skip(1).filter_map(|piece| piece.split(';').next()?.parse().ok()).collect()
+    let parse = |piece: &[u8]| str::from_utf8(piece.split(|&byte| byte == b';').next()?).ok()?.parse().ok();
+    value.split(|&byte| byte == b'#').skip(1).filter_map(parse).collect()
 }
 
 #[cfg(test)]

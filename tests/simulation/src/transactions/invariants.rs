@@ -18,7 +18,7 @@
 //!   the one that it wrote. (This is checked only for strings, because counters and sets merge concurrent
 //!   writes without loss.)
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use gyre_storage::Version;
 
@@ -73,7 +73,8 @@ impl HistoryEntry {
 /// Keeps the history of all requested transactions and commands, and checks the invariants against it.
 #[derive(Debug, Default)]
 pub(crate) struct TransactionChecker {
-    entries: BTreeMap<u64, HistoryEntry>,
+    /// The transactions and commands with their IDs, sorted by ID. Most checks scan all of them.
+    entries: Vec<(u64, HistoryEntry)>,
     /// The number of jobs that clients have tried to push.
     job_count: usize,
     /// One pair for each move of a job: the job's ID, and the index of the list that it was taken from.
@@ -102,7 +103,14 @@ impl TransactionChecker {
 
     pub(super) fn begin(&mut self, id: u64, program: Program, now: Micros) {
         self.job_count += usize::from(program == Program::PushJob);
-        self.entries.insert(id, HistoryEntry { program, started_at: now, ended: None, visible_at: None });
+        let index = self.entries.partition_point(|(other_id, _)| *other_id < id);
+        self.entries
+            .insert(index, (id, HistoryEntry { program, started_at: now, ended: None, visible_at: None }));
+    }
+
+    fn entry_mut(&mut self, id: u64) -> Option<&mut HistoryEntry> {
+        let index = self.entries.binary_search_by_key(&id, |(id, _)| *id).ok()?;
+        Some(&mut self.entries[index].1)
     }
 
     /// Records that the transaction or command `id` ended with `status` at `now`, and checks the values that
@@ -116,7 +124,7 @@ impl TransactionChecker {
         observed: &Observations,
         is_serializable: bool,
     ) -> Verdict {
-        let Some(entry) = self.entries.get_mut(&id) else { return Ok(()) };
+        let Some(entry) = self.entry_mut(id) else { return Ok(()) };
         entry.ended = Some((now, status));
         let program = entry.program;
         ensure!(
@@ -176,7 +184,7 @@ impl TransactionChecker {
 
     /// Records that a read at ONE could have returned transfer `id` before `now`.
     pub(super) fn mark_visible(&mut self, id: u64, now: Micros) {
-        self.entries.get_mut(&id).expect("the transfer has begun").visible_at.get_or_insert(now - 1);
+        self.entry_mut(id).expect("the transfer has begun").visible_at.get_or_insert(now - 1);
     }
 
     /// Checks the sequence value that `program` read or issued between `start` and `now`.
@@ -186,13 +194,12 @@ impl TransactionChecker {
         number: i64,
         (start, now): (Micros, Micros),
     ) -> Verdict {
-        let increments = || {
-            self.entries.values().filter(|entry| {
-                matches!(entry.program, Program::IncrementSequence | Program::IncrementSequenceByScript)
-            })
+        let is_increment = |entry: &&HistoryEntry| {
+            matches!(entry.program, Program::IncrementSequence | Program::IncrementSequenceByScript)
         };
-        let max = increments().filter(|entry| entry.required_visibility(start) != Some(false)).count();
-        let min = increments().filter(|entry| entry.required_visibility(start) == Some(true)).count();
+        let increments: Vec<_> = self.entries.iter().map(|(_, entry)| entry).filter(is_increment).collect();
+        let max = increments.iter().filter(|entry| entry.required_visibility(start) != Some(false)).count();
+        let min = increments.iter().filter(|entry| entry.required_visibility(start) == Some(true)).count();
         ensure!(
             (min..=max).contains(&(number as usize)),
             "the sequence is {number}, but between {min} and {max} increments have taken effect"
@@ -204,7 +211,7 @@ impl TransactionChecker {
             entry.program == Program::IncrementSequence
                 && matches!(entry.ended, Some((_, TransactionStatus::OutcomeUnknown)))
         };
-        let has_unknown_outcome = increments().any(is_outcome_unknown);
+        let has_unknown_outcome = increments.into_iter().any(is_outcome_unknown);
         let earlier_values = self
             .sequence_values
             .iter()

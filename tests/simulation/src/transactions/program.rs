@@ -312,6 +312,7 @@ fn read_ledger(write_set: &mut WriteSet, account: usize, env: &ProgramEnv<'_>) -
 
 /// The IDs that occur more than once in `ids`.
 pub(super) fn duplicates(ids: impl Iterator<Item = u64>) -> BTreeSet<u64> {
-    let mut earlier_ids = BTreeSet::new();
-    ids.filter(|id| !earlier_ids.insert(*id)).collect()
+    let mut ids: Vec<u64> = ids.collect();
+    ids.sort_unstable();
+    ids.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect()
 }
