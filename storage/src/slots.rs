@@ -134,7 +134,7 @@ impl SlotSet {
 
     /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
-        self.0.iter().all(|&word| word == 0)
+        *self.0 == [0; WORDS]
     }
 
     /// In-place union with `other`.

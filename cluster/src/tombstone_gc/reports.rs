@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gyre_storage::{SLOTS, Slot};
+use gyre_storage::Slot;
 
 use super::message::{GcMessage, RangeGcProgress, SlotGcProgress};
 use crate::node::NodeId;
@@ -103,17 +103,28 @@ pub(super) fn build_reports(
     progress: impl Fn(Slot) -> SlotGcProgress,
 ) -> BTreeMap<NodeId, Vec<RangeGcProgress>> {
     let mut reports_by_peer: BTreeMap<NodeId, Vec<RangeGcProgress>> = BTreeMap::new();
-    for last_slot in (0..SLOTS).filter(|&last_slot| ring.is_replica(node, last_slot)) {
-        let progress = progress(last_slot);
-        for &peer in ring.replicas(last_slot).iter().filter(|&&peer| peer != node) {
-            let ranges = reports_by_peer.entry(peer).or_default();
-            match ranges.last_mut() {
-                Some(previous) if previous.last_slot + 1 == last_slot && previous.progress == progress => {
-                    previous.last_slot = last_slot;
-                }
-                _ => ranges.push(RangeGcProgress { first_slot: last_slot, last_slot, progress }),
-            }
+    for slot_range in ring.ranges().filter(|slot_range| slot_range.replicas.contains(&node)) {
+        let mut ranges = Vec::new();
+        for slot in slot_range.slots().iter() {
+            push_range(
+                &mut ranges,
+                RangeGcProgress { first_slot: slot, last_slot: slot, progress: progress(slot) },
+            );
+        }
+        for &peer in slot_range.replicas.iter().filter(|&&peer| peer != node) {
+            let report = reports_by_peer.entry(peer).or_default();
+            ranges.iter().for_each(|range| push_range(report, *range));
         }
     }
     reports_by_peer
+}
+
+/// Appends `next` to `ranges`, or extends the last range if it is adjacent and has the same progress.
+fn push_range(ranges: &mut Vec<RangeGcProgress>, next: RangeGcProgress) {
+    match ranges.last_mut() {
+        Some(last) if last.last_slot + 1 == next.first_slot && last.progress == next.progress => {
+            last.last_slot = next.last_slot;
+        }
+        _ => ranges.push(next),
+    }
 }
