@@ -114,7 +114,7 @@ impl<'a> Matcher<'a> {
     /// Compiles `pattern`.
     ///
     /// # Errors
-    /// The same as for [`check`].
+    /// The same as for [`check_cost`].
     pub fn new(pattern: &'a [u8]) -> Result<Matcher<'a>, CollectionError> {
         check_cost(pattern)?;
         let mut remaining_pattern = pattern;

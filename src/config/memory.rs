@@ -91,7 +91,7 @@ impl Config {
     }
 }
 
-/// Implements [`available`]. `read` returns the contents of a file; tests pass a fake.
+/// Implements [`available_bytes`]. `read` returns the contents of a file; tests pass a fake.
 fn available_bytes_from(read: &dyn Fn(&Path) -> Option<String>) -> usize {
     let physical_bytes = read(Path::new("/proc/meminfo")).and_then(|text| {
         let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;

@@ -33,11 +33,11 @@ pub(super) fn options(node: &Node) -> Result<BootstrapOptions, StorageError> {
 }
 
 /// Makes this node a member of the cluster that `topology` describes, and records the node's current address
-/// in the topology. If the node has lost its disk and reclaims its previous ID, `lost_incarnation` is the
+/// in the topology. If the node has lost its disk and reclaims its previous ID, `rejoin_incarnation` is the
 /// last incarnation number that the cluster knows for that ID. The node then continues with a higher
 /// incarnation number.
-pub(super) fn join(node: &Node, mut topology: Topology, lost_incarnation: Option<u64>) {
-    if let Some(incarnation) = lost_incarnation {
+pub(super) fn join(node: &Node, mut topology: Topology, rejoin_incarnation: Option<u64>) {
+    if let Some(incarnation) = rejoin_incarnation {
         tracing::warn!(
             incarnation,
             "this node was a member, but its data directory is empty: it rejoins under its previous ID, and has no data yet"

@@ -6,7 +6,7 @@ use gyre_cluster::clock::agreement::{ClockState, ClockVerdict, Skew};
 use gyre_cluster::control::ControlStatus;
 use gyre_cluster::time::Now;
 
-/// Logs the result of comparing this node's wall clock with those of its peers. The log field `votes` is the
+/// Logs the result of comparing this node's wall clock with those of its peers. The log field `vote_count` is the
 /// number of clocks compared, including this node's.
 pub(super) fn log_verdict(verdict: ClockVerdict) {
     let ClockVerdict { vote_count, state, .. } = verdict;

@@ -48,7 +48,7 @@ use crate::worker::maintenance;
 use crate::worker::node::{Node, wall_us};
 use crate::worker::tick::blocking;
 
-/// Interval at which the control plane's status is copied to `Node::control`, where other threads read it.
+/// Interval at which the control plane's status is copied to `Node::control_status`, where other threads read it.
 const STATUS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a decommissioned node keeps serving its clients before it exits.
 const EXIT_DELAY: Duration = Duration::from_secs(10);
@@ -125,8 +125,8 @@ impl ControlPlane for ControlShell {
         bootstrap::send_topology(&self.worker, peer);
     }
 
-    fn link_closed(self: Rc<Self>, peer: NodeId, target: &DialTarget, is_lost: bool) {
-        if is_lost {
+    fn link_closed(self: Rc<Self>, peer: NodeId, target: &DialTarget, was_current_link: bool) {
+        if was_current_link {
             self.input(ControlInput::LinkChanged { peer, is_linked: false });
         }
         if let DialTarget::Seed(seed_index) = *target {
@@ -303,8 +303,8 @@ impl ControlShell {
                     ));
                 }
             }
-            ControlEffect::Join { topology, rejoin_incarnation: lost_incarnation } => {
-                bootstrap::join(node, *topology, lost_incarnation);
+            ControlEffect::Join { topology, rejoin_incarnation } => {
+                bootstrap::join(node, *topology, rejoin_incarnation);
             }
             ControlEffect::Exit(reason) => node.stop_with_error(&reason),
             ControlEffect::Fence { epoch, is_forced } => {

@@ -81,8 +81,11 @@ mod tests {
     }
 
     fn acquires_at_once(locks: &NodeKeyLocks, key: u64, worker: usize) -> bool {
-        locks.lock(key, waiter(worker), LockRequest { rank: Version::ZERO, wait_policy: WaitPolicy::Any })
-            == LockResult::Acquired
+        locks.lock(
+            key,
+            waiter(worker),
+            LockRequest { rank: Version::ZERO, wait_policy: WaitPolicy::BehindAny },
+        ) == LockResult::Acquired
     }
 
     #[test]

@@ -247,7 +247,7 @@ impl Node {
             // The node has lost the Paxos promises that it made after the copy was taken, so its votes must
             // no longer count. Changing the *disk ID* in its member entry achieves that: an owner's votes
             // count only while this ID equals the one that the ring has recorded for the owner. An error from
-            // `renew` can be ignored, because the entry was already valid when the node joined.
+            // `update_member` can be ignored, because the entry was already valid when the node joined.
             let member = Member { disk_id: self.incarnation(), ..self.local_member() };
             topology.update_member(&member).ok()?.any().then_some(topology)
         })

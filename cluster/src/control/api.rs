@@ -25,7 +25,7 @@ use crate::tombstone_gc::member_expiry::ExpiryVote;
 use crate::tombstone_gc::{GRACE_DEFAULT, GcStatus};
 use crate::topology::{Endpoint, Plan, Topology};
 use crate::tracking::{STALENESS_DEFAULT, WriteNotifications};
-use crate::transition::{Obstacle, REPLACE_AFTER_DEFAULT, STREAMING_RATE_DEFAULT, TransitionProgress};
+use crate::transition::{BlockedReason, REPLACE_AFTER_DEFAULT, STREAMING_RATE_DEFAULT, TransitionProgress};
 
 /// Parameters that are fixed for the lifetime of the process.
 #[derive(Clone, Debug)]
@@ -324,8 +324,8 @@ pub struct ControlStatus {
     pub eviction: EvictionStatus,
     /// This node's progress in the ring transition.
     pub transition_progress: TransitionProgress,
-    /// The obstacle, if any, that keeps the ring from reaching its desired layout.
-    pub transition_obstacle: Option<Obstacle>,
+    /// The reason, if any, why the ring cannot reach its desired layout.
+    pub transition_blocked_reason: Option<BlockedReason>,
 }
 
 impl ControlStatus {

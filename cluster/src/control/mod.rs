@@ -285,7 +285,7 @@ impl Control {
             sweep: self.sweeper.status(),
             eviction: self.evictor.status(),
             transition_progress: self.transition.progress(),
-            transition_obstacle: self.transition.obstacle().cloned(),
+            transition_blocked_reason: self.transition.blocked_reason().cloned(),
         }
     }
 

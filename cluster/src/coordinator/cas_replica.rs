@@ -39,7 +39,9 @@ impl Coordinator {
         let replicas = self.env.ring.replicas(row.key.slot());
         let primary_index = replicas.iter().position(|&replica| replica == primary).unwrap_or(replicas.len());
         let is_two_phase = mode == CasMode::Prepare;
-        let wait_policy = if mode == CasMode::Resolve { WaitPolicy::Any } else { WaitPolicy::LowerPriority };
+        // A primary that repeats a CAS has released its own lock, so waiting cannot cause a deadlock.
+        let wait_policy =
+            if mode == CasMode::Repeat { WaitPolicy::BehindAny } else { WaitPolicy::BehindLowerPriority };
         let lock_request = LockRequest::for_rmw(primary, primary_index, wait_policy);
         let (op, key_hash) = (self.operations.next_id(), row.key.hash64());
         let lock_result = if self.overload_error().is_some() {
@@ -126,7 +128,7 @@ impl Coordinator {
             // The row can no longer be committed: this node has dropped it, for example after a timeout, and
             // may have accepted another row since.
             _ if is_commit && request != RequestId::NONE => {
-                shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
+                shell.respond(link, &Message::Failed { request, reason: Reason::Declined });
             }
             _ => {}
         }
@@ -153,8 +155,8 @@ enum Comparison {
 pub(super) struct CasCondition {
     /// The version of the proposed row.
     version: Version,
-    /// When the RMW was requested. After a failover, replicas reject every RMW of the old primary that was
-    /// requested no later than the RMW that failed over.
+    /// When the RMW was requested. When an RMW fails over, its request time becomes a fence: replicas reject
+    /// the old primary's RMWs with the same or an earlier request time.
     requested_at: Hlc,
     /// The expected digest: that of the record from which the primary computed the row.
     expected_digest: u64,

@@ -154,7 +154,7 @@ impl Coordinator {
     pub(super) fn reject_fenced(&mut self, shell: &mut dyn Shell, link: LinkId, message: &Message<'_>) {
         self.env.statistics.fenced_requests += 1;
         if let Some(request) = message.request_id().filter(|request| *request != RequestId::NONE) {
-            shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
+            shell.respond(link, &Message::Failed { request, reason: Reason::Declined });
         }
     }
 }

@@ -128,7 +128,7 @@ impl Operation for ForwardOp {
                 Action::Finish(Outcome::RmwDone(reply))
             }
             Content::RmwResult(Err(error), _) => Action::Finish(Outcome::Rejected(error)),
-            Content::Failed(Reason::NotReplica) if self.retained_rmw.is_some() => {
+            Content::Failed(Reason::Declined) if self.retained_rmw.is_some() => {
                 Action::Reroute(PreviousAttempt::Rejected(self.primary))
             }
             Content::Failed(reason) => self.fail(reason),
@@ -173,7 +173,7 @@ impl Coordinator {
                 |in_flight| matches!(&in_flight.operation, AnyOperation::Forward(op) if op.primary == peer),
             );
             if is_forwarded_to_peer {
-                let content = Content::Failed(Reason::NotReplica);
+                let content = Content::Failed(Reason::Declined);
                 let rejection = Response { from: peer, round: 0, content };
                 self.drive(shell, now, op, |operation, cx| operation.on_response(cx, rejection));
             }
@@ -203,9 +203,9 @@ pub(crate) fn reply_message(
         Outcome::Failed(Failure::Overloaded) => Reason::Overloaded,
         Outcome::Failed(Failure::LargeCollection) => Reason::LargeCollection,
         Outcome::Failed(Failure::InDoubt) => Reason::InDoubt,
-        // These failures are transient, and nothing was applied. `NotReplica` tells the forwarding node that
+        // These failures are transient, and nothing was applied. `Declined` tells the forwarding node that
         // it may retry the RMW on another replica.
-        Outcome::Failed(Failure::ClockUnverified | Failure::NoPrimary) => Reason::NotReplica,
+        Outcome::Failed(Failure::ClockUnverified | Failure::NoPrimary) => Reason::Declined,
         unexpected_outcome => {
             unreachable!("unexpected outcome of a read-modify-write: {unexpected_outcome:?}")
         }
@@ -221,7 +221,7 @@ fn failure_for_reason(reason: Reason, needed: usize) -> Failure {
         Reason::Overloaded => Failure::Overloaded,
         Reason::LargeCollection => Failure::LargeCollection,
         Reason::InDoubt => Failure::InDoubt,
-        Reason::NotReplica | Reason::Busy => Failure::NoPrimary,
+        Reason::Declined | Reason::Busy => Failure::NoPrimary,
         Reason::Unavailable { needed, alive } => {
             Failure::Unavailable { needed: needed.into(), alive: alive.into() }
         }

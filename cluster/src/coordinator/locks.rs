@@ -32,16 +32,16 @@ impl LockRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitPolicy {
     /// The request may wait behind any other, because the operation holds no other lock.
-    Any,
+    BehindAny,
     /// The request may wait only behind requests of equal or lower priority. This policy is for an operation
     /// that holds locks on other keys. A compare-and-set on a replica also uses it, because the primary holds
     /// locks for the same key on other nodes.
-    LowerPriority,
-    /// Like `LowerPriority`, but the request may also wait if the holder and all waiters come from the same
+    BehindLowerPriority,
+    /// Like `BehindLowerPriority`, but the request may also wait if the holder and all waiters come from the same
     /// node as the request itself. Only a transaction uses this policy. Its coordinator locked the same keys
     /// locally before sending the request, so its earlier operations on those keys have already been decided,
     /// and are about to release the lock.
-    LowerPriorityOrSameNode,
+    BehindLowerPriorityOrSameNode,
 }
 
 /// The result of a [`LockRequest`].
@@ -79,9 +79,9 @@ impl<W> LockedKey<W> {
         let mut ranks_ahead =
             std::iter::once(self.holder_rank).chain(self.waiters.iter().map(|(rank, _)| *rank));
         let may_wait = match wait_policy {
-            WaitPolicy::Any => true,
-            WaitPolicy::LowerPriority => ranks_ahead.all(|other_rank| other_rank >= rank),
-            WaitPolicy::LowerPriorityOrSameNode => {
+            WaitPolicy::BehindAny => true,
+            WaitPolicy::BehindLowerPriority => ranks_ahead.all(|other_rank| other_rank >= rank),
+            WaitPolicy::BehindLowerPriorityOrSameNode => {
                 ranks_ahead.clone().all(|other_rank| other_rank >= rank)
                     || ranks_ahead.all(|other_rank| other_rank.node == rank.node)
             }
@@ -111,37 +111,40 @@ mod tests {
     fn an_operation_that_holds_other_locks_does_not_wait_behind_higher_priority_requests() {
         let request =
             |rank, node, wait_policy| LockRequest { rank: Version { hlc: Hlc(rank), node }, wait_policy };
-        let mut locked_key = LockedKey::new(request(5, 1, WaitPolicy::Any));
+        let mut locked_key = LockedKey::new(request(5, 1, WaitPolicy::BehindAny));
         assert_eq!(
-            locked_key.try_enqueue(request(6, 2, WaitPolicy::LowerPriority), 'a'),
+            locked_key.try_enqueue(request(6, 2, WaitPolicy::BehindLowerPriority), 'a'),
             LockResult::Rejected
         );
         assert_eq!(
-            locked_key.try_enqueue(request(6, 2, WaitPolicy::LowerPriorityOrSameNode), 'a'),
+            locked_key.try_enqueue(request(6, 2, WaitPolicy::BehindLowerPriorityOrSameNode), 'a'),
             LockResult::Rejected
         );
         assert_eq!(
-            locked_key.try_enqueue(request(6, 1, WaitPolicy::LowerPriority), 'a'),
+            locked_key.try_enqueue(request(6, 1, WaitPolicy::BehindLowerPriority), 'a'),
             LockResult::Rejected
         );
         assert_eq!(
-            locked_key.try_enqueue(request(6, 1, WaitPolicy::LowerPriorityOrSameNode), 'b'),
+            locked_key.try_enqueue(request(6, 1, WaitPolicy::BehindLowerPriorityOrSameNode), 'b'),
             LockResult::Queued,
             "the request may wait because the holder comes from the same node"
         );
         assert_eq!(
-            locked_key.try_enqueue(request(7, 2, WaitPolicy::Any), 'c'),
+            locked_key.try_enqueue(request(7, 2, WaitPolicy::BehindAny), 'c'),
             LockResult::Queued,
             "an operation without other locks may always wait"
         );
         assert_eq!(
-            locked_key.try_enqueue(request(8, 1, WaitPolicy::LowerPriorityOrSameNode), 'd'),
+            locked_key.try_enqueue(request(8, 1, WaitPolicy::BehindLowerPriorityOrSameNode), 'd'),
             LockResult::Rejected,
             "a request from another node is already in the queue"
         );
-        assert_eq!(locked_key.try_enqueue(request(4, 2, WaitPolicy::LowerPriority), 'd'), LockResult::Queued);
         assert_eq!(
-            locked_key.try_enqueue(request(5, 1, WaitPolicy::LowerPriority), 'e'),
+            locked_key.try_enqueue(request(4, 2, WaitPolicy::BehindLowerPriority), 'd'),
+            LockResult::Queued
+        );
+        assert_eq!(
+            locked_key.try_enqueue(request(5, 1, WaitPolicy::BehindLowerPriority), 'e'),
             LockResult::Rejected,
             "a request of higher priority is already in the queue"
         );
@@ -150,7 +153,7 @@ mod tests {
             [Some('b'), Some('c'), Some('d'), None]
         );
         assert_eq!(
-            locked_key.try_enqueue(request(4, 2, WaitPolicy::LowerPriority), 'f'),
+            locked_key.try_enqueue(request(4, 2, WaitPolicy::BehindLowerPriority), 'f'),
             LockResult::Queued,
             "no request of higher priority remains"
         );
@@ -158,7 +161,7 @@ mod tests {
 
     #[test]
     fn transactions_have_priority_over_rmws_and_rmws_are_ordered_by_the_index_of_their_primary() {
-        let rank = |node, index| LockRequest::for_rmw(NodeId(node), index, WaitPolicy::Any).rank;
+        let rank = |node, index| LockRequest::for_rmw(NodeId(node), index, WaitPolicy::BehindAny).rank;
         assert!(Version { hlc: Hlc::from_millis(1 << 44), node: 9 } < rank(3, 0));
         assert!(rank(3, 0) < rank(2, 1) && rank(3, PREFERENCE_LIST_LEN_MAX) == rank(3, usize::MAX));
     }

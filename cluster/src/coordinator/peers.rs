@@ -161,8 +161,8 @@ impl Environment {
         self.peers.liveness_known_at.is_some_and(|at| at <= now) && !self.has_had_long_pause(now)
     }
 
-    /// Whether this worker has just been paused for so long that peers may have closed their links. A pause
-    /// counts only if all members accepted writes before it began.
+    /// Whether this worker has just been paused for so long that peers may have closed their links. Returns
+    /// `false` if a member was already down, unresponsive or out of disk space before the pause.
     fn has_had_long_pause(&self, now: MonoMicros) -> bool {
         self.peers.were_all_writable && now > self.next_idle_check() + LONG_PAUSE_MIN
     }
@@ -321,7 +321,7 @@ impl Coordinator {
             env.update_live();
         }
         env.peers.timed_out.clone_from(&timed_out);
-        // Notify the operations of a timed-out peer at every check, not just when the peer first times out:
+        // Report a timed-out peer to all operations at every check, not just when the peer first times out:
         // an operation that was waiting for a lock may have contacted the peer since the previous check.
         for peer in timed_out {
             self.stop_waiting_for(shell, now, peer);

@@ -99,7 +99,7 @@ impl Coordinator {
                 // new primary would not see a row that only fallbacks store, and would apply the RMW again.
                 let replicas = replicas.filter(|replicas| !may_fail_over || replicas.has_live_majority());
                 let Some(replicas) = replicas else {
-                    return shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
+                    return shell.respond(link, &Message::Failed { request, reason: Reason::Declined });
                 };
                 let forwarder = Some(Forwarder { node: from, deadline, requested_at, may_fail_over });
                 let failover = former_primary.map(|former_primary| Failover { former_primary, requested_at });

@@ -375,7 +375,7 @@ impl Context<'_> {
         (self.env.peers.are_all_writable || self.env.is_alive(node)) && self.shell.send(node, &message)
     }
 
-    /// Asks `node` to store a hint that the replica `target` has missed the version `missed`. `node` must
+    /// Asks `node` to store a hint that the replica `target` has missed `missed_version`. `node` must
     /// have the rows that `target` has missed. Returns `false` if the request cannot be sent.
     pub(crate) fn store_hint_on(&mut self, node: NodeId, target: NodeId, missed_version: Version) -> bool {
         let key = self.key;

@@ -317,7 +317,7 @@ fn read_expiry_votes(reader: &mut Reader<'_>) -> Result<Vec<ExpiryVote>, Malform
 /// Byte offset of the counters (units of work, seconds and bytes) in an encoded [`TransitionProgress`].
 /// Changes to the counters are published lazily. The fields before this offset are published as soon as they
 /// change: the percentage, and the fields that other nodes wait for (the completion flag, `epoch` and
-/// `fence`).
+/// `fenced_at`).
 const PROGRESS_COUNTERS_OFFSET: usize = 18;
 
 fn read_progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {

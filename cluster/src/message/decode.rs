@@ -85,7 +85,7 @@ impl<'a> Reader<'a> {
                 let mode = match self.u8()? {
                     0 => CasMode::Store,
                     1 => CasMode::Prepare,
-                    2 => CasMode::Resolve,
+                    2 => CasMode::Repeat,
                     _ => return Err(DecodeError::Malformed),
                 };
                 let quorum_mode = if self.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
@@ -296,7 +296,7 @@ impl<'a> Reader<'a> {
             reason::OVERLOADED => Reason::Overloaded,
             reason::BUSY => Reason::Busy,
             reason::IN_DOUBT => Reason::InDoubt,
-            reason::NOT_REPLICA => Reason::NotReplica,
+            reason::DECLINED => Reason::Declined,
             reason::UNAVAILABLE => Reason::Unavailable { needed, alive: count },
             reason::TIMEOUT => Reason::Timeout { needed, acked: count },
             reason::DISK_FULL => Reason::DiskFull { needed, with_space: count },

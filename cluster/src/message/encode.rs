@@ -272,7 +272,7 @@ fn put_failed(out: &mut Vec<u8>, request: RequestId, reason: Reason) {
         Reason::Overloaded => (reason::OVERLOADED, 0, 0),
         Reason::Busy => (reason::BUSY, 0, 0),
         Reason::InDoubt => (reason::IN_DOUBT, 0, 0),
-        Reason::NotReplica => (reason::NOT_REPLICA, 0, 0),
+        Reason::Declined => (reason::DECLINED, 0, 0),
         Reason::Unavailable { needed, alive } => (reason::UNAVAILABLE, needed, alive),
         Reason::Timeout { needed, acked } => (reason::TIMEOUT, needed, acked),
         Reason::DiskFull { needed, with_space } => (reason::DISK_FULL, needed, with_space),

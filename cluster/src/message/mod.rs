@@ -160,7 +160,7 @@ pub enum CasMode {
     /// Like `Store`, but the primary is proposing the row again because the outcome of its first proposal is
     /// unknown. The primary holds no lock, so the replica can wait for the key's lock without risking
     /// deadlock.
-    Resolve = 2,
+    Repeat = 2,
 }
 
 /// The reason why a replica did not complete a request.
@@ -178,9 +178,9 @@ pub enum Reason {
     Busy,
     /// The replica holds the intent of a transaction whose outcome is in doubt. Nothing was applied.
     InDoubt,
-    /// According to its own ring, the node is not a replica of the key, or the request is outdated (for
-    /// example, it was routed by a former ring). Nothing was applied.
-    NotReplica,
+    /// The node is not a replica of the key or is not ready to act as one, or the request is outdated (for
+    /// example, it was routed by a former ring). Nothing was applied, so another node may be tried.
+    Declined,
     /// The primary of an RMW saw too few live replicas. Nothing was applied.
     Unavailable {
         /// How many replicas must be alive.
@@ -587,7 +587,7 @@ pub(crate) mod flag {
 pub(crate) mod reason {
     pub(crate) const STORAGE: u8 = 1;
     pub(crate) const OVERLOADED: u8 = 2;
-    pub(crate) const NOT_REPLICA: u8 = 3;
+    pub(crate) const DECLINED: u8 = 3;
     pub(crate) const UNAVAILABLE: u8 = 4;
     pub(crate) const TIMEOUT: u8 = 5;
     pub(crate) const DISK_FULL: u8 = 6;

@@ -129,7 +129,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
         7 if *flag => {
             let row = row(Cell::Register, Body::Value(value), expiry);
             let mode =
-                [CasMode::Store, CasMode::Prepare, CasMode::Resolve][usize::try_from(*number % 3).unwrap()];
+                [CasMode::Store, CasMode::Prepare, CasMode::Repeat][usize::try_from(*number % 3).unwrap()];
             let requested_at = Hlc(*id);
             Message::Cas {
                 request,
@@ -176,7 +176,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
         14 => Message::Failed { request, reason: Reason::Timeout { needed: 2, acked: *db } },
         15 if key.key.is_empty() => Message::Failed { request, reason: Reason::Busy },
         15 if expiry.is_none() => Message::Failed { request, reason: Reason::InDoubt },
-        15 => Message::Failed { request, reason: Reason::NotReplica },
+        15 => Message::Failed { request, reason: Reason::Declined },
         16 if *flag => Message::InProgress { request },
         16 => Message::Failed { request, reason: Reason::Overloaded },
         17 => Message::Scan { request, range },

@@ -99,7 +99,7 @@ pub struct DowntimeTracker {
 }
 
 impl DowntimeTracker {
-    /// Creates the tracker of `node`, resuming from the persisted record `saved`, if any.
+    /// Creates the tracker of `node`, resuming from the persisted record `saved_members`, if any.
     pub fn new(
         node: NodeId,
         saved_members: Option<&[u8]>,

@@ -37,7 +37,7 @@ pub struct NodeAndActor {
     pub actor: Actor,
 }
 
-/// Computes the retention floor of `holder`. The result is at most `clock`, which is the time of the node's
+/// Computes the retention floor of a node. The result is at most `clock`, which is the time of the node's
 /// hybrid logical clock at the start of the call. The result is [`Hlc::ZERO`] while the node has a repair
 /// mark on a slot of which it is not a replica, because the age of the missed rows is then unknown. Also
 /// deletes orphaned rows older than `delete_before`.

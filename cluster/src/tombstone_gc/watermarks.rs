@@ -170,8 +170,7 @@ impl TombstoneGc {
         (min_progress, peer_hidden_max)
     }
 
-    /// The highest watermarks that `slot` may advance to, given that `minimum` is the minimum progress of its
-    /// replicas.
+    /// The highest watermarks that `slot` may advance to, given the minimum progress of its replicas.
     fn next_watermarks(
         &self,
         now: Now,

@@ -38,11 +38,11 @@ use crate::ring::Ring;
 use crate::time::MonoMicros;
 use crate::topology::{Layout, Plan, Topology};
 
-pub use next::Obstacle;
+pub use next::BlockedReason;
 
 /// Default limit on the number of records per second that a node sends and receives while streaming.
 pub const STREAMING_RATE_DEFAULT: u32 = 20_000;
-/// Default time for which an owner may be down before it is replaced.
+/// Default time for which an owner may be down before it is removed from the ring.
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(3 * 3_600);
 /// How long the desired layout (the layout that the ring should have, given the members and the operators'
 /// requests) must stay unchanged before a transition starts. The delay lets nodes that were started at about
@@ -139,7 +139,8 @@ pub struct TransitionContext<'a> {
     pub hinted_key_count: u64,
     /// Anti-entropy bytes received since startup.
     pub bytes_received: u64,
-    /// An owner that is down for longer than this is replaced. Zero disables replacement.
+    /// An owner that is down for longer than this is removed from the ring, and the other owners
+    /// re-replicate its slots. Zero disables this.
     pub replace_after: Duration,
     /// The other members.
     pub other_members: &'a BTreeMap<NodeId, MemberView>,
@@ -183,7 +184,7 @@ pub struct TransitionCore {
     /// The plan that is ready to be proposed, and the time at which it became ready.
     ready_plan: Option<(Plan, MonoMicros)>,
     progress: TransitionProgress,
-    obstacle: Option<Obstacle>,
+    blocked_reason: Option<BlockedReason>,
 }
 
 impl TransitionCore {
@@ -200,7 +201,7 @@ impl TransitionCore {
             down_since: BTreeMap::new(),
             ready_plan: None,
             progress: TransitionProgress::default(),
-            obstacle: None,
+            blocked_reason: None,
         }
     }
 
@@ -212,8 +213,8 @@ impl TransitionCore {
 
     /// The reason why a ring transition is waiting or cannot start, if there is one.
     #[must_use]
-    pub fn obstacle(&self) -> Option<&Obstacle> {
-        self.obstacle.as_ref()
+    pub fn blocked_reason(&self) -> Option<&BlockedReason> {
+        self.blocked_reason.as_ref()
     }
 
     /// Reports that this node now rejects requests from epochs before `epoch`, and has stored all the writes
@@ -266,7 +267,7 @@ impl TransitionCore {
     fn propose(&mut self, context: &TransitionContext<'_>) -> Option<TransitionEffect> {
         let desired = self.desired_layout(context);
         let next_plan = next::next_plan(context, self.progress, &desired);
-        self.obstacle = next_plan.as_ref().err().cloned();
+        self.blocked_reason = next_plan.as_ref().err().cloned();
         let now = context.now;
         let Ok(Some(plan)) = next_plan else {
             self.ready_plan = None;

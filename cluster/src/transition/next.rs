@@ -17,7 +17,7 @@ const MASS_OUTAGE_DIVISOR: usize = 20;
 /// The reason that a ring transition is waiting or cannot start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Obstacle {
+pub enum BlockedReason {
     /// The number of owners would fall below the replication factor.
     #[error(
         "only {owners} nodes would remain for {replication_factor} replicas of each key: add a node first, or lower the \
@@ -56,7 +56,7 @@ pub(super) fn next_plan(
     context: &TransitionContext<'_>,
     progress: TransitionProgress,
     desired: &Layout,
-) -> Result<Option<Plan>, Obstacle> {
+) -> Result<Option<Plan>, BlockedReason> {
     let plan = &context.topology.plan;
     if let Some(updated_layout) = update_disk_ids(context) {
         return Ok(Some(Plan { epoch: plan.epoch + 1, layout: updated_layout, ..plan.clone() }));
@@ -86,9 +86,9 @@ pub(super) fn next_plan(
         let down_handoff_owners: Vec<NodeId> =
             down_handoff_owners.filter(|id| !transition.dead_owners.contains(id)).collect();
         return Err(if down_handoff_owners.is_empty() {
-            Obstacle::WaitingForNodes(unfinished_nodes)
+            BlockedReason::WaitingForNodes(unfinished_nodes)
         } else {
-            Obstacle::HandoffOwnersDown(down_handoff_owners)
+            BlockedReason::HandoffOwnersDown(down_handoff_owners)
         });
     }
     let epoch = plan.epoch + 1;
@@ -122,7 +122,10 @@ fn update_disk_ids(context: &TransitionContext<'_>) -> Option<Layout> {
 }
 
 /// The plan that starts a transition to `desired`, or `None` if the ring already matches `desired`.
-fn start_transition(context: &TransitionContext<'_>, desired: &Layout) -> Result<Option<Plan>, Obstacle> {
+fn start_transition(
+    context: &TransitionContext<'_>,
+    desired: &Layout,
+) -> Result<Option<Plan>, BlockedReason> {
     let plan = &context.topology.plan;
     let mut target = desired.clone();
     // A joining node that is down cannot stream data.
@@ -136,20 +139,20 @@ fn start_transition(context: &TransitionContext<'_>, desired: &Layout) -> Result
         return if down_joining_nodes.is_empty() {
             Ok(None)
         } else {
-            Err(Obstacle::JoiningNodesDown(down_joining_nodes))
+            Err(BlockedReason::JoiningNodesDown(down_joining_nodes))
         };
     }
     let (owners, replication_factor) = (target.owners.len(), target.replication_factor);
     if owners < usize::from(replication_factor) && owners < plan.layout.owners.len() {
-        return Err(Obstacle::TooFewOwners { owners, replication_factor });
+        return Err(BlockedReason::TooFewOwners { owners, replication_factor });
     }
     inherit_tokens(&plan.layout, &mut target);
     let ring = plan.layout.ring();
     if !ring.can_transition_to(&target.ring()) {
         // Some slot would have too many old and new owners at once, so make only one of the changes now.
-        target = change_one_node(&plan.layout, &target).ok_or(Obstacle::TooManyChanges)?;
+        target = change_one_node(&plan.layout, &target).ok_or(BlockedReason::TooManyChanges)?;
         if !ring.can_transition_to(&target.ring()) {
-            return Err(Obstacle::TooManyChanges);
+            return Err(BlockedReason::TooManyChanges);
         }
     }
     let is_dead = |id: &NodeId| {

@@ -165,7 +165,10 @@ fn each_phase_waits_for_anti_entropy_sessions_that_started_in_that_phase() {
     cluster.join(4);
     cluster.run_until_next_plan();
     assert_eq!((0..60).find_map(|_| cluster.run_one_second(false)), None, "streaming has not completed");
-    assert_eq!(cluster.cores[&NodeId(1)].obstacle(), Some(&Obstacle::WaitingForNodes(vec![NodeId(4)])));
+    assert_eq!(
+        cluster.cores[&NodeId(1)].blocked_reason(),
+        Some(&BlockedReason::WaitingForNodes(vec![NodeId(4)]))
+    );
     let progress = cluster.cores[&NodeId(4)].progress();
     assert_eq!((progress.percent(), progress.seconds_left(), progress.is_complete()), (0, None, false));
     cluster.run_until_next_plan();
@@ -180,8 +183,8 @@ fn a_node_leaves_only_if_enough_owners_remain() {
     let mut cluster = Cluster::new(3);
     cluster.set_directive(2, Directive::Leave { is_dead: false });
     assert_eq!((0..60).find_map(|_| cluster.run_one_second(true)), None);
-    let too_few = Obstacle::TooFewOwners { owners: 2, replication_factor: 3 };
-    assert_eq!(cluster.cores[&NodeId(1)].obstacle(), Some(&too_few));
+    let too_few = BlockedReason::TooFewOwners { owners: 2, replication_factor: 3 };
+    assert_eq!(cluster.cores[&NodeId(1)].blocked_reason(), Some(&too_few));
     cluster.join(4);
     (0..3).for_each(|_| drop(cluster.run_until_next_plan()));
     assert_eq!(cluster.owners(), [1, 3, 4], "the new node replaces node 2");
@@ -304,7 +307,10 @@ fn an_owner_that_is_down_and_must_hand_off_data_blocks_a_transition_until_declar
     cluster.set_down(&[2]);
     // Node 2 must hand off slots, and may hold writes that the other replicas lack.
     assert_eq!((0..60).find_map(|_| cluster.run_one_second(true)), None);
-    assert_eq!(cluster.cores[&NodeId(1)].obstacle(), Some(&Obstacle::HandoffOwnersDown(vec![NodeId(2)])));
+    assert_eq!(
+        cluster.cores[&NodeId(1)].blocked_reason(),
+        Some(&BlockedReason::HandoffOwnersDown(vec![NodeId(2)]))
+    );
     cluster.set_directive(2, Directive::Leave { is_dead: true });
     assert_eq!(cluster.run_until_next_plan().transition, None, "the transition is rolled back first");
     (0..3).for_each(|_| drop(cluster.run_until_next_plan()));

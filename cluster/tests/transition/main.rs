@@ -29,7 +29,7 @@ use explorer::{Outcome, explore};
 use rules::Model;
 use state::PlantedBug;
 
-/// Checks all states of a transition from the owners `old` to the owners `new`, in which the owners
+/// Checks all states of a transition from `old_owners` to `new_owners`, in which the owners
 /// `dead_owners` have been declared dead. Each letter in these strings names one node.
 ///
 /// Also asserts that the number of reachable states is `expected_state_count`. Otherwise, a mistake in the

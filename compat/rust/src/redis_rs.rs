@@ -281,7 +281,7 @@ fn scan_command(cursor: &str, pattern: &str) -> Cmd {
     command(&to_byte_slices(&["SCAN", cursor, "MATCH", pattern, "COUNT", "1000"]))
 }
 
-/// Adds the keys of a SCAN reply to `found` and returns the next cursor.
+/// Adds the keys of a SCAN reply to `found_keys` and returns the next cursor.
 fn append_scan_page(reply: Reply, found_keys: &mut Vec<String>) -> Result<String, String> {
     let Reply::Array(parts) = reply else { return Err(format!("not a SCAN reply: {reply:?}")) };
     let [Reply::Text(cursor), Reply::Array(keys)] = parts.as_slice() else {

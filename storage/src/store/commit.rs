@@ -163,7 +163,7 @@ impl Store {
     fn apply_to_memory(&self, batch: &mut Batch) {
         self.newest.fetch_max(batch.newest_timestamp().0, Ordering::SeqCst);
         let visibility = self.visibility();
-        let mut transitions = Vec::new();
+        let mut expiry_transitions = Vec::new();
         let (scratch, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for chunk in chunks {
             self.cache.prefetch(chunk.clone().map(|staged_row| staged_row.hash));
@@ -174,7 +174,7 @@ impl Store {
                 if matches!(row.cell, Cell::Register | Cell::Patch) {
                     self.timestamp_bounds.record_write(staged_row.hash, row.version.hlc);
                 }
-                let transition = if is_in_parts {
+                let expiry_transition = if is_in_parts {
                     self.cache.finish_long_string(
                         staged_row.hash,
                         staged_row.ticket,
@@ -184,7 +184,9 @@ impl Store {
                 } else {
                     self.cache.finish(staged_row.hash, staged_row.ticket, &row, &visibility, scratch)
                 };
-                transitions.extend(transition.map(|transition| (key.slot(), key.db, transition)));
+                expiry_transitions.extend(
+                    expiry_transition.map(|expiry_transition| (key.slot(), key.db, expiry_transition)),
+                );
             }
         }
         // This memory fence gives two guarantees. First, if a concurrent read-modify-write has read its key
@@ -198,7 +200,7 @@ impl Store {
             let ParsedRow { key, row, .. } = parse_staged_row(&staged_row)?;
             Some(KeyChange { db: key.db, key: key.key.to_vec(), version: row.version })
         }));
-        self.key_counts.apply(&transitions, &visibility.flush_versions);
+        self.key_counts.apply(&expiry_transitions, &visibility.flush_versions);
     }
 }
 

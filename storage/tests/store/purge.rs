@@ -356,7 +356,7 @@ fn a_key_with_a_hint_is_not_purged(disk: &Disk) {
     store.add_hint(&mut batch, 9, KeyRef::new(0, b"k"), version(ms(1), 1));
     store.commit(&mut batch).unwrap();
     raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
-    // `busy` is the number of keys that the purge has skipped because they have hints or are being written.
+    // The purge skips keys that have hints or are being written.
     assert_eq!((purge(&store, b"k").keys_skipped, keys_on_disk(&store)), (1, 1));
     store.remove_delivered_hints(9, &store.hints_page(9, None, 9).unwrap()).unwrap();
     assert_eq!((purge(&store, b"k").keys_purged, keys_on_disk(&store)), (1, 0));

@@ -153,7 +153,7 @@ impl Report {
     }
 
     /// Prints the counts and one example of each anomaly. Returns a message for each problem that must fail
-    /// the test. Anomalies that are listed in `permitted` do not fail it.
+    /// the test. Anomalies that are listed in `permitted_anomalies` do not fail it.
     pub(super) fn evaluate(&self, permitted_anomalies: &[Anomaly]) -> Vec<String> {
         let mut failures = Vec::new();
         for (label, outcomes) in &self.counts {

@@ -100,13 +100,13 @@ impl World {
         let (_, first_process) = processes().next()?;
         let ring_plan = &first_process.topology.plan;
         if ring_plan.transition.is_some() || ring_plan.layout.owners.len() < self.plan.node_count {
-            let obstacles = processes().map(|(index, process)| {
+            let blocked_reasons = processes().map(|(index, process)| {
                 let transition = process.control.core.transition();
-                format!("{index}: {:?} {:?}", transition.obstacle(), transition.progress())
+                format!("{index}: {:?} {:?}", transition.blocked_reason(), transition.progress())
             });
             return Some(format!(
                 "the ring transition has not completed: {ring_plan:?}\n{}",
-                obstacles.collect::<Vec<_>>().join("\n")
+                blocked_reasons.collect::<Vec<_>>().join("\n")
             ));
         }
         let differing_node = processes().find(|(_, process)| process.topology.plan != *ring_plan);

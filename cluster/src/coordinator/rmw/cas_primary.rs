@@ -210,7 +210,7 @@ impl CasRound {
         assert!(self.may_repeat() && self.is_in_doubt, "only a CAS with an unknown outcome is repeated");
         let acceptors = std::mem::take(&mut self.conflict_mask);
         (self.asked_mask, self.acceptance_quorum) = (0, self.acceptance_quorum.without_replies());
-        self.send_to(cx, write, acceptors, CasMode::Resolve);
+        self.send_to(cx, write, acceptors, CasMode::Repeat);
     }
 
     /// Handles a replica's response. The caller must already have passed the response to `write`.

@@ -19,7 +19,7 @@ const fn increment_queue_lock_id(key_hash: u64) -> u64 {
 impl RmwOp {
     fn lock_request(&self, cx: &Context<'_>) -> LockRequest {
         let index = self.replicas.index_of(cx.env.config.node).unwrap_or(self.replicas.len());
-        LockRequest::for_rmw(cx.env.config.node, index, WaitPolicy::Any)
+        LockRequest::for_rmw(cx.env.config.node, index, WaitPolicy::BehindAny)
     }
 
     /// Acquires the key's lock, then continues with the read-modify-write (RMW). Other RMWs may

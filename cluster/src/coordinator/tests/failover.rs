@@ -35,7 +35,7 @@ fn forwarded_as_failover(harness: &Harness, node: u64) -> Option<bool> {
 
 /// Delivers the reply in which `node` declines to act as primary for the RMW that was forwarded to it.
 fn decline(harness: &mut Harness, node: u64) {
-    harness.reply(node, |_, request| Message::Failed { request, reason: Reason::NotReplica });
+    harness.reply(node, |_, request| Message::Failed { request, reason: Reason::Declined });
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn a_former_primary_rejects_an_rmw_that_has_already_failed_over_to_another_node(
     harness.shell.record = Some(value(1, b"old"));
     harness.shell.fenced_until = REQUESTED_AT;
     harness.receive_forwarded_rmw(2, APPEND, (QUORUM, Consistency::Quorum));
-    let reason = Reason::NotReplica;
+    let reason = Reason::Declined;
     assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason }]);
     assert!(harness.shell.sent.is_empty() && harness.shell.locks.is_empty());
 }
@@ -222,10 +222,7 @@ fn a_primary_that_needs_fallbacks_for_a_quorum_declines_a_command_that_may_fail_
         rmw: APPEND,
     };
     harness.receive_from(6, forwarded_rmw(true, harness.now.wall));
-    assert_eq!(
-        harness.responses(),
-        [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica }]
-    );
+    assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::Declined }]);
     assert!(harness.shell.sent.is_empty());
     // The primary does execute a command that cannot fail over.
     harness.receive_from(6, forwarded_rmw(false, harness.now.wall));

@@ -63,7 +63,7 @@ fn a_fence_rejects_peers_that_have_not_announced_its_epoch() {
     // A forced fence (the argument `true`) is set even though the peer has not announced the new epoch.
     assert!(harness.core.fence(2, true));
     receive_read(&mut harness);
-    let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica };
+    let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::Declined };
     assert_eq!(harness.responses()[1..], [rejection]);
     receive_epoch(&mut harness, 2);
     receive_read(&mut harness);
@@ -88,6 +88,6 @@ fn an_rmw_routed_by_the_old_ring_is_served_until_the_fence_is_set() {
     assert!(harness.core.fence(2, false));
     let earlier_reply_count = harness.responses().len();
     harness.receive_forwarded_rmw(2, increment, (QUORUM, QUORUM));
-    let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica };
+    let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::Declined };
     assert_eq!(harness.responses()[earlier_reply_count..], [rejection]);
 }

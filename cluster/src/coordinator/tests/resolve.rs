@@ -48,7 +48,7 @@ fn the_same_row_is_proposed_again_before_any_other_write() {
     assert!(harness.shell.locks.is_empty(), "holding the lock could cause a deadlock with a transaction");
     assert_eq!(write_conflict(&harness), Some(Reason::Busy));
     harness.reply_as_replica(2, &Record::ABSENT);
-    assert_eq!(pending_cas(&harness), (CasMode::Resolve, version));
+    assert_eq!(pending_cas(&harness), (CasMode::Repeat, version));
     harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(write_conflict(&harness), Some(Reason::Busy), "this node has not stored the row yet");
     harness.commit_batch(true);

@@ -263,8 +263,5 @@ fn the_primary_reports_why_it_rejects_a_forwarded_rmw() {
     assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason }]);
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     harness.receive_forwarded_rmw(2, SET_NX, Levels { quorum_mode: QuorumMode::Strict, ..LEVELS });
-    assert_eq!(
-        harness.responses(),
-        [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica }]
-    );
+    assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::Declined }]);
 }

@@ -205,9 +205,9 @@ fn the_row_of_a_two_phase_cas_is_stored_only_after_the_decision_to_commit() {
         assert_eq!(harness.responses()[1..].first(), is_commit.then_some(&APPLIED));
         assert!(harness.shell.locks.is_empty());
         // Another decision arrives when the row is no longer prepared. It is rejected with
-        // `Reason::NotReplica`, which is also used for outdated requests.
+        // `Reason::Declined`, which is also used for outdated requests.
         receive(&mut harness, Message::CasDecision { request: REQUEST, prepared_id, is_commit: true });
-        let rejection = Message::Failed { request: REQUEST, reason: Reason::NotReplica };
+        let rejection = Message::Failed { request: REQUEST, reason: Reason::Declined };
         assert_eq!(harness.responses().last(), Some(&rejection));
     }
 }
@@ -231,13 +231,13 @@ fn competing_primaries_do_not_deadlock() {
     }
 }
 
-/// A primary repeats a CAS with `CasMode::Resolve` if the outcome of the first attempt is unknown. An
+/// A primary repeats a CAS with `CasMode::Repeat` if the outcome of the first attempt is unknown. An
 /// ordinary CAS would be rejected rather than wait for this lock, as `competing_primaries_do_not_deadlock`
 /// shows.
 #[test]
 fn a_repeated_cas_waits_for_the_lock_even_if_the_lock_holder_has_a_higher_priority() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
     harness.receive_forwarded_rmw(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
-    receive_cas(&mut harness, &Record::ABSENT, CasMode::Resolve);
+    receive_cas(&mut harness, &Record::ABSENT, CasMode::Repeat);
     assert_eq!(harness.responses(), []);
 }

@@ -412,7 +412,7 @@ fn a_transaction_gets_one_deadline_extension_if_it_is_granted_a_lock_after_waiti
     let mut hashes: Vec<u64> = parts.iter().map(|part| part.key().hash64()).collect();
     hashes.sort_unstable();
     for &hash in &hashes {
-        harness.shell.lock(hash, OpId::default(), LockRequest::for_rmw(NodeId(1), 0, WaitPolicy::Any));
+        harness.shell.lock(hash, OpId::default(), LockRequest::for_rmw(NodeId(1), 0, WaitPolicy::BehindAny));
     }
     let tag = harness.commit_transaction(parts, None);
     harness.shell.unlock(hashes[0]);

@@ -218,8 +218,8 @@ fn a_forwarded_rmw_past_its_deadline_is_not_started() {
     let mut harness = Harness::new();
     let now = harness.now.wall;
     receive_increment(&mut harness, 5, UnixMillis(now.0 - 1));
-    // `Reason::NotReplica` is also used to reject a request that is outdated.
-    assert_eq!(harness.responses(), [Message::Failed { request: RequestId(5), reason: Reason::NotReplica }]);
+    // `Reason::Declined` is also used to reject a request that is outdated.
+    assert_eq!(harness.responses(), [Message::Failed { request: RequestId(5), reason: Reason::Declined }]);
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
     receive_increment(&mut harness, 6, now);
     assert_eq!(harness.shell.row_batch.len(), 1);

@@ -281,7 +281,7 @@ impl CommitOp {
     /// deadlock. While the transaction holds locks, it waits only for younger transactions. Before it waits
     /// for an older one, it releases all of its locks.
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.locks.acquire(cx, self.rank, WaitPolicy::Any, WaitPolicy::LowerPriority)
+        if self.locks.acquire(cx, self.rank, WaitPolicy::BehindAny, WaitPolicy::BehindLowerPriority)
             != LockResult::Acquired
         {
             return Action::Wait;

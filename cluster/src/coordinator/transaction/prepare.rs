@@ -145,7 +145,12 @@ impl PrepareOp {
         // transaction of that coordinator on the same keys is therefore already decided, and is about to
         // release its locks on this node too. Waiting for such a transaction cannot deadlock, as long as the
         // waiting transaction holds no other lock on this node.
-        match self.locks.acquire(cx, rank, WaitPolicy::LowerPriorityOrSameNode, WaitPolicy::LowerPriority) {
+        match self.locks.acquire(
+            cx,
+            rank,
+            WaitPolicy::BehindLowerPriorityOrSameNode,
+            WaitPolicy::BehindLowerPriority,
+        ) {
             LockResult::Acquired => self.validate_from(cx, 0),
             LockResult::Queued => Action::Wait,
             LockResult::Rejected => self.reject(cx, Validation::Failed(Reason::Busy)),
@@ -176,7 +181,7 @@ impl PrepareOp {
         // Reject the request if it was routed by a former ring, or if this node does not take part in the
         // transaction.
         if members.epoch < cx.env.fence_epoch || !members.nodes.contains(&cx.env.config.node) {
-            return self.reject(cx, Validation::Failed(Reason::NotReplica));
+            return self.reject(cx, Validation::Failed(Reason::Declined));
         }
         let recovery = cx.env.new_recovery_state(cx.now.mono, self.intent.total_bytes as usize);
         let (parts, locks) = (std::mem::take(&mut self.intent.parts), std::mem::take(&mut self.locks));

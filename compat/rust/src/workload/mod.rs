@@ -82,7 +82,7 @@ fn expect_range(reply: ReplyResult, low: i64, high: i64, label: &str) -> CaseRes
     }
 }
 
-/// Fails unless the reply is an error that contains `part`.
+/// Fails unless the reply is an error that contains `substring`.
 fn expect_error(reply: ReplyResult, substring: &str) -> CaseResult {
     match reply {
         Err(error) if error.contains(substring) => Ok(()),

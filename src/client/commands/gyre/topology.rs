@@ -175,8 +175,8 @@ fn parse_number<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
 pub fn describe_transition(node: &Node) -> Option<String> {
     let (topology, control) = (node.topology.load(), node.control_status.load());
     let topology = (**topology).as_ref()?;
-    let obstacle_text = control.transition_obstacle.as_ref().map(ToString::to_string);
-    let Some(step) = topology.plan.phase() else { return obstacle_text };
+    let blocked_reason_text = control.transition_blocked_reason.as_ref().map(ToString::to_string);
+    let Some(step) = topology.plan.phase() else { return blocked_reason_text };
     let node_progress = topology.members.keys().map(|&id| progress(node, &control, topology.plan.epoch, id));
     let node_progress: Vec<TransitionProgress> =
         node_progress.filter(|progress| !progress.is_complete()).collect();
@@ -184,8 +184,9 @@ pub fn describe_transition(node: &Node) -> Option<String> {
     let time_left = node_progress.iter().filter_map(TransitionProgress::seconds_left).max();
     let time_left = time_left.map(|seconds| format!(", about {seconds} s left")).unwrap_or_default();
     let bytes = HumanBytes(node_progress.iter().map(|progress| progress.bytes_received).sum());
-    let obstacle_text = obstacle_text.map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
-    Some(format!("{}: {percent} %, {bytes} copied{time_left}{obstacle_text}", step.name()))
+    let blocked_reason_text =
+        blocked_reason_text.map(|blocked_reason| format!("; {blocked_reason}")).unwrap_or_default();
+    Some(format!("{}: {percent} %, {bytes} copied{time_left}{blocked_reason_text}", step.name()))
 }
 
 /// The progress that node `id` has reported for the transition step whose sequence number is `epoch`.
@@ -206,7 +207,7 @@ fn status(node: &Node) -> Reply {
     let step = plan.phase().map_or("none", TransitionPhase::name);
     let is_desired_ring = topology.desired_layout().is_same_ring(&plan.layout);
     let is_changing =
-        plan.transition.is_some() || (!is_desired_ring && control.transition_obstacle.is_none());
+        plan.transition.is_some() || (!is_desired_ring && control.transition_blocked_reason.is_none());
     let nodes = topology.members.values().filter_map(|member| {
         let progress = progress(node, &control, plan.epoch, member.id);
         let state = topology.member_state(member.id)?;
@@ -231,9 +232,9 @@ fn status(node: &Node) -> Reply {
         (
             "waiting",
             control
-                .transition_obstacle
+                .transition_blocked_reason
                 .as_ref()
-                .map_or(Reply::Null, |obstacle| Reply::text(obstacle.to_string())),
+                .map_or(Reply::Null, |blocked_reason| Reply::text(blocked_reason.to_string())),
         ),
         ("replication-factor", number(u64::from(plan.layout.replication_factor))),
         ("nodes", Reply::Array(nodes.collect())),

@@ -159,7 +159,7 @@ impl LinearizabilityChecker {
     }
 
     /// The possible states once operation `tag` has completed. Starting from each of `states`, tries all
-    /// orderings of the `pending` operations, and keeps the results in which `tag` has taken effect. Returns
+    /// orderings of the pending operations, and keeps the results in which `tag` has taken effect. Returns
     /// `None` if the search exceeds [`STATES_MAX`] states.
     fn states_after(
         &self,
