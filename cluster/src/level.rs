@@ -195,6 +195,12 @@ impl Quorum {
         Quorum { acked: 0, failed: 0, ..self }
     }
 
+    /// A copy of this quorum in which the replicas in `mask` count as failed, even if they have acknowledged.
+    #[must_use]
+    pub fn excluding(self, mask: u8) -> Quorum {
+        Quorum { acked: self.acked & !mask, failed: self.failed | mask, ..self }
+    }
+
     /// Records an acknowledgment from replica `index`.
     pub fn ack(&mut self, index: usize) {
         self.acked |= bit(index);

@@ -3,7 +3,7 @@
 use gyre_storage::{KeyRef, Slot};
 
 use super::context::Environment;
-use crate::level::{Consistency, Quorum, QuorumMode};
+use crate::level::{Consistency, Quorum, QuorumMode, QuorumStatus};
 use crate::message::{HintTargets, Levels};
 use crate::node::NodeId;
 use crate::outcome::Failure;
@@ -268,6 +268,16 @@ impl Replicas {
         let quorum_of = |mask: u8| Quorum::of(mask, level.needed(mask.count_ones() as usize));
         let OwnerMasks { old, new } = self.quorum_masks;
         if new == 0 { quorum_of(old) } else { quorum_of(old).joint_with(quorum_of(new)) }
+    }
+
+    /// The status of a write that has the acknowledgments in `quorum`. Above the level ONE, the write stays
+    /// pending while the owners can still meet the quorum without fallbacks. Otherwise an absent owner that
+    /// returns could form a majority with another owner that has not received the row yet.
+    pub(crate) fn write_status(&self, quorum: Quorum) -> QuorumStatus {
+        let may_avoid_fallbacks = self.has_fallbacks()
+            && quorum.needed() > 1
+            && quorum.excluding(self.absent).status() == QuorumStatus::Pending;
+        if may_avoid_fallbacks { QuorumStatus::Pending } else { quorum.status() }
     }
 
     /// The error to report if too few of these replicas are available for `quorum`; `None` if enough are

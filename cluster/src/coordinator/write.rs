@@ -288,7 +288,7 @@ impl WriteRound {
     }
 
     pub(crate) fn status(&self) -> QuorumStatus {
-        match (self.quorum.status(), self.required_local_position) {
+        match (self.replicas.write_status(self.quorum), self.required_local_position) {
             (_, Some(index)) if self.quorum.has_failed(index) => QuorumStatus::Lost,
             (QuorumStatus::Met, Some(index)) if !self.quorum.has_acked(index) => QuorumStatus::Pending,
             (status, _) => status,

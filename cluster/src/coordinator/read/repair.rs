@@ -69,15 +69,13 @@ impl ReadRound {
     pub(super) fn advance_repair(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
         loop {
             let ReadPhase::Repair { merged } = &self.phase else { return None };
-            if self.quorum.status() == QuorumStatus::Met {
-                return Some(Ok(merged.clone()));
-            }
-            // Only the replicas that replied to the read were asked to acknowledge the repair. Keep waiting
-            // if their acknowledgments can still complete the quorum.
+            // Only the replicas that replied to the read were asked to acknowledge the repair.
             let (replied, pending) =
                 (self.mask(|reply| reply.record().is_some()), self.quorum.pending_mask());
-            if self.quorum.is_met_with(replied & pending) {
-                return None;
+            match self.replicas.write_status(self.quorum.excluding(!replied)) {
+                QuorumStatus::Met => return Some(Ok(merged.clone())),
+                QuorumStatus::Pending => return None,
+                QuorumStatus::Lost => {}
             }
             let is_spare_replica = |&(index, node): &(usize, NodeId)| {
                 pending & !replied & bit(index) != 0 && cx.env.is_alive(node)

@@ -90,6 +90,26 @@ fn the_next_node_clockwise_is_the_fallback_and_counts_toward_the_quorum() {
     );
 }
 
+/// Found by the simulation (`--transactions`, seed 5716): the returning replica and the slow one formed a
+/// majority that had not seen an acknowledged write.
+#[test]
+fn a_fallback_completes_a_quorum_only_if_the_replicas_cannot() {
+    for is_third_replica_lost in [false, true] {
+        let (mut harness, ring_order) = harness();
+        harness.disconnect(ring_order[1].0);
+        let tag = harness.set(b"v", QUORUM);
+        harness.commit_batch(true);
+        harness.reply_as_replica(ring_order[3].0, &Record::ABSENT);
+        assert!(harness.is_pending(tag));
+        if is_third_replica_lost {
+            harness.disconnect(ring_order[2].0);
+        } else {
+            harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
+        }
+        assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
+    }
+}
+
 #[test]
 fn fallbacks_are_distinct_alive_and_in_ring_order() {
     let (mut harness, ring_order) = harness();
