@@ -8,7 +8,7 @@
 //!
 //! Redis expires no keys while it loads an append-only file, and the staging node must not expire any either.
 //! Otherwise a key whose expiry time has passed by the time of the import would vanish during the replay, and
-//! a later `INCR` in the file would recreate it without a TTL. So every absolute expiry time on the staging
+//! a later `INCR` in the file would recreate it without a TTL. So every expiry time on the staging
 //! node is [postponed](postponed_expiry_ms) by [`POSTPONEMENT_MS`]. That amount is subtracted again when the
 //! key is copied to the cluster.
 
@@ -27,7 +27,7 @@ use super::{ImportError, TransferSummary, progress_bar};
 use crate::client::table::{self, Command};
 use crate::operator::status::NodeClient;
 
-/// The amount added to every absolute expiry time on the staging node: a thousand years.
+/// The amount added to every expiry time on the staging node: a thousand years.
 const POSTPONEMENT_MS: u64 = 1_000 * 365 * 86_400_000;
 /// The latest expiry time that commands such as `PEXPIREAT` accept.
 const EXPIRY_MS_MAX: u64 = i64::MAX.unsigned_abs();
@@ -194,8 +194,8 @@ impl AofReplay {
                 if !incomplete_keys.is_empty() && incomplete_keys.contains(&(db, key.name.clone())) {
                     return Ok(());
                 }
-                // Undo the postponement of the expiry time, with two exceptions. An expiry time that came
-                // from a relative TTL was never postponed. An expiry time that equals `EXPIRY_MS_MAX` was
+                // Undo the postponement of the expiry time, with two exceptions. An expiry time that a
+                // script has set was never postponed. An expiry time that equals `EXPIRY_MS_MAX` was
                 // capped when it was postponed, so its original value is unknown.
                 let is_postponed = |expiry_ms: &u64| (POSTPONEMENT_MS..EXPIRY_MS_MAX).contains(expiry_ms);
                 key.expiry_ms = key.expiry_ms.map(|expiry_ms| {
@@ -251,7 +251,8 @@ fn fails_in_redis_too(error: &ServerError) -> bool {
     error.code() == "WRONGTYPE" || sink::error_text(error).starts_with("value is not")
 }
 
-/// If the command `argv` has an absolute expiry time among its arguments, postpones that time.
+/// If the command `argv` has an expiry time or a TTL among its arguments, postpones it. TTLs must be postponed
+/// too, because the options `GT` and `LT` compare the two forms with each other.
 fn postpone_expiry_argument(argv: &mut [Vec<u8>]) {
     let [name, arguments @ ..] = argv else { return };
     let postpone = |arg: &mut Vec<u8>, unit_ms: u64| {
@@ -260,10 +261,10 @@ fn postpone_expiry_argument(argv: &mut [Vec<u8>]) {
         *arg = (postponed_expiry_ms(expiry_ms) / unit_ms).to_string().into_bytes();
     };
     match (name.to_ascii_lowercase().as_slice(), arguments) {
-        (b"pexpireat", [_, time, ..]) => postpone(time, 1),
-        (b"expireat", [_, time, ..]) => postpone(time, 1_000),
+        (b"pexpireat" | b"pexpire" | b"psetex", [_, time, ..]) => postpone(time, 1),
+        (b"expireat" | b"expire" | b"setex", [_, time, ..]) => postpone(time, 1_000),
         (b"set", [_, _, options @ ..]) | (b"getex", [_, options @ ..]) => {
-            for (keyword, unit_ms) in [("pxat", 1), ("exat", 1_000)] {
+            for (keyword, unit_ms) in [("pxat", 1), ("exat", 1_000), ("px", 1), ("ex", 1_000)] {
                 if let Some(index) = options.iter().position(|option| is_keyword(option, keyword))
                     && let Some(time) = options.get_mut(index + 1)
                 {
@@ -271,11 +272,7 @@ fn postpone_expiry_argument(argv: &mut [Vec<u8>]) {
                 }
             }
         }
-        (b"restore" | b"restore-asking", [_, time, _, options @ ..])
-            if parse_number(time) != Some(0) && options.iter().any(|option| is_keyword(option, "absttl")) =>
-        {
-            postpone(time, 1);
-        }
+        (b"restore" | b"restore-asking", [_, time, ..]) if parse_number(time) != Some(0) => postpone(time, 1),
         _ => {}
     }
 }
@@ -293,10 +290,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn absolute_expiry_times_are_postponed_and_relative_ttls_are_not() {
+    fn expiry_times_and_ttls_are_postponed() {
         for (line, expected) in [
             ("SET k v", "SET k v"),
-            ("SET k v PX 5", "SET k v PX 5"),
+            ("SET k v PX 5", "SET k v PX 31536000000005"),
+            ("EXPIRE k 1 GT", "EXPIRE k 31536000001 GT"),
+            ("SETEX k 1 v", "SETEX k 31536000001 v"),
+            ("RESTORE k 7 d", "RESTORE k 31536000000007 d"),
             ("SET k v PXAT 5", "SET k v PXAT 31536000000005"),
             ("set k v exat 5 nx", "set k v exat 31536000005 nx"),
             ("PEXPIREAT k -5", "PEXPIREAT k 31536000000000"),
