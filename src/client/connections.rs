@@ -58,7 +58,7 @@ pub struct Connections {
     /// The Lua interpreters that run scripts.
     pub interpreters: Interpreters,
     /// This worker's cached copy of the function libraries that clients have loaded with `FUNCTION LOAD`.
-    pub libraries: RefCell<Rc<Libraries>>,
+    pub libraries: tokio::sync::Mutex<Rc<Libraries>>,
     /// Rate-limits the warning about HTTP requests on the RESP port.
     pub http_warning_limiter: RefCell<LogLimiter>,
     /// The epoch of the ring at the time when this worker last sent its clients' pub/sub subscriptions to its
@@ -88,7 +88,7 @@ impl Connections {
             http_warning_limiter: RefCell::default(),
             transaction_groups: TransactionGroups::default(),
             interpreters: Interpreters::default(),
-            libraries: RefCell::default(),
+            libraries: tokio::sync::Mutex::default(),
         })
     }
 

@@ -1,9 +1,12 @@
 //! `FCALL` and the `FUNCTION` subcommands.
 
+use std::collections::HashSet;
+use std::rc::Rc;
+
 use gyre_cluster::rmw::Rmw;
 use gyre_collections::glob;
 use gyre_protocol::Reply;
-use gyre_scripting::{FunctionInfo, ScriptCode, ScriptSource, shebang};
+use gyre_scripting::{FunctionInfo, ScriptCode, shebang};
 
 use crate::client::commands::args::{is, number, printable, text_error, too_many_arguments};
 use crate::client::commands::scripting::{check_flush_mode, keys_and_arguments, run_as_transaction};
@@ -32,7 +35,7 @@ pub async fn fcall(cx: &CommandContext, args: &Arguments) -> CommandResult {
             .find(has_requested_name)
             .map(|function| (library.source.clone(), function.clone()))
     };
-    let found_function = libraries.all.iter().find_map(find_function);
+    let found_function = libraries.all.iter().map(Rc::as_ref).find_map(find_function);
     let (library, FunctionInfo { name, flags, .. }) =
         found_function.ok_or(CommandError::text("ERR Function not found"))?;
     let has_no_writes_flag = flags.contains(shebang::ScriptFlags::NO_WRITES);
@@ -59,17 +62,24 @@ async fn store_library(cx: &CommandContext, code: &[u8], may_replace: bool) -> R
     let library =
         shebang::parse_library(code).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
     let existing_libraries = scripts::libraries(cx).await?;
-    if !may_replace && existing_libraries.all.iter().any(|other| other.name == library.name) {
+    if !may_replace && existing_libraries.get(&library.name).is_some() {
         return Err(text_error(format!("ERR Library '{}' already exists", library.name)));
     }
-    let functions = scripts::functions_of(cx, ScriptSource::new(code)).await?;
-    if functions.is_empty() {
+    let library = scripts::load_library(cx, library.name, code).await?;
+    if library.functions.is_empty() {
         return Err(CommandError::text("ERR No functions registered"));
     }
     let other_libraries = existing_libraries.all.iter().filter(|other| other.name != library.name);
+    let other_bytes: usize = other_libraries.clone().map(|other| other.memory_bytes()).sum();
+    if other_bytes + library.memory_bytes() > scripts::LIBRARIES_BYTES_MAX {
+        return Err(CommandError::text(
+            "OOM the function libraries are too large in total: delete one first",
+        ));
+    }
+    let names: HashSet<String> =
+        library.functions.iter().map(|function| function.name.to_ascii_lowercase()).collect();
     let mut existing_functions = other_libraries.flat_map(|other| &other.functions);
-    if let Some(duplicate) = existing_functions
-        .find(|other| functions.iter().any(|function| function.name.eq_ignore_ascii_case(&other.name)))
+    if let Some(duplicate) = existing_functions.find(|other| names.contains(&other.name.to_ascii_lowercase()))
     {
         return Err(text_error(format!("ERR Function {} already exists", duplicate.name)));
     }
@@ -117,8 +127,12 @@ pub async fn list(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let is_listed = |library: &&LoadedLibrary| {
         matcher.as_ref().is_none_or(|matcher| matcher.matches(library.name.as_bytes()))
     };
-    let library_replies =
-        libraries.all.iter().filter(is_listed).map(|library| library_reply(library, with_code));
+    let library_replies = libraries
+        .all
+        .iter()
+        .map(Rc::as_ref)
+        .filter(is_listed)
+        .map(|library| library_reply(library, with_code));
     Ok(Reply::Array(library_replies.collect()))
 }
 

@@ -46,6 +46,12 @@ pub fn is_client_db(db: u8) -> bool {
 /// The time limit for loading a library, which means running its top-level code to register its functions.
 const LIBRARY_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The names and descriptions of a library's functions may be this much larger than its source. They stay in
+/// memory, and a short source can compute long ones.
+const FUNCTION_INFO_EXCESS_BYTES_MAX: usize = 32 << 10;
+/// The limit on the total [size](LoadedLibrary::memory_bytes) of all libraries. Each worker has a copy of them.
+pub const LIBRARIES_BYTES_MAX: usize = 32 << 20;
+
 /// The error for a command that scripts may not call.
 const NOT_ALLOWED_ERROR: &str = "ERR This Redis command is not allowed from script";
 
@@ -87,16 +93,24 @@ pub async fn run(
     }
 }
 
-/// Loads `library`, and returns the functions that it registers.
-pub async fn functions_of(
+/// Runs the top-level code of the library `name`, which registers its functions.
+pub async fn load_library(
     cx: &CommandContext,
-    library: ScriptSource,
-) -> Result<Vec<FunctionInfo>, CommandError> {
-    let loading = run_to_completion(cx, ScriptCall::new(ScriptCode::Library(library)), reject_call);
+    name: String,
+    code: &[u8],
+) -> Result<LoadedLibrary, CommandError> {
+    let source = ScriptSource::new(code);
+    let loading = run_to_completion(cx, ScriptCall::new(ScriptCode::Library(source.clone())), reject_call);
     let result = tokio::time::timeout(LIBRARY_LOAD_TIMEOUT, loading).await;
     let mut output = result.map_err(|_| CommandError::text("ERR FUNCTION LOAD timeout"))??;
-    let functions = std::mem::take(&mut output.functions);
-    into_reply(output).map(|_| functions)
+    let library = LoadedLibrary { name, source, functions: std::mem::take(&mut output.functions) };
+    into_reply(output)?;
+    if library.function_info_bytes() > code.len() + FUNCTION_INFO_EXCESS_BYTES_MAX {
+        return Err(CommandError::text(
+            "ERR the names and descriptions of the library's functions are much larger than its source",
+        ));
+    }
+    Ok(library)
 }
 
 /// Compiles `source`, without running it.
@@ -184,7 +198,7 @@ async fn call_command(
 pub struct Libraries {
     /// The digest that the record of [`LIBRARIES_KEY`] had when the libraries were parsed from it.
     digest: u64,
-    pub all: Vec<LoadedLibrary>,
+    pub all: Vec<Rc<LoadedLibrary>>,
 }
 
 /// A function library: its source code and the functions that it registers.
@@ -194,8 +208,30 @@ pub struct LoadedLibrary {
     pub functions: Vec<FunctionInfo>,
 }
 
-/// The current function libraries. They are parsed again only if the record of [`LIBRARIES_KEY`], which
-/// stores them, has changed.
+impl LoadedLibrary {
+    /// The size of the source, and of the names and descriptions of the functions.
+    pub fn memory_bytes(&self) -> usize {
+        self.source.text().len() + self.function_info_bytes()
+    }
+
+    fn function_info_bytes(&self) -> usize {
+        let bytes = |function: &FunctionInfo| {
+            size_of::<FunctionInfo>()
+                + function.name.len()
+                + function.description.as_ref().map_or(0, String::len)
+        };
+        self.functions.iter().map(bytes).sum()
+    }
+}
+
+impl Libraries {
+    /// The library `name`, if it exists.
+    pub fn get(&self, name: &str) -> Option<&Rc<LoadedLibrary>> {
+        self.all.get(self.all.binary_search_by_key(&name, |library| &library.name).ok()?)
+    }
+}
+
+/// The current function libraries. A library is loaded again only if its source has changed.
 pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandError> {
     let outside_cx = cx.outside_transaction();
     // A transaction that has changed the libraries reads them from its own write set. Any other transaction
@@ -208,9 +244,10 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
         Some(record) => record,
         None => outside_cx.read(FUNCTIONS_DB, LIBRARIES_KEY).await?,
     };
-    let cached_libraries = Rc::clone(&cx.connections().libraries.borrow());
+    // The lock is held while libraries are loaded, so that concurrent requests do not each build a copy.
+    let mut cached_libraries = cx.connections().libraries.lock().await;
     if cached_libraries.digest == record.digest() {
-        return Ok(cached_libraries);
+        return Ok(Rc::clone(&cached_libraries));
     }
     let mut all_libraries = Vec::new();
     let elements = record
@@ -218,17 +255,15 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
         .into_iter()
         .flat_map(|all_libraries| all_libraries.iter(gyre_storage::ElementKind::Hash, 0));
     for element in elements {
-        let source = ScriptSource::new(element.value());
-        let functions = functions_of(&outside_cx, source.clone()).await?;
-        all_libraries.push(LoadedLibrary {
-            name: String::from_utf8_lossy(element.name()).into_owned(),
-            source,
-            functions,
+        let (name, code) = (String::from_utf8_lossy(element.name()), element.value());
+        all_libraries.push(match cached_libraries.get(&name).filter(|cached| cached.source.text() == code) {
+            Some(cached) => Rc::clone(cached),
+            None => Rc::new(load_library(&outside_cx, name.into_owned(), code).await?),
         });
     }
     all_libraries.sort_by(|left, right| left.name.cmp(&right.name));
     let parsed_libraries = Rc::new(Libraries { digest: record.digest(), all: all_libraries });
-    *cx.connections().libraries.borrow_mut() = Rc::clone(&parsed_libraries);
+    *cached_libraries = Rc::clone(&parsed_libraries);
     Ok(parsed_libraries)
 }
 
