@@ -501,10 +501,14 @@ async fn run_in_one_transaction(
         }
         let write_set = transaction.write_set.take();
         written_keys = write_set.written_keys().map(|(key, ..)| key.clone()).collect();
+        let flushes = write_set.flushes().to_vec();
         let (outcome, receipt) = commit(&cx, write_set, reads_at_client_level, retry_id).await;
         members.iter().for_each(|member| member.cx.add_receipts(receipt));
         match outcome {
             Outcome::Committed => {
+                if let Err(error) = cx.store_flushes(&flushes).await {
+                    replies.fill(error.into());
+                }
                 if written_keys.iter().any(|key| is_users_key(key.key().db, key.key().key)) {
                     rpc::refresh_users_on_all_nodes(&cx).await;
                 }

@@ -214,3 +214,49 @@ fn a_database_that_is_revoked_during_an_exec_can_no_longer_be_used() {
     admin.run("SELECT 1");
     assert_eq!(admin.run("EXISTS first"), Reply::Integer(0));
 }
+
+#[test]
+fn a_flush_in_a_transaction_takes_effect_only_if_the_transaction_commits() {
+    let cluster = Cluster::start(3);
+    let (mut client, mut admin) = (cluster.client(0), cluster.client(1));
+    ["MSET untouched 1 counter 5", "RPUSH list old"].iter().for_each(|line| drop(client.run(line)));
+    start_slow_exec(&mut client, &mut admin, &["FLUSHALL"], &[]);
+    assert_eq!(admin.run("SCRIPT KILL"), Reply::ok());
+    client.receive().unwrap().error();
+    assert_eq!(admin.run("EXISTS untouched counter list"), Reply::Integer(3));
+
+    for line in [
+        "MULTI",
+        "INCR counter",
+        "INCR early",
+        "FLUSHDB",
+        "INCR counter",
+        "RPUSH list new",
+        "DBSIZE",
+        "KEYS *e*",
+    ] {
+        client.run(line);
+    }
+    let ([one, two, six], keys) = ([1, 2, 6].map(Reply::Integer), Reply::Array(vec![Reply::bulk("counter")]));
+    assert_eq!(client.run("EXEC").array(), [six, one.clone(), Reply::ok(), one.clone(), one, two, keys]);
+    assert_eq!(admin.run("EXISTS untouched early"), Reply::Integer(0));
+    assert_eq!(admin.run("INCR counter"), Reply::Integer(2));
+    assert_eq!(admin.run("LRANGE list 0 -1").array(), [Reply::bulk("new")]);
+}
+
+#[test]
+fn function_libraries_take_bounded_memory() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    let mut load = |number: usize, description_bytes: usize| {
+        let code = format!(
+            "#!lua name=lib{number}\nredis.register_function{{function_name = 'f{number}', \
+             callback = function() end, description = ('x'):rep({description_bytes})}}"
+        );
+        client.call(&[b"FUNCTION", b"LOAD", code.as_bytes()])
+    };
+    assert!(load(0, 1 << 20).error().contains("much larger than its source"));
+    let rejection =
+        (0..2_000).map(|number| load(number, 32_000)).find(|reply| matches!(reply, Reply::Error(_)));
+    assert!(rejection.unwrap().error().starts_with("OOM the function libraries"));
+}

@@ -12,6 +12,9 @@
 //! guarantees that every write that was acknowledged at the flush's consistency level is stored on at least
 //! one replica whose clock was read. Members that are down learn the flush version later, when nodes exchange
 //! the topology.
+//!
+//! A transaction runs the steps separately ([`FlushSteps`]): step 1 when it executes the command, so that its
+//! later writes are newer than the flush version, and step 2 only once it has committed.
 
 use gyre_storage::Version;
 
@@ -27,6 +30,17 @@ use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
 use crate::topology::DatabaseRange;
 
+/// The steps of a flush that an operation runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlushSteps {
+    /// Chooses a flush version and stores it.
+    All,
+    /// Only chooses a flush version, which deletes nothing.
+    ChooseVersion,
+    /// Stores a flush version that an earlier operation has chosen.
+    Store(Version),
+}
+
 impl Coordinator {
     /// Deletes every key of `databases` by storing a flush version. Fallbacks do not count toward `level`. On
     /// success, the outcome is [`Outcome::Written`].
@@ -38,8 +52,21 @@ impl Coordinator {
         databases: DatabaseRange,
         level: impl Into<Level>,
     ) {
-        let level = level.into().consistency;
+        self.run_flush_steps(shell, now, tag, databases, level.into().consistency, FlushSteps::All);
+    }
+
+    /// Like [`Coordinator::flush`], but runs only `steps`. [`Outcome::Written`] contains the flush version.
+    pub fn run_flush_steps(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        tag: Tag,
+        databases: DatabaseRange,
+        level: Consistency,
+        steps: FlushSteps,
+    ) {
         let flush = FlushOp {
+            steps,
             databases,
             level,
             phase: PHASE_READ_CLOCKS,
@@ -75,6 +102,7 @@ const PHASE_STORE_VERSION: u8 = 2;
 
 #[derive(Debug)]
 pub(crate) struct FlushOp {
+    steps: FlushSteps,
     databases: DatabaseRange,
     level: Consistency,
     /// The current phase: `PHASE_READ_CLOCKS` or `PHASE_STORE_VERSION`.
@@ -113,6 +141,13 @@ impl FlushOp {
                     alive: clocks_read,
                 });
             }
+            self.flush_version = match self.steps {
+                FlushSteps::All => cx.env.new_version(cx.now),
+                FlushSteps::ChooseVersion => {
+                    return Action::Finish(Outcome::Written(cx.env.new_version(cx.now)));
+                }
+                FlushSteps::Store(version) => version,
+            };
             self.send_flush_version(cx);
         }
         let (done_count, pending_count) =
@@ -137,8 +172,7 @@ impl FlushOp {
         // Storing a flush version may be slow, so this phase uses the timeout of scans, which is longer.
         cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
         let (databases, version, request) =
-            (self.databases, cx.env.new_version(cx.now), cx.op.request(PHASE_STORE_VERSION));
-        self.flush_version = version;
+            (self.databases, self.flush_version, cx.op.request(PHASE_STORE_VERSION));
         for (node, progress) in &mut self.members {
             let is_sent = if cx.is_self(*node) {
                 cx.shell.set_flush_version(Ticket::Op(request), databases, version);

@@ -78,6 +78,7 @@ use std::sync::Arc;
 use gyre_storage::{KeyCount, KeysPage, Record};
 
 pub use context::CoordinatorConfig;
+pub use flush::FlushSteps;
 pub use hot_keys::HotKey;
 pub use locks::{LockRequest, LockResult, LockedKey, WaitPolicy};
 pub use peers::IDLE_TICK;

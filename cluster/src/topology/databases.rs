@@ -22,6 +22,12 @@ impl DatabaseRange {
         DatabaseRange { first: 0, last: u8::try_from(database_count.saturating_sub(1)).unwrap_or(u8::MAX) }
     }
 
+    /// Whether the range includes database `db`.
+    #[must_use]
+    pub fn contains(self, db: u8) -> bool {
+        (self.first..=self.last).contains(&db)
+    }
+
     /// The database numbers, in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u8> {
         self.first..=self.last

@@ -21,6 +21,8 @@ pub struct WriteSet {
     /// transaction's writes are committed together, so `limits::check_repeated_name_bytes` is applied to
     /// this total, not just to each write.
     repeated_name_bytes: usize,
+    /// The flushes that the transaction has executed, oldest first, with at most one for each range.
+    flushes: Vec<(DatabaseRange, Version)>,
 }
 
 #[derive(Debug)]
@@ -73,7 +75,13 @@ impl WriteSet {
             let entry = Entry {
                 key: KeyBuf::of(key.with_projection(Projection::Whole)),
                 original,
-                current: record,
+                current: match self.flush_version(key.db) {
+                    Some(flush_version) if record.is_purge_marker() => {
+                        Record::ABSENT.apply_flush_version(flush_version)
+                    }
+                    Some(flush_version) => record.apply_flush_version(flush_version),
+                    None => record,
+                },
                 written_rows,
             };
             self.entries.insert_unique(key.hash64(), entry, Entry::hash);
@@ -130,9 +138,25 @@ impl WriteSet {
         self.written_bytes
     }
 
-    /// Removes all keys of `databases` from the write set. Call it when those databases have been flushed.
-    pub fn remove_databases(&mut self, databases: DatabaseRange) {
-        self.entries.retain(|entry| !databases.iter().any(|db| db == entry.key.key().db));
+    /// Hides all rows of `databases` up to `flush_version` from the transaction, and discards its earlier
+    /// writes to them. Its earlier reads are still validated at the commit.
+    pub fn flush(&mut self, databases: DatabaseRange, flush_version: Version) {
+        self.flushes.retain(|(earlier, _)| *earlier != databases);
+        self.flushes.push((databases, flush_version));
+        for entry in self.entries.iter_mut().filter(|entry| databases.contains(entry.key.key().db)) {
+            entry.current = Record::ABSENT.apply_flush_version(flush_version);
+            self.written_bytes -= std::mem::take(&mut entry.written_rows).bytes();
+        }
+    }
+
+    /// The flush versions that the caller must store once the transaction has committed.
+    pub fn flushes(&self) -> &[(DatabaseRange, Version)] {
+        &self.flushes
+    }
+
+    /// The version of the transaction's latest flush of `db`, if any.
+    fn flush_version(&self, db: u8) -> Option<Version> {
+        self.flushes.iter().rfind(|(databases, _)| databases.contains(db)).map(|(_, version)| *version)
     }
 
     /// The written keys, each with its record before and after the transaction's writes.
@@ -151,6 +175,9 @@ impl WriteSet {
     /// Adjusts `page`, one page of a key scan of database `db`, so that it reflects the transaction's writes.
     /// `range` is the range of ring positions ([`KeyRef::prefix`]) that was scanned.
     pub fn overlay_page(&self, db: u8, range: Range<u64>, page: &mut KeysPage, now: UnixMillis) {
+        if self.flush_version(db).is_some() {
+            page.keys.clear();
+        }
         let position = |name: &[u8]| u64::from(KeyRef::new(db, name).prefix());
         for (key, _, current) in self.written_keys().filter(|(key, ..)| key.key().db == db) {
             let (name, key_position) = (key.key().key, u64::from(key.key().prefix()));
@@ -167,13 +194,18 @@ impl WriteSet {
         page.keys.sort_by_cached_key(|key| position(&key.name));
     }
 
-    /// The net change that the transaction's writes make to the number of keys of database `db` in `slots`.
-    pub fn key_count_delta(&self, db: u8, slots: &SlotSet, now: UnixMillis) -> i64 {
-        let is_counted = |key: KeyRef<'_>| key.db == db && slots.contains(key.slot());
-        let written_keys = self.written_keys().filter(|(key, ..)| is_counted(key.key()));
-        written_keys
-            .map(|(_, original, current)| i64::from(current.is_live(now)) - i64::from(original.is_live(now)))
-            .sum()
+    /// Adjusts `stored_count`, the number of keys of database `db` in `slots`, so that it reflects the
+    /// transaction's writes.
+    pub fn overlay_count(&self, db: u8, slots: &SlotSet, stored_count: u64, now: UnixMillis) -> u64 {
+        let (mut live_before, mut live_after) = (0, 0);
+        for (key, original, current) in self.written_keys() {
+            if key.key().db == db && slots.contains(key.key().slot()) {
+                live_before += u64::from(original.is_live(now));
+                live_after += u64::from(current.is_live(now));
+            }
+        }
+        let is_flushed = self.flush_version(db).is_some();
+        live_after + if is_flushed { 0 } else { stored_count.saturating_sub(live_before) }
     }
 }
 
@@ -265,10 +297,7 @@ mod tests {
         run(&mut write_set, b"new", &set(b"1")).unwrap();
         run(&mut write_set, b"same", &set(b"2")).unwrap();
         let all_slots = SlotSet::all();
-        assert_eq!(
-            (write_set.key_count_delta(0, &all_slots, NOW), write_set.key_count_delta(1, &all_slots, NOW)),
-            (0, 0)
-        );
+        assert_eq!([0, 1].map(|db| write_set.overlay_count(db, &all_slots, 3, NOW)), [3, 3]);
         let key = |name: &[u8]| LiveKey { name: name.to_vec(), digest: 1, expiry: None, kind: None };
         let mut page = KeysPage { keys: vec![key(b"gone"), key(b"same"), key(b"other")], next: None };
         write_set.overlay_page(0, 0..1 << 32, &mut page, NOW);

@@ -15,7 +15,6 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome, ReplicaState};
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use gyre_cluster::time::Now;
-use gyre_cluster::topology::DatabaseRange;
 use gyre_cluster::tracking::{ClientId, Invalidation, TrackingTable, UNKNOWN_VERSION};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis, Version};
@@ -556,23 +555,6 @@ impl CommandContext {
     pub async fn sync_wal(&self) -> bool {
         let store = Arc::clone(&self.node().store);
         matches!(tokio::task::spawn_blocking(move || store.sync()).await, Ok(Ok(())))
-    }
-
-    /// Deletes every key of `databases` by writing a flush version.
-    pub async fn flush(&self, databases: DatabaseRange) -> Result<(), CommandError> {
-        let outcome = self.worker.execute(|core, shell, now, tag| {
-            core.flush(shell, now, tag, databases, self.levels.write_level());
-        });
-        match self.await_write(outcome).await {
-            Outcome::Written(_) => {
-                if let Some(transaction) = &self.transaction {
-                    transaction.write_set.borrow_mut().remove_databases(databases);
-                }
-                self.invalidate(TrackingTable::invalidate_all).await;
-                Ok(())
-            }
-            other => Err(outcome_error(other)),
-        }
     }
 }
 

@@ -79,7 +79,7 @@ pub async fn exists(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `SCRIPT FLUSH [ASYNC|SYNC]`: removes the loaded scripts from all nodes.
 pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_flush_mode(args, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")?;
-    cx.flush(DatabaseRange::single(SCRIPTS_DB)).await?;
+    cx.outside_transaction().flush(DatabaseRange::single(SCRIPTS_DB)).await?;
     Ok(Reply::Ok)
 }
 

@@ -24,7 +24,7 @@
 //! any other unfinished transaction, and the commit operation waits for the result of that recovery.
 //!
 //! If a key has changed, the attempt has no effect and the caller must run the transaction again
-//! ([`Outcome::Stale`]).
+//! ([`Outcome::Aborted`]).
 //!
 //! If a key's quorum needs fallbacks, because a majority of its replicas is down, that key is prepared
 //! without validation. The transaction is then still atomic, but it is not isolated from concurrent writes of
@@ -74,10 +74,10 @@ const FIRST_ROWS_ROUND: u8 = 5;
 impl Coordinator {
     /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
     ///
-    /// The outcome is [`Outcome::Committed`] or, if a key has changed, [`Outcome::Stale`], in which case
+    /// The outcome is [`Outcome::Committed`] or, if a key has changed, [`Outcome::Aborted`], in which case
     /// nothing was written. The caller sets `has_fresh_reads` if the transaction has read all keys at the
     /// client's read level, rather than from a single replica. If this is a retry, `retry_id` is the ID from
-    /// the [`Outcome::Stale`] of the previous attempt.
+    /// the [`Outcome::Aborted`] of the previous attempt.
     #[expect(
         clippy::too_many_arguments,
         reason = "every operation takes `shell`, `now` and `tag` in addition to its own arguments"
@@ -330,7 +330,7 @@ impl CommitOp {
         self.report_stale(cx, true)
     }
 
-    /// Reports [`Outcome::Stale`], so that the caller runs the transaction again. `needs_fresh_reads` means that
+    /// Reports [`Outcome::Aborted`], so that the caller runs the transaction again. `needs_fresh_reads` means that
     /// other replicas may have newer rows than this node. In that case the next attempt must read at the read
     /// level.
     fn report_stale(&mut self, cx: &mut Context<'_>, needs_fresh_reads: bool) -> Action {

@@ -1,9 +1,11 @@
-//! The methods of [`CommandContext`] that read many keys at once: scans and key counts.
+//! The methods of [`CommandContext`] that concern many keys at once: scans, key counts and flushes.
 
-use gyre_cluster::coordinator::ReadMode;
+use gyre_cluster::coordinator::{FlushSteps, ReadMode};
 use gyre_cluster::level::Level;
-use gyre_cluster::outcome::Outcome;
-use gyre_storage::{KeyCount, KeyRef, KeysPage, LiveKey, SlotSet};
+use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::topology::DatabaseRange;
+use gyre_cluster::tracking::TrackingTable;
+use gyre_storage::{KeyCount, KeyRef, KeysPage, LiveKey, SlotSet, Version};
 
 use super::{CommandContext, outcome_error};
 use crate::client::commands::args::number;
@@ -75,9 +77,49 @@ impl CommandContext {
     pub async fn count_keys_in_db(&self, slots: &SlotSet) -> CommandResult {
         let counts = self.count_keys(slots).await?;
         let key_count = counts.get(usize::from(self.db())).map_or(0, |count| count.keys);
-        let uncommitted_delta = self.transaction.as_ref().map_or(0, |transaction| {
-            transaction.write_set.borrow().key_count_delta(self.db(), slots, self.now())
+        Ok(number(self.transaction.as_ref().map_or(key_count, |transaction| {
+            transaction.write_set.borrow().overlay_count(self.db(), slots, key_count, self.now())
+        })))
+    }
+
+    /// Deletes every key of `databases` by writing a flush version. In a transaction, the version is stored
+    /// only after the commit, by [`CommandContext::store_flushes`].
+    pub async fn flush(&self, databases: DatabaseRange) -> Result<(), CommandError> {
+        let Some(transaction) = &self.transaction else {
+            return self.run_flush_steps(databases, FlushSteps::All).await.map(drop);
+        };
+        let flush_version = self.run_flush_steps(databases, FlushSteps::ChooseVersion).await?;
+        transaction.write_set.borrow_mut().flush(databases, flush_version);
+        Ok(())
+    }
+
+    /// Stores the flush versions of a transaction that has committed.
+    ///
+    /// # Errors
+    /// Always [`Failure::Timeout`], because other errors would tell the client that nothing was written.
+    pub async fn store_flushes(&self, flushes: &[(DatabaseRange, Version)]) -> Result<(), CommandError> {
+        for &(databases, version) in flushes {
+            let result = self.run_flush_steps(databases, FlushSteps::Store(version)).await;
+            result.map_err(|_| CommandError::Cluster(Failure::Timeout { needed: 1, acked: 0 }))?;
+        }
+        Ok(())
+    }
+
+    async fn run_flush_steps(
+        &self,
+        databases: DatabaseRange,
+        steps: FlushSteps,
+    ) -> Result<Version, CommandError> {
+        let outcome = self.worker.execute(|core, shell, now, tag| {
+            core.run_flush_steps(shell, now, tag, databases, self.levels.write, steps);
         });
-        Ok(number(key_count.saturating_add_signed(uncommitted_delta)))
+        let version = match self.await_write(outcome).await {
+            Outcome::Written(version) => version,
+            other => return Err(outcome_error(other)),
+        };
+        if steps != FlushSteps::ChooseVersion {
+            self.invalidate(TrackingTable::invalidate_all).await;
+        }
+        Ok(version)
     }
 }
