@@ -396,6 +396,8 @@ fn a_non_replica_that_receives_an_rmw_acts_as_a_fallback_and_stores_a_hint() {
     harness.reply_as_replica(ring_order[0].0, &peer_record);
     let result = Ok(RmwReply::Integer(42));
     harness.commit_batch(true);
+    assert!(harness.responses().is_empty(), "the write waits for both live replicas");
+    harness.reply_as_replica(ring_order[1].0, &peer_record);
     assert!(
         matches!(&harness.responses()[..], [Message::RmwResult { request: PEER_REQUEST_ID, result: sent_result, .. }] if *sent_result == result)
     );
