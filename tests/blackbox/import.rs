@@ -352,3 +352,13 @@ fn keys_of_a_nonexistent_database_are_not_imported_into_another_database() {
     expect_failure(&cluster.nodes[0].run_cli(&["import", DUMP_PATH]));
     assert_eq!(cluster.client(0).run("EXISTS elsewhere string"), Reply::Integer(1));
 }
+
+#[test]
+fn ttls_and_expiry_times_in_a_log_are_comparable_and_scripts_cause_a_warning() {
+    let cluster = Cluster::start(1);
+    let lines = ["SET k v PXAT 5", "EXPIRE k 1000 GT", "EVAL return(1) 0"];
+    let output = import_content(&cluster, &encode_commands(&lines), &[]);
+    expect_success(&output);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the file contains scripts"));
+    assert!((1..=1_000).contains(&cluster.client(0).run("TTL k").integer()));
+}

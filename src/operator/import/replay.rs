@@ -39,6 +39,10 @@ const BATCH_BYTES: usize = 1 << 20;
 /// How error messages refer to the staging node.
 const STAGING_NAME: &str = "the temporary node that replays the file";
 
+/// Scripts see the postponed expiry times, and the times that they set are not postponed.
+const SCRIPTS_WARNING: &str = "warning: the file contains scripts, and a script that reads or compares expiry \
+    times may write wrong values during the replay. For an exact copy, import an RDB file or the running server";
+
 /// A command's name and arguments.
 type CommandArgs = Vec<Vec<u8>>;
 
@@ -53,6 +57,7 @@ pub(super) struct AofReplay {
     encoded_commands: Vec<u8>,
     /// The same commands in parsed form, each with the database in which it runs.
     pending_commands: Vec<(u64, OwnedArgs)>,
+    has_warned_about_scripts: bool,
 }
 
 impl AofReplay {
@@ -65,6 +70,7 @@ impl AofReplay {
             db: 0,
             encoded_commands: Vec::new(),
             pending_commands: Vec::new(),
+            has_warned_about_scripts: false,
         })
     }
 
@@ -97,6 +103,11 @@ impl AofReplay {
                 Err(error) => return Err(ImportError::file(file, error)),
             };
             let Some(name) = argv.first() else { continue };
+            if table::lookup(name).is_some_and(Command::runs_script)
+                && !std::mem::replace(&mut self.has_warned_about_scripts, true)
+            {
+                eprintln!("{}: {SCRIPTS_WARNING}", file.display());
+            }
             if is_keyword(name, "multi") {
                 transaction.get_or_insert_default();
             } else if is_keyword(name, "exec") {
