@@ -1,1 +1,1 @@
-"""Modules shared by the benchmarks in benches/. The package is named after the main one, side_by_side.py."""
+"""Modules shared by the benchmarks in benches/. Named after the main benchmark, side_by_side.py."""

@@ -192,8 +192,8 @@ pub struct Config {
     pub log_level: LogLevel,
     pub log_format: LogFormat,
     /// Maximum tolerated offset between the clocks of nodes. Despite the name, it is not a rate of drift. If
-    /// this node's clock differs from the time of the majority by more than this, the node uses the
-    /// majority's time. A peer's message is rejected if its timestamp is more than this far in the future.
+    /// this node's clock differs from the median of all clocks by more than this, the node uses the
+    /// median. A peer's message is rejected if its timestamp is more than this far in the future.
     pub max_clock_drift_ms: u64,
     /// How long the coordinator waits for replicas before it replies `-TIMEOUT`.
     pub request_timeout_ms: u64,

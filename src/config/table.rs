@@ -297,7 +297,7 @@ pub static SETTINGS: &[Setting] = &[
         |format: &LogFormat| format.name().to_string(), LogFormat::parse),
     plain!("max-clock-drift" "MS" "a number of milliseconds from 1 to 3600000" start,
         "Maximum tolerated offset between the clocks of nodes (not a rate of drift). If a node's clock \
-         differs from the time of the majority by more than this, the node uses the majority's time instead. \
+         differs from the median of all clocks by more than this, the node uses the median instead. \
          A node also rejects messages whose timestamps are more than this far in the future",
         max_clock_drift_ms, show, |text| integer_in_range(text, 1, 3_600_000)),
     plain!("request-timeout-ms" "MS" "a number of milliseconds from 10 to 600000" start,

@@ -331,7 +331,9 @@ impl Batch {
     }
 
     /// Sets the actor ID of this process. If the batch is rejected because the disk is full, the store
-    /// retains that actor's counter and sibling rows and writes them once space is available.
+    /// retains that actor's counter and sibling rows and writes them once space is available. Other replicas
+    /// may already have those rows, and this process computes each cell's next value from its local copy, so
+    /// discarding the rows would make its next write undo them on those replicas.
     #[must_use]
     pub fn with_actor(mut self, actor: u64) -> Batch {
         self.actor = Some(actor);

@@ -117,7 +117,7 @@ pub enum JobResult {
     /// Result of [`StorageJob::Sweep`].
     Swept(Result<SweepStep, StorageError>),
     /// Result of [`StorageJob::Measure`].
-    Measured(Result<MeasuredPage, StorageError>),
+    DataSizeMeasured(Result<MeasuredPage, StorageError>),
     /// Result of [`StorageJob::ReadHints`].
     HintsRead(NodeId, Result<Vec<Hint>, StorageError>),
     /// Result of [`StorageJob::DropHints`].
@@ -157,7 +157,7 @@ impl StorageJob {
             StorageJob::Sweep(SweepRequest { pass, expired_by, entries_max }) => {
                 JobResult::Swept(store.sweep(pass, expired_by, entries_max))
             }
-            StorageJob::Measure(request) => JobResult::Measured(store.measure(&request)),
+            StorageJob::Measure(request) => JobResult::DataSizeMeasured(store.measure(&request)),
             StorageJob::ReadHints { target, after, limit: entries_max } => {
                 JobResult::HintsRead(target, store.hints_page(target.0, after.as_ref(), entries_max))
             }

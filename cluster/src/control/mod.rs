@@ -158,7 +158,7 @@ impl Control {
         // hint for that replica too, and the fallback must still have the row at that time. The fallback
         // therefore waits for twice the request timeout before it replays the row.
         let replay_config =
-            ReplayConfig { settle_delay: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
+            ReplayConfig { fallback_delay: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
         let bootstrap = options.bootstrap.take();
         let mut control = Control {
@@ -174,7 +174,8 @@ impl Control {
             announced_state: (StoreHealth::of(&store), false),
             hints: HintedHandoff::new(replay_config, Arc::clone(&ring), now),
             hint_targets: HintTargetSet::default(),
-            // The actor ID changes on every start, so it also serves as the process ID.
+            // Anti-entropy needs an ID for this run of the process, to detect a restart during a session. The
+            // actor ID changes on every start, so it serves as that ID too.
             repair: Repair::new(
                 RepairConfig::new(node, actor, actor),
                 Arc::clone(&ring),
@@ -324,7 +325,8 @@ impl Control {
         self.bootstrap = None;
         self.join_next_paxos_instance(effects);
         self.timers.schedule_soon(Task::RingTransition, context.now.mono);
-        // The members may have changed, and with them the set of clocks that determine the cluster time.
+        // This node checks its clock against the median of the members' clocks, and the members may have
+        // changed.
         self.compare_clocks(context, effects);
         self.update_gossip_members(context);
         let members = self.ring.members().to_vec();
@@ -401,7 +403,7 @@ impl Control {
             JobResult::WatermarksRaised(..) | JobResult::Purged(..) | JobResult::RetentionFloor(..) => {
                 self.on_gc_job_done(context, job_result, elapsed, effects);
             }
-            JobResult::Measured(page) => self.on_measured(context, page, effects),
+            JobResult::DataSizeMeasured(page) => self.on_size_measured(context, page, effects),
             JobResult::KeysCounted(has_more) => self.on_keys_counted(context, has_more, elapsed, effects),
             JobResult::Salvaged(affected_slots) => self.on_salvaged(context, affected_slots, effects),
             JobResult::VoteSaved(result) => {

@@ -246,8 +246,8 @@ pub(super) fn is_lazy(kind: u8, old: &[u8], new: &[u8]) -> bool {
 }
 
 /// Whether a change to this kind of entry must spread quickly. A node that learns of such a change includes
-/// the changed member's digest in every exchange that it starts during the next
-/// [`PIGGYBACK_ROUNDS`](super::PIGGYBACK_ROUNDS) gossip rounds.
+/// the changed member in the gossip digest of every exchange that it starts during the next
+/// [`PIGGYBACK_ROUNDS`](super::PIGGYBACK_ROUNDS) rounds, even if the digest is too small to list all members.
 pub(super) fn is_urgent(kind: u8) -> bool {
     !matches!(kind, kind::LOAD | kind::OLDEST_HINT | kind::RETENTION_FLOOR | kind::TOPOLOGY)
 }
@@ -317,7 +317,7 @@ fn read_expiry_votes(reader: &mut Reader<'_>) -> Result<Vec<ExpiryVote>, Malform
 /// Byte offset of the counters (units of work, seconds and bytes) in an encoded [`TransitionProgress`].
 /// Changes to the counters are published lazily. The fields before this offset are published as soon as they
 /// change: the percentage, and the fields that other nodes wait for (the completion flag, `epoch` and
-/// `fenced_at`).
+/// `fenced_at`, the time at which the node began to reject requests from outdated epochs).
 const PROGRESS_COUNTERS_OFFSET: usize = 18;
 
 fn read_progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {

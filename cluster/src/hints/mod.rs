@@ -62,9 +62,9 @@ const BURST_DIVISOR: u64 = 10;
 const EXPIRY_STEP_HINTS: usize = 1_000;
 /// Default delay before a node replays the rows that it holds as a fallback: twice the default request
 /// timeout.
-pub const SETTLE_DELAY_DEFAULT: Duration = Duration::from_secs(10);
-/// How many times the store's hint sequence number is sampled during one [`ReplayConfig::settle_delay`].
-const SAMPLES_PER_SETTLE_DELAY: u32 = 8;
+pub const FALLBACK_DELAY_DEFAULT: Duration = Duration::from_secs(10);
+/// How many times the store's hint sequence number is sampled during one [`ReplayConfig::fallback_delay`].
+const SAMPLES_PER_FALLBACK_DELAY: u32 = 8;
 /// Minimum pause between expiry passes.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(30);
 /// The interval between steps while there are hints to replay or an expiry pass is running.
@@ -91,7 +91,7 @@ pub struct ReplayConfig {
     /// Delay before this node replays the rows that it holds as a fallback. It must be at least the time that
     /// a coordinator waits for an unresponsive replica, plus the transit time of the coordinator's request to
     /// store a hint for that replica.
-    pub settle_delay: Duration,
+    pub fallback_delay: Duration,
 }
 
 impl ReplayConfig {
@@ -99,7 +99,7 @@ impl ReplayConfig {
     #[must_use]
     pub fn new(node: NodeId, actor: u64) -> ReplayConfig {
         let (rate, hint_window) = (REPLAY_RATE_DEFAULT, HINT_WINDOW_DEFAULT);
-        ReplayConfig { node, actor, rate, hint_window, settle_delay: SETTLE_DELAY_DEFAULT }
+        ReplayConfig { node, actor, rate, hint_window, fallback_delay: FALLBACK_DELAY_DEFAULT }
     }
 }
 
@@ -204,7 +204,7 @@ pub struct HintedHandoff {
     /// Samples of the next hint sequence number, with their times, oldest first.
     sequence_samples: VecDeque<(MonoMicros, u64)>,
     /// All hints with a sequence number below this value have settled: they are at least
-    /// [`ReplayConfig::settle_delay`] old.
+    /// [`ReplayConfig::fallback_delay`] old.
     settled_below: u64,
     expiry: ExpiryState,
 }
@@ -361,17 +361,17 @@ impl HintedHandoff {
     }
 
     /// Samples the hint sequence number periodically, and advances `settled_below` to the newest sample that
-    /// is at least `settle_delay` old.
+    /// is at least `fallback_delay` old.
     fn sample_sequence(&mut self, now: MonoMicros, stats: &[HintStats]) {
         let Some(sequence) = stats.iter().map(|target_stats| target_stats.next_sequence).max() else {
             return;
         };
-        let sample_interval = self.config.settle_delay / SAMPLES_PER_SETTLE_DELAY;
+        let sample_interval = self.config.fallback_delay / SAMPLES_PER_FALLBACK_DELAY;
         if self.sequence_samples.back().is_none_or(|(at, _)| now.since(*at) >= sample_interval) {
             self.sequence_samples.push_back((now, sequence));
         }
         while let Some(&(at, sequence)) = self.sequence_samples.front()
-            && now.since(at) >= self.config.settle_delay
+            && now.since(at) >= self.config.fallback_delay
         {
             self.settled_below = sequence;
             self.sequence_samples.pop_front();

@@ -50,12 +50,12 @@ struct World {
 
 impl World {
     fn new(node_count: u64) -> World {
-        World::with_settle_delay(node_count, Duration::ZERO)
+        World::with_fallback_delay(node_count, Duration::ZERO)
     }
 
-    fn with_settle_delay(node_count: u64, settle_delay: Duration) -> World {
+    fn with_fallback_delay(node_count: u64, fallback_delay: Duration) -> World {
         let now = Now { mono: MonoMicros(5_000_000), wall: UnixMillis(WALL_MS) };
-        let config = ReplayConfig { settle_delay, ..ReplayConfig::new(LOCAL, ACTOR) };
+        let config = ReplayConfig { fallback_delay, ..ReplayConfig::new(LOCAL, ACTOR) };
         World {
             handoff: HintedHandoff::new(config, ring(node_count), now.mono),
             store: Store::in_memory(),
@@ -312,8 +312,8 @@ fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
 /// replaying it. The fallback must therefore postpone the replay until that time (the *settle delay*) has
 /// passed.
 #[test]
-fn fallback_rows_are_replayed_only_after_the_settle_delay() {
-    let mut world = World::with_settle_delay(8, Duration::from_secs(10));
+fn fallback_rows_are_replayed_only_after_the_fallback_delay() {
+    let mut world = World::with_fallback_delay(8, Duration::from_secs(10));
     let fallback_keys: Vec<String> = keys(8, false).take(2).collect();
     let owned_key = keys(8, true).next().unwrap();
     world.write(&fallback_keys[0], 1, &[NodeId(2)]);

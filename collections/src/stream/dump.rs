@@ -16,6 +16,7 @@ pub(crate) fn to_rdb(key: &KeyWriteSet) -> rdb::StreamValue {
         id: entry::id_of(element).0,
         fields_and_values: entry::fields_and_values(element).map(<[u8]>::to_vec).collect(),
     });
+    // The *head* is the stream's metadata, not its first entry.
     let head = Head::aggregate(key);
     rdb::StreamValue {
         entries: entries.collect(),

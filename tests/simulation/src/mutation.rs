@@ -74,9 +74,9 @@ pub enum Mutation {
     CasConflictIgnored,
     /// The primary of a read-modify-write stores its row before any other replica has accepted it.
     PrimaryFirst,
-    /// A replica does not record that a read-modify-write of a key has begun. The coordinator of a blind
-    /// write therefore never learns that a read-modify-write with a later version may have read the key
-    /// before the blind write arrived.
+    /// A replica does not record that a read-modify-write (RMW) of a key has begun. If a blind write with an
+    /// older version arrives after the RMW has read the key, the replica reports no conflict, so the write is
+    /// not resent with a new version. The RMW's result, computed from the old value, then overwrites it.
     RmwUnmarked,
     /// After a primary failover, replicas still accept the former primary's write.
     OldPrimaryAccepted,
@@ -86,7 +86,7 @@ pub enum Mutation {
     /// Locking a key always succeeds at once, even if another operation holds the lock.
     KeysUnlocked,
     /// During a ring transition, requests go only to the old owners, instead of to both the old and the new
-    /// ones.
+    /// ones. (`bridge` is the transition's last step, in which a request needs a quorum of each group.)
     BridgeIgnored,
     /// Rows that arrive through repair or hinted handoff do not invalidate client-side cache entries.
     RepairSkipsInvalidation,

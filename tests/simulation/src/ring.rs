@@ -1,6 +1,6 @@
 //! The `--ring` scenario: while faults are injected, nodes keep joining, leaving, rejoining and changing
-//! their number of vnodes, and operators cancel some of these changes. At the end, every node is an owner,
-//! and the usual invariants are checked against the final ring.
+//! their number of vnodes, and operators cancel some of these changes. At the end, every node is an *owner*
+//! (it has tokens on the ring), and the usual invariants are checked against the final ring.
 
 use std::sync::Arc;
 

@@ -160,6 +160,7 @@ impl ReceiptChecker {
             );
             self.violation.get_or_insert(message);
         }
+        // A *ledger* is the table in which a worker counts the acknowledgments that arrive after the reply.
         if let Some(ledger) = issued_receipt.receipt.ledger() {
             self.pending_receipts
                 .entry((ledger.node, ledger.worker.into()))
