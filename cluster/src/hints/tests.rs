@@ -309,7 +309,7 @@ fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
 
 /// For some time after a write, its coordinator may still ask a fallback to store a hint for another replica
 /// that has not responded. The fallback needs the row to deliver that hint, but deletes the row after
-/// replaying it. The fallback must therefore postpone the replay until that time (the *settle delay*) has
+/// replaying it. The fallback must therefore postpone the replay until that time (the `fallback_delay`) has
 /// passed.
 #[test]
 fn fallback_rows_are_replayed_only_after_the_fallback_delay() {
@@ -328,7 +328,7 @@ fn fallback_rows_are_replayed_only_after_the_fallback_delay() {
     world.write(&fallback_keys[1], 2, &[NodeId(2)]);
     world.run(500);
     assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "one hint is too new");
-    // The hint is stored again, which restarts its settle delay.
+    // The hint is stored again, which restarts that delay.
     world.write(&fallback_keys[1], 1, &[NodeId(2)]);
     world.run(800);
     assert_eq!(world.pending_hints(), 1);

@@ -226,11 +226,29 @@ impl LinearizabilityChecker {
             call.end.is_none()
                 && matches!(call.action, Action::Delete | Action::GetDelete | Action::Release { .. })
         };
-        let is_concurrent_append = |call: &Call| {
-            call.action == Action::Append && call.end.as_ref().is_some_and(|(at, _)| *at >= read.started_at)
+        // An APPEND with an unknown outcome never ends, so it counts only with evidence: it was first returned
+        // after the read, and had extended an existing value.
+        let is_concurrent_append = |(tag, call): (&u64, &Call)| {
+            let known_at = call.end.as_ref().map(|(at, _)| *at);
+            call.action == Action::Append
+                && known_at
+                    .or_else(|| self.first_returned_as_suffix(*tag))
+                    .is_some_and(|at| at >= read.started_at)
         };
-        let mut earlier_calls = self.calls.values().filter(|call| call.started_at <= *ended_at);
-        earlier_calls.clone().any(is_unacknowledged_deletion) && earlier_calls.any(is_concurrent_append)
+        let mut earlier_calls = self.calls.iter().filter(|(_, call)| call.started_at <= *ended_at);
+        earlier_calls.clone().any(|(_, call)| is_unacknowledged_deletion(call))
+            && earlier_calls.any(is_concurrent_append)
+    }
+
+    /// When an operation first returned a value in which the write `tag` follows another write.
+    fn first_returned_as_suffix(&self, tag: u64) -> Option<Micros> {
+        let returned_at = |call: &Call| match &call.end {
+            Some((at, CallResult::Value(Some(tags)))) if tags.iter().skip(1).any(|other| *other == tag) => {
+                Some(*at)
+            }
+            _ => None,
+        };
+        self.calls.values().filter_map(returned_at).min()
     }
 }
 
@@ -336,5 +354,17 @@ mod tests {
             ])
         };
         assert!(check_replaced_deletion(4).is_ok() && check_replaced_deletion(6).is_err());
+        // If the outcome of the APPEND is unknown too, the same is allowed only until a read has returned it.
+        let check_unknown_append = |earlier_value| {
+            check_history(&[
+                (SET, 0, Some((1, CallResult::Done))),
+                (Action::GetDelete, 2, None),
+                (Action::Append, 3, None),
+                (Action::Get, 4, Some((5, earlier_value))),
+                (Action::Get, 6, Some((7, CallResult::Value(None)))),
+                (Action::GetDelete, 8, Some((9, value(&[1, 3])))),
+            ])
+        };
+        assert!(check_unknown_append(value(&[1])).is_ok() && check_unknown_append(value(&[1, 3])).is_err());
     }
 }
