@@ -205,6 +205,17 @@ fn if_a_key_has_changed_locally_the_attempt_is_aborted_and_its_locks_are_kept_fo
     harness.assert_no_transaction_state();
 }
 
+/// Found by the simulation (`--transactions`, seed 9440), in which a replica was waiting for hints. As at the
+/// read level ALL, only an attempt with fresh reads can commit then.
+#[test]
+fn locks_are_not_kept_for_a_retry_that_needs_fresh_reads() {
+    let mut harness = Harness::new();
+    let (tag, parts) = (harness.tag(), harness.two_writes(&value(1, b"old")));
+    harness.core.commit(&mut harness.shell, harness.now, tag, parts, (super::ALL, QUORUM), true, None);
+    assert!(matches!(harness.outcome(tag), Outcome::Aborted { needs_fresh_reads: true, .. }));
+    assert!(harness.shell.locks.is_empty());
+}
+
 #[test]
 fn locks_that_are_kept_for_a_retry_are_released_if_no_retry_follows() {
     let mut harness = Harness::new();

@@ -316,6 +316,8 @@ impl CommitOp {
                 self.is_abstaining = true;
                 self.prepare(cx)
             }
+            // An attempt with local reads could not commit, so keeping the locks would only delay others.
+            _ if self.may_have_missed_rows(cx) => self.retry_with_fresh_reads(cx),
             // The key has changed. Keep the locks, so that the keys cannot change between the next attempt's
             // local reads and its validation.
             _ => self.report_stale(cx, false),

@@ -69,7 +69,7 @@ impl CommitOp {
     /// rather than at the client's read level. Validation normally detects missed rows, but cannot be relied
     /// on in three cases: the read level is ALL; the read level is QUORUM and some key is not validated; or a
     /// replica of some key is still waiting for hinted handoff.
-    fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
+    pub(super) fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
         let read = self.levels.read;
         self.parts.iter().zip(&self.key_progress).any(|(part, progress)| {
             let mut replicas = progress.replicas;
