@@ -415,7 +415,7 @@ fn secret(text: &str) -> Option<SecretString> {
 }
 
 /// Parses a rack name. Cluster names follow the same rules.
-fn rack_or_cluster_name(text: &str) -> Option<String> {
+pub fn rack_or_cluster_name(text: &str) -> Option<String> {
     let is_valid = text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic());
     is_valid.then(|| text.to_string())
 }

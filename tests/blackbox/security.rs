@@ -124,3 +124,16 @@ fn a_web_page_cannot_run_commands() {
         node.wait_for_log("possibly a cross-protocol attack");
     }
 }
+
+/// Found by the command fuzzer. A very long name caused a panic, and a shorter one was stored in a topology
+/// that the node could not decode after a restart.
+#[test]
+fn an_invalid_rack_name_is_rejected() {
+    let cluster = Cluster::start(1);
+    let (mut client, address) = (cluster.client(0), cluster.nodes[0].address());
+    let mut set_rack = |rack: &str| client.run(&format!("GYRE TOPOLOGY SET {address} RACK {rack}"));
+    for rack in ["r".repeat(65), "r".repeat(70_000), "a\x1bb".into()] {
+        assert!(set_rack(&rack).error().starts_with("ERR RACK must be"));
+    }
+    assert_eq!(set_rack(&"r".repeat(64)), Reply::ok());
+}

@@ -118,14 +118,15 @@ impl Directives {
 
 impl Directive {
     fn is_valid(&self) -> bool {
-        !matches!(self, Directive::Own { vnodes, .. } if !(1..=VNODES_MAX).contains(vnodes))
+        let Directive::Own { rack, vnodes } = self else { return true };
+        (1..=VNODES_MAX).contains(vnodes) && rack.as_ref().is_none_or(|rack| rack.len() <= LABEL_BYTES_MAX)
     }
 }
 
 impl Topology {
     /// Issues a directive for `member`. The directive gets the version `version`, which must be newer than
     /// every version that this node knows. Returns `false` if there is no such member, or if the directive
-    /// has an invalid number of virtual nodes.
+    /// has an invalid number of virtual nodes or a rack name that is too long.
     pub fn set_directive(&mut self, member: NodeId, version: Version, directive: Directive) -> bool {
         let is_valid = self.members.contains_key(&member) && directive.is_valid();
         if is_valid {

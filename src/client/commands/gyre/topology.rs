@@ -12,6 +12,7 @@ use indicatif::HumanBytes;
 
 use crate::client::commands::args::{is, number};
 use crate::client::commands::{CommandError, CommandResult};
+use crate::config::table::rack_or_cluster_name;
 use crate::worker::node::Node;
 
 /// `GYRE TOPOLOGY`. Without arguments, reports the current transition. The subcommands `LEAVE [node [DEAD]]`,
@@ -114,7 +115,9 @@ fn set_vnodes_or_rack(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandR
                     vnodes = parse_number(value).ok_or("VNODES must be from 1 to 4096")?;
                 }
                 [arg, value] if is(arg, "RACK") => {
-                    rack = Some(String::from_utf8_lossy(value).into_owned()).filter(|rack| !rack.is_empty());
+                    let name = str::from_utf8(value).ok().and_then(rack_or_cluster_name);
+                    rack = Some(name.ok_or("RACK must be a name without spaces, 64 bytes at most")?)
+                        .filter(|rack| !rack.is_empty());
                 }
                 _ => return Err("syntax error".into()),
             }
