@@ -24,6 +24,9 @@ use crate::worker::node::Node;
 use handshakes::TlsHandshaker;
 
 const TOO_MANY_CLIENTS_TEXT: &str = "ERR max number of clients reached";
+/// The longest idle time that Linux accepts for TCP keepalive.
+const KEEPALIVE_SECONDS_MAX: u64 = 32_767;
+
 /// Maximum number of unauthenticated connections to the peer port. The limit keeps such connections from
 /// using up the file descriptors that authenticated peer connections and the store need (see [`files`]). If a
 /// real peer's connection is closed because of this limit, the peer connects again.
@@ -265,8 +268,8 @@ fn set_socket_options(node: &Node, stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive_seconds = node.config.load().tcp_keepalive_seconds;
     if keepalive_seconds > 0 {
-        let keepalive_options =
-            socket2::TcpKeepalive::new().with_time(Duration::from_secs(keepalive_seconds));
+        let keepalive_options = socket2::TcpKeepalive::new()
+            .with_time(Duration::from_secs(keepalive_seconds.min(KEEPALIVE_SECONDS_MAX)));
         socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive_options)?;
     }
     Ok(())

@@ -137,3 +137,10 @@ fn an_invalid_rack_name_is_rejected() {
     }
     assert_eq!(set_rack(&"r".repeat(64)), Reply::ok());
 }
+
+#[test]
+fn a_keepalive_time_beyond_the_limit_of_the_kernel_does_not_lock_clients_out() {
+    let cluster = Cluster::start(1);
+    assert_eq!(cluster.client(0).run("CONFIG SET tcp-keepalive 864000"), Reply::ok());
+    assert_eq!(cluster.client(0).run("SET k v"), Reply::ok());
+}
