@@ -9,8 +9,9 @@
 //!
 //! If a replica has not acknowledged a write by the timeout, the write's coordinator asks a node that has the
 //! row to store a hint for that replica. If that node is a fallback, it must still have the row when this
-//! request arrives, or it would have no row to deliver for the new hint. A fallback therefore replays a hint
+//! request arrives, or it would have no row to deliver for the new hint. A fallback therefore deletes a hint
 //! only after the hint has *settled*, that is, has existed for so long that no such request can still arrive.
+//! A hint that is replayed before then is retained, and is replayed once more when it has settled.
 //! A hint's age is not derived from its timestamp. Instead, the store numbers hints in sequence, and this
 //! node periodically notes which sequence number the store has reached, and when. All hints below a noted
 //! number are at least as old as that note.
@@ -60,7 +61,7 @@ const BURST_DIVISOR: u64 = 10;
 /// Hints examined per step of an *expiry pass*, a scan that deletes obsolete hints
 /// ([`ReplayEffect::ExpireHints`]).
 const EXPIRY_STEP_HINTS: usize = 1_000;
-/// Default delay before a node replays the rows that it holds as a fallback: twice the default request
+/// Default delay before a node deletes the rows that it holds as a fallback: twice the default request
 /// timeout.
 pub const FALLBACK_DELAY_DEFAULT: Duration = Duration::from_secs(10);
 /// How many times the store's hint sequence number is sampled during one [`ReplayConfig::fallback_delay`].
@@ -88,7 +89,7 @@ pub struct ReplayConfig {
     /// How long a node may be down before hints are no longer stored for it. Hints that are older than this
     /// are also deleted.
     pub hint_window: Duration,
-    /// Delay before this node replays the rows that it holds as a fallback. It must be at least the time that
+    /// Delay before this node deletes the rows that it holds as a fallback. It must be at least the time that
     /// a coordinator waits for an unresponsive replica, plus the transit time of the coordinator's request to
     /// store a hint for that replica.
     pub fallback_delay: Duration,
@@ -283,6 +284,7 @@ impl HintedHandoff {
                 .iter()
                 .find(|target_stats| target_stats.target == node.0)
                 .map_or(0, |target_stats| target_stats.keys);
+            target.release_hints_below(self.settled_below);
             target.update_stats(now.mono, keys);
             target.enforce_hint_window(now.mono, self.config.hint_window, *node, effects);
         }
@@ -306,6 +308,10 @@ impl HintedHandoff {
     /// Handles the result of a replay. `record` is the record that `target` acknowledged, or `None` if no
     /// acknowledgment arrived.
     pub fn on_response(&mut self, now: MonoMicros, target: NodeId, hint: Hint, record: Option<Record>) {
+        let is_replica = self.ring.is_replica(self.config.node, hint.key().slot());
+        if record.is_some() && !is_replica && hint.sequence >= self.settled_below {
+            return self.target(target).retain_hint(&hint);
+        }
         let delivered = record.map(|record| {
             let record_to_delete = self.may_delete(&hint, &record).then_some(record);
             DeliveredHint { hint, record_to_delete }
@@ -408,16 +414,12 @@ impl HintedHandoff {
             .collect();
         // Start with the targets whose IDs follow that of the target that was served last.
         waiting_targets.sort_by_key(|node| *node <= last_served);
-        let (ring, node, settled_below) = (&self.ring, self.config.node, self.settled_below);
-        let is_eligible =
-            |hint: &Hint| hint.sequence < settled_below || ring.is_replica(node, hint.key().slot());
         while self.tokens >= TOKENS_PER_KEY && !waiting_targets.is_empty() {
             waiting_targets.retain(|&node| {
                 if self.tokens < TOKENS_PER_KEY {
                     return true;
                 }
-                let next_hint =
-                    self.targets.get_mut(&node).and_then(|target| target.next_hint(now, is_eligible));
+                let next_hint = self.targets.get_mut(&node).and_then(|target| target.next_hint(now));
                 let Some(hint) = next_hint else { return false };
                 self.tokens -= TOKENS_PER_KEY;
                 self.last_served = node;

@@ -2,7 +2,7 @@
 //! read from the store one page at a time. For each hint, the key's record is sent to the target
 //! (*replayed*), and the hint is deleted once the target has acknowledged the record.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use gyre_storage::Hint;
@@ -16,8 +16,8 @@ const IN_FLIGHT_MAX: usize = 32;
 /// Backoff after a target's first failure; it doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Delay before retrying hints that [`Target::next_hint`] has skipped because they are not yet eligible for
-/// replay.
+/// Delay before retrying hints that [`Target::next_hint`] has skipped because they have been delivered but
+/// must not be deleted yet.
 const SKIPPED_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The period over which the replay rate is measured.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
@@ -45,6 +45,9 @@ pub(super) struct Target {
     tokens: u64,
     /// Acknowledged hints that have yet to be deleted.
     acknowledged_hints: Vec<DeliveredHint>,
+    /// The sequence numbers of the acknowledged hints that must not be deleted yet. The replay rate times
+    /// [`fallback_delay`](super::ReplayConfig::fallback_delay) bounds their number.
+    retained_hints: BTreeSet<u64>,
     /// Whether a batch of acknowledged hints is being deleted.
     is_deleting: bool,
     /// No page is read and no hint is replayed before this time.
@@ -71,6 +74,7 @@ impl Target {
             in_flight: 0,
             tokens: 0,
             acknowledged_hints: Vec::new(),
+            retained_hints: BTreeSet::new(),
             is_deleting: false,
             paused_until: started_at,
             consecutive_failures: 0,
@@ -205,13 +209,13 @@ impl Target {
         }
     }
 
-    /// Returns the next hint to replay. Hints that `is_eligible` rejects are skipped until a later pass.
-    pub(super) fn next_hint(&mut self, now: MonoMicros, is_eligible: impl Fn(&Hint) -> bool) -> Option<Hint> {
+    /// Returns the next hint to replay. Hints in `retained_hints` are skipped until a later pass.
+    pub(super) fn next_hint(&mut self, now: MonoMicros) -> Option<Hint> {
         if !self.is_ready(now) || self.in_flight >= IN_FLIGHT_MAX || self.tokens < TOKENS_PER_KEY {
             return None;
         }
         while let Some(hint) = self.queue.pop_front() {
-            if is_eligible(&hint) {
+            if !self.retained_hints.contains(&hint.sequence) {
                 self.tokens -= TOKENS_PER_KEY;
                 self.in_flight += 1;
                 return Some(hint);
@@ -221,6 +225,20 @@ impl Target {
             }
         }
         None
+    }
+
+    /// Lets the retained hints with a sequence number below `sequence` be replayed again, and then deleted.
+    pub(super) fn release_hints_below(&mut self, sequence: u64) {
+        while self.retained_hints.first().is_some_and(|first| *first < sequence) {
+            self.retained_hints.pop_first();
+        }
+    }
+
+    /// Handles the acknowledgment of a hint that must not be deleted yet.
+    pub(super) fn retain_hint(&mut self, hint: &Hint) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.consecutive_failures = 0;
+        self.retained_hints.insert(hint.sequence);
     }
 
     pub(super) fn on_response(&mut self, now: MonoMicros, delivered: Option<DeliveredHint>) {

@@ -308,11 +308,10 @@ fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
 }
 
 /// For some time after a write, its coordinator may still ask a fallback to store a hint for another replica
-/// that has not responded. The fallback needs the row to deliver that hint, but deletes the row after
-/// replaying it. The fallback must therefore postpone the replay until that time (the `fallback_delay`) has
-/// passed.
+/// that has not responded. The fallback needs the row to deliver that hint, so it must keep the row until
+/// `fallback_delay` has passed. The target receives the row at once, because STRICT reads never ask fallbacks.
 #[test]
-fn fallback_rows_are_replayed_only_after_the_fallback_delay() {
+fn fallback_rows_are_delivered_at_once_but_deleted_only_after_the_fallback_delay() {
     let mut world = World::with_fallback_delay(8, Duration::from_secs(10));
     let fallback_keys: Vec<String> = keys(8, false).take(2).collect();
     let owned_key = keys(8, true).next().unwrap();
@@ -320,11 +319,11 @@ fn fallback_rows_are_replayed_only_after_the_fallback_delay() {
     world.write(&owned_key, 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(600);
-    assert_eq!(
-        world.received[&NodeId(2)].keys().collect::<Vec<_>>(),
-        [owned_key.as_bytes()],
-        "if this node is a replica of the key, the hint is replayed without delay"
-    );
+    assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1));
+    assert_eq!(world.store.hint_counts().handed_off, 0);
+    world.received.clear();
+    world.run(100);
+    assert!(world.received.is_empty(), "a retained hint is not replayed again during the delay");
     world.write(&fallback_keys[1], 2, &[NodeId(2)]);
     world.run(500);
     assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "one hint is too new");

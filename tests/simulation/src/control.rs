@@ -31,7 +31,7 @@ pub(crate) const CONTROL_WORKER: usize = 0;
 /// The maximum duration of a background job on a healthy disk.
 const JOB_TIME_MAX: Micros = 3 * MS;
 /// The server's default request timeout. The control plane derives a delay from it: a fallback waits twice
-/// this long before it delivers the rows that it holds for another replica.
+/// this long before it deletes the rows that it holds for another replica.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This bit is set in the tag (the unique number) of each operation that the control plane starts: a hint
