@@ -39,14 +39,11 @@ use crate::client::transaction_request::{ChangedKeys, TransactionRequest};
 const RETRY_DURATION_MIN: Duration = Duration::from_secs(2);
 /// A transaction that keeps conflicting gets at least this many attempts, however long they take.
 const ATTEMPTS_MIN: usize = 4;
-/// Starting with this attempt, a transaction that has read stale data reads from all replicas, so that read
+/// After this many conflicts, a transaction that has read stale data reads from all replicas, so that read
 /// repair updates every replica. A replica that is behind on one key rejects the whole transaction, and the
 /// commit may be unable to reach a quorum without that replica. A quorum read might never repair that
 /// replica, because a read repairs only the replicas that it queries.
-const READ_ALL_FROM_ATTEMPT: usize = 3;
-/// After this many attempts have ended in a conflict, a request is marked as contended, and runs again in the
-/// group that all contended requests share.
-const ATTEMPTS_BEFORE_CONTENDED: usize = 1;
+const CONFLICTS_BEFORE_READ_ALL: usize = 2;
 /// A transaction yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(5);
 /// Once a running group has at least this many requests, further requests wait for the next commit.
@@ -98,12 +95,12 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    fn new(now: UnixMillis, reads_at_client_level: bool, attempt: usize) -> Transaction {
+    fn new(now: UnixMillis, reads_at_client_level: bool, conflicts: usize) -> Transaction {
         Transaction {
             now,
             write_set: RefCell::default(),
             reads_at_client_level,
-            reads_all_replicas: reads_at_client_level && attempt >= READ_ALL_FROM_ATTEMPT,
+            reads_all_replicas: reads_at_client_level && conflicts >= CONFLICTS_BEFORE_READ_ALL,
             needs_retry_at_client_level: Cell::new(false),
             is_request_stopped: Cell::new(false),
             failure: Cell::new(None),
@@ -460,9 +457,9 @@ async fn run_in_one_transaction(
 ) -> Vec<Reply> {
     let Some(cx) = members.first().map(|first| first.cx.copy()) else { return Vec::new() };
     let (started_at, mut retry_id, mut reads_at_client_level) = (cx.worker().now().mono, None, false);
-    let mut written_keys: Vec<KeyBuf> = Vec::new();
+    let (mut written_keys, mut conflicts) = (Vec::<KeyBuf>::new(), 0);
     for attempt in 1.. {
-        let transaction = Rc::new(Transaction::new(cx.now(), reads_at_client_level, attempt));
+        let transaction = Rc::new(Transaction::new(cx.now(), reads_at_client_level, conflicts));
         if reads_at_client_level {
             // This attempt most likely needs the keys that the previous attempt wrote, so read them all at
             // once. A read failure is stored in the transaction, and handled below.
@@ -474,7 +471,8 @@ async fn run_in_one_transaction(
             if transaction.is_request_stopped.get() || transaction.is_aborted() {
                 break;
             }
-            if replies.len() == members.len() {
+            // New members could add keys that the locks and the priority of a retry do not cover.
+            if replies.len() == members.len() && conflicts == 0 {
                 add_members(members);
             }
         }
@@ -515,11 +513,10 @@ async fn run_in_one_transaction(
                 pending_messages::publish(&cx, transaction.messages.take()).await;
                 return replies;
             }
-            Outcome::Aborted { retry_id: next_retry_id, needs_fresh_reads } => {
+            Outcome::Aborted { retry_id: next_retry_id, needs_fresh_reads, is_conflict } => {
+                conflicts += usize::from(is_conflict);
                 (retry_id, reads_at_client_level) = (Some(next_retry_id), needs_fresh_reads);
-                if attempt == ATTEMPTS_BEFORE_CONTENDED
-                    && members.iter().all(|member| !member.request.is_contended)
-                {
+                if is_conflict && members.iter().all(|member| !member.request.is_contended) {
                     drop((transaction, replies));
                     release_locks(&cx, retry_id).await;
                     return join_all(members.iter().map(|member| member.run_contended(&written_keys))).await;

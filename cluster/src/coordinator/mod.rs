@@ -20,7 +20,7 @@
 //! | `fence` | rejection of requests whose replicas were chosen from an outdated ring |
 //! | `hot_keys` | hot key detection |
 //! | `ledger` | how many replicas have acknowledged a write, for `WAIT` |
-//! | `locks` | per-key lock queues |
+//! | `locks`, `priority` | per-key lock queues; starvation avoidance |
 //! | `shell` | the coordinator's interface to its environment |
 //!
 //! In each event-loop iteration, a shell does the following:
@@ -55,6 +55,7 @@ mod locks;
 mod operation;
 mod peers;
 mod primary;
+mod priority;
 mod read;
 mod replay;
 mod replicas;

@@ -70,7 +70,7 @@ pub(crate) struct Peers {
     /// for them.
     timed_out: Vec<NodeId>,
     /// Peers that count as alive: they have a link, and are neither suspected nor unresponsive.
-    live: Vec<NodeId>,
+    pub(crate) live: Vec<NodeId>,
     /// Peers whose disks are full, whether alive or not.
     disk_full: Vec<NodeId>,
     /// Whether every ring member is alive and accepts writes. In this common case, an operation need not look
@@ -83,6 +83,9 @@ pub(crate) struct Peers {
     checked_at: MonoMicros,
     /// When this worker resumed after its last pause.
     resumed_at: MonoMicros,
+    /// Stalls are measured from this time at the earliest. Before it, the worker was paused or did not check
+    /// its links, so it did not repeat a ping that may have been dropped.
+    monitored_since: MonoMicros,
     /// Whether a link has stalled but has not reached the stall timeout yet.
     has_pending_stall: bool,
     /// The time from which this worker's view of which peers are down can be trusted: `LIVENESS_WARMUP_TIME`
@@ -287,14 +290,17 @@ impl Coordinator {
         if now.mono > due + PAUSE_MIN {
             env.peers.resumed_at = now.mono;
         }
+        if now.mono > due.min(idle_check_at) + PAUSE_MIN {
+            env.peers.monitored_since = now.mono;
+        }
         if env.peers.liveness_known_at.is_none() || env.has_had_long_pause(now.mono) {
             env.peers.liveness_known_at = Some(now.mono + LIVENESS_WARMUP_TIME);
         }
         (env.peers.checked_at, env.peers.were_all_writable) = (now.mono, env.peers.are_all_writable);
-        let resumed_at = env.peers.resumed_at;
+        let monitored_since = env.peers.monitored_since;
         let stall = |&peer: &NodeId| {
             let since = shell.stalled_since(peer, now.mono)?;
-            Some((peer, now.mono.since(since.max(resumed_at))))
+            Some((peer, now.mono.since(since.max(monitored_since))))
         };
         let stalls: Vec<(NodeId, Duration)> = env.peers.linked.iter().filter_map(stall).collect();
         let (timed_out_after, unresponsive_after) =

@@ -177,6 +177,8 @@ pub(crate) struct ReadRound {
     /// were slow or had failed.
     contacted_late: u8,
     digest_retries: DigestRetries,
+    /// Whether [digest retries](digest_retry) have failed, so that the records must be fetched.
+    pub(crate) has_found_divergence: bool,
     /// A bit mask with the one replica that was asked for its record after all other records had arrived, or
     /// 0 if there is no such replica. Because it was read last, that replica needs no [second read](recheck).
     last_read_mask: u8,
@@ -215,6 +217,7 @@ impl ReadRound {
             started_at: cx.now.mono,
             contacted_late: 0,
             digest_retries: DigestRetries::default(),
+            has_found_divergence: false,
             last_read_mask: 0,
             first_merge: None,
             is_collection_too_large: false,

@@ -242,6 +242,11 @@ impl Replicas {
         self.all_positions() & !(self.absent | self.fallbacks)
     }
 
+    /// The nodes at the positions in [`live_owners`](Replicas::live_owners).
+    pub(crate) fn live_owner_nodes(self) -> impl Iterator<Item = NodeId> {
+        self.iter().filter(move |&(index, _)| self.live_owners() & bit(index) != 0).map(|(_, node)| node)
+    }
+
     /// Whether the live owners form a majority without fallbacks.
     pub(crate) fn has_live_majority(&self) -> bool {
         self.quorum(Consistency::Quorum).is_met_with(self.live_owners())

@@ -26,7 +26,6 @@ mod events;
 mod failover;
 mod group;
 mod locking;
-mod priority;
 mod resolve;
 
 use gyre_storage::siblings::Dot;
@@ -39,6 +38,7 @@ use super::context::Context;
 use super::forward::Forwarder;
 use super::operation::{Action, AnyOperation};
 use super::primary::Failover;
+use super::priority::Priority;
 use super::read::ReadRound;
 use super::replicas::Replicas;
 use super::rmw_buf::RmwBuf;
@@ -57,6 +57,8 @@ enum RmwPhase {
     InIncrementQueue,
     /// Waiting for the key's lock.
     Locking,
+    /// Waiting, without the key's lock, for an older operation that has [priority](super::priority).
+    Yielding,
     /// Waiting for the local record.
     ReadingLocal,
     /// Waiting for another replica to accept the row.
@@ -104,8 +106,9 @@ pub(crate) struct RmwOp {
     is_reserved: bool,
     /// How many times the operation has tried to resolve that CAS.
     resolve_attempts: u8,
-    /// Whether the operation has asked the other replicas for [priority] over transactions.
-    has_requested_priority: bool,
+    priority: Priority,
+    /// Whether an earlier read has already retried its digests, and found that the replicas have diverged.
+    has_found_divergence: bool,
     /// Whether the operation is at the front of the [queue of increments](locking).
     is_queue_head: bool,
     /// Whether this node *abstains*: it could not read the key from its store, so it does not count toward
@@ -144,7 +147,8 @@ impl RmwOp {
             is_locked: false,
             is_reserved: false,
             resolve_attempts: 0,
-            has_requested_priority: false,
+            priority: Priority::default(),
+            has_found_divergence: false,
             is_queue_head: false,
             is_abstaining: false,
             saved_record: Record::ABSENT,
@@ -210,6 +214,13 @@ impl RmwOp {
             None => {}
         }
         self.version = cx.env.new_version_after(cx.now, self.newest_read_version.unwrap_or_default());
+        self.priority.begin_attempt(self.version);
+        if cx.env.must_yield(cx.now.mono, cx.key.hash64(), self.priority.rank) {
+            self.unlock(cx);
+            self.phase = RmwPhase::Yielding;
+            cx.poll_soon();
+            return Action::Wait;
+        }
         cx.shell.begin_rmw(cx.key, self.version);
         if self.is_abstaining {
             let record = std::mem::take(&mut self.saved_record);
@@ -376,6 +387,7 @@ impl RmwOp {
             self.round,
             mode,
         );
+        read.has_found_divergence = std::mem::take(&mut self.has_found_divergence);
         read.send_initial_requests(cx);
         self.end_cas(cx);
         (self.phase, self.write_round) = (RmwPhase::ReadingQuorum(Box::new(read)), None);
@@ -475,7 +487,7 @@ impl RmwOp {
                             return self.fail_as_unavailable();
                         }
                         cx.env.statistics.conflict_retries += 1;
-                        self.request_priority(cx);
+                        self.claim_priority(cx);
                         self.start_quorum_read(cx)
                     }
                 }
@@ -485,7 +497,10 @@ impl RmwOp {
                 self.round = read.round;
                 match result {
                     None => Action::Wait,
-                    Some(Err(Failure::LargeCollection)) => self.change_projection(cx),
+                    Some(Err(Failure::LargeCollection)) => {
+                        self.has_found_divergence = read.has_found_divergence;
+                        self.change_projection(cx)
+                    }
                     Some(Err(failure)) => Action::fail(failure),
                     Some(Ok(record)) => self.on_quorum_read(cx, &record),
                 }
@@ -513,7 +528,7 @@ impl RmwOp {
     /// or if it has succeeded and some replicas have not acknowledged the row yet.
     fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(mut outcome) = action else { return action };
-        self.release_priority(cx);
+        self.priority.release(cx);
         if let (Outcome::Failed(_), Some(_)) = (&outcome, self.failover) {
             // The previous primary may have applied the RMW.
             outcome = Outcome::Failed(Failure::Timeout { needed: self.write_quorum().needed(), acked: 0 });

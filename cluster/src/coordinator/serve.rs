@@ -2,7 +2,7 @@
 //! a key scan, key counts, or the time on its clock. As the primary of a key, it executes forwarded
 //! read-modify-writes.
 
-use gyre_storage::{Cell, KeyRef, Projection};
+use gyre_storage::{Cell, KeyRef, Projection, Version};
 
 use super::Coordinator;
 use super::cas_replica::CasCondition;
@@ -75,13 +75,8 @@ impl Coordinator {
                 self.serve_read(shell, now, ticket(request, PeerReplyKind::DigestReply), key, level);
             }
             Message::Failover { key_hash, requested_at } => shell.record_failover(key_hash, requested_at),
-            Message::RmwPriority { key_hash, is_requested } => {
-                let (transactions, duration) = (&self.env.config.transactions, self.env.config.stall_timeout);
-                if is_requested {
-                    transactions.grant_priority(key_hash, from, now.mono, duration);
-                } else {
-                    transactions.revoke_priority(key_hash, from);
-                }
+            Message::Priority { started_at, key_hashes } => {
+                self.env.record_claim(now.mono, Version { hlc: started_at, node: from.0 }, key_hashes);
             }
             Message::Rmw {
                 request,

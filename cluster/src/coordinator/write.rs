@@ -22,12 +22,15 @@
 //!
 //! RMWs use the same code, [`WriteRound`], to replicate the row that they have computed.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use gyre_storage::{Body, Cell, KeyRef, Row, UnixMillis, Version};
 
 use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::priority::backpressure_id;
 use super::replicas::Replicas;
 use super::shell::{OpId, Shell, Tag, Ticket};
 use super::statistics::OperationClass;
@@ -38,6 +41,9 @@ use crate::outcome::{Failure, Outcome};
 use crate::ring::{PREFERENCE_LIST_LEN_MAX, bit};
 use crate::rmw::limits;
 use crate::time::{MonoMicros, Now};
+
+/// The longest time for which a [priority claim](super::priority) delays the reply to a write.
+const BACKPRESSURE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Coordinator {
     /// Blindly writes `value` to `key`, or deletes the key if `value` is `None`. On success, the outcome is
@@ -125,12 +131,23 @@ impl WriteOp {
             QuorumStatus::Lost => self.round.failure_action(),
             QuorumStatus::Met => match self.retained_value.take().filter(|_| self.must_resend()) {
                 Some(retained_value) => self.resend(cx, retained_value),
+                None if self.must_delay_reply(cx) => {
+                    cx.poll_soon();
+                    Action::Wait
+                }
                 None => {
                     self.has_reported_outcome = true;
                     Action::Background(Some(Outcome::Written(self.round.version)))
                 }
             },
         }
+    }
+
+    /// Whether a starving operation has asked for [backpressure](super::priority) on the key.
+    fn must_delay_reply(&self, cx: &Context<'_>) -> bool {
+        cx.env.must_yield(cx.now.mono, backpressure_id(cx.key.hash64()), self.round.version)
+            && cx.now.mono < self.sent_at + BACKPRESSURE_DELAY_MAX
+            && cx.now.mono + BACKPRESSURE_DELAY_MAX < cx.deadline
     }
 
     fn must_resend(&self) -> bool {
@@ -163,6 +180,10 @@ impl WriteOp {
 impl Operation for WriteOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         self.round.on_response(&response);
+        self.advance(cx)
+    }
+
+    fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
         self.advance(cx)
     }
 

@@ -154,7 +154,9 @@ impl<'a> Reader<'a> {
                 receipt: self.receipt()?,
                 result: self.rmw_result()?,
             },
-            kind::RMW_PRIORITY => Message::RmwPriority { key_hash: self.u64()?, is_requested: self.bool()? },
+            kind::PRIORITY => {
+                Message::Priority { started_at: Hlc(self.u64()?), key_hashes: self.key_hashes()? }
+            }
             kind::FAILOVER => Message::Failover { key_hash: self.u64()?, requested_at: Hlc(self.u64()?) },
             kind::CLOSING => Message::Closing,
             kind::IN_PROGRESS => Message::InProgress { request: self.request()? },
@@ -306,6 +308,14 @@ impl<'a> Reader<'a> {
 
     fn slots(&mut self) -> Result<SlotSet, DecodeError> {
         SlotSet::from_bytes(self.take_remaining()).ok_or(DecodeError::Malformed)
+    }
+
+    fn key_hashes(&mut self) -> Result<Vec<u64>, DecodeError> {
+        let mut key_hashes = Vec::new();
+        while !self.bytes.is_empty() {
+            key_hashes.push(self.u64()?);
+        }
+        Ok(key_hashes)
     }
 
     fn counts(&mut self) -> Result<Vec<KeyCount>, DecodeError> {

@@ -110,10 +110,10 @@ impl Message<'_> {
                 put_u64(out, *key_hash);
                 put_u64(out, requested_at.0);
             }
-            Message::RmwPriority { key_hash, is_requested } => {
-                out.push(kind::RMW_PRIORITY);
-                put_u64(out, *key_hash);
-                out.push(u8::from(*is_requested));
+            Message::Priority { started_at, key_hashes } => {
+                out.push(kind::PRIORITY);
+                put_u64(out, started_at.0);
+                key_hashes.iter().for_each(|key_hash| put_u64(out, *key_hash));
             }
             Message::Closing => out.push(kind::CLOSING),
             Message::InProgress { request } => put_header(out, kind::IN_PROGRESS, *request),

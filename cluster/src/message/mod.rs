@@ -44,7 +44,7 @@
 //! | 35 | Closing | |
 //! | 36 | ChangesRequest | request time, run ID, first sequence number wanted |
 //! | 37 | Changes | request time, run ID, next sequence number, whether the list of changes is complete, { database, key, version } |
-//! | 38 | RmwPriority | key hash, whether the priority is requested or released |
+//! | 38 | Priority | start time of the operation, { key hash } |
 //! | 40 | TombstoneGc | payload |
 //! | 41 | RingPaxos | payload |
 //! | 42 | KeyUsage | { key hash, reads } |
@@ -337,9 +337,9 @@ pub enum Message<'a> {
     /// Primary failover: from now on, reject the RMWs requested up to `requested_at` on keys with this hash.
     /// Not answered.
     Failover { key_hash: u64, requested_at: Hlc },
-    /// Asks the receiver to reject new transactions on keys with this hash, because an RMW of the sender has
-    /// lost a conflict. If `is_requested` is `false`, withdraws that request. Not answered.
-    RmwPriority { key_hash: u64, is_requested: bool },
+    /// Claims priority on keys for the sender's operation that started at `started_at`, which has lost a
+    /// conflict. Replaces the operation's previous claim, so an empty list releases it. Not answered.
+    Priority { started_at: Hlc, key_hashes: Vec<u64> },
     /// The sender is closing this link gracefully. It has not started, and never will start, any
     /// [`Message::Rmw`] that it has not answered yet.
     Closing,
@@ -547,7 +547,7 @@ pub(crate) mod kind {
     pub(crate) const CLOSING: u8 = 35;
     pub(crate) const CHANGES_REQUEST: u8 = 36;
     pub(crate) const CHANGES: u8 = 37;
-    pub(crate) const RMW_PRIORITY: u8 = 38;
+    pub(crate) const PRIORITY: u8 = 38;
     pub(crate) const TOMBSTONE_GC: u8 = 40;
     pub(crate) const RING_PAXOS: u8 = 41;
     pub(crate) const KEY_USAGE: u8 = 42;

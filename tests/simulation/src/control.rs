@@ -32,7 +32,7 @@ pub(crate) const CONTROL_WORKER: usize = 0;
 const JOB_TIME_MAX: Micros = 3 * MS;
 /// The server's default request timeout. The control plane derives a delay from it: a fallback waits twice
 /// this long before it deletes the rows that it holds for another replica.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This bit is set in the tag (the unique number) of each operation that the control plane starts: a hint
 /// replay, or the deletion of an expired key. The lower bits hold the node's index and a sequence number.

@@ -97,6 +97,8 @@ pub(crate) struct Env {
     pub(crate) rows_repaired: u64,
     /// Whether idle workers wake up periodically to check their links for stalls, as they do in the server.
     pub(crate) has_idle_ticks: bool,
+    /// Whether the run checks the latency of commands while a node is down.
+    pub(crate) has_latency_bound: bool,
     /// The number of commits per thousand that are slow.
     slow_commits_per_mille: u64,
     /// The ring plan (the layout of the ring and the state of any transition) that was decided for each
@@ -141,6 +143,7 @@ impl Env {
             repair_interval: plan.repair_interval,
             repair_sessions: 0,
             rows_repaired: 0,
+            has_latency_bound: plan.transactions.is_some_and(|settings| settings.has_latency_bound),
             has_idle_ticks: plan.has_idle_ticks,
             slow_commits_per_mille: plan.slow_commits_per_mille,
             ring_plans: BTreeMap::new(),

@@ -24,7 +24,7 @@ use gyre_storage::{FsyncPolicy, KeyRef, MemoryDisk, Record, Store, StoreOptions,
 
 use crate::clock::WallClock;
 use crate::commit::PendingCommit;
-use crate::control::SimControlPlane;
+use crate::control::{REQUEST_TIMEOUT, SimControlPlane};
 use crate::environment::Env;
 use crate::event::{Event, NodeEvent, WorkerEvent};
 use crate::fault::FaultEvent;
@@ -215,11 +215,14 @@ impl Node {
         let log = store.transaction_log().expect("the in-memory disk is readable");
         let log = if env.mutation == Some(Mutation::IntentLostInCrash) { BTreeMap::new() } else { log };
         let transactions = Arc::new(TransactionTable::load(log).expect("the transaction log is well-formed"));
+        let defaults = CoordinatorConfig::new(id, actor);
         let config = CoordinatorConfig {
+            // Latency is checked with the server's timeout. A shorter one would end stalls early and hide them.
+            request_timeout: if env.has_latency_bound { REQUEST_TIMEOUT } else { defaults.request_timeout },
             large_record_bytes: LARGE_RECORD_THRESHOLD_BYTES,
             process_id: self.generation.into(),
             transactions: Arc::clone(&transactions),
-            ..CoordinatorConfig::new(id, actor)
+            ..defaults
         };
         let worker = |index: usize| {
             let config = CoordinatorConfig { worker_index: index as u16, ..config.clone() };

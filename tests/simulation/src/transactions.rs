@@ -320,7 +320,7 @@ impl World {
             return self.record_if_violation(Err(message));
         }
         let status = match outcome {
-            Outcome::Aborted { retry_id, needs_fresh_reads } if retries + 1 < ATTEMPTS_MAX => {
+            Outcome::Aborted { retry_id, needs_fresh_reads, .. } if retries + 1 < ATTEMPTS_MAX => {
                 transaction.retries += 1;
                 transaction.reads_at_quorum = needs_fresh_reads;
                 transaction.retry_id = Some(retry_id);

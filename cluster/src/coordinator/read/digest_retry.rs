@@ -45,6 +45,9 @@ impl ReadRound {
         let Some(local) = local.filter(|&index| self.replies.get(index).is_some_and(is_large)) else {
             return false;
         };
+        if self.has_found_divergence || self.depends_on_fallback_rows() {
+            return false;
+        }
         if std::mem::take(&mut self.digest_retries.has_timer_fired) {
             let (now, paused_at) = (cx.now.mono, self.digest_retries.paused_at);
             if paused_at.is_some_and(|since| now < since + POLL_INTERVAL) {
@@ -54,6 +57,7 @@ impl ReadRound {
             let is_time_limit_reached =
                 now >= self.started_at + cx.env.config.request_timeout / RETRY_TIME_DIVISOR;
             if paused_at.is_some() && (!has_changed || is_time_limit_reached) {
+                self.has_found_divergence = true;
                 return false;
             }
             self.digest_retries.paused_at = Some(now);
@@ -70,6 +74,15 @@ impl ReadRound {
         }
         cx.poll_soon();
         true
+    }
+
+    /// Whether the quorum needs a fallback that has rows of the key. A fallback stores only the rows that were
+    /// written during an outage, so its digest cannot be expected to match, however long the read waits.
+    fn depends_on_fallback_rows(&self) -> bool {
+        let with_rows = self.mask(|reply| reply.has_arrived() && !reply.has_no_rows());
+        let owners = self.replicas.live_owners();
+        with_rows & !owners != 0
+            && !self.quorum.is_met_with(self.replicas.countable_replies(owners, !with_rows))
     }
 
     /// Whether the read covers only some elements of a collection (a *projection*), and the replicas disagree

@@ -66,6 +66,10 @@ impl Operation for RmwOp {
     }
 
     fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
+        if matches!(self.phase, RmwPhase::Yielding) {
+            let action = self.lock(cx);
+            return self.finalize(cx, action);
+        }
         let (RmwPhase::ReadingQuorum(read) | RmwPhase::Resolving(read)) = &mut self.phase else {
             return Action::Wait;
         };

@@ -61,6 +61,15 @@ impl RmwOp {
         }
     }
 
+    /// [Claims priority](crate::coordinator::priority) on the other replicas. On this node, the key's lock
+    /// queue already serves writers in order.
+    pub(super) fn claim_priority(&mut self, cx: &mut Context<'_>) {
+        let (local_node, key_hash) = (cx.env.config.node, cx.key.hash64());
+        let other_replicas = self.replicas.live_owner_nodes().filter(|&node| node != local_node);
+        self.priority.failure_count += 1;
+        self.priority.claim(cx, other_replicas.map(|node| (node, key_hash)));
+    }
+
     /// Releases the key's lock, if it is held.
     pub(super) fn unlock(&mut self, cx: &mut Context<'_>) {
         if std::mem::take(&mut self.is_locked) {

@@ -112,3 +112,26 @@ fn an_increment_reads_from_the_hint_holder_if_the_replicas_are_stale() {
     ));
     assert!(harness.is_pending(tag) && harness.shell.row_batch.is_empty());
 }
+
+#[test]
+fn a_transaction_that_must_read_again_because_a_replica_is_stale_has_not_conflicted() {
+    let (mut harness, stale, [hint_holder, _]) = harness();
+    harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&stale));
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    assert!(matches!(
+        harness.outcome(tag),
+        Outcome::Aborted { needs_fresh_reads: true, is_conflict: false, .. }
+    ));
+}
+
+#[test]
+fn a_read_of_a_large_record_does_not_wait_for_the_digest_of_a_hint_holder_to_match() {
+    let (mut harness, stale, [hint_holder, _]) = harness();
+    harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&stale));
+    let large = value(7, &[0; 99_999]);
+    harness.shell.record = Some(large.clone());
+    harness.read(QUORUM);
+    stale.iter().for_each(|&node| harness.reply_as_replica(node, &large));
+    harness.reply_as_replica(hint_holder, &value(6, b"old"));
+    assert!(matches!(harness.pending_requests(hint_holder)[..], [(_, Message::Read { .. })]));
+}

@@ -131,11 +131,7 @@ impl Shell for MockShell {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         // A request for priority expects no reply.
-        self.sent.push(SentMessage {
-            to,
-            bytes,
-            is_answered: matches!(message, Message::RmwPriority { .. }),
-        });
+        self.sent.push(SentMessage { to, bytes, is_answered: matches!(message, Message::Priority { .. }) });
         true
     }
 

@@ -1,17 +1,17 @@
-//! Tests of the priority over transactions that a read-modify-write (RMW) gets after it has lost a conflict.
+//! Tests of the priority that a transaction or a read-modify-write (RMW) claims after a conflict.
 
-use gyre_storage::{KeyRef, Record};
+use gyre_storage::{Hlc, KeyRef, Record};
 
 use super::rmw::SET_NX;
 use super::transactions::part;
 use super::{Harness, QUORUM, value};
-use crate::message::{Message, Reason};
+use crate::message::{Message, Reason, RequestId};
 use crate::outcome::Outcome;
 
-/// The recipient and the `is_requested` flag of each priority message that this node has sent.
+/// The recipient of each priority message that this node has sent, and whether the message claims any keys.
 fn priority_messages(harness: &Harness) -> Vec<(u64, bool)> {
     let messages = harness.shell.sent.iter().filter_map(|sent| match Message::decode(&sent.bytes).unwrap() {
-        Message::RmwPriority { is_requested, .. } => Some((sent.to.0, is_requested)),
+        Message::Priority { key_hashes, .. } => Some((sent.to.0, !key_hashes.is_empty())),
         _ => None,
     });
     let mut messages: Vec<_> = messages.collect();
@@ -21,7 +21,8 @@ fn priority_messages(harness: &Harness) -> Vec<(u64, bool)> {
 
 fn receive_priority(harness: &mut Harness, from: u64, is_requested: bool) {
     let key_hash = KeyRef::new(0, harness.key.as_bytes()).hash64();
-    harness.receive_from(from, Message::RmwPriority { key_hash, is_requested });
+    let key_hashes = Vec::from_iter(is_requested.then_some(key_hash));
+    harness.receive_from(from, Message::Priority { started_at: Hlc(4), key_hashes });
 }
 
 /// Asks this node to prepare a transaction that writes the harness's key. Returns whether it refuses.
@@ -73,5 +74,73 @@ fn priority_ends_when_it_expires_or_its_primary_is_down() {
             harness.now.mono = harness.now.mono + harness.core.env.config.stall_timeout;
         }
         assert!(!rejects_transaction(&mut harness));
+    }
+}
+
+/// Makes a commit attempt that both peers reject because a key has changed. Returns the ID for the retry.
+fn lose_conflict(harness: &mut Harness, retry_id: Option<RequestId>) -> RequestId {
+    harness.shell.sent.clear();
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), retry_id);
+    for node in [2, 3] {
+        harness.reply(node, |_, request| Message::Conflict { request });
+    }
+    harness.expect_stale(tag)
+}
+
+#[test]
+fn a_transaction_claims_priority_from_its_second_conflict_until_it_ends() {
+    let mut harness = Harness::new();
+    let retry_id = lose_conflict(&mut harness, None);
+    assert_eq!(priority_messages(&harness), []);
+    let retry_id = lose_conflict(&mut harness, Some(retry_id));
+    assert_eq!(priority_messages(&harness), [(2, true), (3, true)]);
+    let younger = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    harness.expect_stale(younger);
+    harness.shell.sent.clear();
+    harness.commit_transaction(Vec::new(), Some(retry_id));
+    assert_eq!(priority_messages(&harness), [(2, false), (3, false)]);
+}
+
+#[test]
+fn a_transaction_that_keeps_conflicting_despite_its_priority_releases_it() {
+    let mut harness = Harness::new();
+    let mut retry_id = None;
+    for _ in 0..10 {
+        retry_id = Some(lose_conflict(&mut harness, retry_id));
+    }
+    assert_eq!(priority_messages(&harness), [(2, false), (3, false)]);
+}
+
+#[test]
+fn an_rmw_yields_to_an_older_claim_without_holding_the_lock() {
+    let mut harness = Harness::new();
+    receive_priority(&mut harness, 3, true);
+    harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    harness.advance_ms(11);
+    assert!(harness.pending_requests(2).is_empty() && harness.shell.locks.is_empty());
+    receive_priority(&mut harness, 3, false);
+    harness.advance_ms(11);
+    assert!(matches!(harness.pending_requests(2)[..], [(_, Message::Cas { .. })]));
+}
+
+#[test]
+fn a_transaction_does_not_yield_to_a_younger_claim() {
+    let mut harness = Harness::new();
+    let key_hashes = vec![KeyRef::new(0, harness.key.as_bytes()).hash64()];
+    harness.receive_from(3, Message::Priority { started_at: Hlc(6), key_hashes });
+    assert!(!rejects_transaction(&mut harness));
+}
+
+#[test]
+fn a_transaction_that_keeps_failing_briefly_delays_the_replies_to_blind_writes() {
+    for (conflicts, is_delayed) in [(3, false), (4, true)] {
+        let mut harness = Harness::new();
+        (0..conflicts).fold(None, |retry_id, _| Some(lose_conflict(&mut harness, retry_id)));
+        harness.shell.sent.clear();
+        let tag = harness.set(b"v", QUORUM);
+        [2, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &Record::ABSENT));
+        assert_eq!(harness.is_pending(tag), is_delayed);
+        harness.advance_ms(100);
+        assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     }
 }

@@ -406,3 +406,18 @@ fn the_fence_for_a_new_ring_is_not_set_while_an_intent_prepared_under_an_earlier
     harness.receive_from(2, Message::Cancel { request: RequestId(5), transaction: id(5) });
     assert!(harness.core.fence(2, true));
 }
+
+#[test]
+fn a_read_keeps_waiting_for_a_slow_transaction_that_has_reached_its_second_phase() {
+    let mut harness = prepared_harness();
+    harness.receive_peer_read(Level::strict(QUORUM));
+    harness.advance_ms(900);
+    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: true });
+    harness.advance_ms(900);
+    assert_eq!(harness.responses(), []);
+    harness.commit_batch(true);
+    assert!(matches!(
+        harness.responses()[..],
+        [Message::Voted { .. }, Message::Found { .. } | Message::DigestReply { .. }]
+    ));
+}

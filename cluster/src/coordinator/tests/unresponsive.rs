@@ -254,3 +254,16 @@ fn an_rmw_that_gets_its_lock_after_the_stall_timeout_does_not_wait_for_the_stall
     harness.run_for(2 * CHECK_DELAY_MAX);
     assert!(!harness.is_pending(tags[1]));
 }
+
+#[test]
+fn a_ping_that_was_dropped_before_a_long_gap_between_checks_does_not_time_out_the_peer() {
+    let mut harness = Harness::new();
+    harness.advance_ms(1);
+    harness.stall_links([2]);
+    harness.now.mono = harness.now.mono + 10 * STALL_TIMEOUT;
+    harness.set(b"v", QUORUM);
+    harness.run_for(Duration::from_millis(100));
+    assert!(harness.is_live(2));
+    harness.run_for(STALL_TIMEOUT);
+    assert!(!harness.is_live(2));
+}

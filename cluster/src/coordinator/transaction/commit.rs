@@ -33,6 +33,7 @@
 
 mod apply;
 mod decide;
+mod retry;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -40,6 +41,7 @@ use std::sync::{Arc, OnceLock};
 use gyre_storage::Version;
 
 use self::apply::RowRequests;
+use self::retry::RetryState;
 use super::key_locks::KeyLocks;
 use super::prepare::{VALIDATE_ROUND, Validation, validate, validate_response};
 use crate::coordinator::Coordinator;
@@ -48,7 +50,7 @@ use crate::coordinator::locks::{LockResult, WaitPolicy};
 use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::rmw_buf::NO_KEY;
-use crate::coordinator::shell::{OpId, Shell, Tag};
+use crate::coordinator::shell::{Shell, Tag};
 use crate::coordinator::statistics::OperationClass;
 use crate::level::{Consistency, Quorum};
 use crate::message::{Levels, Reason, RequestId};
@@ -93,29 +95,14 @@ impl Coordinator {
         retry_id: Option<RequestId>,
     ) {
         let levels = levels.into();
-        let (mut locks, rank) = retry_id.map(|retry_id| self.take_locks(retry_id)).unwrap_or_default();
+        let (mut locks, retry) = retry_id.map(|retry_id| self.take_retry_state(retry_id)).unwrap_or_default();
         if parts.is_empty() || !locks.are_held_for(&parts) || self.overload_error().is_some() {
             locks.release(shell);
             locks = KeyLocks::of(parts.iter());
         }
-        let commit = CommitOp::new(parts, levels, has_fresh_reads, (locks, rank));
+        let commit = CommitOp::new(parts, levels, has_fresh_reads, locks, retry);
         let origin = Origin::Client { tag, class: OperationClass::Rmw, level: levels.write };
         self.start_operation(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
-    }
-
-    /// Takes over the locks and the lock priority (`CommitOp::rank`) of the previous attempt, which
-    /// `retry_id` identifies.
-    fn take_locks(&mut self, retry_id: RequestId) -> (KeyLocks, Version) {
-        let retry_id = OpId::of_request(retry_id).0;
-        match self.operations.operation(retry_id) {
-            Some(AnyOperation::Commit(previous_attempt)) if previous_attempt.phase == Phase::Stale => {
-                let (mut locks, rank) = (std::mem::take(&mut previous_attempt.locks), previous_attempt.rank);
-                locks.retain_acquired();
-                drop(self.operations.remove(retry_id));
-                (locks, rank)
-            }
-            _ => (KeyLocks::default(), Version::ZERO),
-        }
     }
 }
 
@@ -132,7 +119,7 @@ enum Phase {
     Applying(MonoMicros),
     /// The attempt had no effect, and the transaction must run again. This operation is kept only so that the
     /// next attempt can take over the transaction's lock priority and any locks that are still held.
-    Stale,
+    Aborted,
 }
 
 /// The replicas of one key, and which of them have prepared the transaction and stored the key's rows. The
@@ -177,9 +164,9 @@ pub(crate) struct CommitOp {
     key_progress: Vec<KeyProgress>,
     levels: Levels,
     has_fresh_reads: bool,
-    /// The priority of the transaction in lock conflicts (wait-die): the time and node of its first commit
-    /// attempt. An older transaction has a lower rank, and a lower rank means a higher priority.
-    rank: Version,
+    retry: RetryState,
+    /// Whether a node has rejected this attempt in favor of another operation that is still in progress.
+    has_yielded: bool,
     /// The locks of the keys. When the transaction is added to this node's transaction table, the locks move
     /// into the transaction's entry in that table.
     locks: KeyLocks,
@@ -216,7 +203,8 @@ impl CommitOp {
         parts: Vec<Part>,
         levels: Levels,
         has_fresh_reads: bool,
-        (locks, rank): (KeyLocks, Version),
+        locks: KeyLocks,
+        retry: RetryState,
     ) -> CommitOp {
         CommitOp {
             id: TransactionId(Version::ZERO),
@@ -224,7 +212,8 @@ impl CommitOp {
             parts,
             levels,
             has_fresh_reads,
-            rank,
+            retry,
+            has_yielded: false,
             locks,
             phase: Phase::Locking,
             is_abstaining: false,
@@ -281,8 +270,12 @@ impl CommitOp {
     /// deadlock. While the transaction holds locks, it waits only for younger transactions. Before it waits
     /// for an older one, it releases all of its locks.
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.locks.acquire(cx, self.rank, WaitPolicy::BehindAny, WaitPolicy::BehindLowerPriority)
-            != LockResult::Acquired
+        if self.locks.acquire(
+            cx,
+            self.retry.priority.rank,
+            WaitPolicy::BehindAny,
+            WaitPolicy::BehindLowerPriority,
+        ) != LockResult::Acquired
         {
             return Action::Wait;
         }
@@ -298,7 +291,7 @@ impl CommitOp {
             parts.filter(|(_, (_, progress))| progress.replicas.owner_index_of(local_node).is_some())
         {
             self.phase = Phase::Validating(index);
-            match validate(cx, part, self.levels.quorum_mode) {
+            match validate(cx, part, self.levels.quorum_mode, self.retry.priority.rank) {
                 Some(Validation::Unchanged) => {}
                 Some(validation) => return self.on_validation_failed(cx, validation),
                 None => return Action::Wait,
@@ -311,7 +304,10 @@ impl CommitOp {
     fn on_validation_failed(&mut self, cx: &mut Context<'_>, validation: Validation) -> Action {
         match validation {
             Validation::Failed(Reason::InDoubt) => Action::fail(Failure::InDoubt),
-            Validation::Failed(Reason::Busy) => self.retry_with_fresh_reads(cx),
+            Validation::Failed(Reason::Busy) => {
+                self.has_yielded = true;
+                self.retry_with_fresh_reads(cx)
+            }
             Validation::Failed(_) => {
                 self.is_abstaining = true;
                 self.prepare(cx)
@@ -320,25 +316,8 @@ impl CommitOp {
             _ if self.may_have_missed_rows(cx) => self.retry_with_fresh_reads(cx),
             // The key has changed. Keep the locks, so that the keys cannot change between the next attempt's
             // local reads and its validation.
-            _ => self.report_stale(cx, false),
+            _ => self.report_conflict(cx, false),
         }
-    }
-
-    /// Cancels the attempt, so that the transaction runs again with fresh reads, that is, with reads at the
-    /// read level. All locks are released, because such reads wait for the intents of other transactions, and
-    /// those transactions may need the locks.
-    fn retry_with_fresh_reads(&mut self, cx: &mut Context<'_>) -> Action {
-        self.cancel(cx);
-        self.report_stale(cx, true)
-    }
-
-    /// Reports [`Outcome::Aborted`], so that the caller runs the transaction again. `needs_fresh_reads` means that
-    /// other replicas may have newer rows than this node. In that case the next attempt must read at the read
-    /// level.
-    fn report_stale(&mut self, cx: &mut Context<'_>, needs_fresh_reads: bool) -> Action {
-        cx.env.statistics.conflict_retries += 1;
-        self.phase = Phase::Stale;
-        Action::Background(Some(Outcome::Aborted { retry_id: cx.op.request(0), needs_fresh_reads }))
     }
 
     /// Whether the coordinator may still abort the transaction on its own. That is safe until it starts to
@@ -384,6 +363,7 @@ impl CommitOp {
         let Action::Finish(outcome) = action else { return action };
         assert!(!self.has_reported_outcome, "a transaction reports its outcome only once");
         self.has_reported_outcome = true;
+        self.retry.priority.release(cx);
         // After a timeout, list elements that the transaction pushed may be stored on other replicas but not
         // on this node. This node must then switch to a new *writer ID*, the ID with which it labels the
         // elements that it pushes. A pop removes all elements that have a given writer ID, up to some
@@ -417,9 +397,7 @@ impl Operation for CommitOp {
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         self.id = TransactionId(cx.env.new_version(cx.now));
-        if self.rank == Version::ZERO {
-            self.rank = self.id.0;
-        }
+        self.retry.priority.begin_attempt(self.id.0);
         let action = self.lock(cx);
         self.intercept_finish(cx, action)
     }
@@ -441,7 +419,7 @@ impl Operation for CommitOp {
                     validation => self.on_validation_failed(cx, validation),
                 }
             }
-            (Phase::Locking | Phase::Validating(_) | Phase::Stale, _) => Action::Wait,
+            (Phase::Locking | Phase::Validating(_) | Phase::Aborted, _) => Action::Wait,
             (Phase::Persisting, content) if is_local && response.round == VOTE_ROUND => {
                 self.on_persisted(cx, content)
             }
@@ -457,7 +435,7 @@ impl Operation for CommitOp {
     /// Called periodically while replies are outstanding.
     fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
         match self.phase {
-            Phase::Stale => return Action::Wait,
+            Phase::Aborted => return Action::Wait,
             Phase::Applying(decided_at) => self.handle_stragglers(cx, decided_at),
             _ => self.skip_unresponsive(cx),
         }
@@ -467,7 +445,8 @@ impl Operation for CommitOp {
     }
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.phase == Phase::Stale || self.has_reported_outcome && cx.now.mono >= self.earliest_deadline {
+        if self.phase == Phase::Aborted || self.has_reported_outcome && cx.now.mono >= self.earliest_deadline
+        {
             return Action::Remove;
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
@@ -492,5 +471,6 @@ impl Operation for CommitOp {
             _ => self.cancel(cx),
         }
         self.locks.release(cx.shell);
+        self.retry.priority.release(cx);
     }
 }

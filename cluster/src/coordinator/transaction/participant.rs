@@ -134,9 +134,16 @@ impl Environment {
         }
         let slot = self.config.transactions.lock().entries.get(&id).map(|entry| entry.members.slot);
         let is_store_intact = slot.is_none_or(|slot| shell.is_complete(slot));
+        let in_doubt_at = self.new_recovery_state(now, 0).in_doubt_at;
         self.start_write(shell, id, requester, |entry| {
-            if let PaxosRequest::Promise(ballot) = request {
-                entry.recovery.postpone_for(ballot, now);
+            match request {
+                PaxosRequest::Promise(ballot) => entry.recovery.postpone_for(ballot, now),
+                // The commit is making progress, so its second phase gets a timeout of its own. Otherwise a
+                // few slow disk writes in a row would fail the operations that wait for the transaction.
+                PaxosRequest::Commit { .. } if now < entry.recovery.in_doubt_at => {
+                    entry.recovery.in_doubt_at = entry.recovery.in_doubt_at.max(in_doubt_at);
+                }
+                _ => {}
             }
             let mut record = entry.record;
             let reply = record.handle(request, entry.intent.is_some(), is_store_intact);

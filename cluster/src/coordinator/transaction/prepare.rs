@@ -36,13 +36,18 @@ pub(super) enum Validation {
     Failed(Reason),
 }
 
-/// Validates the key of `part`, which must be locked. Returns `None` if the record must first be read from
-/// disk. The caller then passes the result of that read to [`validate_response`].
+/// Validates the key of `part`, which must be locked, for the transaction with `rank`. Returns `None` if the
+/// record must first be read from disk. The caller then passes that record to [`validate_response`].
 ///
 /// If the transaction writes the key, this call also protects concurrent blind writes from being lost. If a
 /// blind write arrives after this call and has an older version than the transaction's rows, this node
 /// reports it as superseded, and the node that coordinates the write resends it with a newer version.
-pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMode) -> Option<Validation> {
+pub(super) fn validate(
+    cx: &mut Context<'_>,
+    part: &Part,
+    quorum_mode: QuorumMode,
+    rank: Version,
+) -> Option<Validation> {
     let (key, table) = (part.key(), &cx.env.config.transactions);
     if let Some(reason) = table
         .conflict(key.hash64(), part.is_write(), quorum_mode, cx.now.mono)
@@ -50,8 +55,7 @@ pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMod
     {
         return Some(Validation::Failed(reason));
     }
-    let prioritized_primary = table.prioritized_primary(key.hash64(), cx.now.mono);
-    if part.needs_validation && prioritized_primary.is_some_and(|primary| cx.env.is_alive(primary)) {
+    if part.needs_validation && cx.env.must_yield(cx.now.mono, key.hash64(), rank) {
         return Some(Validation::Failed(Reason::Busy));
     }
     if part.is_write() && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
@@ -139,15 +143,19 @@ pub(crate) struct PrepareOp {
 }
 
 impl PrepareOp {
+    /// The time and node of the transaction's first attempt, which determine its priority in conflicts.
+    fn rank(&self) -> Version {
+        Version { hlc: self.intent.started_at, node: self.intent.id.coordinator().0 }
+    }
+
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
-        let rank = Version { hlc: self.intent.started_at, node: self.intent.id.coordinator().0 };
         // The coordinator has locked all keys on its own node before it sent this request. Any earlier
         // transaction of that coordinator on the same keys is therefore already decided, and is about to
         // release its locks on this node too. Waiting for such a transaction cannot deadlock, as long as the
         // waiting transaction holds no other lock on this node.
         match self.locks.acquire(
             cx,
-            rank,
+            self.rank(),
             WaitPolicy::BehindLowerPriorityOrSameNode,
             WaitPolicy::BehindLowerPriority,
         ) {
@@ -163,7 +171,7 @@ impl PrepareOp {
         let parts = self.intent.parts.iter().enumerate().skip(first_index);
         for (index, part) in parts.filter(|(_, part)| part.needs_validation) {
             self.validating_index = Some(index);
-            match validate(cx, part, self.intent.quorum_mode) {
+            match validate(cx, part, self.intent.quorum_mode, self.rank()) {
                 Some(Validation::Unchanged) => {}
                 Some(validation) => return self.reject(cx, validation),
                 None => return Action::Wait,

@@ -8,7 +8,7 @@
 //!
 //! The table also lists the *reserved* keys. A primary reserves a key while the outcome of its
 //! compare-and-set on that key is unknown, so that no other write of the key is accepted in the meantime.
-//! Finally, it lists the keys on which a read-modify-write has priority over new transactions.
+//! Finally, it lists the keys on which operations have [claimed priority](crate::coordinator::priority).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -35,7 +35,7 @@ const BUCKET_COUNT: usize = 4_096;
 #[derive(Debug)]
 pub struct TransactionTable {
     state: Mutex<TableState>,
-    /// For each bucket, the number of blocked, reserved or prioritized keys that hash to it. If the count in
+    /// For each bucket, the number of blocked, reserved or claimed keys that hash to it. If the count in
     /// a key's bucket is zero, as it usually is, an operation on that key need not lock `state`.
     blocked_key_counts: Box<[AtomicU32]>,
 }
@@ -49,9 +49,10 @@ pub(super) struct TableState {
     blocked_keys: BTreeMap<(u64, TransactionId), bool>,
     /// The hashes of the reserved keys.
     reserved_keys: BTreeSet<u64>,
-    /// The hashes of the keys on which a read-modify-write has priority, each with the primary that has asked
-    /// for the priority and the time at which the priority expires.
-    prioritized: BTreeMap<u64, (NodeId, MonoMicros)>,
+    /// The priority claims, by the rank of their operations: the hashes of the keys, and the expiry time.
+    claims: BTreeMap<Version, (Vec<u64>, MonoMicros)>,
+    /// The index of `claims`: the expiry time for each combination of a key's hash and a rank.
+    claimed_keys: BTreeMap<(u64, Version), MonoMicros>,
     /// How many entries were ever inserted.
     pub(super) inserted_count: u64,
 }
@@ -209,38 +210,47 @@ impl TransactionTable {
         self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Gives the read-modify-writes of `primary` priority over transactions on the keys that hash to
-    /// `key_hash`. The priority expires after `duration`, in case the message that revokes it is lost.
-    pub(crate) fn grant_priority(&self, key_hash: u64, primary: NodeId, now: MonoMicros, duration: Duration) {
-        let mut state = self.lock();
-        for (expired, _) in state.prioritized.extract_if(.., |_, (_, expires_at)| *expires_at <= now) {
-            self.bucket(expired).fetch_sub(1, Ordering::SeqCst);
+    /// Replaces the priority claim of the operation with `rank` by a claim on `key_hashes` that expires after
+    /// `duration`. An empty list releases the claim. Also removes all expired claims.
+    pub(crate) fn set_claim(&self, rank: Version, key_hashes: Vec<u64>, now: MonoMicros, duration: Duration) {
+        let TableState { claims, claimed_keys, .. } = &mut *self.lock();
+        let obsolete = claims.extract_if(.., |other, (_, expires_at)| *other == rank || *expires_at <= now);
+        for (other, (hashes, _)) in obsolete {
+            for hash in hashes {
+                if claimed_keys.remove(&(hash, other)).is_some() {
+                    self.bucket(hash).fetch_sub(1, Ordering::SeqCst);
+                }
+            }
         }
-        if state.prioritized.insert(key_hash, (primary, now + duration)).is_none() {
-            self.bucket(key_hash).fetch_add(1, Ordering::SeqCst);
+        for &hash in &key_hashes {
+            if claimed_keys.insert((hash, rank), now + duration).is_none() {
+                self.bucket(hash).fetch_add(1, Ordering::SeqCst);
+            }
+        }
+        if !key_hashes.is_empty() {
+            claims.insert(rank, (key_hashes, now + duration));
         }
     }
 
-    /// Ends the [priority](Self::grant_priority) on `key_hash`, if `primary` has it.
-    pub(crate) fn revoke_priority(&self, key_hash: u64, primary: NodeId) {
-        let mut state = self.lock();
-        if state.prioritized.get(&key_hash).is_some_and(|(holder, _)| *holder == primary) {
-            state.prioritized.remove(&key_hash);
-            self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
-        }
-    }
-
-    /// The primary, if any, that has [priority](Self::grant_priority) on `key_hash` at `now`.
-    pub(super) fn prioritized_primary(&self, key_hash: u64, now: MonoMicros) -> Option<NodeId> {
+    /// Whether `key_hash` has an unexpired claim by an operation that is older than `rank`, and whose node
+    /// satisfies `is_alive`.
+    pub(crate) fn has_older_claim(
+        &self,
+        key_hash: u64,
+        rank: Version,
+        now: MonoMicros,
+        is_alive: impl Fn(NodeId) -> bool,
+    ) -> bool {
         if !self.may_block(key_hash) {
-            return None;
+            return false;
         }
-        let (primary, expires_at) = *self.lock().prioritized.get(&key_hash)?;
-        (now < expires_at).then_some(primary)
+        let state = self.lock();
+        let mut older_claims = state.claimed_keys.range((key_hash, Version::ZERO)..(key_hash, rank));
+        older_claims.any(|((_, other), expires_at)| now < *expires_at && is_alive(NodeId(other.node)))
     }
 
-    /// Whether an intent or a reservation may block keys that hash to `key_hash`. This check does not lock
-    /// the mutex.
+    /// Whether an intent, a reservation or a claim may block keys that hash to `key_hash`. This check does
+    /// not lock the mutex.
     pub(super) fn may_block(&self, key_hash: u64) -> bool {
         self.bucket(key_hash).load(Ordering::SeqCst) > 0
     }

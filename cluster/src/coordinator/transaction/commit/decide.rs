@@ -21,7 +21,7 @@ impl CommitOp {
     /// Asks the participants to prepare.
     pub(super) fn prepare(&mut self, cx: &mut Context<'_>) -> Action {
         if !self.has_fresh_reads && self.may_have_missed_rows(cx) {
-            return self.retry_with_fresh_reads(cx);
+            return self.report_insufficient_reads(cx);
         }
         self.phase = Phase::Preparing;
         for KeyProgress { replicas, participant_mask, .. } in &self.key_progress {
@@ -30,7 +30,7 @@ impl CommitOp {
         }
         self.members = self.choose_members(cx);
         let (started_at, quorum_mode, members) =
-            (self.rank.hlc, self.levels.quorum_mode, self.members.clone());
+            (self.retry.priority.rank.hlc, self.levels.quorum_mode, self.members.clone());
         let bytes: usize =
             self.written_parts().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
         let total_bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -175,6 +175,7 @@ impl CommitOp {
         {
             self.prepared_at_proposal.push(node);
         }
+        self.has_yielded |= matches!(content, Content::Failed(Reason::Busy));
         let is_in_doubt = matches!(content, Content::Failed(Reason::InDoubt));
         for progress in &mut self.key_progress {
             let Some(index) = progress.participant_index(node) else { continue };

@@ -1,0 +1,101 @@
+//! Starvation avoidance for transactions and read-modify-writes (RMWs).
+//!
+//! Both use optimistic concurrency control: they read their keys, and the replicas later reject the write if
+//! a key has changed. The locks on the coordinating node do not prevent such a change, because another node
+//! can write through a majority of the replicas that does not include that node. An operation on a frequently
+//! written key could therefore lose every conflict until it times out.
+//!
+//! After a conflict, an operation *claims priority* on its keys at their replicas. Until the claim is
+//! released, the replicas reject younger transactions on those keys, and the keys' primaries postpone younger
+//! RMWs. As in wait-die, an operation keeps its original timestamp, its *rank*, when it retries, so it
+//! eventually becomes the oldest and succeeds.
+//!
+//! Blind writes have no primary that could postpone them. If an operation keeps failing despite its claim, it
+//! therefore applies backpressure: all nodes briefly delay their replies to the blind writes of its keys.
+//!
+//! Claims affect only latency, never correctness. They cannot cause a deadlock, because an operation releases
+//! its key locks before it yields to a claim. A claim expires after the stall timeout unless it is renewed,
+//! in case the message that releases it is lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gyre_storage::Version;
+
+use super::context::{Context, Environment};
+use crate::message::Message;
+use crate::node::NodeId;
+use crate::time::MonoMicros;
+
+/// From this [failure](Priority::failure_count) on, a claim also delays the replies to blind writes.
+const FAILURES_BEFORE_BACKPRESSURE: u32 = 3;
+
+/// The ID that is claimed in order to delay the replies to blind writes of the keys that hash to `key_hash`.
+pub(super) const fn backpressure_id(key_hash: u64) -> u64 {
+    key_hash ^ 1
+}
+
+/// An operation's rank, and the nodes on which the operation has claimed priority.
+#[derive(Debug, Default)]
+pub(super) struct Priority {
+    /// The time and node of the operation's first attempt; zero before that attempt. The lower the rank, the
+    /// higher the priority.
+    pub(super) rank: Version,
+    /// How many failed attempts have led to a claim, not counting those known to have yielded to others.
+    pub(super) failure_count: u32,
+    claimed_on: Vec<NodeId>,
+}
+
+impl Priority {
+    /// Sets the rank to `version` if this is the operation's first attempt.
+    pub(super) fn begin_attempt(&mut self, version: Version) {
+        if self.rank == Version::ZERO {
+            self.rank = version;
+        }
+    }
+
+    /// Claims priority on `keys`, each given as a replica and the hash of a key. Replaces any earlier claim.
+    pub(super) fn claim(&mut self, cx: &mut Context<'_>, keys: impl IntoIterator<Item = (NodeId, u64)>) {
+        debug_assert_ne!(self.rank, Version::ZERO, "priority is claimed only after an attempt");
+        let mut keys_by_node: BTreeMap<_, _> =
+            self.claimed_on.drain(..).map(|node| (node, Vec::new())).collect();
+        for (node, key_hash) in keys {
+            keys_by_node.entry(node).or_default().push(key_hash);
+        }
+        if self.failure_count >= FAILURES_BEFORE_BACKPRESSURE {
+            let ids: BTreeSet<u64> = keys_by_node.values().flatten().copied().map(backpressure_id).collect();
+            for &node in cx.env.peers.live.iter().chain([&cx.env.config.node]) {
+                keys_by_node.entry(node).or_default().extend(&ids);
+            }
+        }
+        for (node, key_hashes) in keys_by_node {
+            if !key_hashes.is_empty() {
+                self.claimed_on.push(node);
+            }
+            if cx.is_self(node) {
+                cx.env.record_claim(cx.now.mono, self.rank, key_hashes);
+            } else {
+                cx.send(node, &Message::Priority { started_at: self.rank.hlc, key_hashes });
+            }
+        }
+    }
+
+    /// Releases the claim, if there is one.
+    pub(super) fn release(&mut self, cx: &mut Context<'_>) {
+        if !self.claimed_on.is_empty() {
+            self.claim(cx, []);
+        }
+    }
+}
+
+impl Environment {
+    /// Replaces the claim that the operation with `rank` has on this node.
+    pub(super) fn record_claim(&self, now: MonoMicros, rank: Version, key_hashes: Vec<u64>) {
+        self.config.transactions.set_claim(rank, key_hashes, now, self.config.stall_timeout);
+    }
+
+    /// Whether an operation with `rank` must yield, because an older operation on a live node has claimed
+    /// priority on the keys that hash to `key_hash`.
+    pub(super) fn must_yield(&self, now: MonoMicros, key_hash: u64, rank: Version) -> bool {
+        self.config.transactions.has_older_claim(key_hash, rank, now, |node| self.is_alive(node))
+    }
+}

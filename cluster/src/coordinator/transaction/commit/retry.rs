@@ -1,0 +1,86 @@
+//! How a commit attempt aborts, and which state it passes to the transaction's next attempt.
+
+use super::{CommitOp, Phase};
+use crate::coordinator::Coordinator;
+use crate::coordinator::context::Context;
+use crate::coordinator::operation::{Action, AnyOperation};
+use crate::coordinator::priority::Priority;
+use crate::coordinator::shell::OpId;
+use crate::coordinator::transaction::key_locks::KeyLocks;
+use crate::message::RequestId;
+use crate::outcome::Outcome;
+
+/// A transaction releases its priority claim after it has failed this many times despite the claim. The cause
+/// is then probably not contention but, for example, a failing replica, so the claim only delays others.
+const FAILURES_WITH_PRIORITY_MAX: u32 = 8;
+
+/// The state of a transaction that is preserved across its attempts.
+#[derive(Debug, Default)]
+pub(super) struct RetryState {
+    pub(super) priority: Priority,
+    has_conflicted: bool,
+}
+
+impl Coordinator {
+    /// Takes over the locks and the state of the aborted attempt that `retry_id` identifies.
+    pub(super) fn take_retry_state(&mut self, retry_id: RequestId) -> (KeyLocks, RetryState) {
+        let op = OpId::of_request(retry_id).0;
+        match self.operations.operation(op) {
+            Some(AnyOperation::Commit(attempt)) if attempt.phase == Phase::Aborted => {
+                attempt.locks.retain_acquired();
+                let state = (std::mem::take(&mut attempt.locks), std::mem::take(&mut attempt.retry));
+                drop(self.operations.remove(op));
+                state
+            }
+            _ => Default::default(),
+        }
+    }
+}
+
+impl CommitOp {
+    /// Cancels the attempt after a conflict. The next attempt must read at the client's read level. All locks
+    /// are released, because such reads wait for the intents of other transactions, which may need the locks.
+    pub(super) fn retry_with_fresh_reads(&mut self, cx: &mut Context<'_>) -> Action {
+        self.cancel(cx);
+        self.report_conflict(cx, true)
+    }
+
+    /// Aborts the attempt after a conflict. From its second conflict on, the transaction [claims
+    /// priority](crate::coordinator::priority). Most transactions succeed on their first retry without it.
+    pub(super) fn report_conflict(&mut self, cx: &mut Context<'_>, needs_fresh_reads: bool) -> Action {
+        cx.env.statistics.conflict_retries += 1;
+        if std::mem::replace(&mut self.retry.has_conflicted, true) {
+            self.retry.priority.failure_count += u32::from(!self.has_yielded);
+            if self.retry.priority.failure_count <= FAILURES_WITH_PRIORITY_MAX {
+                self.claim_priority(cx);
+            } else {
+                self.retry.priority.release(cx);
+            }
+        }
+        self.abort(Outcome::Aborted { retry_id: cx.op.request(0), needs_fresh_reads, is_conflict: true })
+    }
+
+    /// Aborts an attempt that has not conflicted, but whose reads from a single replica [may have missed
+    /// rows](CommitOp::may_have_missed_rows).
+    pub(super) fn report_insufficient_reads(&mut self, cx: &mut Context<'_>) -> Action {
+        self.cancel(cx);
+        self.abort(Outcome::Aborted {
+            retry_id: cx.op.request(0),
+            needs_fresh_reads: true,
+            is_conflict: false,
+        })
+    }
+
+    fn abort(&mut self, outcome: Outcome) -> Action {
+        self.phase = Phase::Aborted;
+        Action::Background(Some(outcome))
+    }
+
+    fn claim_priority(&mut self, cx: &mut Context<'_>) {
+        let parts = self.parts.iter().zip(&self.key_progress).filter(|(part, _)| part.needs_validation);
+        let keys = parts.flat_map(|(part, progress)| {
+            progress.replicas.live_owner_nodes().map(|node| (node, part.key().hash64()))
+        });
+        self.retry.priority.claim(cx, keys);
+    }
+}
