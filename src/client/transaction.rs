@@ -493,7 +493,9 @@ async fn run_in_one_transaction(
         if transaction.needs_retry_at_client_level.get() {
             // Release the locks that an earlier attempt has left reserved, to avoid a deadlock: reads at the
             // client's level wait for other transactions, which may be waiting for those locks.
-            release_locks(&cx, retry_id.take()).await;
+            if let Some(retry_id) = retry_id {
+                cx.worker().step(|tick| tick.core.release_retry_locks(tick.shell, retry_id));
+            }
             reads_at_client_level = true;
             continue;
         }

@@ -28,6 +28,8 @@ use crate::time::MonoMicros;
 
 /// From this [failure](Priority::failure_count) on, a claim also delays the replies to blind writes.
 const FAILURES_BEFORE_BACKPRESSURE: u32 = 3;
+/// The maximum number of keys in a claim. A claim must fit in one frame, or its release could overtake it.
+const CLAIMED_KEYS_MAX: usize = 16_384;
 
 /// The ID that is claimed in order to delay the replies to blind writes of the keys that hash to `key_hash`.
 pub(super) const fn backpressure_id(key_hash: u64) -> u64 {
@@ -67,7 +69,8 @@ impl Priority {
                 keys_by_node.entry(node).or_default().extend(&ids);
             }
         }
-        for (node, key_hashes) in keys_by_node {
+        for (node, mut key_hashes) in keys_by_node {
+            key_hashes.truncate(CLAIMED_KEYS_MAX);
             if !key_hashes.is_empty() {
                 self.claimed_on.push(node);
             }
@@ -89,8 +92,9 @@ impl Priority {
 
 impl Environment {
     /// Replaces the claim that the operation with `rank` has on this node.
-    pub(super) fn record_claim(&self, now: MonoMicros, rank: Version, key_hashes: Vec<u64>) {
-        self.config.transactions.set_claim(rank, key_hashes, now, self.config.stall_timeout);
+    pub(super) fn record_claim(&mut self, now: MonoMicros, rank: Version, key_hashes: Vec<u64>) {
+        self.config.transactions.set_claim(rank, key_hashes, now + self.config.stall_timeout);
+        self.schedule_check(now);
     }
 
     /// Whether an operation with `rank` must yield, because an older operation on a live node has claimed

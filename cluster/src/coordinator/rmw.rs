@@ -215,7 +215,8 @@ impl RmwOp {
         }
         self.version = cx.env.new_version_after(cx.now, self.newest_read_version.unwrap_or_default());
         self.priority.begin_attempt(self.version);
-        if cx.env.must_yield(cx.now.mono, cx.key.hash64(), self.priority.rank) {
+        // After a failover, any newer write makes the outcome unknown, so yielding would fail the RMW.
+        if self.failover.is_none() && cx.env.must_yield(cx.now.mono, cx.key.hash64(), self.priority.rank) {
             self.unlock(cx);
             self.phase = RmwPhase::Yielding;
             cx.poll_soon();

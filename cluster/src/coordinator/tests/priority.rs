@@ -144,3 +144,15 @@ fn a_transaction_that_keeps_failing_briefly_delays_the_replies_to_blind_writes()
         assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     }
 }
+
+#[test]
+fn a_transaction_that_releases_its_locks_between_attempts_keeps_its_conflict_count() {
+    let mut harness = Harness::new();
+    let tag = harness.commit_transaction(harness.two_writes(&value(1, b"outdated")), None);
+    let retry_id = harness.expect_stale(tag);
+    assert!(!harness.shell.locks.is_empty());
+    harness.core.release_retry_locks(&mut harness.shell, retry_id);
+    assert!(harness.shell.locks.is_empty());
+    lose_conflict(&mut harness, Some(retry_id));
+    assert_eq!(priority_messages(&harness), [(2, true), (3, true)]);
+}

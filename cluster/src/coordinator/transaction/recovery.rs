@@ -67,7 +67,7 @@ impl RecoveryState {
 }
 
 impl Environment {
-    pub(super) fn schedule_check(&mut self, now: MonoMicros) {
+    pub(in crate::coordinator) fn schedule_check(&mut self, now: MonoMicros) {
         self.transaction_state.check_table_at.get_or_insert(now + CHECK_INTERVAL);
     }
 
@@ -237,7 +237,8 @@ impl Coordinator {
                 due_recoveries.extend(self.env.check_entry(shell, now.mono, id, entry));
             }
         }
-        let is_empty = state.entries.is_empty();
+        let has_claims = self.env.config.transactions.expire_claims(&mut state, now.mono);
+        let is_empty = state.entries.is_empty() && !has_claims;
         drop(state);
         incomplete_ids.into_iter().for_each(|id| self.env.delete_record(shell, now.mono, id));
         self.env.delete_obsolete_log_entries(shell);

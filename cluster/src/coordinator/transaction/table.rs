@@ -13,7 +13,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use gyre_storage::{Hlc, Version};
 use parking_lot::{Mutex, MutexGuard};
@@ -210,25 +209,35 @@ impl TransactionTable {
         self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Replaces the priority claim of the operation with `rank` by a claim on `key_hashes` that expires after
-    /// `duration`. An empty list releases the claim. Also removes all expired claims.
-    pub(crate) fn set_claim(&self, rank: Version, key_hashes: Vec<u64>, now: MonoMicros, duration: Duration) {
-        let TableState { claims, claimed_keys, .. } = &mut *self.lock();
-        let obsolete = claims.extract_if(.., |other, (_, expires_at)| *other == rank || *expires_at <= now);
-        for (other, (hashes, _)) in obsolete {
-            for hash in hashes {
-                if claimed_keys.remove(&(hash, other)).is_some() {
-                    self.bucket(hash).fetch_sub(1, Ordering::SeqCst);
-                }
-            }
-        }
+    /// Replaces the priority claim of the operation with `rank` by a claim on `key_hashes`. An empty list
+    /// releases the claim.
+    pub(crate) fn set_claim(&self, rank: Version, key_hashes: Vec<u64>, expires_at: MonoMicros) {
+        let mut state = self.lock();
+        self.remove_claim(&mut state, rank);
         for &hash in &key_hashes {
-            if claimed_keys.insert((hash, rank), now + duration).is_none() {
+            if state.claimed_keys.insert((hash, rank), expires_at).is_none() {
                 self.bucket(hash).fetch_add(1, Ordering::SeqCst);
             }
         }
         if !key_hashes.is_empty() {
-            claims.insert(rank, (key_hashes, now + duration));
+            state.claims.insert(rank, (key_hashes, expires_at));
+        }
+    }
+
+    /// Removes the priority claims that have expired. Returns whether any claims remain.
+    pub(super) fn expire_claims(&self, state: &mut TableState, now: MonoMicros) -> bool {
+        let expired = state.claims.iter().filter(|(_, (_, expires_at))| *expires_at <= now);
+        for rank in Vec::from_iter(expired.map(|(rank, _)| *rank)) {
+            self.remove_claim(state, rank);
+        }
+        !state.claims.is_empty()
+    }
+
+    fn remove_claim(&self, state: &mut TableState, rank: Version) {
+        for hash in state.claims.remove(&rank).into_iter().flat_map(|(key_hashes, _)| key_hashes) {
+            if state.claimed_keys.remove(&(hash, rank)).is_some() {
+                self.bucket(hash).fetch_sub(1, Ordering::SeqCst);
+            }
         }
     }
 

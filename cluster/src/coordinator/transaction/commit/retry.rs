@@ -5,7 +5,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, AnyOperation};
 use crate::coordinator::priority::Priority;
-use crate::coordinator::shell::OpId;
+use crate::coordinator::shell::{OpId, Shell};
 use crate::coordinator::transaction::key_locks::KeyLocks;
 use crate::message::RequestId;
 use crate::outcome::Outcome;
@@ -22,6 +22,15 @@ pub(super) struct RetryState {
 }
 
 impl Coordinator {
+    /// Releases the locks that an [aborted](Outcome::Aborted) attempt has kept for its retry. `retry_id` stays
+    /// valid, so the transaction keeps its priority.
+    pub fn release_retry_locks(&mut self, shell: &mut dyn Shell, retry_id: RequestId) {
+        if let Some(AnyOperation::Commit(attempt)) = self.operations.operation(OpId::of_request(retry_id).0) {
+            debug_assert_eq!(attempt.phase, Phase::Aborted, "only an aborted attempt has a retry ID");
+            attempt.locks.release(shell);
+        }
+    }
+
     /// Takes over the locks and the state of the aborted attempt that `retry_id` identifies.
     pub(super) fn take_retry_state(&mut self, retry_id: RequestId) -> (KeyLocks, RetryState) {
         let op = OpId::of_request(retry_id).0;
