@@ -6,9 +6,9 @@
 //! written key could therefore lose every conflict until it times out.
 //!
 //! After a conflict, an operation *claims priority* on its keys at their replicas. Until the claim is
-//! released, the replicas reject younger transactions on those keys, and the keys' primaries postpone younger
-//! RMWs. As in wait-die, an operation keeps its original timestamp, its *rank*, when it retries, so it
-//! eventually becomes the oldest and succeeds.
+//! released, the replicas reject younger transactions on those keys, and the keys' primaries briefly postpone
+//! new RMWs. As in wait-die, an operation keeps its original timestamp, its *rank*, when it retries, so it
+//! eventually becomes the oldest and succeeds. The claim of an RMW counts as older than any transaction.
 //!
 //! Blind writes have no primary that could postpone them. If an operation keeps failing despite its claim, it
 //! therefore applies backpressure: all nodes briefly delay their replies to the blind writes of its keys.

@@ -57,7 +57,7 @@ enum RmwPhase {
     InIncrementQueue,
     /// Waiting for the key's lock.
     Locking,
-    /// Waiting, without the key's lock, for an older operation that has [priority](super::priority).
+    /// Waiting, without the key's lock, for an operation that has [priority](super::priority).
     Yielding,
     /// Waiting for the local record.
     ReadingLocal,
@@ -214,9 +214,7 @@ impl RmwOp {
             None => {}
         }
         self.version = cx.env.new_version_after(cx.now, self.newest_read_version.unwrap_or_default());
-        self.priority.begin_attempt(self.version);
-        // After a failover, any newer write makes the outcome unknown, so yielding would fail the RMW.
-        if self.failover.is_none() && cx.env.must_yield(cx.now.mono, cx.key.hash64(), self.priority.rank) {
+        if self.must_yield(cx) {
             self.unlock(cx);
             self.phase = RmwPhase::Yielding;
             cx.poll_soon();

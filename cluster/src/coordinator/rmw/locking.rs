@@ -5,11 +5,21 @@
 //! overtake an earlier one. Increments therefore first wait in a queue. The queue is implemented as a second
 //! lock: the increment that holds this lock is at the front of the queue, and stays there until it ends.
 
+use std::time::Duration;
+
+use gyre_storage::{Hlc, Version};
+
 use super::{RmwOp, RmwPhase};
 use crate::coordinator::context::Context;
 use crate::coordinator::locks::{LockRequest, LockResult, WaitPolicy};
 use crate::coordinator::operation::Action;
 use crate::coordinator::rmw_buf::RmwBuf;
+
+/// An RMW yields to priority claims only for this long after it has started.
+const YIELD_TIME_MAX: Duration = Duration::from_millis(200);
+/// The claim of an RMW is backdated by this much, so that it outranks all transactions in progress. An RMW needs
+/// few round trips, and could otherwise time out behind a series of older transactions.
+const CLAIM_BACKDATING_MS: u64 = 3_600_000;
 
 /// The ID of the second lock, which serves as the queue of increments for the keys that hash to `key_hash`.
 const fn increment_queue_lock_id(key_hash: u64) -> u64 {
@@ -61,11 +71,22 @@ impl RmwOp {
         }
     }
 
+    /// Whether the RMW must wait for an operation that has claimed priority. It does not once it has lost a
+    /// conflict itself. Nor does it after a failover, when any newer write would make its outcome unknown.
+    pub(super) fn must_yield(&self, cx: &Context<'_>) -> bool {
+        cx.env.must_yield(cx.now.mono, cx.key.hash64(), self.version)
+            && self.priority.failure_count == 0
+            && self.failover.is_none()
+            && cx.now.mono + cx.env.config.request_timeout < cx.deadline + YIELD_TIME_MAX
+    }
+
     /// [Claims priority](crate::coordinator::priority) on the other replicas. On this node, the key's lock
     /// queue already serves writers in order.
     pub(super) fn claim_priority(&mut self, cx: &mut Context<'_>) {
         let (local_node, key_hash) = (cx.env.config.node, cx.key.hash64());
         let other_replicas = self.replicas.live_owner_nodes().filter(|&node| node != local_node);
+        let hlc = Hlc(self.version.hlc.0.saturating_sub(Hlc::from_millis(CLAIM_BACKDATING_MS).0));
+        self.priority.begin_attempt(Version { hlc, ..self.version });
         self.priority.failure_count += 1;
         self.priority.claim(cx, other_replicas.map(|node| (node, key_hash)));
     }

@@ -156,3 +156,12 @@ fn a_transaction_that_releases_its_locks_between_attempts_keeps_its_conflict_cou
     lose_conflict(&mut harness, Some(retry_id));
     assert_eq!(priority_messages(&harness), [(2, true), (3, true)]);
 }
+
+#[test]
+fn an_rmw_yields_only_briefly() {
+    let mut harness = Harness::new();
+    receive_priority(&mut harness, 3, true);
+    harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    harness.advance_ms(200);
+    assert!(matches!(harness.pending_requests(2)[..], [(_, Message::Cas { .. })]));
+}
