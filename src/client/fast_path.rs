@@ -57,7 +57,13 @@ pub fn set(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     let (tag, level) = (session.tag(sequence), session.settings.levels.write_level());
     // An expiry time in the past deletes the key, as in Redis.
     let value = Some(args.arg(2)).filter(|_| expiry.is_none_or(|expiry_time| expiry_time > tick.now.wall));
-    tick.core.write(tick.shell, tick.now, tag, key, value, expiry, level);
+    if let Some(write) = tick.core.write(tick.shell, tick.now, tag, key, value, expiry, level) {
+        session
+            .pipeline
+            .writes_in_flight(key.hash64())
+            .for_each(|earlier| tick.core.order_writes(earlier, write));
+        session.pipeline.record_write(write);
+    }
     Some(Dispatch::Handled)
 }
 

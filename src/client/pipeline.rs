@@ -9,6 +9,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use gyre_cluster::coordinator::OpId;
 use gyre_cluster::outcome::Outcome;
 use gyre_protocol::{Args, Reservation, Resp, Writer};
 use gyre_storage::KeyRef;
@@ -105,6 +106,8 @@ impl Access {
 struct ReplySlot {
     /// `None` once the command has completed.
     pending: Option<PendingCommand>,
+    /// The coordinator's operation, if the command is a blind write.
+    write: Option<OpId>,
     /// The actual or expected size of the reply.
     bytes: usize,
     reply: Vec<u8>,
@@ -171,6 +174,19 @@ impl Pipeline {
     /// The sequence number of the next command.
     pub fn next_sequence(&self) -> u32 {
         self.head_sequence.wrapping_add(u32::try_from(self.reply_slots.len()).unwrap_or(u32::MAX))
+    }
+
+    /// Records that the most recently started command is the blind write `op`.
+    pub fn record_write(&mut self, op: OpId) {
+        self.reply_slots.back_mut().expect("a command has just started").write = Some(op);
+    }
+
+    /// The [recorded](Pipeline::record_write) writes that are in flight on keys that hash to `key_hash`.
+    pub fn writes_in_flight(&self, key_hash: u64) -> impl Iterator<Item = OpId> {
+        let has_key = move |slot: &&ReplySlot| {
+            slot.pending.as_ref().is_some_and(|pending| pending.key_hash == key_hash)
+        };
+        self.reply_slots.iter().filter(has_key).filter_map(|slot| slot.write)
     }
 
     /// Whether the limit on reply memory allows another command to start.
@@ -289,7 +305,12 @@ impl Pipeline {
         let sequence = self.next_sequence();
         let bytes = if pending.shape.is_short() { 0 } else { self.expected_reply_bytes };
         self.reply_slot_bytes += bytes;
-        self.reply_slots.push_back(ReplySlot { pending: Some(pending), bytes, reply: Vec::new() });
+        self.reply_slots.push_back(ReplySlot {
+            write: None,
+            pending: Some(pending),
+            bytes,
+            reply: Vec::new(),
+        });
         self.in_flight += 1;
         sequence
     }
@@ -394,7 +415,7 @@ impl Pipeline {
         // far more memory than the limit allows.
         let bytes = reply.len() + size_of::<ReplySlot>();
         self.reply_slot_bytes += bytes;
-        self.reply_slots.push_back(ReplySlot { pending: None, bytes, reply });
+        self.reply_slots.push_back(ReplySlot { write: None, pending: None, bytes, reply });
     }
 
     /// Whether the reply of the command with the number `sequence` has yet to be appended to the output.
@@ -448,7 +469,7 @@ impl Pipeline {
 
     /// Moves the completed replies at the front of `reply_slots` to the output.
     fn output_completed_replies(&mut self) {
-        while let Some(ReplySlot { pending: None, bytes, reply }) = self.reply_slots.front_mut() {
+        while let Some(ReplySlot { pending: None, bytes, reply, .. }) = self.reply_slots.front_mut() {
             self.reply_slot_bytes -= *bytes;
             let reply = std::mem::take(reply);
             if reply.len() < OUTPUT_CHUNK_BYTES {

@@ -153,3 +153,15 @@ fn the_client_reply_command_suppresses_replies() {
         assert_eq!(String::from_utf8(client.read_until_close().unwrap()).unwrap(), expected, "{lines}");
     }
 }
+
+/// The small write overtakes the large one on its way to the replicas, so the large one is resent with a newer
+/// version.
+#[test]
+fn the_last_of_several_pipelined_sets_of_a_key_wins() {
+    let cluster = Cluster::start(3);
+    let mut client = cluster.client(0);
+    let lines = [format!("SET k {}", "x".repeat(2 << 20)), "SET k last".to_owned(), "STRLEN k".to_owned()];
+    for _ in 0..20 {
+        assert_eq!(client.pipeline(&lines), [Reply::ok(), Reply::ok(), Reply::Integer(4)]);
+    }
+}

@@ -96,6 +96,26 @@ impl Coordinator {
         self.execute_action(shell, now, op, action);
         Some(op)
     }
+
+    /// Orders two writes of one key that a client has pipelined. Call this right after starting `later`, for
+    /// each `earlier` write that is still in flight.
+    ///
+    /// If `earlier` is resent, it gets a greater version than `later`. It must then carry the value of
+    /// `later`, or it would overwrite that value.
+    pub fn order_writes(&mut self, earlier: OpId, later: OpId) {
+        // The caller may have compared only the hashes of the keys.
+        let key_of = |op| self.operations.get(op).map(|in_flight| in_flight.key.key());
+        if key_of(earlier) != key_of(later) {
+            return;
+        }
+        let Some(AnyOperation::Write(later)) = self.operations.operation(later) else { return };
+        let later_value = later.retained_value.clone();
+        if let Some(AnyOperation::Write(earlier)) = self.operations.operation(earlier)
+            && earlier.retained_value.is_some()
+        {
+            earlier.retained_value = later_value;
+        }
+    }
 }
 
 /// A blind write in progress.
@@ -110,7 +130,7 @@ pub(crate) struct WriteOp {
     sent_at: MonoMicros,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct RetainedValue {
     value: Option<Bytes>,
     expiry: Option<UnixMillis>,

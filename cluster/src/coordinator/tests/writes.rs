@@ -199,3 +199,17 @@ fn a_replica_reports_a_row_as_superseded_if_it_may_hold_a_newer_value() {
         assert_eq!(Message::decode(&harness.shell.responses[0]).unwrap(), reply);
     }
 }
+
+#[test]
+fn a_resent_write_carries_the_value_of_a_later_write_in_the_same_pipeline() {
+    let mut harness = Harness::new();
+    let [earlier, later] = [b"1", b"2"].map(|value| {
+        let (tag, key) = (harness.tag(), KeyRef::new(0, b"k"));
+        harness.core.write(&mut harness.shell, harness.now, tag, key, Some(value), None, QUORUM).unwrap()
+    });
+    harness.core.order_writes(earlier, later);
+    harness.commit_batch(true);
+    harness.reply(2, |_, request| Message::Superseded { request, by_rmw: false });
+    let requests = harness.pending_requests(2);
+    assert!(matches!(requests[..], [_, (_, Message::Apply { row, .. })] if row.body == Body::Value(b"2")));
+}
