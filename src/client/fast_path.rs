@@ -96,7 +96,12 @@ pub fn del(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
 
 impl FastPathRequest<'_, '_> {
     fn start_add(self, delta: i64) -> Dispatch {
-        self.start_rmw(Access::Increment, &Rmw::Add { delta })
+        let settings = &self.session.settings;
+        let primary = self
+            .tick
+            .core
+            .primary_of(KeyRef::new(settings.db, self.args.arg(1)), settings.levels.quorum_mode);
+        self.start_rmw(Access::Increment { primary }, &Rmw::Add { delta })
     }
 
     /// Starts `rmw` on the request's key. The reply of `rmw` must be an integer.

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use gyre_cluster::coordinator::OpId;
+use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_protocol::{Args, Reservation, Resp, Writer};
 use gyre_storage::KeyRef;
@@ -69,9 +70,11 @@ pub enum Access {
     /// Writes the key without reading it. Such writes are ordered by their versions, so they may arrive in
     /// any order.
     BlindWrite,
-    /// Increments the key. Several increments of one key may be in flight together, because the key's primary
-    /// executes them in the order in which they arrive.
-    Increment,
+    /// Increments the key. Several increments of one key may be in flight together if they go to the same
+    /// primary, which executes them in the order in which they arrive.
+    Increment {
+        primary: Option<NodeId>,
+    },
     /// Any other read-modify-write. No other command of the connection runs on that key at the same time,
     /// because large requests travel more slowly than small ones: a later, smaller request could reach the
     /// primary first, and be executed before this one.
@@ -97,7 +100,7 @@ impl Access {
     /// Whether a command with this access may start while a command with the access `earlier` is in flight on
     /// the same key.
     fn may_overlap_with(self, earlier: Access) -> bool {
-        self == earlier && matches!(self, Access::Read | Access::BlindWrite | Access::Increment)
+        self == earlier && matches!(self, Access::Read | Access::BlindWrite | Access::Increment { .. })
     }
 }
 

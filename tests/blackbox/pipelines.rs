@@ -165,3 +165,20 @@ fn the_last_of_several_pipelined_sets_of_a_key_wins() {
         assert_eq!(client.pipeline(&lines), [Reply::ok(), Reply::ok(), Reply::Integer(4)]);
     }
 }
+
+#[test]
+fn a_pipelined_write_waits_for_an_earlier_sort_or_blocking_read() {
+    let cluster = Cluster::start(3);
+    let mut client = cluster.client(0);
+    client.run("RPUSH list 1");
+    client.run("SET value_1 old");
+    let replies = client.pipeline(&["SORT list GET value_*", "SET value_1 new"].map(String::from));
+    assert_eq!(replies[0], Reply::Array(vec![Reply::bulk("old")]));
+    client.send_raw(&["XREAD BLOCK 0 STREAMS s 0", "GETDEL later"].map(encode_line).concat()).unwrap();
+    let mut other = cluster.client(0);
+    crate::support::eventually("the client blocks", || other.info("clients", "blocked_clients") == "1");
+    other.run("SET later v");
+    other.run("XADD s 1 field value");
+    assert_eq!(client.receive().unwrap().array().len(), 1);
+    assert_eq!(client.receive().unwrap(), Reply::bulk("v"));
+}

@@ -6,6 +6,8 @@ use gyre_storage::{Hlc, Record, Version};
 use super::*;
 use crate::client::table::lookup;
 
+const INCREMENT: Access = Access::Increment { primary: Some(NodeId(1)) };
+
 fn pipeline() -> Pipeline {
     Pipeline::starting_at(0, MemoryBudget::new(usize::MAX).reservation())
 }
@@ -95,7 +97,7 @@ fn a_blind_write_in_flight_delays_barriers_and_all_commands_on_its_key_except_bl
     let write = pipeline.begin(pending_command(1, Access::BlindWrite));
     assert!(pipeline.may_start(2, Access::Read));
     assert!(pipeline.may_start(1, Access::BlindWrite));
-    for access in [Access::Read, Access::Increment, Access::Rmw, Access::Barrier] {
+    for access in [Access::Read, INCREMENT, Access::Rmw, Access::Barrier] {
         assert!(!pipeline.may_start(1, access), "{access:?}");
     }
     complete(&mut pipeline, write, "");
@@ -105,8 +107,12 @@ fn a_blind_write_in_flight_delays_barriers_and_all_commands_on_its_key_except_bl
 #[test]
 fn increments_of_one_key_may_run_concurrently_but_other_read_modify_writes_may_not() {
     let mut pipeline = pipeline();
-    let increment = pipeline.begin(pending_command(1, Access::Increment));
-    assert!(pipeline.may_start(1, Access::Increment));
+    let increment = pipeline.begin(pending_command(1, INCREMENT));
+    assert!(pipeline.may_start(1, INCREMENT));
+    assert!(
+        !pipeline.may_start(1, Access::Increment { primary: Some(NodeId(2)) }),
+        "the primary has changed"
+    );
     assert!(!pipeline.may_start(1, Access::Rmw));
     complete(&mut pipeline, increment, "");
     pipeline.begin(pending_command(1, Access::Rmw));
