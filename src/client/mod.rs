@@ -24,6 +24,7 @@ pub mod fast_path;
 
 mod http;
 mod transaction_request;
+mod watch;
 
 pub mod commands;
 

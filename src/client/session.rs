@@ -24,7 +24,7 @@ use crate::client::acknowledgments::Acknowledgments;
 use crate::client::batch::CommandBatch;
 use crate::client::channels;
 use crate::client::collection_read::CollectionRead;
-use crate::client::commands::{Arguments, CommandContext, CommandResult, ImmediateContext};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, ImmediateContext};
 use crate::client::connections::Connections;
 use crate::client::fast_path::FastPathRequest;
 use crate::client::notifications;
@@ -520,7 +520,7 @@ impl Session {
                 self.settings.multi.take().map(|multi| (multi, std::mem::take(&mut self.queue)));
         }
         let (arguments, resp) = (args.to_owned(), self.settings.resp);
-        let is_multi_key_write = transaction_request::is_multi_key_write(command, args);
+        let mut needs_transaction = transaction_request::needs_transaction(command, args);
         let may_notify = tick.config.notify_keyspace_events.is_enabled() && command.flags.contains("write");
         let written_keys = may_notify.then(|| notifications::written_keys(command, args, self.settings.db));
         let is_reply_cached = self
@@ -533,19 +533,23 @@ impl Session {
         let permit = Rc::clone(&self.permit);
         tokio::task::spawn_local(async move {
             let _permit = permit;
-            if is_multi_key_write {
-                let txn = Rc::new(TransactionRequest::for_command(&cx, resp, arguments));
-                let reply = Box::pin(txn.submit(&cx)).await;
-                return cx.complete(sequence, &reply, txn.commands.first().unwrap_or(&Arguments::default()));
-            }
-            let execution = async { run(&cx, &arguments).await.unwrap_or_else(Reply::from) };
-            let reply = match written_keys {
-                Some(written_keys) => {
-                    Box::pin(notifications::run_and_notify(&cx, written_keys, execution)).await
+            if !needs_transaction {
+                let execution = async {
+                    let result = run(&cx, &arguments).await;
+                    needs_transaction = matches!(result, Err(CommandError::NeedsTransaction));
+                    result.unwrap_or_else(Reply::from)
+                };
+                let reply = match written_keys {
+                    Some(keys) => Box::pin(notifications::run_and_notify(&cx, keys, execution)).await,
+                    None => execution.await,
+                };
+                if !needs_transaction {
+                    return cx.complete(sequence, &reply, &arguments);
                 }
-                None => execution.await,
-            };
-            cx.complete(sequence, &reply, &arguments);
+            }
+            let txn = Rc::new(TransactionRequest::for_command(&cx, resp, arguments));
+            let reply = Box::pin(txn.submit(&cx)).await;
+            cx.complete(sequence, &reply, txn.commands.first().unwrap_or(&Arguments::default()));
         });
         Dispatch::Handled
     }

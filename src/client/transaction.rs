@@ -63,8 +63,8 @@ const ABORTED_PLACEHOLDER: Failure = Failure::Overloaded;
 
 /// The state of one attempt to run a transaction.
 pub struct Transaction {
-    /// The current time, which is frozen for the whole attempt.
-    pub now: UnixMillis,
+    /// The current time, which is frozen while one request runs.
+    pub now: Cell<UnixMillis>,
     /// The buffered writes, together with the *read set*: the records that the transaction has read.
     pub write_set: RefCell<WriteSet>,
     /// Whether this attempt reads at the client's consistency level. Otherwise it reads a single replica,
@@ -97,7 +97,7 @@ pub struct Transaction {
 impl Transaction {
     fn new(now: UnixMillis, reads_at_client_level: bool, conflicts: usize) -> Transaction {
         Transaction {
-            now,
+            now: Cell::new(now),
             write_set: RefCell::default(),
             reads_at_client_level,
             reads_all_replicas: reads_at_client_level && conflicts >= CONFLICTS_BEFORE_READ_ALL,
@@ -221,7 +221,7 @@ impl Transaction {
         // Both IDs identify this node as the author of the new rows. Siblings use the actor ID, whereas
         // collections and counters use the writer ID (see `CoordinatorConfig::writer_id`).
         let (actor, writer_id) = (node.actor.current(), cx.worker().inspect(|core| core.writer_id(key)));
-        let env = WriteSetEnv { now: self.now, actor, writer_id, version_after: &stamp };
+        let env = WriteSetEnv { now: self.now.get(), actor, writer_id, version_after: &stamp };
         let write_set = &mut *self.write_set.borrow_mut();
         let bytes_before = write_set.written_bytes();
         let result = write_set.apply_rmw(key, rmw, &env);
@@ -410,6 +410,7 @@ impl GroupMember {
 
     async fn run(&self, transaction: &Rc<Transaction>) -> Reply {
         drop(self.queued_memory.take());
+        transaction.now.set(transaction.now.get().max(self.cx.now()));
         transaction.request_started_at.set(Instant::now());
         // Discard the changed keys of an earlier attempt.
         transaction.changed_keys.replace(

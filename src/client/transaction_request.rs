@@ -15,7 +15,7 @@ use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::UNKNOWN_VERSION;
 use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, parse_i64};
-use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
+use gyre_storage::{Hlc, KeyRef};
 use tokio::sync::oneshot;
 
 use crate::client::access::{acl_changed_error, may_select, users_not_loaded_reason};
@@ -30,6 +30,7 @@ use crate::client::rpc::RpcRequest;
 use crate::client::scripts;
 use crate::client::table::{self, Command, Handler};
 use crate::client::transaction;
+use crate::client::watch::WatchedKey;
 use crate::worker::Worker;
 use crate::worker::clients::RequestOrigin;
 
@@ -42,9 +43,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The memory overhead of an argument, summed over all copies that a transaction makes of it.
 const ARGUMENT_OVERHEAD_BYTES: usize = 64;
-
-/// The assumed upper bound on the clock skew between nodes.
-const CLOCK_SKEW_MAX_MS: u64 = 2_000;
 
 /// Commands that must run atomically.
 #[derive(Clone, Debug, PartialEq)]
@@ -89,52 +87,6 @@ pub struct MultiQueue {
     pub watched_names: BTreeSet<(u8, Vec<u8>)>,
 }
 
-/// The state of a key at the time of WATCH.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WatchedKey {
-    pub db: u8,
-    pub key: Vec<u8>,
-    digest: u64,
-    /// If the key is a collection, an element with a later timestamp than this counts as a change, even if
-    /// the digest is the same. The digest stays the same if an element is added and then removed again.
-    change_threshold: Hlc,
-    existed: bool,
-}
-
-impl WatchedKey {
-    /// Captures the state of `key` at the time `now`. `record` is the key's current record.
-    pub fn new(db: u8, key: &[u8], record: &Record, now: UnixMillis) -> WatchedKey {
-        // Replicas with the same digest may hold different tombstones. `EXEC` may therefore see an old
-        // tombstone that is missing from this record, and must not mistake it for a change. A row that is
-        // written after `now` cannot have a timestamp before `now` minus the clock skew, so rows with earlier
-        // timestamps do not count as changes.
-        let change_threshold =
-            record.newest_version().hlc.max(Hlc::from_millis(now.0.saturating_sub(CLOCK_SKEW_MAX_MS)));
-        WatchedKey {
-            db,
-            key: key.to_vec(),
-            digest: record.digest(),
-            change_threshold,
-            existed: record.is_live(now),
-        }
-    }
-
-    /// Whether the key has neither changed nor expired, given the latest flush version of its database.
-    fn is_unchanged(&self, record: &Record, now: UnixMillis, flush_version: Version) -> bool {
-        if record.is_live(now) != self.existed {
-            return false;
-        }
-        // A key that did not exist is not changed by a flush, or by the purge of its tombstone.
-        let is_still_absent =
-            !self.existed && (record.is_absent() || record.newest_version() == flush_version);
-        is_still_absent
-            || record.digest() == self.digest
-                && record
-                    .elements()
-                    .is_none_or(|elements| elements.newest_version().hlc <= self.change_threshold)
-    }
-}
-
 /// The keys among the `arguments` of a command.
 pub fn keys_of(arguments: &Arguments) -> Vec<&[u8]> {
     let args = arguments.args();
@@ -142,12 +94,12 @@ pub fn keys_of(arguments: &Arguments) -> Vec<&[u8]> {
     keys.map(|(index, _)| arguments.get(index)).collect()
 }
 
-/// Whether `command` with `args` writes several keys, and so must be wrapped in a transaction. Blocking
-/// commands are excluded, because they start their own transactions.
-pub fn is_multi_key_write(command: &Command, args: Args<'_>) -> bool {
+/// Whether `command` with `args` must be wrapped in a transaction, because it writes several keys or consists
+/// of several steps. Blocking commands are excluded, because they start their own transactions.
+pub fn needs_transaction(command: &Command, args: Args<'_>) -> bool {
     command.flags.contains("write")
         && !command.flags.contains("blocking")
-        && (command.name == "move" || command.keys(args).nth(1).is_some())
+        && (matches!(command.name, "move" | "msetnx") || command.keys(args).nth(1).is_some())
 }
 
 impl TransactionRequest {
@@ -453,7 +405,13 @@ pub async fn run_command(cx: &CommandContext, command: &'static Command, argumen
     let args = arguments.args();
     let reply_future = async {
         match command.handler {
-            Handler::Task(run) => run(cx, arguments).await.unwrap_or_else(Reply::from),
+            Handler::Task(run) => run(cx, arguments).await.unwrap_or_else(|error| {
+                // The client takes `UNAVAILABLE` to mean that nothing was written, so nothing may commit.
+                if let (CommandError::Cluster(_), Some(transaction)) = (&error, cx.transaction()) {
+                    transaction.abort(&error);
+                }
+                error.into()
+            }),
             Handler::Immediate(run) => cx
                 .with_immediate_context(|cx| run(cx, args).unwrap_or_else(Reply::from))
                 .unwrap_or(Reply::Null),
@@ -539,6 +497,7 @@ async fn with_keepalives(
 mod tests {
     use super::*;
     use gyre_cluster::level::{Consistency, QuorumMode};
+    use gyre_storage::{Record, UnixMillis, Version};
 
     #[test]
     fn a_transaction_request_round_trips_through_encoding() {
@@ -570,29 +529,5 @@ mod tests {
         for length in 0..bytes.len() {
             assert_eq!(TransactionRequest::decode(&bytes[..length]), None, "{length}");
         }
-    }
-
-    #[test]
-    fn a_watched_key_counts_as_changed_once_it_expires_or_disappears() {
-        let version = Version { hlc: Hlc(1), node: 1 };
-        let record = Record::from_register(version, Some(UnixMillis(10)), Some(b"v"));
-        let is_unchanged = |watched: &WatchedKey, record: &Record, now| {
-            watched.is_unchanged(record, UnixMillis(now), Version::ZERO)
-        };
-        let watched = WatchedKey::new(0, b"k", &record, UnixMillis(9));
-        assert!(is_unchanged(&watched, &record, 9) && !is_unchanged(&watched, &record, 10));
-        assert!(!is_unchanged(&watched, &Record::ABSENT, 9));
-        assert!(is_unchanged(&WatchedKey::new(0, b"k", &record, UnixMillis(10)), &record, 11));
-    }
-
-    #[test]
-    fn a_flush_does_not_change_a_watched_key_that_is_absent() {
-        let (version, now) = (Version { hlc: Hlc(1), node: 1 }, UnixMillis(9));
-        let tombstone = Record::from_register(version, None, None);
-        let watched = WatchedKey::new(0, b"k", &tombstone, now);
-        assert!(watched.is_unchanged(&Record::ABSENT, now, Version::ZERO));
-        let flush_version = Version { hlc: Hlc(2), node: 1 };
-        assert!(watched.is_unchanged(&tombstone.apply_flush_version(flush_version), now, flush_version));
-        assert!(!WatchedKey::new(0, b"k", &Record::ABSENT, now).is_unchanged(&tombstone, now, flush_version));
     }
 }

@@ -12,6 +12,7 @@
 )]
 
 mod amplification;
+mod atomicity;
 mod authentication;
 mod backup;
 mod bootstrap;

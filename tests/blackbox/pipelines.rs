@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use crate::support::client::encode;
-use crate::support::{Client, Cluster, Reply};
+use crate::support::{Client, Cluster, Reply, eventually_equals};
 
 /// The most memory that a node may use in these tests. It is much less than the total size of the replies to
 /// a pipeline.
@@ -176,7 +176,7 @@ fn a_pipelined_write_waits_for_an_earlier_sort_or_blocking_read() {
     assert_eq!(replies[0], Reply::Array(vec![Reply::bulk("old")]));
     client.send_raw(&["XREAD BLOCK 0 STREAMS s 0", "GETDEL later"].map(encode_line).concat()).unwrap();
     let mut other = cluster.client(0);
-    crate::support::eventually("the client blocks", || other.info("clients", "blocked_clients") == "1");
+    eventually_equals("the client blocks", &"1".to_owned(), || other.info("clients", "blocked_clients"));
     other.run("SET later v");
     other.run("XADD s 1 field value");
     assert_eq!(client.receive().unwrap().array().len(), 1);

@@ -235,7 +235,10 @@ pub async fn replace(
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let result = write_in_db(cx, to.0, to.1, b"gyre.replace", &args).await;
     let result = match result {
-        // The key holds a string, which must be deleted first.
+        // The key holds a string, which must be deleted in the same transaction.
+        Err(CommandError::WRONG_TYPE) if cx.transaction().is_none() => {
+            return Err(CommandError::NeedsTransaction);
+        }
         Err(CommandError::WRONG_TYPE) => {
             cx.rmw(to.0, to.1, &Rmw::Delete).await?;
             write_in_db(cx, to.0, to.1, b"gyre.replace", &args).await?

@@ -259,7 +259,7 @@ impl CommandContext {
 
     /// The wall clock time. It does not advance within a transaction.
     pub fn now(&self) -> UnixMillis {
-        self.transaction.as_ref().map_or_else(|| self.worker.now().wall, |transaction| transaction.now)
+        self.transaction.as_ref().map_or_else(|| self.worker.now().wall, |transaction| transaction.now.get())
     }
 
     /// The maximum length of a string, in bytes.

@@ -15,6 +15,8 @@ pub enum CommandError {
     Rmw(RmwError),
     /// The cluster could not complete the operation, for example because too few replicas responded.
     Cluster(Failure),
+    /// The command has had no effect, and must run again in a transaction, because it needs several writes.
+    NeedsTransaction,
 }
 
 impl CommandError {
@@ -50,6 +52,7 @@ impl From<CommandError> for Reply {
             CommandError::Text(text) => text,
             CommandError::Rmw(error) => Cow::Owned(error.to_string()),
             CommandError::Cluster(failure) => Cow::Owned(failure.to_string()),
+            CommandError::NeedsTransaction => Cow::Borrowed("ERR this command must run in a transaction"),
         })
     }
 }

@@ -136,9 +136,15 @@ async fn deliver_once(
     let count = request.count.to_string().into_bytes();
     let ack_mode: &[u8] = if request.is_noack { b"noack" } else { b"ack" };
     let (mut entries_by_key, footprint) = (Vec::new(), Footprint::default());
+    let mut has_delivered = false;
     for (key, start) in &request.streams {
         let args = [key, group, consumer, &count, ack_mode, start];
-        let entries = write(cx, key, b"xreadgroup", &args).await?;
+        let entries = match write(cx, key, b"xreadgroup", &args).await {
+            // An error would withhold entries that earlier streams have already marked as delivered.
+            Err(_) if has_delivered && cx.transaction().is_none() => break,
+            result => result?,
+        };
+        has_delivered |= *start == b">" && entries != Reply::Null;
         // With the ID `>`, the write above has marked the entries as delivered, so no later read with `>`
         // will return them. Such entries are not counted against the memory budget, because an out-of-memory
         // error here would prevent the client from receiving them.

@@ -7,7 +7,8 @@ use gyre_protocol::Reply;
 use crate::client::commands::args::is;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, acl};
 use crate::client::settings::{MultiState, SessionSettings};
-use crate::client::transaction_request::{MultiQueue, TransactionRequest, WatchedKey};
+use crate::client::transaction_request::{MultiQueue, TransactionRequest};
+use crate::client::watch::WatchedKey;
 
 const ABORTED: CommandError =
     CommandError::text("EXECABORT Transaction discarded because of previous errors.");
@@ -45,12 +46,21 @@ pub async fn watch(cx: &CommandContext, args: &Arguments) -> CommandResult {
         if connection.session.borrow().queue.watched_names.contains(&db_and_key) {
             continue;
         }
-        let record = cx.read_for_digest(cx.db(), key).await?;
+        let record = cx.read_for_digest(cx.db(), key).await;
         let session = &mut *connection.session.borrow_mut();
-        session.queue.watched_memory.add_values(cx, size_of::<WatchedKey>() + key.len())?;
-        session.queue.watched_names.insert(db_and_key);
-        session.queue.watched.push(WatchedKey::new(cx.db(), key, &record, cx.now()));
-        session.settings.watched_count = session.queue.watched.len();
+        let queue = &mut session.queue;
+        let result = record.and_then(|record| {
+            queue.watched_memory.add_values(cx, size_of::<WatchedKey>() + key.len())?;
+            queue.watched_names.insert(db_and_key);
+            queue.watched.push(WatchedKey::new(cx.db(), key, &record, cx.now()));
+            Ok(())
+        });
+        if result.is_err() {
+            // The client may have pipelined its `EXEC`, which must not commit without the check.
+            queue.watched = vec![WatchedKey::unreadable()];
+        }
+        session.settings.watched_count = queue.watched.len();
+        result?;
     }
     Ok(Reply::Ok)
 }

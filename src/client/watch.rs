@@ -1,0 +1,86 @@
+//! Detects whether a key has changed between `WATCH` and `EXEC`.
+
+use gyre_storage::{Hlc, Record, UnixMillis, Version};
+
+/// The assumed upper bound on the clock skew between nodes.
+const CLOCK_SKEW_MAX_MS: u64 = 2_000;
+
+/// The state of a key at the time of WATCH.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchedKey {
+    pub db: u8,
+    pub key: Vec<u8>,
+    pub(super) digest: u64,
+    /// If the key is a collection, an element with a later timestamp than this counts as a change, even if
+    /// the digest is the same. The digest stays the same if an element is added and then removed again.
+    pub(super) change_threshold: Hlc,
+    pub(super) existed: bool,
+}
+
+impl WatchedKey {
+    /// Captures the state of `key` at the time `now`. `record` is the key's current record.
+    pub fn new(db: u8, key: &[u8], record: &Record, now: UnixMillis) -> WatchedKey {
+        // Replicas with the same digest may hold different tombstones. `EXEC` may therefore see an old
+        // tombstone that is missing from this record, and must not mistake it for a change. A row that is
+        // written after `now` cannot have a timestamp before `now` minus the clock skew, so rows with earlier
+        // timestamps do not count as changes.
+        let change_threshold =
+            record.newest_version().hlc.max(Hlc::from_millis(now.0.saturating_sub(CLOCK_SKEW_MAX_MS)));
+        WatchedKey {
+            db,
+            key: key.to_vec(),
+            digest: record.digest(),
+            change_threshold,
+            existed: record.is_live(now),
+        }
+    }
+
+    /// A placeholder for a key that `WATCH` has failed to read. It matches no record, so `EXEC` aborts.
+    pub fn unreadable() -> WatchedKey {
+        WatchedKey { existed: true, ..WatchedKey::new(0, b"", &Record::ABSENT, UnixMillis(0)) }
+    }
+
+    /// Whether the key has neither changed nor expired, given the latest flush version of its database.
+    pub(super) fn is_unchanged(&self, record: &Record, now: UnixMillis, flush_version: Version) -> bool {
+        if record.is_live(now) != self.existed {
+            return false;
+        }
+        // A key that did not exist is not changed by a flush, or by the purge of its tombstone.
+        let is_still_absent =
+            !self.existed && (record.is_absent() || record.newest_version() == flush_version);
+        is_still_absent
+            || record.digest() == self.digest
+                && record
+                    .elements()
+                    .is_none_or(|elements| elements.newest_version().hlc <= self.change_threshold)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watched_key_counts_as_changed_once_it_expires_or_disappears() {
+        let version = Version { hlc: Hlc(1), node: 1 };
+        let record = Record::from_register(version, Some(UnixMillis(10)), Some(b"v"));
+        let is_unchanged = |watched: &WatchedKey, record: &Record, now| {
+            watched.is_unchanged(record, UnixMillis(now), Version::ZERO)
+        };
+        let watched = WatchedKey::new(0, b"k", &record, UnixMillis(9));
+        assert!(is_unchanged(&watched, &record, 9) && !is_unchanged(&watched, &record, 10));
+        assert!(!is_unchanged(&watched, &Record::ABSENT, 9));
+        assert!(is_unchanged(&WatchedKey::new(0, b"k", &record, UnixMillis(10)), &record, 11));
+    }
+
+    #[test]
+    fn a_flush_does_not_change_a_watched_key_that_is_absent() {
+        let (version, now) = (Version { hlc: Hlc(1), node: 1 }, UnixMillis(9));
+        let tombstone = Record::from_register(version, None, None);
+        let watched = WatchedKey::new(0, b"k", &tombstone, now);
+        assert!(watched.is_unchanged(&Record::ABSENT, now, Version::ZERO));
+        let flush_version = Version { hlc: Hlc(2), node: 1 };
+        assert!(watched.is_unchanged(&tombstone.apply_flush_version(flush_version), now, flush_version));
+        assert!(!WatchedKey::new(0, b"k", &Record::ABSENT, now).is_unchanged(&tombstone, now, flush_version));
+    }
+}

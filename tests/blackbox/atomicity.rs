@@ -1,0 +1,85 @@
+//! Commands that consist of several steps stay atomic under contention and when one step fails.
+
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use crate::support::client::encode;
+use crate::support::{Cluster, Reply, eventually_equals};
+
+#[test]
+fn msetnx_of_one_key_succeeds_for_only_one_client() {
+    let (cluster, barrier) = (Cluster::start(3), &Barrier::new(3));
+    let lines = &Vec::from_iter((0..200).map(|key| format!("MSETNX {key} v")));
+    let successes: i64 = thread::scope(|scope| {
+        let threads = cluster.clients().into_iter().map(|mut client| {
+            scope.spawn(move || {
+                barrier.wait();
+                client.pipeline(lines)
+            })
+        });
+        Vec::from_iter(threads)
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap())
+            .map(Reply::integer)
+            .sum()
+    });
+    assert_eq!(successes, 200);
+}
+
+#[test]
+fn a_key_is_never_absent_while_restore_changes_its_type() {
+    let (cluster, is_done) = (Cluster::start(3), &AtomicBool::new(false));
+    let (mut writer, mut reader) = (cluster.client(0), cluster.client(1));
+    writer.run("RPUSH k element");
+    let Reply::Bulk(payload) = writer.run("DUMP k") else { panic!("expected a payload") };
+    thread::scope(|scope| {
+        scope.spawn(move || {
+            for _ in (0..1_000_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                assert_eq!(reader.run("EXISTS k"), Reply::Integer(1));
+            }
+        });
+        for _ in 0..100 {
+            writer.run("SET k string");
+            assert_eq!(writer.call(&[b"RESTORE", b"k", b"0", &payload, b"REPLACE"]), Reply::ok());
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+}
+
+#[test]
+fn a_request_that_joins_a_group_commit_does_not_see_an_earlier_time() {
+    let cluster = Cluster::start(1);
+    let (mut slow, mut client) = (cluster.client(0), cluster.client(0));
+    slow.send_raw(&encode(&[b"EVAL", b"for i = 1, 5e7 do end", b"1", b"k"])).unwrap();
+    client.run("SET lease v PX 30");
+    eventually_equals("the lease expires", &Reply::Integer(0), || client.run("EXISTS lease"));
+    assert_eq!(
+        client.call(&[b"EVAL", b"return redis.call('EXISTS', 'lease')", b"1", b"k"]),
+        Reply::Integer(0)
+    );
+}
+
+#[test]
+fn a_step_that_lacks_a_quorum_causes_no_hidden_effects() {
+    let mut cluster = Cluster::start_with(5, &["--quorum-mode", "strict"]);
+    let mut client = cluster.client(0);
+    [3, 4].into_iter().for_each(|node| cluster.nodes[node].kill());
+    cluster.wait_until_marked_down(&[3, 4]);
+    let [available, unavailable] = [true, false].map(|has_quorum| {
+        (0..1_000).find(|key| (client.run(&format!("GET {key}")) == Reply::Null) == has_quorum).unwrap()
+    });
+
+    let script = format!("redis.call('INCR', '{available}') return redis.call('KEYS', '*')");
+    assert!(client.call(&[b"EVAL", script.as_bytes(), b"0"]).error().starts_with("UNAVAILABLE"));
+    assert_eq!(client.run(&format!("GET {available}")), Reply::Null, "the script must not commit");
+
+    let replies = client.pipeline(&[
+        format!("WATCH {unavailable}"),
+        "MULTI".into(),
+        format!("INCR {available}"),
+        "EXEC".into(),
+    ]);
+    assert!(replies[0].error().starts_with("UNAVAILABLE"));
+    assert_eq!(client.run(&format!("GET {available}")), Reply::Null, "EXEC must not commit");
+}
