@@ -63,7 +63,7 @@ impl LocalIdentity {
             incarnation: AtomicU64::new(history.current()),
             history: Mutex::new(history),
             advance_lock: Mutex::default(),
-            last_used_at: store.clock_mark(),
+            last_used_at: store.clock_ceiling(),
         })
     }
 
@@ -141,7 +141,7 @@ pub fn detach_from_cluster(store: &Store, name: &str) -> Result<(), StorageError
     while let Some(step) = pass {
         pass = store.expire_hints(step, Hlc(u64::MAX), HINTS_PER_STEP)?;
     }
-    let clock = store.clock_mark();
+    let clock = store.clock_ceiling();
     store.mark_for_repair(&(0..SLOTS).map(|slot| (slot, clock)).collect::<Vec<_>>())?;
     // Keep the local copy of the ACL users, so that they restrict access in the new cluster from the start,
     // even before the key that holds them has reached its new replicas.

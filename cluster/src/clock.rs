@@ -27,18 +27,18 @@ use gyre_storage::{Hlc, UnixMillis, Version};
 use crate::message::ClockReading;
 use crate::time::{MonoMicros, Now};
 
-/// The default value of the *allowed drift*, which is how far a remote clock may be ahead of this node's
+/// The default value of the *allowed skew*, which is how far a remote clock may be ahead of this node's
 /// cluster time, in milliseconds.
-pub const DRIFT_MS_MAX_DEFAULT: u64 = 500;
+pub const SKEW_MS_MAX_DEFAULT: u64 = 500;
 
 /// A remote clock is too far ahead of this node's cluster time. The caller must reject the message that
 /// carried the remote timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the sender's clock is {ahead_ms} ms ahead of ours, more than {allowed_ms} ms")]
-pub struct ClockDrift {
+pub struct ClockSkewError {
     /// How far the remote clock is ahead, in milliseconds.
     pub ahead_ms: u64,
-    /// The allowed drift, in milliseconds.
+    /// The allowed skew, in milliseconds.
     pub allowed_ms: u64,
 }
 
@@ -47,7 +47,7 @@ pub struct ClockDrift {
 pub struct HybridClock {
     /// The latest timestamp that this clock has generated or observed, as a packed integer.
     latest: AtomicU64,
-    drift_ms_max: u64,
+    skew_ms_max: u64,
     /// The HLC value that a majority of members has reached, in milliseconds. See
     /// [`HybridClock::set_majority_hlc`].
     majority_hlc_ms: AtomicU64,
@@ -59,16 +59,16 @@ pub struct HybridClock {
 
 impl Default for HybridClock {
     fn default() -> HybridClock {
-        HybridClock::new(DRIFT_MS_MAX_DEFAULT)
+        HybridClock::new(SKEW_MS_MAX_DEFAULT)
     }
 }
 
 impl HybridClock {
-    /// Creates a clock at zero that rejects remote clocks more than `drift_ms_max` milliseconds ahead.
-    pub const fn new(drift_ms_max: u64) -> HybridClock {
+    /// Creates a clock at zero that rejects remote clocks more than `skew_ms_max` milliseconds ahead.
+    pub const fn new(skew_ms_max: u64) -> HybridClock {
         HybridClock {
             latest: AtomicU64::new(0),
-            drift_ms_max,
+            skew_ms_max,
             majority_hlc_ms: AtomicU64::new(0),
             is_trusted: AtomicBool::new(true),
             offset_us: AtomicI64::new(0),
@@ -95,9 +95,9 @@ impl HybridClock {
         mono.0.saturating_add_signed(self.offset_us.load(Ordering::Relaxed))
     }
 
-    /// The allowed clock drift between two members, in milliseconds.
-    pub const fn drift_ms_max(&self) -> u64 {
-        self.drift_ms_max
+    /// The allowed clock skew between two members, in milliseconds.
+    pub const fn skew_ms_max(&self) -> u64 {
+        self.skew_ms_max
     }
 
     /// Whether the cluster time is *trusted*, that is, may be used for timestamps. A starting node does not
@@ -113,7 +113,7 @@ impl HybridClock {
     }
 
     /// Records the HLC value that a majority of members has reached. While that value is ahead of the cluster
-    /// time, remote timestamps are checked for drift against that value instead of the cluster time.
+    /// time, remote timestamps are checked for skew against that value instead of the cluster time.
     ///
     /// That happens if the system clocks of a majority were set too far forward and have since been
     /// corrected: the cluster time goes back, but the members' HLCs never do. Checking against the cluster
@@ -184,18 +184,18 @@ impl HybridClock {
 
     /// Advances the clock to `remote`, a timestamp received in a message, so that every timestamp generated
     /// afterward is greater than `remote`. If the clock has already reached `remote`, nothing changes, and
-    /// the drift is not checked.
+    /// the skew is not checked.
     ///
     /// # Errors
-    /// [`ClockDrift`] if `remote` is too far ahead of `cluster_time`. The clock is then unchanged.
-    pub fn observe(&self, remote: Hlc, cluster_time: UnixMillis) -> Result<(), ClockDrift> {
+    /// [`ClockSkewError`] if `remote` is too far ahead of `cluster_time`. The clock is then unchanged.
+    pub fn observe(&self, remote: Hlc, cluster_time: UnixMillis) -> Result<(), ClockSkewError> {
         if remote <= self.latest() {
             return Ok(());
         }
         let reference_ms = cluster_time.0.max(self.majority_hlc_ms.load(Ordering::Relaxed));
-        if remote.millis().saturating_sub(reference_ms) > self.drift_ms_max {
+        if remote.millis().saturating_sub(reference_ms) > self.skew_ms_max {
             let ahead_ms = remote.millis().saturating_sub(cluster_time.0);
-            return Err(ClockDrift { ahead_ms, allowed_ms: self.drift_ms_max });
+            return Err(ClockSkewError { ahead_ms, allowed_ms: self.skew_ms_max });
         }
         self.raise_to(remote);
         Ok(())
@@ -216,7 +216,7 @@ impl HybridClock {
         Hlc(self.latest.load(Ordering::Acquire))
     }
 
-    /// Raises the clock to at least `minimum`, with no drift check.
+    /// Raises the clock to at least `minimum`, with no skew check.
     ///
     /// Called at startup with the persisted upper bound of the timestamps that the node has issued, so that
     /// timestamps cannot go backward if the system clock was set back while the node was down.
@@ -224,7 +224,7 @@ impl HybridClock {
         self.latest.fetch_max(minimum.0, Ordering::AcqRel);
     }
 
-    /// How far the HLC is ahead of `cluster_time`, in milliseconds. If the result exceeds the allowed drift,
+    /// How far the HLC is ahead of `cluster_time`, in milliseconds. If the result exceeds the allowed skew,
     /// peers reject this node's messages.
     pub fn ahead_ms(&self, cluster_time: UnixMillis) -> u64 {
         self.latest().millis().saturating_sub(cluster_time.0)
@@ -278,7 +278,7 @@ mod tests {
         let too_far_ahead = Hlc::from_millis(1_501);
         assert_eq!(
             clock.observe(too_far_ahead, UnixMillis(1_000)),
-            Err(ClockDrift { ahead_ms: 501, allowed_ms: 500 })
+            Err(ClockSkewError { ahead_ms: 501, allowed_ms: 500 })
         );
         assert_eq!(clock.latest(), before);
         assert_eq!(clock.observe(Hlc::from_millis(1_500), UnixMillis(1_000)), Ok(()));
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn drift_is_measured_from_the_hlc_of_a_majority_and_timestamps_behind_the_clock_are_accepted() {
+    fn skew_is_measured_from_the_hlc_of_a_majority_and_timestamps_behind_the_clock_are_accepted() {
         let (clock, cluster_time) = (HybridClock::new(500), UnixMillis(1_000));
         clock.set_majority_hlc(Hlc::from_millis(9_000));
         assert!(clock.observe(Hlc::from_millis(9_501), cluster_time).is_err());
@@ -378,8 +378,8 @@ mod tests {
                     Step::Observe { remote, cluster_time } => {
                         let is_in_the_past = Some(Hlc(remote)) <= greatest;
                         let is_accepted = clock.observe(Hlc(remote), UnixMillis(cluster_time)).is_ok();
-                        let is_within_allowed_drift = Hlc(remote).millis() <= cluster_time + 500;
-                        prop_assert_eq!(is_accepted, is_in_the_past || is_within_allowed_drift);
+                        let is_within_allowed_skew = Hlc(remote).millis() <= cluster_time + 500;
+                        prop_assert_eq!(is_accepted, is_in_the_past || is_within_allowed_skew);
                         greatest = if is_accepted { greatest.max(Some(Hlc(remote))) } else { greatest };
                     }
                     Step::Raise { minimum } => {

@@ -12,7 +12,7 @@
 //! readers never see expired rows. But if rows keep expiring faster than the throttled sweeper removes them,
 //! the sweeper must speed up to reclaim their disk space.
 //!
-//! A row is due only when its expiry is in the past by at least the allowed clock drift (`max-clock-drift`).
+//! A row is due only when its expiry is in the past by at least the allowed clock skew (`max-clock-skew`).
 //! Until then, a reader whose clock is behind may still regard the row as live. The caller must pass a
 //! wall-clock time that has been checked against the peers' clocks ([`crate::clock`]).
 //!
@@ -70,7 +70,7 @@ pub struct SweepStatus {
 #[derive(Debug)]
 pub struct Sweeper {
     interval: Duration,
-    drift_ms: u64,
+    skew_ms: u64,
     phase: Phase,
     status: SweepStatus,
 }
@@ -86,12 +86,12 @@ enum Phase {
 }
 
 impl Sweeper {
-    /// Creates a sweeper whose first pass starts one `interval` after `now`. `drift_ms` is the allowed clock
-    /// drift.
-    pub fn new(interval: Duration, drift_ms: u64, now: MonoMicros) -> Sweeper {
+    /// Creates a sweeper whose first pass starts one `interval` after `now`. `skew_ms` is the allowed clock
+    /// skew.
+    pub fn new(interval: Duration, skew_ms: u64, now: MonoMicros) -> Sweeper {
         Sweeper {
             interval,
-            drift_ms,
+            skew_ms,
             phase: Phase::Idle { until: now + interval },
             status: SweepStatus::default(),
         }
@@ -111,7 +111,7 @@ impl Sweeper {
             }
             _ => return None,
         };
-        let expired_by = UnixMillis(now.wall.0.saturating_sub(self.drift_ms));
+        let expired_by = UnixMillis(now.wall.0.saturating_sub(self.skew_ms));
         self.phase = Phase::Running { started_at, expired_by };
         Some(SweepRequest { pass, expired_by, entries_max: STEP_ENTRIES_MAX })
     }
@@ -160,14 +160,14 @@ fn pause_after(elapsed: Duration, lag_ms: u64) -> Duration {
 mod tests {
     use super::*;
 
-    const DRIFT_MS: u64 = 500;
+    const SKEW_MS: u64 = 500;
 
     fn at(ms: u64) -> Now {
         Now { mono: MonoMicros(ms * 1_000), wall: UnixMillis(1_000_000 + ms) }
     }
 
     fn sweeper() -> Sweeper {
-        Sweeper::new(SWEEP_INTERVAL_DEFAULT, DRIFT_MS, at(0).mono)
+        Sweeper::new(SWEEP_INTERVAL_DEFAULT, SKEW_MS, at(0).mono)
     }
 
     /// The result of a step whose oldest entry expired `oldest_expiry_ms` milliseconds after the start of the
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_starts_once_per_interval_and_allows_for_clock_drift() {
+    fn a_pass_starts_once_per_interval_and_allows_for_clock_skew() {
         let mut sweeper = sweeper();
         assert_eq!(sweeper.step(at(9_999)), None);
         assert_eq!(sweeper.next_step_delay(at(9_999).mono), Duration::from_millis(1));

@@ -1,8 +1,8 @@
 //! Server configuration. The struct [`Config`] holds the values of all settings. They come from four sources:
 //! flags, environment variables, the config file and the defaults.
 //!
-//! A setting has the same name everywhere: the flag `--max-clock-drift`, the environment variable
-//! `GYRE_MAX_CLOCK_DRIFT`, the TOML key `max-clock-drift` and the `CONFIG` parameter `max-clock-drift`. Flags
+//! A setting has the same name everywhere: the flag `--max-clock-skew`, the environment variable
+//! `GYRE_MAX_CLOCK_SKEW`, the TOML key `max-clock-skew` and the `CONFIG` parameter `max-clock-skew`. Flags
 //! override variables, variables override the file, and the file overrides the defaults.
 //!
 //! [`table`] declares the settings, [`load`] merges the sources, [`view`] implements CONFIG GET and SET,
@@ -191,10 +191,10 @@ pub struct Config {
     pub tls_http_port: u16,
     pub log_level: LogLevel,
     pub log_format: LogFormat,
-    /// Maximum tolerated offset between the clocks of nodes. Despite the name, it is not a rate of drift. If
+    /// Maximum tolerated offset between the clocks of nodes. If
     /// this node's clock differs from the median of all clocks by more than this, the node uses the
     /// median. A peer's message is rejected if its timestamp is more than this far in the future.
-    pub max_clock_drift_ms: u64,
+    pub max_clock_skew_ms: u64,
     /// How long the coordinator waits for replicas before it replies `-TIMEOUT`.
     pub request_timeout_ms: u64,
     /// How long a request waits for a peer whose connection makes no progress.
@@ -293,7 +293,7 @@ impl Default for Config {
             tls_http_port: 0,
             log_level: LogLevel::Info,
             log_format: LogFormat::Text,
-            max_clock_drift_ms: 500,
+            max_clock_skew_ms: 500,
             request_timeout_ms: 5_000,
             stall_timeout_ms: 800,
             script_timeout_ms: 60_000,

@@ -295,11 +295,11 @@ pub static SETTINGS: &[Setting] = &[
         |level: &LogLevel| level.name().to_string(), LogLevel::parse),
     plain!("log-format" "FORMAT" "text or json" start, "Format of log lines", log_format,
         |format: &LogFormat| format.name().to_string(), LogFormat::parse),
-    plain!("max-clock-drift" "MS" "a number of milliseconds from 1 to 3600000" start,
-        "Maximum tolerated offset between the clocks of nodes (not a rate of drift). If a node's clock \
+    plain!("max-clock-skew" "MS" "a number of milliseconds from 1 to 3600000" start,
+        "Maximum tolerated offset between the clocks of nodes. If a node's clock \
          differs from the median of all clocks by more than this, the node uses the median instead. \
          A node also rejects messages whose timestamps are more than this far in the future",
-        max_clock_drift_ms, show, |text| integer_in_range(text, 1, 3_600_000)),
+        max_clock_skew_ms, show, |text| integer_in_range(text, 1, 3_600_000)),
     plain!("request-timeout-ms" "MS" "a number of milliseconds from 10 to 600000" start,
         "How long a request's coordinator waits for the replicas before it replies with a TIMEOUT error",
         request_timeout_ms, show, |text| integer_in_range(text, 10, 600_000)),
@@ -525,7 +525,7 @@ mod tests {
         ("tls-http-port", "9122", ["65536", "x"]),
         ("log-level", "debug", ["loud", ""]),
         ("log-format", "json", ["xml", ""]),
-        ("max-clock-drift", "1000", ["0", "3600001"]),
+        ("max-clock-skew", "1000", ["0", "3600001"]),
         ("request-timeout-ms", "10", ["9", "600001"]),
         ("stall-timeout-ms", "100", ["99", "600001"]),
         ("script-timeout-ms", "0", ["-1", "86400001"]),

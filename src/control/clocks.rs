@@ -1,5 +1,5 @@
 //! Log messages and operator warnings about clock skew, which is the offset between the wall clocks of two
-//! nodes. The setting `max-clock-drift` is the limit for that offset.
+//! nodes. The setting `max-clock-skew` is the limit for that offset.
 
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::clock::agreement::{ClockState, ClockVerdict, Skew};
@@ -22,23 +22,23 @@ pub(super) fn log_verdict(verdict: ClockVerdict) {
     }
 }
 
-/// Logs that a peer's clock skew has exceeded `max-clock-drift` (if `is_excessive`), or is back within that
+/// Logs that a peer's clock skew has exceeded `max-clock-skew` (if `is_excessive`), or is back within that
 /// limit. The log field `error_ms` is the maximum error of the measurement.
 pub(super) fn log_peer_skew(skew: &Skew, is_excessive: bool) {
     let (peer, error_ms) = (skew.peer, skew.error_us / 1_000);
     if is_excessive {
         tracing::warn!(%peer, error_ms, "a peer's wall clock is {} this node's", format_offset(skew.ahead_us));
     } else {
-        tracing::info!(%peer, "a peer's clock skew is back within max-clock-drift");
+        tracing::info!(%peer, "a peer's clock skew is back within max-clock-skew");
     }
 }
 
 /// Clock warnings for the operator, one line each.
 pub fn warnings(status: &ControlStatus, clock: &HybridClock, now: Now) -> Vec<String> {
     let mut lines: Vec<String> = describe_clock_problem(status.clock_verdict).into_iter().collect();
-    let drift_ms_max = clock.drift_ms_max();
+    let skew_ms_max = clock.skew_ms_max();
     let is_agreed = status.clock_verdict.state == ClockState::Agreed;
-    for skew in status.skews.iter().filter(|skew| is_agreed && skew.exceeds(drift_ms_max)) {
+    for skew in status.skews.iter().filter(|skew| is_agreed && skew.exceeds(skew_ms_max)) {
         lines.push(format!(
             "the wall clock of node {} is {} this node's",
             skew.peer,
@@ -46,7 +46,7 @@ pub fn warnings(status: &ControlStatus, clock: &HybridClock, now: Now) -> Vec<St
         ));
     }
     let ahead_ms = clock.ahead_ms(now.wall);
-    if ahead_ms > drift_ms_max {
+    if ahead_ms > skew_ms_max {
         lines.push(format!(
             "this node's clock was wrong, so the node has assigned timestamps that are still {ahead_ms} ms \
              in the future: peers may reject its messages until that time has passed"

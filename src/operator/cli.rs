@@ -209,7 +209,7 @@ fn server_command() -> Command {
         ))
         .args(settings)
         .after_help(
-            "Every setting can also be given as an environment variable (GYRE_MAX_CLOCK_DRIFT for --max-clock-drift) or in the TOML file. \
+            "Every setting can also be given as an environment variable (GYRE_MAX_CLOCK_SKEW for --max-clock-skew) or in the TOML file. \
              Flags override the environment, which overrides the file.\n\nA single node works like redis-server. To run a cluster, start \
              every node with the same --seeds, and with the same --cluster-secret if the nodes are on different machines.",
         )

@@ -3,7 +3,7 @@
 
 use std::cell::Cell;
 
-use gyre_cluster::coordinator::Ticket;
+use gyre_cluster::coordinator::CompletionTag;
 use tokio::sync::Notify;
 
 use crate::worker::Worker;
@@ -29,18 +29,18 @@ impl Worker {
         }
     }
 
-    /// Waits until the reply to the read request `ticket` can be sent. Only a peer's request for a full
+    /// Waits until the reply to the read request `completion` can be sent. Only a peer's request for a full
     /// record has to wait, until the link that will carry the reply has capacity in its send queue.
-    pub async fn wait_for_reply_capacity(&self, ticket: Ticket) {
-        while !self.has_reply_capacity(ticket) {
+    pub async fn wait_for_reply_capacity(&self, completion: CompletionTag) {
+        while !self.has_reply_capacity(completion) {
             self.wait_for_wakeup().await;
         }
     }
 
-    /// Whether the reply to the read request `ticket` can be sent now. Returns `false` only if a peer has
+    /// Whether the reply to the read request `completion` can be sent now. Returns `false` only if a peer has
     /// requested a full record, and the send queue that would carry the reply has no capacity.
-    pub fn has_reply_capacity(&self, ticket: Ticket) -> bool {
-        full_record_request_link(ticket)
+    pub fn has_reply_capacity(&self, completion: CompletionTag) -> bool {
+        full_record_request_link(completion)
             .is_none_or(|link| self.state.borrow().shell.outboxes.has_reply_capacity(link))
     }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gyre_cluster::coordinator::{Shell as _, Ticket};
+use gyre_cluster::coordinator::{CompletionTag, Shell as _};
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
 use gyre_storage::{
@@ -34,7 +34,7 @@ pub const LARGE_VALUE_BYTES: usize = 128 << 10;
 /// A row with a [large](LARGE_VALUE_BYTES) body: a string, one element of a collection, or a *patch* (an
 /// atomic update of several elements) with very many elements.
 pub struct LargeRow {
-    ticket: Ticket,
+    completion: CompletionTag,
     db: u8,
     key: Vec<u8>,
     cell: Cell,
@@ -47,12 +47,12 @@ pub struct LargeRow {
 
 impl LargeRow {
     /// Converts `row` to a `LargeRow` if it is large, or else returns `None`. The store writes a copy of the
-    /// key name with each element of a patch, and these copies count toward the size of the patch. `ticket`
+    /// key name with each element of a patch, and these copies count toward the size of the patch. `completion`
     /// identifies the write when its result is reported to the coordinator.
-    pub fn of(ticket: Ticket, row: &Row<'_>, buffers: &mut SharedBuffers) -> Option<LargeRow> {
+    pub fn of(completion: CompletionTag, row: &Row<'_>, buffers: &mut SharedBuffers) -> Option<LargeRow> {
         let Body::Value(value) = row.body else { return None };
         (value.len() + row.repeated_name_bytes() >= LARGE_VALUE_BYTES).then(|| LargeRow {
-            ticket,
+            completion,
             db: row.key.db,
             key: row.key.key.to_vec(),
             cell: row.cell,
@@ -101,10 +101,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Awaits `future`, and meanwhile calls `has_progress` every [`PROGRESS_INTERVAL`]. Each time that
 /// `has_progress` returns `true`, this function notifies the local or remote coordinator that is waiting for
-/// the request `ticket`. That coordinator then restarts the request's timeout.
+/// the request `completion`. That coordinator then restarts the request's timeout.
 pub async fn with_progress_reports<T>(
     worker: &Rc<Worker>,
-    ticket: Ticket,
+    completion: CompletionTag,
     mut has_progress: impl FnMut() -> bool,
     future: impl Future<Output = T>,
 ) -> T {
@@ -114,14 +114,15 @@ pub async fn with_progress_reports<T>(
             return result;
         }
         if has_progress() {
-            worker.step(|tick| match ticket {
-                Ticket::Op(request) | Ticket::Versions(request) => {
+            worker.step(|tick| match completion {
+                CompletionTag::Op(request) | CompletionTag::Versions(request) => {
                     tick.core.extend_deadline(request, tick.now.mono);
                 }
-                Ticket::Peer { link, request, .. } | Ticket::CasAccepted { link, request, .. } => {
+                CompletionTag::Peer { link, request, .. }
+                | CompletionTag::CasAccepted { link, request, .. } => {
                     tick.shell.respond(link, &Message::InProgress { request });
                 }
-                Ticket::Transaction(_) | Ticket::LogDeletion(_) | Ticket::Ignored => {}
+                CompletionTag::Transaction(_) | CompletionTag::LogDeletion(_) | CompletionTag::Ignored => {}
             });
         }
     }
@@ -130,7 +131,8 @@ pub async fn with_progress_reports<T>(
 /// Stores `row` after the large rows queued before it, and reports the result to the coordinator.
 pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
     let store = Arc::clone(&worker.node().store);
-    let (ticket, hash, timestamp) = (row.ticket, KeyRef::new(row.db, &row.key).hash64(), row.version.hlc);
+    let (completion, hash, timestamp) =
+        (row.completion, KeyRef::new(row.db, &row.key).hash64(), row.version.hlc);
     let (node, mut previous_commits) = (Arc::clone(worker.node()), 0);
     let mut has_new_commits =
         || std::mem::replace(&mut previous_commits, node.store.commits()) != previous_commits;
@@ -138,15 +140,16 @@ pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
     // first call only records the current number of commits.
     has_new_commits();
     let guard =
-        with_progress_reports(&worker, ticket, &mut has_new_commits, worker.node().large_row_lock.lock())
+        with_progress_reports(&worker, completion, &mut has_new_commits, worker.node().large_row_lock.lock())
             .await;
-    if let Ticket::Op(request) = ticket {
+    if let CompletionTag::Op(request) = completion {
         let store_time = time_to_store(row.value.len());
         worker.step(|tick| tick.core.extend_deadline(request, tick.now.mono + store_time));
     }
     let keys_with_waiters = node.wait_queues.keys_with_waiters(std::iter::once(hash));
     let result =
-        with_progress_reports(&worker, ticket, has_new_commits, blocking(move || row.commit(&store))).await;
+        with_progress_reports(&worker, completion, has_new_commits, blocking(move || row.commit(&store)))
+            .await;
     node.wait_queues.wake_after_commit(&node.store, worker.now().wall, keys_with_waiters);
     drop(guard);
     if let Err(error) = &result {
@@ -155,11 +158,11 @@ pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
     }
     worker.step(|tick| match result {
         Ok(()) if tick.node.store.may_have_newer_rmw(hash, timestamp) => {
-            tick.core.on_applied_superseded(tick.shell, tick.now, ticket);
+            tick.core.on_applied_superseded(tick.shell, tick.now, completion);
         }
         result => {
             let store_result = result.map_err(|error| failure_reason(&error));
-            tick.core.on_applied(tick.shell, tick.now, ticket, store_result);
+            tick.core.on_applied(tick.shell, tick.now, completion, store_result);
         }
     });
 }
@@ -167,7 +170,7 @@ pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
 /// Commits `batch`, which holds a large entry of the transaction log (the stored intents and votes of
 /// transactions), and reports the result to the coordinator. The commit takes the same lock as the writes of
 /// large rows, so only one large write of either kind runs at a time.
-pub async fn commit_log_entry(worker: Rc<Worker>, ticket: Ticket, mut batch: Batch) {
+pub async fn commit_log_entry(worker: Rc<Worker>, completion: CompletionTag, mut batch: Batch) {
     let store = Arc::clone(&worker.node().store);
     let guard = worker.node().large_row_lock.lock().await;
     let result = blocking(move || store.commit_with_backpressure(&mut batch)).await;
@@ -177,7 +180,12 @@ pub async fn commit_log_entry(worker: Rc<Worker>, ticket: Ticket, mut batch: Bat
         maintenance::announce_state(worker.node());
     }
     worker.step(|tick| {
-        tick.core.on_applied(tick.shell, tick.now, ticket, result.map_err(|error| failure_reason(&error)));
+        tick.core.on_applied(
+            tick.shell,
+            tick.now,
+            completion,
+            result.map_err(|error| failure_reason(&error)),
+        );
     });
 }
 
@@ -201,7 +209,7 @@ mod tests {
         let version = Version { hlc: Hlc(5), node: 1 };
         let (key, body) = (KeyRef::new(0, b"set"), Body::Value(&patch.into_bytes()));
         let row = Row { key, cell: Cell::Patch, version, expiry: None, body };
-        let large_row = LargeRow::of(Ticket::Ignored, &row, &mut SharedBuffers::default()).unwrap();
+        let large_row = LargeRow::of(CompletionTag::Ignored, &row, &mut SharedBuffers::default()).unwrap();
         large_row.commit(&store).unwrap();
         let record = store.read(key).unwrap();
         assert_eq!(record.elements().map(|elements| elements.len(ElementKind::Set)), Some(9));

@@ -141,18 +141,18 @@ impl Node {
             // empty and has kept only the topology.
             store.set_flush_versions(&topology.flush_versions_by_database())?;
         }
-        // The hybrid logical clock resumes from the *clock mark*, a persisted upper bound on the timestamps
-        // in the store. The mark may be slightly in the future, so wait briefly for the wall clock to catch
+        // The hybrid logical clock resumes from the *clock ceiling*, a persisted upper bound on the timestamps
+        // in the store. The ceiling may be slightly in the future, so wait briefly for the wall clock to catch
         // up.
         std::thread::sleep(store.startup_delay(UnixMillis(wall_us() / 1_000)));
-        let clock = HybridClock::new(config.max_clock_drift_ms);
+        let clock = HybridClock::new(config.max_clock_skew_ms);
         clock.set_trusted(false);
-        clock.raise_to(store.clock_mark());
+        clock.raise_to(store.clock_ceiling());
         // Use the local wall clock until it has been compared with the peers' clocks.
         let (start_instant, started_at_us) = (Instant::now(), wall_us());
         clock.set_offset(i64::try_from(started_at_us).unwrap_or(i64::MAX));
         let started_at = clock.time_at(MonoMicros(0)).wall;
-        if clock.ahead_ms(started_at) > config.max_clock_drift_ms {
+        if clock.ahead_ms(started_at) > config.max_clock_skew_ms {
             tracing::warn!(
                 ahead_ms = clock.ahead_ms(started_at),
                 "this node's wall clock is behind the timestamps that it assigned before the restart"

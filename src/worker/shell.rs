@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use gyre_cluster::coordinator::{self, LinkId, LockRequest, LockResult, OpId, PeerReplyKind, Tag, Ticket};
+use gyre_cluster::coordinator::{
+    self, CompletionTag, LinkId, LockRequest, LockResult, OpId, PeerReplyKind, Tag,
+};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::{Message, ScanRange};
 use gyre_cluster::node::NodeId;
@@ -89,7 +91,7 @@ pub enum LocalReadResult {
 /// A read that was deferred to the threads that may block on disk I/O.
 pub struct DiskRead {
     /// The coordinator's handle for the read.
-    pub ticket: Ticket,
+    pub completion: CompletionTag,
     pub key: KeyBuf,
 }
 
@@ -97,18 +99,18 @@ pub struct DiskRead {
 #[derive(Clone, Copy, Debug)]
 pub struct BatchEntry {
     /// The coordinator's handle for the write.
-    pub ticket: Ticket,
+    pub completion: CompletionTag,
     /// The key's hash and the row's timestamp, if the entry is a register row (a string or a tombstone).
     pub register_row: Option<(u64, Hlc)>,
 }
 
 impl BatchEntry {
     /// An entry that is not a row, such as a hint. No operation waits for its commit.
-    const UNTRACKED: BatchEntry = BatchEntry { ticket: Ticket::Ignored, register_row: None };
+    const UNTRACKED: BatchEntry = BatchEntry { completion: CompletionTag::Ignored, register_row: None };
 
-    fn row(ticket: Ticket, row: &Row<'_>) -> BatchEntry {
+    fn row(completion: CompletionTag, row: &Row<'_>) -> BatchEntry {
         let register_row = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
-        BatchEntry { ticket, register_row }
+        BatchEntry { completion, register_row }
     }
 }
 
@@ -136,15 +138,15 @@ pub struct WorkerShell {
     /// Reads that could not be served from memory.
     pub disk_reads: Vec<DiskRead>,
     /// Pending scans of local keys.
-    pub pending_scans: Vec<(Ticket, ScanRange)>,
+    pub pending_scans: Vec<(CompletionTag, ScanRange)>,
     /// Slots whose local keys are to be counted.
-    pub pending_key_counts: Vec<(Ticket, SlotSet)>,
+    pub pending_key_counts: Vec<(CompletionTag, SlotSet)>,
     /// Rows whose values are so large that they are stored separately from `batch`, on another thread.
     pub large_rows: Vec<LargeRow>,
     /// Large transaction log entries, each in its own batch.
-    pub large_log_entries: Vec<(Ticket, Batch)>,
+    pub large_log_entries: Vec<(CompletionTag, Batch)>,
     /// Flush versions to persist.
-    pub flush_versions: Vec<(Ticket, DatabaseRange, Version)>,
+    pub flush_versions: Vec<(CompletionTag, DatabaseRange, Version)>,
     /// The send queues to peers.
     pub outboxes: Outboxes,
     /// For each async task that waits for an outcome, the channel on which to send that outcome. The task's
@@ -213,24 +215,24 @@ impl AsRef<[u8]> for SharedValue {
     }
 }
 
-/// If `ticket` belongs to a peer's request for a full record, returns the link on which the request arrived.
-pub fn full_record_request_link(ticket: Ticket) -> Option<LinkId> {
-    match ticket {
-        Ticket::Peer { link, reply_kind: PeerReplyKind::Found, .. } => Some(link),
+/// If `completion` belongs to a peer's request for a full record, returns the link on which the request arrived.
+pub fn full_record_request_link(completion: CompletionTag) -> Option<LinkId> {
+    match completion {
+        CompletionTag::Peer { link, reply_kind: PeerReplyKind::Found, .. } => Some(link),
         _ => None,
     }
 }
 
-/// Whether the read for `ticket` needs only versions, not values.
-pub fn needs_only_versions(ticket: Ticket) -> bool {
-    match ticket {
-        Ticket::Versions(_) => true,
-        Ticket::Peer { reply_kind, .. } => reply_kind == PeerReplyKind::DigestReply,
-        Ticket::Op(_)
-        | Ticket::CasAccepted { .. }
-        | Ticket::Transaction(_)
-        | Ticket::LogDeletion(_)
-        | Ticket::Ignored => false,
+/// Whether the read for `completion` needs only versions, not values.
+pub fn needs_only_versions(completion: CompletionTag) -> bool {
+    match completion {
+        CompletionTag::Versions(_) => true,
+        CompletionTag::Peer { reply_kind, .. } => reply_kind == PeerReplyKind::DigestReply,
+        CompletionTag::Op(_)
+        | CompletionTag::CasAccepted { .. }
+        | CompletionTag::Transaction(_)
+        | CompletionTag::LogDeletion(_)
+        | CompletionTag::Ignored => false,
     }
 }
 
@@ -273,12 +275,12 @@ impl coordinator::Shell for WorkerShell {
         self.node.store.may_have_failed_over(key_hash, requested_at)
     }
 
-    fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
-        if let Some(large_row) = LargeRow::of(ticket, row, &mut self.outboxes.shared_buffers) {
+    fn apply(&mut self, completion: CompletionTag, row: &Row<'_>) {
+        if let Some(large_row) = LargeRow::of(completion, row, &mut self.outboxes.shared_buffers) {
             return self.large_rows.push(large_row);
         }
         self.batch.push(row);
-        self.batch_entries.push(BatchEntry::row(ticket, row));
+        self.batch_entries.push(BatchEntry::row(completion, row));
     }
 
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed_version: Version) {
@@ -295,14 +297,14 @@ impl coordinator::Shell for WorkerShell {
         self.batch_entries.push(BatchEntry::UNTRACKED);
     }
 
-    fn set_log_entry(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
+    fn set_log_entry(&mut self, completion: CompletionTag, key: &[u8], value: Option<&[u8]>) {
         if value.is_some_and(|value| value.len() >= LARGE_VALUE_BYTES) {
             let mut batch = self.node.store.batch();
             batch.put_transaction_entry(key, value);
-            return self.large_log_entries.push((ticket, batch));
+            return self.large_log_entries.push((completion, batch));
         }
         self.batch.put_transaction_entry(key, value);
-        self.batch_entries.push(BatchEntry { ticket, ..BatchEntry::UNTRACKED });
+        self.batch_entries.push(BatchEntry { completion, ..BatchEntry::UNTRACKED });
     }
 
     fn is_complete(&self, slot: Slot) -> bool {
@@ -319,10 +321,11 @@ impl coordinator::Shell for WorkerShell {
         self.node.store.accepts_own_cells()
     }
 
-    fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
-        let try_read = if needs_only_versions(ticket) { Store::try_read_versions } else { Store::try_read };
+    fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {
+        let try_read =
+            if needs_only_versions(completion) { Store::try_read_versions } else { Store::try_read };
         let is_deferred =
-            full_record_request_link(ticket).is_some_and(|link| !self.outboxes.has_reply_capacity(link));
+            full_record_request_link(completion).is_some_and(|link| !self.outboxes.has_reply_capacity(link));
         match if is_deferred { Ok(None) } else { try_read(&self.node.store, key) } {
             Ok(Some(record)) => {
                 self.last_read = LocalReadResult::Bytes(record.assembled_bytes());
@@ -332,22 +335,22 @@ impl coordinator::Shell for WorkerShell {
             // repeated on a disk thread, which reports the error if it occurs again.
             _ => {
                 self.last_read = LocalReadResult::Deferred;
-                self.disk_reads.push(DiskRead { ticket, key: KeyBuf::of(key) });
+                self.disk_reads.push(DiskRead { completion, key: KeyBuf::of(key) });
                 None
             }
         }
     }
 
-    fn scan(&mut self, ticket: Ticket, range: &ScanRange) {
-        self.pending_scans.push((ticket, *range));
+    fn scan(&mut self, completion: CompletionTag, range: &ScanRange) {
+        self.pending_scans.push((completion, *range));
     }
 
-    fn count(&mut self, ticket: Ticket, slots: &SlotSet) {
-        self.pending_key_counts.push((ticket, slots.clone()));
+    fn count(&mut self, completion: CompletionTag, slots: &SlotSet) {
+        self.pending_key_counts.push((completion, slots.clone()));
     }
 
-    fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version) {
-        self.flush_versions.push((ticket, databases, version));
+    fn set_flush_version(&mut self, completion: CompletionTag, databases: DatabaseRange, version: Version) {
+        self.flush_versions.push((completion, databases, version));
     }
 
     fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {

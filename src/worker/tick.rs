@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gyre_cluster::coordinator::Ticket;
+use gyre_cluster::coordinator::CompletionTag;
 use gyre_cluster::message::{Reason, ScanRange};
 use gyre_cluster::topology::DatabaseRange;
 use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError};
@@ -117,7 +117,7 @@ impl Worker {
             )
         };
         let (mut reads, backpressured_reads) =
-            reads.into_iter().partition::<Vec<_>, _>(|read| self.has_reply_capacity(read.ticket));
+            reads.into_iter().partition::<Vec<_>, _>(|read| self.has_reply_capacity(read.completion));
         for read in backpressured_reads {
             tokio::task::spawn_local(read_after_backpressure(Rc::clone(self), read));
         }
@@ -135,20 +135,20 @@ impl Worker {
             let reads = reads.by_ref().take(batch_size).collect();
             tokio::task::spawn_local(read_from_disk(Rc::clone(self), reads));
         }
-        for (ticket, range) in scans {
-            tokio::task::spawn_local(scan_keys(Rc::clone(self), ticket, range));
+        for (completion, range) in scans {
+            tokio::task::spawn_local(scan_keys(Rc::clone(self), completion, range));
         }
-        for (ticket, slots) in counts {
-            tokio::task::spawn_local(count_keys(Rc::clone(self), ticket, slots));
+        for (completion, slots) in counts {
+            tokio::task::spawn_local(count_keys(Rc::clone(self), completion, slots));
         }
         for row in large_rows {
             tokio::task::spawn_local(large::store_row(Rc::clone(self), row));
         }
-        for (ticket, batch) in large_log_entries {
-            tokio::task::spawn_local(large::commit_log_entry(Rc::clone(self), ticket, batch));
+        for (completion, batch) in large_log_entries {
+            tokio::task::spawn_local(large::commit_log_entry(Rc::clone(self), completion, batch));
         }
-        for (ticket, databases, version) in flush_versions {
-            tokio::task::spawn_local(set_flush_version(Rc::clone(self), ticket, databases, version));
+        for (completion, databases, version) in flush_versions {
+            tokio::task::spawn_local(set_flush_version(Rc::clone(self), completion, databases, version));
         }
     }
 
@@ -186,14 +186,14 @@ fn commit(tick: &mut Tick<'_>) {
     maintenance::announce_state(tick.node);
     let mut entries = std::mem::take(&mut tick.shell.batch_entries);
     let may_be_superseded = |(hash, hlc)| result.is_ok() && tick.node.store.may_have_newer_rmw(hash, hlc);
-    for BatchEntry { ticket, register_row } in entries.drain(..) {
-        if ticket != Ticket::Ignored && register_row.is_some_and(may_be_superseded) {
-            tick.core.on_applied_superseded(tick.shell, tick.now, ticket);
+    for BatchEntry { completion, register_row } in entries.drain(..) {
+        if completion != CompletionTag::Ignored && register_row.is_some_and(may_be_superseded) {
+            tick.core.on_applied_superseded(tick.shell, tick.now, completion);
         } else {
             tick.core.on_applied(
                 tick.shell,
                 tick.now,
-                ticket,
+                completion,
                 result.as_ref().copied().map_err(failure_reason),
             );
         }
@@ -205,7 +205,7 @@ fn commit(tick: &mut Tick<'_>) {
 
 /// Waits until the send queue to the requesting peer has capacity for the reply, and then performs `read`.
 async fn read_after_backpressure(worker: Rc<Worker>, read: DiskRead) {
-    worker.wait_for_reply_capacity(read.ticket).await;
+    worker.wait_for_reply_capacity(read.completion).await;
     read_from_disk(worker, vec![read]).await;
 }
 
@@ -223,14 +223,15 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
             while let Some(read) = reads.as_slice().first() {
                 let is_same_read = |earlier_read: &DiskRead| {
                     earlier_read.key.key() == read.key.key()
-                        && needs_only_versions(earlier_read.ticket) == needs_only_versions(read.ticket)
+                        && needs_only_versions(earlier_read.completion)
+                            == needs_only_versions(read.completion)
                 };
                 let record = match found.last() {
                     Some((earlier_read, record)) if is_same_read(earlier_read) => record.clone(),
                     _ if bytes >= READ_BATCH_BYTES_MAX => break,
                     _ => {
                         let record =
-                            store.read_unless_large(read.key.key(), !needs_only_versions(read.ticket));
+                            store.read_unless_large(read.key.key(), !needs_only_versions(read.completion));
                         let record = ok_or_log(record, "read from disk");
                         bytes += record.iter().flatten().map(Record::bytes).sum::<usize>();
                         record
@@ -251,7 +252,9 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
                     Some(None) => {
                         drop(tokio::task::spawn_local(read_large_collection(Rc::clone(&worker), read)));
                     }
-                    found => tick.core.on_local_record(tick.shell, tick.now, read.ticket, found.flatten()),
+                    found => {
+                        tick.core.on_local_record(tick.shell, tick.now, read.completion, found.flatten())
+                    }
                 }
             }
         });
@@ -262,32 +265,32 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
 /// to be loaded ([`Projection::WholeIfReady`]), the coordinator is told at once that the collection is large,
 /// and receives no record. The collection is still loaded for later reads, provided that it fits in the row
 /// cache.
-async fn read_large_collection(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
+async fn read_large_collection(worker: Rc<Worker>, DiskRead { completion, key }: DiskRead) {
     let store = Arc::clone(&worker.node().store);
     if key.key().projection == Projection::WholeIfReady {
-        worker.step(|tick| tick.core.on_large_collection(tick.shell, tick.now, ticket));
+        worker.step(|tick| tick.core.on_large_collection(tick.shell, tick.now, completion));
         ok_or_log(blocking(move || store.warm_cache(key.key())).await, "load a large collection");
         return;
     }
     let read = blocking(move || ok_or_log(store.read(key.key()), "read from disk"));
-    let record = large::with_progress_reports(&worker, ticket, || true, read).await;
-    worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, ticket, record));
+    let record = large::with_progress_reports(&worker, completion, || true, read).await;
+    worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, completion, record));
 }
 
-async fn scan_keys(worker: Rc<Worker>, ticket: Ticket, range: ScanRange) {
+async fn scan_keys(worker: Rc<Worker>, completion: CompletionTag, range: ScanRange) {
     let store = Arc::clone(&worker.node().store);
     let now = worker.now().wall;
     let ScanRange { db, from, end, keys_max, bytes_max } = range;
     let read = move || store.live_keys(db, from, end, keys_max as usize, bytes_max as usize, now);
     let page = ok_or_log(blocking(read).await, "scan keys");
-    worker.step(|tick| tick.core.on_scanned(tick.shell, tick.now, ticket, page));
+    worker.step(|tick| tick.core.on_scanned(tick.shell, tick.now, completion, page));
 }
 
-async fn count_keys(worker: Rc<Worker>, ticket: Ticket, slots: SlotSet) {
+async fn count_keys(worker: Rc<Worker>, completion: CompletionTag, slots: SlotSet) {
     let store = Arc::clone(&worker.node().store);
     let now = worker.now().wall;
     let counts = ok_or_log(blocking(move || store.count_keys(&slots, now)).await, "count keys");
-    worker.step(|tick| tick.core.on_counted(tick.shell, tick.now, ticket, counts));
+    worker.step(|tick| tick.core.on_counted(tick.shell, tick.now, completion, counts));
 }
 
 /// Maps a storage error to the reason reported to the requester of a write.
@@ -305,7 +308,7 @@ fn ok_or_log<T>(result: Result<T, StorageError>, operation: &'static str) -> Opt
 
 async fn set_flush_version(
     worker: Rc<Worker>,
-    ticket: Ticket,
+    completion: CompletionTag,
     databases: DatabaseRange,
     version: gyre_storage::Version,
 ) {
@@ -315,7 +318,7 @@ async fn set_flush_version(
         maintenance::log_error(&error, "store the flush version");
         failure_reason(&error)
     });
-    worker.step(|tick| tick.core.on_applied(tick.shell, tick.now, ticket, result));
+    worker.step(|tick| tick.core.on_applied(tick.shell, tick.now, completion, result));
 }
 
 /// Runs `work` on a thread that may block on disk I/O.

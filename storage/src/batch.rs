@@ -19,7 +19,7 @@ mod operations;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::cache::{RowCache, WriteTicket};
+use crate::cache::{RowCache, WriteLease};
 use crate::encode::{
     PART_BYTES, PREFIX_BYTES, RowKey, decode_row_key, is_in_parts, put_expiry_key, put_part_key,
     put_part_value, put_row_key, put_row_value, put_varint, row_key_bytes, row_value_bytes,
@@ -47,7 +47,7 @@ struct StagedRowInfo {
     hash: u64,
     /// Whether the row cache's Bloom filter already contained the key before this commit.
     may_exist: bool,
-    ticket: WriteTicket,
+    lease: WriteLease,
     /// Whether the offsets refer to `patches` instead of `data`.
     is_patch: bool,
     /// The offset in `data` of the first put that the row has added. (A patch adds one put per element.)
@@ -77,7 +77,7 @@ pub(crate) struct StagedRow<'a> {
     /// Hash of the row's key.
     pub(crate) hash: u64,
     /// The cache state recorded by [`RowCache::begin`].
-    pub(crate) ticket: WriteTicket,
+    pub(crate) lease: WriteLease,
     /// The encoded row key.
     pub(crate) key: &'a [u8],
     /// The encoded row value.
@@ -202,11 +202,11 @@ impl Batch {
         } else {
             self.put_row(row)
         };
-        let (may_exist, ticket) = (false, WriteTicket::default());
+        let (may_exist, lease) = (false, WriteLease::default());
         self.staged.push(StagedRowInfo {
             hash,
             may_exist,
-            ticket,
+            lease,
             is_patch,
             start,
             key_start,
@@ -414,7 +414,7 @@ impl Batch {
             staged.may_exist = cache.may_contain(staged.hash);
         }
         for staged in &mut self.staged {
-            staged.ticket = cache.begin(staged.hash, staged.may_exist);
+            staged.lease = cache.begin(staged.hash, staged.may_exist);
         }
     }
 
@@ -434,7 +434,7 @@ impl Batch {
             let data = if staged.is_patch { patches } else { data };
             let key = data.get(staged.key_start..staged.key_end).unwrap_or_default();
             let value = data.get(staged.value_start..staged.value_end).unwrap_or_default();
-            StagedRow { hash: staged.hash, ticket: staged.ticket, key, value }
+            StagedRow { hash: staged.hash, lease: staged.lease, key, value }
         };
         (&mut self.scratch, self.staged.chunks(chunk_size).map(move |rows| rows.iter().map(row)))
     }

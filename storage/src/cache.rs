@@ -11,13 +11,13 @@
 //!   the row into the key's entry, if there is one. If there is none, a register row creates an entry, but
 //!   only if its version is above the previous mark and no other row of the group is in flight. The row is
 //!   then provably the key's newest, and it supersedes all counter and sibling cells.
-//! - **Miss.** A reader takes a [`MissTicket`], reads the engine, and caches the record only if no row of the
-//!   group was in flight when it took the ticket and none has begun since. The record that it has read is
+//! - **Miss.** A reader takes a [`FillLease`], reads the engine, and caches the record only if no row of the
+//!   group was in flight when it took the lease and none has begun since. The record that it has read is
 //!   then still the engine's current record.
 //! - **Delete.** [`crate::Store::delete_fallback_rows`] deletes rows from the engine. The group counts the
 //!   deletion as one row in flight. The deletion begins only while no row of the group is in flight
 //!   ([`RowCache::begin_exclusive`]), so every row that it deletes has finished. It ends by removing the
-//!   entry ([`RowCache::finish_deletion`]). A reader that may have read the deleted rows took its ticket
+//!   entry ([`RowCache::finish_deletion`]). A reader that may have read the deleted rows took its lease
 //!   before the deletion ended, so its result is not cached. A row that finishes during the deletion is
 //!   merged into the old entry and removed with it. If a peer sends a deleted row again, the row is not above
 //!   the mark, so it creates no entry.
@@ -96,7 +96,7 @@ pub(crate) struct RowCache {
 
 /// The state of the cache at the time when a row's commit began.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct WriteTicket {
+pub(crate) struct WriteLease {
     /// Whether the Bloom filter has shown that the key had no earlier row.
     is_new_key: bool,
     /// The group's `rows_started` counter, or `None` if another row of the group was in flight.
@@ -110,13 +110,13 @@ pub(crate) enum Lookup {
     Hit(Record),
     /// The engine has no row of the key.
     Absent,
-    /// The caller must read the engine, then pass the result and this ticket to [`RowCache::fill`].
-    Miss(MissTicket),
+    /// The caller must read the engine, then pass the result and this lease to [`RowCache::fill`].
+    Miss(FillLease),
 }
 
 /// The state of a key's group before the engine was read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MissTicket {
+pub(crate) struct FillLease {
     /// The group's `rows_started` counter, or `None` if a row of the group was in flight.
     started_if_idle: Option<u64>,
 }
@@ -184,7 +184,7 @@ impl RowCache {
         stripe.misses += 1;
         let group = &self.groups[location.group];
         let started = group.rows_started.load(Ordering::SeqCst);
-        Lookup::Miss(MissTicket {
+        Lookup::Miss(FillLease {
             started_if_idle: (started == group.rows_finished.load(Ordering::SeqCst)).then_some(started),
         })
     }
@@ -216,24 +216,24 @@ impl RowCache {
         std::hint::black_box(checksum);
     }
 
-    /// Caches `record`, which was read from the engine after `ticket` was taken, unless the record may be
+    /// Caches `record`, which was read from the engine after `lease` was taken, unless the record may be
     /// stale or is too large. Returns the record that the reader must use.
     ///
     /// If another reader has filled the entry in the meantime, the entry's record is returned. The reason is
     /// that `record` may include an in-flight row that the entry lacks. If this reader returned that row, the
     /// next reader, which uses the entry, would see older data.
-    pub(crate) fn fill(&self, key: KeyRef<'_>, ticket: MissTicket, record: Record) -> Record {
-        self.fill_hashed(key, key.hash64(), ticket, record)
+    pub(crate) fn fill(&self, key: KeyRef<'_>, lease: FillLease, record: Record) -> Record {
+        self.fill_hashed(key, key.hash64(), lease, record)
     }
 
-    fn fill_hashed(&self, key: KeyRef<'_>, hash: u64, ticket: MissTicket, record: Record) -> Record {
+    fn fill_hashed(&self, key: KeyRef<'_>, hash: u64, lease: FillLease, record: Record) -> Record {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
         if let Some(entry) = stripe.table.find(hash, |entry| entry.has_key(key)) {
             return entry.record();
         }
         let started = self.groups[location.group].rows_started.load(Ordering::SeqCst);
-        if ticket.started_if_idle != Some(started) || !stripe.is_cacheable(key, record.head().len()) {
+        if lease.started_if_idle != Some(started) || !stripe.is_cacheable(key, record.head().len()) {
             return record;
         }
         let mut bytes = Vec::with_capacity(1 + key.key.len() + record.head().len());
@@ -247,12 +247,12 @@ impl RowCache {
 
     /// Registers a row that is about to be written to the engine. `may_exist` is the result of
     /// [`RowCache::may_contain`].
-    pub(crate) fn begin(&self, hash: u64, may_exist: bool) -> WriteTicket {
+    pub(crate) fn begin(&self, hash: u64, may_exist: bool) -> WriteLease {
         let group = &self.groups[GroupLocation::of(hash).group];
         let started = group.rows_started.fetch_add(1, Ordering::SeqCst) + 1;
         let is_sole_writer = group.rows_finished.load(Ordering::SeqCst) + 1 == started;
         let is_new_key = !may_exist && !self.key_filter.insert(hash) && self.key_filter.is_complete();
-        WriteTicket { is_new_key, started_if_sole_writer: is_sole_writer.then_some(started) }
+        WriteLease { is_new_key, started_if_sole_writer: is_sole_writer.then_some(started) }
     }
 
     /// Whether the Bloom filter contains `hash`. Call this for all rows of a batch before calling
@@ -269,7 +269,7 @@ impl RowCache {
     pub(crate) fn finish(
         &self,
         hash: u64,
-        ticket: WriteTicket,
+        lease: WriteLease,
         row: &Row<'_>,
         visibility: &Visibility,
         scratch: &mut Vec<u8>,
@@ -283,14 +283,14 @@ impl RowCache {
         let started = group.rows_started.load(Ordering::SeqCst);
         let is_newest = is_above_mark && started == finished && row.cell == Cell::Register;
         let is_complete_record =
-            is_newest || ticket.is_new_key && ticket.started_if_sole_writer == Some(started);
+            is_newest || lease.is_new_key && lease.started_if_sole_writer == Some(started);
         let merge = |stripe: &mut Stripe| stripe.merge(hash, row, is_complete_record, visibility, scratch);
         let transition = self.with_element_accounting(&mut stripe, merge);
         if self.is_loading.load(Ordering::Relaxed) {
             self.try_insert_loaded(&mut stripe, &location);
         }
         let transition = transition.unwrap_or_else(|| ExpiryTransition {
-            before: ticket.is_new_key.then_some(EffectiveExpiry::ABSENT),
+            before: lease.is_new_key.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, visibility.flush_version(row.key.db)),
         });
         (transition.before != Some(transition.after)).then_some(transition)
@@ -300,7 +300,7 @@ impl RowCache {
     pub(crate) fn finish_long_string(
         &self,
         hash: u64,
-        ticket: WriteTicket,
+        lease: WriteLease,
         row: &Row<'_>,
         flush_version: Version,
     ) -> Option<ExpiryTransition> {
@@ -314,7 +314,7 @@ impl RowCache {
         // The previous expiry is reported as unknown, so the store will have to recount the keys of the slot.
         // That is cheap, because a store that is filled with such long values has few keys.
         Some(ExpiryTransition {
-            before: ticket.is_new_key.then_some(EffectiveExpiry::ABSENT),
+            before: lease.is_new_key.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, flush_version),
         })
     }

@@ -12,14 +12,14 @@
 //!    not have reached this phase yet. It still sees a dead key's tombstone, and would discard a counter cell
 //!    whose base is older than that tombstone. So an increment of a dead key still writes a new register row
 //!    as the base of its counter cell, just as an increment of an expired key does.
-//! 2. `counted` (named for its effect on counters): all replicas now hide the dead keys, so an increment can
+//! 2. `confirmed`: all replicas now hide the dead keys, so an increment can
 //!    treat a dead key as a new key. It writes only a counter cell, and no register row.
 //! 3. `purged`: no node can still write a counter cell that is based on the register row of a dead key, and a
 //!    further anti-entropy session has confirmed that all replicas have the counter cells written earlier.
 //!    The rows may be removed ([`Store::purge`](crate::Store::purge)).
 //!
 //! ```text
-//! "storage.purge.NNNNN" (slot) = hidden u64 BE | counted u64 BE | purged u64 BE      in the meta family
+//! "storage.purge.NNNNN" (slot) = hidden u64 BE | confirmed u64 BE | purged u64 BE      in the meta family
 //! ```
 
 use std::sync::Arc;
@@ -36,14 +36,14 @@ use crate::version::Hlc;
 const META_NAME_PREFIX: &str = "storage.purge.";
 
 /// A slot's GC watermark, with one timestamp for each of the three phases described in the
-/// [module documentation](self). The timestamps never decrease, and `purged <= counted <= hidden` always
+/// [module documentation](self). The timestamps never decrease, and `purged <= confirmed <= hidden` always
 /// holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GcWatermark {
     /// Keys that are dead at this timestamp are hidden from reads and omitted from Merkle trees.
     pub hidden: Hlc,
     /// Increments treat keys that are dead at this timestamp as new keys.
-    pub counted: Hlc,
+    pub confirmed: Hlc,
     /// The rows of keys that are dead at this timestamp may be removed.
     pub purged: Hlc,
 }
@@ -53,22 +53,22 @@ impl GcWatermark {
     /// of the preceding phase.
     fn merge(self, other: GcWatermark) -> GcWatermark {
         let hidden = self.hidden.max(other.hidden);
-        let counted = self.counted.max(other.counted).min(hidden);
-        GcWatermark { hidden, counted, purged: self.purged.max(other.purged).min(counted) }
+        let confirmed = self.confirmed.max(other.confirmed).min(hidden);
+        GcWatermark { hidden, confirmed, purged: self.purged.max(other.purged).min(confirmed) }
     }
 
     fn encode(self) -> [u8; 24] {
         let mut out = [0; 24];
-        for (field, hlc) in out.chunks_exact_mut(8).zip([self.hidden, self.counted, self.purged]) {
+        for (field, hlc) in out.chunks_exact_mut(8).zip([self.hidden, self.confirmed, self.purged]) {
             field.copy_from_slice(&hlc.0.to_be_bytes());
         }
         out
     }
 
     fn decode(bytes: &[u8]) -> Option<GcWatermark> {
-        let ([hidden, counted, purged], []) = bytes.as_chunks::<8>() else { return None };
+        let ([hidden, confirmed, purged], []) = bytes.as_chunks::<8>() else { return None };
         let hlc = |bytes: &[u8; 8]| Hlc(u64::from_be_bytes(*bytes));
-        Some(GcWatermark { hidden: hlc(hidden), counted: hlc(counted), purged: hlc(purged) })
+        Some(GcWatermark { hidden: hlc(hidden), confirmed: hlc(confirmed), purged: hlc(purged) })
     }
 }
 

@@ -50,7 +50,7 @@ mod sweep;
 mod transactions;
 mod tree;
 
-use metadata::META_CLOCK_MARK;
+use metadata::META_CLOCK_CEILING;
 
 pub use crate::cache::PREFETCH_KEYS_MAX;
 pub use checkpoint::Checkpoint;
@@ -75,14 +75,14 @@ pub struct Store {
     /// The error that made the store reject all writes, if there was one.
     poison_reason: OnceLock<String>,
     /// A persisted upper bound on the timestamps of all rows. It is raised before a newer row is written.
-    clock_mark: AtomicU64,
-    /// Serializes updates of the flush versions, GC watermarks and clock mark. Commits may need this lock, so
+    clock_ceiling: AtomicU64,
+    /// Serializes updates of the flush versions, GC watermarks and clock ceiling. Commits may need this lock, so
     /// it is never held across a disk read or a sync.
     meta_lock: Mutex<()>,
     key_counts: KeyCounts,
     /// Number of keys that recounts (see [`count`]) have added to the row cache's Bloom filter since startup.
     keys_in_filter: AtomicUsize,
-    /// The highest timestamp of any row. After a restart, it starts at `clock_mark`, which may be higher.
+    /// The highest timestamp of any row. After a restart, it starts at `clock_ceiling`, which may be higher.
     newest: AtomicU64,
     timestamp_bounds: TimestampBounds,
     changes: ChangeLog,
@@ -149,14 +149,17 @@ impl Store {
         if let Some(bytes) = engine.get(Family::Meta, META_FLUSH_VERSIONS.as_bytes())? {
             flush_versions.install(flush_version::decode(&bytes)?);
         }
-        let clock_mark = match engine.get(Family::Meta, META_CLOCK_MARK.as_bytes())? {
+        let clock_ceiling = match engine.get(Family::Meta, META_CLOCK_CEILING.as_bytes())? {
             Some(bytes) => Hlc(u64::from_be_bytes(
-                bytes.try_into().map_err(|_| StorageError::corrupt("malformed clock mark"))?,
+                bytes.try_into().map_err(|_| StorageError::corrupt("malformed clock ceiling"))?,
             )),
             None => Hlc::ZERO,
         };
-        let version_bound =
-            if clock_mark == Hlc::ZERO { Version::ZERO } else { Version { hlc: clock_mark, node: u64::MAX } };
+        let version_bound = if clock_ceiling == Hlc::ZERO {
+            Version::ZERO
+        } else {
+            Version { hlc: clock_ceiling, node: u64::MAX }
+        };
         let hints = HintIndex::open(engine.as_ref(), options.hint_bytes_max)?;
         let tree = MerkleTrees::open(engine.as_ref())?;
         let incomplete_slots = IncompleteSlots::open(engine.as_ref())?;
@@ -175,12 +178,12 @@ impl Store {
             gc_watermarks,
             fsync: options.fsync,
             poison_reason: OnceLock::new(),
-            clock_mark: AtomicU64::new(clock_mark.0),
+            clock_ceiling: AtomicU64::new(clock_ceiling.0),
             meta_lock: Mutex::new(()),
             key_counts,
             keys_in_filter: AtomicUsize::default(),
-            newest: AtomicU64::new(clock_mark.0),
-            timestamp_bounds: TimestampBounds::new(clock_mark),
+            newest: AtomicU64::new(clock_ceiling.0),
+            timestamp_bounds: TimestampBounds::new(clock_ceiling),
             changes: ChangeLog::default(),
             rejected_rows: Mutex::default(),
             pending_meta: Mutex::default(),
@@ -218,7 +221,7 @@ impl Store {
 
     /// Whether `key` may have a string or a tombstone at least as new as `version`. Uses only in-memory
     /// bounds, and may miss a row whose commit is in progress. After a restart, this is true for every
-    /// version up to the [clock mark](Store::clock_mark) at startup.
+    /// version up to the [clock ceiling](Store::clock_ceiling) at startup.
     pub fn may_have_newer_row(&self, key: KeyRef<'_>, version: Version) -> bool {
         self.timestamp_bounds.latest_write(key.hash64()) >= version.hlc
     }
@@ -338,7 +341,7 @@ impl Store {
                 assembler.into_record().without_flushed_elements(flush_version)
             }
             (Lookup::Miss(_), _) if self.large_keys.lock().contains_key(&key.hash64()) => return Ok(None),
-            (Lookup::Miss(ticket), _) => {
+            (Lookup::Miss(lease), _) => {
                 let read = || {
                     read::read_key(
                         self.engine.as_ref(),
@@ -360,7 +363,7 @@ impl Store {
                 let is_long_string_omitted = assembler.is_long_string_omitted();
                 let record =
                     assembler.into_record().without_flushed_elements(self.flush_versions.for_db(key.db));
-                if is_long_string_omitted { record } else { self.cache.fill(key, ticket, record) }
+                if is_long_string_omitted { record } else { self.cache.fill(key, lease, record) }
             }
         };
         Ok(Some(self.apply_visibility(key, record)))
@@ -472,7 +475,7 @@ impl Store {
     pub fn set_flush_versions(&self, flush_versions: &[Version]) -> Result<(), StorageError> {
         if self.put_flush_versions(flush_versions)? {
             // Wait for the commits that began under the old flush versions. `meta_lock` must not be held
-            // here, because those commits may need it to raise the clock mark.
+            // here, because those commits may need it to raise the clock ceiling.
             self.tree.await_commits(true);
             self.key_counts.apply_flush(self.flush_versions.all(), Hlc(self.newest.load(Ordering::SeqCst)));
             self.changes.invalidate();

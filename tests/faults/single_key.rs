@@ -9,7 +9,7 @@ use crate::clocks::FakeClock;
 use crate::processes::PRODUCTION_TIMEOUTS;
 use crate::support::{Client, Cluster, Node, Reply};
 
-/// The clock skew between nodes, which is just below the default limit (`max-clock-drift`).
+/// The clock skew between nodes, which is just below the default limit (`max-clock-skew`).
 const SKEW_MS: i64 = 400;
 const CLIENTS: usize = 50;
 /// The TTL of the lock. It exceeds both the time for which a node stays frozen, and the time for which a DEL

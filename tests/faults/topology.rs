@@ -15,7 +15,7 @@ const OPERATIONS_PER_STEP: u64 = 60;
 /// The number of clients in each group.
 const CLIENTS: usize = 3;
 /// How long the tests wait for a ring transition. A transition starts a few seconds after the membership has
-/// changed, and has two steps: `streaming`, which copies the data to the new owners, and `bridge`, in which
+/// changed, and has two steps: `streaming`, which copies the data to the new owners, and `joint`, in which
 /// requests need a quorum of both the old and the new owners. Each step may wait half a minute for
 /// unresponsive nodes before it proceeds without them.
 const TRANSITION_TIMEOUT: Duration = Duration::from_secs(240);
@@ -125,7 +125,7 @@ fn a_ring_transition_survives_crashes_of_the_joining_node_and_the_proposer() {
     let groups = load::run(&groups_connected_to(&cluster, client_node), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         cluster.add(PRODUCTION_TIMEOUTS);
-        for (step, victims) in [("streaming", [joiner, proposer]), ("bridge", [joiner, proposer])] {
+        for (step, victims) in [("streaming", [joiner, proposer]), ("joint", [joiner, proposer])] {
             wait_for_step(&cluster, client_node, step);
             for victim in victims {
                 cluster.nodes[victim].kill();

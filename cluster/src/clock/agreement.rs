@@ -11,7 +11,7 @@
 //! outliers. Gyre uses the median instead, because a wrong clock that is not discarded still shifts the
 //! mean.) The median determines the cluster time as follows:
 //!
-//! - If the wall clock differs from the median by no more than the *allowed drift* (the configured limit on
+//! - If the wall clock differs from the median by no more than the *allowed skew* (the configured limit on
 //!   the difference between two members' clocks), the cluster time is the unmodified wall clock.
 //! - Otherwise the cluster time is the median, until the wall clock is correct again.
 //!
@@ -31,7 +31,7 @@
 //! write whose timestamp is in the past is superseded by later writes, whereas a write whose timestamp is in
 //! the future keeps overriding later writes.
 //!
-//! **Unreachable members.** The cluster time jumps by more than the allowed drift only if recent votes from a
+//! **Unreachable members.** The cluster time jumps by more than the allowed skew only if recent votes from a
 //! majority of all members support the jump. A majority of the reachable members is not enough: if three of
 //! five members are reachable, two wrong clocks would outvote the third, although they are a minority of the
 //! cluster. As long as no majority of all members supports a jump, the previous cluster time keeps advancing
@@ -76,13 +76,13 @@ pub const PROBES_MAX: usize = 4;
 pub const STARTUP_PROBES_MAX: usize = 16;
 /// Age beyond which a sample (a measurement of one peer's clock) is discarded, in milliseconds.
 pub const SAMPLE_AGE_MS_MAX: u64 = 60_000;
-/// Maximum age of a sample that may move the cluster time by more than the allowed drift, in milliseconds. An
+/// Maximum age of a sample that may move the cluster time by more than the allowed skew, in milliseconds. An
 /// older sample may show a wrong clock that has since been fixed.
 pub const FRESH_SAMPLE_AGE_MS_MAX: u64 = 5_000;
 /// After a restart, the HLC starts from a persisted upper bound on the timestamps that the node has issued.
 /// That bound is ahead of the last issued timestamp by at most this many milliseconds.
 const PERSISTED_BOUND_LEAD_MS_MAX: u64 = 1_000;
-/// A sample is discarded if its error bound exceeds both half of the allowed drift and this value, in
+/// A sample is discarded if its error bound exceeds both half of the allowed skew and this value, in
 /// microseconds.
 const TOLERATED_ERROR_US: u64 = 50_000;
 
@@ -93,9 +93,9 @@ pub enum ClockState {
     /// time.
     #[default]
     Settling,
-    /// The clock is within the allowed drift of the median, or there are no peers.
+    /// The clock is within the allowed skew of the median, or there are no peers.
     Agreed,
-    /// The clock differs from the median by more than the allowed drift, so the cluster time is the median.
+    /// The clock differs from the median by more than the allowed skew, so the cluster time is the median.
     Outvoted,
     /// The wall clock has jumped and too few peers are reachable to confirm the jump, so the previous cluster
     /// time keeps advancing with the monotonic clock.
@@ -140,16 +140,16 @@ pub struct Skew {
 }
 
 impl Skew {
-    /// Whether the skew exceeds `drift_ms_max` milliseconds even after allowing for measurement error.
-    pub fn exceeds(&self, drift_ms_max: u64) -> bool {
-        self.ahead_us.unsigned_abs() > drift_ms_max.saturating_mul(1_000).saturating_add(self.error_us)
+    /// Whether the skew exceeds `skew_ms_max` milliseconds even after allowing for measurement error.
+    pub fn exceeds(&self, skew_ms_max: u64) -> bool {
+        self.ahead_us.unsigned_abs() > skew_ms_max.saturating_mul(1_000).saturating_add(self.error_us)
     }
 }
 
 /// A node's clock agreement state. The [module documentation](self) describes the algorithm.
 #[derive(Clone, Debug)]
 pub struct ClockAgreement {
-    drift_us_max: i64,
+    skew_us_max: i64,
     started_at: MonoMicros,
     /// The current measurement of each peer's clock.
     samples: BTreeMap<NodeId, Sample>,
@@ -162,10 +162,10 @@ pub struct ClockAgreement {
 }
 
 impl ClockAgreement {
-    /// Creates the state of a process that started at `now`. `drift_ms_max` is the allowed clock drift.
-    pub fn new(drift_ms_max: u64, now: MonoMicros) -> ClockAgreement {
+    /// Creates the state of a process that started at `now`. `skew_ms_max` is the allowed clock skew.
+    pub fn new(skew_ms_max: u64, now: MonoMicros) -> ClockAgreement {
         ClockAgreement {
-            drift_us_max: to_signed(drift_ms_max.saturating_mul(1_000)),
+            skew_us_max: to_signed(skew_ms_max.saturating_mul(1_000)),
             started_at: now,
             samples: BTreeMap::new(),
             last_probe_numbers: BTreeMap::new(),
@@ -207,7 +207,7 @@ impl ClockAgreement {
             return;
         }
         let sample = Sample::new(sent_at, now, reading, hlc);
-        if sample.error_us(now) > TOLERATED_ERROR_US.max(self.drift_us_max.unsigned_abs() / 2) {
+        if sample.error_us(now) > TOLERATED_ERROR_US.max(self.skew_us_max.unsigned_abs() / 2) {
             return;
         }
         let combined = self.samples.get(&peer).map_or(sample, |previous| previous.combine(sample, now));
@@ -283,16 +283,16 @@ impl ClockAgreement {
         let votes =
             self.samples.values().map(|sample| sample.nearest_to(reference_us, now)).chain([wall_offset_us]);
         let votes: Vec<i64> = votes.collect();
-        let exceeds_drift = |from: i64, to: i64| from.abs_diff(to) > self.drift_us_max.unsigned_abs();
+        let exceeds_skew = |from: i64, to: i64| from.abs_diff(to) > self.skew_us_max.unsigned_abs();
         let (lower_median, upper_median) = medians(votes.clone());
         let initial_choice = || {
             if self.is_behind_issued_timestamps(lower_median, now, hlc) { upper_median } else { lower_median }
         };
         let mut chosen_us = previous_us
             .map_or_else(initial_choice, |previous_us| previous_us.clamp(lower_median, upper_median));
-        if previous_us.is_some() && exceeds_drift(reference_us, chosen_us) {
+        if previous_us.is_some() && exceeds_skew(reference_us, chosen_us) {
             let supports_jump = |vote_us: i64| {
-                exceeds_drift(reference_us, vote_us) && (vote_us > reference_us) == (chosen_us > reference_us)
+                exceeds_skew(reference_us, vote_us) && (vote_us > reference_us) == (chosen_us > reference_us)
             };
             let is_fresh = |sample: &&Sample| sample.age_us(now) <= FRESH_SAMPLE_AGE_MS_MAX * 1_000;
             let fresh_samples = self.samples.values().filter(is_fresh);
@@ -302,7 +302,7 @@ impl ClockAgreement {
                 chosen_us = reference_us;
             }
         }
-        if !exceeds_drift(chosen_us, wall_offset_us) {
+        if !exceeds_skew(chosen_us, wall_offset_us) {
             (wall_offset_us, ClockState::Agreed)
         } else if votes.len() >= votes_needed(member_count) {
             (chosen_us, ClockState::Outvoted)
@@ -318,7 +318,7 @@ impl ClockAgreement {
             now,
             hlc.millis().saturating_sub(PERSISTED_BOUND_LEAD_MS_MAX).saturating_mul(1_000),
         );
-        offset_us < last_issued_offset_us.saturating_sub(self.drift_us_max)
+        offset_us < last_issued_offset_us.saturating_sub(self.skew_us_max)
     }
 
     /// The median of the peers' cluster times, as an offset from the local monotonic clock. `None` if no peer

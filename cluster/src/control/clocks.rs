@@ -24,7 +24,7 @@ const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// State of the periodic comparison of this node's clock with its peers' clocks.
 pub(super) struct ClockComparison {
     agreement: ClockAgreement,
-    drift_ms_max: u64,
+    skew_ms_max: u64,
     /// The last logged state of this node's clock, and when it was logged.
     last_logged: (ClockState, MonoMicros),
     /// Peers whose clocks have been logged as skewed.
@@ -34,10 +34,10 @@ pub(super) struct ClockComparison {
 }
 
 impl ClockComparison {
-    pub(super) fn new(drift_ms_max: u64, now: MonoMicros) -> ClockComparison {
+    pub(super) fn new(skew_ms_max: u64, now: MonoMicros) -> ClockComparison {
         ClockComparison {
-            agreement: ClockAgreement::new(drift_ms_max, now),
-            drift_ms_max,
+            agreement: ClockAgreement::new(skew_ms_max, now),
+            skew_ms_max,
             last_logged: (ClockState::Settling, now),
             skewed_peers: BTreeSet::new(),
             skews: Vec::new(),
@@ -64,7 +64,7 @@ impl ClockComparison {
         }
         // If this node's own clock is wrong, every peer appears skewed, so no peer is logged as skewed.
         for &skew in self.skews.iter().filter(|_| verdict.state == ClockState::Agreed) {
-            let is_skewed = skew.exceeds(self.drift_ms_max);
+            let is_skewed = skew.exceeds(self.skew_ms_max);
             let has_changed = if is_skewed {
                 self.skewed_peers.insert(skew.peer)
             } else {

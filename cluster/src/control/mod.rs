@@ -164,7 +164,7 @@ impl Control {
         let mut control = Control {
             started_at: now,
             timers: Timers::new(now),
-            clock_comparison: ClockComparison::new(clock.drift_ms_max(), now),
+            clock_comparison: ClockComparison::new(clock.skew_ms_max(), now),
             bootstrap: None,
             topology: None,
             expired_members: BTreeSet::new(),
@@ -183,7 +183,7 @@ impl Control {
                 now,
             ),
             throttled_results: Vec::new(),
-            sweeper: Sweeper::new(context.settings.sweep_interval, clock.drift_ms_max(), now),
+            sweeper: Sweeper::new(context.settings.sweep_interval, clock.skew_ms_max(), now),
             evictor: Evictor::default(),
             gc: None,
             gc_blockers_logged: (now, Vec::new()),

@@ -12,7 +12,7 @@ use super::Coordinator;
 use super::context::Context;
 use super::locks::{LockRequest, LockResult, WaitPolicy};
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
-use super::shell::{LinkId, OpId, ReadMode, Shell, Ticket};
+use super::shell::{CompletionTag, LinkId, OpId, ReadMode, Shell};
 use crate::level::{Consistency, QuorumMode};
 use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::node::NodeId;
@@ -58,7 +58,7 @@ impl Coordinator {
         match comparison {
             // Fast path: in the common case the row is stored at once, without creating a `CasReplicaOp`.
             Comparison::Match if !is_two_phase => {
-                return shell.apply(Ticket::CasAccepted { link, request, key_hash }, row);
+                return shell.apply(CompletionTag::CasAccepted { link, request, key_hash }, row);
             }
             Comparison::Match => {
                 shell.respond(link, &Message::CasPrepared { request, prepared_id: op.request(0) });
@@ -292,7 +292,7 @@ impl CasReplicaOp {
         };
         let (version, expiry) = (self.condition.version, self.expiry);
         let row = Row { key: cx.key, cell: self.cell, version, expiry, body };
-        cx.shell.apply(Ticket::Op(cx.op.request(STORE_ROUND)), &row);
+        cx.shell.apply(CompletionTag::Op(cx.op.request(STORE_ROUND)), &row);
         Action::Wait
     }
 

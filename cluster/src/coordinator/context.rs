@@ -9,7 +9,7 @@ use hashbrown::HashTable;
 
 use super::peers::Peers;
 use super::replicas::Replicas;
-use super::shell::{OpId, ReadMode, Shell, Ticket};
+use super::shell::{CompletionTag, OpId, ReadMode, Shell};
 use super::statistics::Statistics;
 use super::timers::Timers;
 use super::transaction::{TransactionTable, WorkerTransactionState};
@@ -217,7 +217,7 @@ impl Environment {
     /// is an ordinary version.
     pub(crate) fn new_version_ahead(&self, now: Now, margin: Duration) -> Version {
         let margin_ms = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX).saturating_add(1);
-        if self.clock.ahead_ms(now.wall).saturating_add(margin_ms) <= self.clock.drift_ms_max() / 4 {
+        if self.clock.ahead_ms(now.wall).saturating_add(margin_ms) <= self.clock.skew_ms_max() / 4 {
             self.clock.raise_to(Hlc::from_millis(self.clock.latest().millis() + margin_ms));
         }
         self.new_version(now)
@@ -266,11 +266,11 @@ impl<'a> Context<'a> {
         level: impl Into<Level>,
     ) -> Option<Record> {
         let request = self.op.request(round);
-        let ticket = match mode {
-            ReadMode::Record => Ticket::Op(request),
-            ReadMode::Versions => Ticket::Versions(request),
+        let completion = match mode {
+            ReadMode::Record => CompletionTag::Op(request),
+            ReadMode::Versions => CompletionTag::Versions(request),
         };
-        self.env.read_committed(self.shell, self.now.mono, ticket, self.key, level.into())
+        self.env.read_committed(self.shell, self.now.mono, completion, self.key, level.into())
     }
 
     /// Sends a request to a peer. Returns `false` if it cannot be sent.

@@ -9,7 +9,7 @@ use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::rmw_buf::NO_KEY;
-use super::shell::{Shell, Tag, Ticket};
+use super::shell::{CompletionTag, Shell, Tag};
 use crate::level::Consistency;
 use crate::message::Message;
 use crate::node::NodeId;
@@ -54,7 +54,7 @@ impl CountOp {
                 self.round = self.round.wrapping_add(1);
                 let request = cx.op.request(self.round);
                 let is_sent = if cx.is_self(node) {
-                    cx.shell.count(Ticket::Op(request), &slots);
+                    cx.shell.count(CompletionTag::Op(request), &slots);
                     true
                 } else {
                     cx.send(node, &Message::Count { request, slots: slots.clone() })

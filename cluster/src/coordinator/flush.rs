@@ -22,7 +22,7 @@ use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::rmw_buf::NO_KEY;
-use super::shell::{Shell, Tag, Ticket};
+use super::shell::{CompletionTag, Shell, Tag};
 use crate::level::{Consistency, Level};
 use crate::message::Message;
 use crate::node::NodeId;
@@ -175,7 +175,7 @@ impl FlushOp {
             (self.databases, self.flush_version, cx.op.request(PHASE_STORE_VERSION));
         for (node, progress) in &mut self.members {
             let is_sent = if cx.is_self(*node) {
-                cx.shell.set_flush_version(Ticket::Op(request), databases, version);
+                cx.shell.set_flush_version(CompletionTag::Op(request), databases, version);
                 true
             } else {
                 cx.send(*node, &Message::Flush { request, databases, version })

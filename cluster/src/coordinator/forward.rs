@@ -33,12 +33,12 @@ const TRANSFER_BYTES_PER_MS: u64 = 1_000;
 const RETAINED_BYTES_MAX: usize = 64 << 10;
 
 /// The wall-clock time after which the primary must reject `rmw`, which is forwarded at `now`. It is the time
-/// at which the coordinator stops waiting, plus the maximum clock drift between members. With an earlier
+/// at which the coordinator stops waiting, plus the maximum clock skew between members. With an earlier
 /// deadline, a primary that is merely busy could reject a request that the coordinator is still waiting for.
 pub(crate) fn deadline(env: &Environment, now: Now, rmw: &Rmw<'_>) -> UnixMillis {
     let timeout_ms = u64::try_from(env.timers.forwards.timeout.as_millis()).unwrap_or(u64::MAX);
     let transfer_ms = rmw.payload_len() as u64 / TRANSFER_BYTES_PER_MS;
-    let wait_ms = timeout_ms.saturating_add(env.clock.drift_ms_max()).saturating_add(transfer_ms);
+    let wait_ms = timeout_ms.saturating_add(env.clock.skew_ms_max()).saturating_add(transfer_ms);
     UnixMillis(now.wall.0.saturating_add(wait_ms))
 }
 

@@ -32,8 +32,8 @@
 //!    ([`on_local_record`](Coordinator::on_local_record), [`on_scanned`](Coordinator::on_scanned),
 //!    [`on_counted`](Coordinator::on_counted)) and granted locks ([`on_locked`](Coordinator::on_locked)).
 //! 2. It commits the batch of rows that were passed to [`Shell::apply`], then calls
-//!    [`on_applied`](Coordinator::on_applied) with the [`Ticket`] of each row in the batch. The coordinator
-//!    attaches a ticket to each request that it makes to the shell, in order to recognize the result.
+//!    [`on_applied`](Coordinator::on_applied) with the [`CompletionTag`] of each row in the batch. The coordinator
+//!    attaches a completion tag to each request that it makes to the shell, in order to recognize the result.
 //! 3. It flushes peer and client connections, then sleeps until the next input or
 //!    [`next_deadline`](Coordinator::next_deadline).
 //!
@@ -84,7 +84,7 @@ pub use hot_keys::HotKey;
 pub use locks::{LockRequest, LockResult, LockedKey, WaitPolicy};
 pub use peers::IDLE_TICK;
 pub use scan::PREFIX_END;
-pub use shell::{LinkId, OpId, PeerReplyKind, ReadMode, Shell, Tag, Ticket};
+pub use shell::{CompletionTag, LinkId, OpId, PeerReplyKind, ReadMode, Shell, Tag};
 pub use statistics::{OperationClass, OutcomeCounts, Statistics};
 pub use transaction::TransactionTable;
 
@@ -185,23 +185,23 @@ impl Coordinator {
         self.deliver(shell, now, from, request, content);
     }
 
-    /// Tells the coordinator whether the row or flush version that it passed to the shell with `ticket` was
+    /// Tells the coordinator whether the row or flush version that it passed to the shell with `completion` was
     /// committed.
     pub fn on_applied(
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
-        ticket: Ticket,
+        completion: CompletionTag,
         commit_result: Result<(), Reason>,
     ) {
-        self.on_store_result(shell, now, ticket, commit_result.map(|()| Content::Applied));
+        self.on_store_result(shell, now, completion, commit_result.map(|()| Content::Applied));
     }
 
     /// Like [`on_applied`](Coordinator::on_applied), for a row that was committed but may be superseded. The
     /// row holds a string value or a tombstone, and an RMW with a later version, whether finished or still in
     /// progress, may have read the key without seeing the row.
-    pub fn on_applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
-        self.on_store_result(shell, now, ticket, Ok(Content::Superseded { by_rmw: true }));
+    pub fn on_applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, completion: CompletionTag) {
+        self.on_store_result(shell, now, completion, Ok(Content::Superseded { by_rmw: true }));
     }
 
     /// Delivers a record that [`Shell::read`] could not return immediately. `record` is `None` if the store
@@ -210,22 +210,28 @@ impl Coordinator {
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
-        ticket: Ticket,
+        completion: CompletionTag,
         record: Option<Record>,
     ) {
-        self.on_store_result(shell, now, ticket, record.map(Content::Found).ok_or(Reason::Storage));
+        self.on_store_result(shell, now, completion, record.map(Content::Found).ok_or(Reason::Storage));
     }
 
     /// Reports that the key passed to [`Shell::read`] holds a large collection that is not in memory. No
     /// record will be delivered, because the read [does not wait for it to
     /// load](gyre_storage::Projection::WholeIfReady).
-    pub fn on_large_collection(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
-        self.on_store_result(shell, now, ticket, Err(Reason::LargeCollection));
+    pub fn on_large_collection(&mut self, shell: &mut dyn Shell, now: Now, completion: CompletionTag) {
+        self.on_store_result(shell, now, completion, Err(Reason::LargeCollection));
     }
 
     /// Delivers the result of [`Shell::scan`]. `page` is `None` if the store failed.
-    pub fn on_scanned(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, page: Option<KeysPage>) {
-        self.on_store_result(shell, now, ticket, page.map(Content::Scanned).ok_or(Reason::Storage));
+    pub fn on_scanned(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        completion: CompletionTag,
+        page: Option<KeysPage>,
+    ) {
+        self.on_store_result(shell, now, completion, page.map(Content::Scanned).ok_or(Reason::Storage));
     }
 
     /// Delivers the result of [`Shell::count`], indexed by database number. `counts` is `None` if the store
@@ -234,37 +240,37 @@ impl Coordinator {
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
-        ticket: Ticket,
+        completion: CompletionTag,
         counts: Option<Vec<KeyCount>>,
     ) {
-        self.on_store_result(shell, now, ticket, counts.map(Content::Counted).ok_or(Reason::Storage));
+        self.on_store_result(shell, now, completion, counts.map(Content::Counted).ok_or(Reason::Storage));
     }
 
-    /// Dispatches the local store's result for `ticket`.
+    /// Dispatches the local store's result for `completion`.
     fn on_store_result(
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
-        ticket: Ticket,
+        completion: CompletionTag,
         result: Result<Content, Reason>,
     ) {
         let failure = result.as_ref().err().copied();
         let content = result.unwrap_or_else(Content::Failed);
-        match ticket {
-            Ticket::LogDeletion(key) if matches!(failure, Some(Reason::DiskFull { .. })) => {
+        match completion {
+            CompletionTag::LogDeletion(key) if matches!(failure, Some(Reason::DiskFull { .. })) => {
                 self.env.retry_deletion(now.mono, key);
             }
-            Ticket::LogDeletion(_) | Ticket::Ignored => {}
-            Ticket::Transaction(id) => self.on_transaction_written(shell, now, id, failure),
-            Ticket::Peer { link, request, reply_kind } => {
+            CompletionTag::LogDeletion(_) | CompletionTag::Ignored => {}
+            CompletionTag::Transaction(id) => self.on_transaction_written(shell, now, id, failure),
+            CompletionTag::Peer { link, request, reply_kind } => {
                 shell.respond(link, &serve::reply_message(request, reply_kind, content));
             }
-            Ticket::CasAccepted { link, request, key_hash } => {
+            CompletionTag::CasAccepted { link, request, key_hash } => {
                 shell.unlock(key_hash);
                 shell.respond(link, &cas_replica::reply_after_write(request, &content));
             }
-            Ticket::Op(request) => self.deliver(shell, now, self.env.config.node, request, content),
-            Ticket::Versions(request) => {
+            CompletionTag::Op(request) => self.deliver(shell, now, self.env.config.node, request, content),
+            CompletionTag::Versions(request) => {
                 let content =
                     if let Content::Found(record) = content { Content::Versions(record) } else { content };
                 self.deliver(shell, now, self.env.config.node, request, content);

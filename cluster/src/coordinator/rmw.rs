@@ -42,7 +42,7 @@ use super::priority::Priority;
 use super::read::ReadRound;
 use super::replicas::Replicas;
 use super::rmw_buf::RmwBuf;
-use super::shell::{ReadMode, Ticket};
+use super::shell::{CompletionTag, ReadMode};
 use super::write::WriteRound;
 use crate::level::{Consistency, Quorum, QuorumStatus};
 use crate::message::{Levels, Reason};
@@ -233,8 +233,9 @@ impl RmwOp {
         self.phase = RmwPhase::ReadingLocal;
         let request = cx.op.request(self.round);
         let needs_value = self.acceptors.is_none() || self.rmw.as_rmw().needs_value();
-        let ticket = if needs_value { Ticket::Op(request) } else { Ticket::Versions(request) };
-        match cx.shell.read(ticket, cx.key) {
+        let completion =
+            if needs_value { CompletionTag::Op(request) } else { CompletionTag::Versions(request) };
+        match cx.shell.read(completion, cx.key) {
             Some(record) => self.on_local_record(cx, record),
             None => Action::Wait,
         }

@@ -15,7 +15,7 @@ use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::replicas::Replicas;
 use super::rmw_buf::NO_KEY;
-use super::shell::{Shell, Tag, Ticket};
+use super::shell::{CompletionTag, Shell, Tag};
 use crate::level::{Consistency, Level, Quorum};
 use crate::message::{Message, ScanRange};
 use crate::outcome::Outcome;
@@ -167,7 +167,7 @@ impl ScanOp {
     fn request_page(&mut self, cx: &mut Context<'_>, index: usize) {
         let (node, request, range) = (self.replicas.contact(index), cx.op.request(self.round), self.range);
         let is_sent = if cx.is_self(node) {
-            cx.shell.scan(Ticket::Op(request), &range);
+            cx.shell.scan(CompletionTag::Op(request), &range);
             true
         } else {
             cx.send(node, &Message::Scan { request, range })

@@ -11,7 +11,7 @@ use super::operation::{Content, Origin};
 use super::primary::Failover;
 use super::read::apply_rows;
 use super::scan::{PAGE_BYTES_MAX, PREFIX_END};
-use super::shell::{LinkId, PeerReplyKind, Shell, Ticket};
+use super::shell::{CompletionTag, LinkId, PeerReplyKind, Shell};
 use super::write::store_hints;
 use crate::level::Level;
 use crate::message::{Message, Reason, RequestId, ScanRange};
@@ -33,13 +33,13 @@ impl Coordinator {
         message: Message<'_>,
     ) {
         self.env.statistics.served_requests += 1;
-        let ticket = |request, reply_kind| Ticket::Peer { link, request, reply_kind };
+        let completion = |request, reply_kind| CompletionTag::Peer { link, request, reply_kind };
         match message {
             Message::Apply { request, row, hints } => {
                 let may_be_superseded = row.cell == Cell::Register && shell.may_have_newer_row(&row);
                 let reply_kind =
                     if may_be_superseded { PeerReplyKind::Superseded } else { PeerReplyKind::Applied };
-                shell.apply(ticket(request, reply_kind), &row);
+                shell.apply(completion(request, reply_kind), &row);
                 store_hints(shell, self.env.config.node, &row, hints);
             }
             Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row } => {
@@ -56,23 +56,23 @@ impl Coordinator {
                 shell.store_hint(target, key, missed_version);
             }
             Message::Repair { request: RequestId::NONE, key, record } => {
-                apply_rows(shell, Ticket::Ignored, key, &record);
+                apply_rows(shell, CompletionTag::Ignored, key, &record);
             }
             Message::Repair { request, record, .. } if record.is_absent() => {
                 shell.respond(link, &Message::Applied { request });
             }
             Message::Repair { request, key, record } => {
-                apply_rows(shell, ticket(request, PeerReplyKind::Applied), key, &record);
+                apply_rows(shell, completion(request, PeerReplyKind::Applied), key, &record);
             }
             Message::Read { request, level, key } => {
                 let size_limited_reply =
                     PeerReplyKind::FoundWithinLimit { bytes_max: self.env.config.large_record_bytes };
                 let is_size_limited = key.projection == Projection::WholeIfReady;
                 let reply_kind = if is_size_limited { size_limited_reply } else { PeerReplyKind::Found };
-                self.serve_read(shell, now, ticket(request, reply_kind), key, level);
+                self.serve_read(shell, now, completion(request, reply_kind), key, level);
             }
             Message::Digest { request, level, key } => {
-                self.serve_read(shell, now, ticket(request, PeerReplyKind::DigestReply), key, level);
+                self.serve_read(shell, now, completion(request, PeerReplyKind::DigestReply), key, level);
             }
             Message::Failover { key_hash, requested_at } => shell.record_failover(key_hash, requested_at),
             Message::Priority { started_at, key_hashes } => {
@@ -107,25 +107,34 @@ impl Coordinator {
                 let keys_max = range.keys_max.clamp(1, PAGE_KEYS_MAX);
                 let bytes_max = range.bytes_max.clamp(1, PAGE_BYTES_MAX);
                 let range = ScanRange { end, keys_max, bytes_max, ..range };
-                shell.scan(ticket(request, PeerReplyKind::Scanned), &range);
+                shell.scan(completion(request, PeerReplyKind::Scanned), &range);
             }
-            Message::Count { request, slots } => shell.count(ticket(request, PeerReplyKind::Counted), &slots),
+            Message::Count { request, slots } => {
+                shell.count(completion(request, PeerReplyKind::Counted), &slots)
+            }
             Message::ClockRead { request } => {
                 shell.respond(link, &Message::ClockReply { request, clock: self.env.clock.latest() });
             }
             Message::Flush { request, databases, version } => {
                 // Make all later writes of this node newer than the flush version.
                 let _ = self.env.clock.observe(version.hlc, now.wall);
-                shell.set_flush_version(ticket(request, PeerReplyKind::Flushed), databases, version);
+                shell.set_flush_version(completion(request, PeerReplyKind::Flushed), databases, version);
             }
             _ => {}
         }
     }
 
     /// Serves a peer's request for a record or its digest.
-    fn serve_read(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, key: KeyRef<'_>, level: Level) {
-        if let Some(record) = self.env.read_committed(shell, now.mono, ticket, key, level) {
-            self.on_store_result(shell, now, ticket, Ok(Content::Found(record)));
+    fn serve_read(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        completion: CompletionTag,
+        key: KeyRef<'_>,
+        level: Level,
+    ) {
+        if let Some(record) = self.env.read_committed(shell, now.mono, completion, key, level) {
+            self.on_store_result(shell, now, completion, Ok(Content::Found(record)));
         }
     }
 }

@@ -77,9 +77,9 @@ pub enum ReadMode {
 }
 
 /// Identifies a storage request that the coordinator makes to the shell. The shell does not interpret the
-/// ticket, and passes it back with the result.
+/// completion tag, and passes it back with the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ticket {
+pub enum CompletionTag {
     /// For an operation of this coordinator.
     Op(RequestId),
     /// Like `Op`, for a read of [`ReadMode::Versions`].
@@ -183,9 +183,9 @@ pub trait Shell {
     fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool;
 
     /// Adds `row` to the current batch. The shell calls [`on_applied`](super::Coordinator::on_applied) once
-    /// the batch has committed or failed, unless the ticket is [`Ticket::Ignored`]. The rows of one
+    /// the batch has committed or failed, unless the completion tag is [`CompletionTag::Ignored`]. The rows of one
     /// event-loop iteration are committed together or in order.
-    fn apply(&mut self, ticket: Ticket, row: &Row<'_>);
+    fn apply(&mut self, completion: CompletionTag, row: &Row<'_>);
 
     /// Adds a hint that `target` lacks the row of `key` with the version `missed`. The hint is added to the
     /// current batch, so it is stored together with the rows added before it. If the store has no room for
@@ -202,7 +202,7 @@ pub trait Shell {
     /// reports the result through [`on_applied`](super::Coordinator::on_applied), just as for
     /// [`apply`](Shell::apply). As with a row, a value of
     /// [`large_bytes`](super::CoordinatorConfig::large_bytes) or more may be stored in a separate batch.
-    fn set_log_entry(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>);
+    fn set_log_entry(&mut self, completion: CompletionTag, key: &[u8], value: Option<&[u8]>);
 
     /// Whether this node still has every write to `slot` that it has ever acknowledged: see
     /// [`gyre_storage::Store::is_complete`].
@@ -219,18 +219,18 @@ pub trait Shell {
     /// needed; the shell then calls [`on_local_record`](super::Coordinator::on_local_record) or
     /// [`on_large_collection`](super::Coordinator::on_large_collection). The record need not include
     /// uncommitted rows.
-    fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record>;
+    fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record>;
 
     /// Reads one page of a key scan, and delivers it through [`on_scanned`](super::Coordinator::on_scanned).
-    fn scan(&mut self, ticket: Ticket, range: &ScanRange);
+    fn scan(&mut self, completion: CompletionTag, range: &ScanRange);
 
     /// Counts the existing keys in `slots`, and delivers the result through
     /// [`on_counted`](super::Coordinator::on_counted).
-    fn count(&mut self, ticket: Ticket, slots: &SlotSet);
+    fn count(&mut self, completion: CompletionTag, slots: &SlotSet);
 
     /// Durably raises the flush version of `databases` to at least `version` and records it in the topology,
     /// then calls [`on_applied`](super::Coordinator::on_applied).
-    fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version);
+    fn set_flush_version(&mut self, completion: CompletionTag, databases: DatabaseRange, version: Version);
 
     /// Acquires the lock of all keys that hash to `key_hash`, or adds `op` to the lock's FIFO
     /// [queue](LockResult::Queued). All workers of the node share the locks.

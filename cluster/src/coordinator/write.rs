@@ -32,7 +32,7 @@ use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::priority::backpressure_id;
 use super::replicas::Replicas;
-use super::shell::{OpId, Shell, Tag, Ticket};
+use super::shell::{CompletionTag, OpId, Shell, Tag};
 use super::statistics::OperationClass;
 use crate::level::{Level, Quorum, QuorumStatus};
 use crate::message::{HintTargets, Message, Reason, RequestId};
@@ -408,7 +408,7 @@ impl Context<'_> {
     ) -> bool {
         let request = self.op.request(round);
         if self.is_self(node) {
-            self.shell.apply(Ticket::Op(request), row);
+            self.shell.apply(CompletionTag::Op(request), row);
             store_hints(self.shell, node, row, hints);
             return true;
         }

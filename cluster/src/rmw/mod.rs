@@ -305,9 +305,9 @@ pub enum RmwError {
     /// The causal context cannot be decoded.
     #[error("BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster")]
     BadContext,
-    /// The causal context has a timestamp that is more than `max-clock-drift` ahead of the primary's clock.
+    /// The causal context has a timestamp that is more than `max-clock-skew` ahead of the primary's clock.
     #[error(
-        "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-drift allows"
+        "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-skew allows"
     )]
     ContextAheadOfClock,
     /// The key's name is longer than [`limits::KEY_BYTES_MAX`] for a string, or longer than

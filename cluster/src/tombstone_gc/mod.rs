@@ -7,7 +7,7 @@
 //! *dead* at the watermark, which means that the keys had been deleted or had expired by then.
 //!
 //! Replicas learn of a new watermark at different times, so each new watermark goes through three phases. A
-//! slot stores the latest watermark that has reached each phase, in the fields `hidden`, `counted` and
+//! slot stores the latest watermark that has reached each phase, in the fields `hidden`, `confirmed` and
 //! `purged` of [`gyre_storage::GcWatermark`]:
 //!
 //! 1. **Hidden.** A replica hides the keys that are dead at the watermark: reads report them as absent, and
@@ -27,7 +27,7 @@
 //!    be written on top of the tombstone or expired value of a dead key. All such increments have now reached
 //!    every replica, so the rows of the dead keys can be removed from disk.
 //!
-//! A replica does not advance `hidden` in a slot until it has removed the rows that are dead at `counted`.
+//! A replica does not advance `hidden` in a slot until it has removed the rows that are dead at `confirmed`.
 //! Otherwise a counter could be lost. Suppose that an increment of a dead key starts a new counter while the
 //! key's tombstone is still on disk. If `hidden` then advanced past the counter's version, the counter would
 //! be mistaken for a part of the dead key, and would be hidden and removed along with the tombstone.
@@ -85,9 +85,9 @@ const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, Default)]
 struct SlotState {
     watermark: GcWatermark,
-    /// When `watermark.counted` last changed, by this node's hybrid logical clock.
-    counted_advanced_at: Hlc,
-    /// The highest `counted` watermark for which this node has settled (phase 3 in the [module](self)).
+    /// When `watermark.confirmed` last changed, by this node's hybrid logical clock.
+    confirmed_advanced_at: Hlc,
+    /// The highest `confirmed` watermark for which this node has settled (phase 3 in the [module](self)).
     settled: Hlc,
     /// The watermark up to which all dead rows have been removed from disk.
     removed_up_to: Hlc,
@@ -164,7 +164,7 @@ impl TombstoneGc {
             let watermark = stored_watermark_of(slot);
             SlotState {
                 watermark,
-                counted_advanced_at: clock,
+                confirmed_advanced_at: clock,
                 settled: watermark.purged,
                 removed_up_to: Hlc::ZERO,
                 verified_time: Hlc::ZERO,
@@ -267,8 +267,8 @@ impl TombstoneGc {
         }
         for (slot, watermark) in watermarks {
             let Some(state) = self.slot_states.get_mut(usize::from(slot)) else { continue };
-            if watermark.counted > state.watermark.counted {
-                state.counted_advanced_at = clock;
+            if watermark.confirmed > state.watermark.confirmed {
+                state.confirmed_advanced_at = clock;
             }
             if watermark.purged > state.watermark.purged {
                 self.pending_passes.insert(slot, RemovalPass::new(watermark.purged));

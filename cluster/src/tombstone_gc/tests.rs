@@ -265,7 +265,7 @@ fn a_hidden_tombstone_is_purged_only_after_another_anti_entropy_session() {
     world.run(150_000, &[]);
     let watermark = world.watermark(1, b"k");
     assert!(
-        watermark.hidden > clock(0) && watermark.counted == watermark.hidden && watermark.purged < clock(0),
+        watermark.hidden > clock(0) && watermark.confirmed == watermark.hidden && watermark.purged < clock(0),
         "{watermark:?}"
     );
     assert!(world.has_rows(1, b"k"));
@@ -281,7 +281,7 @@ fn a_restarted_node_resumes_purging() {
     let slot = KeyRef::new(0, b"k").slot();
     let timestamp = clock(1);
     let Replica { store, core, .. } = world.replicas.get_mut(&NodeId(1)).unwrap();
-    let watermark = GcWatermark { hidden: timestamp, counted: timestamp, purged: timestamp };
+    let watermark = GcWatermark { hidden: timestamp, confirmed: timestamp, purged: timestamp };
     store.raise_gc_watermarks(&[(slot, watermark)]).unwrap();
     let watermarks = |slot| store.gc_watermark(slot);
     *core = TombstoneGc::new(NodeId(1), GRACE, Arc::clone(&world.ring), watermarks, MonoMicros(0), clock(0));
@@ -332,7 +332,7 @@ fn only_recent_reports_from_live_peers_count_and_failed_storage_operations_make_
 fn a_pass_is_repeated_until_it_skips_no_busy_key() {
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
-    let watermark_at = |at| GcWatermark { hidden: clock(at), counted: clock(at), purged: clock(at) };
+    let watermark_at = |at| GcWatermark { hidden: clock(at), confirmed: clock(at), purged: clock(at) };
     let raise = |core: &mut TombstoneGc, at| {
         core.pending_watermarks = Some(vec![(3, watermark_at(at))]);
         core.on_watermarks_raised(MonoMicros(0), clock(0), true);
@@ -371,7 +371,7 @@ fn a_pass_is_repeated_until_it_skips_no_busy_key() {
 fn a_removal_step_covers_many_slots_and_resumes_where_the_previous_step_stopped() {
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
-    let watermark = GcWatermark { hidden: clock(1), counted: clock(1), purged: clock(1) };
+    let watermark = GcWatermark { hidden: clock(1), confirmed: clock(1), purged: clock(1) };
     core.pending_watermarks = Some((0..300).map(|slot| (slot, watermark)).collect());
     core.on_watermarks_raised(MonoMicros(0), clock(0), true);
     let at = MonoMicros(10_000_000);
@@ -413,7 +413,7 @@ fn the_hidden_watermark_does_not_advance_until_the_rows_of_already_hidden_keys_a
     world.run(2 * GRACE_MS, &[]);
     let slot = KeyRef::new(0, b"k").slot();
     let slot_state = |world: &World| world.replicas[&NodeId(2)].core.slot_states[usize::from(slot)];
-    while slot_state(&world).removed_up_to < slot_state(&world).watermark.counted
+    while slot_state(&world).removed_up_to < slot_state(&world).watermark.confirmed
         || slot_state(&world).removed_up_to == Hlc::ZERO
     {
         world.run(1_000, &[]);
@@ -424,7 +424,7 @@ fn the_hidden_watermark_does_not_advance_until_the_rows_of_already_hidden_keys_a
     world.run(3 * GRACE_MS, &[]);
     let (blocked, unblocked) = (world.watermark(2, b"k"), world.watermark(1, b"k"));
     assert!(
-        blocked.hidden == blocked.counted && blocked.hidden < unblocked.hidden,
+        blocked.hidden == blocked.confirmed && blocked.hidden < unblocked.hidden,
         "{blocked:?} {unblocked:?}"
     );
 }

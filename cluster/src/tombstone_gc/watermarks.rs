@@ -1,5 +1,5 @@
 //! Advances the GC watermarks of each slot to the minimum progress that its replicas have reported. The
-//! [parent module](super) explains the three watermarks (`hidden`, `counted` and `purged`), and the terms
+//! [parent module](super) explains the three watermarks (`hidden`, `confirmed` and `purged`), and the terms
 //! *dead*, *settled*, *verified time* and *retention floor*.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ const CHECKS_PER_GRACE: u32 = 100;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// An anti-entropy session counts toward settling a slot only if the session starts at least this long after
-/// the `counted` watermark has advanced. This margin is longer than the time between an increment's read of
+/// the `confirmed` watermark has advanced. This margin is longer than the time between an increment's read of
 /// its key and the commit of its row, so the session covers the increments that were in progress at the time
 /// of the advance.
 const SETTLE_MARGIN: Duration = Duration::from_secs(20);
@@ -86,7 +86,7 @@ impl TombstoneGc {
             // If another replica has a higher `hidden` watermark, the reports of all replicas have already
             // shown that watermark to be safe. Adopt the watermark right away: Merkle trees omit hidden keys,
             // so the replicas' trees differ for as long as their `hidden` watermarks differ.
-            let may_advance_hidden = state.removed_up_to >= state.watermark.counted;
+            let may_advance_hidden = state.removed_up_to >= state.watermark.confirmed;
             let hidden_watermark = if may_advance_hidden {
                 watermark.hidden.max(peer_hidden_max)
             } else {
@@ -134,16 +134,16 @@ impl TombstoneGc {
         replicas.map(|&peer| verified_times.get(slot, peer)).min().unwrap_or(Hlc(u64::MAX))
     }
 
-    /// Records the slot's `verified_time`. The slot becomes *settled* for its `counted` watermark if the
+    /// Records the slot's `verified_time`. The slot becomes *settled* for its `confirmed` watermark if the
     /// anti-entropy sessions that produced this time started at least [`SETTLE_MARGIN`] after that watermark
     /// last advanced.
     fn update_settled(&mut self, now: MonoMicros, slot: Slot, verified_time: Hlc) {
         let Some(state) = self.slot_states.get_mut(usize::from(slot)) else { return };
         state.verified_time = verified_time;
-        if state.settled < state.watermark.counted
-            && verified_time.millis() >= state.counted_advanced_at.millis() + millis(SETTLE_MARGIN)
+        if state.settled < state.watermark.confirmed
+            && verified_time.millis() >= state.confirmed_advanced_at.millis() + millis(SETTLE_MARGIN)
         {
-            state.settled = state.watermark.counted;
+            state.settled = state.watermark.confirmed;
             self.next_report_at = self.next_report_at.min(now);
         }
     }
@@ -188,7 +188,7 @@ impl TombstoneGc {
             .saturating_sub(grace_ms / SAFETY_MARGIN_DIVISOR);
         GcWatermark {
             hidden: self.round_to_grid(slot, age_limit_ms.min(verified_limit_ms)).max(current.hidden),
-            counted: min_progress.hidden.max(current.counted),
+            confirmed: min_progress.hidden.max(current.confirmed),
             purged: min_progress.settled.max(current.purged),
         }
     }

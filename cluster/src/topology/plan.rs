@@ -53,7 +53,7 @@ pub enum TransitionPhase {
     Streaming,
     /// Each request needs a joint quorum of the old and the new owners. Meanwhile, the new owners copy the
     /// rows that they still lack.
-    Bridge,
+    Joint,
 }
 
 /// A ring transition in progress.
@@ -72,7 +72,7 @@ pub struct RingTransition {
 pub struct Rings {
     /// The current ring.
     pub current: Arc<Ring>,
-    /// The ring that routes requests. It is the same as `joint` in the bridge phase, and the same as
+    /// The ring that routes requests. It is the same as `joint` in the joint phase, and the same as
     /// `current` at all other times.
     pub routing: Arc<Ring>,
     /// The ring that lists, for each slot, all nodes that store the slot or will store it. During either
@@ -168,7 +168,7 @@ impl TransitionPhase {
     pub const fn name(self) -> &'static str {
         match self {
             TransitionPhase::Streaming => "streaming",
-            TransitionPhase::Bridge => "bridge",
+            TransitionPhase::Joint => "joint",
         }
     }
 }
@@ -207,7 +207,7 @@ impl Plan {
             return Rings { current, routing, joint };
         };
         let joint = Arc::new(current.joined_with(&transition.target_layout.ring()));
-        let routing = Arc::clone(if transition.phase == TransitionPhase::Bridge { &joint } else { &current });
+        let routing = Arc::clone(if transition.phase == TransitionPhase::Joint { &joint } else { &current });
         Rings { current, routing, joint }
     }
 
@@ -222,7 +222,7 @@ impl Plan {
         put_option(&mut out, self.transition.as_ref(), |out, transition| {
             out.push(match transition.phase {
                 TransitionPhase::Streaming => 0,
-                TransitionPhase::Bridge => 1,
+                TransitionPhase::Joint => 1,
             });
             transition.target_layout.encode(out);
             put_count(out, transition.dead_owners.len());
@@ -238,7 +238,7 @@ impl Plan {
         let transition = reader.option(|reader| {
             let phase = match reader.u8()? {
                 0 => TransitionPhase::Streaming,
-                1 => TransitionPhase::Bridge,
+                1 => TransitionPhase::Joint,
                 _ => return Err(Malformed),
             };
             let target_layout = Layout::decode(reader)?;

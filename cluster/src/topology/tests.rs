@@ -88,7 +88,7 @@ fn any_plan() -> impl Strategy<Value = Plan> {
     );
     let target_layout = (1u8..4, btree_map((1u64..6).prop_map(NodeId), share, 0..4))
         .prop_map(|(replication_factor, owners)| Layout { replication_factor, owners });
-    let phase = prop_oneof![Just(TransitionPhase::Streaming), Just(TransitionPhase::Bridge)];
+    let phase = prop_oneof![Just(TransitionPhase::Streaming), Just(TransitionPhase::Joint)];
     let dead_owners = proptest::collection::btree_set((1u64..6).prop_map(NodeId), 0..2);
     let transition = (phase, target_layout.clone(), dead_owners)
         .prop_map(|(phase, target_layout, dead_owners)| RingTransition { phase, target_layout, dead_owners });
@@ -219,7 +219,7 @@ fn directives_change_the_desired_layout_and_can_be_canceled() {
     assert_eq!(topology.desired_layout(), topology.plan.layout);
     assert_eq!(topology.member_state(NodeId(4)), Some(MemberState::Left), "the pending join is canceled");
     let transition = RingTransition {
-        phase: TransitionPhase::Bridge,
+        phase: TransitionPhase::Joint,
         target_layout: desired,
         dead_owners: BTreeSet::new(),
     };

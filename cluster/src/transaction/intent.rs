@@ -25,7 +25,7 @@ impl TransactionId {
 /// and the rows that the transaction writes to the key. A transaction has one part for each key that it
 /// accesses.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Part {
+pub struct TransactionPart {
     pub(crate) key: KeyBuf,
     /// The [digest](Record::digest) of the record that the transaction has read.
     pub read_digest: u64,
@@ -37,12 +37,12 @@ pub struct Part {
     pub(crate) needs_validation: bool,
 }
 
-impl Part {
+impl TransactionPart {
     /// Creates the part for `key`. The transaction has read a record with the digest `read_digest`, and
     /// writes `rows`.
     #[must_use]
-    pub fn new(key: KeyBuf, read_digest: u64, rows: Record) -> Part {
-        Part { key, read_digest, rows, needs_validation: true }
+    pub fn new(key: KeyBuf, read_digest: u64, rows: Record) -> TransactionPart {
+        TransactionPart { key, read_digest, rows, needs_validation: true }
     }
 
     pub fn key(&self) -> KeyRef<'_> {
@@ -94,5 +94,5 @@ pub struct Intent {
     /// participant validates the keys but persists nothing.
     pub(crate) members: Option<TransactionMembers>,
     /// The transaction's parts for those keys that this participant stores, as a replica or as a fallback.
-    pub parts: Vec<Part>,
+    pub parts: Vec<TransactionPart>,
 }

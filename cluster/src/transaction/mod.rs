@@ -14,5 +14,5 @@ pub mod paxos;
 pub(crate) mod wire;
 mod write_set;
 
-pub use intent::{Intent, Part, TransactionId, TransactionMembers};
+pub use intent::{Intent, TransactionId, TransactionMembers, TransactionPart};
 pub use write_set::{WriteSet, WriteSetEnv};

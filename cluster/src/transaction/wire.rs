@@ -3,7 +3,7 @@
 //!
 //! In the grammar below, `|` separates consecutive fields, `{ x }` is any number of `x`, and `option of x` is
 //! either the byte 0, or the byte 1 followed by `x`. `members` ([`TransactionMembers`]) lists the nodes that
-//! take part in the commit. A `part` ([`Part`]) describes what the transaction reads and writes for one key,
+//! take part in the commit. A `part` ([`TransactionPart`]) describes what the transaction reads and writes for one key,
 //! and its field `rows` is an encoded [`Record`]. `state` is the encoding of a [`TransactionRecord`], which
 //! is a node's Paxos state for the transaction.
 //!
@@ -20,7 +20,7 @@
 use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Version};
 
 use super::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord, Vote};
-use super::{Intent, Part, TransactionId, TransactionMembers};
+use super::{Intent, TransactionId, TransactionMembers, TransactionPart};
 use crate::key::KeyBuf;
 use crate::level::QuorumMode;
 use crate::node::NodeId;
@@ -36,7 +36,7 @@ impl Intent {
     }
 
     /// Like [`Intent::encode`], but encodes the given `parts` instead of `self.parts`.
-    pub(crate) fn encode_with<'a>(&self, parts: impl Iterator<Item = &'a Part>) -> Vec<u8> {
+    pub(crate) fn encode_with<'a>(&self, parts: impl Iterator<Item = &'a TransactionPart>) -> Vec<u8> {
         let mut out = Vec::with_capacity(256);
         for number in [self.id.0.hlc.0, self.id.0.node, self.started_at.0] {
             out.extend_from_slice(&number.to_le_bytes());
@@ -70,7 +70,7 @@ impl Intent {
             let (key, read_digest) =
                 (KeyBuf::of(KeyRef::new(db, read_length_prefixed(&mut reader)?)), reader.u64()?);
             let rows = Record::decode(read_length_prefixed(&mut reader)?).map_err(|_| Malformed)?;
-            parts.push(Part { key, read_digest, rows, needs_validation });
+            parts.push(TransactionPart { key, read_digest, rows, needs_validation });
         }
         Ok(Intent { id, started_at, total_bytes, quorum_mode, members, parts })
     }
@@ -207,14 +207,19 @@ mod tests {
 
     use super::*;
 
-    fn part() -> impl Strategy<Value = Part> {
+    fn part() -> impl Strategy<Value = TransactionPart> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..20);
         (any::<(u8, u64, bool)>(), bytes(), prop::option::of(bytes())).prop_map(
             |((db, read_digest, needs_validation), key, value)| {
                 let version = Version { hlc: Hlc(read_digest / 2 + 1), node: 1 };
                 let rows =
                     value.map_or(Record::ABSENT, |value| Record::from_register(version, None, Some(&value)));
-                Part { key: KeyBuf::of(KeyRef::new(db, &key)), read_digest, rows, needs_validation }
+                TransactionPart {
+                    key: KeyBuf::of(KeyRef::new(db, &key)),
+                    read_digest,
+                    rows,
+                    needs_validation,
+                }
             },
         )
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use gyre_storage::{Cell, KeyRef, KeysPage, LiveKey, Projection, Record, SlotSet, UnixMillis, Version};
 use hashbrown::HashTable;
 
-use super::Part;
+use super::TransactionPart;
 use crate::key::KeyBuf;
 use crate::rmw::{self, Rmw, RmwError, RmwReply, limits};
 use crate::topology::DatabaseRange;
@@ -165,10 +165,11 @@ impl WriteSet {
         written_keys.map(|entry| (&entry.key, &entry.original, &entry.current))
     }
 
-    /// Converts the set into the input of the commit: one [`Part`] per key, with the digest of the record
+    /// Converts the set into the input of the commit: one [`TransactionPart`] per key, with the digest of the record
     /// that was read and the rows to write.
-    pub fn into_parts(self) -> Vec<Part> {
-        let part = |entry: Entry| Part::new(entry.key, entry.original.digest(), entry.written_rows);
+    pub fn into_parts(self) -> Vec<TransactionPart> {
+        let part =
+            |entry: Entry| TransactionPart::new(entry.key, entry.original.digest(), entry.written_rows);
         self.entries.into_iter().map(part).collect()
     }
 

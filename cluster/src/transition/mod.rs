@@ -7,7 +7,7 @@
 //!
 //! 1. **Streaming**: the new owners copy the data of the slots that they will own, using ordinary
 //!    anti-entropy. Requests still go to the old owners only.
-//! 2. **Bridge**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
+//! 2. **Joint**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
 //!    sets a *fence*: from then on, it rejects requests that were routed by an earlier plan. A coordinator
 //!    that still uses an earlier plan can therefore no longer reach a majority. Each new owner then runs
 //!    anti-entropy again, with a set of fenced old owners that is large enough to overlap every majority of

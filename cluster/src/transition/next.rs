@@ -93,7 +93,7 @@ pub(super) fn next_plan(
     }
     let epoch = plan.epoch + 1;
     Ok(Some(if plan.phase() == Some(TransitionPhase::Streaming) {
-        let transition = Some(RingTransition { phase: TransitionPhase::Bridge, ..transition.clone() });
+        let transition = Some(RingTransition { phase: TransitionPhase::Joint, ..transition.clone() });
         Plan { epoch, routing_epoch: epoch, layout: plan.layout.clone(), transition }
     } else {
         Plan { epoch, routing_epoch: epoch, layout: transition.target_layout.clone(), transition: None }

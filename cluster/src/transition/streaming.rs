@@ -20,7 +20,7 @@ use crate::topology::{Directive, Directives, RingTransition, TransitionPhase};
 /// Computes this node's streaming progress, and the slots that still need anti-entropy.
 ///
 /// In the streaming phase, an anti-entropy session counts if it started after this node learned of the
-/// transition (`learned_at`). In the bridge phase, a session with a peer counts only if it started after that
+/// transition (`learned_at`). In the joint phase, a session with a peer counts only if it started after that
 /// peer set its fence, that is, began to reject requests routed by an earlier ring. `own_fenced_at` is the
 /// time at which this node set its own fence.
 pub(super) fn streaming_progress(
@@ -31,7 +31,7 @@ pub(super) fn streaming_progress(
     let (mut progress, mut unfinished_slots) = (TransitionProgress::default(), SlotSet::default());
     let plan = &context.topology.plan;
     let Some(transition) = &plan.transition else { return (progress, unfinished_slots) };
-    let is_bridge = plan.phase() == Some(TransitionPhase::Bridge);
+    let is_joint = plan.phase() == Some(TransitionPhase::Joint);
     for slot in 0..SLOTS {
         let (replicas, masks) = (context.joint_ring.replicas(slot), context.joint_ring.owner_masks(slot));
         let Some(replica_index) = replicas.iter().position(|&node| node == context.node) else { continue };
@@ -42,7 +42,7 @@ pub(super) fn streaming_progress(
         let mut synced_source_count = 0;
         for (index, &node) in replicas.iter().enumerate() {
             let counts_after =
-                if is_bridge { fenced_at(context, node, own_fenced_at) } else { Some(learned_at) };
+                if is_joint { fenced_at(context, node, own_fenced_at) } else { Some(learned_at) };
             let is_synced = counts_after
                 .is_some_and(|counts_after| context.verified_times.get(slot, node) > counts_after);
             if is_synced || (node == context.node && counts_after.is_some()) {

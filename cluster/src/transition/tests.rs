@@ -152,8 +152,8 @@ fn nodes_that_join_together_become_owners_in_a_single_transition() {
     let streaming = cluster.run_until_next_plan();
     assert_eq!((streaming.epoch, streaming.routing_epoch), (2, 1), "request routing has not changed yet");
     assert_eq!(streaming.transition.as_ref().unwrap().target_layout.owners.len(), 5);
-    let bridge = cluster.run_until_next_plan();
-    assert_eq!((bridge.epoch, bridge.routing_epoch, cluster.owners().len()), (3, 3, 3));
+    let joint = cluster.run_until_next_plan();
+    assert_eq!((joint.epoch, joint.routing_epoch, cluster.owners().len()), (3, 3, 3));
     let done = cluster.run_until_next_plan();
     assert_eq!((done.transition, cluster.owners()), (None, vec![1, 2, 3, 4, 5]));
     assert_eq!((0..60).find_map(|_| cluster.run_one_second(true)), None, "no further plan is proposed");
@@ -172,7 +172,7 @@ fn each_phase_waits_for_anti_entropy_sessions_that_started_in_that_phase() {
     let progress = cluster.cores[&NodeId(4)].progress();
     assert_eq!((progress.percent(), progress.seconds_left(), progress.is_complete()), (0, None, false));
     cluster.run_until_next_plan();
-    // Anti-entropy sessions from the streaming phase do not count for the bridge phase.
+    // Anti-entropy sessions from the streaming phase do not count for the joint phase.
     assert_eq!((0..60).find_map(|_| cluster.run_one_second(false)), None);
     cluster.run_until_next_plan();
     assert_eq!(cluster.owners(), [1, 2, 3, 4]);

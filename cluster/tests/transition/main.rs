@@ -5,10 +5,10 @@
 //! QUORUM. The write's coordinator may fail at any point. The first read may return the written value before
 //! the write is acknowledged. The second read starts after the write was acknowledged or the first read
 //! returned its value, and must find that value. A transition advances in *steps* (`Step` in `state.rs`):
-//! `Streaming`, `Bridge`, and finally `Completed` or `Canceled`. Each coordinator may be partitioned or
+//! `Streaming`, `Joint`, and finally `Completed` or `Canceled`. Each coordinator may be partitioned or
 //! frozen, so its latest known step may be any earlier step. The following events can happen in any order:
 //! old owners are fenced, owners run anti-entropy, former owners delete the key, and the transition is
-//! canceled. A *fenced* node no longer replies to coordinators that have not learned of the step `Bridge`.
+//! canceled. A *fenced* node no longer replies to coordinators that have not learned of the step `Joint`.
 //! Quorums are evaluated by the same `Quorum` type that the server uses.
 //!
 //! **Not modeled**: how Paxos decides the steps (in the model, each decision is a single event), fallbacks
@@ -87,9 +87,9 @@ fn a_partial_search_finds_no_missed_write_when_three_owners_become_five_or_five_
 fn removing_any_single_rule_makes_a_read_miss_the_write() {
     for (bug, old_owners, new_owners) in [
         (PlantedBug::NoFences, "ABC", "ABD"),
-        (PlantedBug::BridgeReadsNeedOnlyOldQuorum, "ABC", "ABD"),
-        (PlantedBug::BridgeWritesNeedOnlyOldQuorum, "ABC", "ABD"),
-        (PlantedBug::BridgeReadsQueryOnlyOldOwners, "ABC", "ABD"),
+        (PlantedBug::JointReadsNeedOnlyOldQuorum, "ABC", "ABD"),
+        (PlantedBug::JointWritesNeedOnlyOldQuorum, "ABC", "ABD"),
+        (PlantedBug::JointReadsQueryOnlyOldOwners, "ABC", "ABD"),
         (PlantedBug::OneSourceFewer, "ABC", "ABD"),
         (PlantedBug::NewOwnersSkipRepair, "ABC", "ABD"),
         (PlantedBug::RespondsAfterDeletion, "ABC", "ABD"),

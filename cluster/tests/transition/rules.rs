@@ -56,9 +56,9 @@ impl Model {
     /// Appends the events in which the next step of the transition is decided.
     fn push_decision_events(&self, state: &State, successors: &mut Vec<(Event, State)>) {
         let steps: &[Step] = match state.step {
-            Step::Streaming => &[Step::Bridge, Step::Canceled],
-            Step::Bridge if self.is_anti_entropy_complete(state) => &[Step::Completed, Step::Canceled],
-            Step::Bridge => &[Step::Canceled],
+            Step::Streaming => &[Step::Joint, Step::Canceled],
+            Step::Joint if self.is_anti_entropy_complete(state) => &[Step::Completed, Step::Canceled],
+            Step::Joint => &[Step::Canceled],
             Step::Completed | Step::Canceled => &[],
         };
         successors.extend(steps.iter().map(|step| (Event::Decide(*step), State { step: *step, ..*state })));
@@ -86,7 +86,7 @@ impl Model {
     /// the new owner, because additional copies would make reads more likely to find the row, and so could
     /// hide a bug in the protocol.
     fn push_anti_entropy_events(&self, state: &State, successors: &mut Vec<(Event, State)>) {
-        if state.step != Step::Bridge {
+        if state.step != Step::Joint {
             return;
         }
         let live_old_owners = self.old.without(self.dead_owners);
@@ -117,7 +117,7 @@ impl Model {
         // contrast, a former owner that has deleted the key must reject requests from coordinators that have
         // not learned of the step `Completed`.
         let (former_owners, rejects_requests) = match state.step {
-            Step::Streaming | Step::Bridge => return,
+            Step::Streaming | Step::Joint => return,
             Step::Completed => (self.old.without(self.new), true),
             Step::Canceled => (self.new.without(self.old), false),
         };
@@ -139,7 +139,7 @@ impl Model {
     /// transition never went through `Completed`, so that step is excluded after a cancellation.
     fn possible_views(state: &State) -> impl Iterator<Item = Step> {
         let latest_step = state.step;
-        [Step::Streaming, Step::Bridge, Step::Completed, Step::Canceled].into_iter().filter(move |step| {
+        [Step::Streaming, Step::Joint, Step::Completed, Step::Canceled].into_iter().filter(move |step| {
             *step <= latest_step && (*step != Step::Completed || latest_step == Step::Completed)
         })
     }
@@ -148,17 +148,17 @@ impl Model {
     fn responds(&self, state: &State, node: NodeSet, view: Step) -> bool {
         let has_deleted_key =
             state.owners_that_deleted_key.contains(node) && !self.has_bug(PlantedBug::RespondsAfterDeletion);
-        !(state.fenced_owners.contains(node) && view < Step::Bridge
+        !(state.fenced_owners.contains(node) && view < Step::Joint
             || has_deleted_key && view < Step::Completed)
     }
 
     /// The quorum for a request from a coordinator whose latest known step is `view`. If `old_owners_suffice`
-    /// is `true` (a deliberate bug, see `PlantedBug`), a request in the step `Bridge` needs only a quorum of
+    /// is `true` (a deliberate bug, see `PlantedBug`), a request in the step `Joint` needs only a quorum of
     /// the old owners.
     fn quorum_for(&self, view: Step, old_owners_suffice: bool) -> Quorum {
         match view {
-            Step::Bridge if !old_owners_suffice => self.old_quorum.joint_with(self.new_quorum),
-            Step::Streaming | Step::Bridge | Step::Canceled => self.old_quorum,
+            Step::Joint if !old_owners_suffice => self.old_quorum.joint_with(self.new_quorum),
+            Step::Streaming | Step::Joint | Step::Canceled => self.old_quorum,
             Step::Completed => self.new_quorum,
         }
     }
@@ -180,7 +180,7 @@ impl Model {
             // In the step `Streaming`, the real server does not send writes to the new owners, but streaming
             // may copy the row to them at any time. The model covers that by including the new owners among
             // the targets.
-            Step::Streaming | Step::Bridge => self.old | self.new,
+            Step::Streaming | Step::Joint => self.old | self.new,
             Step::Completed => self.new,
             Step::Canceled => self.old,
         };
@@ -188,7 +188,7 @@ impl Model {
             let write = Write::Running { view, acked: acked | node };
             successors.push((Event::Store(node), State { write, holders: state.holders | node, ..*state }));
         }
-        if self.quorum_for(view, self.has_bug(PlantedBug::BridgeWritesNeedOnlyOldQuorum)).is_met_with(acked.0)
+        if self.quorum_for(view, self.has_bug(PlantedBug::JointWritesNeedOnlyOldQuorum)).is_met_with(acked.0)
         {
             successors
                 .push((Event::Acknowledge, State { write: Write::Visible, read: Read::Unsent, ..*state }));
@@ -209,15 +209,15 @@ impl Model {
             }
             Read::Running { view, responded, holders, repaired } => (view, responded, holders, repaired),
         };
-        let queries_only_old_owners = self.has_bug(PlantedBug::BridgeReadsQueryOnlyOldOwners);
+        let queries_only_old_owners = self.has_bug(PlantedBug::JointReadsQueryOnlyOldOwners);
         let quorum = self.quorum_for(
             view,
-            queries_only_old_owners || self.has_bug(PlantedBug::BridgeReadsNeedOnlyOldQuorum),
+            queries_only_old_owners || self.has_bug(PlantedBug::JointReadsNeedOnlyOldQuorum),
         );
         if !quorum.is_met_with(responded.0) {
             let targets = match view {
-                Step::Bridge if !queries_only_old_owners => self.old | self.new,
-                Step::Streaming | Step::Bridge | Step::Canceled => self.old,
+                Step::Joint if !queries_only_old_owners => self.old | self.new,
+                Step::Streaming | Step::Joint | Step::Canceled => self.old,
                 Step::Completed => self.new,
             };
             for node in targets.without(responded).iter().filter(|node| self.responds(state, *node, view)) {

@@ -60,7 +60,7 @@ pub(crate) enum Step {
     /// The old owners serve requests, as if there were no transition, while data streams to the new owners.
     Streaming,
     /// Requests need a quorum of both the old and the new owners, while a final anti-entropy pass runs.
-    Bridge,
+    Joint,
     /// The new owners serve requests.
     Completed,
     /// The old owners serve requests, as they did before the transition. Like `Completed`, this step is
@@ -111,7 +111,7 @@ pub(crate) struct State {
     /// The nodes that hold the written row.
     pub(crate) holders: NodeSet,
     /// Old owners that have set their fence, and so reject coordinators that have not learned of the step
-    /// `Bridge`.
+    /// `Joint`.
     pub(crate) fenced_owners: NodeSet,
     /// Old owners that have deleted the key after losing ownership of it.
     pub(crate) owners_that_deleted_key: NodeSet,
@@ -208,14 +208,14 @@ pub(crate) enum Event {
 pub(crate) enum PlantedBug {
     /// The old owners are never fenced, and the new owners run anti-entropy with them anyway.
     NoFences,
-    /// In the step `Bridge`, a read is sent to all owners, but needs only a quorum of the old owners.
-    BridgeReadsNeedOnlyOldQuorum,
-    /// In the step `Bridge`, a write is sent to all owners, but needs only a quorum of the old owners.
-    BridgeWritesNeedOnlyOldQuorum,
-    /// In the step `Bridge`, a read is sent only to the old owners. This is a common way to migrate data:
+    /// In the step `Joint`, a read is sent to all owners, but needs only a quorum of the old owners.
+    JointReadsNeedOnlyOldQuorum,
+    /// In the step `Joint`, a write is sent to all owners, but needs only a quorum of the old owners.
+    JointWritesNeedOnlyOldQuorum,
+    /// In the step `Joint`, a read is sent only to the old owners. This is a common way to migrate data:
     /// write to the old and the new owners, read from the old owners, run anti-entropy once, and then switch
     /// to the new owners.
-    BridgeReadsQueryOnlyOldOwners,
+    JointReadsQueryOnlyOldOwners,
     /// A new owner runs anti-entropy with one fewer old owner than the protocol requires, and may skip old
     /// owners that are leaving.
     OneSourceFewer,

@@ -6,7 +6,7 @@ use gyre_rdb as rdb;
 use gyre_storage::{ElementKind, Elements, UnixMillis};
 
 use super::id::Id;
-use super::state::{Consumer, Group, Head};
+use super::state::{Consumer, Group, StreamHeader};
 use super::{entry, pack_element};
 use crate::{CommandEnv, KeyWriteSet};
 
@@ -16,13 +16,13 @@ pub(crate) fn to_rdb(key: &KeyWriteSet) -> rdb::StreamValue {
         id: entry::id_of(element).0,
         fields_and_values: entry::fields_and_values(element).map(<[u8]>::to_vec).collect(),
     });
-    // The *head* is the stream's metadata, not its first entry.
-    let head = Head::aggregate(key);
+    // The *header* is the stream's metadata, not its first entry.
+    let header = StreamHeader::aggregate(key);
     rdb::StreamValue {
         entries: entries.collect(),
-        last_id: head.last_id.0,
-        max_deleted_id: head.max_deleted_id.0,
-        entries_added: head.entries_added,
+        last_id: header.last_id.0,
+        max_deleted_id: header.max_deleted_id.0,
+        entries_added: header.entries_added,
         groups: Group::all(key).iter().map(|group| group_to_rdb(key, group)).collect(),
     }
 }
@@ -71,9 +71,12 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u
         entry::add(key, Id(entry.id), &fields);
     }
     let last_id = entry::last_id(key).unwrap_or_default().max(Id(stream.last_id));
-    let head =
-        Head { last_id, max_deleted_id: Id(stream.max_deleted_id), entries_added: stream.entries_added };
-    Head::update(key, 0, |stored_head| *stored_head = head);
+    let header = StreamHeader {
+        last_id,
+        max_deleted_id: Id(stream.max_deleted_id),
+        entries_added: stream.entries_added,
+    };
+    StreamHeader::update(key, 0, |stored_header| *stored_header = header);
     for rdb_group in &stream.groups {
         let mut group = Group::new(&rdb_group.name);
         group.set_start(key, Id(rdb_group.last_id));

@@ -2,7 +2,7 @@
 
 use super::display_name;
 use super::id::Id;
-use super::state::{Consumer, Group, Head, check_stream};
+use super::state::{Consumer, Group, StreamHeader, check_stream};
 use crate::args::{is_keyword, parse_i64};
 use crate::limits::check_stream_name;
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
@@ -59,13 +59,13 @@ pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
     if option_arg_count > 3 {
         return Err(CollectionError::INVALID_OPTIONS);
     }
-    let start = if *start == b"$" { Head::aggregate(key).last_id } else { Id::parse(start, 0)? };
+    let start = if *start == b"$" { StreamHeader::aggregate(key).last_id } else { Id::parse(start, 0)? };
     if Group::find(key, name).is_some() {
         return Err(CollectionError::text("BUSYGROUP Consumer Group name already exists"));
     }
     if !stream_exists {
-        // Create an empty stream by storing its metadata (a `Head`) with default values.
-        Head::update(key, key.primary_rank(), |_| {});
+        // Create an empty stream by storing its metadata (a `StreamHeader`) with default values.
+        StreamHeader::update(key, key.primary_rank(), |_| {});
     }
     let mut group = Group::new(name);
     // Remove anything that remains of an earlier group with this name. If one side of a network partition
@@ -85,7 +85,8 @@ pub(super) fn set_id(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
     if option_arg_count > 2 {
         return Err(CollectionError::INVALID_OPTIONS);
     }
-    let start = if *start == b"$" { Head::aggregate(key).last_id } else { Id::parse_bound(start, 0)? };
+    let start =
+        if *start == b"$" { StreamHeader::aggregate(key).last_id } else { Id::parse_bound(start, 0)? };
     group.set_start(key, start);
     group.entries_read = options.entries_read;
     group.write(key);

@@ -8,7 +8,7 @@ use super::entry::{first_id, to_reply};
 use super::group::no_group_error;
 use super::id::Id;
 use super::pending::integer_reply;
-use super::state::{Consumer, Group, Head, PendingEntry, check_stream};
+use super::state::{Consumer, Group, PendingEntry, StreamHeader, check_stream};
 use super::{NO_SUCH_KEY, trim};
 use crate::args::{is_keyword, parse_i64};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
@@ -20,7 +20,7 @@ const FULL_COUNT_DEFAULT: usize = 10;
 /// Redis, these two values may be unknown if `XDEL` has deleted entries from the middle of the stream.
 pub(super) struct StreamStats {
     /// The stream's last ID, highest deleted ID and number of entries added.
-    head: Head,
+    header: StreamHeader,
     /// The number of entries that the stream currently has.
     length: u64,
     /// The ID of the first entry, or `0-0` if the stream is empty.
@@ -30,12 +30,16 @@ pub(super) struct StreamStats {
 impl StreamStats {
     pub(super) fn of(key: &KeyWriteSet) -> StreamStats {
         let length = key.len(ElementKind::StreamEntry) as u64;
-        StreamStats { head: Head::aggregate(key), length, first_id: first_id(key).unwrap_or_default() }
+        StreamStats {
+            header: StreamHeader::aggregate(key),
+            length,
+            first_id: first_id(key).unwrap_or_default(),
+        }
     }
 
     /// Whether `XDEL` may have deleted an entry whose ID is `start` or higher.
     fn has_deletions_from(&self, start: Id) -> bool {
-        let max_deleted_id = self.head.max_deleted_id;
+        let max_deleted_id = self.header.max_deleted_id;
         self.length > 0
             && max_deleted_id != Id::ZERO
             && self.first_id <= max_deleted_id
@@ -45,7 +49,7 @@ impl StreamStats {
     /// The number of entries with IDs up to and including `id` that have ever been added, or `None` if that
     /// number cannot be determined.
     fn added_up_to(&self, id: Id) -> Option<u64> {
-        let Head { last_id, max_deleted_id, entries_added } = self.head;
+        let StreamHeader { last_id, max_deleted_id, entries_added } = self.header;
         if entries_added == 0 || id == last_id || self.length == 0 && id < last_id {
             return Some(entries_added);
         }
@@ -62,7 +66,7 @@ impl StreamStats {
     pub(super) fn entries_read_after(&self, entries_read: Option<u64>, id: Id) -> Option<u64> {
         match entries_read {
             Some(entries_read) if !self.has_deletions_from(id) => Some(entries_read.saturating_add(1)),
-            entries_read if self.head.entries_added == 0 => entries_read,
+            entries_read if self.header.entries_added == 0 => entries_read,
             _ => self.added_up_to(id),
         }
     }
@@ -70,12 +74,12 @@ impl StreamStats {
     /// The group's `lag`: the number of entries that the group has not read yet, or nil if that is unknown.
     fn lag(&self, group: &Group) -> CollectionReply {
         let entries_read = match group.entries_read {
-            _ if self.head.entries_added == 0 => Some(0),
+            _ if self.header.entries_added == 0 => Some(0),
             Some(entries_read) if !self.has_deletions_from(group.last_delivered_id) => Some(entries_read),
             _ => self.added_up_to(group.last_delivered_id),
         };
         let lag = entries_read.map(|entries_read| {
-            i64::from_ne_bytes(self.head.entries_added.wrapping_sub(entries_read).to_ne_bytes())
+            i64::from_ne_bytes(self.header.entries_added.wrapping_sub(entries_read).to_ne_bytes())
         });
         lag.map_or(CollectionReply::Nil, CollectionReply::Integer)
     }
@@ -120,9 +124,9 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         ("length", CollectionReply::count(key.len(ElementKind::StreamEntry))),
         ("radix-tree-keys", CollectionReply::count(block_count)),
         ("radix-tree-nodes", CollectionReply::count(block_count + 1)),
-        ("last-generated-id", id_reply(stats.head.last_id)),
-        ("max-deleted-entry-id", id_reply(stats.head.max_deleted_id)),
-        ("entries-added", integer_reply(stats.head.entries_added)),
+        ("last-generated-id", id_reply(stats.header.last_id)),
+        ("max-deleted-entry-id", id_reply(stats.header.max_deleted_id)),
+        ("entries-added", integer_reply(stats.header.entries_added)),
         ("recorded-first-entry-id", id_reply(stats.first_id)),
     ];
     if let Some(count) = full_entries_max {

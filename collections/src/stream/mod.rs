@@ -2,7 +2,7 @@
 //!
 //! Each stream entry is stored as one element of the key, with the entry's ID as its element ID. [`state`]
 //! describes how the stream's metadata is stored. The last ID, the highest deleted ID and the number of
-//! entries added are together called the stream's *head* ([`Head`]).
+//! entries added are together called the stream's *header* ([`StreamHeader`]).
 //!
 //! A handler's `args` normally omit the key's name. For `XGROUP`, `XINFO`, `XREADGROUP`, `XPENDING`, `XCLAIM`
 //! and `XAUTOCLAIM`, however, `args` begins with the key's name, because some of their error messages include
@@ -10,7 +10,7 @@
 //!
 //! During a network partition, two nodes may act as a stream's primary. Their writes are distinguished by
 //! *primary rank*: the writing node's position in the key's preference list ([`KeyWriteSet::primary_rank`]).
-//! Each primary rank has its own head.
+//! Each primary rank has its own header.
 
 mod dump;
 mod entry;
@@ -30,7 +30,7 @@ use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
 use crate::args::parse_i64;
 use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
 use id::{Id, RequestedId};
-use state::{Head, check_stream};
+use state::{StreamHeader, check_stream};
 
 pub(crate) use dump::{from_rdb, to_rdb};
 pub use read::{ReadStart, StreamReadRequest, check_group_read};
@@ -95,7 +95,8 @@ fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     // Read the stream's last ID and entry count before the first write. Reading them requires iterating over
     // the key's elements, and once `key` has uncommitted changes, iterating requires an expensive copy of
     // those elements.
-    let (Head { last_id, entries_added, .. }, rank) = (Head::aggregate(key), key.primary_rank());
+    let (StreamHeader { last_id, entries_added, .. }, rank) =
+        (StreamHeader::aggregate(key), key.primary_rank());
     if last_id == Id::MAX {
         return Err(CollectionError::text(
             "ERR The stream has exhausted the last possible ID, unable to add more items",
@@ -109,11 +110,12 @@ fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     let id = id.ok_or(CollectionError::text(
         "ERR The ID specified in XADD is equal or smaller than the target stream top item",
     ))?;
-    let own_head = Head::all(key).find(|(head_rank, _)| *head_rank == rank).unwrap_or_default().1;
-    gaps::record_gap(key, own_head.last_id, id);
-    Head::update(key, rank, |head| {
-        head.last_id = id;
-        head.entries_added = head.entries_added.wrapping_add(1);
+    let own_header =
+        StreamHeader::all(key).find(|(header_rank, _)| *header_rank == rank).unwrap_or_default().1;
+    gaps::record_gap(key, own_header.last_id, id);
+    StreamHeader::update(key, rank, |header| {
+        header.last_id = id;
+        header.entries_added = header.entries_added.wrapping_add(1);
     });
     entry::add(key, id, unparsed_args);
     if let Some(trim) = trim {
@@ -185,10 +187,12 @@ fn xdel(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     let ids: Vec<Id> = args.iter().map(|arg| Id::parse(arg, 0)).collect::<Result<_, _>>()?;
     let deleted_ids: Vec<Id> =
         ids.into_iter().filter(|id| key.remove_by_id(entry::element_id(*id))).collect();
-    if let Some(greatest_id) =
-        deleted_ids.iter().max().filter(|greatest_id| **greatest_id > Head::aggregate(key).max_deleted_id)
+    if let Some(greatest_id) = deleted_ids
+        .iter()
+        .max()
+        .filter(|greatest_id| **greatest_id > StreamHeader::aggregate(key).max_deleted_id)
     {
-        Head::update(key, key.primary_rank(), |head| head.max_deleted_id = *greatest_id);
+        StreamHeader::update(key, key.primary_rank(), |header| header.max_deleted_id = *greatest_id);
     }
     Ok(CollectionReply::count(deleted_ids.len()))
 }
@@ -203,7 +207,9 @@ fn xtrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
     if !check_stream(key)? {
         return Ok(CollectionReply::Integer(0));
     }
-    Ok(CollectionReply::count(trim.map_or(0, |trim| trim.run(key, Head::aggregate(key).entries_added))))
+    Ok(CollectionReply::count(
+        trim.map_or(0, |trim| trim.run(key, StreamHeader::aggregate(key).entries_added)),
+    ))
 }
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.
@@ -231,8 +237,8 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
     if !check_stream(key)? {
         return Err(NO_SUCH_KEY);
     }
-    let stream_head = Head::aggregate(key);
-    if id < stream_head.max_deleted_id {
+    let stream_header = StreamHeader::aggregate(key);
+    if id < stream_header.max_deleted_id {
         return Err(CollectionError::text(
             "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
         ));
@@ -251,18 +257,19 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
     // The stream's last ID is the maximum of the last IDs that are stored for each primary rank, so every
     // stored ID that is greater than `id` must be lowered.
     let ranks_to_lower: Vec<u8> =
-        Head::all(key).filter(|(_, head)| head.last_id > id).map(|(rank, _)| rank).collect();
+        StreamHeader::all(key).filter(|(_, header)| header.last_id > id).map(|(rank, _)| rank).collect();
     (0..=SHARED_RANK).for_each(|rank| gaps::clear(key, rank));
-    ranks_to_lower.into_iter().for_each(|rank| Head::update(key, rank, |head| head.last_id = id));
-    Head::update(key, key.primary_rank(), |head| {
+    ranks_to_lower.into_iter().for_each(|rank| StreamHeader::update(key, rank, |header| header.last_id = id));
+    StreamHeader::update(key, key.primary_rank(), |header| {
         // The stream's number of entries added is the sum over all primary ranks, so this rank stores the
         // requested number minus what the other ranks have counted.
-        let added_by_other_ranks = stream_head.entries_added.wrapping_sub(head.entries_added);
-        *head = Head {
+        let added_by_other_ranks = stream_header.entries_added.wrapping_sub(header.entries_added);
+        *header = StreamHeader {
             last_id: id,
-            max_deleted_id: if max_deleted_id == Id::ZERO { head.max_deleted_id } else { max_deleted_id },
-            entries_added: entries_added
-                .map_or(head.entries_added, |entries_added| entries_added.wrapping_sub(added_by_other_ranks)),
+            max_deleted_id: if max_deleted_id == Id::ZERO { header.max_deleted_id } else { max_deleted_id },
+            entries_added: entries_added.map_or(header.entries_added, |entries_added| {
+                entries_added.wrapping_sub(added_by_other_ranks)
+            }),
         };
     });
     Ok(CollectionReply::Ok)

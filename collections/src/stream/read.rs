@@ -7,7 +7,7 @@ use gyre_storage::{Element, ElementKind};
 use super::entry::{count_through, fields_reply, id_of, to_reply, writer_rank};
 use super::id::Id;
 use super::info::StreamStats;
-use super::state::{Consumer, Group, Head, PendingEntry, check_stream};
+use super::state::{Consumer, Group, PendingEntry, StreamHeader, check_stream};
 use super::{display_name, entry, gaps};
 use crate::args::{is_keyword, parse_i64};
 use crate::limits::{check_stream_name, pending_entries_max};
@@ -104,7 +104,7 @@ impl ReadStart {
     pub fn parse(key: &KeyWriteSet, arg: &[u8]) -> Result<ReadStart, CollectionError> {
         check_stream(key)?;
         match arg {
-            b"$" => Ok(ReadStart(Head::aggregate(key).last_id)),
+            b"$" => Ok(ReadStart(StreamHeader::aggregate(key).last_id)),
             b">" => Err(CollectionError::text(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
             )),

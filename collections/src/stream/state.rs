@@ -11,7 +11,7 @@
 //!
 //! | element | group | section | item | rank | name | value |
 //! |---|---|---|---|---|---|---|
-//! | a rank's [`Head`] | 0 | 0 | 0 | writer's | | last ID, highest deleted ID, entries added |
+//! | a rank's [`StreamHeader`] | 0 | 0 | 0 | writer's | | last ID, highest deleted ID, entries added |
 //! | a rank's [gaps](super::gaps) | 0 | 0 | 1 | writer's | | actor ID, bounds of each gap |
 //! | consumer group | number | 0 | 0 | shared | group name | see [`Group`] |
 //! | consumer | number | 1 | hash of the name | shared | consumer name | seen time, active time |
@@ -82,11 +82,11 @@ impl VarintReader<'_> {
     }
 }
 
-/// A *head*: a stream's last ID, highest deleted ID and number of entries added. Each primary rank has its
-/// own stored head, so that concurrent primaries do not overwrite each other's values. [`Head::aggregate`]
-/// combines the stored heads into the values for the whole stream.
+/// A *header*: a stream's last ID, highest deleted ID and number of entries added. Each primary rank has its
+/// own stored header, so that concurrent primaries do not overwrite each other's values. [`StreamHeader::aggregate`]
+/// combines the stored headers into the values for the whole stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct StreamHeader {
     /// The ID of the last entry added.
     pub(super) last_id: Id,
     /// The highest ID that `XDEL` has deleted. Trimming does not change it.
@@ -95,41 +95,45 @@ pub(super) struct Head {
     pub(super) entries_added: u64,
 }
 
-impl Head {
+impl StreamHeader {
     fn element_id(rank: u8) -> ElementId {
         element_id(0, 0, 0, rank)
     }
 
-    /// Iterates over the stored heads, each with its primary rank.
-    pub(super) fn all(key: &KeyWriteSet) -> impl Iterator<Item = (u8, Head)> + Clone {
-        let last_head_id = Head::element_id(SHARED_RANK);
-        let heads = key.iter(KIND, 0).take_while(move |element| element.id <= last_head_id);
-        heads.map(|element| {
+    /// Iterates over the stored headers, each with its primary rank.
+    pub(super) fn all(key: &KeyWriteSet) -> impl Iterator<Item = (u8, StreamHeader)> + Clone {
+        let last_header_id = StreamHeader::element_id(SHARED_RANK);
+        let headers = key.iter(KIND, 0).take_while(move |element| element.id <= last_header_id);
+        headers.map(|element| {
             let mut reader = VarintReader(element.value());
-            let head =
-                Head { last_id: reader.id(), max_deleted_id: reader.id(), entries_added: reader.number() };
-            (u8::try_from(element.id.raw).unwrap_or(SHARED_RANK), head)
+            let header = StreamHeader {
+                last_id: reader.id(),
+                max_deleted_id: reader.id(),
+                entries_added: reader.number(),
+            };
+            (u8::try_from(element.id.raw).unwrap_or(SHARED_RANK), header)
         })
     }
 
-    /// Combines the heads of all ranks: takes the maximum of each ID, and the sum of the counts.
-    pub(super) fn aggregate(key: &KeyWriteSet) -> Head {
-        Head::all(key).fold(Head::default(), |combined, (_, head)| Head {
-            last_id: combined.last_id.max(head.last_id),
-            max_deleted_id: combined.max_deleted_id.max(head.max_deleted_id),
-            entries_added: combined.entries_added.wrapping_add(head.entries_added),
+    /// Combines the headers of all ranks: takes the maximum of each ID, and the sum of the counts.
+    pub(super) fn aggregate(key: &KeyWriteSet) -> StreamHeader {
+        StreamHeader::all(key).fold(StreamHeader::default(), |combined, (_, header)| StreamHeader {
+            last_id: combined.last_id.max(header.last_id),
+            max_deleted_id: combined.max_deleted_id.max(header.max_deleted_id),
+            entries_added: combined.entries_added.wrapping_add(header.entries_added),
         })
     }
 
-    /// Updates the head of `rank`, creating it if necessary.
-    pub(super) fn update(key: &mut KeyWriteSet, rank: u8, update: impl FnOnce(&mut Head)) {
-        let mut head = Head::all(key).find(|(other_rank, _)| *other_rank == rank).unwrap_or_default().1;
-        update(&mut head);
-        let mut value = Vec::with_capacity(size_of::<Head>());
-        put_id(&mut value, head.last_id);
-        put_id(&mut value, head.max_deleted_id);
-        varint::put(&mut value, head.entries_added);
-        key.put_by_id(Head::element_id(rank), b"", &value);
+    /// Updates the header of `rank`, creating it if necessary.
+    pub(super) fn update(key: &mut KeyWriteSet, rank: u8, update: impl FnOnce(&mut StreamHeader)) {
+        let mut header =
+            StreamHeader::all(key).find(|(other_rank, _)| *other_rank == rank).unwrap_or_default().1;
+        update(&mut header);
+        let mut value = Vec::with_capacity(size_of::<StreamHeader>());
+        put_id(&mut value, header.last_id);
+        put_id(&mut value, header.max_deleted_id);
+        varint::put(&mut value, header.entries_added);
+        key.put_by_id(StreamHeader::element_id(rank), b"", &value);
     }
 }
 
@@ -149,7 +153,7 @@ pub(super) struct Group {
     /// been added to the stream. `None` if that number is unknown.
     pub(super) entries_read: Option<u64>,
     /// For each primary rank, the ID up to which the group has scanned that rank's entries for ones to
-    /// deliver. Usually this is the `last_id` that the rank's [`Head`] had at the time of the scan. If that
+    /// deliver. Usually this is the `last_id` that the rank's [`StreamHeader`] had at the time of the scan. If that
     /// `last_id` has changed since the scan, a primary of that rank may have added entries on the other side
     /// of a network partition. Those entries have not been delivered, even though their IDs may be lower than
     /// `last_delivered_id`.
@@ -161,7 +165,7 @@ pub(super) struct Group {
 
 impl Group {
     fn number(name: &[u8]) -> u128 {
-        // Number 0 is reserved for the heads and gaps, which belong to no group.
+        // Number 0 is reserved for the headers and gaps, which belong to no group.
         hash(name, 42).max(1)
     }
 
@@ -262,26 +266,26 @@ impl Group {
     /// Records that the group has scanned the entries of every primary rank up to that rank's current last
     /// ID.
     fn mark_all_scanned(&mut self, key: &KeyWriteSet) {
-        self.scanned_ids = Head::all(key).map(|(rank, head)| (rank, head.last_id)).collect();
+        self.scanned_ids = StreamHeader::all(key).map(|(rank, header)| (rank, header.last_id)).collect();
     }
 
     /// The group's *cursor* for each primary rank: entries of that rank with a higher ID are new to the
     /// group.
     pub(super) fn cursors(&self, key: &KeyWriteSet) -> Vec<(u8, Id)> {
-        let cursor = |(rank, head): (u8, Head)| {
+        let cursor = |(rank, header): (u8, StreamHeader)| {
             let scanned_id = self
                 .scanned_ids
                 .iter()
                 .find(|(other_rank, _)| *other_rank == rank)
                 .map_or(Id::ZERO, |(_, scanned_id)| *scanned_id);
-            let delivered_up_to = if scanned_id == head.last_id {
+            let delivered_up_to = if scanned_id == header.last_id {
                 self.last_delivered_id
             } else {
                 self.last_delivered_id.min(scanned_id)
             };
             (rank, delivered_up_to.max(self.start_id))
         };
-        Head::all(key).map(cursor).collect()
+        StreamHeader::all(key).map(cursor).collect()
     }
 
     /// Records that a read which started at `cursors` (from [`Group::cursors`]) has delivered all entries up

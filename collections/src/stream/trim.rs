@@ -3,7 +3,7 @@
 use gyre_storage::{ElementId, ElementKind};
 
 use super::id::Id;
-use super::state::Head;
+use super::state::StreamHeader;
 use crate::args::parse_i64;
 use crate::{CollectionError, KeyWriteSet};
 
@@ -161,7 +161,7 @@ pub(super) fn block_count(key: &KeyWriteSet) -> usize {
         0
     } else {
         1 + length
-            .saturating_sub(first_block_len(Head::aggregate(key).entries_added, length))
+            .saturating_sub(first_block_len(StreamHeader::aggregate(key).entries_added, length))
             .div_ceil(ENTRIES_PER_BLOCK)
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn add(out: &mut MetricFamilies, clock: &ClockMetrics) {
         [(&[][..], micros_to_seconds(clock.correction_us))],
     );
     let help = "How far this node's hybrid logical clock is ahead of the current time. Peers reject \
-                messages whose timestamp is ahead by more than max-clock-drift.";
+                messages whose timestamp is ahead by more than max-clock-skew.";
     out.float_gauges("gyre_clock_hlc_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
     let help = "Messages rejected because the sender's clock was too far ahead.";
     out.counter("gyre_clock_rejections_total", help, clock.rejections);

@@ -267,10 +267,10 @@ fn process_message(
     if incoming.kind == MESSAGE_FRAME && Message::is_ping_or_pong(&incoming.payload) {
         return process_clock_message(tick, incoming, message, peer, direction);
     }
-    if let Err(drift) = tick.node.clock.observe(incoming.hlc, tick.now.wall) {
+    if let Err(skew) = tick.node.clock.observe(incoming.hlc, tick.now.wall) {
         tick.node.clock_rejections.fetch_add(1, Ordering::Relaxed);
-        tracing::error!(peer = %from, %drift, "a peer's clock is too far ahead: rejecting its messages");
-        return Err(drift.to_string());
+        tracing::error!(peer = %from, %skew, "a peer's clock is too far ahead: rejecting its messages");
+        return Err(skew.to_string());
     }
     if incoming.kind != MESSAGE_FRAME {
         tracing::debug!(kind = incoming.kind, "skipped a frame of unknown kind");

@@ -30,13 +30,13 @@ struct Model {
 enum Operation {
     Write {
         rows: Vec<(usize, Row<'static>)>,
-        tickets: Vec<WriteTicket>,
+        leases: Vec<WriteLease>,
         is_engine_updated: bool,
         finished_rows: usize,
     },
     Read {
         key: usize,
-        ticket: MissTicket,
+        lease: FillLease,
         /// Two records that the result of the read must cover. The first has the rows whose commit had
         /// finished when the read began. The second has the rows that had been returned to a client by then.
         required_records: [Record; 2],
@@ -122,8 +122,8 @@ impl World {
     fn start_write(&mut self, rows: Vec<(usize, Row<'static>)>) {
         let may_exist: Vec<bool> = rows.iter().map(|(key, _)| self.cache.may_contain(hash(*key))).collect();
         let begin = |((key, _), may_exist): (&(usize, _), _)| self.cache.begin(hash(*key), may_exist);
-        let tickets = rows.iter().zip(may_exist).map(begin).collect();
-        self.operations.push(Operation::Write { rows, tickets, is_engine_updated: false, finished_rows: 0 });
+        let leases = rows.iter().zip(may_exist).map(begin).collect();
+        self.operations.push(Operation::Write { rows, leases, is_engine_updated: false, finished_rows: 0 });
     }
 
     fn start_read(&mut self, key: usize) {
@@ -135,11 +135,11 @@ impl World {
         match self.cache.get_hashed(KeyRef::new(0, KEYS[key]), hash(key)) {
             Lookup::Hit(record) => self.check_read(key, &record, &required_records),
             Lookup::Absent => self.check_read(key, &Record::ABSENT, &required_records),
-            Lookup::Miss(ticket) => {
+            Lookup::Miss(lease) => {
                 let deletions_at_start = self.deletion_count(key);
                 self.operations.push(Operation::Read {
                     key,
-                    ticket,
+                    lease,
                     required_records,
                     record: None,
                     deletions_at_start,
@@ -211,18 +211,18 @@ impl World {
         }
         let index = index % self.operations.len();
         let unfinished_operation = match self.operations.remove(index) {
-            Operation::Write { rows, tickets, is_engine_updated: false, .. } => {
+            Operation::Write { rows, leases, is_engine_updated: false, .. } => {
                 for (key, row) in &rows {
                     let merged = self.model.written.entry(*key).or_default().merge(&Record::from_row(row));
                     self.model.written.insert(*key, merged);
                 }
-                Some(Operation::Write { rows, tickets, is_engine_updated: true, finished_rows: 0 })
+                Some(Operation::Write { rows, leases, is_engine_updated: true, finished_rows: 0 })
             }
-            Operation::Write { rows, tickets, finished_rows, .. } => {
+            Operation::Write { rows, leases, finished_rows, .. } => {
                 let (key, row) = rows[finished_rows];
                 self.cache.finish(
                     hash(key),
-                    tickets[finished_rows],
+                    leases[finished_rows],
                     &row,
                     &Visibility::default(),
                     &mut self.scratch,
@@ -235,24 +235,24 @@ impl World {
                 }
                 (finished_rows + 1 < rows.len()).then_some(Operation::Write {
                     rows,
-                    tickets,
+                    leases,
                     is_engine_updated: true,
                     finished_rows: finished_rows + 1,
                 })
             }
-            Operation::Read { key, ticket, required_records, record: None, deletions_at_start } => {
+            Operation::Read { key, lease, required_records, record: None, deletions_at_start } => {
                 let record = self.model.written.entry(key).or_default().clone();
                 Some(Operation::Read {
                     key,
-                    ticket,
+                    lease,
                     required_records,
                     record: Some(record),
                     deletions_at_start,
                 })
             }
-            Operation::Read { key, ticket, required_records, record: Some(record), deletions_at_start } => {
+            Operation::Read { key, lease, required_records, record: Some(record), deletions_at_start } => {
                 let returned_record =
-                    self.cache.fill_hashed(KeyRef::new(0, KEYS[key]), hash(key), ticket, record.clone());
+                    self.cache.fill_hashed(KeyRef::new(0, KEYS[key]), hash(key), lease, record.clone());
                 // If the key was deleted during the read, this reader may still return the deleted record, so
                 // that result is not checked. Later reads verify that the deleted record was not cached.
                 if deletions_at_start == self.deletion_count(key) || returned_record != record {
@@ -352,10 +352,10 @@ proptest! {
                     let key = seed.to_be_bytes();
                     let key = KeyRef::new(1, &key);
                     let hash = hash(0).wrapping_add((seed | 1) << 48);
-                    if let Lookup::Miss(ticket) = world.cache.get_hashed(key, hash) {
+                    if let Lookup::Miss(lease) = world.cache.get_hashed(key, hash) {
                         let value = [0; 80];
                         let record = Record::from_register(Version::ZERO, None, Some(&value));
-                        world.cache.fill_hashed(key, hash, ticket, record);
+                        world.cache.fill_hashed(key, hash, lease, record);
                     }
                 }
             }
@@ -422,8 +422,8 @@ fn the_cache_stays_within_its_memory_budget() {
             expiry: None,
             body: Body::Value(&value),
         };
-        let ticket = cache.begin(row.key.hash64(), true);
-        cache.finish(row.key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
+        let lease = cache.begin(row.key.hash64(), true);
+        cache.finish(row.key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
     }
     let [.., entries, bytes] = cache.stats();
     assert!(bytes <= (STRIPES * 8 * 1_024) as u64, "the cache exceeds its budget: {bytes} bytes");
@@ -440,8 +440,8 @@ fn an_entry_that_grows_beyond_the_size_limit_is_evicted() {
         let value = vec![b'x'; length];
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(&value) };
-        let ticket = cache.begin(key.hash64(), false);
-        cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
+        let lease = cache.begin(key.hash64(), false);
+        cache.finish(key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
         match cache.get(key) {
             Lookup::Hit(record) => assert!(should_be_cached && record == Record::from_row(&row)),
             Lookup::Miss(_) | Lookup::Absent => assert!(!should_be_cached, "version {hlc}"),
@@ -458,8 +458,8 @@ fn a_record_that_was_read_is_unaffected_by_later_writes_to_its_cache_entry() {
     for hlc in 1..4 {
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"same length") };
-        let ticket = cache.begin(key.hash64(), false);
-        cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
+        let lease = cache.begin(key.hash64(), false);
+        cache.finish(key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
         let Lookup::Hit(record) = cache.get(key) else { panic!("not cached") };
         records_read.push(record);
     }
@@ -473,8 +473,8 @@ fn prefetching_never_blocks_and_leaves_the_cache_statistics_unchanged() {
     let (mut scratch, key) = (Vec::new(), KeyRef::new(0, b"k"));
     let version = Version { hlc: Hlc(1), node: 1 };
     let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };
-    let ticket = cache.begin(key.hash64(), false);
-    cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
+    let lease = cache.begin(key.hash64(), false);
+    cache.finish(key.hash64(), lease, &row, &Visibility::default(), &mut scratch);
     let stats_before = cache.stats();
     // Alternate between the cached key and a hash whose stripe is locked, and pass more hashes than
     // `PREFETCH_KEYS_MAX`.

@@ -112,21 +112,21 @@ impl Store {
             return Ok(());
         }
         if batch.hints().is_empty() && batch.repair_marks().is_empty() {
-            return self.write_with_clock_mark(batch);
+            return self.write_with_clock_ceiling(batch);
         }
         let _hint_guard = self.hints.commit_guard();
-        self.write_with_clock_mark(batch)?;
+        self.write_with_clock_ceiling(batch)?;
         self.hints.record_stored(batch.hints());
         self.hints.record_repair_marks(batch.repair_marks());
         self.hints.record_dropped(batch.hints_dropped());
         Ok(())
     }
 
-    /// Writes `batch`. If it has a row above the clock mark (the persisted upper bound on all row
-    /// timestamps), raises the mark first.
-    fn write_with_clock_mark(&self, batch: &mut Batch) -> Result<(), StorageError> {
-        if batch.newest_timestamp() > self.clock_mark() {
-            self.raise_clock_mark(batch.newest_timestamp())?;
+    /// Writes `batch`. If it has a row above the clock ceiling (the persisted upper bound on all row
+    /// timestamps), raises the ceiling first.
+    fn write_with_clock_ceiling(&self, batch: &mut Batch) -> Result<(), StorageError> {
+        if batch.newest_timestamp() > self.clock_ceiling() {
+            self.raise_clock_ceiling(batch.newest_timestamp())?;
         }
         self.write_rows(batch)
     }
@@ -177,12 +177,12 @@ impl Store {
                 let expiry_transition = if is_in_parts {
                     self.cache.finish_long_string(
                         staged_row.hash,
-                        staged_row.ticket,
+                        staged_row.lease,
                         &row,
                         visibility.flush_version(key.db),
                     )
                 } else {
-                    self.cache.finish(staged_row.hash, staged_row.ticket, &row, &visibility, scratch)
+                    self.cache.finish(staged_row.hash, staged_row.lease, &row, &visibility, scratch)
                 };
                 expiry_transitions.extend(
                     expiry_transition.map(|expiry_transition| (key.slot(), key.db, expiry_transition)),

@@ -1,5 +1,5 @@
 //! Small metadata records: those that the store's callers save under names of their choice, and the store's
-//! own *clock mark*, a persisted upper bound on all row timestamps.
+//! own *clock ceiling*, a persisted upper bound on all row timestamps.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use crate::family::Family;
 use crate::options::FsyncPolicy;
 use crate::version::{Hlc, UnixMillis};
 
-pub(super) const META_CLOCK_MARK: &str = "storage.clock_mark";
+pub(super) const META_CLOCK_CEILING: &str = "storage.clock_mark";
 /// Prefix of the callers' record names, so that they cannot collide with the store's own.
 const META_USER_PREFIX: &str = "user.";
 /// The end of the range of the callers' record names: it sorts after all names with [`META_USER_PREFIX`].
@@ -22,9 +22,9 @@ const META_USER_END: &str = "user/";
 /// The name of a dummy record that is written to test whether a full disk accepts writes again.
 const PROBE_NAME: &str = "room";
 
-/// When a timestamp exceeds the clock mark, the mark is set this far ahead of that timestamp. Because of this
-/// lead, commits need to write the mark only once per interval of this length.
-const CLOCK_MARK_LEAD_MS: u64 = 400;
+/// When a timestamp exceeds the clock ceiling, the ceiling is set this far ahead of that timestamp. Because of this
+/// lead, commits need to write the ceiling only once per interval of this length.
+const CLOCK_CEILING_LEAD_MS: u64 = 400;
 
 impl Store {
     /// Returns the metadata record `name`, if it exists.
@@ -107,47 +107,47 @@ impl Store {
         Ok(())
     }
 
-    /// Raises the clock mark to at least `hlc`, with the same durability as a commit. A coordinator needs
+    /// Raises the clock ceiling to at least `hlc`, with the same durability as a commit. A coordinator needs
     /// this when it assigns a timestamp to a row that only other nodes store, because no local commit raises
-    /// the mark then. Writes only if the mark is behind, which happens at most a few times per second.
+    /// the ceiling then. Writes only if the ceiling is behind, which happens at most a few times per second.
     pub fn persist_clock(&self, hlc: Hlc) -> Result<(), StorageError> {
-        if hlc <= self.clock_mark() {
+        if hlc <= self.clock_ceiling() {
             return Ok(());
         }
-        self.raise_clock_mark(hlc)?;
+        self.raise_clock_ceiling(hlc)?;
         if self.fsync == FsyncPolicy::Always { self.sync() } else { Ok(()) }
     }
 
-    /// The clock mark: a persisted upper bound on all row timestamps, less than half a second ahead of the
-    /// newest one. A node that assigns only timestamps above the mark never repeats a version, regardless of
+    /// The clock ceiling: a persisted upper bound on all row timestamps, less than half a second ahead of the
+    /// newest one. A node that assigns only timestamps above the ceiling never repeats a version, regardless of
     /// its wall clock.
-    pub fn clock_mark(&self) -> Hlc {
-        Hlc(self.clock_mark.load(Ordering::Acquire))
+    pub fn clock_ceiling(&self) -> Hlc {
+        Hlc(self.clock_ceiling.load(Ordering::Acquire))
     }
 
     /// How long a process that has opened this store at `now` must wait before it contacts its peers. The
     /// delay is at most 400 ms.
     ///
-    /// The process's hybrid logical clock resumes from the [clock mark](Store::clock_mark), which may still
+    /// The process's hybrid logical clock resumes from the [clock ceiling](Store::clock_ceiling), which may still
     /// be in the future. Without the wait, peers would advance their own clocks to these future timestamps.
     /// That would add to the clock skew, and healthy nodes could end up rejecting each other's messages as
     /// too far in the future. CockroachDB waits at startup for a similar reason.
     pub fn startup_delay(&self, now: UnixMillis) -> Duration {
-        Duration::from_millis(self.clock_mark().millis().saturating_sub(now.0).min(CLOCK_MARK_LEAD_MS))
+        Duration::from_millis(self.clock_ceiling().millis().saturating_sub(now.0).min(CLOCK_CEILING_LEAD_MS))
     }
 
-    /// If the clock mark is behind `hlc`, moves it ahead of `hlc`. The mark enters the write-ahead log before
-    /// the rows that are written afterwards, so a crash cannot preserve such a row but lose the mark.
-    pub(super) fn raise_clock_mark(&self, hlc: Hlc) -> Result<(), StorageError> {
+    /// If the clock ceiling is behind `hlc`, moves it ahead of `hlc`. The ceiling enters the write-ahead log before
+    /// the rows that are written afterwards, so a crash cannot preserve such a row but lose the ceiling.
+    pub(super) fn raise_clock_ceiling(&self, hlc: Hlc) -> Result<(), StorageError> {
         let _meta_guard = self.meta_lock.lock();
-        if hlc <= self.clock_mark() {
+        if hlc <= self.clock_ceiling() {
             return Ok(());
         }
-        let mark = hlc.0.saturating_add(CLOCK_MARK_LEAD_MS << 16);
+        let ceiling = hlc.0.saturating_add(CLOCK_CEILING_LEAD_MS << 16);
         let mut batch = Batch::default();
-        batch.put_meta(META_CLOCK_MARK, &mark.to_be_bytes());
+        batch.put_meta(META_CLOCK_CEILING, &ceiling.to_be_bytes());
         self.write_meta(&mut batch)?;
-        self.clock_mark.store(mark, Ordering::Release);
+        self.clock_ceiling.store(ceiling, Ordering::Release);
         Ok(())
     }
 }

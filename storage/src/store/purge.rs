@@ -1,7 +1,7 @@
 //! The store's part of tombstone GC: GC watermarks, hiding dead keys, and removing (*purging*) their rows.
 //!
 //! A key is *dead* at a watermark if it was deleted or had expired by then. A slot's watermark advances in
-//! three phases, each with its own timestamp: `hidden`, `counted` and `purged`. [`crate::purge`] explains
+//! three phases, each with its own timestamp: `hidden`, `confirmed` and `purged`. [`crate::purge`] explains
 //! them.
 
 use super::Store;
@@ -78,7 +78,7 @@ impl Store {
         // marker until all replicas hide the key. An increment that reads the marker writes a new register
         // row as the base of its counter cell. Without that row, a replica that still sees the key's
         // tombstone would discard the counter cell.
-        if visible_record.is_purge_marker() && record.is_dead_at(watermark.counted) {
+        if visible_record.is_purge_marker() && record.is_dead_at(watermark.confirmed) {
             Record::ABSENT
         } else {
             visible_record

@@ -84,7 +84,7 @@ impl Store {
         incomplete::put(&incomplete_slots, &mut batch);
         for slot in slots.iter() {
             let current = self.engine.get(Family::Meta, hints::repair_mark_name(slot).as_bytes())?;
-            let hlc = self.clock_mark();
+            let hlc = self.clock_ceiling();
             // An anti-entropy session in progress clears the repair mark if the mark's timestamp is
             // unchanged. Give the mark a new timestamp, so that only a later session can clear it.
             let is_unchanged = current.as_deref() == Some(&hlc.0.to_be_bytes()[..]);

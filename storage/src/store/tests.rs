@@ -1,5 +1,5 @@
 //! Tests of the store on a simulated disk. They cover poisoning (after an I/O error, the store rejects all
-//! writes), durability, flush versions, and the clock mark (the persisted upper bound on all row timestamps).
+//! writes), durability, flush versions, and the clock ceiling (the persisted upper bound on all row timestamps).
 
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -144,7 +144,7 @@ fn a_crash_loses_only_unsynced_writes() {
 /// for the disk I/O of those operations.
 #[test]
 fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
-    let watermark = GcWatermark { hidden: Hlc(5), counted: Hlc(5), purged: Hlc(5) };
+    let watermark = GcWatermark { hidden: Hlc(5), confirmed: Hlc(5), purged: Hlc(5) };
     let slot = KeyRef::new(0, b"a").slot();
     type Operation = fn(&Store, Slot, GcWatermark);
     let operations: [(&str, Operation); 8] = [
@@ -197,7 +197,7 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
         thread::spawn({
             let store = Arc::clone(&store);
             move || {
-                // This commit raises the clock mark, and carries a hint and a repair mark (a request for
+                // This commit raises the clock ceiling, and carries a hint and a repair mark (a request for
                 // anti-entropy in the key's slot).
                 let mut batch = store.batch();
                 batch.push(&row(b"a", 1 << 40, Body::Value(b"v")));
@@ -219,29 +219,29 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
 }
 
 #[test]
-fn the_clock_mark_covers_timestamps_of_rows_stored_on_other_nodes() {
+fn the_clock_ceiling_covers_timestamps_of_rows_stored_on_other_nodes() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let timestamp = Hlc::from_millis(7_000);
     store.persist_clock(timestamp).unwrap();
-    let mark = store.clock_mark();
+    let mark = store.clock_ceiling();
     assert!(mark >= timestamp);
     store.persist_clock(mark).unwrap();
-    assert_eq!(store.clock_mark(), mark, "a timestamp at the mark does not raise it");
+    assert_eq!(store.clock_ceiling(), mark, "a timestamp at the mark does not raise it");
     drop(store);
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
-    assert_eq!(store.clock_mark(), mark);
+    assert_eq!(store.clock_ceiling(), mark);
 }
 
 #[test]
-fn the_clock_mark_is_never_behind_a_stored_row() {
+fn the_clock_ceiling_is_never_behind_a_stored_row() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
-    assert_eq!(store.clock_mark(), Hlc::ZERO);
+    assert_eq!(store.clock_ceiling(), Hlc::ZERO);
     for hlc in [5, 1 << 40, 3, 1 << 50] {
         commit(&store, &[row(b"a", hlc, Body::Value(b"1"))]).unwrap();
         let reopened = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
-        assert!(reopened.clock_mark() >= Hlc(hlc));
+        assert!(reopened.clock_ceiling() >= Hlc(hlc));
     }
 }
 
@@ -311,7 +311,7 @@ fn a_sparse_string_is_assembled_for_each_read_and_the_result_is_not_cached() {
 }
 
 #[test]
-fn the_startup_delay_lasts_until_the_wall_clock_reaches_the_clock_mark() {
+fn the_startup_delay_lasts_until_the_wall_clock_reaches_the_clock_ceiling() {
     let store = Store::in_memory();
     assert!(store.startup_delay(UnixMillis(1_000)).is_zero());
     store.persist_clock(Hlc::from_millis(1_000)).unwrap();

@@ -89,7 +89,7 @@ fn check_contents(dir: &Path) {
     assert_eq!(store.due_entries(UnixMillis(99_000), 10).unwrap().len(), 1);
     assert_eq!(store.flush_version(3), version(20, 1));
     assert_eq!(store.meta_get("document").unwrap().as_deref(), Some(&b"bytes"[..]));
-    assert!(store.clock_mark() >= version(15, 0).hlc);
+    assert!(store.clock_ceiling() >= version(15, 0).hlc);
 }
 
 fn copy_of_fixture() -> tempfile::TempDir {

@@ -7,7 +7,7 @@
 //! gives the name of each watermark, and what happens to a key that is dead at that watermark:
 //!
 //! 1. `hidden`: a read of a dead key returns a *purge marker*, a record without rows that counts as expired.
-//! 2. `counted` (named for its effect on counters): a read reports a dead key as absent, so an increment
+//! 2. `confirmed`: a read reports a dead key as absent, so an increment
 //!    starts a new counter, as on a key that never existed.
 //! 3. `purged`: the rows of a dead key may be removed.
 
@@ -33,8 +33,8 @@ const fn hlc_at(ms: u64) -> Hlc {
 }
 
 /// The GC watermarks of the three phases, from timestamps in milliseconds.
-fn watermark(hidden_ms: u64, counted_ms: u64, purged_ms: u64) -> GcWatermark {
-    GcWatermark { hidden: hlc_at(hidden_ms), counted: hlc_at(counted_ms), purged: hlc_at(purged_ms) }
+fn watermark(hidden_ms: u64, confirmed_ms: u64, purged_ms: u64) -> GcWatermark {
+    GcWatermark { hidden: hlc_at(hidden_ms), confirmed: hlc_at(confirmed_ms), purged: hlc_at(purged_ms) }
 }
 
 contract! {

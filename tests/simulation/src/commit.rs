@@ -1,7 +1,7 @@
 //! Batched commits: a worker writes the rows of one event-loop iteration to disk as a single batch, and then
 //! notifies the operations that wait for those rows.
 
-use gyre_cluster::coordinator::Ticket;
+use gyre_cluster::coordinator::CompletionTag;
 use gyre_cluster::message::Reason;
 use gyre_storage::{Batch, Hlc, Record, StorageError};
 
@@ -32,7 +32,7 @@ pub(crate) struct PendingCommit {
 /// An operation that waits for a row to be committed.
 pub(crate) struct CommitWaiter {
     /// Tells the coordinator which of its requests the commit has completed.
-    pub(crate) ticket: Ticket,
+    pub(crate) completion: CompletionTag,
     /// For a string write or a deletion, the hash of the key and the row's timestamp. After the commit, the
     /// worker uses them to check whether a read-modify-write with a newer version may have read the key
     /// before this row was stored. If so, the worker tells the coordinator that the write may have been
@@ -78,13 +78,13 @@ impl Node {
         result: Result<(), Reason>,
     ) {
         self.step(env, worker, |core, shell, now| {
-            for CommitWaiter { ticket, register_write } in waiters {
+            for CommitWaiter { completion, register_write } in waiters {
                 if register_write.is_some_and(|(hash, timestamp)| {
                     result.is_ok() && shell.store.may_have_newer_rmw(hash, timestamp)
                 }) {
-                    core.on_applied_superseded(shell, now, ticket);
+                    core.on_applied_superseded(shell, now, completion);
                 } else {
-                    core.on_applied(shell, now, ticket, result);
+                    core.on_applied(shell, now, completion, result);
                 }
             }
         });

@@ -68,7 +68,7 @@ pub(crate) struct Env {
     pub(crate) link_stalls: u64,
     /// The number of times that a disk became full.
     pub(crate) disks_filled: u64,
-    /// Whether a majority of the wall clocks stays within the allowed clock drift throughout the run.
+    /// Whether a majority of the wall clocks stays within the allowed clock skew throughout the run.
     pub(crate) are_most_clocks_correct: bool,
     /// The number of times that a node used a time far from the true time, although most clocks were correct.
     pub(crate) undetected_clock_errors: u64,

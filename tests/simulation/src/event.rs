@@ -2,7 +2,7 @@
 //! the worker that opened it.
 
 use gyre_cluster::control::StorageJob;
-use gyre_cluster::coordinator::{OpId, Tag, Ticket};
+use gyre_cluster::coordinator::{CompletionTag, OpId, Tag};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::ScanRange;
 use gyre_cluster::topology::DatabaseRange;
@@ -53,13 +53,13 @@ pub(crate) enum WorkerEvent {
     /// A timer of the worker's coordinator fires. It was set for the time `at`.
     Tick { at: u64 },
     /// A record was read from the disk.
-    RecordRead { ticket: Ticket, key: KeyBuf },
+    RecordRead { completion: CompletionTag, key: KeyBuf },
     /// A page of keys was scanned.
-    PageScanned { ticket: Ticket, range: ScanRange },
+    PageScanned { completion: CompletionTag, range: ScanRange },
     /// The keys of some slots were counted.
-    KeysCounted { ticket: Ticket, slots: SlotSet },
+    KeysCounted { completion: CompletionTag, slots: SlotSet },
     /// A flush version was persisted.
-    FlushVersionStored { ticket: Ticket, databases: DatabaseRange, version: Version },
+    FlushVersionStored { completion: CompletionTag, databases: DatabaseRange, version: Version },
     /// An operation has acquired the lock that it waited for.
     Locked { op: OpId, key_hash: u64 },
 }

@@ -1,6 +1,6 @@
 //! Fault injection: the kinds of fault, and how each fault is scheduled, started and ended.
 
-use gyre_cluster::clock::DRIFT_MS_MAX_DEFAULT;
+use gyre_cluster::clock::SKEW_MS_MAX_DEFAULT;
 use gyre_storage::FsyncPolicy;
 
 use crate::event::Event;
@@ -35,7 +35,7 @@ pub(crate) enum FaultKind {
     RestartStorms,
     /// A process stops for a while (SIGSTOP).
     Pauses,
-    /// A wall clock is set forward or back by less than the allowed clock drift (`DRIFT_MS_MAX_DEFAULT`).
+    /// A wall clock is set forward or back by less than the allowed clock skew (`SKEW_MS_MAX_DEFAULT`).
     ClockSteps,
     /// A wall clock is set forward or back by up to an hour, but only while most other clocks are correct.
     ClockJumps,
@@ -337,7 +337,7 @@ impl World {
         let now = self.env.queue.now();
         let target_offset = self.env.random.below(2 * offset_max) as i64 - offset_max as i64;
         let change = target_offset - self.nodes[node].clock.offset_us(now);
-        if self.nodes[node].clock.offset_us(now).unsigned_abs() > DRIFT_MS_MAX_DEFAULT * MS {
+        if self.nodes[node].clock.offset_us(now).unsigned_abs() > SKEW_MS_MAX_DEFAULT * MS {
             // The clock was wrong, and this change may correct it. But the node's peers still hold readings
             // of the clock from before the change, so they consider the clock wrong for a while longer.
             self.clock_corrected_at[node] = Some(now);
@@ -398,7 +398,7 @@ impl World {
         let now = self.env.queue.now();
         let has_wrong_clock = |other_node: &&crate::node::Node| {
             other_node.index != node
-                && (other_node.clock.offset_us(now).unsigned_abs() > DRIFT_MS_MAX_DEFAULT * MS
+                && (other_node.clock.offset_us(now).unsigned_abs() > SKEW_MS_MAX_DEFAULT * MS
                     || self.clock_corrected_at[other_node.index]
                         .is_some_and(|at| at + CLOCK_SUSPICION_TIME > now))
         };

@@ -19,7 +19,7 @@ const JOIN_AT: Micros = 20 * SECOND;
 /// The duration of the partition.
 const PARTITION_DURATION: Micros = 60 * SECOND;
 /// The time limit for each of the scenario's two waits. The scenario first waits for the ring transition to
-/// reach its last step, `bridge`, in which requests need a joint quorum. It then waits for the transition to
+/// reach its last step, `joint`, in which requests need a joint quorum. It then waits for the transition to
 /// complete.
 const WAIT_TIME_MAX: Micros = 15 * MINUTE;
 
@@ -57,7 +57,7 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
             topology.set_directive(node_id(member), at, Directive::Own { rack: None, vnodes: 8 });
         });
     }
-    world.run_until_ring_state(|step, _| step == Some(TransitionPhase::Bridge)).map_err(failure)?;
+    world.run_until_ring_state(|step, _| step == Some(TransitionPhase::Joint)).map_err(failure)?;
     world.env.queue.after(0, Event::Fault(FaultEvent::PartitionInHalf(PARTITION_DURATION)));
     world.run_until_ring_state(|step, owners| step.is_none() && owners == nodes).map_err(failure)?;
     let duration = world.env.queue.now() - JOIN_AT;

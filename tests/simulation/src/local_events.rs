@@ -22,33 +22,33 @@ impl Node {
                     self.step(env, worker, |core, shell, now| core.tick(shell, now));
                 }
             }
-            WorkerEvent::RecordRead { ticket, key } => {
+            WorkerEvent::RecordRead { completion, key } => {
                 self.step(env, worker, |core, shell, now| {
                     if shell.decline_large_read(key.key()) {
-                        return core.on_large_collection(shell, now, ticket);
+                        return core.on_large_collection(shell, now, completion);
                     }
                     let record = shell.read_store(key.key());
-                    core.on_local_record(shell, now, ticket, record);
+                    core.on_local_record(shell, now, completion, record);
                 });
             }
-            WorkerEvent::PageScanned { ticket, range } => {
+            WorkerEvent::PageScanned { completion, range } => {
                 self.step(env, worker, |core, shell, now| {
                     let ScanRange { db, from, end, keys_max, bytes_max } = range;
                     let (keys_max, bytes_max) = (keys_max as usize, bytes_max as usize);
                     let page = shell.store.live_keys(db, from, end, keys_max, bytes_max, now.wall).ok();
-                    core.on_scanned(shell, now, ticket, page);
+                    core.on_scanned(shell, now, completion, page);
                 });
             }
-            WorkerEvent::KeysCounted { ticket, slots } => {
+            WorkerEvent::KeysCounted { completion, slots } => {
                 self.step(env, worker, |core, shell, now| {
                     let counts = shell.store.count_keys(&slots, now.wall).ok();
-                    core.on_counted(shell, now, ticket, counts);
+                    core.on_counted(shell, now, completion, counts);
                 });
             }
-            WorkerEvent::FlushVersionStored { ticket, databases, version } => {
+            WorkerEvent::FlushVersionStored { completion, databases, version } => {
                 let result =
                     self.raise_flush_versions(env, databases, version).then_some(()).ok_or(Reason::Storage);
-                self.step(env, worker, |core, shell, now| core.on_applied(shell, now, ticket, result));
+                self.step(env, worker, |core, shell, now| core.on_applied(shell, now, completion, result));
             }
             WorkerEvent::Locked { op, key_hash } => {
                 self.step(env, worker, |core, shell, now| core.on_locked(shell, now, op, key_hash));

@@ -120,7 +120,7 @@ impl Node {
             process.rings = env.rings(&topology.plan);
             env.record_plan(&topology.plan);
             let ring = match env.mutation {
-                Some(Mutation::BridgeIgnored) => &process.rings.current,
+                Some(Mutation::JointQuorumIgnored) => &process.rings.current,
                 _ => &process.rings.routing,
             };
             let (ring, epoch) = (Arc::clone(ring), topology.plan.routing_epoch);

@@ -36,9 +36,9 @@ pub enum Mutation {
     HintDroppedEarly,
     /// A node assigns timestamps from its own wall clock, regardless of its peers' clocks.
     OwnClockTrusted,
-    /// A starting process does not advance its hybrid logical clock to the *clock mark*: the persisted upper
+    /// A starting process does not advance its hybrid logical clock to the *clock ceiling*: the persisted upper
     /// bound on the timestamps that the previous process has used.
-    ClockMarkForgotten,
+    ClockCeilingForgotten,
     /// The expiry sweeper deletes expired keys by creating tombstones with new versions, instead of with the
     /// versions of the expired values.
     SweepAssignsVersions,
@@ -86,8 +86,8 @@ pub enum Mutation {
     /// Locking a key always succeeds at once, even if another operation holds the lock.
     KeysUnlocked,
     /// During a ring transition, requests go only to the old owners, instead of to both the old and the new
-    /// ones. (`bridge` is the transition's last step, in which a request needs a quorum of each group.)
-    BridgeIgnored,
+    /// ones. (`joint` is the transition's last step, in which a request needs a quorum of each group.)
+    JointQuorumIgnored,
     /// Rows that arrive through repair or hinted handoff do not invalidate client-side cache entries.
     RepairSkipsInvalidation,
     /// The primary of a read-modify-write on a collection does not wait for another replica to accept the new
@@ -131,7 +131,7 @@ impl Mutation {
         Mutation::HintLostInCrash,
         Mutation::HintDroppedEarly,
         Mutation::OwnClockTrusted,
-        Mutation::ClockMarkForgotten,
+        Mutation::ClockCeilingForgotten,
         Mutation::SweepAssignsVersions,
         Mutation::TreeMissesLeaf,
         Mutation::DirtyMarkLost,
@@ -151,7 +151,7 @@ impl Mutation {
         Mutation::OldPrimaryAccepted,
         Mutation::FailoverRunsTwice,
         Mutation::KeysUnlocked,
-        Mutation::BridgeIgnored,
+        Mutation::JointQuorumIgnored,
         Mutation::RepairSkipsInvalidation,
         Mutation::AcceptanceAssumed,
         Mutation::ValidationSkipped,
@@ -179,7 +179,7 @@ impl Mutation {
             Mutation::HintLostInCrash => "hint-lost-in-crash",
             Mutation::HintDroppedEarly => "hint-dropped-early",
             Mutation::OwnClockTrusted => "own-clock-trusted",
-            Mutation::ClockMarkForgotten => "clock-mark-forgotten",
+            Mutation::ClockCeilingForgotten => "clock-ceiling-forgotten",
             Mutation::SweepAssignsVersions => "sweep-assigns-versions",
             Mutation::TreeMissesLeaf => "tree-misses-leaf",
             Mutation::DirtyMarkLost => "dirty-mark-lost",
@@ -199,7 +199,7 @@ impl Mutation {
             Mutation::OldPrimaryAccepted => "old-primary-accepted",
             Mutation::FailoverRunsTwice => "failover-runs-twice",
             Mutation::KeysUnlocked => "keys-unlocked",
-            Mutation::BridgeIgnored => "bridge-ignored",
+            Mutation::JointQuorumIgnored => "joint-quorum-ignored",
             Mutation::RepairSkipsInvalidation => "repair-skips-invalidation",
             Mutation::AcceptanceAssumed => "acceptance-assumed",
             Mutation::ValidationSkipped => "validation-skipped",
@@ -343,7 +343,7 @@ impl Mutation {
     /// Whether the bug appears only during ring transitions.
     #[must_use]
     pub const fn needs_ring_changes(self) -> bool {
-        matches!(self, Mutation::BridgeIgnored)
+        matches!(self, Mutation::JointQuorumIgnored)
     }
 
     /// Whether the bug appears only in transactions.

@@ -173,7 +173,7 @@ impl Node {
     /// the start was rescheduled.
     fn postpone_start(&mut self, env: &mut Env, store: &Store) -> bool {
         let now = env.queue.now();
-        if self.starts_at.is_none() && env.mutation != Some(Mutation::ClockMarkForgotten) {
+        if self.starts_at.is_none() && env.mutation != Some(Mutation::ClockCeilingForgotten) {
             let delay = store.startup_delay(UnixMillis(self.clock.read_us(now) / MS));
             self.starts_at = Some(now + delay.as_micros() as Micros);
         }
@@ -195,8 +195,8 @@ impl Node {
         self.incarnation = incarnation;
         let id = node_id(self.index);
         let hlc = Arc::new(HybridClock::default());
-        if env.mutation != Some(Mutation::ClockMarkForgotten) {
-            hlc.raise_to(store.clock_mark());
+        if env.mutation != Some(Mutation::ClockCeilingForgotten) {
+            hlc.raise_to(store.clock_ceiling());
         }
         hlc.set_trusted(false);
         let now = env.queue.now();

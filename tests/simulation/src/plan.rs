@@ -507,12 +507,12 @@ impl RunPlan {
         self.faults.is_empty() && self.partition_in_half.is_none()
     }
 
-    /// Whether wall clocks stay within the allowed drift of each other.
+    /// Whether wall clocks stay within the allowed skew of each other.
     pub(crate) fn clocks_are_close(&self) -> bool {
         self.are_most_clocks_correct() && !self.faults.contains(&FaultKind::ClockJumps)
     }
 
-    /// Whether most wall clocks stay within the allowed drift.
+    /// Whether most wall clocks stay within the allowed skew.
     pub(crate) fn are_most_clocks_correct(&self) -> bool {
         !self.faults.contains(&FaultKind::ClockStorms)
     }

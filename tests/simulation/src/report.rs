@@ -220,7 +220,7 @@ impl fmt::Display for SimulationReport {
         writeln!(
             f,
             "faults: {} injected, {} crashes, {} batches lost in power failures; {} disks were lost, {} \
-             failed and {} became full; {} messages rejected because of clock drift, {} writes superseded \
+             failed and {} became full; {} messages rejected because of clock skew, {} writes superseded \
              by earlier ones ({} undetected clock errors); peers were marked as down {} times and as \
              unresponsive {} times",
             self.faults_injected,

@@ -2,7 +2,7 @@
 //! latency.
 
 use gyre_cluster::clock::HybridClock;
-use gyre_cluster::coordinator::{LinkId, LockRequest, LockResult, OpId, Shell, Tag, Ticket};
+use gyre_cluster::coordinator::{CompletionTag, LinkId, LockRequest, LockResult, OpId, Shell, Tag};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::{CasMode, HintTargets, Message, Reason, RequestId, ScanRange};
 use gyre_cluster::node::NodeId;
@@ -190,12 +190,12 @@ impl Shell for SimShell<'_> {
                 &distorted_message
             }
             (Message::Cas { row, .. }, Some(Mutation::PrimaryFirst)) => {
-                self.apply(Ticket::Ignored, row);
+                self.apply(CompletionTag::Ignored, row);
                 message
             }
             (Message::Prepare { bytes, .. }, Some(Mutation::CoordinatorFirst)) => {
                 for part in Intent::decode(bytes).expect("a sent intent is well-formed").parts {
-                    part.rows.rows(part.key()).for_each(|row| self.apply(Ticket::Ignored, &row));
+                    part.rows.rows(part.key()).for_each(|row| self.apply(CompletionTag::Ignored, &row));
                 }
                 message
             }
@@ -276,22 +276,22 @@ impl Shell for SimShell<'_> {
             && self.store.may_have_failed_over(key_hash, requested_at)
     }
 
-    fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
+    fn apply(&mut self, completion: CompletionTag, row: &Row<'_>) {
         self.env.trace(format_args!("{}: stores {row:?}", self.address.node));
-        match ticket {
-            Ticket::Op(_) | Ticket::Versions(_) => self.record_coordinated_row(row),
-            Ticket::Peer { .. }
-            | Ticket::CasAccepted { .. }
-            | Ticket::Transaction(_)
-            | Ticket::LogDeletion(_)
-            | Ticket::Ignored => {
+        match completion {
+            CompletionTag::Op(_) | CompletionTag::Versions(_) => self.record_coordinated_row(row),
+            CompletionTag::Peer { .. }
+            | CompletionTag::CasAccepted { .. }
+            | CompletionTag::Transaction(_)
+            | CompletionTag::LogDeletion(_)
+            | CompletionTag::Ignored => {
                 self.env.journal.check_received(row);
             }
         }
         self.schedule_commit();
         self.pending.batch.push(row);
         let register_write = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
-        self.add_waiter(CommitWaiter { ticket, register_write }, row);
+        self.add_waiter(CommitWaiter { completion, register_write }, row);
     }
 
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
@@ -315,12 +315,12 @@ impl Shell for SimShell<'_> {
         }
     }
 
-    fn set_log_entry(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
+    fn set_log_entry(&mut self, completion: CompletionTag, key: &[u8], value: Option<&[u8]>) {
         // Like the server, persist an upper bound of the clock before the reply is sent.
         let _ = self.store.persist_clock(self.hlc.latest());
         self.schedule_commit();
         self.pending.batch.put_transaction_entry(key, value);
-        self.pending.waiters.push(CommitWaiter { ticket, register_write: None });
+        self.pending.waiters.push(CommitWaiter { completion, register_write: None });
     }
 
     fn is_complete(&self, slot: Slot) -> bool {
@@ -331,30 +331,30 @@ impl Shell for SimShell<'_> {
         self.store.accepts_own_cells()
     }
 
-    fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
+    fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {
         if let Ok(Some(record)) = self.store.try_read(key) {
             self.record_stored_version(key, &record);
             return Some(self.distortion.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
-        self.schedule(delay, WorkerEvent::RecordRead { ticket, key: KeyBuf::of(key) });
+        self.schedule(delay, WorkerEvent::RecordRead { completion, key: KeyBuf::of(key) });
         None
     }
 
-    fn scan(&mut self, ticket: Ticket, range: &ScanRange) {
+    fn scan(&mut self, completion: CompletionTag, range: &ScanRange) {
         let delay = self.disk_delay(2 * MS);
-        self.schedule(delay, WorkerEvent::PageScanned { ticket, range: *range });
+        self.schedule(delay, WorkerEvent::PageScanned { completion, range: *range });
     }
 
-    fn count(&mut self, ticket: Ticket, slots: &SlotSet) {
+    fn count(&mut self, completion: CompletionTag, slots: &SlotSet) {
         let delay = self.disk_delay(2 * MS);
-        self.schedule(delay, WorkerEvent::KeysCounted { ticket, slots: slots.clone() });
+        self.schedule(delay, WorkerEvent::KeysCounted { completion, slots: slots.clone() });
     }
 
-    fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version) {
+    fn set_flush_version(&mut self, completion: CompletionTag, databases: DatabaseRange, version: Version) {
         let delay = self.disk_delay(2 * MS);
         self.env.journal.record_flush(version);
-        self.schedule(delay, WorkerEvent::FlushVersionStored { ticket, databases, version });
+        self.schedule(delay, WorkerEvent::FlushVersionStored { completion, databases, version });
     }
 
     fn lock(&mut self, key_hash: u64, op: OpId, request: LockRequest) -> LockResult {

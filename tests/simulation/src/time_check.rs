@@ -12,7 +12,7 @@ use crate::node::{Node, Process};
 use crate::queue::{Micros, SECOND};
 
 /// How far the time that a node uses may be from the true time, as long as most wall clocks are correct. It
-/// is the sum of the allowed clock drift (`max-clock-drift`), the small offset that even the correct clocks
+/// is the sum of the allowed clock skew (`max-clock-skew`), the small offset that even the correct clocks
 /// have (at most 360 ms), and the error with which a node measures its peers' clocks.
 const TIME_ERROR_MS_MAX: u64 = 1_200;
 /// How often a node's time is checked.

@@ -387,7 +387,7 @@ impl World {
         self.nodes[node].disk.crash(surviving_batches);
         self.report.batches_lost += (unsynced_batches - surviving_batches) as u64;
         self.rows_lost_at[node] = Some(self.env.queue.now());
-        self.env.journal.record_clock_mark_loss(node);
+        self.env.journal.record_clock_ceiling_loss(node);
         if unsynced_batches != surviving_batches {
             self.handle_data_loss(node, DataLoss::Power);
         }
@@ -400,7 +400,7 @@ impl World {
         self.nodes_with_lost_disk.insert(node);
         self.report.disks_lost += 1;
         self.rows_lost_at[node] = Some(self.env.queue.now());
-        self.env.journal.record_clock_mark_loss(node);
+        self.env.journal.record_clock_ceiling_loss(node);
         self.handle_data_loss(node, DataLoss::Disk);
     }
 

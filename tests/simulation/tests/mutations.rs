@@ -19,7 +19,7 @@ const SEED_LIMITS: [(Mutation, u64); 43] = [
     (Mutation::HintLostInCrash, 400),
     (Mutation::HintDroppedEarly, 300),
     (Mutation::OwnClockTrusted, 2_000),
-    (Mutation::ClockMarkForgotten, 2_000),
+    (Mutation::ClockCeilingForgotten, 2_000),
     (Mutation::SweepAssignsVersions, 20),
     (Mutation::TreeMissesLeaf, 120),
     (Mutation::DirtyMarkLost, 20),
@@ -39,7 +39,7 @@ const SEED_LIMITS: [(Mutation, u64); 43] = [
     (Mutation::OldPrimaryAccepted, 60),
     (Mutation::FailoverRunsTwice, 60),
     (Mutation::KeysUnlocked, 10),
-    (Mutation::BridgeIgnored, 100),
+    (Mutation::JointQuorumIgnored, 100),
     (Mutation::RepairSkipsInvalidation, 20),
     (Mutation::AcceptanceAssumed, 60),
     (Mutation::ValidationSkipped, 20),
@@ -59,7 +59,7 @@ const SEED_LIMITS: [(Mutation, u64); 43] = [
 /// few seeds trigger, and to all but one of the tombstone GC bugs.
 fn is_slow_to_catch(mutation: Mutation) -> bool {
     match mutation {
-        Mutation::ClockMarkForgotten
+        Mutation::ClockCeilingForgotten
         | Mutation::OwnClockTrusted
         | Mutation::HintLostInCrash
         | Mutation::HintDroppedEarly

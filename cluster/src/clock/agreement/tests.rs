@@ -2,7 +2,7 @@
 //! timestamps. One of the tested properties is that a minority of wrong clocks cannot move that time.
 //!
 //! A node keeps using its own wall clock (state `Agreed`) as long as that clock differs from the median of
-//! the members' clocks by no more than the *allowed drift*. Otherwise the clock is *outvoted*, and the node
+//! the members' clocks by no more than the *allowed skew*. Otherwise the clock is *outvoted*, and the node
 //! uses the median.
 
 use proptest::collection::vec;
@@ -16,8 +16,8 @@ const MS: i64 = 1_000;
 const HOUR: i64 = 3_600 * 1_000 * MS;
 /// The reading of a correct wall clock when the monotonic clock is zero, in microseconds.
 const WALL_BASE_US: i64 = 1_700_000_000 * 1_000 * MS;
-/// The allowed drift.
-const ALLOWED_DRIFT_MS: u64 = 500;
+/// The allowed skew.
+const ALLOWED_SKEW_MS: u64 = 500;
 
 /// Drives the node under test, which is node 1. The methods take and return each clock reading as its offset
 /// from a correct clock, in microseconds.
@@ -32,7 +32,7 @@ impl Harness {
     fn new(member_count: u64) -> Harness {
         let now = MonoMicros(5_000_000);
         Harness {
-            agreement: ClockAgreement::new(ALLOWED_DRIFT_MS, now),
+            agreement: ClockAgreement::new(ALLOWED_SKEW_MS, now),
             now,
             members: (1..=member_count).map(NodeId).collect(),
             hlc: Hlc::ZERO,
@@ -97,7 +97,7 @@ fn a_correct_clock_is_not_adjusted() {
     assert_eq!(
         harness.run_round(450 * MS),
         (450 * MS, ClockState::Agreed),
-        "a clock within the allowed drift of the median is not adjusted"
+        "a clock within the allowed skew of the median is not adjusted"
     );
 }
 
@@ -297,7 +297,7 @@ fn replies_with_an_impossible_send_time_or_a_long_round_trip_are_ignored() {
     let reading = harness.reading(HOUR, None);
     let now = harness.now;
     // Three invalid replies: one arrives before its probe was sent, one answers a probe from before the
-    // process started, and one has a round trip that is longer than the allowed drift.
+    // process started, and one has a round trip that is longer than the allowed skew.
     for (sent_at, received_at) in
         [(now.plus_millis(1), now), (MonoMicros(1), now), (now, now.plus_millis(501))]
     {
@@ -338,6 +338,6 @@ proptest! {
             harness.receive_reading(index as u64 + 2, (*clock).clamp(-WALL_BASE_US / 2, HOUR), None);
         }
         let (cluster_time_offset, _) = harness.run_round(own_clock);
-        prop_assert!(cluster_time_offset.abs() <= (200 + ALLOWED_DRIFT_MS.cast_signed()) * MS + 1_000, "{cluster_time_offset}");
+        prop_assert!(cluster_time_offset.abs() <= (200 + ALLOWED_SKEW_MS.cast_signed()) * MS + 1_000, "{cluster_time_offset}");
     }
 }

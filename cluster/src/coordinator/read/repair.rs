@@ -4,7 +4,7 @@ use gyre_storage::{Cell, KeyRef, Record, RecordBuilder, repeated_name_bytes};
 
 use super::{ReadPhase, ReadRound, ReplicaReply};
 use crate::coordinator::context::Context;
-use crate::coordinator::shell::{Shell, Ticket};
+use crate::coordinator::shell::{CompletionTag, Shell};
 use crate::level::QuorumStatus;
 use crate::message::{Message, RequestId};
 use crate::node::NodeId;
@@ -101,8 +101,9 @@ fn missing_in(stored: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
 /// Sends `rows` to `node`, which may be this node. Returns `false` if they cannot be sent.
 pub(crate) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId, rows: &Record) -> bool {
     if cx.is_self(node) {
-        let ticket = if request == RequestId::NONE { Ticket::Ignored } else { Ticket::Op(request) };
-        apply_rows(cx.shell, ticket, cx.key, rows);
+        let completion =
+            if request == RequestId::NONE { CompletionTag::Ignored } else { CompletionTag::Op(request) };
+        apply_rows(cx.shell, completion, cx.key, rows);
         return true;
     }
     cx.send(node, &Message::Repair { request, key: cx.key, record: rows.clone() })
@@ -114,8 +115,8 @@ pub(crate) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId
 const PATCH_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// Stores all of `rows` locally. The rows of one event-loop iteration are committed together or in order, so
-/// only the last row carries `ticket`: if it was committed, all of them were.
-pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>, rows: &Record) {
+/// only the last row carries `completion`: if it was committed, all of them were.
+pub(crate) fn apply_rows(shell: &mut dyn Shell, completion: CompletionTag, key: KeyRef<'_>, rows: &Record) {
     // The first condition is false for short key names, so their rows need not be counted.
     if repeated_name_bytes(key.key, 1) > 0
         && rows.elements().is_some_and(|elements| {
@@ -123,11 +124,11 @@ pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>,
         })
     {
         return rows.each_row(key, |row| {
-            shell.apply(if row.cell == Cell::Patch { ticket } else { Ticket::Ignored }, row);
+            shell.apply(if row.cell == Cell::Patch { completion } else { CompletionTag::Ignored }, row);
         });
     }
     let mut rows = rows.rows(key).peekable();
     while let Some(row) = rows.next() {
-        shell.apply(if rows.peek().is_some() { Ticket::Ignored } else { ticket }, &row);
+        shell.apply(if rows.peek().is_some() { CompletionTag::Ignored } else { completion }, &row);
     }
 }

@@ -241,8 +241,8 @@ fn a_node_that_cannot_read_its_own_cell_reads_it_from_a_quorum_of_other_replicas
         // This node reads its store twice: once to get its own counter cell, and once as a replica in the
         // quorum read. Both reads fail.
         for _ in 0..2 {
-            for ticket in std::mem::take(&mut harness.shell.disk_reads) {
-                harness.core.on_local_record(&mut harness.shell, harness.now, ticket, None);
+            for completion in std::mem::take(&mut harness.shell.disk_reads) {
+                harness.core.on_local_record(&mut harness.shell, harness.now, completion, None);
             }
         }
         assert!(harness.shell.row_batch.is_empty(), "nothing is written before the quorum read ends");

@@ -21,8 +21,8 @@ fn keys(keys: u64) -> Vec<KeyCount> {
 /// Delivers the local store's reply to the oldest count request. The reply reports one key for each requested
 /// slot. Returns the requested slots.
 fn count_locally(harness: &mut Harness) -> SlotSet {
-    let (ticket, slots) = harness.shell.counts.remove(0);
-    harness.core.on_counted(&mut harness.shell, harness.now, ticket, Some(keys(slots.len() as u64)));
+    let (completion, slots) = harness.shell.counts.remove(0);
+    harness.core.on_counted(&mut harness.shell, harness.now, completion, Some(keys(slots.len() as u64)));
     slots
 }
 

@@ -37,8 +37,8 @@ use super::forward::ForwardOp;
 use super::hint_holders::HintHolders;
 use super::primary::PreviousAttempt;
 use super::{
-    Coordinator, CoordinatorConfig, LinkId, LockRequest, LockResult, LockedKey, OpId, ReadMode, Shell, Tag,
-    Ticket,
+    CompletionTag, Coordinator, CoordinatorConfig, LinkId, LockRequest, LockResult, LockedKey, OpId,
+    ReadMode, Shell, Tag,
 };
 use crate::clock::HybridClock;
 use crate::level::{Consistency, Level};
@@ -77,9 +77,9 @@ struct MockShell {
     /// The encoded replies that this node has sent to the requests of peers.
     responses: Vec<Vec<u8>>,
     /// The rows in the current batch, which is not committed yet.
-    row_batch: Vec<(Ticket, Record)>,
+    row_batch: Vec<(CompletionTag, Record)>,
     /// The updates of the transaction log in the current batch.
-    log_batch: Vec<(Ticket, Vec<u8>, Option<Vec<u8>>)>,
+    log_batch: Vec<(CompletionTag, Vec<u8>, Option<Vec<u8>>)>,
     /// The transaction log on disk.
     log: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Whether all slots are incomplete, as after the loss of a disk.
@@ -90,9 +90,9 @@ struct MockShell {
     dropped_hints: usize,
     /// This field and the next two record the calls of `set_flush_version`, `scan` and `count`. The test must
     /// deliver their results.
-    flushes: Vec<(Ticket, DatabaseRange, Version)>,
-    scans: Vec<(Ticket, ScanRange)>,
-    counts: Vec<(Ticket, SlotSet)>,
+    flushes: Vec<(CompletionTag, DatabaseRange, Version)>,
+    scans: Vec<(CompletionTag, ScanRange)>,
+    counts: Vec<(CompletionTag, SlotSet)>,
     /// The local record, which is returned for every key. If it is `None`, reads are added to `disk_reads`,
     /// and the test must deliver their results.
     record: Option<Record>,
@@ -108,7 +108,7 @@ struct MockShell {
     /// If set, the record that is returned to reads that need only versions. It stands for the record of a
     /// large string whose value has not been loaded.
     record_without_value: Option<Record>,
-    disk_reads: Vec<Ticket>,
+    disk_reads: Vec<CompletionTag>,
     /// Peers to which no message can be sent, because their send queues are full.
     full_queues: HashSet<NodeId>,
     /// Peers whose links have stalled, and since when.
@@ -167,12 +167,12 @@ impl Shell for MockShell {
         self.fenced_until >= requested_at
     }
 
-    fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
-        self.row_batch.push((ticket, Record::from_row(row)));
+    fn apply(&mut self, completion: CompletionTag, row: &Row<'_>) {
+        self.row_batch.push((completion, Record::from_row(row)));
     }
 
-    fn set_log_entry(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
-        self.log_batch.push((ticket, key.to_vec(), value.map(<[u8]>::to_vec)));
+    fn set_log_entry(&mut self, completion: CompletionTag, key: &[u8], value: Option<&[u8]>) {
+        self.log_batch.push((completion, key.to_vec(), value.map(<[u8]>::to_vec)));
     }
 
     fn is_complete(&self, _: Slot) -> bool {
@@ -191,26 +191,28 @@ impl Shell for MockShell {
         !self.has_store_failed
     }
 
-    fn read(&mut self, ticket: Ticket, _key: KeyRef<'_>) -> Option<Record> {
-        if let (Ticket::Versions(_), Some(record_without_value)) = (ticket, &self.record_without_value) {
+    fn read(&mut self, completion: CompletionTag, _key: KeyRef<'_>) -> Option<Record> {
+        if let (CompletionTag::Versions(_), Some(record_without_value)) =
+            (completion, &self.record_without_value)
+        {
             return Some(record_without_value.clone());
         }
         if self.record.is_none() {
-            self.disk_reads.push(ticket);
+            self.disk_reads.push(completion);
         }
         self.record.clone()
     }
 
-    fn scan(&mut self, ticket: Ticket, range: &ScanRange) {
-        self.scans.push((ticket, *range));
+    fn scan(&mut self, completion: CompletionTag, range: &ScanRange) {
+        self.scans.push((completion, *range));
     }
 
-    fn count(&mut self, ticket: Ticket, slots: &SlotSet) {
-        self.counts.push((ticket, slots.clone()));
+    fn count(&mut self, completion: CompletionTag, slots: &SlotSet) {
+        self.counts.push((completion, slots.clone()));
     }
 
-    fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version) {
-        self.flushes.push((ticket, databases, version));
+    fn set_flush_version(&mut self, completion: CompletionTag, databases: DatabaseRange, version: Version) {
+        self.flushes.push((completion, databases, version));
     }
 
     fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
@@ -390,7 +392,7 @@ impl Harness {
     /// succeeds if `succeeds` is set, and otherwise fails with a storage error.
     fn commit_batch(&mut self, succeeds: bool) {
         let row_batch = std::mem::take(&mut self.shell.row_batch);
-        for (ticket, key, value) in std::mem::take(&mut self.shell.log_batch) {
+        for (completion, key, value) in std::mem::take(&mut self.shell.log_batch) {
             match value {
                 Some(value) if succeeds => drop(self.shell.log.insert(key, value)),
                 None if succeeds => drop(self.shell.log.remove(&key)),
@@ -399,24 +401,24 @@ impl Harness {
             self.core.on_applied(
                 &mut self.shell,
                 self.now,
-                ticket,
+                completion,
                 succeeds.then_some(()).ok_or(Reason::Storage),
             );
         }
-        for (ticket, rows) in row_batch {
+        for (completion, rows) in row_batch {
             if let Some(record) = self.shell.record.as_mut().filter(|_| succeeds) {
                 *record = record.merge(&rows);
             }
             let is_superseded =
                 rows.register().is_some_and(|string| string.version.hlc <= self.shell.newest_rmw_hlc);
             if succeeds && is_superseded {
-                self.core.on_applied_superseded(&mut self.shell, self.now, ticket);
+                self.core.on_applied_superseded(&mut self.shell, self.now, completion);
                 continue;
             }
             self.core.on_applied(
                 &mut self.shell,
                 self.now,
-                ticket,
+                completion,
                 succeeds.then_some(()).ok_or(Reason::Storage),
             );
         }

@@ -262,10 +262,10 @@ fn a_read_at_level_one_waits_for_the_local_disk_and_asks_a_peer_if_the_disk_read
     let mut harness = Harness::new();
     harness.shell.record = None;
     let (first, second) = (harness.read(ONE), harness.read(ONE));
-    let tickets = std::mem::take(&mut harness.shell.disk_reads);
-    harness.core.on_local_record(&mut harness.shell, harness.now, tickets[0], Some(value(1, b"v")));
+    let completions = std::mem::take(&mut harness.shell.disk_reads);
+    harness.core.on_local_record(&mut harness.shell, harness.now, completions[0], Some(value(1, b"v")));
     assert_eq!(harness.outcome(first), Outcome::Record(value(1, b"v")));
-    harness.core.on_local_record(&mut harness.shell, harness.now, tickets[1], None);
+    harness.core.on_local_record(&mut harness.shell, harness.now, completions[1], None);
     let peer = harness.shell.sent[0].to.0;
     harness.reply_as_replica(peer, &value(2, b"w"));
     assert_eq!(harness.outcome(second), Outcome::Record(value(2, b"w")));
@@ -281,8 +281,8 @@ fn only_one_peer_is_asked_for_the_record_if_the_digests_agree_before_the_local_r
     harness.reply_as_replica(3, &value(1, b"v"));
     let record_requests = [2, 3].map(|node| harness.pending_requests(node).len());
     assert_eq!(record_requests.iter().sum::<usize>(), 1, "{record_requests:?}");
-    let ticket = harness.shell.disk_reads.remove(0);
-    harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(value(1, b"v")));
+    let completion = harness.shell.disk_reads.remove(0);
+    harness.core.on_local_record(&mut harness.shell, harness.now, completion, Some(value(1, b"v")));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
 }
 

@@ -158,8 +158,8 @@ fn the_receipt_of_a_flush_counts_one_replica_fewer_for_each_member_that_lacks_th
     for node in 2..=5 {
         harness.reply(node, |_, request| Message::ClockReply { request, clock: Hlc::ZERO });
     }
-    let (ticket, ..) = harness.shell.flushes[0];
-    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    let (completion, ..) = harness.shell.flushes[0];
+    harness.core.on_applied(&mut harness.shell, harness.now, completion, Ok(()));
     (2..=4).for_each(|node| harness.reply(node, |_, request| Message::Flushed { request }));
     assert_eq!(harness.ack_state(tag), (2, false));
     harness.reply(5, |_, request| Message::Flushed { request });

@@ -333,8 +333,8 @@ fn the_deletion_of_a_log_entry_is_retried_if_it_fails_because_the_disk_is_full()
     let mut harness = prepared_harness();
     harness.receive_from(2, Message::Cancel { request: RequestId(5), transaction: id(5) });
     harness.advance_ms(50);
-    let (ticket, ..) = harness.shell.log_batch.pop().unwrap();
-    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Err(Reason::LOCAL_DISK_FULL));
+    let (completion, ..) = harness.shell.log_batch.pop().unwrap();
+    harness.core.on_applied(&mut harness.shell, harness.now, completion, Err(Reason::LOCAL_DISK_FULL));
     harness.advance_ms(50);
     harness.commit_batch(true);
     assert!(harness.shell.log.is_empty());

@@ -116,15 +116,20 @@ fn an_rmw_on_a_large_uncached_collection_reads_only_the_elements_that_it_names()
         let mut commands = Vec::new();
         put_command(&mut commands, name, [&b"a"[..]].into_iter().take(usize::from(name == b"sadd")));
         harness.rmw(&Rmw::Collection { commands: &commands }, LEVELS);
-        let ticket = harness.shell.disk_reads.remove(0);
-        harness.core.on_large_collection(&mut harness.shell, harness.now, ticket);
+        let completion = harness.shell.disk_reads.remove(0);
+        harness.core.on_large_collection(&mut harness.shell, harness.now, completion);
         let mut patch = Patch::default();
         patch.put(ElementId::from_name(ElementKind::Set, b"b"), b"b", b"");
         let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
         let version = super::version(1);
         let row = Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) };
-        let ticket = harness.shell.disk_reads.remove(0);
-        harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(Record::from_row(&row)));
+        let completion = harness.shell.disk_reads.remove(0);
+        harness.core.on_local_record(
+            &mut harness.shell,
+            harness.now,
+            completion,
+            Some(Record::from_row(&row)),
+        );
         let requests = harness.pending_requests(2);
         let [(_, Message::Cas { row, .. })] = &requests[..] else { panic!("{requests:?}") };
         assert_eq!(row.key.projection, projection, "the other replica must compare the same elements");

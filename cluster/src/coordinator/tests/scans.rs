@@ -42,8 +42,8 @@ fn start_scan(harness: &mut Harness, keys_max: usize, level: Consistency) -> sup
 }
 
 fn deliver_local_page(harness: &mut Harness, page: Option<KeysPage>) {
-    let (ticket, _) = harness.shell.scans.remove(0);
-    harness.core.on_scanned(&mut harness.shell, harness.now, ticket, page);
+    let (completion, _) = harness.shell.scans.remove(0);
+    harness.core.on_scanned(&mut harness.shell, harness.now, completion, page);
 }
 
 fn reply_with_page(harness: &mut Harness, node: u64, page: KeysPage) {
@@ -109,10 +109,10 @@ fn a_scan_requests_consecutive_ranges_of_the_ring_without_gaps() {
     let (mut scanned_until, mut page_count) = (0, 0);
     while harness.is_pending(tag) && page_count < 1_000 {
         page_count += 1;
-        if let Some((ticket, range)) = harness.shell.scans.pop() {
+        if let Some((completion, range)) = harness.shell.scans.pop() {
             assert_eq!(range.from, scanned_until);
             scanned_until = range.end;
-            harness.core.on_scanned(&mut harness.shell, harness.now, ticket, Some(KeysPage::default()));
+            harness.core.on_scanned(&mut harness.shell, harness.now, completion, Some(KeysPage::default()));
             continue;
         }
         let node = harness
@@ -172,12 +172,12 @@ fn a_flush_version_is_later_than_the_clocks_of_all_members_and_is_stored_on_enou
         let clock = if node == 4 { latest_clock } else { Hlc::ZERO };
         harness.reply(node, |_, request| Message::ClockReply { request, clock });
     }
-    let (ticket, databases, flush_version) = harness.shell.flushes[0];
+    let (completion, databases, flush_version) = harness.shell.flushes[0];
     assert_eq!(databases, FLUSHED_DATABASES);
     assert!(flush_version.hlc > latest_clock);
     // With five members and three replicas per key, four members must store the flush version, so that at
     // least two replicas of every key have it.
-    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    harness.core.on_applied(&mut harness.shell, harness.now, completion, Ok(()));
     for node in [2, 3] {
         harness.reply(node, |_, request| Message::Flushed { request });
     }
@@ -198,8 +198,8 @@ fn a_flush_ends_only_after_the_coordinator_has_stored_the_flush_version() {
         harness.reply(node, |_, request| Message::Flushed { request });
     }
     assert!(harness.is_pending(tag), "a DBSIZE on this node would still count the flushed keys");
-    let (ticket, ..) = harness.shell.flushes[0];
-    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    let (completion, ..) = harness.shell.flushes[0];
+    harness.core.on_applied(&mut harness.shell, harness.now, completion, Ok(()));
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
 }
 
@@ -219,11 +219,11 @@ fn an_unresponsive_member_does_not_block_a_flush() {
     let tag = flush(&mut harness);
     harness.reply(2, |_, request| Message::ClockReply { request, clock: Hlc::ZERO });
     harness.advance_ms(2_000);
-    let (ticket, ..) = harness.shell.flushes[0];
+    let (completion, ..) = harness.shell.flushes[0];
     // Storing the flush version has a longer timeout than reading a clock.
     harness.advance_ms(9_000);
     assert!(harness.is_pending(tag));
-    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    harness.core.on_applied(&mut harness.shell, harness.now, completion, Ok(()));
     harness.reply(2, |_, request| Message::Flushed { request });
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
 }

@@ -49,8 +49,8 @@ fn a_replica_answers_record_and_digest_requests_from_memory_or_from_disk() {
         harness.shell.record = (!is_on_disk).then(|| record.clone());
         receive(&mut harness, Message::Read { request: REQUEST, level: super::QUORUM.into(), key: KEY });
         receive(&mut harness, Message::Digest { request: REQUEST, level: super::QUORUM.into(), key: KEY });
-        for ticket in std::mem::take(&mut harness.shell.disk_reads) {
-            harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(record.clone()));
+        for completion in std::mem::take(&mut harness.shell.disk_reads) {
+            harness.core.on_local_record(&mut harness.shell, harness.now, completion, Some(record.clone()));
         }
         let found = Message::Found { request: REQUEST, record: record.clone() };
         let digest_reply = Message::DigestReply { request: REQUEST, digest: record.digest() };
@@ -59,8 +59,8 @@ fn a_replica_answers_record_and_digest_requests_from_memory_or_from_disk() {
     }
     harness.shell.record = None;
     receive(&mut harness, Message::Read { request: REQUEST, level: super::QUORUM.into(), key: KEY });
-    let ticket = harness.shell.disk_reads.remove(0);
-    harness.core.on_local_record(&mut harness.shell, harness.now, ticket, None);
+    let completion = harness.shell.disk_reads.remove(0);
+    harness.core.on_local_record(&mut harness.shell, harness.now, completion, None);
     assert_eq!(harness.responses(), [Message::Failed { request: REQUEST, reason: Reason::Storage }]);
 }
 
@@ -88,10 +88,10 @@ fn a_flush_stores_its_version_and_advances_the_clock() {
     let version = Version { hlc: Hlc::from_millis(WALL_CLOCK.0 + 300), node: 2 };
     let databases = DatabaseRange::single(4);
     receive(&mut harness, Message::Flush { request: REQUEST, databases, version });
-    let (ticket, flushed_databases, flush_version) = harness.shell.flushes[0];
+    let (completion, flushed_databases, flush_version) = harness.shell.flushes[0];
     assert_eq!((flushed_databases, flush_version), (databases, version));
     assert!(harness.clock.stamp(WALL_CLOCK) > version.hlc);
-    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    harness.core.on_applied(&mut harness.shell, harness.now, completion, Ok(()));
     assert_eq!(harness.responses(), [Message::Flushed { request: REQUEST }]);
 }
 
@@ -112,8 +112,8 @@ fn the_page_limits_in_the_scan_request_of_a_peer_are_clamped() {
         assert_eq!((clamped_range.from, clamped_range.end), (3, PREFIX_END));
         assert!(clamped_range.keys_max <= 200_000 && clamped_range.bytes_max <= 4 << 20);
     }
-    let (ticket, page) = (harness.shell.scans[0].0, KeysPage { keys: Vec::new(), next: Some(9) });
-    harness.core.on_scanned(&mut harness.shell, harness.now, ticket, Some(page.clone()));
+    let (completion, page) = (harness.shell.scans[0].0, KeysPage { keys: Vec::new(), next: Some(9) });
+    harness.core.on_scanned(&mut harness.shell, harness.now, completion, Some(page.clone()));
     let expected_reply = Message::Scanned { request: REQUEST, page };
     assert_eq!(harness.responses(), [expected_reply]);
 }

@@ -512,8 +512,8 @@ fn a_handoff_waits_for_its_disk_read_and_sends_nothing_if_the_key_does_not_exist
     let mut harness = Harness::new();
     harness.shell.record = None;
     let tag = start_handoff(&mut harness, 2);
-    let ticket = harness.shell.disk_reads[0];
-    harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(value(5, b"v")));
+    let completion = harness.shell.disk_reads[0];
+    harness.core.on_local_record(&mut harness.shell, harness.now, completion, Some(value(5, b"v")));
     harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Replayed(value(5, b"v")));
     harness.shell.record = Some(Record::ABSENT);

@@ -13,20 +13,20 @@ use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest};
-use crate::transaction::{Intent, Part, TransactionId, TransactionMembers};
+use crate::transaction::{Intent, TransactionId, TransactionMembers, TransactionPart};
 
 /// The reply of a node that knows that the transaction has committed.
 pub(super) const COMMITTED: PaxosReply = PaxosReply::Decided(Decision::Commit);
 
 /// The part of a transaction that concerns `key`. The transaction has read `record` from that key, and writes
 /// a new value to it if `is_written` is set.
-pub(super) fn part(key: &str, record: &Record, is_written: bool) -> Part {
+pub(super) fn part(key: &str, record: &Record, is_written: bool) -> TransactionPart {
     let rows = if is_written {
         Record::from_register(version(REQUESTED_AT.0), None, Some(b"new"))
     } else {
         Record::ABSENT
     };
-    Part::new(KeyBuf::of(KeyRef::new(0, key.as_bytes())), record.digest(), rows)
+    TransactionPart::new(KeyBuf::of(KeyRef::new(0, key.as_bytes())), record.digest(), rows)
 }
 
 /// The ID of the transaction that node 2 started at `started_at`.
@@ -41,7 +41,11 @@ pub(super) fn members() -> TransactionMembers {
 }
 
 impl Harness {
-    pub(super) fn commit_transaction(&mut self, parts: Vec<Part>, retry_id: Option<RequestId>) -> Tag {
+    pub(super) fn commit_transaction(
+        &mut self,
+        parts: Vec<TransactionPart>,
+        retry_id: Option<RequestId>,
+    ) -> Tag {
         let tag = self.tag();
         self.core.commit(&mut self.shell, self.now, tag, parts, (QUORUM, QUORUM), false, retry_id);
         tag
@@ -49,7 +53,7 @@ impl Harness {
 
     /// The parts of a transaction that writes the harness's key and one other key, and has read `record` from
     /// both.
-    pub(super) fn two_writes(&self, record: &Record) -> Vec<Part> {
+    pub(super) fn two_writes(&self, record: &Record) -> Vec<TransactionPart> {
         vec![part(&self.key, record, true), part("other", record, true)]
     }
 
@@ -78,7 +82,7 @@ impl Harness {
 
     /// Delivers node 2's request to prepare `parts` of the transaction with the ID `id(started_at)`.
     /// `started_at` also serves as the request ID.
-    pub(super) fn receive_prepare(&mut self, started_at: u64, parts: Vec<Part>) {
+    pub(super) fn receive_prepare(&mut self, started_at: u64, parts: Vec<TransactionPart>) {
         let (id, quorum_mode, members) = (id(started_at), QuorumMode::Strict, Some(members()));
         let bytes =
             Intent { id, started_at: Hlc(started_at), total_bytes: 0, quorum_mode, members, parts }.encode();

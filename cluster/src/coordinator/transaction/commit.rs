@@ -1,7 +1,7 @@
 //! The coordinator's side of Paxos Commit (Gray and Lamport, 2006), for a transaction whose commands have
 //! already run optimistically, that is, without locks and with their writes buffered.
 //!
-//! A transaction consists of one [`Part`] per key, which holds the digest of the record that the transaction
+//! A transaction consists of one [`TransactionPart`] per key, which holds the digest of the record that the transaction
 //! read and the rows that it writes. The *participants* are the nodes that are asked to prepare the
 //! transaction. The *acceptors* are the replicas of one of its keys, which vote on the outcome. The *read
 //! level* and the *write level* are the consistency levels that the client has chosen for reads and for
@@ -59,7 +59,7 @@ use crate::outcome::{Failure, Outcome};
 use crate::ring::bit;
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Decision, Proposer};
-use crate::transaction::{Part, TransactionId, TransactionMembers};
+use crate::transaction::{TransactionId, TransactionMembers, TransactionPart};
 
 /// The round number of the prepare requests. A *round number* is embedded in each request ID, so that a reply
 /// can be matched to the step that sent the request. Round 1 is [`VALIDATE_ROUND`].
@@ -89,7 +89,7 @@ impl Coordinator {
         shell: &mut dyn Shell,
         now: Now,
         tag: Tag,
-        parts: Vec<Part>,
+        parts: Vec<TransactionPart>,
         levels: impl Into<Levels>,
         has_fresh_reads: bool,
         retry_id: Option<RequestId>,
@@ -159,7 +159,7 @@ enum ParticipantState {
 #[derive(Debug)]
 pub(crate) struct CommitOp {
     id: TransactionId,
-    parts: Vec<Part>,
+    parts: Vec<TransactionPart>,
     /// One element for each element of `parts`, in the same order.
     key_progress: Vec<KeyProgress>,
     levels: Levels,
@@ -200,7 +200,7 @@ pub(crate) struct CommitOp {
 
 impl CommitOp {
     fn new(
-        parts: Vec<Part>,
+        parts: Vec<TransactionPart>,
         levels: Levels,
         has_fresh_reads: bool,
         locks: KeyLocks,
@@ -326,8 +326,8 @@ impl CommitOp {
         matches!(self.phase, Phase::Locking | Phase::Validating(_) | Phase::Preparing)
     }
 
-    /// The [`Part`] and the `KeyProgress` of each key that the transaction writes.
-    fn written_parts(&self) -> impl Iterator<Item = (&Part, &KeyProgress)> {
+    /// The [`TransactionPart`] and the `KeyProgress` of each key that the transaction writes.
+    fn written_parts(&self) -> impl Iterator<Item = (&TransactionPart, &KeyProgress)> {
         self.parts.iter().zip(&self.key_progress).filter(|(part, _)| part.is_write())
     }
 

@@ -7,7 +7,7 @@ use gyre_storage::Version;
 use crate::coordinator::context::Context;
 use crate::coordinator::locks::{LockRequest, LockResult, WaitPolicy};
 use crate::coordinator::shell::Shell;
-use crate::transaction::Part;
+use crate::transaction::TransactionPart;
 
 /// A list of key locks that are acquired in order.
 #[derive(Debug, Default)]
@@ -19,8 +19,8 @@ pub(super) struct KeyLocks {
 }
 
 impl KeyLocks {
-    /// The locks for the keys of `parts`, none of them acquired yet. A transaction has one [`Part`] per key.
-    pub(super) fn of<'a>(parts: impl Iterator<Item = &'a Part>) -> KeyLocks {
+    /// The locks for the keys of `parts`, none of them acquired yet. A transaction has one [`TransactionPart`] per key.
+    pub(super) fn of<'a>(parts: impl Iterator<Item = &'a TransactionPart>) -> KeyLocks {
         let mut hashes: Vec<u64> = parts.map(|part| part.key().hash64()).collect();
         hashes.sort_unstable();
         hashes.dedup();
@@ -66,7 +66,7 @@ impl KeyLocks {
     }
 
     /// Whether the keys of all `parts` are locked.
-    pub(super) fn are_held_for(&self, parts: &[Part]) -> bool {
+    pub(super) fn are_held_for(&self, parts: &[TransactionPart]) -> bool {
         let locked_hashes: BTreeSet<u64> = self.hashes.iter().take(self.acquired_count).copied().collect();
         parts.iter().all(|part| locked_hashes.contains(&part.key().hash64()))
     }

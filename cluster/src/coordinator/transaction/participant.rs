@@ -15,11 +15,11 @@ use super::table::{Entry, HeldIntent, RecoveryState, TableState};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Environment;
 use crate::coordinator::operation::Content;
-use crate::coordinator::shell::{LinkId, LogKey, Shell, Ticket};
+use crate::coordinator::shell::{CompletionTag, LinkId, LogKey, Shell};
 use crate::message::{Message, Reason, RequestId};
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord};
-use crate::transaction::{Part, TransactionId, TransactionMembers};
+use crate::transaction::{TransactionId, TransactionMembers, TransactionPart};
 
 /// The assumed rate at which a node writes an intent to disk. The timeouts of a transaction are extended by
 /// the time that it would take to write the intent at this rate.
@@ -257,7 +257,7 @@ impl Environment {
     /// Whether the rows that the transaction writes to the key of `part` are so large that the store may
     /// write them in a separate batch. The size includes the key's name, which is stored again with each
     /// element of a collection.
-    pub(super) fn is_large(&self, part: &Part) -> bool {
+    pub(super) fn is_large(&self, part: &TransactionPart) -> bool {
         let name_bytes = |rows| repeated_name_bytes(part.key().key, rows);
         let elements = part.rows.elements().filter(|_| name_bytes(1) > 0);
         part.rows.bytes() + elements.map_or(0, |elements| name_bytes(elements.rows().count()))
@@ -272,7 +272,7 @@ impl Environment {
         entry: &mut Entry,
         write: &PendingWrite,
     ) -> usize {
-        let (ticket, steps, mut result_count) = (Ticket::Transaction(id), write.steps, 0);
+        let (completion, steps, mut result_count) = (CompletionTag::Transaction(id), write.steps, 0);
         if steps == Steps::default() {
             return 0;
         }
@@ -282,13 +282,13 @@ impl Environment {
         {
             entry.logged_chunk_count = 0;
             for (key, chunk) in log::chunks(id, bytes) {
-                shell.set_log_entry(ticket, &key, Some(chunk));
+                shell.set_log_entry(completion, &key, Some(chunk));
                 (entry.logged_chunk_count, result_count) = (entry.logged_chunk_count + 1, result_count + 1);
             }
         }
         if steps.logs_record {
             shell.set_log_entry(
-                ticket,
+                completion,
                 &log::record_key(id),
                 Some(&log::record_value(&write.record, &entry.members)),
             );
@@ -297,7 +297,7 @@ impl Environment {
         let parts = entry.intent.iter().filter(|_| steps.applies_rows).flat_map(|intent| &intent.parts);
         for part in parts.filter(|part| part.is_write()) {
             part.rows.each_row(part.key(), |row| {
-                shell.apply(ticket, row);
+                shell.apply(completion, row);
                 result_count += 1;
             });
             // The coordinator normally sends the rows to the other replicas. If the transaction is being
@@ -364,7 +364,7 @@ impl Environment {
         self.transaction_state
             .obsolete_log_keys
             .drain(..)
-            .for_each(|key| shell.set_log_entry(Ticket::LogDeletion(key), &key, None));
+            .for_each(|key| shell.set_log_entry(CompletionTag::LogDeletion(key), &key, None));
     }
 
     /// Schedules another attempt to delete the log entry `key`, after the deletion has failed because the

@@ -1,6 +1,6 @@
 //! Phase one of two-phase commit on a participant. The participant locks the keys, validates them by checking
 //! that they have not changed since the transaction read them, and persists the intent. The intent has one
-//! [`Part`] per key, which holds the digest of the record that the transaction read and the rows that it
+//! [`TransactionPart`] per key, which holds the digest of the record that the transaction read and the rows that it
 //! writes.
 //!
 //! The wait-die rule prevents deadlock: a transaction waits for a lock that a younger transaction holds, and
@@ -16,12 +16,12 @@ use crate::coordinator::context::Context;
 use crate::coordinator::locks::{LockResult, WaitPolicy};
 use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use crate::coordinator::rmw_buf::NO_KEY;
-use crate::coordinator::shell::{LinkId, Shell, Ticket};
+use crate::coordinator::shell::{CompletionTag, LinkId, Shell};
 use crate::level::QuorumMode;
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
-use crate::transaction::{Intent, Part, TransactionId};
+use crate::transaction::{Intent, TransactionId, TransactionPart};
 
 /// The round number of the local reads that validate the keys. A *round number* is embedded in each request
 /// ID, so that a result can be matched to the step that requested it.
@@ -44,7 +44,7 @@ pub(super) enum Validation {
 /// reports it as superseded, and the node that coordinates the write resends it with a newer version.
 pub(super) fn validate(
     cx: &mut Context<'_>,
-    part: &Part,
+    part: &TransactionPart,
     quorum_mode: QuorumMode,
     rank: Version,
 ) -> Option<Validation> {
@@ -64,14 +64,15 @@ pub(super) fn validate(
     // Wait for the whole record, even if it must be loaded from disk. A read with `Projection::WholeIfReady`
     // does not wait for a large collection to load, so a collection that is not kept in the row cache could
     // never be validated.
-    let record = cx
-        .shell
-        .read(Ticket::Versions(cx.op.request(VALIDATE_ROUND)), key.with_projection(Projection::Whole))?;
+    let record = cx.shell.read(
+        CompletionTag::Versions(cx.op.request(VALIDATE_ROUND)),
+        key.with_projection(Projection::Whole),
+    )?;
     Some(validate_response(part, &Content::Versions(record)))
 }
 
 /// Validates `part` against `content`, the result of reading its key from the local store.
-pub(super) fn validate_response(part: &Part, content: &Content) -> Validation {
+pub(super) fn validate_response(part: &TransactionPart, content: &Content) -> Validation {
     match content {
         Content::Found(record) | Content::Versions(record) if part.passes_validation(record) => {
             Validation::Unchanged

@@ -14,7 +14,7 @@ use gyre_storage::{KeyRef, Record};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Environment;
 use crate::coordinator::operation::Content;
-use crate::coordinator::shell::{Shell, Ticket};
+use crate::coordinator::shell::{CompletionTag, Shell};
 use crate::key::KeyBuf;
 use crate::level::{Consistency, Level, QuorumMode};
 use crate::message::Reason;
@@ -26,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(super) struct BlockedRead {
-    ticket: Ticket,
+    completion: CompletionTag,
     key: KeyBuf,
     quorum_mode: QuorumMode,
     /// The sequence number of the newest entry in the transaction table when the read arrived. The read does
@@ -45,7 +45,7 @@ impl Environment {
         &mut self,
         shell: &mut dyn Shell,
         now: MonoMicros,
-        ticket: Ticket,
+        completion: CompletionTag,
         key: KeyRef<'_>,
         level: Level,
     ) -> Option<Record> {
@@ -59,7 +59,7 @@ impl Environment {
                     self.transaction_state.retry_reads_at = now + RETRY_INTERVAL;
                 }
                 self.transaction_state.blocked_reads.push(BlockedRead {
-                    ticket,
+                    completion,
                     key,
                     quorum_mode,
                     last_entry_sequence,
@@ -67,7 +67,7 @@ impl Environment {
                 return None;
             }
         }
-        shell.read(ticket, key)
+        shell.read(completion, key)
     }
 }
 
@@ -86,11 +86,11 @@ impl Coordinator {
             match in_doubt_at {
                 Some(at) if at > now.mono => self.env.transaction_state.blocked_reads.push(read),
                 Some(_) => {
-                    self.on_store_result(shell, now, read.ticket, Err(Reason::InDoubt));
+                    self.on_store_result(shell, now, read.completion, Err(Reason::InDoubt));
                 }
                 None => {
-                    if let Some(record) = shell.read(read.ticket, read.key.key()) {
-                        self.on_store_result(shell, now, read.ticket, Ok(Content::Found(record)));
+                    if let Some(record) = shell.read(read.completion, read.key.key()) {
+                        self.on_store_result(shell, now, read.completion, Ok(Content::Found(record)));
                     }
                 }
             }

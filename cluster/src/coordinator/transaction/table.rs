@@ -24,7 +24,7 @@ use crate::message::Reason;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::transaction::paxos::{Ballot, Decision, TransactionRecord};
-use crate::transaction::{Part, TransactionId, TransactionMembers};
+use crate::transaction::{TransactionId, TransactionMembers, TransactionPart};
 
 /// The number of buckets in `TransactionTable::blocked_key_counts`.
 const BUCKET_COUNT: usize = 4_096;
@@ -82,9 +82,9 @@ pub(super) struct Entry {
 /// An intent that has not been applied or discarded yet.
 #[derive(Debug)]
 pub(super) struct HeldIntent {
-    /// One `Part` for each key, which holds the digest of the record that the transaction read, and the rows
+    /// One `TransactionPart` for each key, which holds the digest of the record that the transaction read, and the rows
     /// that it writes.
-    pub(super) parts: Vec<Part>,
+    pub(super) parts: Vec<TransactionPart>,
     pub(super) locks: KeyLocks,
     /// The encoded intent, until it has been written to the log.
     pub(super) unlogged_encoding: Option<Vec<u8>>,

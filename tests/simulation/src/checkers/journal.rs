@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gyre_cluster::clock::DRIFT_MS_MAX_DEFAULT;
+use gyre_cluster::clock::SKEW_MS_MAX_DEFAULT;
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
 use gyre_storage::{
     Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, PatchedElement, Record, Row, UnixMillis, Version,
@@ -19,9 +19,9 @@ use crate::plan::RunPlan;
 use crate::queue::{Micros, SECOND};
 use crate::random::mix;
 
-/// How far a node's *clock mark* may be ahead of the timestamp of its newest row. The clock mark is an upper
+/// How far a node's *clock ceiling* may be ahead of the timestamp of its newest row. The clock ceiling is an upper
 /// bound on the node's hybrid logical clock. It is persisted, and the clock resumes from it after a restart.
-const CLOCK_MARK_LEAD_MS: u64 = 400;
+const CLOCK_CEILING_LEAD_MS: u64 = 400;
 
 /// How long an operation may still write a row after its client has received `-TIMEOUT`. The limit allows for
 /// two delays. First, a primary may start a forwarded operation as late as the deadline that the forwarding
@@ -134,7 +134,7 @@ impl Journal {
                 name()
             ));
         }
-        let bound_ms = latest_wall_ms + DRIFT_MS_MAX_DEFAULT + CLOCK_MARK_LEAD_MS;
+        let bound_ms = latest_wall_ms + SKEW_MS_MAX_DEFAULT + CLOCK_CEILING_LEAD_MS;
         if self.is_time_correct && row.version.hlc.millis() > bound_ms {
             return self.record_violation(format!(
                 "node {node} created {row:?}, but its clock allows at most {bound_ms} ms"
@@ -283,9 +283,9 @@ impl Journal {
             .extend(self.acknowledged.iter().filter(|((entry_node, _), _)| *entry_node == node));
     }
 
-    /// Records that a node has lost its unsynced data, which may include its clock mark (the persisted upper
+    /// Records that a node has lost its unsynced data, which may include its clock ceiling (the persisted upper
     /// bound of its clock). The node's new versions then need not exceed its earlier ones.
-    pub(crate) fn record_clock_mark_loss(&mut self, node: usize) {
+    pub(crate) fn record_clock_ceiling_loss(&mut self, node: usize) {
         self.known_versions.retain(|(entry_node, _), _| *entry_node != node);
         self.acknowledged.retain(|(entry_node, _), _| *entry_node != node);
     }

@@ -50,7 +50,7 @@ pub(crate) const FLUSH_LEVEL: Consistency = Consistency::Quorum;
 /// All checkers that inspect operations.
 pub(crate) struct Checkers {
     keys: Vec<KeyChecker>,
-    /// Whether all wall clocks stay within the allowed drift (`max-clock-drift`) of each other.
+    /// Whether all wall clocks stay within the allowed skew (`max-clock-skew`) of each other.
     clocks_are_close: bool,
     /// The number of acknowledged writes that were lost because an earlier write had a greater version. Such
     /// a loss is tolerated if most clocks were wrong, or if a node started with a wrong clock and reached too

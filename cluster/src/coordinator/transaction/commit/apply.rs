@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::{CommitOp, DECIDE_ROUND, FIRST_ROWS_ROUND, KeyProgress, PREPARE_ROUND, ParticipantState, Phase};
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Content, Response};
-use crate::coordinator::shell::Ticket;
+use crate::coordinator::shell::CompletionTag;
 use crate::coordinator::transaction::participant::Requester;
 use crate::level::QuorumStatus;
 use crate::message::Message;
@@ -151,7 +151,7 @@ impl CommitOp {
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, key);
             if cx.is_self(node) {
                 part.rows.each_row(key, |row| {
-                    cx.shell.apply(Ticket::Op(cx.op.request(requests.register_request())), row);
+                    cx.shell.apply(CompletionTag::Op(cx.op.request(requests.register_request())), row);
                 });
             } else {
                 let round = requests.register_request();

@@ -15,7 +15,7 @@ use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::ring::bit;
 use crate::transaction::paxos::{Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer};
-use crate::transaction::{Intent, Part, TransactionMembers};
+use crate::transaction::{Intent, TransactionMembers, TransactionPart};
 
 impl CommitOp {
     /// Asks the participants to prepare.
@@ -81,7 +81,7 @@ impl CommitOp {
     }
 
     /// The parts that `node` is asked to prepare.
-    fn parts_of(&self, node: NodeId) -> impl Iterator<Item = &Part> {
+    fn parts_of(&self, node: NodeId) -> impl Iterator<Item = &TransactionPart> {
         let parts = self.parts.iter().zip(&self.key_progress);
         parts.filter(move |(_, progress)| progress.participant_index(node).is_some()).map(|(part, _)| part)
     }
@@ -121,7 +121,8 @@ impl CommitOp {
     fn add_to_table(&mut self, cx: &mut Context<'_>, intent_without_parts: &Intent, written_bytes: usize) {
         let Some(members) = self.members.clone() else { return };
         let local_node = cx.env.config.node;
-        let parts: Vec<Part> = self.parts_of(local_node).filter(|_| !self.is_abstaining).cloned().collect();
+        let parts: Vec<TransactionPart> =
+            self.parts_of(local_node).filter(|_| !self.is_abstaining).cloned().collect();
         let commits_in_one_batch =
             members.nodes == [local_node] && !parts.iter().any(|part| cx.env.is_large(part));
         let unlogged_encoding = (!parts.is_empty() && !commits_in_one_batch)
