@@ -9,9 +9,9 @@ use gyre_storage::StorageError;
 use crate::config::ConfigError;
 use crate::tls::TlsError;
 
-/// An error that prevents a node from starting, or stops it.
+/// An error that prevents a node from starting, or stops a running node.
 #[derive(Debug, thiserror::Error)]
-pub enum StartupError {
+pub enum NodeError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -19,10 +19,10 @@ pub enum StartupError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The data directory cannot be created, read or modified.
-    #[error("cannot use the data directory {dir}: {source} (setting `dir`)", dir = dir.display())]
+    #[error("cannot use the data directory {dir}: {source} (check the `dir` setting)", dir = dir.display())]
     Directory { dir: PathBuf, source: io::Error },
     /// A port cannot be bound.
-    #[error("cannot listen on {address}: {source} (setting `{setting}`)")]
+    #[error("cannot listen on {address}: {source} (check the `{setting}` setting)")]
     Listen {
         address: SocketAddr,
         /// The setting that specifies the port.

@@ -19,7 +19,7 @@ use gyre_cluster::ring::Ring;
 use gyre_storage::{HintExpiryPass, Hlc, SLOTS, SlotSet, StorageError, Store, UnixMillis};
 use parking_lot::Mutex;
 
-use crate::error::StartupError;
+use crate::error::NodeError;
 
 pub(crate) const META_NODE_ID: &str = "node-id";
 pub(crate) const META_INCARNATION: &str = "incarnation";
@@ -49,9 +49,9 @@ impl LocalIdentity {
     /// `configured_id`, or a random ID if none is configured.
     ///
     /// # Errors
-    /// [`StartupError`] if the store belongs to a node other than `configured_id`, or cannot be read or
+    /// [`NodeError`] if the store belongs to a node other than `configured_id`, or cannot be read or
     /// written.
-    pub fn load(store: &Store, configured_id: Option<NodeId>) -> Result<LocalIdentity, StartupError> {
+    pub fn load(store: &Store, configured_id: Option<NodeId>) -> Result<LocalIdentity, NodeError> {
         let node = load_or_create_node_id(store, configured_id)?;
         let to_error = |_| corrupt_metadata(META_INCARNATION);
         let encoded_history = store.meta_get(META_INCARNATION)?.unwrap_or_default();
@@ -173,7 +173,7 @@ pub(crate) fn shared_slots(ring: &Ring, node: NodeId) -> SlotSet {
     shared_slots
 }
 
-fn load_or_create_node_id(store: &Store, configured_id: Option<NodeId>) -> Result<NodeId, StartupError> {
+fn load_or_create_node_id(store: &Store, configured_id: Option<NodeId>) -> Result<NodeId, NodeError> {
     let stored_id = match store.meta_get(META_NODE_ID)? {
         Some(bytes) => {
             let number =
@@ -183,7 +183,7 @@ fn load_or_create_node_id(store: &Store, configured_id: Option<NodeId>) -> Resul
         None => None,
     };
     match (stored_id, configured_id) {
-        (Some(stored_id), Some(configured_id)) if stored_id != configured_id => Err(StartupError::Identity {
+        (Some(stored_id), Some(configured_id)) if stored_id != configured_id => Err(NodeError::Identity {
             reason: format!(
                 "`node-id` is {configured_id}, but the data directory belongs to node {stored_id}"
             ),
@@ -197,6 +197,6 @@ fn load_or_create_node_id(store: &Store, configured_id: Option<NodeId>) -> Resul
     }
 }
 
-fn corrupt_metadata(name: &str) -> StartupError {
-    StartupError::Identity { reason: format!("the stored metadata record `{name}` is corrupt") }
+fn corrupt_metadata(name: &str) -> NodeError {
+    NodeError::Identity { reason: format!("the stored metadata record `{name}` is corrupt") }
 }

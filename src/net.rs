@@ -7,7 +7,7 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 
 use crate::config::Addresses;
-use crate::error::StartupError;
+use crate::error::NodeError;
 
 pub use stream::{DetachedStream, NetStream, StreamReader, StreamWriter};
 
@@ -18,21 +18,20 @@ const BACKLOG: i32 = 511;
 /// Returns no listeners if `port` is 0. `setting` is the name of the port's setting, for error messages.
 ///
 /// # Errors
-/// [`StartupError::Listen`] if an address is in use, if an address that is not optional cannot be bound, or
+/// [`NodeError::Listen`] if an address is in use, if an address that is not optional cannot be bound, or
 /// if all addresses were skipped.
 pub fn listen(
     addresses: &Addresses,
     port: u16,
     setting: &'static str,
-) -> Result<Vec<TcpListener>, StartupError> {
+) -> Result<Vec<TcpListener>, NodeError> {
     let mut listeners = Vec::new();
     if port == 0 {
         return Ok(listeners);
     }
     let mut last_skipped_error = None;
     for address in addresses.iter() {
-        let listen_error =
-            |source| StartupError::Listen { address: (address.ip, port).into(), setting, source };
+        let listen_error = |source| NodeError::Listen { address: (address.ip, port).into(), setting, source };
         match open_listener((address.ip, port).into()) {
             Ok(listener) => listeners.push(listener),
             Err(error) if address.is_optional && error.kind() != io::ErrorKind::AddrInUse => {

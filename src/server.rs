@@ -19,7 +19,7 @@ use crate::client::connections::Connections;
 use crate::client::shared::SharedState;
 use crate::config::{Config, peer_bind};
 use crate::control::{self, rejoin};
-use crate::error::StartupError;
+use crate::error::NodeError;
 use crate::files;
 use crate::identity;
 use crate::logging;
@@ -66,8 +66,8 @@ fn re_execute() -> String {
 /// copy taken from another cluster, and that the node bootstraps a new cluster with the copied data.
 ///
 /// # Errors
-/// [`StartupError`] if the node cannot start because of its data directory, a port or its settings.
-fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, StartupError> {
+/// [`NodeError`] if the node cannot start because of its data directory, a port or its settings.
+fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeError> {
     let should_stop_maintenance = Arc::new(AtomicBool::new(false));
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT, SIGHUP])?;
     let sst_files_max = divide_file_descriptors(&mut config);
@@ -152,14 +152,14 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, Start
         Err(error) => return Err(error.into()),
     }
     if let Some(reason) = node.fatal_error.get() {
-        return Err(StartupError::Fatal { reason: reason.clone() });
+        return Err(NodeError::Fatal { reason: reason.clone() });
     }
     Ok(ExitReason::Signal)
 }
 
 /// Binds `http-port`. If the operator has set the port, it is bound on the same addresses as the client port.
 /// Otherwise the default port is bound on loopback only, and a failure to bind it is not fatal.
-fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartupError> {
+fn listen_http(config: &Config) -> Result<Vec<TcpListener>, NodeError> {
     const SETTING: &str = "http-port";
     match (config.http_port, config.http_port()) {
         (_, None) => Ok(Vec::new()),
@@ -188,7 +188,7 @@ fn divide_file_descriptors(config: &mut Config) -> usize {
     sst_files
 }
 
-fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, StartupError> {
+fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, NodeError> {
     let options = StoreOptions {
         open_sst_files_max: sst_files_max,
         fsync: config.appendfsync,
@@ -204,10 +204,10 @@ fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, StartupErr
         .recursive(true)
         .mode(0o700)
         .create(&config.dir)
-        .map_err(|source| StartupError::Directory { dir: config.dir.clone(), source })?;
+        .map_err(|source| NodeError::Directory { dir: config.dir.clone(), source })?;
     let pending_rejoin = rejoin::prepare(&config.dir)?;
     let store = Store::open(&options).map_err(|error| match error {
-        StorageError::Corrupt { .. } => StartupError::Corrupt { dir: config.dir.clone(), reason: error },
+        StorageError::Corrupt { .. } => NodeError::Corrupt { dir: config.dir.clone(), reason: error },
         error => error.into(),
     })?;
     backup::remove_checkpoints(&config.dir);
@@ -221,7 +221,7 @@ fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, StartupErr
 fn spawn(
     name: String,
     body: impl FnOnce() -> io::Result<()> + Send + 'static,
-) -> Result<JoinHandle<io::Result<()>>, StartupError> {
+) -> Result<JoinHandle<io::Result<()>>, NodeError> {
     Ok(thread::Builder::new().name(name).spawn(body)?)
 }
 

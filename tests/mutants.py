@@ -31,15 +31,15 @@ BUGS = {
         ("tombstone GC leaves older rows behind", "storage/src/store/purge.rs", "is_older_row_of_deleted_element\n                || deleted", "deleted"),
         ("the trim watermark of a stream is too high", "storage/src/elements/stream_trim.rs", "|id| id.raw <= up_to).collect", "|_| false).collect"),
     ],
-    ("collections", "write_set::tests::a_pushed_element stream::tests::each"): [
-        ("a trim watermark covers another actor's elements", "collections/src/write_set.rs", " && id.halves().1 == self.env.actor", ""),
+    ("collections", "key_view::tests::a_pushed_element stream::tests::each"): [
+        ("a trim watermark covers another actor's elements", "collections/src/key_view.rs", " && id.halves().1 == self.env.actor", ""),
         ("a consumer group does not track its last-delivered ID separately for each primary that added entries", "collections/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
     ],
     ("cluster", "coordinator::tests::transactions coordinator::tests::recovery coordinator::locks"): [
         ("an intent is not persisted", "cluster/src/coordinator/transaction/participant.rs", "_ => Steps { logs_intent, logs_record, applies_rows },", "_ => Steps { logs_intent: false, logs_record, applies_rows },"),
         ("transaction recovery ignores earlier votes", "cluster/src/transaction/paxos.rs", "self.highest_vote.map_or(Decision::Abort, |vote| vote.decision)", "Decision::Abort"),
         ("a transaction is validated without comparing digests", "cluster/src/transaction/intent.rs", " && record.digest() == self.read_digest", ""),
-        ("a younger transaction waits for an older one", "cluster/src/coordinator/locks.rs", "WaitPolicy::LowerPriority => ranks_ahead.all(|other_rank| other_rank >= rank)", "WaitPolicy::LowerPriority => true"),
+        ("a younger transaction waits for an older one", "cluster/src/coordinator/locks.rs", "WaitPolicy::BehindLowerPriority => ranks_ahead.all(|other_rank| other_rank >= rank)", "WaitPolicy::BehindLowerPriority => true"),
     ],
 }  # fmt: skip
 

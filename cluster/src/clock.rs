@@ -166,11 +166,12 @@ impl HybridClock {
         }
     }
 
-    /// Generates a version that has the node ID `node` and is greater than `newest_read_version`. Use this method for
-    /// a row that is computed from a read, where `newest_read_version` is the newest version that was read.
+    /// Generates a version that has the node ID `node` and is greater than `newest_read_version`. Use this
+    /// method for a row that is computed from a read, where `newest_read_version` is the newest version that
+    /// was read.
     ///
-    /// If `newest_read_version` is so far in the future that the clock rejects it, the result has the timestamp of
-    /// `newest_read_version` plus one, and the clock is not advanced to that timestamp.
+    /// If `newest_read_version` is so far in the future that the clock rejects it, the result has the
+    /// timestamp of `newest_read_version` plus one, and the clock is not advanced to that timestamp.
     pub fn stamp_after(&self, now: Now, node: u64, newest_read: Version) -> Version {
         let version = Version { hlc: self.stamp_precisely(now), node };
         if version > newest_read {

@@ -23,8 +23,8 @@ const RECOMPUTE_INTERVAL_SAMPLES: u64 = 64;
 pub struct LatencyEstimator {
     recent_latencies: Histogram,
     sample_count: u64,
-    /// The estimate, which is recomputed every [`RECOMPUTE_INTERVAL_SAMPLES`] samples. It is cached because every read
-    /// uses it.
+    /// The estimate, which is recomputed every [`RECOMPUTE_INTERVAL_SAMPLES`] samples. It is cached because
+    /// every read uses it.
     p99: Option<u64>,
 }
 

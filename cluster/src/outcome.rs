@@ -112,12 +112,13 @@ pub enum Failure {
     /// failed, or the ring is changing. Nothing was done.
     #[error("UNAVAILABLE no replica is ready to act as primary for this key, try again")]
     NoPrimary,
-    /// An interrupted transaction on the key is in doubt: too few of the replicas that vote on its outcome
-    /// (its Paxos acceptors) are reachable. The operation had no effect.
+    /// Another transaction has an intent (a prepared write) on the key, and is in doubt: too few of the
+    /// replicas that vote on its outcome (its Paxos acceptors) are reachable. The blocked operation had no
+    /// effect.
     #[error(
         "UNAVAILABLE a transaction on this key is in doubt until more of its nodes are reachable, try again"
     )]
-    InDoubt,
+    BlockedByIntent,
     /// The node has reached its limit of operations in flight. Nothing was sent.
     #[error("ERR too many operations in flight, try again")]
     Overloaded,

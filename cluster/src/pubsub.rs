@@ -232,9 +232,9 @@ impl PubSubRouter {
         patterns.len()
     }
 
-    /// An upper bound on the byte comparisons that are needed to match `channel` against the patterns of either
-    /// this node's clients or the other nodes' clients. Above [`MATCHING_COST_MAX`], a message must be rejected,
-    /// because it would not reach the subscribers of patterns.
+    /// An upper bound on the byte comparisons that are needed to match `channel` against the patterns of
+    /// either this node's clients or the other nodes' clients. Above [`MATCHING_COST_MAX`], a message must be
+    /// rejected, because it would not reach the subscribers of patterns.
     pub fn matching_cost(&self, kind: SubscriptionKind, channel: &[u8]) -> usize {
         let pattern_cost = self.local.pattern_cost.max(self.remote.pattern_cost);
         if kind == SubscriptionKind::Channel { pattern_cost.saturating_mul(channel.len()) } else { 0 }

@@ -14,8 +14,9 @@ use crate::wire::{Malformed, Reader, put_option};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LedgerId {
     pub node: NodeId,
-    /// Identifies the process. After a restart, the entries of a ledger are numbered from zero again. Without
-    /// this field, a receipt from before the restart could refer to the entry of an unrelated, newer write.
+    /// Identifies one run of the node (not an OS PID). After a restart, the entries of a ledger are numbered
+    /// from zero again. Without this field, a receipt from before the restart could refer to the entry of an
+    /// unrelated, newer write.
     pub process_id: u64,
     pub worker: u16,
 }

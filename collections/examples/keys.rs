@@ -5,7 +5,7 @@
 use std::io::{self, BufRead, Write};
 
 use gyre_collections::{
-    CollectionError, CollectionReply, CommandEnv, KeyWriteSet, MultiKeyCommand, find, find_multi_key,
+    CollectionError, CollectionReply, CommandEnv, KeyView, MultiKeyCommand, find, find_multi_key,
 };
 
 #[path = "../src/testing/keys.rs"]

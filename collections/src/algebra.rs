@@ -10,7 +10,7 @@ use gyre_storage::{Element, ElementId, ElementKind};
 
 use crate::args::{is_keyword, parse_at_least};
 use crate::multi_key::{all_sources, destination_and_sources};
-use crate::{CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult};
+use crate::{CollectionError, CollectionReply, KeyPositions, KeyView, MultiKeyCommand, MultiKeyResult};
 
 pub(crate) const COMMANDS: &[MultiKeyCommand] = &[
     MultiKeyCommand { name: "sinter", key_positions: all_sources, run: sinter },
@@ -23,17 +23,17 @@ pub(crate) const COMMANDS: &[MultiKeyCommand] = &[
 ];
 
 /// `SINTER key …`.
-fn sinter(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sinter(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     Ok(reply_with(intersect(&set_sources(keys)?)))
 }
 
 /// `SINTERSTORE destination key …`.
-fn sinterstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sinterstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     Ok(store_as_set(intersect(&set_sources(keys)?)))
 }
 
 /// `SINTERCARD numkeys key … [LIMIT limit]`: the size of the intersection.
-fn sintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
     Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&set_sources(keys)?).take(limit).count())))
 }
@@ -53,22 +53,22 @@ pub(crate) fn parse_limit(options: &[&[u8]]) -> Result<usize, CollectionError> {
 }
 
 /// `SUNION key …`.
-fn sunion(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sunion(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     Ok(reply_with(union(&set_sources(keys)?)))
 }
 
 /// `SUNIONSTORE destination key …`.
-fn sunionstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sunionstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     Ok(store_as_set(union(&set_sources(keys)?)))
 }
 
 /// `SDIFF key …`: the members of the first set that are in no other set.
-fn sdiff(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sdiff(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     Ok(reply_with(diff(&set_sources(keys)?)))
 }
 
 /// `SDIFFSTORE destination key …`.
-fn sdiffstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn sdiffstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     Ok(store_as_set(diff(&set_sources(keys)?)))
 }
 
@@ -100,13 +100,13 @@ fn key_positions_from_numkeys(args: &[&[u8]]) -> Result<KeyPositions, Collection
 /// A source key, and the kind of collection that it holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source<'a> {
-    key: &'a KeyWriteSet,
+    key: &'a KeyView,
     kind: ElementKind,
 }
 
 impl<'a> Source<'a> {
     /// Interprets `key` as the first of `kinds` that matches its type. A missing key is an empty source.
-    pub(crate) fn new(key: &'a KeyWriteSet, kinds: &[ElementKind]) -> Result<Source<'a>, CollectionError> {
+    pub(crate) fn new(key: &'a KeyView, kinds: &[ElementKind]) -> Result<Source<'a>, CollectionError> {
         let kind = kinds.iter().copied().find(|kind| key.check_kind(*kind).is_ok());
         kind.map(|kind| Source { key, kind }).ok_or(CollectionError::WRONG_TYPE)
     }
@@ -128,7 +128,7 @@ impl<'a> Source<'a> {
 }
 
 /// Interprets each of `keys` as a set. Fails if a key holds another type.
-fn set_sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
+fn set_sources(keys: &[KeyView]) -> Result<Vec<Source<'_>>, CollectionError> {
     keys.iter().map(|key| Source::new(key, &[ElementKind::Set])).collect()
 }
 
@@ -172,10 +172,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{Keyspace, empty_write_set};
+    use crate::testing::{Keyspace, empty_key_view};
 
-    fn set(members: &BTreeSet<u8>) -> KeyWriteSet {
-        let mut set = empty_write_set(1);
+    fn set(members: &BTreeSet<u8>) -> KeyView {
+        let mut set = empty_key_view(1);
         for member in members {
             set.put(ElementKind::Set, &[*member], b"");
         }
@@ -214,10 +214,10 @@ mod tests {
 
     #[test]
     fn keys_of_other_types_are_rejected() {
-        let mut hash = empty_write_set(1);
+        let mut hash = empty_key_view(1);
         hash.put(ElementKind::Hash, b"field", b"value");
         for command in COMMANDS {
-            let result = (command.run)(&[empty_write_set(1), hash.clone()], &[b"2", b"a", b"b"]);
+            let result = (command.run)(&[empty_key_view(1), hash.clone()], &[b"2", b"a", b"b"]);
             assert_eq!(result, Err(CollectionError::WRONG_TYPE), "{}", command.name);
         }
     }

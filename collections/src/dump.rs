@@ -4,10 +4,10 @@ use gyre_rdb::Value;
 use gyre_storage::{Element, ElementKind, UnixMillis};
 
 use crate::limits::{check_pending_name_bytes, check_stream_name};
-use crate::{CollectionError, KeyWriteSet, NewCollection, score, stream};
+use crate::{CollectionError, KeyView, NewCollection, score, stream};
 
 /// The collection in `key` as an RDB value, or `None` if the key holds no collection.
-pub fn to_rdb(key: &KeyWriteSet) -> Option<Value> {
+pub fn to_rdb(key: &KeyView) -> Option<Value> {
     let name = |element: &Element| element.name().to_vec();
     let value = |element: &Element| element.value().to_vec();
     let has_elements_of = |kind: ElementKind| key.len(kind) > 0;
@@ -80,14 +80,14 @@ mod tests {
     fn dump_before_and_after_restore(commands: &[String]) -> (Option<Value>, Option<Value>) {
         let mut keys = Keyspace::default();
         commands.iter().for_each(|command| drop(keys.query(command)));
-        let before = to_rdb(&keys.write_set(b"key"));
+        let before = to_rdb(&keys.key_view(b"key"));
         let Some(Ok(collection)) = before.clone().map(|value| from_rdb(value, UnixMillis(1_000))) else {
             return (before, None);
         };
         let args = crate::replace_args(false, None, collection);
         let args: Vec<&[u8]> = [&b"copy"[..]].into_iter().chain(args.iter().map(Vec::as_slice)).collect();
         keys.run(b"gyre.replace", &args).unwrap();
-        (before, to_rdb(&keys.write_set(b"copy")))
+        (before, to_rdb(&keys.key_view(b"copy")))
     }
 
     proptest! {

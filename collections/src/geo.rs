@@ -11,7 +11,7 @@ use crate::geohash::{Point, Shape, encode_geohash, truncate_to_u64};
 use crate::multi_key::destination_and_one_source;
 use crate::sorted_set::{KIND, ZaddOptions, add_members, name_and_score, store_as_sorted_set};
 use crate::{
-    CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult,
+    CollectionError, CollectionReply, KeyPositions, KeyView, MultiKeyCommand, MultiKeyResult,
     SingleKeyCommand,
 };
 
@@ -54,7 +54,7 @@ const MEMBER_NOT_FOUND: CollectionError = CollectionError::text("ERR could not d
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member …`: the number of members added, or with `CH` the
 /// number changed.
-fn geoadd(key: &mut KeyWriteSet, mut args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geoadd(key: &mut KeyView, mut args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let mut options = ZaddOptions::default();
     while let Some((arg, leftover_args)) = args.split_first() {
         match arg {
@@ -77,7 +77,7 @@ fn geoadd(key: &mut KeyWriteSet, mut args: &[&[u8]]) -> Result<CollectionReply, 
 }
 
 /// `GEODIST key member1 member2 [unit]`.
-fn geodist(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geodist(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[one, other, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let meters_per_unit = match options {
         [] => 1.0,
@@ -92,7 +92,7 @@ fn geodist(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
 
 /// `GEOHASH key member …`: an 11-character geohash for each member. As in Redis, the last character is always
 /// `0`, because a score has only enough bits for ten characters.
-fn geohash(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geohash(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let text = |point: Point| {
         // Scores cover latitudes only up to about ±85°, whereas standard geohashes cover ±90°, so the
@@ -108,7 +108,7 @@ fn geohash(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
 }
 
 /// `GEOPOS key member …`.
-fn geopos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geopos(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let pair = |name: &&[u8]| position(key, name).map_or(CollectionReply::NilArray, coordinates_reply);
     Ok(CollectionReply::Array(args.iter().map(pair).collect()))
@@ -116,20 +116,20 @@ fn geopos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
 
 /// `GEOSEARCH key center shape [options]`, where `center` is `FROMMEMBER member` or `FROMLONLAT longitude
 /// latitude`, and `shape` is `BYRADIUS radius unit` or `BYBOX width height unit`.
-fn geosearch(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geosearch(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     Ok(run_geosearch(key, args, None)?.reply)
 }
 
 /// `GEOSEARCHSTORE destination source …`, with the options of `GEOSEARCH`: the number of members found. With
 /// `STOREDIST`, the stored scores are the distances from the center instead of the positions.
-fn geosearchstore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn geosearchstore(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     run_geosearch(source_key(keys)?, args.get(2..).unwrap_or_default(), Some(StoredScores::Positions))
 }
 
 /// Runs `GEOSEARCH`, or `GEOSEARCHSTORE` if `stored_scores` is `Some`. `args` are the arguments after the
 /// keys.
 fn run_geosearch(
-    key: &KeyWriteSet,
+    key: &KeyView,
     args: &[&[u8]],
     stored_scores: Option<StoredScores>,
 ) -> Result<MultiKeyResult, CollectionError> {
@@ -140,13 +140,13 @@ fn run_geosearch(
 }
 
 /// `GEORADIUS key longitude latitude radius unit [options]`.
-fn georadius(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn georadius(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     Ok(search_from_point(key, args, false)?.reply)
 }
 
 /// Runs `GEORADIUS`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
 fn search_from_point(
-    key: &KeyWriteSet,
+    key: &KeyView,
     args: &[&[u8]],
     may_store: bool,
 ) -> Result<MultiKeyResult, CollectionError> {
@@ -162,13 +162,13 @@ fn search_from_point(
 }
 
 /// `GEORADIUSBYMEMBER key member radius unit [options]`.
-fn georadiusbymember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn georadiusbymember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     Ok(search_from_member(key, args, false)?.reply)
 }
 
 /// Runs `GEORADIUSBYMEMBER`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
 fn search_from_member(
-    key: &KeyWriteSet,
+    key: &KeyView,
     args: &[&[u8]],
     may_store: bool,
 ) -> Result<MultiKeyResult, CollectionError> {
@@ -201,7 +201,7 @@ fn georadius_key_positions(args: &[&[u8]]) -> Result<KeyPositions, CollectionErr
 }
 
 /// The key that the command searches, which is the only element of `keys`.
-fn source_key(keys: &[KeyWriteSet]) -> Result<&KeyWriteSet, CollectionError> {
+fn source_key(keys: &[KeyView]) -> Result<&KeyView, CollectionError> {
     keys.first().ok_or(CollectionError::SYNTAX)
 }
 
@@ -214,7 +214,7 @@ enum Center {
 }
 
 impl Center {
-    fn of_member(key: &KeyWriteSet, name: &[u8]) -> Result<Center, CollectionError> {
+    fn of_member(key: &KeyView, name: &[u8]) -> Result<Center, CollectionError> {
         match position(key, name) {
             Some(point) => Ok(Center::At(point)),
             None if key.len(KIND) == 0 => Ok(Center::MissingKey),
@@ -254,7 +254,7 @@ struct Search {
 }
 
 impl Search {
-    fn parse(&mut self, key: &KeyWriteSet, mut args: &[&[u8]]) -> Result<(), CollectionError> {
+    fn parse(&mut self, key: &KeyView, mut args: &[&[u8]]) -> Result<(), CollectionError> {
         // If an option for the center or the shape is repeated, the last one is used. Combining `FROMMEMBER`
         // with `FROMLONLAT`, or `BYRADIUS` with `BYBOX`, is an error.
         let (mut from_member, mut from_point, mut by_radius, mut by_box) = (false, false, false, false);
@@ -312,7 +312,7 @@ impl Search {
         Ok(())
     }
 
-    fn run(&self, key: &KeyWriteSet) -> Result<MultiKeyResult, CollectionError> {
+    fn run(&self, key: &KeyView) -> Result<MultiKeyResult, CollectionError> {
         let reject = |text: String| Err(CollectionError(text.into()));
         let command_description = match self.stored_scores {
             _ if !self.is_geosearch => "STORE option in GEORADIUS",
@@ -352,7 +352,7 @@ impl Search {
     }
 
     /// The matching members, with their positions and their distances in the search's unit.
-    fn find<'a>(&self, key: &'a KeyWriteSet) -> Vec<(&'a Element, Point, f64)> {
+    fn find<'a>(&self, key: &'a KeyView) -> Vec<(&'a Element, Point, f64)> {
         let (Some(Center::At(center)), Some((shape, meters_per_unit))) = (self.center, self.shape) else {
             return Vec::new();
         };
@@ -401,7 +401,7 @@ impl Search {
 }
 
 /// The position of a member.
-fn position(key: &KeyWriteSet, name: &[u8]) -> Option<Point> {
+fn position(key: &KeyView, name: &[u8]) -> Option<Point> {
     key.score(name).map(Point::from_score)
 }
 

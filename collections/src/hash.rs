@@ -6,7 +6,7 @@ use crate::args::parse_i64;
 use crate::extended::Extended;
 use crate::limits::check_repetitions;
 use crate::random::sample_reply;
-use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
+use crate::{CollectionError, CollectionReply, KeyView, SingleKeyCommand};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
     SingleKeyCommand { name: "hset", run: hset },
@@ -29,22 +29,18 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
 const KIND: ElementKind = ElementKind::Hash;
 
 /// `HSET key field value …`: the number of fields added.
-fn hset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     put_all(key, args, "ERR wrong number of arguments for 'hset' command").map(CollectionReply::count)
 }
 
 /// `HMSET key field value …`.
-fn hmset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hmset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     put_all(key, args, "ERR wrong number of arguments for 'hmset' command").map(|_| CollectionReply::Ok)
 }
 
 /// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error message to
 /// return if `args` is empty, or if the last field has no value.
-fn put_all(
-    key: &mut KeyWriteSet,
-    args: &[&[u8]],
-    arity_error: &'static str,
-) -> Result<usize, CollectionError> {
+fn put_all(key: &mut KeyView, args: &[&[u8]], arity_error: &'static str) -> Result<usize, CollectionError> {
     let (pairs, leftover_args) = args.as_chunks::<2>();
     if pairs.is_empty() || !leftover_args.is_empty() {
         return Err(CollectionError::text(arity_error));
@@ -54,20 +50,20 @@ fn put_all(
 }
 
 /// `HSETNX key field value`: whether the field was added. An existing field is left unchanged.
-fn hsetnx(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hsetnx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let &[field, value] = args else { return Err(CollectionError::SYNTAX) };
     Ok(CollectionReply::flag(key.get(KIND, field).is_none() && key.put(KIND, field, value)))
 }
 
 /// `HGET key field`.
-fn hget(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(args.first().map_or(CollectionReply::Nil, |field| field_value_reply(key, field)))
 }
 
 /// `HMGET key field …`.
-fn hmget(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hmget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let fields: Vec<Option<&Element>> = args.iter().map(|field| key.get(KIND, field)).collect();
     check_repetitions(fields.iter().copied().flatten(), |field| field.value().len())?;
@@ -76,49 +72,49 @@ fn hmget(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
     ))
 }
 
-fn field_value_reply(key: &KeyWriteSet, field: &[u8]) -> CollectionReply {
+fn field_value_reply(key: &KeyView, field: &[u8]) -> CollectionReply {
     key.get(KIND, field).map_or(CollectionReply::Nil, value_reply)
 }
 
 /// `HDEL key field …`: the number of fields removed.
-fn hdel(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(args.iter().filter(|field| key.remove(KIND, field)).count()))
 }
 
 /// `HEXISTS key field`.
-fn hexists(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hexists(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::flag(args.first().is_some_and(|field| key.get(KIND, field).is_some())))
 }
 
 /// `HLEN key`: the number of fields.
-fn hlen(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `HSTRLEN key field`: the length of the value in bytes.
-fn hstrlen(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hstrlen(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let field = args.first().and_then(|field| key.get(KIND, field));
     Ok(CollectionReply::count(field.map_or(0, |field| field.value().len())))
 }
 
 /// `HKEYS key`.
-fn hkeys(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hkeys(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::Array(key.iter(KIND, 0).map(name_reply).collect()))
 }
 
 /// `HVALS key`.
-fn hvals(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hvals(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::Array(key.iter(KIND, 0).map(value_reply).collect()))
 }
 
 /// `HGETALL key`.
-fn hgetall(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hgetall(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let mut items = Vec::with_capacity(2 * key.len(KIND));
     key.iter(KIND, 0).for_each(|field| items.extend([name_reply(field), value_reply(field)]));
@@ -134,7 +130,7 @@ fn value_reply(field: &Element) -> CollectionReply {
 }
 
 /// `HINCRBY key field increment`.
-fn hincrby(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
     let increment = parse_i64(increment)?;
     key.check_kind(KIND)?;
@@ -148,7 +144,7 @@ fn hincrby(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
 }
 
 /// `HINCRBYFLOAT key field increment`.
-fn hincrbyfloat(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
     let increment = Extended::parse(increment).ok_or(CollectionError::NOT_A_FLOAT)?;
     // Adding zero fails only if the increment is infinite, for which Redis has a separate error message.
@@ -167,7 +163,7 @@ fn hincrbyfloat(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`.
-fn hrandfield(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hrandfield(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     sample_reply(key, KIND, args, "withvalues", value_reply)
 }
 

@@ -7,7 +7,7 @@
 
 use gyre_storage::hyperloglog::{HyperLogLog, HyperLogLogError, INDEX_BITS};
 
-use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
+use crate::{CollectionError, CollectionReply, KeyView, SingleKeyCommand};
 
 /// The number of bits of an element's hash that are not used for the register index. These bits determine the
 /// element's *rank* (see [`register_and_rank`]). A register holds the highest rank of its elements, which is
@@ -26,7 +26,7 @@ impl From<HyperLogLogError> for CollectionError {
 }
 
 /// `PFADD key [element …]`: 1 if the HyperLogLog was changed or created.
-fn pfadd(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn pfadd(key: &mut KeyView, elements: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let is_changed = key.add_to_sketch(|sketch| {
         elements
             .iter()
@@ -38,7 +38,7 @@ fn pfadd(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, C
 
 /// The internal command `gyre.pfmerge`, which `PFMERGE` runs on its destination key after it has read the
 /// source keys. Merges `encoded_sketches`, the string values of those keys, into the destination key.
-fn pfmerge(key: &mut KeyWriteSet, encoded_sketches: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn pfmerge(key: &mut KeyView, encoded_sketches: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let source_union = union(encoded_sketches)?;
     key.add_to_sketch(|sketch| sketch.merge(&source_union))?;
     Ok(CollectionReply::Ok)

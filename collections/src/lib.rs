@@ -1,10 +1,10 @@
 //! Commands on hashes, sets, sorted sets, lists and streams, as pure functions of a key's elements.
 //!
 //! A single-key command that only reads runs on the node that received it from the client. One that may write
-//! runs on the key's primary. In both cases, the command works on a [`KeyWriteSet`], which holds the key's
+//! runs on the key's primary. In both cases, the command works on a [`KeyView`], which holds the key's
 //! elements and buffers the changes to them. All changes that the command makes become one row, which lists
 //! the changed elements ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs
-//! again, so a command must depend only on its arguments and on the `KeyWriteSet`.
+//! again, so a command must depend only on its arguments and on the `KeyView`.
 //!
 //! A [multi-key command](MultiKeyCommand) runs on the node that received it from the client. The command
 //! reads its source keys without changing them, and may return a collection that the caller then stores at a
@@ -19,6 +19,7 @@ mod geohash;
 pub mod glob;
 mod hash;
 pub mod hyperloglog;
+mod key_view;
 mod limits;
 mod list;
 mod multi_key;
@@ -34,18 +35,17 @@ mod sorted_set;
 pub mod stream;
 #[cfg(test)]
 mod testing;
-mod write_set;
 
 pub use dump::{check_restorable, from_rdb, to_rdb};
+pub use key_view::{CommandEnv, End, KeyView, actor};
 pub use multi_key::{KeyPositions, MultiKeyCommand, MultiKeyHandler, MultiKeyResult, NewCollection};
 pub use named_elements::named_element_ids;
 pub use replace::replace_args;
 pub use reply::{CollectionError, CollectionReply, MalformedReply};
 pub use sort::{SortLookup, SortOptions, SortResult};
-pub use write_set::{CommandEnv, End, KeyWriteSet, actor};
 
 /// A command's handler. `args` are the arguments after the key.
-pub type SingleKeyHandler = fn(&mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError>;
+pub type SingleKeyHandler = fn(&mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError>;
 
 /// A single-key command.
 #[derive(Clone, Copy, Debug)]
@@ -167,7 +167,7 @@ mod tests {
         ] {
             let mut keys = Keyspace::default();
             keys.query(&setup.replacen(' ', " key ", 1));
-            let mut key = keys.write_set(b"key");
+            let mut key = keys.key_view(b"key");
             testing::run(&mut key, no_op).unwrap();
             assert!(key.into_patch().is_empty(), "{no_op}");
         }
@@ -180,7 +180,7 @@ mod tests {
         ) {
             let args: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
             for command in COMMANDS.iter().copied().flatten() {
-                let mut key = testing::empty_write_set(1);
+                let mut key = testing::empty_key_view(1);
                 for _ in 0..2 {
                     let before = key.clone().into_patch();
                     let is_rejected = (command.run)(&mut key, &args).is_err();
@@ -189,7 +189,7 @@ mod tests {
             }
             for command in MULTI_KEY_COMMANDS.iter().copied().flatten() {
                 let keys = (command.key_positions)(&args).map_or(0, |keys| args[keys.sources].len());
-                let _ = (command.run)(&vec![testing::empty_write_set(1); keys], &args);
+                let _ = (command.run)(&vec![testing::empty_key_view(1); keys], &args);
             }
         }
     }

@@ -4,12 +4,11 @@ use std::ops::Range;
 
 use gyre_storage::ElementKind;
 
-use crate::{CollectionError, CollectionReply, KeyWriteSet};
+use crate::{CollectionError, CollectionReply, KeyView};
 
 /// The handler of a multi-key command. `sources` are the keys that it reads, and `args` are all of the
 /// command's arguments, including the key names.
-pub type MultiKeyHandler =
-    fn(sources: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError>;
+pub type MultiKeyHandler = fn(sources: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError>;
 
 /// A command that reads several keys, and may overwrite a destination key.
 #[derive(Clone, Copy, Debug)]

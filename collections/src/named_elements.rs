@@ -72,7 +72,7 @@ mod tests {
 
     use super::*;
     use crate::testing::Keyspace;
-    use crate::{KeyWriteSet, find};
+    use crate::{KeyView, find};
 
     proptest! {
         /// A projection is a partial copy of a collection, which contains only the requested elements.
@@ -88,14 +88,14 @@ mod tests {
             let _ = keys.run(setup.as_bytes(), &[&[&b"key"[..]], &numbers[..]].concat());
             let args: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
             for (name, ..) in NAMED_ELEMENT_COMMANDS {
-                let run = |mut key: KeyWriteSet| {
+                let run = |mut key: KeyView| {
                     let reply = (find(name.as_bytes()).unwrap().run)(&mut key, &args);
                     key.finish_command();
                     (reply, key.into_patch())
                 };
                 let ids = named_element_ids(name.as_bytes(), &args).unwrap();
                 let projection = keys.elements(b"key").projection(ids.into_iter());
-                prop_assert_eq!(run(keys.write_set(b"key")), run(keys.write_set_with(projection)), "{} {:?}", name, args);
+                prop_assert_eq!(run(keys.key_view(b"key")), run(keys.key_view_with(projection)), "{} {:?}", name, args);
             }
         }
     }

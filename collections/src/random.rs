@@ -6,7 +6,7 @@ use gyre_storage::{Element, ElementKind};
 
 use crate::args::{is_keyword, parse_negatable_i64};
 use crate::limits::REPEATED_REPLY_BYTES_MAX;
-use crate::{CollectionError, CollectionReply, KeyWriteSet};
+use crate::{CollectionError, CollectionReply, KeyView};
 
 const OUT_OF_RANGE: CollectionError = CollectionError::text("ERR value is out of range");
 
@@ -17,7 +17,7 @@ const OUT_OF_RANGE: CollectionError = CollectionError::text("ERR value is out of
 /// Without `count`, the reply is the name of one element. With a positive `count`, it lists up to `count`
 /// distinct elements. With a negative `count`, it lists `-count` elements, which may repeat.
 pub(crate) fn sample_reply(
-    key: &mut KeyWriteSet,
+    key: &mut KeyView,
     kind: ElementKind,
     args: &[&[u8]],
     values_option: &str,
@@ -58,7 +58,7 @@ pub(crate) fn sample_reply(
 
 /// Samples `count` elements without replacement, or returns all elements if the collection has no more than
 /// `count` of them.
-pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: usize) -> Vec<Element> {
+pub(crate) fn sample_distinct(key: &mut KeyView, kind: ElementKind, count: usize) -> Vec<Element> {
     let length = key.len(kind);
     if count >= length {
         return key.iter(kind, 0).cloned().collect();
@@ -81,7 +81,7 @@ pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: u
 /// the sample would need more than [`REPEATED_REPLY_BYTES_MAX`] bytes of memory. `bytes_of` returns the size
 /// of the data that an element adds to the reply.
 fn sample_with_replacement(
-    key: &mut KeyWriteSet,
+    key: &mut KeyView,
     kind: ElementKind,
     sample_size: u64,
     bytes_of: impl Fn(&Element) -> usize,
@@ -105,11 +105,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{empty_write_set, run};
+    use crate::testing::{empty_key_view, run};
 
-    /// A write set that holds a set of `length` members, and generates its random numbers from `seed`.
-    fn set(seed: u32, length: u32) -> KeyWriteSet {
-        let mut set = empty_write_set(seed);
+    /// A view that holds a set of `length` members, and generates its random numbers from `seed`.
+    fn set(seed: u32, length: u32) -> KeyView {
+        let mut set = empty_key_view(seed);
         for member in 0..length {
             set.put(ElementKind::Set, &member.to_be_bytes(), b"");
         }
@@ -161,7 +161,7 @@ mod tests {
     fn oversized_samples_are_rejected() {
         let mut set = set(1, 1);
         assert_eq!(run(&mut set, "srandmember -9223372036854775807"), Err(OUT_OF_RANGE));
-        let mut hash = empty_write_set(1);
+        let mut hash = empty_key_view(1);
         hash.put(ElementKind::Hash, b"field", &vec![0; 1 << 20]);
         assert_eq!(run(&mut hash, "hrandfield -1000 withvalues"), Err(OUT_OF_RANGE));
         assert!(run(&mut hash, "hrandfield -1000").is_ok());

@@ -4,7 +4,7 @@
 use gyre_storage::{ElementKind, UnixMillis};
 
 use crate::args::{is_keyword, parse_i64};
-use crate::{CollectionError, CollectionReply, End, KeyWriteSet, NewCollection, SingleKeyCommand, stream};
+use crate::{CollectionError, CollectionReply, End, KeyView, NewCollection, SingleKeyCommand, stream};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[SingleKeyCommand { name: "gyre.replace", run: replace }];
 
@@ -29,7 +29,7 @@ pub fn replace_args(
 /// If `condition` is `nx` and the key exists, the reply is nil. Otherwise, if the key holds a string, the
 /// command fails with `WRONGTYPE`, and the caller must delete the key and retry. In all other cases the reply
 /// is OK.
-fn replace(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn replace(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [condition, expiry, kind, elements @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CollectionError::SYNTAX)?;
     if is_keyword(condition, "nx") && !key.is_absent() {

@@ -8,7 +8,7 @@ use gyre_storage::{Element, ElementId, ElementKind};
 
 use crate::args::{is_keyword, parse_i64};
 use crate::glob::Matcher;
-use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand, score};
+use crate::{CollectionError, CollectionReply, KeyView, SingleKeyCommand, score};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
     SingleKeyCommand { name: "hscan", run: hscan },
@@ -25,24 +25,24 @@ const CURSOR_SHIFT: u32 = 128 - 52;
 const INVALID_CURSOR: CollectionError = CollectionError::text("ERR invalid cursor");
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count]`: returns fields and their values.
-fn hscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     scan(key, ElementKind::Hash, args, |field| Some(field.value().to_vec()))
 }
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`.
-fn sscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn sscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     scan(key, ElementKind::Set, args, |_| None)
 }
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`: returns members and their scores.
-fn zscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     scan(key, ElementKind::SortedSet, args, |member| Some(score::text(member.score())))
 }
 
 /// Implements `HSCAN`, `SSCAN` and `ZSCAN`. `value_of` returns the value that follows an element's name in
 /// the reply, or `None` if the reply contains only names.
 fn scan(
-    key: &KeyWriteSet,
+    key: &KeyView,
     kind: ElementKind,
     args: &[&[u8]],
     value_of: fn(&Element) -> Option<Vec<u8>>,
@@ -130,7 +130,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{Keyspace, empty_write_set, run};
+    use crate::testing::{Keyspace, empty_key_view, run};
 
     #[test]
     fn replies_match_redis() {
@@ -160,7 +160,7 @@ mod tests {
     /// Runs one `SSCAN` call, adds the members in its reply to `returned_members`, and returns the next
     /// cursor.
     fn scan_once(
-        set: &mut KeyWriteSet,
+        set: &mut KeyView,
         cursor: &str,
         count: usize,
         returned_members: &mut BTreeSet<Vec<u8>>,
@@ -183,7 +183,7 @@ mod tests {
         fn a_scan_returns_every_member_that_exists_throughout_the_scan(
             length in 0u32..600, count in 1usize..200, changes: Vec<(u32, bool)>
         ) {
-            let mut set = empty_write_set(1);
+            let mut set = empty_key_view(1);
             for member in 0..length {
                 set.put(ElementKind::Set, &member.to_be_bytes(), b"");
             }
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn the_cursor_is_the_id_prefix_of_the_next_element() {
-        let mut set = empty_write_set(1);
+        let mut set = empty_key_view(1);
         for member in 0u32..200 {
             set.put(ElementKind::Set, &member.to_be_bytes(), b"");
         }

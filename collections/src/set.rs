@@ -3,7 +3,7 @@
 use gyre_storage::{Element, ElementKind};
 
 use crate::random::{sample_distinct, sample_reply};
-use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand, args};
+use crate::{CollectionError, CollectionReply, KeyView, SingleKeyCommand, args};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
     SingleKeyCommand { name: "sadd", run: sadd },
@@ -19,25 +19,25 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
 const KIND: ElementKind = ElementKind::Set;
 
 /// `SADD key member …`: returns the number of members added.
-fn sadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn sadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(args.iter().filter(|member| key.add(KIND, member)).count()))
 }
 
 /// `SREM key member …`: returns the number of members removed.
-fn srem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn srem(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(args.iter().filter(|member| key.remove(KIND, member)).count()))
 }
 
 /// `SISMEMBER key member`.
-fn sismember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn sismember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::flag(args.first().is_some_and(|member| key.get(KIND, member).is_some())))
 }
 
 /// `SMISMEMBER key member …`.
-fn smismember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn smismember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::Array(
         args.iter().map(|member| CollectionReply::flag(key.get(KIND, member).is_some())).collect(),
@@ -45,13 +45,13 @@ fn smismember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, 
 }
 
 /// `SCARD key`: returns the number of members.
-fn scard(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn scard(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `SMEMBERS key`.
-fn smembers(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn smembers(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::Set(key.iter(KIND, 0).map(name_reply).collect()))
 }
@@ -62,7 +62,7 @@ fn name_reply(member: &Element) -> CollectionReply {
 }
 
 /// `SPOP key [count]`: removes and returns random members.
-fn spop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn spop(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let count = match args {
         [] => None,
         [count] => Some(args::parse_element_count(count)?),
@@ -82,7 +82,7 @@ fn spop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
 }
 
 /// `SRANDMEMBER key [count]`.
-fn srandmember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn srandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     if args.len() > 1 {
         return Err(CollectionError::SYNTAX);
     }

@@ -13,7 +13,7 @@ use std::cmp::Ordering;
 use gyre_storage::ElementKind;
 
 use crate::args::{self, is_keyword, parse_i64};
-use crate::{CollectionError, CollectionReply, KeyWriteSet};
+use crate::{CollectionError, CollectionReply, KeyView};
 
 /// The parsed arguments of `SORT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -124,7 +124,7 @@ impl SortOptions {
 
     /// Returns one lookup for each element of `source`. The lookup identifies the value to sort that element
     /// by. The result is empty unless the command has a `BY` pattern with `*`.
-    pub fn lookups(&self, source: &KeyWriteSet) -> Vec<SortLookup> {
+    pub fn lookups(&self, source: &KeyView) -> Vec<SortLookup> {
         match (&self.by, kind(source)) {
             (SortBy::Lookup(pattern), Ok(kind)) => {
                 elements(source, kind, 0, usize::MAX).map(|element| pattern.substitute(element)).collect()
@@ -134,7 +134,7 @@ impl SortOptions {
     }
 
     /// The memory that [`SortOptions::lookups`] allocates, in bytes, excluding the values that are looked up.
-    pub fn lookups_bytes(&self, source: &KeyWriteSet) -> usize {
+    pub fn lookups_bytes(&self, source: &KeyView) -> usize {
         match (&self.by, kind(source)) {
             (SortBy::Lookup(pattern), Ok(kind)) => {
                 let element_bytes = elements(source, kind, 0, usize::MAX).map(<[u8]>::len).sum();
@@ -146,11 +146,7 @@ impl SortOptions {
 
     /// Sorts `source`. The value by which an element is sorted is called its *weight*. `weights` are the
     /// values that the caller has read for [`SortOptions::lookups`], in the order of those lookups.
-    pub fn run(
-        &self,
-        source: &KeyWriteSet,
-        weights: &[Option<Vec<u8>>],
-    ) -> Result<SortResult, CollectionError> {
+    pub fn run(&self, source: &KeyView, weights: &[Option<Vec<u8>>]) -> Result<SortResult, CollectionError> {
         let kind = kind(source)?;
         let length = source.len(kind);
         let (offset, count) = self.limit.unwrap_or((0, -1));
@@ -305,14 +301,14 @@ impl Pattern {
 }
 
 /// The type of `source`. A missing key counts as a list.
-fn kind(source: &KeyWriteSet) -> Result<ElementKind, CollectionError> {
+fn kind(source: &KeyView) -> Result<ElementKind, CollectionError> {
     let kinds = [ElementKind::List, ElementKind::Set, ElementKind::SortedSet];
     kinds.into_iter().find(|kind| source.check_kind(*kind).is_ok()).ok_or(CollectionError::WRONG_TYPE)
 }
 
 /// Iterates over up to `count` elements, starting at `start_index`. A sorted set is traversed in score order.
 fn elements(
-    source: &KeyWriteSet,
+    source: &KeyView,
     kind: ElementKind,
     start_index: usize,
     count: usize,
@@ -344,7 +340,7 @@ mod tests {
             };
             lookups.into_iter().map(value).collect::<Vec<_>>()
         };
-        let source = keys.write_set(args[0]);
+        let source = keys.key_view(args[0]);
         let sorted = SortOptions::parse(&args[1..], true)
             .and_then(|options| options.run(&source, &read(options.lookups(&source))));
         format_reply(sorted.map(|sorted| {

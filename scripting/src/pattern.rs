@@ -422,7 +422,8 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Whether `byte` is in the set whose `[` is at pattern offset `p` and whose `]` is at offset `set_capture_end`.
+    /// Whether `byte` is in the set whose `[` is at pattern offset `p` and whose `]` is at offset
+    /// `set_capture_end`.
     fn is_in_set(&self, byte: u8, mut p: usize, set_end: usize) -> bool {
         let result_if_found = self.pattern_byte(p + 1) != Some(b'^');
         if !result_if_found {

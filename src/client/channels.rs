@@ -46,8 +46,8 @@ const QUEUED_BYTES_MAX: usize = 64 << 20;
 const DELIVERY_BYTES_PER_TICK: usize = 1 << 20;
 /// The estimated number of bytes that a message needs for framing and bookkeeping, in addition to its length.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
-/// A message whose [matching cost](gyre_cluster::pubsub::PubSubRouter::matching_cost) is higher is published by
-/// a task, so that other clients are served between the messages of a pipeline.
+/// A message whose [matching cost](gyre_cluster::pubsub::PubSubRouter::matching_cost) is higher is published
+/// by a task, so that other clients are served between the messages of a pipeline.
 const INLINE_MATCHING_COST_MAX: usize = 1 << 16;
 /// The interval at which a waiting publisher checks the queues again.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

@@ -29,8 +29,8 @@ pub struct CollectionRead {
     arguments: Arguments,
 }
 
-/// Starts a read-only command on a single collection. Returns [`Dispatch::MustWait`] if the command must first
-/// wait for earlier commands of the same connection.
+/// Starts a read-only command on a single collection. Returns [`Dispatch::MustWait`] if the command must
+/// first wait for earlier commands of the same connection.
 pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
     let key = KeyRef::new(db, args.arg(1)).with_projection(Projection::WholeIfReady);

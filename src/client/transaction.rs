@@ -265,8 +265,8 @@ impl Transaction {
         self.needs_retry_at_client_level.set(!self.reads_at_client_level);
     }
 
-    /// Stops the running request, because it has timed out or its script was killed. The attempt is discarded,
-    /// and the other requests in its group run again.
+    /// Stops the running request, because it has timed out or its script was killed. The attempt is
+    /// discarded, and the other requests in its group run again.
     pub fn stop_request(&self) {
         self.is_request_stopped.set(true);
     }

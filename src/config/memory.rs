@@ -10,9 +10,9 @@ use super::Config;
 pub const MEMORY_BYTES_MIN: usize = 32 << 20;
 /// The memory that a node always needs in addition to its caches and memtables, in bytes.
 const FIXED_OVERHEAD_BYTES: usize = 128 << 20;
-/// By default, `memory` is the available memory minus [`FIXED_OVERHEAD_BYTES`], divided by this. The remaining
-/// memory is left for transient allocations (clients, messages, flushes, compactions), allocator overhead and
-/// the OS page cache.
+/// By default, `memory` is the available memory minus [`FIXED_OVERHEAD_BYTES`], divided by this. The
+/// remaining memory is left for transient allocations (clients, messages, flushes, compactions), allocator
+/// overhead and the OS page cache.
 const DEFAULT_MEMORY_DIVISOR: usize = 2;
 /// Assumed physical memory if the OS does not report it, in bytes.
 const ASSUMED_MACHINE_BYTES: usize = 2 << 30;

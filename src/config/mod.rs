@@ -191,9 +191,9 @@ pub struct Config {
     pub tls_http_port: u16,
     pub log_level: LogLevel,
     pub log_format: LogFormat,
-    /// Maximum tolerated offset between the clocks of nodes. If
-    /// this node's clock differs from the median of all clocks by more than this, the node uses the
-    /// median. A peer's message is rejected if its timestamp is more than this far in the future.
+    /// Maximum tolerated offset between the clocks of nodes. If this node's clock differs from the median of
+    /// all clocks by more than this, the node uses the median. A peer's message is rejected if its timestamp
+    /// is more than this far in the future.
     pub max_clock_skew_ms: u64,
     /// How long the coordinator waits for replicas before it replies `-TIMEOUT`.
     pub request_timeout_ms: u64,

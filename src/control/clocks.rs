@@ -6,17 +6,17 @@ use gyre_cluster::clock::agreement::{ClockState, ClockVerdict, Skew};
 use gyre_cluster::control::ControlStatus;
 use gyre_cluster::time::Now;
 
-/// Logs the result of comparing this node's wall clock with those of its peers. The log field `vote_count` is the
-/// number of clocks compared, including this node's.
+/// Logs the result of comparing this node's wall clock with those of its peers. The log field
+/// `clocks_compared` includes this node's own clock, so it is 1 if there is no sample from any peer.
 pub(super) fn log_verdict(verdict: ClockVerdict) {
-    let ClockVerdict { vote_count, state, .. } = verdict;
+    let ClockVerdict { vote_count: clocks_compared, state, .. } = verdict;
     match describe_clock_problem(verdict) {
-        Some(problem) => tracing::warn!(vote_count, "{problem}"),
+        Some(problem) => tracing::warn!(clocks_compared, "{problem}"),
         None => {
             tracing::info!(
-                vote_count,
+                clocks_compared,
                 state = state.name(),
-                "compared this node's clock with those of its peers"
+                "checked for clock skew (clocks_compared includes this node's own clock)"
             );
         }
     }

@@ -48,7 +48,8 @@ use crate::worker::maintenance;
 use crate::worker::node::{Node, wall_us};
 use crate::worker::tick::blocking;
 
-/// Interval at which the control plane's status is copied to `Node::control_status`, where other threads read it.
+/// Interval at which the control plane's status is copied to `Node::control_status`, where other threads read
+/// it.
 const STATUS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a decommissioned node keeps serving its clients before it exits.
 const EXIT_DELAY: Duration = Duration::from_secs(10);

@@ -24,7 +24,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::Topology;
 use gyre_storage::{Hlc, Store};
 
-use crate::error::StartupError;
+use crate::error::NodeError;
 use crate::identity::{self, META_INCARNATION, META_NODE_ID};
 use crate::worker::node::{META_TOPOLOGY, Node};
 
@@ -65,14 +65,14 @@ pub fn start_if_expired(node: &Node) {
 /// file. Must be called before the store is opened.
 ///
 /// # Errors
-/// [`StartupError`] if the directory cannot be modified, or the rejoin file is corrupt.
-pub fn prepare(dir: &Path) -> Result<Option<RejoinIdentity>, StartupError> {
+/// [`NodeError`] if the directory cannot be modified, or the rejoin file is corrupt.
+pub fn prepare(dir: &Path) -> Result<Option<RejoinIdentity>, NodeError> {
     let bytes = match fs::read(dir.join(REJOIN_FILE)) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(directory_error(dir, error)),
     };
-    let rejoin = RejoinIdentity::decode(&bytes).ok_or_else(|| StartupError::Identity {
+    let rejoin = RejoinIdentity::decode(&bytes).ok_or_else(|| NodeError::Identity {
         reason: format!(
             "{} is corrupt; move it and the {STORE_DIR} directory away to start this node with an empty store",
             dir.join(REJOIN_FILE).display()
@@ -99,7 +99,7 @@ impl RejoinIdentity {
     }
 
     /// Initializes the empty `store` with this member's identity, and removes the rejoin file.
-    pub fn finish(&self, store: &Store, dir: &Path) -> Result<(), StartupError> {
+    pub fn finish(&self, store: &Store, dir: &Path) -> Result<(), NodeError> {
         store.meta_put(META_NODE_ID, &self.node.0.to_be_bytes())?;
         // Store one less than the new incarnation number, because `LocalIdentity::load` increases the stored
         // number later during startup.
@@ -147,8 +147,8 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-fn directory_error(dir: &Path, source: io::Error) -> StartupError {
-    StartupError::Directory { dir: dir.to_path_buf(), source }
+fn directory_error(dir: &Path, source: io::Error) -> NodeError {
+    NodeError::Directory { dir: dir.to_path_buf(), source }
 }
 
 #[cfg(test)]

@@ -25,16 +25,16 @@ pub fn log(node: &Node) {
         bootstrapped = node.is_bootstrapped(),
         "starting Gyre"
     );
-    let (available_bytes, total_bytes) = (memory::available_bytes(), config.cache_and_memtable_bytes());
+    let (available_bytes, budget_bytes) = (memory::available_bytes(), config.cache_and_memtable_bytes());
     tracing::info!(
-        available_mb = available_bytes >> 20,
-        total_mb = total_bytes >> 20,
+        system_memory_mb = available_bytes >> 20,
+        budget_mb = budget_bytes >> 20,
         row_cache_mb = config.row_cache_size >> 20,
         block_cache_mb = config.block_cache_size >> 20,
         memtable_mb = config.memtable_size >> 20,
         "memory for caches and memtables"
     );
-    if total_bytes > available_bytes {
+    if budget_bytes > available_bytes {
         tracing::warn!(
             "caches and memtables may exceed the available memory: reduce the `memory` setting, or any \
              cache or memtable size that is set explicitly"

@@ -29,7 +29,7 @@ impl Worker {
         }
     }
 
-    /// Waits until the reply to the read request `completion` can be sent. Only a peer's request for a full
+    /// Waits until the reply to the read tagged `completion` can be sent. Only a peer's request for a full
     /// record has to wait, until the link that will carry the reply has capacity in its send queue.
     pub async fn wait_for_reply_capacity(&self, completion: CompletionTag) {
         while !self.has_reply_capacity(completion) {
@@ -37,7 +37,7 @@ impl Worker {
         }
     }
 
-    /// Whether the reply to the read request `completion` can be sent now. Returns `false` only if a peer has
+    /// Whether the reply to the read tagged `completion` can be sent now. Returns `false` only if a peer has
     /// requested a full record, and the send queue that would carry the reply has no capacity.
     pub fn has_reply_capacity(&self, completion: CompletionTag) -> bool {
         full_record_request_link(completion)

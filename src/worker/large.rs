@@ -47,8 +47,8 @@ pub struct LargeRow {
 
 impl LargeRow {
     /// Converts `row` to a `LargeRow` if it is large, or else returns `None`. The store writes a copy of the
-    /// key name with each element of a patch, and these copies count toward the size of the patch. `completion`
-    /// identifies the write when its result is reported to the coordinator.
+    /// key name with each element of a patch, and these copies count toward the size of the patch.
+    /// `completion` identifies the write when its result is reported to the coordinator.
     pub fn of(completion: CompletionTag, row: &Row<'_>, buffers: &mut SharedBuffers) -> Option<LargeRow> {
         let Body::Value(value) = row.body else { return None };
         (value.len() + row.repeated_name_bytes() >= LARGE_VALUE_BYTES).then(|| LargeRow {
@@ -101,7 +101,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Awaits `future`, and meanwhile calls `has_progress` every [`PROGRESS_INTERVAL`]. Each time that
 /// `has_progress` returns `true`, this function notifies the local or remote coordinator that is waiting for
-/// the request `completion`. That coordinator then restarts the request's timeout.
+/// the request tagged `completion`. That coordinator then restarts the request's timeout.
 pub async fn with_progress_reports<T>(
     worker: &Rc<Worker>,
     completion: CompletionTag,

@@ -22,7 +22,7 @@ use gyre_storage::{StorageError, Store, UnixMillis, Version};
 use parking_lot::Mutex;
 
 use crate::config::{Config, peer_bind};
-use crate::error::StartupError;
+use crate::error::NodeError;
 use crate::identity::{self, LocalIdentity};
 use crate::peer::table::PeerTable;
 use crate::tls::TlsState;
@@ -125,15 +125,15 @@ impl Node {
     /// Creates the node that owns `store`, with one mailbox per worker.
     ///
     /// # Errors
-    /// [`StartupError`] if the stored metadata contradicts the settings, or cannot be read or written.
-    pub fn new(config: Config, store: Store, mailboxes: Vec<Mailbox>) -> Result<Node, StartupError> {
+    /// [`NodeError`] if the stored metadata contradicts the settings, or cannot be read or written.
+    pub fn new(config: Config, store: Store, mailboxes: Vec<Mailbox>) -> Result<Node, NodeError> {
         let tls = TlsState::new(&config)?;
         let identity = LocalIdentity::load(&store, config.node_id)?;
         let id = identity.node;
         let topology = stored_topology(&store, &config)?;
         if topology.as_ref().is_some_and(|topology| topology.member_state(id) == Some(MemberState::Left)) {
             let message = "this node has left its cluster, and its data now belongs to other nodes: start it with an empty data directory";
-            return Err(StartupError::Identity { reason: message.into() });
+            return Err(NodeError::Identity { reason: message.into() });
         }
         if let Some(topology) = &topology {
             // Copy the topology's flush versions to the store, which may lack them in two cases: the node
@@ -141,9 +141,9 @@ impl Node {
             // empty and has kept only the topology.
             store.set_flush_versions(&topology.flush_versions_by_database())?;
         }
-        // The hybrid logical clock resumes from the *clock ceiling*, a persisted upper bound on the timestamps
-        // in the store. The ceiling may be slightly in the future, so wait briefly for the wall clock to catch
-        // up.
+        // The hybrid logical clock resumes from the *clock ceiling*, a persisted upper bound on the
+        // timestamps in the store. The ceiling may be slightly in the future, so wait briefly for the wall
+        // clock to catch up.
         std::thread::sleep(store.startup_delay(UnixMillis(wall_us() / 1_000)));
         let clock = HybridClock::new(config.max_clock_skew_ms);
         clock.set_trusted(false);
@@ -374,9 +374,9 @@ impl Node {
             _ => Arc::new(topology.plan.rings()),
         };
         if let Some(current) = &*current
-            && current.plan.era() != topology.plan.era()
+            && current.plan.forced_recovery_count() != topology.plan.forced_recovery_count()
         {
-            // The *era* counts the recoveries that an operator has forced after losing a quorum of the
+            // An operator has forced a recovery after losing a quorum of the
             // owners. A forced recovery reassigns slots without streaming their data, so this node serves no
             // replica reads for its new slots until anti-entropy has completed.
             let mut new_slots = identity::shared_slots(&rings.joint, self.id);
@@ -483,13 +483,13 @@ fn default_advertised_host(bind: IpAddr) -> String {
     local_address.map_or_else(|_| Ipv4Addr::LOCALHOST.to_string(), |address| address.ip().to_string())
 }
 
-fn stored_topology(store: &Store, config: &Config) -> Result<Option<Topology>, StartupError> {
+fn stored_topology(store: &Store, config: &Config) -> Result<Option<Topology>, NodeError> {
     let Some(bytes) = store.meta_get(META_TOPOLOGY)? else { return Ok(None) };
-    let topology = Topology::decode(&bytes).map_err(|error| StartupError::Identity {
+    let topology = Topology::decode(&bytes).map_err(|error| NodeError::Identity {
         reason: format!("cannot parse the stored topology: {error}"),
     })?;
     if topology.cluster_name != config.cluster_name {
-        return Err(StartupError::Identity {
+        return Err(NodeError::Identity {
             reason: format!(
                 "`cluster-name` is \"{}\", but the data directory belongs to cluster \"{}\"",
                 config.cluster_name, topology.cluster_name

@@ -215,7 +215,8 @@ impl AsRef<[u8]> for SharedValue {
     }
 }
 
-/// If `completion` belongs to a peer's request for a full record, returns the link on which the request arrived.
+/// If `completion` belongs to a peer's request for a full record, returns the link on which the request
+/// arrived.
 pub fn full_record_request_link(completion: CompletionTag) -> Option<LinkId> {
     match completion {
         CompletionTag::Peer { link, reply_kind: PeerReplyKind::Found, .. } => Some(link),
@@ -223,7 +224,7 @@ pub fn full_record_request_link(completion: CompletionTag) -> Option<LinkId> {
     }
 }
 
-/// Whether the read for `completion` needs only versions, not values.
+/// Whether the read tagged `completion` needs only versions, not values.
 pub fn needs_only_versions(completion: CompletionTag) -> bool {
     match completion {
         CompletionTag::Versions(_) => true,

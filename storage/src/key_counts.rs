@@ -103,8 +103,8 @@ struct Counts {
     recount_candidates: SlotSet,
     /// The slots whose accuracy is [`Accuracy::Uncounted`].
     uncounted_slots: SlotSet,
-    /// The latest time that the count of any slot refers to. If the clock goes back before this time, all slots
-    /// are candidates again.
+    /// The latest time that the count of any slot refers to. If the clock goes back before this time, all
+    /// slots are candidates again.
     latest_as_of: UnixMillis,
 }
 

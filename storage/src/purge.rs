@@ -12,8 +12,8 @@
 //!    not have reached this phase yet. It still sees a dead key's tombstone, and would discard a counter cell
 //!    whose base is older than that tombstone. So an increment of a dead key still writes a new register row
 //!    as the base of its counter cell, just as an increment of an expired key does.
-//! 2. `confirmed`: all replicas now hide the dead keys, so an increment can
-//!    treat a dead key as a new key. It writes only a counter cell, and no register row.
+//! 2. `confirmed`: all replicas now hide the dead keys, so an increment can treat a dead key as a new key. It
+//!    writes only a counter cell, and no register row.
 //! 3. `purged`: no node can still write a counter cell that is based on the register row of a dead key, and a
 //!    further anti-entropy session has confirmed that all replicas have the counter cells written earlier.
 //!    The rows may be removed ([`Store::purge`](crate::Store::purge)).

@@ -76,8 +76,8 @@ pub struct Store {
     poison_reason: OnceLock<String>,
     /// A persisted upper bound on the timestamps of all rows. It is raised before a newer row is written.
     clock_ceiling: AtomicU64,
-    /// Serializes updates of the flush versions, GC watermarks and clock ceiling. Commits may need this lock, so
-    /// it is never held across a disk read or a sync.
+    /// Serializes updates of the flush versions, GC watermarks and clock ceiling. Commits may need this lock,
+    /// so it is never held across a disk read or a sync.
     meta_lock: Mutex<()>,
     key_counts: KeyCounts,
     /// Number of keys that recounts (see [`count`]) have added to the row cache's Bloom filter since startup.

@@ -291,8 +291,8 @@ impl MerkleTrees {
         self.roots.lock().get(usize::from(slot)).copied().unwrap_or_default()
     }
 
-    /// The combined digest of the slots that lie entirely in `range`. Also returns the slots that have keys and
-    /// lie only partly in `range`, in the form of [`PrefixRange::slots`].
+    /// The combined digest of the slots that lie entirely in `range`. Also returns the slots that have keys
+    /// and lie only partly in `range`, in the form of [`PrefixRange::slots`].
     pub(crate) fn digest_of_whole_slots(&self, range: PrefixRange) -> (RangeDigest, Vec<(Slot, u32, u32)>) {
         let roots = self.roots.lock();
         let (mut total, mut partial_slots) = (RangeDigest::default(), Vec::new());

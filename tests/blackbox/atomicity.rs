@@ -48,7 +48,7 @@ fn a_key_is_never_absent_while_restore_changes_its_type() {
 }
 
 #[test]
-fn a_request_that_joins_a_group_commit_does_not_see_an_earlier_time() {
+fn a_script_queued_behind_a_slow_script_does_not_see_an_expired_key() {
     let cluster = Cluster::start(1);
     let (mut slow, mut client) = (cluster.client(0), cluster.client(0));
     slow.send_raw(&encode(&[b"EVAL", b"for i = 1, 5e7 do end", b"1", b"k"])).unwrap();
@@ -61,7 +61,7 @@ fn a_request_that_joins_a_group_commit_does_not_see_an_earlier_time() {
 }
 
 #[test]
-fn a_step_that_lacks_a_quorum_causes_no_hidden_effects() {
+fn a_transaction_does_not_commit_if_one_command_lacks_a_quorum() {
     let mut cluster = Cluster::start_with(5, &["--quorum-mode", "strict"]);
     let mut client = cluster.client(0);
     [3, 4].into_iter().for_each(|node| cluster.nodes[node].kill());

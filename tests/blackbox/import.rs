@@ -147,7 +147,7 @@ fn a_key_is_reported_and_skipped_if_one_of_its_commands_cannot_be_replayed() {
     let lines = ["HSET h f v", "NO.SUCH h f", "MULTI", "SET s v", "SET t 1", "SET t v NOSUCH", "EXEC"];
     let text = expect_failure(&import_content(&cluster, &encode_commands(&lines), &[]));
     assert!(text.contains("2 could not") && text.contains("NO.SUCH h: unknown command"), "{text}");
-    assert!(text.contains("SET t: syntax error; this key of database 0 is skipped"), "{text}");
+    assert!(text.contains("SET t: syntax error; the key (in database 0) is not imported"), "{text}");
     assert_eq!(cluster.client(0).run("KEYS *").array(), [Reply::bulk("s")]);
 }
 
@@ -165,7 +165,10 @@ fn keys_derived_from_a_skipped_key_are_skipped_too() {
         "DEL bad last",
     ];
     let text = expect_failure(&import_content(&cluster, &encode_commands(&lines), &[]));
-    assert!(text.contains("key copy of database 1") && text.contains("key renamed of database 0"), "{text}");
+    assert!(
+        text.contains("key copy (in database 1)") && text.contains("key renamed (in database 0)"),
+        "{text}"
+    );
     let mut client = cluster.client(0);
     assert_eq!(client.run("KEYS *").array(), [Reply::bulk("good")]);
     client.run("SELECT 1");

@@ -154,8 +154,8 @@ fn the_client_reply_command_suppresses_replies() {
     }
 }
 
-/// The small write overtakes the large one on its way to the replicas, so the large one is resent with a newer
-/// version.
+/// The small write overtakes the large one on its way to the replicas, so the large one is resent with a
+/// newer version.
 #[test]
 fn the_last_of_several_pipelined_sets_of_a_key_wins() {
     let cluster = Cluster::start(3);

@@ -119,7 +119,8 @@ fn a_script_cannot_forge_a_log_line() {
     cluster.nodes[0].wait_for_log(r"script: one\nforged\rline");
 }
 
-/// Sends a transaction that sets `key`, and then runs `script` 1,000 times. Returns once `EXEC` has been sent.
+/// Sends a transaction that sets `key`, and then runs `script` 1,000 times. Returns once `EXEC` has been
+/// sent.
 fn start_exec_of_scripts(client: &mut Client, script: &str) {
     assert_eq!(client.run("MULTI"), Reply::ok());
     client.run("SET key value");

@@ -281,12 +281,12 @@ pub enum ControlEvent {
     /// The result of comparing this node's wall clock with its peers' clocks. The event is repeated
     /// periodically as long as this node's clock is wrong.
     Clock(ClockVerdict),
-    /// A peer's clock skew has exceeded the allowed skew, or is within the allowed skew again. Reported
+    /// A peer's clock skew has exceeded `max-clock-skew`, or is back within that limit. Reported
     /// only while this node's own clock is correct.
     PeerClock {
         /// The peer and its skew.
         skew: Skew,
-        /// Whether the skew exceeds the allowed skew.
+        /// Whether the skew exceeds the limit.
         is_skewed: bool,
     },
     /// The given peer has been down for longer than [`ControlSettings::hint_window`], so no more hints are

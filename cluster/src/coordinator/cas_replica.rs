@@ -64,7 +64,7 @@ impl Coordinator {
                 shell.respond(link, &Message::CasPrepared { request, prepared_id: op.request(0) });
             }
             Comparison::Pending => {}
-            Comparison::AlreadyStored | Comparison::Conflict | Comparison::InDoubt => {
+            Comparison::AlreadyStored | Comparison::Conflict | Comparison::BlockedByIntent => {
                 if lock_result == LockResult::Acquired {
                     shell.unlock(key_hash);
                 }
@@ -145,7 +145,7 @@ enum Comparison {
     /// The row cannot be accepted, for example because the record has a different digest.
     Conflict,
     /// This node has prepared a transaction on the key, and cannot currently learn its outcome.
-    InDoubt,
+    BlockedByIntent,
     /// The result is not known yet: the comparison waits for the lock or for a disk read.
     Pending,
 }
@@ -196,7 +196,11 @@ impl CasCondition {
         if let Some(reason) =
             cx.env.config.transactions.conflict(key_hash, true, self.quorum_mode, cx.now.mono)
         {
-            return if reason == Reason::InDoubt { Comparison::InDoubt } else { Comparison::Conflict };
+            return if reason == Reason::BlockedByIntent {
+                Comparison::BlockedByIntent
+            } else {
+                Comparison::Conflict
+            };
         }
         self.is_newer_than_in_doubt_rmws = cx.shell.begin_rmw(cx.key, self.version);
         cx.read_local(READ_ROUND, ReadMode::Versions, Consistency::One)
@@ -226,7 +230,7 @@ pub(super) fn reply_after_write(request: RequestId, content: &Content) -> Messag
 fn reply_without_write(request: RequestId, comparison: Comparison) -> Message<'static> {
     match comparison {
         Comparison::AlreadyStored => Message::Applied { request },
-        Comparison::InDoubt => Message::Failed { request, reason: Reason::InDoubt },
+        Comparison::BlockedByIntent => Message::Failed { request, reason: Reason::BlockedByIntent },
         _ => Message::Conflict { request },
     }
 }
@@ -268,7 +272,7 @@ impl CasReplicaOp {
     fn on_compared(&mut self, cx: &mut Context<'_>, comparison: Comparison) -> Action {
         match comparison {
             Comparison::Pending => Action::Wait,
-            Comparison::AlreadyStored | Comparison::Conflict | Comparison::InDoubt => {
+            Comparison::AlreadyStored | Comparison::Conflict | Comparison::BlockedByIntent => {
                 self.reply_and_remove(cx, &reply_without_write(self.request, comparison))
             }
             Comparison::Match if !self.is_two_phase => self.store(cx),

@@ -31,9 +31,10 @@ pub struct CoordinatorConfig {
     pub node: NodeId,
     /// The index of the worker that owns this coordinator.
     pub worker_index: u16,
-    /// Identifies this process. It must differ after every start, so that a [receipt](crate::receipt) (the
-    /// handle by which `WAIT` looks up a write's acknowledgments) from an earlier process is not mistaken for
-    /// one from this process. Defaults to the actor ID, which suffices if every start gets a new actor ID.
+    /// Identifies the current run of this node (not an OS PID). It must differ after every start, so that a
+    /// [receipt](crate::receipt) (the handle by which `WAIT` looks up a write's acknowledgments) from an
+    /// earlier process is not mistaken for one from this process. Defaults to the actor ID, which suffices if
+    /// every start gets a new actor ID.
     pub process_id: u64,
     /// The actor ID under which this node writes its counter and sibling cells. It must change whenever the
     /// node restarts and may have lost rows (after an unclean stop without `appendfsync always`, or after the

@@ -21,7 +21,7 @@ impl Coordinator {
     /// [`Outcome::Counted`].
     pub fn count(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, slots: &SlotSet) {
         let count = CountOp { remaining_slots: slots.clone(), ..CountOp::default() };
-        let origin = Origin::with_admin_class(tag, Consistency::One);
+        let origin = Origin::admin_operation(tag, Consistency::One);
         self.start_operation(shell, now, origin, NO_KEY, AnyOperation::Count(Box::new(count)));
     }
 }

@@ -79,7 +79,7 @@ impl Coordinator {
         self.start_operation(
             shell,
             now,
-            Origin::with_admin_class(tag, level),
+            Origin::admin_operation(tag, level),
             NO_KEY,
             AnyOperation::Flush(Box::new(flush)),
         );

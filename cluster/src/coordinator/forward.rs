@@ -202,7 +202,7 @@ pub(crate) fn reply_message(
         }
         Outcome::Failed(Failure::Overloaded) => Reason::Overloaded,
         Outcome::Failed(Failure::LargeCollection) => Reason::LargeCollection,
-        Outcome::Failed(Failure::InDoubt) => Reason::InDoubt,
+        Outcome::Failed(Failure::BlockedByIntent) => Reason::BlockedByIntent,
         // These failures are transient, and nothing was applied. `Declined` tells the forwarding node that
         // it may retry the RMW on another replica.
         Outcome::Failed(Failure::ClockUnverified | Failure::NoPrimary) => Reason::Declined,
@@ -220,7 +220,7 @@ fn failure_for_reason(reason: Reason, needed: usize) -> Failure {
         Reason::Storage => Failure::Timeout { needed, acked: 0 },
         Reason::Overloaded => Failure::Overloaded,
         Reason::LargeCollection => Failure::LargeCollection,
-        Reason::InDoubt => Failure::InDoubt,
+        Reason::BlockedByIntent => Failure::BlockedByIntent,
         Reason::Declined | Reason::Busy => Failure::NoPrimary,
         Reason::Unavailable { needed, alive } => {
             Failure::Unavailable { needed: needed.into(), alive: alive.into() }

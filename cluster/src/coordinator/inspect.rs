@@ -17,7 +17,7 @@ impl Coordinator {
     /// Reads the record of `key` from every replica. On success, the outcome is [`Outcome::Replicas`].
     pub fn inspect_replicas(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
         let inspect = AnyOperation::Inspect(Box::default());
-        self.start_operation(shell, now, Origin::with_admin_class(tag, Consistency::One), key, inspect);
+        self.start_operation(shell, now, Origin::admin_operation(tag, Consistency::One), key, inspect);
     }
 }
 

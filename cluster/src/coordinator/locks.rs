@@ -37,10 +37,10 @@ pub enum WaitPolicy {
     /// that holds locks on other keys. A compare-and-set on a replica also uses it, because the primary holds
     /// locks for the same key on other nodes.
     BehindLowerPriority,
-    /// Like `BehindLowerPriority`, but the request may also wait if the holder and all waiters come from the same
-    /// node as the request itself. Only a transaction uses this policy. Its coordinator locked the same keys
-    /// locally before sending the request, so its earlier operations on those keys have already been decided,
-    /// and are about to release the lock.
+    /// Like `BehindLowerPriority`, but the request may also wait if the holder and all waiters come from the
+    /// same node as the request itself. Only a transaction uses this policy. Its coordinator locked the same
+    /// keys locally before sending the request, so its earlier operations on those keys have already been
+    /// decided, and are about to release the lock.
     BehindLowerPriorityOrSameNode,
 }
 

@@ -32,8 +32,9 @@
 //!    ([`on_local_record`](Coordinator::on_local_record), [`on_scanned`](Coordinator::on_scanned),
 //!    [`on_counted`](Coordinator::on_counted)) and granted locks ([`on_locked`](Coordinator::on_locked)).
 //! 2. It commits the batch of rows that were passed to [`Shell::apply`], then calls
-//!    [`on_applied`](Coordinator::on_applied) with the [`CompletionTag`] of each row in the batch. The coordinator
-//!    attaches a completion tag to each request that it makes to the shell, in order to recognize the result.
+//!    [`on_applied`](Coordinator::on_applied) with the [`CompletionTag`] of each row in the batch. The
+//!    coordinator attaches a completion tag to each request that it makes to the shell, in order to recognize
+//!    the result.
 //! 3. It flushes peer and client connections, then sleeps until the next input or
 //!    [`next_deadline`](Coordinator::next_deadline).
 //!
@@ -185,8 +186,8 @@ impl Coordinator {
         self.deliver(shell, now, from, request, content);
     }
 
-    /// Tells the coordinator whether the row or flush version that it passed to the shell with `completion` was
-    /// committed.
+    /// Tells the coordinator whether the row or flush version that it passed to the shell with the tag
+    /// `completion` was committed.
     pub fn on_applied(
         &mut self,
         shell: &mut dyn Shell,
@@ -246,7 +247,7 @@ impl Coordinator {
         self.on_store_result(shell, now, completion, counts.map(Content::Counted).ok_or(Reason::Storage));
     }
 
-    /// Dispatches the local store's result for `completion`.
+    /// Dispatches the local store's result for the request tagged `completion`.
     fn on_store_result(
         &mut self,
         shell: &mut dyn Shell,

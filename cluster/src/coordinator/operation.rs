@@ -183,7 +183,7 @@ pub(crate) enum Origin {
 impl Origin {
     /// The origin of an operation that the statistics count under [`OperationClass::Admin`] rather than as a
     /// client's read, write or RMW. Examples are a scan, a flush and the replay of a hint.
-    pub(crate) fn with_admin_class(tag: Tag, level: Consistency) -> Origin {
+    pub(crate) fn admin_operation(tag: Tag, level: Consistency) -> Origin {
         Origin::Client { tag, class: OperationClass::Admin, level }
     }
 }

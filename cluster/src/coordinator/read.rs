@@ -335,7 +335,7 @@ impl ReadRound {
             }
             // A reply remains valid even if its replica fails afterwards.
             (_, content @ (Content::Failed(_) | Content::PeerLost)) if !current_reply.has_arrived() => {
-                self.is_transaction_in_doubt |= matches!(content, Content::Failed(Reason::InDoubt));
+                self.is_transaction_in_doubt |= matches!(content, Content::Failed(Reason::BlockedByIntent));
                 self.set_reply(index, ReplicaReply::Failed);
             }
             _ => {}
@@ -495,7 +495,7 @@ impl ReadRound {
             return Failure::LargeCollection;
         }
         if self.is_transaction_in_doubt {
-            return Failure::InDoubt;
+            return Failure::BlockedByIntent;
         }
         let acked = match &self.phase {
             ReadPhase::Repair { .. } => self.quorum.acked(),

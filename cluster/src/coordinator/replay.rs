@@ -33,7 +33,7 @@ impl Coordinator {
     ) {
         let replay =
             AnyOperation::Replay(Box::new(ReplayOp { target, missed_since, record: Record::ABSENT }));
-        self.start_operation(shell, now, Origin::with_admin_class(tag, Consistency::One), key, replay);
+        self.start_operation(shell, now, Origin::admin_operation(tag, Consistency::One), key, replay);
     }
 }
 

@@ -21,7 +21,7 @@ impl Coordinator {
     pub fn restore(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>, rows: Record) {
         let restore =
             AnyOperation::Restore(Box::new(RestoreOp { rows, needed: 0, awaited_replicas: Vec::new() }));
-        self.start_operation(shell, now, Origin::with_admin_class(tag, Consistency::All), key, restore);
+        self.start_operation(shell, now, Origin::admin_operation(tag, Consistency::All), key, restore);
     }
 }
 

@@ -208,7 +208,7 @@ impl RmwOp {
         }
         match cx.env.config.transactions.conflict(cx.key.hash64(), true, self.levels.quorum_mode, cx.now.mono)
         {
-            Some(Reason::InDoubt) => return Action::fail(Failure::InDoubt),
+            Some(Reason::BlockedByIntent) => return Action::fail(Failure::BlockedByIntent),
             // A transaction is in progress on the key. A quorum read waits until it has finished.
             Some(_) => return self.start_quorum_read(cx),
             None => {}
@@ -479,7 +479,7 @@ impl RmwOp {
                         let timeout_action = write.failure_action();
                         if self.may_resolve() { self.resolve(cx) } else { timeout_action }
                     }
-                    CasProgress::Blocked => Action::fail(Failure::InDoubt),
+                    CasProgress::Blocked => Action::fail(Failure::BlockedByIntent),
                     CasProgress::Rejected => {
                         if self.forwarders().any(|forwarder| !cx.env.is_alive(forwarder.node)) {
                             // The forwarder has stopped waiting, and may have sent the RMW to another

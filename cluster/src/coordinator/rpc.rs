@@ -51,7 +51,7 @@ impl Coordinator {
     }
 
     fn begin_rpc(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, rpc: RpcOp) {
-        let origin = Origin::with_admin_class(tag, Consistency::One);
+        let origin = Origin::admin_operation(tag, Consistency::One);
         self.start_operation(shell, now, origin, NO_KEY, AnyOperation::Rpc(Box::new(rpc)));
     }
 

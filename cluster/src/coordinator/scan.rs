@@ -68,7 +68,7 @@ impl Coordinator {
         self.start_operation(
             shell,
             now,
-            Origin::with_admin_class(tag, level),
+            Origin::admin_operation(tag, level),
             NO_KEY,
             AnyOperation::Scan(scan),
         );

@@ -183,8 +183,8 @@ pub trait Shell {
     fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool;
 
     /// Adds `row` to the current batch. The shell calls [`on_applied`](super::Coordinator::on_applied) once
-    /// the batch has committed or failed, unless the completion tag is [`CompletionTag::Ignored`]. The rows of one
-    /// event-loop iteration are committed together or in order.
+    /// the batch has committed or failed, unless the completion tag is [`CompletionTag::Ignored`]. The rows
+    /// of one event-loop iteration are committed together or in order.
     fn apply(&mut self, completion: CompletionTag, row: &Row<'_>);
 
     /// Adds a hint that `target` lacks the row of `key` with the version `missed`. The hint is added to the

@@ -41,7 +41,7 @@ pub struct OutcomeCounts {
     /// as an `INCR` of a value that is not a number.
     pub completed: u64,
     /// Operations that failed with [`Failure::Unavailable`], [`Failure::DiskFull`],
-    /// [`Failure::ClockUnverified`], [`Failure::InDoubt`] or [`Failure::NoPrimary`].
+    /// [`Failure::ClockUnverified`], [`Failure::BlockedByIntent`] or [`Failure::NoPrimary`].
     pub unavailable: u64,
     /// Operations that failed with [`Failure::Timeout`].
     pub timed_out: u64,
@@ -137,7 +137,7 @@ impl Statistics {
                 Failure::Unavailable { .. }
                 | Failure::DiskFull { .. }
                 | Failure::ClockUnverified
-                | Failure::InDoubt
+                | Failure::BlockedByIntent
                 | Failure::NoPrimary,
             ) => outcomes.unavailable += 1,
             Outcome::Failed(Failure::Timeout { .. }) => outcomes.timed_out += 1,

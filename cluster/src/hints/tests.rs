@@ -309,7 +309,8 @@ fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
 
 /// For some time after a write, its coordinator may still ask a fallback to store a hint for another replica
 /// that has not responded. The fallback needs the row to deliver that hint, so it must keep the row until
-/// `fallback_delay` has passed. The target receives the row at once, because STRICT reads never ask fallbacks.
+/// `fallback_delay` has passed. The target receives the row at once, because STRICT reads never ask
+/// fallbacks.
 #[test]
 fn fallback_rows_are_delivered_at_once_but_deleted_only_after_the_fallback_delay() {
     let mut world = World::with_fallback_delay(8, Duration::from_secs(10));

@@ -297,7 +297,7 @@ impl<'a> Reader<'a> {
             reason::LARGE_COLLECTION => Reason::LargeCollection,
             reason::OVERLOADED => Reason::Overloaded,
             reason::BUSY => Reason::Busy,
-            reason::IN_DOUBT => Reason::InDoubt,
+            reason::BLOCKED_BY_INTENT => Reason::BlockedByIntent,
             reason::DECLINED => Reason::Declined,
             reason::UNAVAILABLE => Reason::Unavailable { needed, alive: count },
             reason::TIMEOUT => Reason::Timeout { needed, acked: count },

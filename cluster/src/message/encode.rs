@@ -271,7 +271,7 @@ fn put_failed(out: &mut Vec<u8>, request: RequestId, reason: Reason) {
         Reason::LargeCollection => (reason::LARGE_COLLECTION, 0, 0),
         Reason::Overloaded => (reason::OVERLOADED, 0, 0),
         Reason::Busy => (reason::BUSY, 0, 0),
-        Reason::InDoubt => (reason::IN_DOUBT, 0, 0),
+        Reason::BlockedByIntent => (reason::BLOCKED_BY_INTENT, 0, 0),
         Reason::Declined => (reason::DECLINED, 0, 0),
         Reason::Unavailable { needed, alive } => (reason::UNAVAILABLE, needed, alive),
         Reason::Timeout { needed, acked } => (reason::TIMEOUT, needed, acked),

@@ -177,7 +177,7 @@ pub enum Reason {
     /// Another operation is modifying a key of the request. Nothing was applied.
     Busy,
     /// The replica holds the intent of a transaction whose outcome is in doubt. Nothing was applied.
-    InDoubt,
+    BlockedByIntent,
     /// The node is not a replica of the key or is not ready to act as one, or the request is outdated (for
     /// example, it was routed by a former ring). Nothing was applied, so another node may be tried.
     Declined,
@@ -593,5 +593,5 @@ pub(crate) mod reason {
     pub(crate) const DISK_FULL: u8 = 6;
     pub(crate) const LARGE_COLLECTION: u8 = 7;
     pub(crate) const BUSY: u8 = 8;
-    pub(crate) const IN_DOUBT: u8 = 9;
+    pub(crate) const BLOCKED_BY_INTENT: u8 = 9;
 }

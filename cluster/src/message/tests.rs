@@ -177,7 +177,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
         15 if *flag => Message::Closing,
         14 => Message::Failed { request, reason: Reason::Timeout { needed: 2, acked: *db } },
         15 if key.key.is_empty() => Message::Failed { request, reason: Reason::Busy },
-        15 if expiry.is_none() => Message::Failed { request, reason: Reason::InDoubt },
+        15 if expiry.is_none() => Message::Failed { request, reason: Reason::BlockedByIntent },
         15 => Message::Failed { request, reason: Reason::Declined },
         16 if *flag => Message::InProgress { request },
         16 => Message::Failed { request, reason: Reason::Overloaded },

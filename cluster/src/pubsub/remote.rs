@@ -87,7 +87,8 @@ impl RemoteSubscriptions {
         self.pattern_cost -= self.cost_if_unknown(topic);
     }
 
-    /// The [`glob::cost_per_byte`] of `topic` if it is a pattern that no source has announced, and otherwise 0.
+    /// The [`glob::cost_per_byte`] of `topic` if it is a pattern that no source has announced, and otherwise
+    /// 0.
     fn cost_if_unknown(&self, topic: &Topic) -> usize {
         match topic {
             Topic::Pattern(pattern) if self.node_counts_of(topic).next().is_none() => {

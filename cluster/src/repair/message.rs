@@ -36,8 +36,9 @@
 //! - An optional field is the byte 0, or the byte 1 followed by the field.
 //! - A key entry summarizes one key: `hash u64 | digest u64 | version | is large u8`. The last field is 1 if
 //!   the key holds a large collection.
-//! - `mark` asks the peer to mark slots for repair, and `marked` confirms that it has done so. `merged` lists
-//!   the records of a `merge` request for whose keys the peer has rows that the requester lacks.
+//! - `mark` asks the peer to mark slots for repair, and `marked` confirms that it has done so. `merge` sends
+//!   records for the peer to merge into its store. For some of those keys, the peer may have rows that the
+//!   requester lacks. `merged` identifies those keys.
 //! - A page end says where an output stops if it could not cover all requested ranges. It is optional, and
 //!   consists of `range index u16 | prefix varint`.
 //! - A key record is the database number (`u8`), then the key and the record, each as a varint length
@@ -87,8 +88,9 @@ pub enum RepairMessage {
     /// The result of a step.
     Response {
         id: u64,
-        /// The ID of the replying process, which changes on every restart. The requester must detect a
-        /// restart, because the replying node may have lost rows when it stopped.
+        /// Identifies the current run of the replying node. It is not an OS PID, and changes on every
+        /// restart. The requester must detect a restart, because the replying node may have lost rows when it
+        /// stopped.
         process_id: u64,
         /// The replying node's hybrid logical clock at the start of the step.
         clock: Hlc,
@@ -99,8 +101,8 @@ pub enum RepairMessage {
     /// The node that runs the session tells its peer that these slots are in sync: both nodes now hold every
     /// row that either held at the time `clock`.
     Verified {
-        /// The process ID that the receiver reported during the session. If the receiver has restarted since,
-        /// it ignores the message.
+        /// The `process_id` that the receiver reported during the session. If the receiver has restarted
+        /// since, it ignores the message.
         process_id: u64,
         /// When the comparison started: the lower of the two nodes' clocks at that moment.
         clock: Hlc,

@@ -92,7 +92,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 pub struct RepairConfig {
     /// This node.
     pub node: NodeId,
-    /// The ID of this process. It changes on every restart.
+    /// Identifies the current run of this node. It is not an OS PID, and changes on every restart.
     pub process_id: u64,
     /// The actor ID under which this process writes counter and sibling cells. The handoff of orphaned rows
     /// does not delete a record in which this process has written such a cell, because this process computes

@@ -5,7 +5,7 @@
 //! PFADD runs here too, because each actor's additions to a HyperLogLog are stored as one element of the key.
 //! That element is called a *sketch*.
 
-use gyre_collections::{CollectionError, CollectionReply, CommandEnv, KeyWriteSet, find};
+use gyre_collections::{CollectionError, CollectionReply, CommandEnv, KeyView, find};
 use gyre_storage::{Cell, ElementId, ElementKind, Elements, Patch, Record, UnixMillis, varint};
 
 use super::{ExpiryChange, NewBody, NewRow, Rmw, RmwEffect, RmwError, RmwReply, SetCondition, expiry};
@@ -98,9 +98,9 @@ pub(super) fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
     Some(element_ids)
 }
 
-/// Creates an empty write set for the key in `record`. Collection commands read the key through the write
-/// set, and buffer their changes in it.
-pub fn write_set(record: &Record, now: UnixMillis, actor: u64) -> KeyWriteSet {
+/// Creates a view of the key in `record`. Collection commands read the key through the view, and buffer their
+/// changes in it.
+pub fn key_view(record: &Record, now: UnixMillis, actor: u64) -> KeyView {
     let is_collection = record.collection_kind(now).is_some();
     let string = (!is_collection && record.is_live(now)).then(|| record.clone());
     let is_needed =
@@ -108,18 +108,18 @@ pub fn write_set(record: &Record, now: UnixMillis, actor: u64) -> KeyWriteSet {
     let elements = record.elements().filter(is_needed);
     let random_seed = record.newest_version().hlc.0 ^ now.0.rotate_left(32) ^ actor;
     let env = CommandEnv { now, actor, random_seed };
-    KeyWriteSet::new(elements.cloned().unwrap_or_default(), string, env)
+    KeyView::new(elements.cloned().unwrap_or_default(), string, env)
 }
 
 /// Runs the commands encoded in `bytes`, in order. A rejected command changes nothing. `reply_bytes`
-/// accumulates the reply sizes of all commands that run on `write_set`.
-pub(super) fn run(bytes: &[u8], write_set: &mut KeyWriteSet, reply_bytes: &mut usize) -> RmwReply {
+/// accumulates the reply sizes of all commands that run on `key_view`.
+pub(super) fn run(bytes: &[u8], key_view: &mut KeyView, reply_bytes: &mut usize) -> RmwReply {
     let (mut replies, mut commands) = (Vec::new(), CommandDecoder::new(bytes));
     while let Some(args) = commands.next() {
         let reply = if *reply_bytes > GROUP_REPLY_BYTES_MAX {
             Err(GROUP_REPLIES_TOO_LARGE)
         } else {
-            run_one(args, write_set)
+            run_one(args, key_view)
         };
         *reply_bytes += reply.as_ref().map_or(0, CollectionReply::memory_bytes);
         replies.push(reply);
@@ -127,24 +127,24 @@ pub(super) fn run(bytes: &[u8], write_set: &mut KeyWriteSet, reply_bytes: &mut u
     RmwReply::Replies(replies)
 }
 
-fn run_one(args: &[&[u8]], write_set: &mut KeyWriteSet) -> Result<CollectionReply, CollectionError> {
+fn run_one(args: &[&[u8]], key_view: &mut KeyView) -> Result<CollectionReply, CollectionError> {
     let lookup = args.split_first().and_then(|(name, arguments)| Some((find(name)?, arguments)));
     let (command, arguments) = lookup.ok_or(UNKNOWN_COMMAND)?;
-    let reply = (command.run)(write_set, arguments)?;
-    write_set.finish_command();
+    let reply = (command.run)(key_view, arguments)?;
+    key_view.finish_command();
     Ok(reply)
 }
 
-/// The row that applies the changes in `write_set` to `record`, or `None` if there is nothing to write. If
-/// the write set has no changes but the key has expired and still has elements, the row is a tombstone.
-pub(super) fn row_from_write_set(record: &Record, write_set: KeyWriteSet, now: UnixMillis) -> Option<NewRow> {
-    if record.has_siblings() && write_set.has_changed_sketch() {
+/// The row that applies the changes in `key_view` to `record`, or `None` if there is nothing to write. If
+/// the view has no changes but the key has expired and still has elements, the row is a tombstone.
+pub(super) fn row_from_key_view(record: &Record, key_view: KeyView, now: UnixMillis) -> Option<NewRow> {
+    if record.has_siblings() && key_view.has_changed_sketch() {
         // A HyperLogLog that is one of several siblings cannot be updated in place, so its whole value is
         // written to a new register row.
-        let merged_sketch = write_set.sketch().ok().flatten().unwrap_or_default();
+        let merged_sketch = key_view.sketch().ok().flatten().unwrap_or_default();
         return Some(NewRow::register(merged_sketch.into_bytes(), None, record.expiry(now), now));
     }
-    let mut patch = write_set.into_patch();
+    let mut patch = key_view.into_patch();
     if patch.is_empty() {
         // Nothing has expired at time 0, so `is_live` at that time tells whether the key had a value.
         let had_value = |elements: &Elements| elements.has_string() || record.is_live(UnixMillis(0));

@@ -42,7 +42,7 @@ use gyre_storage::{
 };
 
 use edit::StringEditor;
-pub use elements::{put_command, write_set};
+pub use elements::{key_view, put_command};
 pub use siblings::{
     ACTORS_REBASE_THRESHOLD, SIBLING_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_TOTAL_BYTES_MAX,
     SIBLINGS_WARN_THRESHOLD,
@@ -444,13 +444,13 @@ pub fn apply_all(
         let delta = |rmw: &Rmw<'_>| if let Rmw::Add { delta } = rmw { *delta } else { 0 };
         return counter::add_all(rmws.iter().map(delta), record, now, actor);
     }
-    let (mut write_set, mut reply_bytes) = (elements::write_set(record, now, actor), 0);
+    let (mut key_view, mut reply_bytes) = (elements::key_view(record, now, actor), 0);
     let replies = rmws.iter().map(|rmw| match rmw {
-        Rmw::Collection { commands } => Ok(elements::run(commands, &mut write_set, &mut reply_bytes)),
+        Rmw::Collection { commands } => Ok(elements::run(commands, &mut key_view, &mut reply_bytes)),
         _ => Err(RmwError::WrongType),
     });
     let replies = replies.collect();
-    (elements::row_from_write_set(record, write_set, now), replies)
+    (elements::row_from_key_view(record, key_view, now), replies)
 }
 
 /// Computes the effect of `rmw` on a key whose newest record is `record`, at wall-clock time `now`.

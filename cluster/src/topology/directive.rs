@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gyre_storage::{Hlc, Version};
 
 use super::member::LABEL_BYTES_MAX;
-use super::plan::ERA_SHIFT;
+use super::plan::FORCED_RECOVERY_SHIFT;
 use super::{Layout, MEMBERS_MAX, Member, MemberState, OwnerShare, Plan, REPLICATION_FACTOR_MAX, Topology};
 use crate::node::NodeId;
 use crate::ring::VNODES_MAX;
@@ -21,7 +21,7 @@ use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Directive {
     /// The member should own a share of the ring.
-    Own {
+    OwnShare {
         /// The member's failure domain. With `None`, the member is treated as the only node of a separate
         /// rack.
         rack: Option<String>,
@@ -78,7 +78,7 @@ impl Directives {
             out.extend_from_slice(&id.0.to_le_bytes());
             put_version(out, *version);
             match directive {
-                Directive::Own { rack, vnodes } => {
+                Directive::OwnShare { rack, vnodes } => {
                     out.push(0);
                     put_option(out, rack.as_deref(), put_text);
                     out.extend_from_slice(&vnodes.to_le_bytes());
@@ -98,7 +98,7 @@ impl Directives {
             let directive = match reader.u8()? {
                 0 => {
                     let rack = reader.option(|reader| reader.text(LABEL_BYTES_MAX))?;
-                    Directive::Own { rack, vnodes: reader.u32()? }
+                    Directive::OwnShare { rack, vnodes: reader.u32()? }
                 }
                 1 => Directive::Leave { is_dead: false },
                 2 => Directive::Leave { is_dead: true },
@@ -118,7 +118,7 @@ impl Directives {
 
 impl Directive {
     fn is_valid(&self) -> bool {
-        let Directive::Own { rack, vnodes } = self else { return true };
+        let Directive::OwnShare { rack, vnodes } = self else { return true };
         (1..=VNODES_MAX).contains(vnodes) && rack.as_ref().is_none_or(|rack| rack.len() <= LABEL_BYTES_MAX)
     }
 }
@@ -153,7 +153,7 @@ impl Topology {
         let ids: BTreeSet<NodeId> = desired.owners.keys().chain(layout.owners.keys()).copied().collect();
         for id in ids.into_iter().filter(|id| desired.owners.get(id) != layout.owners.get(id)) {
             let keep_share =
-                |share: &OwnerShare| Directive::Own { rack: share.rack.clone(), vnodes: share.vnodes };
+                |share: &OwnerShare| Directive::OwnShare { rack: share.rack.clone(), vnodes: share.vnodes };
             let directive = layout.owners.get(&id).map_or(Directive::Leave { is_dead: false }, keep_share);
             self.set_directive(id, version, directive);
         }
@@ -170,7 +170,7 @@ impl Topology {
     /// only those nodes held are lost. A node in `lost` that has returned with an empty disk is also removed
     /// from the ring, but gets no directive to leave, so it then joins again like a new node.
     ///
-    /// A forced recovery starts a new *era* ([`Plan::era`]): it increments the high bits of the epoch, so
+    /// A forced recovery increments the high bits of the epoch ([`Plan::forced_recovery_count`]), so
     /// that the new epoch exceeds all earlier ones. If two nodes force a recovery concurrently, all nodes end
     /// up with the plan of the later recovery.
     pub fn force_recovery(&mut self, lost: &BTreeSet<NodeId>, version: Version) -> bool {
@@ -186,7 +186,8 @@ impl Topology {
         }
         // The low bits of the new epoch are the time of the recovery, so a later recovery gets a higher
         // epoch.
-        let epoch = (self.plan.era() + 1) << ERA_SHIFT | (version.hlc.millis() & ((1 << ERA_SHIFT) - 1));
+        let epoch = (self.plan.forced_recovery_count() + 1) << FORCED_RECOVERY_SHIFT
+            | (version.hlc.millis() & ((1 << FORCED_RECOVERY_SHIFT) - 1));
         let layout = Layout { owners, ..self.plan.layout.clone() };
         self.plan = Plan { epoch, routing_epoch: epoch, layout, transition: None };
         true
@@ -210,7 +211,7 @@ impl Topology {
             let current_share = layout.owners.get(&member.id);
             let (rack, vnodes) = match (self.directives.get(member.id), current_share) {
                 (Some(Directive::Leave { .. }), _) => return None,
-                (Some(Directive::Own { rack, vnodes }), _) => (rack.clone(), *vnodes),
+                (Some(Directive::OwnShare { rack, vnodes }), _) => (rack.clone(), *vnodes),
                 (None, Some(share)) => (share.rack.clone(), share.vnodes),
                 (None, None) => (member.rack.clone(), member.vnodes),
             };

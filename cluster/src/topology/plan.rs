@@ -15,9 +15,9 @@ use crate::paxos::Voter;
 use crate::ring::{Ring, RingMember, VNODES_MAX};
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// Shifting an epoch right by this many bits gives its *era*: the number of forced recoveries so far
-/// ([`Plan::era`]).
-pub(super) const ERA_SHIFT: u32 = 48;
+/// Shifting an epoch right by this many bits gives the number of forced recoveries so far
+/// ([`Plan::forced_recovery_count`]).
+pub(super) const FORCED_RECOVERY_SHIFT: u32 = 48;
 
 /// One node's share of the ring.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,7 +96,7 @@ impl Default for Rings {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Plan {
     /// The plan's sequence number. It is 1 at bootstrap, and each Paxos decision increments it. A forced
-    /// recovery makes it jump ahead ([`Plan::era`]).
+    /// recovery makes it jump ahead ([`Plan::forced_recovery_count`]).
     pub epoch: u64,
     /// The epoch in which the ring that now routes requests ([`Rings::routing`]) took effect. A plan that
     /// does not affect routing, such as the one that starts the streaming phase, leaves this field unchanged.
@@ -186,10 +186,11 @@ impl Plan {
         Plan { epoch: 1, routing_epoch: 1, layout, transition: None }
     }
 
-    /// The plan's *era*: the number of times that an operator has forced a recovery because a majority of the
-    /// owners was lost ([`force_recovery`](super::Topology::force_recovery)).
-    pub fn era(&self) -> u64 {
-        self.epoch >> ERA_SHIFT
+    /// The number of times that an operator has forced a recovery because a majority of the
+    /// owners was lost ([`force_recovery`](super::Topology::force_recovery)). The count is stored in the high
+    /// bits of the epoch.
+    pub fn forced_recovery_count(&self) -> u64 {
+        self.epoch >> FORCED_RECOVERY_SHIFT
     }
 
     /// The Paxos acceptors that decide the plan of the next epoch: the current owners.

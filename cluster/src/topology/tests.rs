@@ -54,7 +54,8 @@ fn any_topology() -> impl Strategy<Value = Topology> {
     });
     let expiries = btree_map((1u64..6).prop_map(NodeId), expiry, 0..3);
     let directive = prop_oneof![
-        (proptest::option::of("[a-c]"), 1u32..3).prop_map(|(rack, vnodes)| Directive::Own { rack, vnodes }),
+        (proptest::option::of("[a-c]"), 1u32..3)
+            .prop_map(|(rack, vnodes)| Directive::OwnShare { rack, vnodes }),
         any::<bool>().prop_map(|is_dead| Directive::Leave { is_dead }),
     ];
     let directives = vec((1u64..6, 0u64..4, directive), 0..4);
@@ -197,10 +198,10 @@ fn directives_change_the_desired_layout_and_can_be_canceled() {
     assert!(topology.set_directive(
         NodeId(2),
         version_at(1),
-        Directive::Own { rack: Some("b".into()), vnodes: 7 }
+        Directive::OwnShare { rack: Some("b".into()), vnodes: 7 }
     ));
     assert!(
-        !topology.set_directive(NodeId(2), version_at(1), Directive::Own { rack: None, vnodes: 0 }),
+        !topology.set_directive(NodeId(2), version_at(1), Directive::OwnShare { rack: None, vnodes: 0 }),
         "zero vnodes are rejected"
     );
     assert!(
@@ -348,7 +349,7 @@ fn a_forced_recovery_creates_a_plan_that_supersedes_all_earlier_plans() {
     );
     assert!(earlier.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), version_at(5)));
     assert!(later.force_recovery(&BTreeSet::from([1, 2].map(NodeId)), version_at(6)));
-    assert!(earlier.plan > topology.plan && earlier.plan.era() == 1);
+    assert!(earlier.plan > topology.plan && earlier.plan.forced_recovery_count() == 1);
     assert_eq!(earlier.member_state(NodeId(2)), Some(MemberState::Left));
     assert_eq!(merged(&earlier, &later).plan, later.plan, "the later recovery wins");
     topology.admit(&Member { incarnation: 9, ..member(2) }).unwrap();

@@ -3,9 +3,9 @@
 //!
 //! In the grammar below, `|` separates consecutive fields, `{ x }` is any number of `x`, and `option of x` is
 //! either the byte 0, or the byte 1 followed by `x`. `members` ([`TransactionMembers`]) lists the nodes that
-//! take part in the commit. A `part` ([`TransactionPart`]) describes what the transaction reads and writes for one key,
-//! and its field `rows` is an encoded [`Record`]. `state` is the encoding of a [`TransactionRecord`], which
-//! is a node's Paxos state for the transaction.
+//! take part in the commit. A `part` ([`TransactionPart`]) describes what the transaction reads and writes
+//! for one key, and its field `rows` is an encoded [`Record`]. `state` is the encoding of a
+//! [`TransactionRecord`], which is a node's Paxos state for the transaction.
 //!
 //! ```text
 //! intent  = id: hlc u64, node u64 | started_at u64 | total_bytes u32 | is_strict u8 | option of members | { part }

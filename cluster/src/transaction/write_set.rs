@@ -10,7 +10,8 @@ use crate::key::KeyBuf;
 use crate::rmw::{self, Rmw, RmwError, RmwReply, limits};
 use crate::topology::DatabaseRange;
 
-/// The records of all keys that a transaction has read or written, with the transaction's own writes applied.
+/// A transaction's read set as well as its write set. For each key that the transaction has read or written,
+/// it holds the record as first read, and the record with the transaction's own writes applied.
 #[derive(Debug, Default)]
 pub struct WriteSet {
     entries: HashTable<Entry>,
@@ -165,8 +166,8 @@ impl WriteSet {
         written_keys.map(|entry| (&entry.key, &entry.original, &entry.current))
     }
 
-    /// Converts the set into the input of the commit: one [`TransactionPart`] per key, with the digest of the record
-    /// that was read and the rows to write.
+    /// Converts the set into the input of the commit: one [`TransactionPart`] per key, with the digest of the
+    /// record that was read and the rows to write.
     pub fn into_parts(self) -> Vec<TransactionPart> {
         let part =
             |entry: Entry| TransactionPart::new(entry.key, entry.original.digest(), entry.written_rows);

@@ -150,8 +150,8 @@ pub struct TransitionContext<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransitionEffect {
     /// Make every worker of this node reject requests that were routed by the ring of an epoch before
-    /// `epoch`, then call [`TransitionCore::on_fenced`]. Unless `is_forced` is set, first wait until no peer can
-    /// still send such requests.
+    /// `epoch`, then call [`TransitionCore::on_fenced`]. Unless `is_forced` is set, first wait until no peer
+    /// can still send such requests.
     Fence {
         /// The lowest epoch that remains accepted.
         epoch: u64,

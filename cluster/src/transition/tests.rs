@@ -197,7 +197,7 @@ fn a_node_that_is_down_cannot_be_removed_unless_it_is_declared_dead() {
     cluster.set_directive(2, Directive::Leave { is_dead: false });
     cluster.run_until_next_plan();
     assert_eq!((0..60).find_map(|_| cluster.run_one_second(true)), None, "node 2 must hand off its data");
-    cluster.set_directive(2, Directive::Own { rack: None, vnodes: 8 });
+    cluster.set_directive(2, Directive::OwnShare { rack: None, vnodes: 8 });
     assert_eq!(cluster.run_until_next_plan().transition, None, "the transition is rolled back");
     cluster.set_directive(2, Directive::Leave { is_dead: true });
     (0..3).for_each(|_| drop(cluster.run_until_next_plan()));
@@ -294,7 +294,7 @@ fn a_joining_node_inherits_the_tokens_of_a_departing_node() {
     );
     // Node 5 has inherited the tokens of node 2. When node 2 returns, it therefore gets the tokens that are
     // derived from node 5's ID, which no node uses.
-    cluster.set_directive(2, Directive::Own { rack: None, vnodes: 8 });
+    cluster.set_directive(2, Directive::OwnShare { rack: None, vnodes: 8 });
     (0..3).for_each(|_| drop(cluster.run_until_next_plan()));
     assert_eq!(cluster.topology.plan.layout.owners[&NodeId(2)].token_source, NodeId(5));
 }

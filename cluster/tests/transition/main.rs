@@ -93,7 +93,7 @@ fn removing_any_single_rule_makes_a_read_miss_the_write() {
         (PlantedBug::OneSourceFewer, "ABC", "ABD"),
         (PlantedBug::NewOwnersSkipRepair, "ABC", "ABD"),
         (PlantedBug::RespondsAfterDeletion, "ABC", "ABD"),
-        // This bug matters only if a majority of the new owners is smaller than a majority of the old owners.
+        // This bug matters only if the transition reduces the number of nodes that a quorum needs.
         (PlantedBug::RemainingOwnersSkipRepair, "ABC", "A"),
     ] {
         let outcome = explore(&Model::new(old_owners, new_owners, "", Some(bug)));

@@ -221,8 +221,8 @@ pub(crate) enum PlantedBug {
     OneSourceFewer,
     /// New owners skip anti-entropy.
     NewOwnersSkipRepair,
-    /// Owners that keep the key skip anti-entropy, even though a majority of the new owners is smaller than a
-    /// majority of the old owners.
+    /// Owners that keep the key skip anti-entropy, even though the transition reduces the number of nodes
+    /// that a quorum needs.
     RemainingOwnersSkipRepair,
     /// Former owners that have deleted the key keep replying to coordinators that have not learned that the
     /// transition is complete.

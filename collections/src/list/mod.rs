@@ -5,7 +5,7 @@ use std::ops::Range;
 use gyre_storage::{Element, ElementId, ElementKind};
 
 use crate::args::{is_keyword, magnitude, parse_at_least, parse_i64, parse_negatable_i64};
-use crate::{CollectionError, CollectionReply, End, KeyWriteSet, SingleKeyCommand, args};
+use crate::{CollectionError, CollectionReply, End, KeyView, SingleKeyCommand, args};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
     SingleKeyCommand { name: "lpush", run: lpush },
@@ -38,45 +38,45 @@ impl End {
 }
 
 /// `LPUSH key element …`: returns the new length.
-fn lpush(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     push(key, args, End::Left)
 }
 
 /// `RPUSH key element …`: returns the new length.
-fn rpush(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn rpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     push(key, args, End::Right)
 }
 
 /// `LPUSHX key element …`: `LPUSH`, but only if the list exists.
-fn lpushx(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Left)
 }
 
 /// `RPUSHX key element …`: `RPUSH`, but only if the list exists.
-fn rpushx(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn rpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Right)
 }
 
 /// Pushes each of `elements` onto the given `end` of the list, and returns the new length.
-fn push(key: &mut KeyWriteSet, elements: &[&[u8]], end: End) -> Result<CollectionReply, CollectionError> {
+fn push(key: &mut KeyView, elements: &[&[u8]], end: End) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     elements.iter().for_each(|element| key.push(end, element));
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `LPOP key [count]`: returns the removed elements.
-fn lpop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     pop(key, args, End::Left, "ERR wrong number of arguments for 'lpop' command")
 }
 
 /// `RPOP key [count]`: returns the removed elements, starting with the last element of the list.
-fn rpop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn rpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     pop(key, args, End::Right, "ERR wrong number of arguments for 'rpop' command")
 }
 
 /// Implements `LPOP` and `RPOP`. `arity_error` is the error text for a call with too many arguments.
 fn pop(
-    key: &mut KeyWriteSet,
+    key: &mut KeyView,
     args: &[&[u8]],
     end: End,
     arity_error: &'static str,
@@ -99,13 +99,13 @@ fn pop(
 }
 
 /// `LLEN key`.
-fn llen(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn llen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `LINDEX key index`.
-fn lindex(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lindex(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
         return Ok(CollectionReply::Nil);
@@ -117,14 +117,14 @@ fn lindex(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
 }
 
 /// `LRANGE key start stop`.
-fn lrange(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let range = parse_index_range(key, args)?;
     let elements = key.iter(KIND, range.start).take(range.len());
     Ok(CollectionReply::Array(elements.map(|element| CollectionReply::bytes(element.value())).collect()))
 }
 
 /// `LTRIM key start stop`: keeps only the elements that `LRANGE key start stop` would return.
-fn ltrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let range = parse_index_range(key, args)?;
     let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
     let ids: Vec<ElementId> = left.chain(right).map(|element| element.id).collect();
@@ -133,7 +133,7 @@ fn ltrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
 }
 
 /// `LSET key index element`.
-fn lset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
         return Err(CollectionError::text("ERR no such key"));
@@ -148,7 +148,7 @@ fn lset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
 }
 
 /// `LINSERT key BEFORE|AFTER pivot element`: returns the new length, or -1 if the pivot is not found.
-fn linsert(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn linsert(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[position_keyword, pivot, element] = args else { return Err(CollectionError::SYNTAX) };
     let is_after = is_keyword(position_keyword, "after");
     if !is_after && !is_keyword(position_keyword, "before") {
@@ -166,7 +166,7 @@ fn linsert(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
 /// `LREM key count element`: removes the first `count` occurrences of `element`. If `count` is negative, it
 /// removes the last `-count` occurrences instead, and if `count` is 0, it removes all occurrences. Returns
 /// the number of elements removed.
-fn lrem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[count, element] = args else { return Err(CollectionError::SYNTAX) };
     let count = parse_i64(count)?;
     key.check_kind(KIND)?;
@@ -181,7 +181,7 @@ fn lrem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the index of an occurrence of
 /// `element` or, with `COUNT`, the indexes of several occurrences.
-fn lpos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lpos(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let Some((element, options)) = args.split_first() else { return Err(CollectionError::SYNTAX) };
     let (mut start_rank, mut count, mut max_len) = (1, None, 0);
     for option in options.chunks(2) {
@@ -224,7 +224,7 @@ fn parse_match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
 
 /// Parses the arguments `start stop`, and returns the list indexes that they select. `start` and `stop` are
 /// both inclusive.
-fn parse_index_range(key: &KeyWriteSet, args: &[&[u8]]) -> Result<Range<usize>, CollectionError> {
+fn parse_index_range(key: &KeyView, args: &[&[u8]]) -> Result<Range<usize>, CollectionError> {
     let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
     let (start, stop) = (parse_i64(start)?, parse_i64(stop)?);
     key.check_kind(KIND)?;
@@ -232,7 +232,7 @@ fn parse_index_range(key: &KeyWriteSet, args: &[&[u8]]) -> Result<Range<usize>, 
 }
 
 /// Iterates over all elements with their indexes, from the given `end` of the list to the opposite one.
-fn enumerate_from(key: &KeyWriteSet, end: End) -> Box<dyn Iterator<Item = (usize, &Element)> + '_> {
+fn enumerate_from(key: &KeyView, end: End) -> Box<dyn Iterator<Item = (usize, &Element)> + '_> {
     match end {
         End::Left => Box::new(key.iter(KIND, 0).enumerate()),
         End::Right => Box::new((0..key.len(KIND)).rev().zip(key.iter_back(KIND))),

@@ -1,7 +1,7 @@
 //! `ZADD` and `ZINCRBY`.
 
 use crate::args::{is_keyword, parse_double};
-use crate::{CollectionError, CollectionReply, KeyWriteSet};
+use crate::{CollectionError, CollectionReply, KeyView};
 
 use super::KIND;
 
@@ -24,17 +24,17 @@ pub(crate) struct ZaddOptions {
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member …`: returns the number of members added. With `CH`,
 /// the number also includes updated members. With `INCR`, the reply is the new score instead.
-pub(super) fn zadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn zadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     parse_and_add(key, args, ZaddOptions::default())
 }
 
 /// `ZINCRBY key increment member`: returns the new score.
-pub(super) fn zincrby(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn zincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     parse_and_add(key, args, ZaddOptions { incr: true, ..ZaddOptions::default() })
 }
 
 fn parse_and_add(
-    key: &mut KeyWriteSet,
+    key: &mut KeyView,
     mut args: &[&[u8]],
     mut options: ZaddOptions,
 ) -> Result<CollectionReply, CollectionError> {
@@ -74,7 +74,7 @@ fn parse_and_add(
 /// Adds `members` or updates their scores, except where a flag in `options`, such as `NX` or `GT`, prevents
 /// the change. Returns the reply of `ZADD`.
 pub(crate) fn add_members(
-    key: &mut KeyWriteSet,
+    key: &mut KeyView,
     members: &[(f64, &[u8])],
     options: ZaddOptions,
 ) -> Result<CollectionReply, CollectionError> {

@@ -7,7 +7,7 @@ use crate::algebra::{Source, diff, intersect, parse_limit};
 use crate::args::{is_keyword, parse_double, parse_i64};
 use crate::multi_key::destination_and_one_source;
 use crate::{
-    CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult, score,
+    CollectionError, CollectionReply, KeyPositions, KeyView, MultiKeyCommand, MultiKeyResult, score,
 };
 
 use super::{KIND, NameAndScore, RangeForm, members_reply, name_and_score, select_range};
@@ -81,7 +81,7 @@ fn keys(
 
 /// `ZUNION numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`, `ZINTER` and `ZDIFF`.
 fn combine_and_reply(
-    keys: &[KeyWriteSet],
+    keys: &[KeyView],
     args: &[&[u8]],
     operation: Operation,
 ) -> Result<MultiKeyResult, CollectionError> {
@@ -94,7 +94,7 @@ fn combine_and_reply(
 /// `ZUNIONSTORE destination numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`, `ZINTERSTORE` and
 /// `ZDIFFSTORE`: returns the size of the result.
 fn combine_and_store(
-    keys: &[KeyWriteSet],
+    keys: &[KeyView],
     args: &[&[u8]],
     operation: Operation,
 ) -> Result<MultiKeyResult, CollectionError> {
@@ -103,7 +103,7 @@ fn combine_and_store(
 }
 
 /// `ZINTERCARD numkeys key … [LIMIT limit]`: returns the size of the intersection.
-fn zintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn zintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     let sources = to_sources(keys)?;
     let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
     Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&sources).take(limit).count())))
@@ -111,7 +111,7 @@ fn zintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, Co
 
 /// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: returns the size
 /// of the result.
-fn zrangestore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+fn zrangestore(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     let ([source], [_, _, range @ ..]) = (keys, args) else { return Err(CollectionError::SYNTAX) };
     let (members, _) = select_range(source, range, RangeForm::ZRANGESTORE)?;
     Ok(store_as_sorted_set(members.into_iter().map(name_and_score)))
@@ -127,7 +127,7 @@ pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = NameAndScore
 }
 
 /// Interprets each of `keys` as a sorted set or a set. Fails if a key holds another type.
-fn to_sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
+fn to_sources(keys: &[KeyView]) -> Result<Vec<Source<'_>>, CollectionError> {
     keys.iter().map(|key| Source::new(key, &[KIND, ElementKind::Set])).collect()
 }
 
@@ -135,7 +135,7 @@ fn to_sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> 
 /// no particular order, and whether `WITHSCORES` was given. That option is accepted only if
 /// `allows_withscores` is true.
 fn combine<'a>(
-    keys: &'a [KeyWriteSet],
+    keys: &'a [KeyView],
     mut options: &[&[u8]],
     operation: Operation,
     allows_withscores: bool,

@@ -8,7 +8,7 @@ mod range;
 use gyre_storage::{Element, ElementKind};
 
 use crate::args::is_keyword;
-use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
+use crate::{CollectionError, CollectionReply, KeyView, SingleKeyCommand};
 
 pub(crate) use add::{ZaddOptions, add_members};
 pub(crate) use algebra::{MULTI_KEY_COMMANDS, store_as_sorted_set};
@@ -83,33 +83,33 @@ pub(crate) fn name_and_score(member: &Element) -> NameAndScore<'_> {
 }
 
 /// `ZREM key member …`: returns the number of members removed.
-fn zrem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(args.iter().filter(|name| key.remove(KIND, name)).count()))
 }
 
 /// `ZSCORE key member`.
-fn zscore(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zscore(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(args.first().and_then(|name| key.score(name)).map_or(CollectionReply::Nil, CollectionReply::Double))
 }
 
 /// `ZMSCORE key member …`.
-fn zmscore(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zmscore(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let score = |name: &&[u8]| key.score(name).map_or(CollectionReply::Nil, CollectionReply::Double);
     Ok(CollectionReply::Array(args.iter().map(score).collect()))
 }
 
 /// `ZCARD key`.
-fn zcard(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zcard(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `ZRANK key member [WITHSCORE]`, or `ZREVRANK` if `is_reversed` is true: returns the number of members that
 /// precede `member`. `ZRANK` orders the members by ascending score, and `ZREVRANK` by descending score.
-fn rank(key: &KeyWriteSet, args: &[&[u8]], is_reversed: bool) -> Result<CollectionReply, CollectionError> {
+fn rank(key: &KeyView, args: &[&[u8]], is_reversed: bool) -> Result<CollectionReply, CollectionError> {
     let (&name, with_score) = match args {
         [name] => (name, false),
         [name, option] if is_keyword(option, "WITHSCORE") => (name, true),

@@ -1,14 +1,14 @@
 //! `ZPOPMIN`, `ZPOPMAX` and `ZRANDMEMBER`.
 
 use crate::random::sample_reply;
-use crate::{CollectionError, CollectionReply, End, KeyWriteSet, args};
+use crate::{CollectionError, CollectionReply, End, KeyView, args};
 
 use super::{KIND, members_reply, name_and_score};
 
 /// `ZPOPMIN key [count]`: removes and returns the members with the lowest scores. If `is_zpopmax` is true,
 /// the command is `ZPOPMAX`, which takes the members with the highest scores instead.
 pub(super) fn pop(
-    key: &mut KeyWriteSet,
+    key: &mut KeyView,
     args: &[&[u8]],
     is_zpopmax: bool,
 ) -> Result<CollectionReply, CollectionError> {
@@ -27,6 +27,6 @@ pub(super) fn pop(
 }
 
 /// `ZRANDMEMBER key [count [WITHSCORES]]`.
-pub(super) fn zrandmember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn zrandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     sample_reply(key, KIND, args, "withscores", |member| CollectionReply::Double(member.score()))
 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use gyre_storage::{Element, ElementId};
 
 use crate::args::{self, is_keyword, parse_i64, parse_score_bound};
-use crate::{CollectionError, CollectionReply, KeyWriteSet};
+use crate::{CollectionError, CollectionReply, KeyView};
 
 use super::{KIND, members_reply, name_and_score};
 
@@ -58,7 +58,7 @@ enum Boundary<'a> {
 
 impl Boundary<'_> {
     /// The number of members before the boundary.
-    fn rank(self, key: &KeyWriteSet) -> usize {
+    fn rank(self, key: &KeyView) -> usize {
         key.score_rank(|score, name| match self {
             Boundary::Score(boundary_value, is_after) => {
                 score < boundary_value || is_after && score == boundary_value
@@ -96,7 +96,7 @@ impl<'a> Bounds<'a> {
 
     /// The ranks of the members in the range. The returned ranks always count from the lowest score. If
     /// `is_reversed` is true, the numbers in [`Bounds::Ranks`] count from the highest score.
-    fn ranks(self, key: &KeyWriteSet, is_reversed: bool) -> Range<usize> {
+    fn ranks(self, key: &KeyView, is_reversed: bool) -> Range<usize> {
         let length = key.len(KIND);
         match self {
             Bounds::Boundaries(start, stop) => {
@@ -135,7 +135,7 @@ fn lex_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
 /// Returns the members that `args` select, in order, and whether `WITHSCORES` was given. The syntax of `args`
 /// is `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
 pub(super) fn select_range<'a>(
-    key: &'a KeyWriteSet,
+    key: &'a KeyView,
     args: &[&[u8]],
     form: RangeForm,
 ) -> Result<(Vec<&'a Element>, bool), CollectionError> {
@@ -186,7 +186,7 @@ pub(super) fn select_range<'a>(
 
 /// `ZRANGE`, and the older commands that it replaces, such as `ZREVRANGE` and `ZRANGEBYSCORE`.
 pub(super) fn zrange(
-    key: &KeyWriteSet,
+    key: &KeyView,
     args: &[&[u8]],
     form: RangeForm,
 ) -> Result<CollectionReply, CollectionError> {
@@ -197,7 +197,7 @@ pub(super) fn zrange(
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`: returns the number of members
 /// removed.
 pub(super) fn remove(
-    key: &mut KeyWriteSet,
+    key: &mut KeyView,
     args: &[&[u8]],
     by: RangeBy,
 ) -> Result<CollectionReply, CollectionError> {
@@ -207,17 +207,17 @@ pub(super) fn remove(
 }
 
 /// `ZCOUNT key min max`.
-pub(super) fn zcount(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn zcount(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     Ok(CollectionReply::count(ranks(key, args, RangeBy::Score)?.len()))
 }
 
 /// `ZLEXCOUNT key min max`.
-pub(super) fn zlexcount(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn zlexcount(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     Ok(CollectionReply::count(ranks(key, args, RangeBy::Lex)?.len()))
 }
 
 /// Parses the arguments `start stop`, and returns the ranks of the members in that range.
-fn ranks(key: &KeyWriteSet, args: &[&[u8]], by: RangeBy) -> Result<Range<usize>, CollectionError> {
+fn ranks(key: &KeyView, args: &[&[u8]], by: RangeBy) -> Result<Range<usize>, CollectionError> {
     let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
     let bounds = Bounds::parse(by, start, stop)?;
     key.check_kind(KIND)?;

@@ -8,15 +8,14 @@ use gyre_storage::{ElementKind, Elements, UnixMillis};
 use super::id::Id;
 use super::state::{Consumer, Group, StreamHeader};
 use super::{entry, pack_element};
-use crate::{CommandEnv, KeyWriteSet};
+use crate::{CommandEnv, KeyView};
 
 /// Converts the stream in `key` to its RDB representation.
-pub(crate) fn to_rdb(key: &KeyWriteSet) -> rdb::StreamValue {
+pub(crate) fn to_rdb(key: &KeyView) -> rdb::StreamValue {
     let entries = key.iter(ElementKind::StreamEntry, 0).map(|element| rdb::StreamEntry {
         id: entry::id_of(element).0,
         fields_and_values: entry::fields_and_values(element).map(<[u8]>::to_vec).collect(),
     });
-    // The *header* is the stream's metadata, not its first entry.
     let header = StreamHeader::aggregate(key);
     rdb::StreamValue {
         entries: entries.collect(),
@@ -27,7 +26,7 @@ pub(crate) fn to_rdb(key: &KeyWriteSet) -> rdb::StreamValue {
     }
 }
 
-fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
+fn group_to_rdb(key: &KeyView, group: &Group) -> rdb::ConsumerGroup {
     let mut consumers = group.consumers(key);
     let mut consumer_indexes: BTreeMap<Vec<u8>, usize> =
         consumers.iter().map(|consumer| consumer.name.clone()).zip(0..).collect();
@@ -65,7 +64,7 @@ fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
 /// Converts `stream` to the elements of a key. Each element is encoded as a name and a value by
 /// [`pack_element`].
 pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let key = &mut KeyWriteSet::new(Elements::default(), None, CommandEnv { now, actor: 0, random_seed: 0 });
+    let key = &mut KeyView::new(Elements::default(), None, CommandEnv { now, actor: 0, random_seed: 0 });
     for entry in &stream.entries {
         let fields: Vec<&[u8]> = entry.fields_and_values.iter().map(Vec::as_slice).collect();
         entry::add(key, Id(entry.id), &fields);

@@ -9,7 +9,7 @@
 use gyre_storage::{Element, ElementId, ElementKind, varint};
 
 use super::id::Id;
-use crate::{CollectionReply, KeyWriteSet};
+use crate::{CollectionReply, KeyView};
 
 /// The ID of the element that stores the entry `id`.
 pub(super) fn element_id(id: Id) -> ElementId {
@@ -26,7 +26,7 @@ pub(super) fn writer_rank(entry: &Element) -> u8 {
 }
 
 /// Stores an entry with these fields and values.
-pub(super) fn add(key: &mut KeyWriteSet, id: Id, fields_and_values: &[&[u8]]) {
+pub(super) fn add(key: &mut KeyView, id: Id, fields_and_values: &[&[u8]]) {
     let mut value = Vec::with_capacity(fields_and_values.iter().map(|item| item.len() + 2).sum());
     for item in fields_and_values {
         varint::put(&mut value, item.len() as u64);
@@ -58,22 +58,22 @@ pub(super) fn to_reply(entry: &Element) -> CollectionReply {
 }
 
 /// The number of entries whose IDs are lower than `id`.
-pub(super) fn count_before(key: &KeyWriteSet, id: Id) -> usize {
+pub(super) fn count_before(key: &KeyView, id: Id) -> usize {
     key.index_of(element_id(id))
 }
 
 /// The number of entries whose IDs are lower than or equal to `id`.
-pub(super) fn count_through(key: &KeyWriteSet, id: Id) -> usize {
+pub(super) fn count_through(key: &KeyView, id: Id) -> usize {
     id.next().map_or(key.len(ElementKind::StreamEntry), |next| count_before(key, next))
 }
 
 /// The ID of the stream's first entry.
-pub(super) fn first_id(key: &KeyWriteSet) -> Option<Id> {
+pub(super) fn first_id(key: &KeyView) -> Option<Id> {
     key.iter(ElementKind::StreamEntry, 0).next().map(id_of)
 }
 
 /// The ID of the stream's last entry.
-pub(super) fn last_id(key: &KeyWriteSet) -> Option<Id> {
+pub(super) fn last_id(key: &KeyView) -> Option<Id> {
     let last_index = key.len(ElementKind::StreamEntry).checked_sub(1)?;
     key.iter(ElementKind::StreamEntry, last_index).next().map(id_of)
 }

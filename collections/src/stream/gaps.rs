@@ -16,7 +16,7 @@ use gyre_storage::{Element, ElementKind, varint};
 use super::entry::{count_through, id_of, writer_rank};
 use super::id::Id;
 use super::state::{VarintReader, gaps_element_id, put_id};
-use crate::KeyWriteSet;
+use crate::KeyView;
 
 /// Maximum number of gaps that are kept for each primary rank. The oldest gaps are dropped first.
 const GAPS_MAX: usize = 16;
@@ -27,7 +27,7 @@ const SEARCHED_ENTRIES_MAX: usize = 16;
 
 /// The gaps of `rank`, each as a pair of exclusive bounds. They are stored in one element, whose value begins
 /// with the actor ID under which the rank's last entry was added. This function skips that actor ID.
-fn gaps(key: &KeyWriteSet, rank: u8) -> Vec<(Id, Id)> {
+fn gaps(key: &KeyView, rank: u8) -> Vec<(Id, Id)> {
     let mut reader = VarintReader(key.get_by_id(gaps_element_id(rank)).map_or(&[], Element::value));
     reader.number();
     std::iter::from_fn(|| (!reader.0.is_empty()).then(|| (reader.id(), reader.id()))).collect()
@@ -36,7 +36,7 @@ fn gaps(key: &KeyWriteSet, rank: u8) -> Vec<(Id, Id)> {
 /// Records a gap from `previous_id` to `new_id`. `previous_id` is the ID of the last entry that was added
 /// under this node's primary rank. Does nothing if that entry was added under the current actor ID. Call this
 /// function before adding the entry `new_id`.
-pub(super) fn record_gap(key: &mut KeyWriteSet, previous_id: Id, new_id: Id) {
+pub(super) fn record_gap(key: &mut KeyView, previous_id: Id, new_id: Id) {
     let (rank, element_id) = (key.primary_rank(), gaps_element_id(key.primary_rank()));
     if key.get_by_id(element_id).is_some_and(|element| VarintReader(element.value()).number() == key.actor())
     {
@@ -59,12 +59,12 @@ pub(super) fn record_gap(key: &mut KeyWriteSet, previous_id: Id, new_id: Id) {
 
 /// Removes the gaps of `rank`. `XSETID` calls this because it can lower the stream's last ID. New entries
 /// could then get IDs within the old gaps, and be mistaken for late entries.
-pub(super) fn clear(key: &mut KeyWriteSet, rank: u8) {
+pub(super) fn clear(key: &mut KeyView, rank: u8) {
     key.remove_by_id(gaps_element_id(rank));
 }
 
 /// The IDs of the entries that have appeared in the gaps of `ranks`, in ascending order.
-pub(super) fn late_entry_ids(key: &KeyWriteSet, ranks: impl Iterator<Item = u8>) -> Vec<Id> {
+pub(super) fn late_entry_ids(key: &KeyView, ranks: impl Iterator<Item = u8>) -> Vec<Id> {
     let mut late_ids = Vec::new();
     for rank in ranks {
         for (gap_start, gap_end) in gaps(key, rank) {

@@ -5,7 +5,7 @@ use super::id::Id;
 use super::state::{Consumer, Group, StreamHeader, check_stream};
 use crate::args::{is_keyword, parse_i64};
 use crate::limits::check_stream_name;
-use crate::{CollectionError, CollectionReply, KeyWriteSet};
+use crate::{CollectionError, CollectionReply, KeyView};
 
 const KEY_REQUIRED: CollectionError = CollectionError::text(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an \
@@ -48,7 +48,7 @@ impl Options {
 }
 
 /// `XGROUP CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`.
-pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [_, name, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     check_stream_name(name)?;
     let (option_arg_count, options) = (options.len(), Options::parse(options, true)?);
@@ -78,7 +78,7 @@ pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 }
 
 /// `XGROUP SETID key group id|$ [ENTRIESREAD count]`.
-pub(super) fn set_id(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn set_id(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [key_name, group, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     let (option_arg_count, options) = (options.len(), Options::parse(options, false)?);
     let mut group = find(key, key_name, group)?;
@@ -94,7 +94,7 @@ pub(super) fn set_id(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 }
 
 /// `XGROUP DESTROY key group`: returns whether the group existed.
-pub(super) fn destroy(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn destroy(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[_, group] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     if !check_stream(key)? {
         return Err(KEY_REQUIRED);
@@ -107,10 +107,7 @@ pub(super) fn destroy(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collectio
 }
 
 /// `XGROUP CREATECONSUMER key group consumer`: returns whether the consumer was created.
-pub(super) fn create_consumer(
-    key: &mut KeyWriteSet,
-    args: &[&[u8]],
-) -> Result<CollectionReply, CollectionError> {
+pub(super) fn create_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[key_name, group, consumer] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     let group = find(key, key_name, group)?;
     check_stream_name(consumer)?;
@@ -124,10 +121,7 @@ pub(super) fn create_consumer(
 
 /// `XGROUP DELCONSUMER key group consumer`: deletes the consumer and its pending entries, and returns the
 /// number of those entries.
-pub(super) fn delete_consumer(
-    key: &mut KeyWriteSet,
-    args: &[&[u8]],
-) -> Result<CollectionReply, CollectionError> {
+pub(super) fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[key_name, group, consumer] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     let group = find(key, key_name, group)?;
     if group.consumer(key, consumer).is_none() {
@@ -143,7 +137,7 @@ pub(super) fn delete_consumer(
 }
 
 /// Looks up a group. Fails if the stream or the group does not exist.
-fn find(key: &KeyWriteSet, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
+fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
     if !check_stream(key)? {
         return Err(KEY_REQUIRED);
     }

@@ -11,7 +11,7 @@ use super::pending::integer_reply;
 use super::state::{Consumer, Group, PendingEntry, StreamHeader, check_stream};
 use super::{NO_SUCH_KEY, trim};
 use crate::args::{is_keyword, parse_i64};
-use crate::{CollectionError, CollectionReply, KeyWriteSet};
+use crate::{CollectionError, CollectionReply, KeyView};
 
 /// Default `COUNT` of `XINFO STREAM … FULL`.
 const FULL_COUNT_DEFAULT: usize = 10;
@@ -28,7 +28,7 @@ pub(super) struct StreamStats {
 }
 
 impl StreamStats {
-    pub(super) fn of(key: &KeyWriteSet) -> StreamStats {
+    pub(super) fn of(key: &KeyView) -> StreamStats {
         let length = key.len(ElementKind::StreamEntry) as u64;
         StreamStats {
             header: StreamHeader::aggregate(key),
@@ -98,7 +98,7 @@ fn map_reply<const N: usize>(pairs: [(&str, CollectionReply); N]) -> CollectionR
 }
 
 /// `XINFO STREAM key [FULL [COUNT count]]`.
-pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn stream(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let options = args.get(1..).unwrap_or_default();
     if !check_stream(key)? {
         return Err(NO_SUCH_KEY);
@@ -149,7 +149,7 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 
 /// Describes a group for `XINFO STREAM … FULL`, with up to `count` pending entries for the group and for each
 /// consumer.
-fn describe_group(key: &KeyWriteSet, group: &Group, stats: &StreamStats, count: usize) -> CollectionReply {
+fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usize) -> CollectionReply {
     let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
     let by_consumer = by_consumer(&pending);
     let group_entries = pending.iter().take(count).map(|pending| {
@@ -197,7 +197,7 @@ fn by_consumer(pending: &[PendingEntry]) -> BTreeMap<&[u8], Vec<&PendingEntry>> 
 }
 
 /// `XINFO GROUPS key`.
-pub(super) fn groups(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn groups(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     if !check_stream(key)? {
         return Err(NO_SUCH_KEY);
     }
@@ -216,7 +216,7 @@ pub(super) fn groups(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionRep
 }
 
 /// `XINFO CONSUMERS key group`.
-pub(super) fn consumers(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn consumers(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[key_name, group] = args else { return Err(CollectionError::SYNTAX) };
     if !check_stream(key)? {
         return Err(NO_SUCH_KEY);

@@ -9,7 +9,7 @@
 //! it.
 //!
 //! During a network partition, two nodes may act as a stream's primary. Their writes are distinguished by
-//! *primary rank*: the writing node's position in the key's preference list ([`KeyWriteSet::primary_rank`]).
+//! *primary rank*: the writing node's position in the key's preference list ([`KeyView::primary_rank`]).
 //! Each primary rank has its own header.
 
 mod dump;
@@ -28,7 +28,7 @@ mod trim;
 use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
 
 use crate::args::parse_i64;
-use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
+use crate::{CollectionError, CollectionReply, KeyView, SingleKeyCommand};
 use id::{Id, RequestedId};
 use state::{StreamHeader, check_stream};
 
@@ -61,7 +61,7 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
 
 /// `XADD key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value …`: returns the ID of
 /// the new entry.
-fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let (mut trim, mut may_create, mut unparsed_args) = (trim::Options::default(), true, args);
     let requested_id = loop {
         match unparsed_args {
@@ -128,26 +128,26 @@ const XADD_ARITY_ERROR: CollectionError =
     CollectionError::text("ERR wrong number of arguments for 'xadd' command");
 
 /// `XLEN key`.
-fn xlen(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     check_stream(key)?;
     Ok(CollectionReply::count(key.len(ElementKind::StreamEntry)))
 }
 
 /// `XRANGE key start end [COUNT count]`.
-fn xrange(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [start, end, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     range(key, (start, end), options, false)
 }
 
 /// `XREVRANGE key end start [COUNT count]`.
-fn xrevrange(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xrevrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [end, start, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     range(key, (start, end), options, true)
 }
 
 /// Implements `XRANGE`, or `XREVRANGE` if `is_reversed` is true.
 fn range(
-    key: &KeyWriteSet,
+    key: &KeyView,
     (start, end): (&[u8], &[u8]),
     options: &[&[u8]],
     is_reversed: bool,
@@ -180,7 +180,7 @@ fn range(
 }
 
 /// `XDEL key id …`: returns the number of entries deleted.
-fn xdel(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     if !check_stream(key)? {
         return Ok(CollectionReply::Integer(0));
     }
@@ -198,7 +198,7 @@ fn xdel(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
 }
 
 /// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`: returns the number of entries removed.
-fn xtrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xtrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let (mut options, mut unparsed_args) = (trim::Options::default(), args);
     while !unparsed_args.is_empty() {
         unparsed_args = options.parse_option(unparsed_args)?.ok_or(CollectionError::SYNTAX)?;
@@ -213,7 +213,7 @@ fn xtrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
 }
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.
-fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [id, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let (id, mut entries_added, mut max_deleted_id) = (Id::parse(id, 0)?, None, Id::ZERO);
     for option in options.chunks(2) {
@@ -303,7 +303,7 @@ pub fn pack_element(element: &Element) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// Decodes the output of [`pack_element`], and inserts the element into `key`.
-pub(crate) fn unpack_element(key: &mut KeyWriteSet, name: &[u8], value: &[u8]) {
+pub(crate) fn unpack_element(key: &mut KeyView, name: &[u8], value: &[u8]) {
     let Some((element_id, name)) = name.split_at_checked(ELEMENT_ID_BYTES) else { return };
     let is_stream_element =
         |element_id: &ElementId| matches!(element_id.kind, ElementKind::Stream | ElementKind::StreamEntry);

@@ -11,13 +11,13 @@ use super::id::Id;
 use super::state::{Consumer, Group, PendingEntry, check_stream};
 use crate::args::{is_keyword, parse_i64};
 use crate::limits::{check_pending_name_bytes, check_repetitions, check_stream_name, pending_entries_max};
-use crate::{CollectionError, CollectionReply, KeyWriteSet};
+use crate::{CollectionError, CollectionReply, KeyView};
 
 /// `XAUTOCLAIM` examines up to this many pending entries for each entry that its `COUNT` requests.
 const CANDIDATES_PER_ENTRY: usize = 10;
 
 /// `XACK key group id …`: returns the number of entries that were pending.
-pub(super) fn xack(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [group, ids @ ..] = args else { return Err(CollectionError::SYNTAX) };
     check_stream(key)?;
     let Some(group) = Group::find(key, group) else { return Ok(CollectionReply::Integer(0)) };
@@ -26,7 +26,7 @@ pub(super) fn xack(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionRe
 }
 
 /// Looks up the consumer group named `group`. `key_name` is used only in the error message.
-fn find(key: &KeyWriteSet, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
+fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
     check_stream(key)?;
     Group::find(key, group).ok_or_else(|| {
         CollectionError(
@@ -41,7 +41,7 @@ fn find(key: &KeyWriteSet, key_name: &[u8], group: &[u8]) -> Result<Group, Colle
 }
 
 /// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. `args` begins with the key's name.
-pub(super) fn xpending(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn xpending(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let (key_name, group, range) = match args {
         [key_name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (key_name, group, range),
         _ => return Err(CollectionError::SYNTAX),
@@ -78,7 +78,7 @@ pub(super) fn xpending(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collecti
 
 /// The summary form of `XPENDING`: the number of pending entries, their lowest and highest ID, and the number
 /// of pending entries of each consumer.
-fn summary(key: &KeyWriteSet, group: &Group) -> CollectionReply {
+fn summary(key: &KeyView, group: &Group) -> CollectionReply {
     let (mut count, mut id_range, mut by_consumer) = (0, None, BTreeMap::<Vec<u8>, usize>::new());
     for pending in group.all_pending(key, Id::ZERO) {
         count += 1;
@@ -108,7 +108,7 @@ pub(super) fn integer_reply(number: u64) -> CollectionReply {
 }
 
 /// Looks up or creates the consumer `name`, and sets its `seen-time` (the time of its last request) to now.
-fn touch_consumer(key: &mut KeyWriteSet, group: &Group, name: &[u8]) -> Consumer {
+fn touch_consumer(key: &mut KeyView, group: &Group, name: &[u8]) -> Consumer {
     let existing = group.consumer(key, name);
     let mut consumer = existing.unwrap_or(Consumer { name: name.to_vec(), seen_ms: 0, active_ms: None });
     consumer.seen_ms = key.now().0;
@@ -137,7 +137,7 @@ impl ClaimOptions {
     /// Parses the `min-idle-time` argument, and sets all other options to their defaults. `error_text` is the
     /// error for a `min_idle` that is not an integer.
     fn new(
-        key: &KeyWriteSet,
+        key: &KeyView,
         min_idle: &[u8],
         error_text: &'static str,
     ) -> Result<ClaimOptions, CollectionError> {
@@ -154,7 +154,7 @@ impl ClaimOptions {
         })
     }
 
-    fn parse_options(&mut self, key: &KeyWriteSet, args: &[&[u8]]) -> Result<(), CollectionError> {
+    fn parse_options(&mut self, key: &KeyView, args: &[&[u8]]) -> Result<(), CollectionError> {
         let now = i64::try_from(key.now().0).unwrap_or(i64::MAX);
         let parse_number = |arg, error_text| parse_integer(arg).ok_or(CollectionError::text(error_text));
         // As in Redis, a time that is negative or in the future is replaced with the current time.
@@ -207,7 +207,7 @@ impl ClaimOptions {
     /// reply for that entry.
     fn assign_if_idle(
         &self,
-        key: &mut KeyWriteSet,
+        key: &mut KeyView,
         mut pending: PendingEntry,
         consumer: &mut Consumer,
     ) -> Option<CollectionReply> {
@@ -220,7 +220,7 @@ impl ClaimOptions {
     /// Transfers `pending` to `consumer`, and returns the reply for that entry.
     fn assign(
         &self,
-        key: &mut KeyWriteSet,
+        key: &mut KeyView,
         pending: &mut PendingEntry,
         consumer: &mut Consumer,
     ) -> CollectionReply {
@@ -239,7 +239,7 @@ impl ClaimOptions {
 
 /// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID]
 /// [LASTID id]`. `args` begins with the key's name.
-pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [key_name, group, consumer, min_idle, remaining_args @ ..] = args else {
         return Err(CollectionError::SYNTAX);
     };
@@ -287,7 +287,7 @@ pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`: returns the next cursor, the
 /// claimed entries, and the IDs of pending entries that have been deleted from the stream. `args` begins with
 /// the key's name.
-pub(super) fn xautoclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     const INVALID_COUNT: CollectionError = CollectionError::text("ERR COUNT must be > 0");
     let [key_name, group, consumer, min_idle, start, options @ ..] = args else {
         return Err(CollectionError::SYNTAX);

@@ -11,7 +11,7 @@ use super::state::{Consumer, Group, PendingEntry, StreamHeader, check_stream};
 use super::{display_name, entry, gaps};
 use crate::args::{is_keyword, parse_i64};
 use crate::limits::{check_stream_name, pending_entries_max};
-use crate::{CollectionError, CollectionReply, KeyWriteSet};
+use crate::{CollectionError, CollectionReply, KeyView};
 
 /// A read that returns no entries updates the consumer's `seen-time` (the time of its last request) only if
 /// the stored time is at least this old. A consumer that polls an idle stream therefore rarely causes a
@@ -101,7 +101,7 @@ pub struct ReadStart(Id);
 
 impl ReadStart {
     /// Parses the start argument of `XREAD`: an ID, or `$` for the stream's current last ID.
-    pub fn parse(key: &KeyWriteSet, arg: &[u8]) -> Result<ReadStart, CollectionError> {
+    pub fn parse(key: &KeyView, arg: &[u8]) -> Result<ReadStart, CollectionError> {
         check_stream(key)?;
         match arg {
             b"$" => Ok(ReadStart(StreamHeader::aggregate(key).last_id)),
@@ -119,7 +119,7 @@ impl ReadStart {
 }
 
 /// `XREAD` on one stream, with the arguments `start count`. Returns nil if there are no entries.
-pub(super) fn xread(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn xread(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[start, count] = args else { return Err(CollectionError::SYNTAX) };
     let (ReadStart(start), count) = (ReadStart::parse(key, start)?, parse_count(count)?);
     let entries = key.iter(ElementKind::StreamEntry, count_through(key, start)).take(count);
@@ -129,7 +129,7 @@ pub(super) fn xread(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionR
 /// Checks that `XREADGROUP` can read the stream in `key`: the consumer group `group` must exist, and the
 /// `start` argument must be valid. `key_name` is used only in the error message.
 pub fn check_group_read(
-    key: &KeyWriteSet,
+    key: &KeyView,
     key_name: &[u8],
     group: &[u8],
     start: &[u8],
@@ -140,7 +140,7 @@ pub fn check_group_read(
 /// Looks up the group, and parses `start`. The returned ID is `None` if `start` is `>`, which requests new
 /// entries. Any other `start` is an ID, and requests the consumer's pending entries with higher IDs.
 fn find_group(
-    key: &KeyWriteSet,
+    key: &KeyView,
     key_name: &[u8],
     group: &[u8],
     start: &[u8],
@@ -166,7 +166,7 @@ fn find_group(
 /// `XREADGROUP` on one stream, with the arguments `key group consumer count noack|ack start`. The fifth
 /// argument is `noack` if the client gave the `NOACK` option, and `ack` otherwise. Returns nil if `start` is
 /// `>` and there are no new entries.
-pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[key_name, group, consumer, count, ack_mode, start] = args else {
         return Err(CollectionError::SYNTAX);
     };
@@ -210,7 +210,7 @@ pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
 /// The group has one *cursor* for each primary rank (the position in the key's preference list of the node
 /// that added an entry). An entry is new if its ID is above the cursor of its rank (see [`Group::cursors`]),
 /// or if it reached this node only after the cursor had passed its ID (see [`gaps`]).
-fn deliver_new_entries(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
+fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
     let cursors = group.cursors(key);
     let cursor_of = |rank: u8| {
         cursors
@@ -263,7 +263,7 @@ fn deliver_new_entries(key: &mut KeyWriteSet, group: &mut Group, count: usize) -
 /// Returns up to `count` of the consumer's pending entries after `start`. This counts as another delivery of
 /// each entry, so it updates the entry's delivery time and delivery count.
 fn redeliver_pending(
-    key: &mut KeyWriteSet,
+    key: &mut KeyView,
     group: &Group,
     consumer: &[u8],
     start: Id,

@@ -31,7 +31,7 @@
 use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK, varint};
 
 use super::id::Id;
-use crate::{CollectionError, KeyWriteSet};
+use crate::{CollectionError, KeyView};
 
 const KIND: ElementKind = ElementKind::Stream;
 
@@ -83,8 +83,8 @@ impl VarintReader<'_> {
 }
 
 /// A *header*: a stream's last ID, highest deleted ID and number of entries added. Each primary rank has its
-/// own stored header, so that concurrent primaries do not overwrite each other's values. [`StreamHeader::aggregate`]
-/// combines the stored headers into the values for the whole stream.
+/// own stored header, so that concurrent primaries do not overwrite each other's values.
+/// [`StreamHeader::aggregate`] combines the stored headers into the values for the whole stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct StreamHeader {
     /// The ID of the last entry added.
@@ -101,7 +101,7 @@ impl StreamHeader {
     }
 
     /// Iterates over the stored headers, each with its primary rank.
-    pub(super) fn all(key: &KeyWriteSet) -> impl Iterator<Item = (u8, StreamHeader)> + Clone {
+    pub(super) fn all(key: &KeyView) -> impl Iterator<Item = (u8, StreamHeader)> + Clone {
         let last_header_id = StreamHeader::element_id(SHARED_RANK);
         let headers = key.iter(KIND, 0).take_while(move |element| element.id <= last_header_id);
         headers.map(|element| {
@@ -116,7 +116,7 @@ impl StreamHeader {
     }
 
     /// Combines the headers of all ranks: takes the maximum of each ID, and the sum of the counts.
-    pub(super) fn aggregate(key: &KeyWriteSet) -> StreamHeader {
+    pub(super) fn aggregate(key: &KeyView) -> StreamHeader {
         StreamHeader::all(key).fold(StreamHeader::default(), |combined, (_, header)| StreamHeader {
             last_id: combined.last_id.max(header.last_id),
             max_deleted_id: combined.max_deleted_id.max(header.max_deleted_id),
@@ -125,7 +125,7 @@ impl StreamHeader {
     }
 
     /// Updates the header of `rank`, creating it if necessary.
-    pub(super) fn update(key: &mut KeyWriteSet, rank: u8, update: impl FnOnce(&mut StreamHeader)) {
+    pub(super) fn update(key: &mut KeyView, rank: u8, update: impl FnOnce(&mut StreamHeader)) {
         let mut header =
             StreamHeader::all(key).find(|(other_rank, _)| *other_rank == rank).unwrap_or_default().1;
         update(&mut header);
@@ -153,10 +153,10 @@ pub(super) struct Group {
     /// been added to the stream. `None` if that number is unknown.
     pub(super) entries_read: Option<u64>,
     /// For each primary rank, the ID up to which the group has scanned that rank's entries for ones to
-    /// deliver. Usually this is the `last_id` that the rank's [`StreamHeader`] had at the time of the scan. If that
-    /// `last_id` has changed since the scan, a primary of that rank may have added entries on the other side
-    /// of a network partition. Those entries have not been delivered, even though their IDs may be lower than
-    /// `last_delivered_id`.
+    /// deliver. Usually this is the `last_id` that the rank's [`StreamHeader`] had at the time of the scan.
+    /// If that `last_id` has changed since the scan, a primary of that rank may have added entries on the
+    /// other side of a network partition. Those entries have not been delivered, even though their IDs may be
+    /// lower than `last_delivered_id`.
     scanned_ids: Vec<(u8, Id)>,
     /// The IDs of the late entries that have been delivered, which are kept so that those entries are not
     /// delivered again. A late entry is one that arrived after entries with higher IDs (see [`super::gaps`]).
@@ -206,13 +206,13 @@ impl Group {
         }
     }
 
-    pub(super) fn find(key: &KeyWriteSet, name: &[u8]) -> Option<Group> {
+    pub(super) fn find(key: &KeyView, name: &[u8]) -> Option<Group> {
         let element = key.get_by_id(element_id(Group::number(name), 0, 0, SHARED_RANK));
         element.filter(|element| element.name() == name).map(Group::decode)
     }
 
     /// All groups, sorted by name.
-    pub(super) fn all(key: &KeyWriteSet) -> Vec<Group> {
+    pub(super) fn all(key: &KeyView) -> Vec<Group> {
         let (mut groups, mut number) = (Vec::new(), 1);
         // Stop after the highest possible group number. A larger one would overflow the element ID, and the
         // search would start over.
@@ -229,7 +229,7 @@ impl Group {
         groups
     }
 
-    pub(super) fn write(&self, key: &mut KeyWriteSet) {
+    pub(super) fn write(&self, key: &mut KeyView) {
         let mut value = Vec::new();
         put_id(&mut value, self.start_id);
         put_id(&mut value, self.last_delivered_id);
@@ -247,7 +247,7 @@ impl Group {
     }
 
     /// Removes the group with its consumers and pending entries.
-    pub(super) fn remove(&self, key: &mut KeyWriteSet) {
+    pub(super) fn remove(&self, key: &mut KeyView) {
         let elements = key.iter(KIND, key.index_of(element_id(self.number, 0, 0, 0)));
         let element_ids = elements
             .map(|element| element.id)
@@ -257,7 +257,7 @@ impl Group {
     }
 
     /// Positions the group so that exactly the entries after `start_id` are delivered.
-    pub(super) fn set_start(&mut self, key: &KeyWriteSet, start_id: Id) {
+    pub(super) fn set_start(&mut self, key: &KeyView, start_id: Id) {
         (self.start_id, self.last_delivered_id) = (start_id, start_id);
         self.delivered_late_ids.clear();
         self.mark_all_scanned(key);
@@ -265,13 +265,13 @@ impl Group {
 
     /// Records that the group has scanned the entries of every primary rank up to that rank's current last
     /// ID.
-    fn mark_all_scanned(&mut self, key: &KeyWriteSet) {
+    fn mark_all_scanned(&mut self, key: &KeyView) {
         self.scanned_ids = StreamHeader::all(key).map(|(rank, header)| (rank, header.last_id)).collect();
     }
 
     /// The group's *cursor* for each primary rank: entries of that rank with a higher ID are new to the
     /// group.
-    pub(super) fn cursors(&self, key: &KeyWriteSet) -> Vec<(u8, Id)> {
+    pub(super) fn cursors(&self, key: &KeyView) -> Vec<(u8, Id)> {
         let cursor = |(rank, header): (u8, StreamHeader)| {
             let scanned_id = self
                 .scanned_ids
@@ -291,7 +291,7 @@ impl Group {
     /// Records that a read which started at `cursors` (from [`Group::cursors`]) has delivered all entries up
     /// to and including `end_id`. `has_more` is true if the read stopped because it reached its `COUNT`, so
     /// that undelivered entries may remain.
-    pub(super) fn advance(&mut self, key: &KeyWriteSet, cursors: &[(u8, Id)], end_id: Id, has_more: bool) {
+    pub(super) fn advance(&mut self, key: &KeyView, cursors: &[(u8, Id)], end_id: Id, has_more: bool) {
         if has_more && end_id < self.last_delivered_id {
             // This read reached its `COUNT` while it was still catching up on entries below
             // `last_delivered_id`. Advance the cursors that are below `last_delivered_id` only as far as
@@ -325,12 +325,12 @@ impl Group {
         element_id(self.number, CONSUMERS_SECTION, hash(name, 80), SHARED_RANK)
     }
 
-    pub(super) fn consumer(&self, key: &KeyWriteSet, name: &[u8]) -> Option<Consumer> {
+    pub(super) fn consumer(&self, key: &KeyView, name: &[u8]) -> Option<Consumer> {
         key.get_by_id(self.consumer_element_id(name)).map(Consumer::decode)
     }
 
     /// All consumers, sorted by name.
-    pub(super) fn consumers(&self, key: &KeyWriteSet) -> Vec<Consumer> {
+    pub(super) fn consumers(&self, key: &KeyView) -> Vec<Consumer> {
         let (first_element_id, end_element_id) = (
             element_id(self.number, CONSUMERS_SECTION, 0, 0),
             element_id(self.number, PENDING_SECTION, 0, 0),
@@ -342,14 +342,14 @@ impl Group {
         consumers
     }
 
-    pub(super) fn write_consumer(&self, key: &mut KeyWriteSet, consumer: &Consumer) {
+    pub(super) fn write_consumer(&self, key: &mut KeyView, consumer: &Consumer) {
         let mut value = Vec::new();
         varint::put(&mut value, consumer.seen_ms);
         varint::put(&mut value, consumer.active_ms.map_or(0, |ms| ms + 1));
         key.put_by_id(self.consumer_element_id(&consumer.name), &consumer.name, &value);
     }
 
-    pub(super) fn remove_consumer(&self, key: &mut KeyWriteSet, name: &[u8]) {
+    pub(super) fn remove_consumer(&self, key: &mut KeyView, name: &[u8]) {
         key.remove_by_id(self.consumer_element_id(name));
     }
 }
@@ -396,11 +396,11 @@ impl PendingEntry {
     }
 
     /// Milliseconds since the last delivery.
-    pub(super) fn idle_ms(&self, key: &KeyWriteSet) -> u64 {
+    pub(super) fn idle_ms(&self, key: &KeyView) -> u64 {
         key.now().0.saturating_sub(self.delivered_ms)
     }
 
-    pub(super) fn write(&self, key: &mut KeyWriteSet) {
+    pub(super) fn write(&self, key: &mut KeyView) {
         let mut value = Vec::new();
         varint::put(&mut value, self.delivered_ms);
         varint::put(&mut value, self.delivery_count);
@@ -424,7 +424,7 @@ impl Group {
 
     /// Creates a pending entry which records that the entry `id` is now being delivered for the first time,
     /// to `consumer`. The caller must store it with [`PendingEntry::write`].
-    pub(super) fn new_pending(&self, key: &KeyWriteSet, id: Id, consumer: &[u8]) -> PendingEntry {
+    pub(super) fn new_pending(&self, key: &KeyView, id: Id, consumer: &[u8]) -> PendingEntry {
         let element_id = self.pending_element_id(id, key.primary_rank());
         PendingEntry {
             id,
@@ -436,7 +436,7 @@ impl Group {
     }
 
     /// Looks up the pending entry `id`, under whichever primary rank it is stored.
-    pub(super) fn pending(&self, key: &KeyWriteSet, id: Id) -> Option<PendingEntry> {
+    pub(super) fn pending(&self, key: &KeyView, id: Id) -> Option<PendingEntry> {
         let first_element_id = self.pending_element_id(id, 0);
         let candidate = key.iter(KIND, key.index_of(first_element_id)).next();
         candidate
@@ -445,7 +445,7 @@ impl Group {
     }
 
     /// Removes `id` from the pending entries. Returns whether it was pending.
-    pub(super) fn acknowledge(&self, key: &mut KeyWriteSet, id: Id) -> bool {
+    pub(super) fn acknowledge(&self, key: &mut KeyView, id: Id) -> bool {
         let mut was_pending = false;
         // If both sides of a partition have delivered the entry, it is pending under more than one rank.
         while let Some(pending) = self.pending(key, id) {
@@ -457,7 +457,7 @@ impl Group {
     /// Iterates over the pending entries whose IDs are `start_id` or higher, in ascending order of ID.
     pub(super) fn all_pending<'a>(
         &self,
-        key: &'a KeyWriteSet,
+        key: &'a KeyView,
         start_id: Id,
     ) -> Box<dyn Iterator<Item = PendingEntry> + 'a> {
         let is_in_group = |group: u128| move |element: &&Element| element.id.raw >> GROUP_SHIFT == group;
@@ -501,7 +501,7 @@ pub(super) fn consumer_count(elements: &Elements) -> usize {
 }
 
 /// Returns whether the stream exists. Fails if the key has another type.
-pub(super) fn check_stream(key: &KeyWriteSet) -> Result<bool, CollectionError> {
+pub(super) fn check_stream(key: &KeyView) -> Result<bool, CollectionError> {
     key.check_kind(KIND)?;
     Ok(key.len(KIND) > 0)
 }
@@ -509,12 +509,12 @@ pub(super) fn check_stream(key: &KeyWriteSet) -> Result<bool, CollectionError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::empty_write_set;
+    use crate::testing::empty_key_view;
 
     /// `entries_read` is stored incremented by one, with 0 meaning unknown, so `u64::MAX` cannot be stored.
     #[test]
     fn the_highest_numbered_group_is_listed_once_and_a_read_counter_of_u64_max_is_stored_as_unknown() {
-        let mut key = empty_write_set(1);
+        let mut key = empty_key_view(1);
         let group =
             Group { number: u128::MAX >> GROUP_SHIFT, entries_read: Some(u64::MAX), ..Group::new(b"last") };
         group.write(&mut key);

@@ -11,7 +11,7 @@ use gyre_storage::{ElementKind, Elements, Hlc, Patch, UnixMillis, Version};
 use proptest::prelude::*;
 
 use crate::testing::Keyspace;
-use crate::{CollectionReply, CommandEnv, KeyWriteSet, actor, find};
+use crate::{CollectionReply, CommandEnv, KeyView, actor, find};
 
 #[test]
 fn replies_match_redis() {
@@ -108,9 +108,9 @@ impl Side {
             actor: actor(self.writer_id, self.rank),
             random_seed: 0,
         };
-        let mut write_set = KeyWriteSet::new(self.elements.clone(), None, env);
-        let reply = (find(args[0]).unwrap().run)(&mut write_set, &args[1..]).unwrap();
-        let patch = write_set.into_patch().into_bytes();
+        let mut key_view = KeyView::new(self.elements.clone(), None, env);
+        let reply = (find(args[0]).unwrap().run)(&mut key_view, &args[1..]).unwrap();
+        let patch = key_view.into_patch().into_bytes();
         self.apply(clock, &patch);
         (reply, patch)
     }

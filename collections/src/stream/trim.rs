@@ -5,7 +5,7 @@ use gyre_storage::{ElementId, ElementKind};
 use super::id::Id;
 use super::state::StreamHeader;
 use crate::args::parse_i64;
-use crate::{CollectionError, KeyWriteSet};
+use crate::{CollectionError, KeyView};
 
 /// Redis stores a stream in *blocks* of this many entries by default (`stream-node-max-entries`), and
 /// approximate trimming (`~`) removes only whole blocks. Gyre has no such blocks, but computes where their
@@ -115,7 +115,7 @@ impl Options {
 impl Trim {
     /// Trims the stream, and returns the number of entries removed. `entries_added` is the number of entries
     /// that have ever been added to the stream.
-    pub(super) fn run(self, key: &mut KeyWriteSet, entries_added: u64) -> usize {
+    pub(super) fn run(self, key: &mut KeyView, entries_added: u64) -> usize {
         let length = key.len(ElementKind::StreamEntry);
         let excess_count = match self.strategy {
             Strategy::MaxLen(max_count) => length.saturating_sub(max_count),
@@ -155,7 +155,7 @@ fn entries_in_whole_blocks(entries_added: u64, length: usize, removable_count: u
 }
 
 /// The number of blocks in which Redis would store the stream.
-pub(super) fn block_count(key: &KeyWriteSet) -> usize {
+pub(super) fn block_count(key: &KeyView) -> usize {
     let length = key.len(ElementKind::StreamEntry);
     if length == 0 {
         0

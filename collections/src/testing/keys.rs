@@ -4,9 +4,7 @@ use std::collections::HashMap;
 
 use gyre_storage::{ElementId, Elements, Hlc, Patch, UnixMillis, Version};
 
-use crate::{
-    CollectionError, CollectionReply, CommandEnv, KeyWriteSet, MultiKeyCommand, find, find_multi_key,
-};
+use crate::{CollectionError, CollectionReply, CommandEnv, KeyView, MultiKeyCommand, find, find_multi_key};
 
 #[derive(Default)]
 pub(crate) struct Keyspace {
@@ -16,20 +14,20 @@ pub(crate) struct Keyspace {
 }
 
 impl Keyspace {
-    /// A write set that starts from the current contents of `key`, and has no changes yet.
-    pub(crate) fn write_set(&self, key: &[u8]) -> KeyWriteSet {
-        self.write_set_with(self.elements(key))
+    /// A view that starts from the current contents of `key`, and has no changes yet.
+    pub(crate) fn key_view(&self, key: &[u8]) -> KeyView {
+        self.key_view_with(self.elements(key))
     }
 
     pub(crate) fn elements(&self, key: &[u8]) -> Elements {
         self.keys.get(key).cloned().unwrap_or_default()
     }
 
-    /// A write set that starts from `elements`, and has no changes yet.
-    pub(crate) fn write_set_with(&self, elements: Elements) -> KeyWriteSet {
+    /// A view that starts from `elements`, and has no changes yet.
+    pub(crate) fn key_view_with(&self, elements: Elements) -> KeyView {
         let env =
             CommandEnv { now: UnixMillis(1_700_000_000_000 + self.clock), actor: 7, random_seed: self.clock };
-        KeyWriteSet::new(elements, None, env)
+        KeyView::new(elements, None, env)
     }
 
     /// Runs the command called `name`, and commits its changes. `args` are all of its arguments, including
@@ -39,9 +37,9 @@ impl Keyspace {
         match (find_multi_key(name), find(name), args) {
             (Some(command), _, args) => self.run_multi_key(command, args),
             (None, Some(command), [key, args @ ..]) => {
-                let mut write_set = self.write_set(key);
-                let reply = (command.run)(&mut write_set, args);
-                let patch = write_set.into_patch();
+                let mut key_view = self.key_view(key);
+                let reply = (command.run)(&mut key_view, args);
+                let patch = key_view.into_patch();
                 assert!(reply.is_ok() || patch.is_empty(), "a rejected command must not change the key");
                 self.commit(key, patch);
                 reply
@@ -57,7 +55,7 @@ impl Keyspace {
     ) -> Result<CollectionReply, CollectionError> {
         let keys = (command.key_positions)(args)?;
         let sources = args.get(keys.sources).unwrap_or_default();
-        let sources: Vec<KeyWriteSet> = sources.iter().map(|key| self.write_set(key)).collect();
+        let sources: Vec<KeyView> = sources.iter().map(|key| self.key_view(key)).collect();
         let result = (command.run)(&sources, args)?;
         let destination = keys.destination.and_then(|index| args.get(index));
         if let (Some(collection), Some(destination)) = (result.new_collection, destination) {

@@ -2,7 +2,7 @@
 
 mod keys;
 
-use crate::{CollectionError, CollectionReply, KeyWriteSet, find};
+use crate::{CollectionError, CollectionReply, KeyView, find};
 
 pub(crate) use keys::Keyspace;
 
@@ -22,15 +22,15 @@ impl Keyspace {
     }
 }
 
-/// An empty write set for a key that does not exist.
-pub(crate) fn empty_write_set(random_seed: u32) -> KeyWriteSet {
+/// A view of a key that does not exist.
+pub(crate) fn empty_key_view(random_seed: u32) -> KeyView {
     let mut keys = Keyspace::default();
     keys.clock = random_seed.into();
-    keys.write_set(b"")
+    keys.key_view(b"")
 }
 
 /// Runs the command in `line`, written as `name argument …`, on `key`. The line omits the key's name.
-pub(crate) fn run(key: &mut KeyWriteSet, line: &str) -> Result<CollectionReply, CollectionError> {
+pub(crate) fn run(key: &mut KeyView, line: &str) -> Result<CollectionReply, CollectionError> {
     let args = split_args(line);
     (find(args[0]).unwrap().run)(key, &args[1..])
 }

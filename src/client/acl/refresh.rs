@@ -24,7 +24,7 @@ use super::users::{USERS_DB, USERS_KEY, Users, encoded_users};
 use super::{DEFAULT_USER_NAME, User};
 use crate::client::rpc;
 use crate::client::shared::SharedState;
-use crate::error::StartupError;
+use crate::error::NodeError;
 use crate::identity::META_USERS;
 use crate::worker::Worker;
 use crate::worker::node::Node;
@@ -42,14 +42,14 @@ const READ_LEVEL: Level = Level::strict(Consistency::Quorum);
 ///
 /// # Errors
 /// Fails if the store cannot be read, or if the copy is corrupt.
-pub fn load_persisted(node: &Node, users: &Users) -> Result<(), StartupError> {
+pub fn load_persisted(node: &Node, users: &Users) -> Result<(), NodeError> {
     if let Some(bytes) = node.store.meta_get(META_USERS)? {
         let message =
             "the data directory's copy of the ACL users is corrupt: start this node with an empty directory";
         install(
             node,
             users,
-            Record::decode(&bytes).map_err(|_| StartupError::Identity { reason: message.into() })?,
+            Record::decode(&bytes).map_err(|_| NodeError::Identity { reason: message.into() })?,
         );
     }
     Ok(())

@@ -8,8 +8,8 @@ use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::outcome::Failure;
 use gyre_cluster::rmw::{self, Rmw, RmwReply, limits, put_command};
 use gyre_collections::{
-    CollectionError, CollectionReply, End, KeyWriteSet, NewCollection, find, find_multi_key,
-    named_element_ids, replace_args, stream,
+    CollectionError, CollectionReply, End, KeyView, NewCollection, find, find_multi_key, named_element_ids,
+    replace_args, stream,
 };
 use gyre_protocol::Reply;
 use gyre_storage::{ElementKind, KeyRef, Record, UnixMillis};
@@ -83,7 +83,7 @@ pub fn read_from_record(
 
 /// Runs the read-only command `name` on `collection`.
 fn run_on_collection(
-    collection: &mut KeyWriteSet,
+    collection: &mut KeyView,
     name: &[u8],
     args: &[&[u8]],
 ) -> Result<CollectionReply, CommandError> {
@@ -102,16 +102,15 @@ async fn read_on_primary(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&
 }
 
 /// Reads the collection at `key`.
-pub async fn read_collection(cx: &CommandContext, key: &[u8]) -> Result<KeyWriteSet, CommandError> {
+pub async fn read_collection(cx: &CommandContext, key: &[u8]) -> Result<KeyView, CommandError> {
     Ok(collection_of(&cx.read(cx.db(), key).await?, cx.now()))
 }
 
-/// The collection in `record` at the time `now`, for read-only use. The result is a [`KeyWriteSet`] that
-/// contains no changes, because collection commands read a key through that type even if they write nothing.
-pub fn collection_of(record: &Record, now: UnixMillis) -> KeyWriteSet {
+/// The collection in `record` at the time `now`, for read-only use.
+pub fn collection_of(record: &Record, now: UnixMillis) -> KeyView {
     // The last argument is the actor ID. Nothing is written, so any ID will do. A random ID is used because
     // the ID is also mixed into the random seed of commands such as `SRANDMEMBER`.
-    rmw::write_set(record, now, rand::random())
+    rmw::key_view(record, now, rand::random())
 }
 
 /// Runs the command `name` on the primary of `key`.
@@ -178,11 +177,10 @@ pub async fn run_multi_key(cx: &CommandContext, args: &Arguments) -> CommandResu
     let sources = argv.get(keys.sources).unwrap_or_default();
     let output = {
         let footprint = Footprint::default();
-        footprint.add_values(cx, sources.len() * size_of::<KeyWriteSet>())?;
+        footprint.add_values(cx, sources.len() * size_of::<KeyView>())?;
         let records = Records::read(cx, sources.iter().copied(), &footprint).await?;
         check_repeated_sources(&records)?;
-        let sources: Vec<KeyWriteSet> =
-            records.iter().map(|record| collection_of(record, cx.now())).collect();
+        let sources: Vec<KeyView> = records.iter().map(|record| collection_of(record, cx.now())).collect();
         (command.run)(&sources, &argv)?
     };
     let destination = keys.destination.and_then(|index| argv.get(index).copied());

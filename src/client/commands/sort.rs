@@ -87,7 +87,7 @@ async fn look_up(
             let value = match field {
                 None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),
                 Some(field) => {
-                    let fields = gyre_cluster::rmw::write_set(record, cx.now(), 0);
+                    let fields = gyre_cluster::rmw::key_view(record, cx.now(), 0);
                     fields.get(ElementKind::Hash, field).map(|field| field.value().to_vec())
                 }
             };

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use gyre_collections::stream::{ReadStart, StreamReadRequest, check_group_read};
-use gyre_collections::{CollectionError, KeyWriteSet};
+use gyre_collections::{CollectionError, KeyView};
 use gyre_protocol::Reply;
 use gyre_storage::ElementKind;
 
@@ -61,12 +61,11 @@ pub async fn xread(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// Calls `check_stream` for each stream of `request` with the stream, its key and its start ID, and collects
-/// the results. The stream is passed as a [`KeyWriteSet`], because that is the type through which all
-/// commands access a collection, even those that only read.
+/// the results.
 async fn check_streams<T>(
     cx: &CommandContext,
     request: &StreamReadRequest<'_>,
-    check_stream: impl Fn(&KeyWriteSet, &[u8], &[u8]) -> Result<T, CollectionError>,
+    check_stream: impl Fn(&KeyView, &[u8], &[u8]) -> Result<T, CollectionError>,
 ) -> Result<Vec<T>, CommandError> {
     let footprint = Footprint::default();
     let records = Records::read(cx, request.streams.iter().map(|(key, _)| *key), &footprint).await?;

@@ -49,7 +49,8 @@ const LIBRARY_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 /// The names and descriptions of a library's functions may be this much larger than its source. They stay in
 /// memory, and a short source can compute long ones.
 const FUNCTION_INFO_EXCESS_BYTES_MAX: usize = 32 << 10;
-/// The limit on the total [size](LoadedLibrary::memory_bytes) of all libraries. Each worker has a copy of them.
+/// The limit on the total [size](LoadedLibrary::memory_bytes) of all libraries. Each worker has a copy of
+/// them.
 pub const LIBRARIES_BYTES_MAX: usize = 32 << 20;
 
 /// The error for a command that scripts may not call.

@@ -60,8 +60,8 @@ pub struct TransferSummary {
     incomplete_keys: HashSet<(u64, Vec<u8>)>,
 }
 
-/// One line that reports a failure. The name comes from the imported data, and the reason may quote that data,
-/// so control characters in both are escaped.
+/// One line that reports a failure. The name comes from the imported data, and the reason may quote that
+/// data, so control characters in both are escaped.
 fn failure_line(name: &[u8], reason: &str) -> String {
     let escape = |character: char| {
         if character.is_control() { character.escape_default().to_string() } else { character.to_string() }

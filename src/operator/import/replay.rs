@@ -171,8 +171,8 @@ impl AofReplay {
             };
             for (db, key) in written_keys(db, args).into_iter().filter(|_| has_diverged) {
                 reason += &match key == args.arg(1) {
-                    true => format!("; this key of database {db} is skipped"),
-                    false => format!("; key {} of database {db} is skipped", key.escape_ascii()),
+                    true => format!("; the key (in database {db}) is not imported"),
+                    false => format!("; key {} (in database {db}) is not imported", key.escape_ascii()),
                 };
                 summary.incomplete_keys.insert((db, key.to_vec()));
             }
@@ -262,8 +262,9 @@ fn fails_in_redis_too(error: &ServerError) -> bool {
     error.code() == "WRONGTYPE" || sink::error_text(error).starts_with("value is not")
 }
 
-/// If the command `argv` has an expiry time or a TTL among its arguments, postpones it. TTLs must be postponed
-/// too, because the options `GT` and `LT` compare the two forms with each other.
+/// If the command `argv` has an expiry time or a TTL among its arguments, postpones it. TTLs must be
+/// postponed too, because the options `GT` and `LT` compare the new expiry with the key's current expiry,
+/// which is already postponed.
 fn postpone_expiry_argument(argv: &mut [Vec<u8>]) {
     let [name, arguments @ ..] = argv else { return };
     let postpone = |arg: &mut Vec<u8>, unit_ms: u64| {

@@ -314,8 +314,8 @@ pub(super) fn for_each_key(
     Ok(())
 }
 
-/// Whether two replies to `PTTL` or `PEXPIRETIME`, which the server computed at most `elapsed` apart, describe
-/// the same expiry. A negative reply means that the key has no expiry or does not exist.
+/// Whether two replies to `PTTL` or `PEXPIRETIME`, which the server computed at most `elapsed` apart,
+/// describe the same expiry. A negative reply means that the key has no expiry or does not exist.
 fn is_same_expiry(first: &Value, second: &Value, elapsed: Duration) -> bool {
     match (first, second) {
         (Value::Int(first @ 0..), Value::Int(second @ 0..)) => {

@@ -61,8 +61,8 @@ pub(crate) struct RocksEngine {
     /// Set after a write has failed, or if the database could not be opened for writing. Writes are rejected
     /// until the database is reopened.
     is_read_only: AtomicBool,
-    /// Whether the last attempt to open the database for writing has failed. Reopening is expensive, so failed
-    /// writes then leave further attempts to the periodic call of `make_writable`.
+    /// Whether the last attempt to open the database for writing has failed. Reopening is expensive, so
+    /// failed writes then leave further attempts to the periodic call of `make_writable`.
     has_reopen_failed: AtomicBool,
     /// Whether the database became read-only while it may have had unsynced writes. `sync` then fails until
     /// the database is reopened.
@@ -189,7 +189,8 @@ impl RocksEngine {
         error
     }
 
-    /// Runs `write`. If RocksDB has stopped accepting writes, reopens the database and runs `write` once more.
+    /// Runs `write`. If RocksDB has stopped accepting writes, reopens the database and runs `write` once
+    /// more.
     ///
     /// The cause is usually a compaction that has read a corrupt block, or whose unfinished output has filled
     /// the disk. Reopening ends the compaction and deletes that output.

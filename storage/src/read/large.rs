@@ -36,8 +36,9 @@ pub(crate) struct LargeKeyReader<'a> {
     /// The common prefix of the key's row keys.
     key_prefix: Vec<u8>,
     /// Elements at or below this version are superseded. This version is the greater of the register's
-    /// version and the flush version. On disk the register sorts after the elements, so
-    /// [`LargeKeyReader::open`] looks it up in advance.
+    /// version and the *flush version*, up to which `FLUSHDB` or `FLUSHALL` has deleted all rows of the
+    /// database. On disk the register sorts after the elements, so [`LargeKeyReader::open`] looks it up in
+    /// advance.
     base: Version,
 }
 
@@ -65,8 +66,9 @@ impl<'a> LargeKeyReader<'a> {
     /// Reads the key's record. Elements that apply to the whole key, such as the one that holds its expiry,
     /// are always included. For every other element whose ID is at least `first_id`, the callback `choose`
     /// decides what to do. It receives the ID, version and content (`None` for a tombstone) of the element's
-    /// newest row. Elements that are superseded, or that a trim watermark has removed, are skipped without
-    /// calling `choose`.
+    /// newest row. Elements that are superseded, or that a *trim watermark* covers, are skipped without
+    /// calling `choose`. A trim watermark is a position in a list or stream up to which elements have been
+    /// removed without individual tombstones.
     pub(crate) fn scan(
         &self,
         strings: IncludeStrings,

@@ -22,8 +22,8 @@ const META_USER_END: &str = "user/";
 /// The name of a dummy record that is written to test whether a full disk accepts writes again.
 const PROBE_NAME: &str = "room";
 
-/// When a timestamp exceeds the clock ceiling, the ceiling is set this far ahead of that timestamp. Because of this
-/// lead, commits need to write the ceiling only once per interval of this length.
+/// When a timestamp exceeds the clock ceiling, the ceiling is set this far ahead of that timestamp. Because
+/// of this lead, commits need to write the ceiling only once per interval of this length.
 const CLOCK_CEILING_LEAD_MS: u64 = 400;
 
 impl Store {
@@ -119,8 +119,8 @@ impl Store {
     }
 
     /// The clock ceiling: a persisted upper bound on all row timestamps, less than half a second ahead of the
-    /// newest one. A node that assigns only timestamps above the ceiling never repeats a version, regardless of
-    /// its wall clock.
+    /// newest one. A node that assigns only timestamps above the ceiling never repeats a version, regardless
+    /// of its wall clock.
     pub fn clock_ceiling(&self) -> Hlc {
         Hlc(self.clock_ceiling.load(Ordering::Acquire))
     }
@@ -128,16 +128,17 @@ impl Store {
     /// How long a process that has opened this store at `now` must wait before it contacts its peers. The
     /// delay is at most 400 ms.
     ///
-    /// The process's hybrid logical clock resumes from the [clock ceiling](Store::clock_ceiling), which may still
-    /// be in the future. Without the wait, peers would advance their own clocks to these future timestamps.
-    /// That would add to the clock skew, and healthy nodes could end up rejecting each other's messages as
-    /// too far in the future. CockroachDB waits at startup for a similar reason.
+    /// The process's hybrid logical clock resumes from the [clock ceiling](Store::clock_ceiling), which may
+    /// still be in the future. Without the wait, peers would advance their own clocks to these future
+    /// timestamps. That would add to the clock skew, and healthy nodes could end up rejecting each other's
+    /// messages as too far in the future. CockroachDB waits at startup for a similar reason.
     pub fn startup_delay(&self, now: UnixMillis) -> Duration {
         Duration::from_millis(self.clock_ceiling().millis().saturating_sub(now.0).min(CLOCK_CEILING_LEAD_MS))
     }
 
-    /// If the clock ceiling is behind `hlc`, moves it ahead of `hlc`. The ceiling enters the write-ahead log before
-    /// the rows that are written afterwards, so a crash cannot preserve such a row but lose the ceiling.
+    /// If the clock ceiling is behind `hlc`, moves it ahead of `hlc`. The ceiling enters the write-ahead log
+    /// before the rows that are written afterwards, so a crash cannot preserve such a row but lose the
+    /// ceiling.
     pub(super) fn raise_clock_ceiling(&self, hlc: Hlc) -> Result<(), StorageError> {
         let _meta_guard = self.meta_lock.lock();
         if hlc <= self.clock_ceiling() {

@@ -74,9 +74,9 @@ impl Store {
         }
         let watermark = self.gc_watermarks.for_slot(key.slot());
         let visible_record = record.apply_gc_watermark(watermark.hidden);
-        // For a dead key, `visible_record` is a *purge marker*: an empty record that counts as expired. Return the
-        // marker until all replicas hide the key. An increment that reads the marker writes a new register
-        // row as the base of its counter cell. Without that row, a replica that still sees the key's
+        // For a dead key, `visible_record` is a *purge marker*: an empty record that counts as expired.
+        // Return the marker until all replicas hide the key. An increment that reads the marker writes a new
+        // register row as the base of its counter cell. Without that row, a replica that still sees the key's
         // tombstone would discard the counter cell.
         if visible_record.is_purge_marker() && record.is_dead_at(watermark.confirmed) {
             Record::ABSENT

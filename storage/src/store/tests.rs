@@ -1,5 +1,6 @@
 //! Tests of the store on a simulated disk. They cover poisoning (after an I/O error, the store rejects all
-//! writes), durability, flush versions, and the clock ceiling (the persisted upper bound on all row timestamps).
+//! writes), durability, flush versions, and the clock ceiling (the persisted upper bound on all row
+//! timestamps).
 
 use std::sync::{Arc, mpsc};
 use std::thread;

@@ -7,8 +7,8 @@
 //! gives the name of each watermark, and what happens to a key that is dead at that watermark:
 //!
 //! 1. `hidden`: a read of a dead key returns a *purge marker*, a record without rows that counts as expired.
-//! 2. `confirmed`: a read reports a dead key as absent, so an increment
-//!    starts a new counter, as on a key that never existed.
+//! 2. `confirmed`: a read reports a dead key as absent, so an increment starts a new counter, as on a key
+//!    that never existed.
 //! 3. `purged`: the rows of a dead key may be removed.
 
 use crate::common::{

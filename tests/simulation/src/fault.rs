@@ -121,7 +121,7 @@ impl World {
                 let kinds = self.plan.faults.clone();
                 let kind = self.env.random.pick(&kinds);
                 self.inject(kind);
-                let gap = self.env.random.log_uniform(self.plan.fault_gap.clone());
+                let gap = self.env.random.log_uniform(self.plan.fault_interval.clone());
                 self.schedule_fault(gap, FaultEvent::Inject);
             }
             FaultEvent::PartitionInHalf(duration) => {

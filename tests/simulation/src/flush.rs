@@ -25,8 +25,8 @@ pub(crate) type KnownVersions = Vec<(usize, Version)>;
 impl World {
     /// Starts a flush and schedules the next one.
     pub(crate) fn start_flush(&mut self) {
-        let Some(gap) = self.plan.flush_gap.clone() else { return };
-        let delay = self.env.random.within(gap);
+        let Some(interval) = self.plan.flushdb_interval.clone() else { return };
+        let delay = self.env.random.within(interval);
         self.env.queue.after(delay, Event::Flush);
         let node = self.env.random.index(self.plan.node_count);
         let worker = self.env.random.index(WORKERS);

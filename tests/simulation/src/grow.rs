@@ -54,7 +54,7 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
     let traffic_before = world.env.network.control_traffic;
     for member in owners..nodes {
         world.request_ring_change(0, |topology, at| {
-            topology.set_directive(node_id(member), at, Directive::Own { rack: None, vnodes: 8 });
+            topology.set_directive(node_id(member), at, Directive::OwnShare { rack: None, vnodes: 8 });
         });
     }
     world.run_until_ring_state(|step, _| step == Some(TransitionPhase::Joint)).map_err(failure)?;

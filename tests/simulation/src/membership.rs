@@ -251,15 +251,18 @@ impl World {
         Err(format!("node {node} expired although it was down for only {} s", downtime / SECOND))
     }
 
-    /// If `is_down`, records that an outage of `node` starts, because its process has stopped. Otherwise
-    /// records that the outage ends, because the node has a link again.
-    pub(crate) fn record_outage(&mut self, node: usize, is_down: bool) {
+    /// Records that the process of `node` has stopped. An outage in progress keeps its start time.
+    pub(crate) fn record_outage_start(&mut self, node: usize) {
+        if !matches!(self.last_outages[node], Some((_, None))) {
+            self.last_outages[node] = Some((self.env.queue.now(), None));
+        }
+    }
+
+    /// Records that `node` has a link again, which ends its outage if one is in progress.
+    pub(crate) fn record_outage_end(&mut self, node: usize) {
         let now = self.env.queue.now();
-        match &mut self.last_outages[node] {
-            Some((_, outage_end @ None)) if !is_down => *outage_end = Some(now),
-            Some((_, None)) => {}
-            outage if is_down => *outage = Some((now, None)),
-            _ => {}
+        if let Some((_, outage_end @ None)) = &mut self.last_outages[node] {
+            *outage_end = Some(now);
         }
     }
 

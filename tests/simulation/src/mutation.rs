@@ -36,8 +36,8 @@ pub enum Mutation {
     HintDroppedEarly,
     /// A node assigns timestamps from its own wall clock, regardless of its peers' clocks.
     OwnClockTrusted,
-    /// A starting process does not advance its hybrid logical clock to the *clock ceiling*: the persisted upper
-    /// bound on the timestamps that the previous process has used.
+    /// A starting process does not advance its hybrid logical clock to the *clock ceiling*: the persisted
+    /// upper bound on the timestamps that the previous process has used.
     ClockCeilingForgotten,
     /// The expiry sweeper deletes expired keys by creating tombstones with new versions, instead of with the
     /// versions of the expired values.

@@ -217,7 +217,8 @@ impl Node {
         let transactions = Arc::new(TransactionTable::load(log).expect("the transaction log is well-formed"));
         let defaults = CoordinatorConfig::new(id, actor);
         let config = CoordinatorConfig {
-            // Latency is checked with the server's timeout. A shorter one would end stalls early and hide them.
+            // Latency is checked with the server's timeout. A shorter one would end stalls early and hide
+            // them.
             request_timeout: if env.has_latency_bound { REQUEST_TIMEOUT } else { defaults.request_timeout },
             large_record_bytes: LARGE_RECORD_THRESHOLD_BYTES,
             process_id: self.generation.into(),

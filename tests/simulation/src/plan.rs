@@ -67,7 +67,7 @@ pub(crate) struct RunPlan {
     /// The tombstone grace period. `None` disables tombstone GC.
     pub(crate) tombstone_grace: Option<Micros>,
     /// The range of times between two `FLUSHDB` commands, or `None` if the run has no such flushes.
-    pub(crate) flush_gap: Option<std::ops::Range<Micros>>,
+    pub(crate) flushdb_interval: Option<std::ops::Range<Micros>>,
     /// The possible durations of long node outages. Empty if there are none.
     pub(crate) outage_durations: Vec<Micros>,
     /// Whether the final checks require anti-entropy alone to make all replicas equal, without read repair.
@@ -96,7 +96,7 @@ pub(crate) struct RunPlan {
     pub(crate) hot_per_mille: u64,
     pub(crate) faults: Vec<FaultKind>,
     /// The range of times between two faults.
-    pub(crate) fault_gap: std::ops::Range<Micros>,
+    pub(crate) fault_interval: std::ops::Range<Micros>,
     /// The range of fault durations.
     pub(crate) fault_duration: std::ops::Range<Micros>,
 }
@@ -172,7 +172,7 @@ impl RunPlan {
         let duration = hours.unwrap_or(duration);
         let is_fault_free = random.chance(150);
         let is_long = duration > 10 * MINUTE;
-        let fault_gap =
+        let fault_interval =
             if is_long { 5 * SECOND..(duration / 20).max(4 * MINUTE) } else { 300 * MS..8 * SECOND };
         let fault_duration = if is_long {
             SECOND..(duration / 6).clamp(20 * MINUTE, FAULT_DURATION_MAX)
@@ -197,8 +197,8 @@ impl RunPlan {
         let repair_interval = if is_multi_day { Some(10 * MINUTE) } else { repair_interval };
         let ends_with_repair = repair_interval.is_some() || repair_random.chance(500);
         let hint_bytes_max = repair_random.pick(&[None, Some(0), Some(500)]).filter(|_| ends_with_repair);
-        let flush_gap = flush_gap(seed, duration, options);
-        let has_flushes = flush_gap.is_some();
+        let flushdb_interval = flushdb_interval(seed, duration, options);
+        let has_flushes = flushdb_interval.is_some();
         let assign_database = |key: Key| match key.kind {
             // Only these kinds of key are flushed, because for them a flush is equivalent to a deletion.
             KeyKind::Register | KeyKind::Expiring if has_flushes => Key { db: FLUSHED_DATABASE, ..key },
@@ -222,7 +222,7 @@ impl RunPlan {
             sweep_interval: Random::new(mix(seed ^ 0x7377_6565)).pick(&[200 * MS, SECOND, 10 * SECOND]),
             repair_interval,
             tombstone_grace: None,
-            flush_gap,
+            flushdb_interval,
             outage_durations: Vec::new(),
             ends_with_repair,
             hint_bytes_max,
@@ -258,7 +258,7 @@ impl RunPlan {
                     faults(&mut random, &kinds.collect::<Vec<FaultKind>>())
                 }
             },
-            fault_gap,
+            fault_interval,
             fault_duration,
         }
     }
@@ -287,10 +287,10 @@ impl RunPlan {
             repair_interval: Some(random.pick(&[MINUTE, 3 * MINUTE, 10 * MINUTE])),
             ends_with_repair: true,
             tombstone_grace: Some(tombstone_grace),
-            flush_gap: None,
+            flushdb_interval: None,
             outage_durations: [1, 2, 40, 100].map(|minutes| scale * minutes * MINUTE).to_vec(),
             faults: self::faults(&mut random, &faults.collect::<Vec<FaultKind>>()),
-            fault_gap: scale * MINUTE..scale * 20 * MINUTE,
+            fault_interval: scale * MINUTE..scale * 20 * MINUTE,
             fault_duration: SECOND..scale * 2 * MINUTE,
             ..plan
         }
@@ -307,7 +307,7 @@ impl RunPlan {
             has_ring_changes: true,
             replication_factor: 3,
             duration: options.hours.map_or_else(|| random.within(MINUTE..4 * MINUTE), |_| plan.duration),
-            flush_gap: None,
+            flushdb_interval: None,
             ends_with_repair: true,
             repair_interval: Some(10 * SECOND),
             is_quorum_only: true,
@@ -327,7 +327,7 @@ impl RunPlan {
         RunPlan {
             has_client_caching: true,
             keys,
-            flush_gap: None,
+            flushdb_interval: None,
             sloppy_per_mille: plan.sloppy_per_mille / 2,
             ..plan
         }
@@ -354,9 +354,9 @@ impl RunPlan {
             client_count: random.within(3..9) as usize,
             think_time_max: random.log_uniform(20 * MS..400 * MS),
             duration: options.hours.map_or_else(|| random.within(8 * SECOND..24 * SECOND), |_| plan.duration),
-            flush_gap: None,
+            flushdb_interval: None,
             ends_with_repair: true,
-            fault_gap: 200 * MS..4 * SECOND,
+            fault_interval: 200 * MS..4 * SECOND,
             fault_duration: 100 * MS..10 * SECOND,
             ..plan
         };
@@ -365,7 +365,7 @@ impl RunPlan {
             0..30 => RunPlan {
                 transactions: settings(random.pick(&[QuorumMode::Strict, QuorumMode::Sloppy]), true),
                 faults: faults(&mut random, &[FaultKind::Kills, FaultKind::Pauses]),
-                fault_gap: 7 * SECOND..8 * SECOND,
+                fault_interval: 7 * SECOND..8 * SECOND,
                 fault_duration: 50 * MS..3 * SECOND,
                 network_conditions: NetworkConditions { loss_per_mille: 0, ..good_network() },
                 slow_commits_per_mille: 0,
@@ -488,7 +488,7 @@ impl RunPlan {
             replication_factor: 3,
             // The scenarios that use this plan test hinted handoff, which must work without anti-entropy.
             repair_interval: None,
-            flush_gap: None,
+            flushdb_interval: None,
             ends_with_repair: false,
             hint_bytes_max: None,
             has_idle_ticks: true,
@@ -532,7 +532,11 @@ impl RunPlan {
 
 /// Chooses the range of times between flushes, with a separate random generator. Runs with a planted bug get
 /// no flushes, because flushes would alter the runs of the seeds that are known to catch each bug.
-fn flush_gap(seed: u64, duration: Micros, options: SimulationOptions) -> Option<std::ops::Range<Micros>> {
+fn flushdb_interval(
+    seed: u64,
+    duration: Micros,
+    options: SimulationOptions,
+) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
     let has_flushes = options.mutation.is_none() && random.chance(250);
     let gap_max = (duration / random.within(2..20)).max(2 * SECOND);

@@ -34,7 +34,7 @@ impl World {
                 topology.set_directive(node_id(member), version, Directive::Leave { is_dead: false });
             }
             4..9 => {
-                topology.set_directive(node_id(member), version, Directive::Own { rack: None, vnodes });
+                topology.set_directive(node_id(member), version, Directive::OwnShare { rack: None, vnodes });
             }
             _ => topology.cancel_pending_changes(version),
         });
@@ -67,7 +67,7 @@ impl World {
                     topology.set_directive(
                         node_id(member),
                         version,
-                        Directive::Own { rack: None, vnodes: 8 },
+                        Directive::OwnShare { rack: None, vnodes: 8 },
                     );
                 }
             });

@@ -107,8 +107,8 @@ fn id_of(tag: Tag) -> u64 {
     (tag.0 & !TRANSACTION_TAG_BIT) >> 16
 }
 
-/// Runs the read-only `program` on the records that `write_set` has already read, and returns the values that
-/// the program has seen.
+/// Runs the read-only `program` on the records that the transaction has already read into `write_set`, and
+/// returns the values that the program has seen.
 fn observe(program: Program, write_set: &mut WriteSet, now: Micros) -> Observations {
     let now = gyre_storage::UnixMillis(crate::clock::true_time_ms(now));
     program.run(0, write_set, &ProgramEnv { now, actor: 1, writer_id: &|_| 1, stamp: &|observed| observed })
@@ -348,7 +348,7 @@ impl World {
                 Failure::Unavailable { .. }
                 | Failure::DiskFull { .. }
                 | Failure::ClockUnverified
-                | Failure::InDoubt
+                | Failure::BlockedByIntent
                 | Failure::NoPrimary
                 | Failure::Overloaded,
             ) => TransactionStatus::Rejected,

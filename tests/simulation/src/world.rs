@@ -162,7 +162,7 @@ impl World {
         if self.plan.has_ring_changes && self.plan.duration > 0 {
             self.env.queue.after(5 * SECOND, Event::Fault(FaultEvent::RingChange));
         }
-        if self.plan.flush_gap.is_some() {
+        if self.plan.flushdb_interval.is_some() {
             self.env.queue.after(SECOND, Event::Flush);
         }
         if !self.plan.faults.is_empty() {
@@ -307,8 +307,8 @@ impl World {
             let Env { queue, random, network, .. } = &mut self.env;
             return network.redial(queue, random, link);
         }
-        self.record_outage(owner.node, false);
-        self.record_outage(peer, false);
+        self.record_outage_end(owner.node);
+        self.record_outage_end(peer);
         self.nodes[owner.node].step(&mut self.env, owner.worker, |core, shell, now| {
             shell.send(node_id(peer), &Message::Ping { nonce: now.mono.0 });
             core.peer_up(shell, node_id(peer));
@@ -348,14 +348,14 @@ impl World {
         }
         self.report.crashes += 1;
         self.cache_entries.retain(|(entry_node, _), _| *entry_node != node);
-        self.record_outage(node, true);
+        self.record_outage_start(node);
         self.end_transactions_on_node(node);
         if self.env.mutation == Some(Mutation::DirtyMarkLost) {
             self.nodes[node].disk.lose_dirty_marks();
         }
         for event in self.nodes[node].stop() {
-            // The node's client connections close, so the client requests that were queued for the node are
-            // lost. All other queued events are discarded.
+            // All of the node's queued events are discarded. For a client request, the history must also
+            // record that the client gets no reply. Transactions were already ended above.
             if let Event::Invoke { tag, .. } = event
                 && !is_transaction_tag(tag)
             {

@@ -76,8 +76,8 @@ impl ReadRound {
         true
     }
 
-    /// Whether the quorum needs a fallback that has rows of the key. A fallback stores only the rows that were
-    /// written during an outage, so its digest cannot be expected to match, however long the read waits.
+    /// Whether the quorum needs a fallback that has rows of the key. A fallback stores only the rows that
+    /// were written during an outage, so its digest cannot be expected to match, however long the read waits.
     fn depends_on_fallback_rows(&self) -> bool {
         let with_rows = self.mask(|reply| reply.has_arrived() && !reply.has_no_rows());
         let owners = self.replicas.live_owners();

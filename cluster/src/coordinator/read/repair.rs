@@ -115,7 +115,7 @@ pub(crate) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId
 const PATCH_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// Stores all of `rows` locally. The rows of one event-loop iteration are committed together or in order, so
-/// only the last row carries `completion`: if it was committed, all of them were.
+/// only the last row carries the tag `completion`: if it was committed, all of them were.
 pub(crate) fn apply_rows(shell: &mut dyn Shell, completion: CompletionTag, key: KeyRef<'_>, rows: &Record) {
     // The first condition is false for short key names, so their rows need not be counted.
     if repeated_name_bytes(key.key, 1) > 0

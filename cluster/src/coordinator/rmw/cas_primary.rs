@@ -242,7 +242,7 @@ impl CasRound {
                 let is_outcome_unknown =
                     matches!(response.content, Content::Failed(Reason::Storage) | Content::PeerLost);
                 self.is_in_doubt |= is_outcome_unknown && !self.is_two_phase;
-                if matches!(response.content, Content::Failed(Reason::InDoubt)) {
+                if matches!(response.content, Content::Failed(Reason::BlockedByIntent)) {
                     self.blocked_mask |= bit(index);
                 }
                 self.prepared_acceptors.retain(|(position, _)| *position != index);

@@ -17,8 +17,8 @@ use crate::coordinator::rmw_buf::RmwBuf;
 
 /// An RMW yields to priority claims only for this long after it has started.
 const YIELD_TIME_MAX: Duration = Duration::from_millis(200);
-/// The claim of an RMW is backdated by this much, so that it outranks all transactions in progress. An RMW needs
-/// few round trips, and could otherwise time out behind a series of older transactions.
+/// The claim of an RMW is backdated by this much, so that it outranks all transactions in progress. An RMW
+/// needs few round trips, and could otherwise time out behind a series of older transactions.
 const CLAIM_BACKDATING_MS: u64 = 3_600_000;
 
 /// The ID of the second lock, which serves as the queue of increments for the keys that hash to `key_hash`.

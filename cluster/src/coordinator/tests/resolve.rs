@@ -72,7 +72,7 @@ fn the_outcome_remains_unknown_if_the_key_has_changed() {
 fn the_outcome_remains_unknown_if_the_key_cannot_be_read() {
     let mut harness = Harness::new();
     let (tag, _) = start_in_doubt_cas(&mut harness);
-    harness.reply(2, |_, request| Message::Failed { request, reason: Reason::InDoubt });
+    harness.reply(2, |_, request| Message::Failed { request, reason: Reason::BlockedByIntent });
     assert_eq!((harness.outcome(tag), write_conflict(&harness)), (timeout(2, 0), None));
 }
 

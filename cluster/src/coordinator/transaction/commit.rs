@@ -1,9 +1,9 @@
 //! The coordinator's side of Paxos Commit (Gray and Lamport, 2006), for a transaction whose commands have
 //! already run optimistically, that is, without locks and with their writes buffered.
 //!
-//! A transaction consists of one [`TransactionPart`] per key, which holds the digest of the record that the transaction
-//! read and the rows that it writes. The *participants* are the nodes that are asked to prepare the
-//! transaction. The *acceptors* are the replicas of one of its keys, which vote on the outcome. The *read
+//! A transaction consists of one [`TransactionPart`] per key, which holds the digest of the record that the
+//! transaction read and the rows that it writes. The *participants* are the nodes that are asked to prepare
+//! the transaction. The *acceptors* are the replicas of one of its keys, which vote on the outcome. The *read
 //! level* and the *write level* are the consistency levels that the client has chosen for reads and for
 //! writes. A transaction has *fresh reads* if it has read all its keys at the read level, rather than from a
 //! single replica.
@@ -303,7 +303,7 @@ impl CommitOp {
     /// Handles a key whose local validation has failed.
     fn on_validation_failed(&mut self, cx: &mut Context<'_>, validation: Validation) -> Action {
         match validation {
-            Validation::Failed(Reason::InDoubt) => Action::fail(Failure::InDoubt),
+            Validation::Failed(Reason::BlockedByIntent) => Action::fail(Failure::BlockedByIntent),
             Validation::Failed(Reason::Busy) => {
                 self.has_yielded = true;
                 self.retry_with_fresh_reads(cx)

@@ -19,7 +19,8 @@ pub(super) struct KeyLocks {
 }
 
 impl KeyLocks {
-    /// The locks for the keys of `parts`, none of them acquired yet. A transaction has one [`TransactionPart`] per key.
+    /// The locks for the keys of `parts`, none of them acquired yet. A transaction has one
+    /// [`TransactionPart`] per key.
     pub(super) fn of<'a>(parts: impl Iterator<Item = &'a TransactionPart>) -> KeyLocks {
         let mut hashes: Vec<u64> = parts.map(|part| part.key().hash64()).collect();
         hashes.sort_unstable();

@@ -1,7 +1,7 @@
 //! Phase one of two-phase commit on a participant. The participant locks the keys, validates them by checking
 //! that they have not changed since the transaction read them, and persists the intent. The intent has one
-//! [`TransactionPart`] per key, which holds the digest of the record that the transaction read and the rows that it
-//! writes.
+//! [`TransactionPart`] per key, which holds the digest of the record that the transaction read and the rows
+//! that it writes.
 //!
 //! The wait-die rule prevents deadlock: a transaction waits for a lock that a younger transaction holds, and
 //! is rejected if an older transaction holds the lock.

@@ -86,7 +86,7 @@ impl Coordinator {
             match in_doubt_at {
                 Some(at) if at > now.mono => self.env.transaction_state.blocked_reads.push(read),
                 Some(_) => {
-                    self.on_store_result(shell, now, read.completion, Err(Reason::InDoubt));
+                    self.on_store_result(shell, now, read.completion, Err(Reason::BlockedByIntent));
                 }
                 None => {
                     if let Some(record) = shell.read(read.completion, read.key.key()) {

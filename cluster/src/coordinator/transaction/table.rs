@@ -82,8 +82,8 @@ pub(super) struct Entry {
 /// An intent that has not been applied or discarded yet.
 #[derive(Debug)]
 pub(super) struct HeldIntent {
-    /// One `TransactionPart` for each key, which holds the digest of the record that the transaction read, and the rows
-    /// that it writes.
+    /// One `TransactionPart` for each key, which holds the digest of the record that the transaction read,
+    /// and the rows that it writes.
     pub(super) parts: Vec<TransactionPart>,
     pub(super) locks: KeyLocks,
     /// The encoded intent, until it has been written to the log.
@@ -266,7 +266,7 @@ impl TransactionTable {
 
     /// Checks whether an intent or a reservation blocks the keys that hash to `key_hash`. If so, this node
     /// must neither validate such a key for a transaction nor accept a compare-and-set on it, and the result
-    /// is the reason to report: [`Reason::Busy`] or [`Reason::InDoubt`].
+    /// is the reason to report: [`Reason::Busy`] or [`Reason::BlockedByIntent`].
     pub(crate) fn conflict(
         &self,
         key_hash: u64,
@@ -284,7 +284,7 @@ impl TransactionTable {
             .filter(is_applicable)
             .map(|entry| entry.recovery.in_doubt_at);
         let intent_conflict =
-            in_doubt_at.min().map(|at| if at <= now { Reason::InDoubt } else { Reason::Busy });
+            in_doubt_at.min().map(|at| if at <= now { Reason::BlockedByIntent } else { Reason::Busy });
         intent_conflict.or((is_write && state.reserved_keys.contains(&key_hash)).then_some(Reason::Busy))
     }
 

@@ -122,7 +122,7 @@ fn set_vnodes_or_rack(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandR
                 _ => return Err("syntax error".into()),
             }
         }
-        let is_valid = topology.set_directive(id, version, Directive::Own { rack, vnodes });
+        let is_valid = topology.set_directive(id, version, Directive::OwnShare { rack, vnodes });
         is_valid.then_some(()).ok_or_else(|| "VNODES must be from 1 to 4096".into())
     })
 }

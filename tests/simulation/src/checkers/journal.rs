@@ -19,8 +19,9 @@ use crate::plan::RunPlan;
 use crate::queue::{Micros, SECOND};
 use crate::random::mix;
 
-/// How far a node's *clock ceiling* may be ahead of the timestamp of its newest row. The clock ceiling is an upper
-/// bound on the node's hybrid logical clock. It is persisted, and the clock resumes from it after a restart.
+/// How far a node's *clock ceiling* may be ahead of the timestamp of its newest row. The clock ceiling is an
+/// upper bound on the node's hybrid logical clock. It is persisted, and the clock resumes from it after a
+/// restart.
 const CLOCK_CEILING_LEAD_MS: u64 = 400;
 
 /// How long an operation may still write a row after its client has received `-TIMEOUT`. The limit allows for
@@ -283,8 +284,8 @@ impl Journal {
             .extend(self.acknowledged.iter().filter(|((entry_node, _), _)| *entry_node == node));
     }
 
-    /// Records that a node has lost its unsynced data, which may include its clock ceiling (the persisted upper
-    /// bound of its clock). The node's new versions then need not exceed its earlier ones.
+    /// Records that a node has lost its unsynced data, which may include its clock ceiling (the persisted
+    /// upper bound of its clock). The node's new versions then need not exceed its earlier ones.
     pub(crate) fn record_clock_ceiling_loss(&mut self, node: usize) {
         self.known_versions.retain(|(entry_node, _), _| *entry_node != node);
         self.acknowledged.retain(|(entry_node, _), _| *entry_node != node);

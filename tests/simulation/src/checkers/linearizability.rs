@@ -216,8 +216,9 @@ impl LinearizabilityChecker {
     }
 
     /// Whether `read` is a GET that may have found the key absent because of a deletion with an unknown
-    /// outcome, which a concurrent write has then replaced without having seen it. Such reads are left out of the
-    /// check too. An absent key does not show which operation deleted it, so this function relies on timing.
+    /// outcome, which a concurrent write has then replaced without having seen it. Such reads are left out of
+    /// the check too. An absent key does not show which operation deleted it, so this function relies on
+    /// timing.
     fn reads_replaced_deletion(&self, read: &Call) -> bool {
         let (Action::Get, Some((ended_at, CallResult::Value(None)))) = (read.action, &read.end) else {
             return false;
@@ -226,8 +227,8 @@ impl LinearizabilityChecker {
             call.end.is_none()
                 && matches!(call.action, Action::Delete | Action::GetDelete | Action::Release { .. })
         };
-        // An APPEND with an unknown outcome never ends, so it counts only with evidence: it was first returned
-        // after the read, and had extended an existing value.
+        // An APPEND with an unknown outcome never ends, so it counts only with evidence: it was first
+        // returned after the read, and had extended an existing value.
         let is_concurrent_append = |(tag, call): (&u64, &Call)| {
             let known_at = call.end.as_ref().map(|(at, _)| *at);
             call.action == Action::Append
@@ -342,8 +343,8 @@ mod tests {
         };
         assert_eq!(check_write_lost_after_read(9), Ok(2));
         assert!(check_write_lost_after_read(1).is_err());
-        // A read returns a deletion with an unknown outcome, which an APPEND has not seen. That is allowed only
-        // if the APPEND is concurrent with the read.
+        // A read returns a deletion with an unknown outcome, which an APPEND has not seen. That is allowed
+        // only if the APPEND is concurrent with the read.
         let check_replaced_deletion = |append_started_at| {
             check_history(&[
                 (SET, 0, Some((1, CallResult::Done))),

@@ -2,18 +2,19 @@
 //! that no other write has superseded. No such value may be missing (a *lost* sibling), and no superseded
 //! value may appear (a *false* sibling).
 //!
-//! The check uses only what clients observe: the values that each read returned. A write that uses the
+//! The check uses only what clients receive: the values that each read returned. A write that uses the
 //! context from a read supersedes exactly the values that this read returned. The checker inspects versions,
 //! version vectors and *dots* (the unique IDs of siblings) only to determine what survives after a machine
-//! has lost rows.
+//! has lost rows. A read *reflects* a write if the write has taken effect in the state that the read returns,
+//! even if another write has superseded its value.
 //!
-//! - *No lost siblings*: if a read must observe a write, the read returns the written value, unless a client
+//! - *No lost siblings*: if a read must reflect a write, the read returns the written value, unless a client
 //!   has requested another write whose context covers that value.
-//! - *No false siblings*: a read that must observe a write returns no value that this write superseded,
+//! - *No false siblings*: a read that must reflect a write returns no value that this write superseded,
 //!   directly or transitively. Nor does any read return two values of which one superseded the other.
-//! - What a read must observe depends on which earlier operations had a quorum that overlaps the read's
-//!   quorum. The same rule applies to all other kinds of keys (see `quorum.rs`). If a read must observe a
-//!   write but does not return it, the write counts as superseded, and must never reappear.
+//! - What a read must reflect depends on which earlier operations had a quorum that overlaps the read's
+//!   quorum. The same rule applies to all other kinds of keys (see `quorum.rs`). If a read must reflect a
+//!   write but does not return its value, the write counts as superseded, and must never reappear.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +26,10 @@ use super::{SurvivalGuarantee, Verdict, ensure};
 use crate::history::{Action, Operation};
 
 /// The maximum number of sibling writes and deletions on one key. The limit keeps the simulation fast,
-/// because every read copies the set of writes that it must observe.
+/// because every read copies the set of writes that it must reflect.
 const WRITES_MAX: usize = 400;
 
-/// The writes that a read must observe.
+/// The writes that a read must reflect.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SiblingLowerBound {
     /// The writes and deletions that the read must reflect, each identified by its *tag*, the unique number
@@ -107,14 +108,14 @@ impl SiblingChecker {
         self.possibly_superseded.extend(returned_writes);
     }
 
-    /// The writes that a read must observe if it queries `replicas_needed` replicas.
+    /// The writes that a read must reflect if it queries `replicas_needed` replicas.
     pub(crate) fn lower_bound(&self, replicas_needed: usize) -> SiblingLowerBound {
         let index = self.by_holder_count.len().checked_sub(replicas_needed);
         index.and_then(|entry_index| self.by_holder_count.get(entry_index)).cloned().unwrap_or_default()
     }
 
     /// Checks that a completed read may return `record` at time `wall`. `holder_count` is the number of
-    /// replicas that are now known to hold the read's result, or `None` if later operations need not observe
+    /// replicas that are now known to hold the read's result, or `None` if later operations need not reflect
     /// that result.
     pub(crate) fn check_read(
         &mut self,

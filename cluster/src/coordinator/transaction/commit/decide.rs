@@ -177,7 +177,7 @@ impl CommitOp {
             self.prepared_at_proposal.push(node);
         }
         self.has_yielded |= matches!(content, Content::Failed(Reason::Busy));
-        let is_in_doubt = matches!(content, Content::Failed(Reason::InDoubt));
+        let is_in_doubt = matches!(content, Content::Failed(Reason::BlockedByIntent));
         for progress in &mut self.key_progress {
             let Some(index) = progress.participant_index(node) else { continue };
             match next_state {
@@ -242,7 +242,7 @@ impl CommitOp {
                 .is_met_with(progress.participant_mask & !progress.in_doubt_mask)
                 && progress.in_doubt_mask != 0
         }) {
-            return Action::fail(Failure::InDoubt);
+            return Action::fail(Failure::BlockedByIntent);
         }
         if self.key_progress.iter().any(|progress| progress.prepare_quorum.status() == QuorumStatus::Lost)
             || self.learned_decision.get().is_some()

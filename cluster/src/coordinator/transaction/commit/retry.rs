@@ -22,8 +22,8 @@ pub(super) struct RetryState {
 }
 
 impl Coordinator {
-    /// Releases the locks that an [aborted](Outcome::Aborted) attempt has kept for its retry. `retry_id` stays
-    /// valid, so the transaction keeps its priority.
+    /// Releases the locks that an [aborted](Outcome::Aborted) attempt has kept for its retry. `retry_id`
+    /// stays valid, so the transaction keeps its priority.
     pub fn release_retry_locks(&mut self, shell: &mut dyn Shell, retry_id: RequestId) {
         if let Some(AnyOperation::Commit(attempt)) = self.operations.operation(OpId::of_request(retry_id).0) {
             debug_assert_eq!(attempt.phase, Phase::Aborted, "only an aborted attempt has a retry ID");

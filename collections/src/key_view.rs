@@ -1,4 +1,4 @@
-//! The write set of one key: a command's view of the key, including the command's uncommitted changes.
+//! A command's view of one key: the key's contents, with the command's uncommitted changes applied.
 //!
 //! Each element of a collection is identified by an [`ElementId`], which consists of the element's kind and a
 //! 128-bit number (`raw`). For a hash field, or a member of a set or sorted set, that number is a hash of the
@@ -31,7 +31,7 @@ const LIST_ID_TIME_SHIFT: u32 = 16;
 const ID_GAP_MIN: u128 = 1 << 32;
 /// Number of elements fetched at a time when iterating backward.
 const REVERSE_BLOCK_LEN: usize = 64;
-/// [`KeyWriteSet::random_element`] first draws from the key's original elements, and tries again if the drawn
+/// [`KeyView::random_element`] first draws from the key's original elements, and tries again if the drawn
 /// element has been removed. After this many attempts, it draws from a copy of the elements with the changes
 /// applied. That copy is the last resort because it is expensive to build.
 const RANDOM_ATTEMPTS_MAX: usize = 8;
@@ -76,9 +76,10 @@ pub struct CommandEnv {
     pub random_seed: u64,
 }
 
-/// One key, and a command's uncommitted changes to it.
+/// The contents of one key, and a command's uncommitted changes to them. Commands both read and write the key
+/// through this view.
 #[derive(Clone, Debug)]
-pub struct KeyWriteSet {
+pub struct KeyView {
     elements: Overlay,
     /// The key's record if the key holds a string, and `None` otherwise.
     string: Option<Record>,
@@ -89,12 +90,12 @@ pub struct KeyWriteSet {
     new_expiry: Option<Option<UnixMillis>>,
 }
 
-impl KeyWriteSet {
-    /// Creates a write set without changes. `elements` are the key's current elements, and `string` is the
+impl KeyView {
+    /// Creates a view without changes. `elements` are the key's current elements, and `string` is the
     /// key's record if the key holds a string.
-    pub fn new(elements: Elements, string: Option<Record>, env: CommandEnv) -> KeyWriteSet {
+    pub fn new(elements: Elements, string: Option<Record>, env: CommandEnv) -> KeyView {
         let (original_expiry, elements) = (elements.expiry(), Overlay::new(elements));
-        KeyWriteSet { elements, string, env, original_expiry, new_expiry: None }
+        KeyView { elements, string, env, original_expiry, new_expiry: None }
     }
 
     /// Converts the changes to a [`Patch`], the form in which they are stored and replicated as one row. The
@@ -129,7 +130,7 @@ impl KeyWriteSet {
         patch
     }
 
-    /// The new trim watermarks that can replace a stream's tombstones. There are none unless this write set
+    /// The new trim watermarks that can replace a stream's tombstones. There are none unless this view
     /// has removed entries or metadata from the stream.
     fn stream_watermarks(&self) -> Vec<StreamTrim> {
         let has_removals = |kind: &ElementKind| {
@@ -159,7 +160,7 @@ impl KeyWriteSet {
 
     /// Whether the key holds a string.
     pub fn is_string(&self) -> bool {
-        // An earlier command in the same write set may have created a HyperLogLog, which is stored as an
+        // An earlier command on the same view may have created a HyperLogLog, which is stored as an
         // element of kind `Sketch`, but which clients see as a string.
         self.string.is_some() || self.elements.len(ElementKind::Sketch) > 0
     }
@@ -255,7 +256,7 @@ impl KeyWriteSet {
         Ok(is_changed)
     }
 
-    /// Whether the write set changes a HyperLogLog.
+    /// Whether the view changes a HyperLogLog.
     pub fn has_changed_sketch(&self) -> bool {
         self.elements.changed().any(|(id, _)| id.kind == ElementKind::Sketch)
     }
@@ -272,7 +273,7 @@ impl KeyWriteSet {
         self.elements.with_changes().iter(kind, index)
     }
 
-    /// Like [`KeyWriteSet::iter`], but from the last element to the first.
+    /// Like [`KeyView::iter`], but from the last element to the first.
     pub fn iter_back(&self, kind: ElementKind) -> impl Iterator<Item = &Element> {
         let length = self.len(kind);
         (0..length.div_ceil(REVERSE_BLOCK_LEN)).rev().flat_map(move |block| {
@@ -293,7 +294,7 @@ impl KeyWriteSet {
     }
 
     /// Number of elements of the same kind as `id` that have a lower ID. This is the index that `id` has, or
-    /// would have, in [`KeyWriteSet::iter`].
+    /// would have, in [`KeyView::iter`].
     pub fn index_of(&self, id: ElementId) -> usize {
         self.elements.with_changes().rank_of(id)
     }

@@ -31,15 +31,15 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 0..400)
 }
 
-/// A write set on `elements` for `actor` at time `now`.
-fn write_set(elements: Elements, now: u64, actor: u64) -> KeyWriteSet {
+/// A view on `elements` for `actor` at time `now`.
+fn key_view(elements: Elements, now: u64, actor: u64) -> KeyView {
     let env = CommandEnv { now: UnixMillis(now), actor, random_seed: 0 };
-    KeyWriteSet::new(elements, None, env)
+    KeyView::new(elements, None, env)
 }
 
-/// Applies the write set to `elements` with the timestamp `clock`, and returns the number of rows written.
-fn commit(write_set: KeyWriteSet, elements: &mut Elements, clock: u64) -> usize {
-    let patch = write_set.into_patch().into_bytes();
+/// Applies the view to `elements` with the timestamp `clock`, and returns the number of rows written.
+fn commit(key_view: KeyView, elements: &mut Elements, clock: u64) -> usize {
+    let patch = key_view.into_patch().into_bytes();
     let rows = Patch::decode(&patch, Version::ZERO).unwrap();
     for row in &rows {
         elements.put(row.id, Version { hlc: Hlc(clock), node: 1 }, row.content);
@@ -47,15 +47,15 @@ fn commit(write_set: KeyWriteSet, elements: &mut Elements, clock: u64) -> usize 
     rows.len()
 }
 
-fn values(write_set: &KeyWriteSet) -> Vec<Vec<u8>> {
-    write_set.iter(LIST, 0).map(|element| element.value().to_vec()).collect()
+fn values(key_view: &KeyView) -> Vec<Vec<u8>> {
+    key_view.iter(LIST, 0).map(|element| element.value().to_vec()).collect()
 }
 
 proptest! {
     #[test]
     fn a_list_behaves_like_a_vec(steps in steps(), actors: [u64; 2], ms_per_command in 0u64..3) {
         let (mut elements, mut clock, mut model) = (Elements::default(), 1, Vec::<Vec<u8>>::new());
-        let mut list = write_set(Elements::default(), 1_000, actors[0]);
+        let mut list = key_view(Elements::default(), 1_000, actors[0]);
         for (number, step) in steps.into_iter().enumerate() {
             let value = number.to_string().into_bytes();
             match step {
@@ -84,14 +84,14 @@ proptest! {
                     commit(list, &mut elements, clock);
                     clock += 1;
                     let actor = actors[usize::from(clock % 2 == 0)];
-                    list = write_set(elements.clone(), 1_000 + clock * ms_per_command, actor);
+                    list = key_view(elements.clone(), 1_000 + clock * ms_per_command, actor);
                 }
             }
             assert_eq!((values(&list), list.len(LIST)), (model.clone(), model.len()));
         }
         assert!(list.iter_back(LIST).map(Element::value).eq(model.iter().rev()));
         commit(list, &mut elements, clock);
-        assert_eq!(values(&write_set(elements, 0, 0)), model);
+        assert_eq!(values(&key_view(elements, 0, 0)), model);
     }
 }
 
@@ -107,7 +107,7 @@ proptest! {
         let (mut log, mut pushed_values, mut popped_values) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
         for (number, (side, action, is_left)) in (1u64..).zip(steps) {
             let end = if is_left { End::Left } else { End::Right };
-            let mut list = write_set(sides[side].clone(), 1_000 + number * ms_per_command, 70 + side as u64);
+            let mut list = key_view(sides[side].clone(), 1_000 + number * ms_per_command, 70 + side as u64);
             match action {
                 0..3 => {
                     list.push(end, &number.to_be_bytes());
@@ -166,7 +166,7 @@ fn a_queue_that_has_run_for_a_year_does_not_accumulate_tombstones() {
         for number in 0..STEPS {
             // Commands run in bursts of 1,000 within one millisecond, with long pauses between the bursts.
             let now = number / 1_000 * 1_000 * STEP_MS;
-            let mut list = write_set(elements.clone(), now, 7);
+            let mut list = key_view(elements.clone(), now, 7);
             if number % 20 < 10 {
                 list.push(push_end, b"job");
             } else {
@@ -190,13 +190,13 @@ fn a_queue_that_has_run_for_a_year_does_not_accumulate_tombstones() {
 fn repeated_inserts_at_one_position_relabel_few_elements() {
     for (name, actor, pattern) in [("after", 1, 1), ("before", u64::MAX, 0), ("alternating", 1 << 40, 2)] {
         let (mut elements, mut rows_written, mut index) = (Elements::default(), 0, 50);
-        let mut list = write_set(Elements::default(), 1_000, actor);
+        let mut list = key_view(Elements::default(), 1_000, actor);
         (0..100).for_each(|_| list.push(End::Right, b"old"));
         commit(list, &mut elements, 1);
-        let mut model = values(&write_set(elements.clone(), 0, 0));
+        let mut model = values(&key_view(elements.clone(), 0, 0));
         for number in 0..5_000u32 {
             let value = number.to_string().into_bytes();
-            let mut list = write_set(elements.clone(), 1_000, actor);
+            let mut list = key_view(elements.clone(), 1_000, actor);
             list.insert_in_list(index, &value);
             model.insert(index, value);
             rows_written += commit(list, &mut elements, 2 + u64::from(number));
@@ -204,7 +204,7 @@ fn repeated_inserts_at_one_position_relabel_few_elements() {
             // alternately before and after it if `pattern` is 2.
             index += if pattern == 2 { (number % 2) as usize } else { pattern };
         }
-        assert_eq!(values(&write_set(elements, 0, 0)), model, "{name}");
+        assert_eq!(values(&key_view(elements, 0, 0)), model, "{name}");
         assert!(rows_written < 5_000 * 20, "{name}: {rows_written} rows");
     }
 }
