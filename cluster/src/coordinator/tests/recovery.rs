@@ -173,10 +173,13 @@ fn neither_a_restart_nor_a_timeout_removes_an_intent() {
     harness.advance_ms(3_600_000);
     harness.core.peer_up(&mut harness.shell, NodeId(3));
     harness.receive_prepare(6, vec![part(&harness.key, &Record::ABSENT, true)]);
-    assert_eq!(harness.responses(), [Message::Failed { request: RequestId(6), reason: Reason::InDoubt }]);
+    assert_eq!(
+        harness.responses(),
+        [Message::Failed { request: RequestId(6), reason: Reason::BlockedByIntent }]
+    );
     let levels = Levels::from((QUORUM, QUORUM));
     let tag = harness.rmw(&Rmw::Add { delta: 1 }, levels);
-    assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::InDoubt));
+    assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::BlockedByIntent));
     harness.advance_ms(20);
     harness.decide_with_node_3(Some(COORDINATOR_VOTE), Decision::Commit);
     assert!(harness.has_applied_transaction());
@@ -308,7 +311,10 @@ fn without_fallbacks_both_strict_and_sloppy_reads_fail_if_a_transaction_on_the_k
         let mut harness = prepared_harness();
         harness.receive_peer_read(level);
         harness.advance_ms(1_250);
-        assert_eq!(harness.responses(), [Message::Failed { request: RequestId(8), reason: Reason::InDoubt }]);
+        assert_eq!(
+            harness.responses(),
+            [Message::Failed { request: RequestId(8), reason: Reason::BlockedByIntent }]
+        );
     }
 }
 
@@ -420,4 +426,14 @@ fn a_read_keeps_waiting_for_a_slow_transaction_that_has_reached_its_second_phase
         harness.responses()[..],
         [Message::Voted { .. }, Message::Found { .. } | Message::DigestReply { .. }]
     ));
+}
+
+#[test]
+fn a_participant_soon_recovers_a_transaction_whose_recovery_by_another_node_does_not_finish() {
+    let mut harness = prepared_harness();
+    harness.receive_paxos(3, 5, PaxosRequest::Promise(Ballot::ZERO.next(3)));
+    harness.commit_batch(true);
+    harness.disconnect(2);
+    harness.run_for(std::time::Duration::from_millis(300));
+    assert!(matches!(harness.pending_requests(3)[..], [(_, Message::Paxos { .. })]));
 }

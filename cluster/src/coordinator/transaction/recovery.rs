@@ -32,11 +32,13 @@ use crate::transaction::{TransactionId, TransactionMembers};
 /// How often a worker checks the transaction table for transactions that need recovery, as long as the table
 /// is not empty.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// The nodes of a transaction start its recovery one after another, at this interval, so that their ballots
-/// rarely compete.
+/// A transaction's coordinator, participants and acceptors start its recovery one after another, at this
+/// interval, so that their ballots rarely compete.
 const STAGGER_INTERVAL: Duration = Duration::from_millis(40);
 /// The longest delay before a node starts recovery, as a multiple of [`STAGGER_INTERVAL`].
 const STAGGER_STEPS_MAX: usize = 6;
+/// How long a node waits for another node to finish a recovery, if the coordinator is unreachable.
+const OTHER_PROPOSER_GRACE: Duration = Duration::from_millis(200);
 /// The pause after the first failed attempt. The pause doubles with each further attempt, at most
 /// [`BACKOFF_DOUBLINGS_MAX`] times.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
@@ -138,12 +140,12 @@ impl Environment {
         id: TransactionId,
         entry: &mut Entry,
     ) -> Option<RecoveryOp> {
-        if entry.recovery.attempts == 0
-            && entry.recovery.ballot == Ballot::ZERO
-            && !self.is_reachable(id.coordinator())
-        {
+        if entry.recovery.attempts == 0 && !self.is_reachable(id.coordinator()) {
+            // Another node may have begun the recovery, but this node can miss its decision.
+            let grace =
+                if entry.recovery.ballot == Ballot::ZERO { Duration::ZERO } else { OTHER_PROPOSER_GRACE };
             entry.recovery.recover_at =
-                entry.recovery.recover_at.min(now + self.stagger_delay(&entry.members));
+                entry.recovery.recover_at.min(now + grace + self.stagger_delay(&entry.members));
         }
         if now < entry.recovery.recover_at.min(entry.recovery.in_doubt_at) {
             return None;
