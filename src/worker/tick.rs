@@ -253,7 +253,7 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
                         drop(tokio::task::spawn_local(read_large_collection(Rc::clone(&worker), read)));
                     }
                     found => {
-                        tick.core.on_local_record(tick.shell, tick.now, read.completion, found.flatten())
+                        tick.core.on_local_record(tick.shell, tick.now, read.completion, found.flatten());
                     }
                 }
             }

@@ -110,7 +110,7 @@ impl Coordinator {
                 shell.scan(completion(request, PeerReplyKind::Scanned), &range);
             }
             Message::Count { request, slots } => {
-                shell.count(completion(request, PeerReplyKind::Counted), &slots)
+                shell.count(completion(request, PeerReplyKind::Counted), &slots);
             }
             Message::ClockRead { request } => {
                 shell.respond(link, &Message::ClockReply { request, clock: self.env.clock.latest() });
