@@ -437,3 +437,30 @@ fn a_participant_soon_recovers_a_transaction_whose_recovery_by_another_node_does
     harness.run_for(std::time::Duration::from_millis(300));
     assert!(matches!(harness.pending_requests(3)[..], [(_, Message::Paxos { .. })]));
 }
+
+#[test]
+fn a_participant_that_was_too_busy_to_store_the_decision_soon_recovers_the_transaction() {
+    let mut harness = prepared_harness();
+    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: false });
+    harness.receive_paxos(2, 5, PaxosRequest::Decide(Decision::Commit));
+    harness.commit_batch(true);
+    harness.run_for(std::time::Duration::from_millis(300));
+    assert!(matches!(harness.pending_requests(3)[..], [(_, Message::Paxos { .. })]));
+}
+
+#[test]
+fn a_prepare_request_to_a_paused_node_is_canceled_after_the_commit() {
+    let mut harness = Harness::new();
+    harness.stall_links([3]);
+    harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    harness.run_for(std::time::Duration::from_millis(900));
+    harness.reply_prepared(2);
+    harness.commit_batch(true);
+    harness.reply_to_paxos(
+        2,
+        PaxosRequest::Commit { is_decisive: true },
+        PaxosReply::Decided(Decision::Commit),
+    );
+    harness.commit_batch(true);
+    assert!(matches!(harness.pending_requests(3)[..], [_, (_, Message::Cancel { .. })]));
+}

@@ -37,6 +37,7 @@ mod retry;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use gyre_storage::Version;
 
@@ -467,7 +468,9 @@ impl Operation for CommitOp {
     fn clean_up(&mut self, cx: &mut Context<'_>) {
         match self.phase {
             Phase::Applying(_) => self.finish_apply(cx),
-            Phase::Persisting | Phase::Proposing(_) => cx.env.expedite_recovery(cx.now.mono, self.id),
+            Phase::Persisting | Phase::Proposing(_) => {
+                cx.env.expedite_recovery(cx.now.mono, self.id, Duration::ZERO);
+            }
             _ => self.cancel(cx),
         }
         self.locks.release(cx.shell);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use gyre_storage::repeated_name_bytes;
 
 use super::log;
+use super::recovery::OTHER_PROPOSER_GRACE;
 use super::table::{Entry, HeldIntent, RecoveryState, TableState};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Environment;
@@ -135,7 +136,7 @@ impl Environment {
         let slot = self.config.transactions.lock().entries.get(&id).map(|entry| entry.members.slot);
         let is_store_intact = slot.is_none_or(|slot| shell.is_complete(slot));
         let in_doubt_at = self.new_recovery_state(now, 0).in_doubt_at;
-        self.start_write(shell, id, requester, |entry| {
+        let reply = self.start_write(shell, id, requester, |entry| {
             match request {
                 PaxosRequest::Promise(ballot) => entry.recovery.postpone_for(ballot, now),
                 // The commit is making progress, so its second phase gets a timeout of its own. Otherwise a
@@ -148,7 +149,12 @@ impl Environment {
             let mut record = entry.record;
             let reply = record.handle(request, entry.intent.is_some(), is_store_intact);
             (record, Some(reply))
-        })
+        });
+        if let (PaxosRequest::Decide(_), Some(Content::Failed(Reason::Busy))) = (request, &reply) {
+            // The sender may not repeat the decision, so this node must soon find it out by itself.
+            self.expedite_recovery(now, id, OTHER_PROPOSER_GRACE);
+        }
+        reply
     }
 
     /// Calls `compute_update` to compute a new record and a reply from the entry of transaction `id`, and

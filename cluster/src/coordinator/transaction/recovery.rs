@@ -37,8 +37,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const STAGGER_INTERVAL: Duration = Duration::from_millis(40);
 /// The longest delay before a node starts recovery, as a multiple of [`STAGGER_INTERVAL`].
 const STAGGER_STEPS_MAX: usize = 6;
-/// How long a node waits for another node to finish a recovery, if the coordinator is unreachable.
-const OTHER_PROPOSER_GRACE: Duration = Duration::from_millis(200);
+/// How long a node waits for another node to finish a transaction, if there is reason to doubt that it will.
+pub(super) const OTHER_PROPOSER_GRACE: Duration = Duration::from_millis(200);
 /// The pause after the first failed attempt. The pause doubles with each further attempt, at most
 /// [`BACKOFF_DOUBLINGS_MAX`] times.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
@@ -73,12 +73,12 @@ impl Environment {
         self.transaction_state.check_table_at.get_or_insert(now + CHECK_INTERVAL);
     }
 
-    /// Schedules the recovery of transaction `id` for the next check, unless recovery has already started.
-    pub(super) fn expedite_recovery(&mut self, now: MonoMicros, id: TransactionId) {
+    /// Schedules the recovery of transaction `id` within `delay`, unless recovery has already started.
+    pub(super) fn expedite_recovery(&mut self, now: MonoMicros, id: TransactionId, delay: Duration) {
         if let Some(entry) = self.config.transactions.lock().entries.get_mut(&id)
             && entry.recovery.attempts == 0
         {
-            entry.recovery.recover_at = entry.recovery.recover_at.min(now);
+            entry.recovery.recover_at = entry.recovery.recover_at.min(now + delay);
         }
         self.schedule_check(now);
     }

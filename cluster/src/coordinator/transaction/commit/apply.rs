@@ -250,12 +250,29 @@ impl CommitOp {
     /// participant that still holds the intent may need the records to learn the decision.
     pub(super) fn finish_apply(&self, cx: &mut Context<'_>) {
         self.store_missing_hints(cx);
+        self.notify_unreachable(cx);
         let has_applied = |node: &NodeId| self.participants.get(node) == Some(&ParticipantState::Applied);
         if self.members.is_some() && self.prepared_at_proposal.iter().all(has_applied) {
             let local_node = cx.env.config.node;
             let other_nodes =
                 self.participants.keys().copied().filter(|node| *node != local_node && has_applied(node));
             cx.forget_transaction(self.id, other_nodes.chain([local_node]));
+        }
+    }
+
+    /// Tells the participants that have stopped replying what to do with their intents. Such a node may only be
+    /// paused. Without this message, it would keep the keys locked after it resumes, until its recovery is due.
+    fn notify_unreachable(&self, cx: &mut Context<'_>) {
+        let unreachable =
+            self.participants.iter().filter(|(_, state)| **state == ParticipantState::Unreachable);
+        for (&node, _) in unreachable {
+            let message = if self.prepared_at_proposal.contains(&node) {
+                let (request, step) = (cx.op.request(DECIDE_ROUND), PaxosRequest::Decide(Decision::Commit));
+                Message::Paxos { request, transaction: self.id, step, members: None }
+            } else {
+                Message::Cancel { request: cx.op.request(PREPARE_ROUND), transaction: self.id }
+            };
+            cx.shell.send(node, &message);
         }
     }
 

@@ -3,6 +3,7 @@
 //! *acceptor*.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{CommitOp, DECIDE_ROUND, KeyProgress, PREPARE_ROUND, ParticipantState, Phase, VOTE_ROUND};
 use crate::coordinator::context::Context;
@@ -362,7 +363,7 @@ impl CommitOp {
             }
             NextStep::Decided(Decision::Abort) => self.retry_with_fresh_reads(cx),
             NextStep::Failed => {
-                cx.env.expedite_recovery(cx.now.mono, self.id);
+                cx.env.expedite_recovery(cx.now.mono, self.id, Duration::ZERO);
                 Action::Wait
             }
             NextStep::Pending => Action::Wait,
