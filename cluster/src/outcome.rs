@@ -34,7 +34,8 @@ pub enum Outcome {
         /// Whether the next attempt must read its keys at the client's consistency level, instead of from a
         /// single replica. That is necessary if other replicas may have newer rows than this node.
         needs_fresh_reads: bool,
-        /// `false` if the attempt has aborted only because it did not read at the client's consistency level.
+        /// Whether the attempt has conflicted with another write, or writes a key on which a conflict would
+        /// go undetected. Otherwise it has aborted only because it must read at the client's level.
         is_conflict: bool,
     },
     /// One page of a scan.

@@ -135,3 +135,11 @@ fn a_read_of_a_large_record_does_not_wait_for_the_digest_of_a_hint_holder_to_mat
     harness.reply_as_replica(hint_holder, &value(6, b"old"));
     assert!(matches!(harness.pending_requests(hint_holder)[..], [(_, Message::Read { .. })]));
 }
+
+#[test]
+fn a_transaction_whose_quorum_needs_fallbacks_is_assumed_to_conflict() {
+    let (mut harness, other_replicas, _) = harness();
+    other_replicas.into_iter().for_each(|node| harness.disconnect(node));
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    assert!(matches!(harness.outcome(tag), Outcome::Aborted { is_conflict: true, .. }));
+}

@@ -71,13 +71,14 @@ impl CommitOp {
 
     /// Aborts an attempt that has not conflicted, but whose reads from a single replica [may have missed
     /// rows](CommitOp::may_have_missed_rows).
+    ///
+    /// A conflict on a key that no replica validates cannot be detected, so it is assumed. The caller then runs
+    /// such transactions one after the other. If two of them ran concurrently on this node, they could assign
+    /// the same ID to different list elements, and one element would be lost.
     pub(super) fn report_insufficient_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
-        self.abort(Outcome::Aborted {
-            retry_id: cx.op.request(0),
-            needs_fresh_reads: true,
-            is_conflict: false,
-        })
+        let is_conflict = self.written_parts().any(|(part, _)| !part.needs_validation);
+        self.abort(Outcome::Aborted { retry_id: cx.op.request(0), needs_fresh_reads: true, is_conflict })
     }
 
     fn abort(&mut self, outcome: Outcome) -> Action {
