@@ -12,6 +12,7 @@
 //! *primary rank*: the writing node's position in the key's preference list ([`KeyView::primary_rank`]).
 //! Each primary rank has its own header.
 
+mod delivery_history;
 mod dump;
 mod entry;
 mod gaps;
@@ -19,6 +20,7 @@ mod group;
 mod id;
 mod info;
 mod pending;
+mod pending_list;
 mod read;
 mod state;
 #[cfg(test)]

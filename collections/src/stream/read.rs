@@ -7,7 +7,8 @@ use gyre_storage::{Element, ElementKind};
 use super::entry::{count_through, fields_reply, id_of, to_reply, writer_rank};
 use super::id::Id;
 use super::info::StreamStats;
-use super::state::{Consumer, Group, PendingEntry, StreamHeader, check_stream};
+use super::pending_list::PendingEntry;
+use super::state::{Consumer, Group, StreamHeader, check_stream};
 use super::{display_name, entry, gaps};
 use crate::args::{is_keyword, parse_i64};
 use crate::limits::{check_stream_name, pending_entries_max};
@@ -185,12 +186,10 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<Collection
                 deliver_new_entries(key, &mut group, count.min(pending_entries_max(&consumer.name)));
             if !is_keyword(ack_mode, "noack") && !delivered_entries.is_empty() {
                 consumer.active_ms = Some(now);
-                for (id, _) in &delivered_entries {
-                    // If `XGROUP SETID` has moved the group back, the entry may still be pending from an
-                    // earlier delivery. Remove that pending entry before creating the new one.
-                    group.acknowledge(key, *id);
-                    group.new_pending(key, *id, &consumer.name).write(key);
-                }
+                group.record_deliveries(key, delivered_entries.iter().map(|(id, _)| *id), &consumer.name);
+            }
+            if !delivered_entries.is_empty() {
+                group.write(key);
             }
             array_or_nil(delivered_entries.into_iter().map(|(_, entry)| entry).collect())
         }
@@ -205,7 +204,8 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<Collection
     Ok(reply)
 }
 
-/// Returns up to `count` entries that are new to the group, and advances the group past them.
+/// Returns up to `count` entries that are new to the group, and advances the group past them. If there are
+/// any, the caller must store the group.
 ///
 /// The group has one *cursor* for each primary rank (the position in the key's preference list of the node
 /// that added an entry). An entry is new if its ID is above the cursor of its rank (see [`Group::cursors`]),
@@ -248,10 +248,7 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
     let has_lagging_cursor = cursors.iter().any(|(_, cursor)| *cursor < group.last_delivered_id);
     if let Some((last_id, _)) = delivered_entries.iter().skip(late_count).next_back() {
         group.advance(key, &cursors, *last_id, delivered_entries.len() - late_count == count);
-        group.write(key);
-    } else if late_count > 0 {
-        group.write(key);
-    } else if has_lagging_cursor {
+    } else if late_count == 0 && has_lagging_cursor {
         // There was nothing to deliver, but some cursors are below the last delivered ID. Advance them, so
         // that the next read does not scan the same entries again.
         group.advance(key, &cursors, group.last_delivered_id, false);

@@ -15,43 +15,34 @@
 //! | a rank's [gaps](super::gaps) | 0 | 0 | 1 | writer's | | actor ID, bounds of each gap |
 //! | consumer group | number | 0 | 0 | shared | group name | see [`Group`] |
 //! | consumer | number | 1 | hash of the name | shared | consumer name | seen time, active time |
-//! | pending entry | number | 2 | entry ID | writer's | | delivery time and count, consumer |
-//! | pending entry with a large ID | number | 3 | hash of the entry ID | writer's | entry ID | as above |
+//! | pending entry | number | 2 | entry ID | either | | delivery time and count, consumer |
+//! | pending entry with a large ID | number | 3 | hash of the entry ID | either | entry ID | as above |
 //!
 //! A group's number is the hash of its name, so both sides of a network partition derive the same number.
-//!
-//! The element ID of a pending entry contains the rank of the primary that first delivered the entry. A
-//! primary therefore knows all pending entries of its own rank, and can replace their tombstones with a trim
-//! watermark (see [`gyre_storage::StreamTrim`]).
-//!
-//! In section 2, the item holds the entry ID as 44 bits of time and 36 bits of sequence number. An entry ID
-//! does not fit if its time is beyond the year 2527, or if its sequence number is 2^36 or more. Such a *large
-//! ID* occurs only if a client has chosen it, and its pending entry is stored in section 3.
+//! [`super::pending_list`] describes the pending entries.
 
 use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK, varint};
 
+use super::delivery_history::DeliveryHistory;
 use super::id::Id;
 use crate::{CollectionError, KeyView};
 
-const KIND: ElementKind = ElementKind::Stream;
+pub(super) const KIND: ElementKind = ElementKind::Stream;
 
-const GROUP_SHIFT: u32 = 86;
-const SECTION_SHIFT: u32 = 84;
-const RANK_BITS: u32 = 4;
+pub(super) const GROUP_SHIFT: u32 = 86;
+pub(super) const SECTION_SHIFT: u32 = 84;
+pub(super) const RANK_BITS: u32 = 4;
 const CONSUMERS_SECTION: u128 = 1;
-const PENDING_SECTION: u128 = 2;
-const HASHED_PENDING_SECTION: u128 = 3;
+pub(super) const PENDING_SECTION: u128 = 2;
+pub(super) const HASHED_PENDING_SECTION: u128 = 3;
 
-const MS_BITS: u32 = 44;
-const SEQUENCE_BITS: u32 = 36;
-
-fn element_id(group: u128, section: u128, item: u128, rank: u8) -> ElementId {
+pub(super) fn element_id(group: u128, section: u128, item: u128, rank: u8) -> ElementId {
     let raw = group << GROUP_SHIFT | section << SECTION_SHIFT | item << RANK_BITS | u128::from(rank);
     ElementId { kind: KIND, raw }
 }
 
 /// The hash of `name`, truncated to a length of `bits` by keeping the most significant bits.
-fn hash(name: &[u8], bits: u32) -> u128 {
+pub(super) fn hash(name: &[u8], bits: u32) -> u128 {
     ElementId::from_name(KIND, name).raw >> (u128::BITS - bits)
 }
 
@@ -64,6 +55,15 @@ pub(super) fn put_id(out: &mut Vec<u8>, id: Id) {
     let (ms, sequence) = id.parts();
     varint::put(out, ms);
     varint::put(out, sequence);
+}
+
+/// Appends a list of primary ranks and entry IDs to `out`, preceded by its length.
+fn put_ranked_ids(out: &mut Vec<u8>, ranked_ids: &[(u8, Id)]) {
+    varint::put(out, ranked_ids.len() as u64);
+    for (rank, id) in ranked_ids {
+        varint::put(out, (*rank).into());
+        put_id(out, *id);
+    }
 }
 
 /// Reads varints from an element's value. Reading past the end of the value yields 0.
@@ -79,6 +79,14 @@ impl VarintReader<'_> {
     pub(super) fn id(&mut self) -> Id {
         let ms = self.number();
         Id::new(ms, self.number())
+    }
+
+    /// Reads a list that [`put_ranked_ids`] has written.
+    fn ranked_ids(&mut self) -> Vec<(u8, Id)> {
+        let length = self.number();
+        let next =
+            |_| (!self.0.is_empty()).then(|| (u8::try_from(self.number()).unwrap_or(SHARED_RANK), self.id()));
+        (0..length).map_while(next).collect()
     }
 }
 
@@ -142,7 +150,7 @@ impl StreamHeader {
 pub(super) struct Group {
     pub(super) name: Vec<u8>,
     /// The hash of `name`. It forms the upper bits of the ID of every element that belongs to this group.
-    number: u128,
+    pub(super) number: u128,
     /// The position that a client has set, for example with `XGROUP CREATE` or `XGROUP SETID`. Only entries
     /// with higher IDs are delivered.
     pub(super) start_id: Id,
@@ -161,6 +169,7 @@ pub(super) struct Group {
     /// The IDs of the late entries that have been delivered, which are kept so that those entries are not
     /// delivered again. A late entry is one that arrived after entries with higher IDs (see [`super::gaps`]).
     pub(super) delivered_late_ids: Vec<Id>,
+    pub(super) delivery_history: DeliveryHistory,
 }
 
 impl Group {
@@ -180,6 +189,7 @@ impl Group {
             entries_read: None,
             scanned_ids: Vec::new(),
             delivered_late_ids: Vec::new(),
+            delivery_history: DeliveryHistory::default(),
         }
     }
 
@@ -189,11 +199,8 @@ impl Group {
             (reader.id(), reader.id(), reader.number().checked_sub(1));
         let delivered_late_ids =
             (0..reader.number()).map_while(|_| (!reader.0.is_empty()).then(|| reader.id())).collect();
-        let mut scanned_ids = Vec::new();
-        while !reader.0.is_empty() {
-            let rank = u8::try_from(reader.number()).unwrap_or(SHARED_RANK);
-            scanned_ids.push((rank, reader.id()));
-        }
+        let delivery_history = DeliveryHistory { start_id: reader.id(), ranges: reader.ranked_ids() };
+        let scanned_ids = reader.ranked_ids();
         let number = element.id.raw >> GROUP_SHIFT;
         Group {
             name: element.name().to_vec(),
@@ -203,6 +210,7 @@ impl Group {
             entries_read,
             scanned_ids,
             delivered_late_ids,
+            delivery_history,
         }
     }
 
@@ -239,10 +247,9 @@ impl Group {
         );
         varint::put(&mut value, self.delivered_late_ids.len() as u64);
         self.delivered_late_ids.iter().for_each(|id| put_id(&mut value, *id));
-        for (rank, id) in &self.scanned_ids {
-            varint::put(&mut value, (*rank).into());
-            put_id(&mut value, *id);
-        }
+        put_id(&mut value, self.delivery_history.start_id);
+        put_ranked_ids(&mut value, &self.delivery_history.ranges);
+        put_ranked_ids(&mut value, &self.scanned_ids);
         key.put_by_id(element_id(self.number, 0, 0, SHARED_RANK), &self.name, &value);
     }
 
@@ -362,132 +369,6 @@ impl Consumer {
             seen_ms: reader.number(),
             active_ms: reader.number().checked_sub(1),
         }
-    }
-}
-
-/// A pending entry: an entry that has been delivered to a consumer, but not yet acknowledged.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PendingEntry {
-    /// The ID of the stream entry.
-    pub(super) id: Id,
-    /// The ID of the element in which this pending entry is stored.
-    element_id: ElementId,
-    /// The last delivery time, as a Unix time in milliseconds.
-    pub(super) delivered_ms: u64,
-    /// The number of deliveries.
-    pub(super) delivery_count: u64,
-    pub(super) consumer: Vec<u8>,
-}
-
-impl PendingEntry {
-    fn decode(element: &Element) -> PendingEntry {
-        let id = match element.name().first_chunk() {
-            Some(id) => Id(u128::from_be_bytes(*id)),
-            None => {
-                let raw = element.id.raw >> RANK_BITS;
-                let low_bits =
-                    |bits: u32, raw: u128| u64::try_from(raw & ((1 << bits) - 1)).unwrap_or_default();
-                Id::new(low_bits(MS_BITS, raw >> SEQUENCE_BITS), low_bits(SEQUENCE_BITS, raw))
-            }
-        };
-        let mut reader = VarintReader(element.value());
-        let (delivered_ms, delivery_count) = (reader.number(), reader.number());
-        PendingEntry { id, element_id: element.id, delivered_ms, delivery_count, consumer: reader.0.to_vec() }
-    }
-
-    /// Milliseconds since the last delivery.
-    pub(super) fn idle_ms(&self, key: &KeyView) -> u64 {
-        key.now().0.saturating_sub(self.delivered_ms)
-    }
-
-    pub(super) fn write(&self, key: &mut KeyView) {
-        let mut value = Vec::new();
-        varint::put(&mut value, self.delivered_ms);
-        varint::put(&mut value, self.delivery_count);
-        value.extend_from_slice(&self.consumer);
-        let name = self.id.0.to_be_bytes();
-        let is_hashed = self.element_id.raw >> SECTION_SHIFT & 3 == HASHED_PENDING_SECTION;
-        key.put_by_id(self.element_id, if is_hashed { &name } else { b"" }, &value);
-    }
-}
-
-impl Group {
-    /// The element ID under which a primary of `rank` stores the pending entry `id`.
-    fn pending_element_id(&self, id: Id, rank: u8) -> ElementId {
-        let (ms, sequence) = id.parts();
-        if ms >> MS_BITS == 0 && sequence >> SEQUENCE_BITS == 0 {
-            let id = u128::from(ms) << SEQUENCE_BITS | u128::from(sequence);
-            return element_id(self.number, PENDING_SECTION, id, rank);
-        }
-        element_id(self.number, HASHED_PENDING_SECTION, hash(&id.0.to_be_bytes(), 80), rank)
-    }
-
-    /// Creates a pending entry which records that the entry `id` is now being delivered for the first time,
-    /// to `consumer`. The caller must store it with [`PendingEntry::write`].
-    pub(super) fn new_pending(&self, key: &KeyView, id: Id, consumer: &[u8]) -> PendingEntry {
-        let element_id = self.pending_element_id(id, key.primary_rank());
-        PendingEntry {
-            id,
-            element_id,
-            delivered_ms: key.now().0,
-            delivery_count: 1,
-            consumer: consumer.to_vec(),
-        }
-    }
-
-    /// Looks up the pending entry `id`, under whichever primary rank it is stored.
-    pub(super) fn pending(&self, key: &KeyView, id: Id) -> Option<PendingEntry> {
-        let first_element_id = self.pending_element_id(id, 0);
-        let candidate = key.iter(KIND, key.index_of(first_element_id)).next();
-        candidate
-            .filter(|element| element.id.raw >> RANK_BITS == first_element_id.raw >> RANK_BITS)
-            .map(PendingEntry::decode)
-    }
-
-    /// Removes `id` from the pending entries. Returns whether it was pending.
-    pub(super) fn acknowledge(&self, key: &mut KeyView, id: Id) -> bool {
-        let mut was_pending = false;
-        // If both sides of a partition have delivered the entry, it is pending under more than one rank.
-        while let Some(pending) = self.pending(key, id) {
-            was_pending |= key.remove_by_id(pending.element_id);
-        }
-        was_pending
-    }
-
-    /// Iterates over the pending entries whose IDs are `start_id` or higher, in ascending order of ID.
-    pub(super) fn all_pending<'a>(
-        &self,
-        key: &'a KeyView,
-        start_id: Id,
-    ) -> Box<dyn Iterator<Item = PendingEntry> + 'a> {
-        let is_in_group = |group: u128| move |element: &&Element| element.id.raw >> GROUP_SHIFT == group;
-        let pending_from = |first_element_id: ElementId| {
-            key.iter(KIND, key.index_of(first_element_id))
-                .take_while(is_in_group(self.number))
-                .map(PendingEntry::decode)
-        };
-        let mut large_id_entries =
-            pending_from(element_id(self.number, HASHED_PENDING_SECTION, 0, 0)).peekable();
-        // Pending entries with large IDs are stored in the order of their hashes. If there are any, all
-        // pending entries must be collected and sorted.
-        if large_id_entries.peek().is_some() {
-            let mut entries: Vec<PendingEntry> =
-                pending_from(element_id(self.number, PENDING_SECTION, 0, 0)).collect();
-            entries.retain(|pending| pending.id >= start_id);
-            entries.sort_by_key(|pending| pending.id);
-            entries.dedup_by_key(|pending| pending.id);
-            return Box::new(entries.into_iter());
-        }
-        let (ms, sequence) = start_id.parts();
-        let first_element_id = if ms >> MS_BITS != 0 {
-            element_id(self.number, HASHED_PENDING_SECTION, 0, 0)
-        } else {
-            self.pending_element_id(Id::new(ms, sequence.min((1 << SEQUENCE_BITS) - 1)), 0)
-        };
-        let mut previous_id = None;
-        Box::new(pending_from(first_element_id).filter(move |pending| {
-            pending.id >= start_id && previous_id.replace(pending.id) != Some(pending.id)
-        }))
     }
 }
 

@@ -294,6 +294,70 @@ fn an_entry_that_arrives_after_newer_entries_from_the_same_primary_is_delivered_
     }
 }
 
+/// Delivers up to `count` entries and acknowledges them. Uses the timestamps from `clock` to `clock + 1`.
+fn consume(side: &mut Side, clock: u64, count: usize) {
+    let ids = entry_ids(&side.run(clock, &format!("xreadgroup s g c {count} ack >")).0).join(&b' ');
+    side.run(clock + 1, &format!("xack g {}", String::from_utf8(ids).unwrap()));
+}
+
+proptest! {
+    /// An `XREADGROUP` is stored only on an unreachable replica. Primaries with any ranks then deliver and
+    /// acknowledge the same entries. Afterward the replica returns, and the primary keeps changing.
+    #[test]
+    fn a_delivery_that_arrives_late_does_not_make_an_acknowledged_entry_pending(
+        failed_rank in 0usize..3, is_replay in any::<bool>(), is_trimmed in any::<bool>(),
+        reads in prop::collection::vec((0usize..3, 1usize..20), 5..12),
+    ) {
+        let mut side = Side::new(0);
+        side.run(1, "xgroup|create s g 0 mkstream");
+        (2..300).for_each(|clock| drop(side.run(clock, "xadd * a b")));
+        if is_replay {
+            consume(&mut side, 300, 3);
+            side.run(302, "xgroup|setid s g 0");
+        }
+        let mut replica = Side { elements: side.elements.clone(), ..Side::new(failed_rank) };
+        replica.run(303, "xreadgroup s g lost 5 ack >");
+        for (clock, (rank, count)) in (400..).step_by(2).zip(reads) {
+            side.rank = rank;
+            consume(&mut side, clock, count);
+        }
+        if is_trimmed {
+            side.run(499, "xtrim maxlen 50");
+        }
+        side.merge(&replica.elements);
+        for clock in (500..580).step_by(2) {
+            prop_assert_eq!(side.run(clock, "xpending s g - + 9").0, CollectionReply::Array(Vec::new()));
+            side.rank = (side.rank + 1) % 3;
+            consume(&mut side, clock, 1);
+        }
+    }
+}
+
+#[test]
+fn entries_that_each_side_of_a_partition_has_added_and_delivered_stay_pending() {
+    let mut side = Side::new(0);
+    side.run(1, "xgroup|create s g 0 mkstream");
+    let mut other_side = Side { elements: side.elements.clone(), ..Side::new(1) };
+    for (clock, side) in [(10, &mut other_side), (20, &mut side)] {
+        side.run(clock, "xadd * a b");
+        side.run(clock + 1, "xreadgroup s g c 0 ack >");
+    }
+    side.merge(&other_side.elements);
+    assert_eq!(entry_ids(&side.run(30, "xpending s g - + 9").0).len(), 2);
+}
+
+#[test]
+fn a_deleted_entry_stays_pending_when_another_primary_replays_the_stream() {
+    let mut side = Side::new(0);
+    let lines =
+        ["xgroup|create s g 0 mkstream", "xadd 1 a b", "xadd 2 a b", "xreadgroup s g c 0 ack >", "xdel 1"];
+    (1..).zip(lines).for_each(|(clock, line)| drop(side.run(clock, line)));
+    side.rank = 1;
+    side.run(10, "xgroup|setid s g 0");
+    side.run(11, "xreadgroup s g c 0 ack >");
+    assert_eq!(entry_ids(&side.run(12, "xpending s g - + 9").0), [b"1-0", b"2-0"]);
+}
+
 /// Sorts entry IDs, given as text, in numeric order.
 fn sorted_by_id<'a>(sorted_ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
     let numeric_id = |id: &Vec<u8>| {

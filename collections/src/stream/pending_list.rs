@@ -1,0 +1,211 @@
+//! The pending entries list of a consumer group. [`super::state`] defines the element IDs, their sections,
+//! and the *primary rank*.
+//!
+//! The element ID of a pending entry normally contains the rank of the primary that delivered the entry. A
+//! primary therefore knows all pending entries of its own rank, and can replace their tombstones with a trim
+//! watermark (see [`gyre_storage::StreamTrim`]).
+//!
+//! Two primaries can deliver the same entry, for example if the first one fails while only one replica has
+//! stored its `XREADGROUP`. `XACK` removes only the elements that it sees, so the first primary's element may
+//! arrive after the entry has been acknowledged. Two rules keep the entry from becoming pending again:
+//!
+//! - The group's [delivery history](super::delivery_history) names the primary that delivered each range of
+//!   IDs. An element with the rank of another primary is *stale*, and is ignored.
+//! - The history cannot describe a delivery that is out of ID order, such as one after `XGROUP SETID`. For
+//!   such a delivery, all primaries write the same element, with [`SHARED_RANK`], and the last write wins.
+//!
+//! In section 2, the element ID holds the entry ID as 44 bits of time and 36 bits of sequence number. An
+//! entry ID does not fit if its time is beyond the year 2527, or if its sequence number is 2^36 or more. Such
+//! a *large ID* occurs only if a client has chosen it, and its pending entry is stored in section 3.
+
+use gyre_storage::{Element, ElementId, SHARED_RANK, varint};
+
+use super::entry;
+use super::id::Id;
+use super::state::{
+    GROUP_SHIFT, Group, HASHED_PENDING_SECTION, KIND, PENDING_SECTION, RANK_BITS, SECTION_SHIFT,
+    VarintReader, element_id, hash,
+};
+use crate::KeyView;
+
+const MS_BITS: u32 = 44;
+const SEQUENCE_BITS: u32 = 36;
+
+/// A pending entry: an entry that has been delivered to a consumer, but not yet acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct PendingEntry {
+    /// The ID of the stream entry.
+    pub(super) id: Id,
+    /// The ID of the element in which this pending entry is stored.
+    element_id: ElementId,
+    /// The last delivery time, as a Unix time in milliseconds.
+    pub(super) delivered_ms: u64,
+    /// The number of deliveries.
+    pub(super) delivery_count: u64,
+    pub(super) consumer: Vec<u8>,
+}
+
+impl PendingEntry {
+    fn decode(element: &Element) -> PendingEntry {
+        let id = match element.name().first_chunk() {
+            Some(id) => Id(u128::from_be_bytes(*id)),
+            None => {
+                let raw = element.id.raw >> RANK_BITS;
+                let low_bits =
+                    |bits: u32, raw: u128| u64::try_from(raw & ((1 << bits) - 1)).unwrap_or_default();
+                Id::new(low_bits(MS_BITS, raw >> SEQUENCE_BITS), low_bits(SEQUENCE_BITS, raw))
+            }
+        };
+        let mut reader = VarintReader(element.value());
+        let (delivered_ms, delivery_count) = (reader.number(), reader.number());
+        PendingEntry { id, element_id: element.id, delivered_ms, delivery_count, consumer: reader.0.to_vec() }
+    }
+
+    /// Milliseconds since the last delivery.
+    pub(super) fn idle_ms(&self, key: &KeyView) -> u64 {
+        key.now().0.saturating_sub(self.delivered_ms)
+    }
+
+    pub(super) fn write(&self, key: &mut KeyView) {
+        let mut value = Vec::new();
+        varint::put(&mut value, self.delivered_ms);
+        varint::put(&mut value, self.delivery_count);
+        value.extend_from_slice(&self.consumer);
+        let name = self.id.0.to_be_bytes();
+        let is_hashed = self.element_id.raw >> SECTION_SHIFT & 3 == HASHED_PENDING_SECTION;
+        key.put_by_id(self.element_id, if is_hashed { &name } else { b"" }, &value);
+    }
+}
+
+impl Group {
+    /// The element ID under which a primary of `rank` stores the pending entry `id`.
+    fn pending_element_id(&self, id: Id, rank: u8) -> ElementId {
+        let (ms, sequence) = id.parts();
+        if ms >> MS_BITS == 0 && sequence >> SEQUENCE_BITS == 0 {
+            let id = u128::from(ms) << SEQUENCE_BITS | u128::from(sequence);
+            return element_id(self.number, PENDING_SECTION, id, rank);
+        }
+        element_id(self.number, HASHED_PENDING_SECTION, hash(&id.0.to_be_bytes(), 80), rank)
+    }
+
+    /// Creates a pending entry for `consumer` outside the normal order of delivery, as `XCLAIM FORCE` does.
+    /// The caller must store it with [`PendingEntry::write`].
+    pub(super) fn new_pending(&self, key: &KeyView, id: Id, consumer: &[u8]) -> PendingEntry {
+        let element_id = self.pending_element_id(id, SHARED_RANK);
+        PendingEntry {
+            id,
+            element_id,
+            delivered_ms: key.now().0,
+            delivery_count: 1,
+            consumer: consumer.to_vec(),
+        }
+    }
+
+    /// Makes the entries `ids` pending for `consumer`, and adds them to the delivery history. The caller must
+    /// store the group.
+    pub(super) fn record_deliveries(
+        &mut self,
+        key: &mut KeyView,
+        ids: impl Iterator<Item = Id>,
+        consumer: &[u8],
+    ) {
+        for id in ids {
+            let mut pending = self.new_pending(key, id, consumer);
+            // Overwrite the elements of earlier deliveries instead of deleting them. After a partition, the
+            // other side's history may win, and one of them may then be the only element that is not stale.
+            for earlier in Vec::from_iter(self.stored_for(key, id)) {
+                PendingEntry { element_id: earlier.element_id, ..pending.clone() }.write(key);
+            }
+            if id > self.delivery_history.end_id() {
+                self.delivery_history.record(key.primary_rank(), id);
+                pending.element_id = self.pending_element_id(id, key.primary_rank());
+            }
+            pending.write(key);
+        }
+        if let Some(end_id) = self.delivery_history.excess_end_id() {
+            // Delete the stale elements of acknowledged entries while they can still be recognized.
+            let stale_ids: Vec<ElementId> = self
+                .stored_from(key, self.delivery_history.start_id)
+                .take_while(|pending| pending.id <= end_id)
+                .filter(|pending| self.is_stale(key, pending) && self.pending(key, pending.id).is_none())
+                .map(|pending| pending.element_id)
+                .collect();
+            key.remove_all(stale_ids);
+            self.delivery_history.discard_through(end_id);
+        }
+    }
+
+    /// Whether another primary than the writer of `pending` has delivered its entry to the group.
+    fn is_stale(&self, key: &KeyView, pending: &PendingEntry) -> bool {
+        let ranks = pending.element_id.primary_rank().zip(self.delivery_history.rank_of(pending.id));
+        if ranks.is_none_or(|(writer_rank, recorded_rank)| writer_rank == recorded_rank) {
+            return false;
+        }
+        // The recorded primary cannot have delivered an entry that was added on the other side of a network
+        // partition. The group's cursor is still before such an entry.
+        key.get_by_id(entry::element_id(pending.id)).is_none_or(|entry| {
+            self.cursors(key)
+                .iter()
+                .any(|(rank, cursor)| *rank == entry::writer_rank(entry) && pending.id <= *cursor)
+        })
+    }
+
+    /// The elements that are stored for the entry `id` under any rank, including stale ones.
+    fn stored_for(&self, key: &KeyView, id: Id) -> impl Iterator<Item = PendingEntry> {
+        let first_element_id = self.pending_element_id(id, 0);
+        key.iter(KIND, key.index_of(first_element_id))
+            .take_while(move |element| element.id.raw >> RANK_BITS == first_element_id.raw >> RANK_BITS)
+            .map(PendingEntry::decode)
+    }
+
+    /// Looks up the pending entry `id`.
+    pub(super) fn pending(&self, key: &KeyView, id: Id) -> Option<PendingEntry> {
+        self.stored_for(key, id).find(|pending| !self.is_stale(key, pending))
+    }
+
+    /// Removes `id` from the pending entries. Returns whether it was pending.
+    pub(super) fn acknowledge(&self, key: &mut KeyView, id: Id) -> bool {
+        let mut was_pending = false;
+        for pending in Vec::from_iter(self.stored_for(key, id)) {
+            was_pending |= !self.is_stale(key, &pending);
+            key.remove_by_id(pending.element_id);
+        }
+        was_pending
+    }
+
+    /// Iterates over the pending entries whose IDs are `start_id` or higher, in ascending order of ID.
+    pub(super) fn all_pending(&self, key: &KeyView, start_id: Id) -> impl Iterator<Item = PendingEntry> {
+        let mut previous_id = None;
+        self.stored_from(key, start_id).filter(move |pending| {
+            !self.is_stale(key, pending) && previous_id.replace(pending.id) != Some(pending.id)
+        })
+    }
+
+    /// Like [`Group::all_pending`], but includes duplicate and stale elements.
+    fn stored_from<'a>(&self, key: &'a KeyView, start_id: Id) -> Box<dyn Iterator<Item = PendingEntry> + 'a> {
+        let is_in_group = |group: u128| move |element: &&Element| element.id.raw >> GROUP_SHIFT == group;
+        let pending_from = |first_element_id: ElementId| {
+            key.iter(KIND, key.index_of(first_element_id))
+                .take_while(is_in_group(self.number))
+                .map(PendingEntry::decode)
+        };
+        let mut large_id_entries =
+            pending_from(element_id(self.number, HASHED_PENDING_SECTION, 0, 0)).peekable();
+        // Pending entries with large IDs are stored in the order of their hashes. If there are any, all
+        // pending entries must be collected and sorted.
+        if large_id_entries.peek().is_some() {
+            let mut entries: Vec<PendingEntry> =
+                pending_from(element_id(self.number, PENDING_SECTION, 0, 0)).collect();
+            entries.retain(|pending| pending.id >= start_id);
+            entries.sort_by_key(|pending| pending.id);
+            return Box::new(entries.into_iter());
+        }
+        let (ms, sequence) = start_id.parts();
+        let first_element_id = if ms >> MS_BITS != 0 {
+            element_id(self.number, HASHED_PENDING_SECTION, 0, 0)
+        } else {
+            self.pending_element_id(Id::new(ms, sequence.min((1 << SEQUENCE_BITS) - 1)), 0)
+        };
+        Box::new(pending_from(first_element_id).filter(move |pending| pending.id >= start_id))
+    }
+}
