@@ -269,14 +269,8 @@ impl RmwOp {
         self.round = self.round.wrapping_add(1);
         let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, self.version);
         let requested_at = self.earliest_requested_at().unwrap_or(self.version.hlc);
-        self.cas = Some(CasRound::send(
-            cx,
-            &mut write,
-            (acceptors, requested_at, self.levels.quorum_mode),
-            record,
-            row,
-            reply,
-        ));
+        self.cas =
+            Some(CasRound::send(cx, &mut write, (acceptors, requested_at, self.levels), record, row, reply));
         (self.phase, self.write_round) = (RmwPhase::AwaitingCas, Some(write));
         self.advance(cx)
     }

@@ -21,7 +21,7 @@
 //! would then be lost. To prevent that, every replica in the majority answers such a write with
 //! [`Message::Superseded`], and the write's coordinator resends it with a new version.
 
-use gyre_storage::{Hlc, Record, Version};
+use gyre_storage::{Cell, Hlc, Record, Version};
 
 use super::{Context, Replicas, WriteRound};
 use crate::coordinator::operation::{Content, Response};
@@ -101,6 +101,8 @@ pub(super) struct CasRound {
     requested_at: Hlc,
     expected_digest: u64,
     quorum_mode: QuorumMode,
+    /// The counter from which the row was computed, if the row is an increment that all replicas must store.
+    previous_counter: Option<Record>,
     /// The mask of the replicas that were asked to accept the row.
     asked_mask: u8,
     /// The mask of the replicas that reported a conflict.
@@ -142,18 +144,22 @@ impl CasRound {
     pub(super) fn send(
         cx: &mut Context<'_>,
         write: &mut WriteRound,
-        (acceptors, requested_at, quorum_mode): (Acceptors, Hlc, QuorumMode),
+        (acceptors, requested_at, levels): (Acceptors, Hlc, Levels),
         record: &Record,
         row: NewRow,
         reply: RmwReply,
     ) -> CasRound {
+        let updates_all_replicas = levels.write == Consistency::All && !write.replicas.has_absent_owners();
+        let previous_counter = (updates_all_replicas && matches!(row.cell, Cell::Counter { .. }))
+            .then(|| record.clone().detach_from_cache());
         let mut cas = CasRound {
             row,
             version: write.version,
             reply,
             requested_at,
             expected_digest: record.digest(),
-            quorum_mode,
+            quorum_mode: levels.quorum_mode,
+            previous_counter,
             asked_mask: 0,
             conflict_mask: 0,
             blocked_mask: 0,
@@ -232,7 +238,7 @@ impl CasRound {
                 self.conflict_mask |= bit(index);
                 self.acceptance_quorum.fail(index);
                 if self.is_decided {
-                    write.send_to(cx, &self.row.to_row(cx.key, self.version), bit(index));
+                    self.send_decided_row(cx, write, bit(index));
                 }
             }
             Content::Failed(_) | Content::PeerLost
@@ -269,7 +275,26 @@ impl CasRound {
             .filter(|&local| self.primary_bit == bit(local))
             .for_each(|local| self.acceptance_quorum.ack(local));
         self.send_decision(cx, write);
-        write.send_to(cx, &self.row.to_row(cx.key, self.version), !self.asked_mask | self.conflict_mask);
+        self.send_decided_row(cx, write, !self.asked_mask | self.conflict_mask);
+    }
+
+    /// Sends the decided row to the replicas in `mask`, which have not accepted it and may lack earlier rows.
+    ///
+    /// After an increment at the level ALL, a read of any single replica must return at least the value that
+    /// the increment returned. The row holds only this node's share of that value, so in this case the
+    /// replicas receive the whole counter.
+    fn send_decided_row(&self, cx: &mut Context<'_>, write: &mut WriteRound, mask: u8) {
+        let (key, request) = (cx.key, write.request(cx));
+        let row = self.row.to_row(key, self.version);
+        let Some(previous_counter) = &self.previous_counter else { return write.send_to(cx, &row, mask) };
+        let counter = previous_counter.merge(&Record::from_row(&row));
+        for (index, node) in write.replicas.iter().filter(|(index, _)| mask & bit(*index) != 0) {
+            if cx.is_self(node) {
+                write.send_to(cx, &row, bit(index));
+            } else if !cx.send(node, &Message::Repair { request, key, record: counter.clone() }) {
+                write.quorum.fail(index);
+            }
+        }
     }
 
     /// Sends the decision to the acceptors that have prepared the row. The decision is to commit if the row

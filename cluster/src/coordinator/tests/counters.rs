@@ -263,3 +263,20 @@ fn a_node_that_cannot_read_its_own_cell_reads_it_from_a_quorum_of_other_replicas
         assert_eq!(harness.outcome(tag), integer(45), "{level:?}");
     }
 }
+
+#[test]
+fn an_increment_at_all_sends_the_whole_counter_to_a_replica_that_missed_another_increment() {
+    let (mut harness, record) = (Harness::new(), counter(99, 5, Version::ZERO, 7));
+    harness.shell.record = Some(record.clone());
+    let tag = harness.rmw(&Rmw::Add { delta: 5 }, (QUORUM, Consistency::All));
+    harness.reply_as_replica(2, &record);
+    harness.reply_as_replica(3, &Record::ABSENT);
+    harness.commit_batch(true);
+    assert!(harness.is_pending(tag));
+    harness.reply(3, |message, request| {
+        let Message::Repair { record, .. } = message else { panic!("{message:?}") };
+        assert_eq!(record.counters().map(|cell| cell.sum).sum::<i64>(), 12);
+        Message::Applied { request }
+    });
+    assert_eq!(harness.outcome(tag), integer(12));
+}
