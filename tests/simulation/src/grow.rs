@@ -3,13 +3,13 @@
 
 use std::fmt;
 
-use gyre_cluster::topology::{Directive, TransitionPhase};
+use gyre_cluster::topology::{Directive, Plan, TransitionPhase};
 
 use crate::event::Event;
 use crate::fault::FaultEvent;
 use crate::node::node_id;
 use crate::plan::RunPlan;
-use crate::queue::{MINUTE, Micros, SECOND};
+use crate::queue::{MINUTE, MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::runner::SeedFailure;
 use crate::world::World;
@@ -57,9 +57,15 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
             topology.set_directive(node_id(member), at, Directive::OwnShare { rack: None, vnodes: 8 });
         });
     }
-    world.run_until_ring_state(|step, _| step == Some(TransitionPhase::Joint)).map_err(failure)?;
+    // The transition does not wait for the nodes that have no data to move, so it may complete before those
+    // nodes have learned of the `joint` phase. The partition therefore starts when the first node enters it.
+    let is_joint = |plan: &Plan| plan.phase() == Some(TransitionPhase::Joint);
+    world
+        .run_until_ring_state("reach the joint phase", |world| world.ring_plans().any(is_joint))
+        .map_err(failure)?;
     world.env.queue.after(0, Event::Fault(FaultEvent::PartitionInHalf(PARTITION_DURATION)));
-    world.run_until_ring_state(|step, owners| step.is_none() && owners == nodes).map_err(failure)?;
+    let is_final = |plan: &Plan| plan.transition.is_none() && plan.layout.owners.len() == nodes;
+    world.run_until_ring_state("complete", |world| world.ring_plans().all(is_final)).map_err(failure)?;
     let duration = world.env.queue.now() - JOIN_AT;
     let traffic_after = world.env.network.control_traffic;
     let run = world.run().map_err(failure)?;
@@ -80,27 +86,26 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
 }
 
 impl World {
-    /// Runs the simulation until `is_target_state` returns `true` for every running node. That closure
-    /// receives the step of the node's ring transition (`None` if there is no transition) and the number of
-    /// owners in the node's ring.
+    /// The ring plan of each running node.
+    fn ring_plans(&self) -> impl Iterator<Item = &Plan> {
+        self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.topology.plan))
+    }
+
+    /// Runs the simulation until `is_reached` returns `true`. `goal` describes that state in the error message.
     fn run_until_ring_state(
         &mut self,
-        is_target_state: impl Fn(Option<TransitionPhase>, usize) -> bool,
+        goal: &str,
+        is_reached: impl Fn(&World) -> bool,
     ) -> Result<(), String> {
         let deadline = self.env.queue.now() + WAIT_TIME_MAX;
-        loop {
-            let plans = self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.topology.plan));
-            let mut states = plans.map(|plan| {
-                (plan.transition.as_ref().map(|transition| transition.phase), plan.layout.owners.len())
-            });
-            if states.all(|(step, owners)| is_target_state(step, owners)) {
-                return Ok(());
-            }
+        while !is_reached(self) {
             if self.env.queue.now() > deadline {
-                return Err(self.ring_transition_blocker().unwrap_or_default());
+                let blocker = self.ring_transition_blocker().unwrap_or("all nodes use the new ring".into());
+                return Err(format!("the ring transition did not {goal} in time: {blocker}"));
             }
-            self.run_until(self.env.queue.now() + SECOND)?;
+            self.run_until(self.env.queue.now() + MS)?;
         }
+        Ok(())
     }
 }
 
