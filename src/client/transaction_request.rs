@@ -95,7 +95,8 @@ pub fn keys_of(arguments: &Arguments) -> Vec<&[u8]> {
 }
 
 /// Whether `command` with `args` must be wrapped in a transaction, because it writes several keys or consists
-/// of several steps. Blocking commands are excluded, because they start their own transactions.
+/// of several steps. Blocking commands are excluded: each of their attempts either writes a single key or, as
+/// with `BLMOVE`, starts its own transaction.
 pub fn needs_transaction(command: &Command, args: Args<'_>) -> bool {
     command.flags.contains("write")
         && !command.flags.contains("blocking")

@@ -83,3 +83,30 @@ fn a_transaction_does_not_commit_if_one_command_lacks_a_quorum() {
     assert!(replies[0].error().starts_with("UNAVAILABLE"));
     assert_eq!(client.run(&format!("GET {available}")), Reply::Null, "EXEC must not commit");
 }
+
+/// With seven nodes, a key has three fallbacks, and a quorum read queries only two of them.
+#[test]
+fn pushes_in_and_outside_transactions_are_all_kept_while_every_replica_is_down() {
+    let mut cluster = Cluster::start(7);
+    cluster.nodes[3..].iter_mut().for_each(|node| node.kill());
+    let (mut client, mut strict_client) = (cluster.client(0), cluster.client(0));
+    strict_client.run("CONSISTENCY ONE STRICT");
+    let mut keys = (0..10_000).map(|key| format!("list:{key}"));
+    let key = &keys.find(|key| matches!(strict_client.run(&format!("LLEN {key}")), Reply::Error(error) if error.starts_with("UNAVAILABLE"))).unwrap();
+    let commands = [format!("RPUSH {key} x"), format!("EVAL return(redis.call('RPUSH',KEYS[1],1)) 1 {key}")];
+    for node in 0..3 {
+        eventually_equals("fallbacks are in use", &Reply::Integer(0), || {
+            cluster.client(node).run(&format!("DEL {key}"))
+        });
+    }
+    let pushes: usize = thread::scope(|scope| {
+        let threads = Vec::from_iter((0..6).map(|index| {
+            let (mut client, command) = (cluster.client(index % 3), &commands[index % 2]);
+            scope.spawn(move || (0..100).filter(|_| matches!(client.run(command), Reply::Integer(_))).count())
+        }));
+        threads.into_iter().map(|thread| thread.join().unwrap()).sum()
+    });
+    assert!(pushes > 550, "only {pushes} of 600 pushes succeeded");
+    let length = usize::try_from(client.run(&format!("LLEN {key}")).integer()).unwrap();
+    assert!(length >= pushes, "{pushes} pushes were acknowledged, but the list has {length} elements");
+}

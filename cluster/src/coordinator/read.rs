@@ -242,7 +242,12 @@ impl ReadRound {
         // replicas.
         let default_start = usize::try_from(cx.env.config.actor.current() % PREFERENCE_LIST_LEN_MAX as u64)
             .unwrap_or_default();
-        let start = local_index.map_or(default_start, |index| index + 1);
+        // A fallback that may act as primary starts with itself. It validates transactions against its own
+        // record, so read repair must reach that record.
+        let start = match local_index {
+            Some(index) => index + 1,
+            None => replicas.candidate_index_of(cx.env.config.node).unwrap_or(default_start),
+        };
         let order = (0..replicas.len()).map(|step| (start + step) % replicas.len());
         for index in replicas.contact_order(order) {
             if self.is_quorum_met_by(|reply| reply.is_pending() || reply.has_arrived()) {

@@ -104,6 +104,12 @@ impl Replicas {
         self.index_of(node).filter(|&index| !self.is_fallback(index))
     }
 
+    /// The position of `node` if it may act as the key's primary: it is an owner, or it is a fallback and no
+    /// owner is alive.
+    pub(crate) fn candidate_index_of(&self, node: NodeId) -> Option<usize> {
+        self.owner_index_of(node).or_else(|| self.index_of(node).filter(|_| self.live_owners() == 0))
+    }
+
     /// Sorts `indexes` into four groups, keeping the order within each: up-to-date owners, hint holders that
     /// were appended to the preference list, stale owners, and finally fallbacks, which may not have the key.
     pub(crate) fn sort_by_preference(

@@ -285,11 +285,15 @@ impl CommitOp {
 
     /// Validates the keys for which this node is a replica, starting at `first_index` in `parts`. If no key
     /// has changed, starts the prepare phase.
+    ///
+    /// While all replicas of a key are down, a fallback validates the key too, because it may be executing the
+    /// key's read-modify-writes. Two writes that one node computes from the same record would assign the same
+    /// ID to different list elements or stream entries, and one of those would be lost.
     fn validate_from(&mut self, cx: &mut Context<'_>, first_index: usize) -> Action {
         let local_node = cx.env.config.node;
         let parts = self.parts.iter().zip(&self.key_progress).enumerate().skip(first_index);
         for (index, (part, _)) in
-            parts.filter(|(_, (_, progress))| progress.replicas.owner_index_of(local_node).is_some())
+            parts.filter(|(_, (_, progress))| progress.replicas.candidate_index_of(local_node).is_some())
         {
             self.phase = Phase::Validating(index);
             match validate(cx, part, self.levels.quorum_mode, self.retry.priority.rank) {
