@@ -1,4 +1,4 @@
-//! Gyre: a leaderless, always-writable, persistent key-value cluster that speaks the Redis protocol.
+//! Gyre: a leaderless, highly available, persistent key-value cluster that speaks the Redis protocol.
 //!
 //! This crate is the I/O shell around the pure cores of `gyre-cluster`: sockets, threads, settings and
 //! commands. See ARCHITECTURE.md for an overview and the path of a request.

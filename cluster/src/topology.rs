@@ -249,7 +249,7 @@ impl Topology {
         let mut changes = TopologyChanges::default();
         // The node's disk is empty, so it gets a new disk ID: the incarnation with which it is admitted.
         self.merge_member(&Member { disk_id: member.incarnation, ..member.clone() }, &mut changes);
-        changes.expiries = self.record_empty_rejoin(id, member.incarnation);
+        changes.expiries = self.record_rejoin_with_empty_store(id, member.incarnation);
         Ok(changes)
     }
 

@@ -19,7 +19,7 @@ pub fn to_rdb(key: &KeyView) -> Option<Value> {
             Value::Set(key.iter(ElementKind::Set, 0).map(name).collect())
         }
         () if has_elements_of(ElementKind::SortedSet) => {
-            Value::SortedSet(key.by_score(0).map(|member| (name(member), member.score())).collect())
+            Value::SortedSet(key.members_from_rank(0).map(|member| (name(member), member.score())).collect())
         }
         () if has_elements_of(ElementKind::List) => {
             Value::List(key.iter(ElementKind::List, 0).map(value).collect())

@@ -366,7 +366,7 @@ impl Search {
             .into_iter()
             .flat_map(|cell| {
                 let first = key.score_rank(|score, _| score < cell.start);
-                key.by_score(first).take_while(move |member| member.score() < cell.end)
+                key.members_from_rank(first).take_while(move |member| member.score() < cell.end)
             })
             .filter_map(|member| {
                 let point = Point::from_score(member.score());

@@ -389,8 +389,8 @@ impl KeyView {
     }
 
     /// Iterates over a sorted set in order of score and then name, starting at `index`.
-    pub fn by_score(&self, index: usize) -> impl Iterator<Item = &Element> + Clone {
-        self.elements.with_changes().by_score(index)
+    pub fn members_from_rank(&self, index: usize) -> impl Iterator<Item = &Element> + Clone {
+        self.elements.with_changes().members_from_rank(index)
     }
 
     /// Counts the members of a sorted set for which `is_before(score, name)` is true, by binary search. As

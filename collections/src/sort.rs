@@ -314,7 +314,7 @@ fn elements(
     count: usize,
 ) -> impl Iterator<Item = &[u8]> {
     let (by_id, by_score) = match kind {
-        ElementKind::SortedSet => (None, Some(source.by_score(start_index))),
+        ElementKind::SortedSet => (None, Some(source.members_from_rank(start_index))),
         _ => (Some(source.iter(kind, start_index)), None),
     };
     let elements = by_id.into_iter().flatten().chain(by_score.into_iter().flatten());

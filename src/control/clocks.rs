@@ -13,11 +13,7 @@ pub(super) fn log_verdict(verdict: ClockVerdict) {
     match describe_clock_problem(verdict) {
         Some(problem) => tracing::warn!(clocks_compared, "{problem}"),
         None => {
-            tracing::info!(
-                clocks_compared,
-                state = state.name(),
-                "checked for clock skew (clocks_compared includes this node's own clock)"
-            );
+            tracing::info!(clocks_compared, state = state.name(), "checked for clock skew");
         }
     }
 }

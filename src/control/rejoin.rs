@@ -4,8 +4,8 @@
 //! The topology marks the node as expired, and peers ignore all of its messages except topology messages. The
 //! node learns that it has expired when the first peer that it reaches sends it the current topology. It then
 //! saves its identity in the file `rejoin` in its data directory, shuts down gracefully and re-executes
-//! itself. The new process renames the `store` directory to `store.expired-N`, where N is the new incarnation
-//! number, and starts as the same member with an empty store.
+//! itself. The new process renames the `store` directory to `store.expired-N`, where N is the new
+//! [incarnation number](gyre_cluster::incarnation), and starts as the same member with an empty store.
 //!
 //! No data is deleted: it is up to the operator to inspect and remove the old store. The `rejoin` file is
 //! removed last, so after a crash the next process finds it and completes the remaining steps. The file's
@@ -94,7 +94,7 @@ impl RejoinIdentity {
         let incarnation_in_topology = topology.members.get(&node.id).map_or(0, |member| member.incarnation);
         let incarnation = node.incarnation().max(incarnation_in_topology) + 1;
         let mut topology = topology.clone();
-        topology.record_empty_rejoin(node.id, incarnation);
+        topology.record_rejoin_with_empty_store(node.id, incarnation);
         RejoinIdentity { node: node.id, incarnation, clock: node.clock.latest(), topology }
     }
 

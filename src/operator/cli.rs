@@ -141,7 +141,7 @@ fn node_client(matches: &ArgMatches) -> status::NodeClient {
 fn command() -> Command {
     Command::new("gyre")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("A leaderless, always-writable, persistent key-value cluster that speaks the Redis protocol")
+        .about("A leaderless, highly available, persistent key-value cluster that speaks the Redis protocol")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(server_command())

@@ -372,7 +372,7 @@ fn hints_text(hints: &Json) -> String {
     let count = |name| field(hints, name);
     text += &format!(
         "Totals   since startup: {} hints stored, {} replayed, {} dropped, {} expired\n\
-         Cleanup  {} keys that this node held for other nodes were delivered, then deleted here\n\n",
+         Cleanup  {} fallback copies deleted after delivery\n\n",
         count("stored"),
         count("replayed"),
         count("dropped"),

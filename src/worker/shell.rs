@@ -318,8 +318,8 @@ impl coordinator::Shell for WorkerShell {
         }
     }
 
-    fn accepts_own_cells(&self) -> bool {
-        self.node.store.accepts_own_cells()
+    fn can_store_own_cells(&self) -> bool {
+        self.node.store.can_store_own_cells()
     }
 
     fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {

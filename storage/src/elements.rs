@@ -449,7 +449,7 @@ impl Elements {
     }
 
     /// The sorted set members ordered by score and name, starting at `rank`.
-    pub fn by_score(&self, rank: usize) -> impl Iterator<Item = &Element> + Clone {
+    pub fn members_from_rank(&self, rank: usize) -> impl Iterator<Item = &Element> + Clone {
         self.score_index().iter_from(rank).map(|ScoredMember(member)| member)
     }
 

@@ -73,7 +73,7 @@ pub(crate) struct RowKey<'a> {
     pub(crate) version: Version,
     /// The number of leading bytes that all row keys of the same Redis key share: the prefix, the database,
     /// the key length and the key.
-    pub(crate) shared_bytes: usize,
+    pub(crate) key_prefix_len: usize,
 }
 
 /// A decoded row value.
@@ -217,7 +217,7 @@ fn parse_row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
     let (&db, remaining) = remaining.split_first()?;
     let (key_len, remaining) = take_varint(remaining)?;
     let (key, remaining) = remaining.split_at_checked(key_len)?;
-    let shared_bytes = bytes.len() - remaining.len();
+    let key_prefix_len = bytes.len() - remaining.len();
     let (&kind, remaining) = remaining.split_first()?;
     let mut part_index = None;
     let (cell, remaining) = match kind {
@@ -244,7 +244,7 @@ fn parse_row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
     let (hlc, remaining) = remaining.split_first_chunk::<8>()?;
     let node: &[u8; 8] = remaining.try_into().ok()?;
     let version = Version { hlc: Hlc(!u64::from_be_bytes(*hlc)), node: !u64::from_be_bytes(*node) };
-    Some(RowKey { prefix: u32::from_be_bytes(*prefix), db, key, cell, part_index, version, shared_bytes })
+    Some(RowKey { prefix: u32::from_be_bytes(*prefix), db, key, cell, part_index, version, key_prefix_len })
 }
 
 fn parse_row_value(bytes: &[u8]) -> Option<RowValue<'_>> {

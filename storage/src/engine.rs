@@ -61,7 +61,8 @@ pub(crate) enum WalkResult {
 /// call the engine, because such a call could deadlock.
 pub(crate) type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageError> + 'a;
 
-/// Writes a final batch to the salvaged copy, and replaces the corrupt database with that copy.
+/// The last step of a *salvage*, which copies the readable data of a corrupt database. Writes a final batch
+/// to the copy, and replaces the corrupt database with that copy.
 pub(crate) type InstallCopy<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
 /// The last step of a salvage. Receives the ranges of ring positions in which rows were unreadable, and calls
 /// [`InstallCopy`] to install the salvaged copy.
@@ -118,7 +119,7 @@ pub(crate) trait Engine: Send + Sync {
         Ok(())
     }
 
-    /// Releases the resources that the engine keeps so that later reads can reuse them, such as iterators.
+    /// Releases cached read resources, such as iterators.
     /// Only resources that have not been used since the previous call are released.
     fn release_idle(&self);
 
@@ -197,7 +198,8 @@ pub(crate) fn walk(
             }
             target @ (Advance::NextKey | Advance::Element(_) | Advance::Register) => {
                 seek_key.clear();
-                seek_key.extend_from_slice(key.get(..decode_row_key(key)?.shared_bytes).unwrap_or_default());
+                seek_key
+                    .extend_from_slice(key.get(..decode_row_key(key)?.key_prefix_len).unwrap_or_default());
                 match target {
                     Advance::Element(id) => {
                         seek_key.push(KIND_ELEMENT);

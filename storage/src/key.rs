@@ -1,5 +1,5 @@
-//! Keys and their location on the ring: the slot, the ring position, and the prefix of that position with
-//! which row keys begin.
+//! Keys and their location on the ring: the slot, the ring position, and the position prefix (the first four
+//! bytes of a row key).
 
 use std::io::Cursor;
 

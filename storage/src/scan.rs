@@ -315,14 +315,14 @@ impl Walker<'_> {
         let mut row_key_prefix =
             self.current.take().map(|current| current.row_key_prefix).unwrap_or_default();
         row_key_prefix.clear();
-        row_key_prefix.extend_from_slice(row_key.get(..decoded_key.shared_bytes).unwrap_or_default());
+        row_key_prefix.extend_from_slice(row_key.get(..decoded_key.key_prefix_len).unwrap_or_default());
         let is_wanted = self.spec.db.is_none_or(|db| db == decoded_key.db)
             && (self.is_wanted)(decoded_key.db, decoded_key.key);
         self.current = Some(CurrentKey {
             row_key_prefix,
             position_prefix: decoded_key.prefix,
             db: decoded_key.db,
-            name_offset: decoded_key.shared_bytes - decoded_key.key.len(),
+            name_offset: decoded_key.key_prefix_len - decoded_key.key.len(),
             assembler: is_wanted.then(RecordAssembler::default),
             is_large: false,
         });

@@ -47,7 +47,7 @@ impl SupersededFilter {
     /// Whether the row or part with this key and value may be dropped. An entry whose key cannot be decoded
     /// is kept.
     pub(crate) fn should_drop(&mut self, row_key: &[u8], value: &[u8]) -> bool {
-        let Ok(RowKey { db, cell, part_index, version, shared_bytes: key_bytes, .. }) =
+        let Ok(RowKey { db, cell, part_index, version, key_prefix_len: key_bytes, .. }) =
             decode_row_key(row_key)
         else {
             return false;

@@ -94,7 +94,7 @@ impl Environment {
     /// Replaces the claim that the operation with `rank` has on this node.
     pub(super) fn record_claim(&mut self, now: MonoMicros, rank: Version, key_hashes: Vec<u64>) {
         self.config.transactions.set_claim(rank, key_hashes, now + self.config.stall_timeout);
-        self.schedule_check(now);
+        self.schedule_recovery_check(now);
     }
 
     /// Whether an operation with `rank` must yield, because an older operation on a live node has claimed

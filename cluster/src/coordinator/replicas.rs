@@ -149,7 +149,7 @@ impl Replicas {
         self.hint_holders |= bit(index);
     }
 
-    pub(crate) fn has_stale_owners(&self) -> bool {
+    pub(crate) fn has_replicas_awaiting_hints(&self) -> bool {
         self.stale != 0
     }
 

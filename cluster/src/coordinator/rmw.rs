@@ -107,7 +107,7 @@ pub(crate) struct RmwOp {
     /// How many times the operation has tried to resolve that CAS.
     resolve_attempts: u8,
     priority: Priority,
-    /// Whether an earlier read has already retried its digests, and found that the replicas have diverged.
+    /// Whether an earlier read has requested the replicas' digests repeatedly, and still found a mismatch.
     has_found_divergence: bool,
     /// Whether the operation is at the front of the [queue of increments](locking).
     is_queue_head: bool,
@@ -184,7 +184,7 @@ impl RmwOp {
         if self.acceptors.is_some() || !self.rmw.may_write_own_cell() {
             return self.begin_attempt(cx);
         }
-        if !cx.shell.accepts_own_cells() {
+        if !cx.shell.can_store_own_cells() {
             // The local store cannot store a new row of this node's own cell at present, although other
             // replicas would. The next RMW would then start from the old local row, and undo this RMW on
             // those replicas.
@@ -200,7 +200,7 @@ impl RmwOp {
         // and after a failover. In those cases, start with a quorum read.
         let needs_quorum_read = || {
             let may_be_stale = self.levels.read > Consistency::Quorum
-                || self.replicas_with_hint_holders(cx).has_stale_owners();
+                || self.replicas_with_hint_holders(cx).has_replicas_awaiting_hints();
             may_be_stale || self.failover.is_some()
         };
         if self.acceptors.is_none() || self.newest_read_version.is_none() && needs_quorum_read() {
@@ -277,7 +277,7 @@ impl RmwOp {
 
     /// Handles a read that failed because the key is a large collection. After the first failure, retries
     /// with a *projection*: a read of only the elements that the RMW accesses. If that fails too, because the
-    /// replicas differ in other elements, retries with the whole key.
+    /// replicas differ in other elements, reads the whole key, this time regardless of its size.
     fn change_projection(&self, cx: &Context<'_>) -> Action {
         match cx.key.projection {
             Projection::WholeIfReady => Action::SetProjection(self.group.element_ids(&self.rmw)),
@@ -295,14 +295,14 @@ impl RmwOp {
             && self.rmw.as_rmw().payload_len() > 0
     }
 
-    /// Whether this worker was paused for so long that a forwarding node has stopped waiting for its reply.
-    /// This covers the forwarders of all RMWs in the group commit.
+    /// Whether the operating system has suspended this worker for so long that a forwarding node has stopped
+    /// waiting for its reply. This covers the forwarders of all RMWs in the group commit.
     fn has_forwarder_timed_out(&self, cx: &Context<'_>) -> bool {
         self.forwarders().any(|forwarder| forwarder.deadline < cx.now.wall) && self.was_paused(cx)
     }
 
-    /// Whether this worker was paused since the read began, so that another node may have acted as primary
-    /// meanwhile.
+    /// Whether this worker has been suspended since the read began, so that another node may have acted as
+    /// primary meanwhile.
     fn was_paused(&self, cx: &Context<'_>) -> bool {
         cx.env.has_paused_since(self.read_started_at, cx.now.mono)
     }
@@ -317,10 +317,11 @@ impl RmwOp {
         let (now, config) = (cx.now.wall, &cx.env.config);
         let actor = match self.rmw {
             RmwBuf::Collection(_) => cx.env.writer_id(cx.key.slot()),
-            // Derive the ID of the counter cell from the writer ID (`CoordinatorConfig::writer_id`). Unlike
-            // the actor ID, the writer ID changes after a CAS whose outcome is unknown. The row of that CAS
-            // may be stored only on other replicas, and the next increment must not overwrite it. The offset
-            // is 2 because transactions already use the writer ID plus 1 for their counter cell.
+            // With a CAS, the writer ID (`CoordinatorConfig::writer_id`) identifies this node's counter cell
+            // in place of the actor ID, because the writer ID changes after a CAS whose outcome is unknown.
+            // The row of that CAS may be stored only on other replicas, and the next increment must not
+            // overwrite it. The offset is 2 because transactions already use the writer ID plus 1 for their
+            // counter cell.
             RmwBuf::Add(_) if self.acceptors.is_some() => cx.env.writer_id(cx.key.slot()).wrapping_add(2),
             _ => config.actor.current(),
         };
@@ -431,7 +432,7 @@ impl RmwOp {
         if self.rmw.may_write_own_cell() {
             // The next update of this node's cell starts from the local record, so the write may succeed only
             // once this node has stored the row.
-            write.required_local_position = self.replicas.index_of(cx.env.config.node);
+            write.required_local_index = self.replicas.index_of(cx.env.config.node);
         }
         write.send(cx, &row);
         (self.phase, self.write_round) = (RmwPhase::Writing(effect.reply), Some(write));

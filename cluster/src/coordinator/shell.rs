@@ -209,8 +209,8 @@ pub trait Shell {
     fn is_complete(&self, slot: Slot) -> bool;
 
     /// Whether this node may write the counter and sibling cells of its own actor: see
-    /// [`gyre_storage::Store::accepts_own_cells`].
-    fn accepts_own_cells(&self) -> bool {
+    /// [`gyre_storage::Store::can_store_own_cells`].
+    fn can_store_own_cells(&self) -> bool {
         true
     }
 

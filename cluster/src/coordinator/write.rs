@@ -234,7 +234,7 @@ pub(crate) struct WriteRound {
     pub(crate) version: Version,
     /// If set, the write succeeds only once this node has stored the row, no matter how many other replicas
     /// have acknowledged it. The value is this node's position.
-    pub(crate) required_local_position: Option<usize>,
+    pub(crate) required_local_index: Option<usize>,
     /// The mask of the replicas that rejected the row because their disks are full.
     disk_full_mask: u8,
     superseded_by: SupersededBy,
@@ -258,7 +258,7 @@ impl WriteRound {
             quorum,
             round_number,
             version,
-            required_local_position: None,
+            required_local_index: None,
             disk_full_mask: 0,
             superseded_by: SupersededBy::Nothing,
         }
@@ -329,7 +329,7 @@ impl WriteRound {
     }
 
     pub(crate) fn status(&self) -> QuorumStatus {
-        match (self.replicas.write_status(self.quorum), self.required_local_position) {
+        match (self.replicas.write_status(self.quorum), self.required_local_index) {
             (_, Some(index)) if self.quorum.has_failed(index) => QuorumStatus::Lost,
             (QuorumStatus::Met, Some(index)) if !self.quorum.has_acked(index) => QuorumStatus::Pending,
             (status, _) => status,
@@ -344,7 +344,7 @@ impl WriteRound {
     /// Whether the write requires this node to store the row, and the local store has not reported the result
     /// yet.
     pub(crate) fn is_storing_locally(&self) -> bool {
-        self.required_local_position.is_some_and(|index| self.quorum.pending_mask() & bit(index) != 0)
+        self.required_local_index.is_some_and(|index| self.quorum.pending_mask() & bit(index) != 0)
     }
 
     /// Ends the round. For every replica that may lack the row and has no hint yet, stores a hint on a node
@@ -384,7 +384,7 @@ impl WriteRound {
         // exception is a row that this node is required to store. Such a row may belong to this node's own
         // counter or sibling cell, and the local store then writes it later, once space is free. The outcome
         // of that write is therefore unknown.
-        if self.required_local_position.is_none()
+        if self.required_local_index.is_none()
             && self.disk_full_mask.count_ones() as usize == self.replicas.len()
         {
             return Action::fail(Failure::DiskFull { needed, with_space: 0 });

@@ -28,13 +28,13 @@ const ENTRY_BYTES: usize = 8 + 2 + 2 + 8;
 
 /// The verified times of one slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VerifiedSlot {
+pub struct SlotVerifiedTimes {
     /// The other replicas of the slot, each with its verified time. The time is [`Hlc::ZERO`] if this node
     /// has never compared the slot with that replica.
     pub peers: Vec<(NodeId, Hlc)>,
 }
 
-impl VerifiedSlot {
+impl SlotVerifiedTimes {
     /// The oldest of the slot's verified times: up to this time, the slot is in sync with every other
     /// replica. It is [`Hlc::ZERO`] if the slot has never been compared with one of those replicas, and the
     /// maximum timestamp if there is no other replica.
@@ -67,10 +67,10 @@ impl VerifiedTimes {
 
     /// The verified times of `slot` between `node` and each of the slot's other replicas. Returns `None` if
     /// `node` is not a replica of the slot.
-    pub fn slot(&self, ring: &Ring, node: NodeId, slot: Slot) -> Option<VerifiedSlot> {
+    pub fn slot(&self, ring: &Ring, node: NodeId, slot: Slot) -> Option<SlotVerifiedTimes> {
         let other_replicas = ring.replicas(slot).iter().copied().filter(|&peer| peer != node);
         let peers = other_replicas.map(|peer| (peer, self.get(slot, peer))).collect();
-        ring.is_replica(node, slot).then_some(VerifiedSlot { peers })
+        ring.is_replica(node, slot).then_some(SlotVerifiedTimes { peers })
     }
 
     /// The slots whose verified time with `peer` is `cutoff` or later.

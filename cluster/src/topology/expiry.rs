@@ -67,7 +67,7 @@ impl Topology {
 
     /// Records that the expired `member` has returned with an empty store and the incarnation number
     /// `incarnation`, which also becomes its disk ID. Returns whether anything changed.
-    pub fn record_empty_rejoin(&mut self, member: NodeId, incarnation: u64) -> bool {
+    pub fn record_rejoin_with_empty_store(&mut self, member: NodeId, incarnation: u64) -> bool {
         let Some(expiry) = self.expiries.get(&member).filter(|expiry| expiry.applies_to(incarnation)) else {
             return false;
         };

@@ -317,10 +317,12 @@ fn a_member_stays_expired_until_it_rejoins_with_an_empty_store() {
     topology.update_member(&Member { incarnation: 4, ..member(2) }).unwrap();
     assert!(topology.is_expired(id, 4) && topology.is_expired(id, 77) && !topology.is_expired(NodeId(1), 1));
     assert!(
-        !topology.record_empty_rejoin(id, 1),
+        !topology.record_rejoin_with_empty_store(id, 1),
         "rejoining requires an incarnation above 1, the one that expired"
     );
-    assert!(topology.record_empty_rejoin(id, 5) && !topology.record_empty_rejoin(id, 5));
+    assert!(
+        topology.record_rejoin_with_empty_store(id, 5) && !topology.record_rejoin_with_empty_store(id, 5)
+    );
     assert!(
         topology.is_expired(id, 4) && !topology.is_expired(id, 5) && topology.expired_members().is_empty()
     );

@@ -1,7 +1,7 @@
 //! The encoding of intents, transaction records and Paxos messages. It is used both between nodes and on
 //! disk, in the *transaction log* (the store's `transactions` column family).
 //!
-//! In the grammar below, `|` separates consecutive fields, `{ x }` is any number of `x`, and `option of x` is
+//! In the layout below, `|` separates consecutive fields, `{ x }` is any number of `x`, and `option of x` is
 //! either the byte 0, or the byte 1 followed by `x`. `members` ([`TransactionMembers`]) lists the nodes that
 //! take part in the commit. A `part` ([`TransactionPart`]) describes what the transaction reads and writes
 //! for one key, and its field `rows` is an encoded [`Record`]. `state` is the encoding of a

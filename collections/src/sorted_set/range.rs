@@ -177,7 +177,7 @@ pub(super) fn select_range<'a>(
     let skipped_count = usize::try_from(offset).unwrap_or(usize::MAX).min(end - start);
     let taken_count = usize::try_from(count).unwrap_or(usize::MAX).min(end - start - skipped_count);
     let first = if is_reversed { end - skipped_count - taken_count } else { start + skipped_count };
-    let mut members: Vec<&Element> = key.by_score(first).take(taken_count).collect();
+    let mut members: Vec<&Element> = key.members_from_rank(first).take(taken_count).collect();
     if is_reversed {
         members.reverse();
     }
@@ -202,7 +202,8 @@ pub(super) fn remove(
     by: RangeBy,
 ) -> Result<CollectionReply, CollectionError> {
     let ranks = ranks(key, args, by)?;
-    let ids: Vec<ElementId> = key.by_score(ranks.start).take(ranks.len()).map(|member| member.id).collect();
+    let ids: Vec<ElementId> =
+        key.members_from_rank(ranks.start).take(ranks.len()).map(|member| member.id).collect();
     Ok(CollectionReply::count(ids.into_iter().filter(|id| key.remove_by_id(*id)).count()))
 }
 

@@ -256,7 +256,7 @@ fn the_score_index_drops_old_scores_and_removed_members() {
         let member =
             score.map(|score| Element::new(id, version(1), name, &encode_score(score).to_be_bytes()));
         elements.overwrite(id, version(1), member.as_ref());
-        elements.by_score(0).map(Element::score).collect()
+        elements.members_from_rank(0).map(Element::score).collect()
     };
     assert_eq!(set_score(b"a", Some(1.0)), [1.0]);
     assert_eq!(set_score(b"b", Some(2.0)), [1.0, 2.0]);

@@ -130,7 +130,7 @@ proptest! {
         prop_assert_eq!(assemble_row(key, &decoded_key, &decode_row_value(&encoded_value).unwrap()), row);
         let mut key_prefix = Vec::new();
         put_key(&mut key_prefix, key);
-        prop_assert_eq!(&encoded_key[..decoded_key.shared_bytes], &key_prefix[..]);
+        prop_assert_eq!(&encoded_key[..decoded_key.key_prefix_len], &key_prefix[..]);
         for end in 0..encoded_key.len() {
             prop_assert!(decode_row_key(&encoded_key[..end]).is_err());
         }

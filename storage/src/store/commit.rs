@@ -90,7 +90,7 @@ impl Store {
     /// a row of such a cell and that row is still unwritten. Other replicas may have the rejected row, so the
     /// cell's next row must be derived from it. That is not possible until local reads return the rejected
     /// row.
-    pub fn accepts_own_cells(&self) -> bool {
+    pub fn can_store_own_cells(&self) -> bool {
         self.poison_reason.get().is_none() && !self.has_rejected_rows()
     }
 

@@ -283,7 +283,7 @@ pub(super) fn delete_rows(
     engine.walk_key(&key_prefix, Tier::Disk, &mut |row_key, value| {
         let decoded_key = decode_row_key(row_key)?;
         let row = assemble_row(key, &decoded_key, &decode_row_value(value)?);
-        if decoded_key.shared_bytes == key_prefix.len() && should_delete(&row) {
+        if decoded_key.key_prefix_len == key_prefix.len() && should_delete(&row) {
             row_count += 1;
             batch.delete(Family::Rows, row_key);
             if let Some(expiry) = row.due_at() {

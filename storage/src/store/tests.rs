@@ -76,10 +76,10 @@ fn a_node_cannot_write_its_own_cells_while_a_row_that_a_full_disk_rejected_await
     let mut batch = store.batch().with_actor(7);
     batch.push(&Row { cell: Cell::Counter { actor: 7 }, ..row(b"c", 1, body) });
     store.commit(&mut batch).unwrap_err();
-    assert!(!store.accepts_own_cells());
+    assert!(!store.can_store_own_cells());
     disk.set_free_bytes(None);
     store.maintain(0);
-    assert!(store.accepts_own_cells());
+    assert!(store.can_store_own_cells());
 }
 
 /// Reads do not see a rejected row, and the row cache no longer counts that row as a write in progress.

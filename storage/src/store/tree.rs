@@ -1,5 +1,5 @@
-//! The store's part of the Merkle trees: range digests, rehashing dirty segments, and the pages that
-//! anti-entropy reads.
+//! The store's part of the Merkle trees: range digests, rehashing dirty segments, and paginated scans for
+//! anti-entropy.
 //!
 //! A *segment* is a sixteenth of a slot. It is *dirty* if it has changed since it was last hashed. A *stale*
 //! slot must be rehashed entirely. A key's *prefix* is the top 32 bits of its ring position. [`crate::tree`]
@@ -27,7 +27,8 @@ const STEP_SEGMENTS_MAX: usize = 1_024;
 /// Approximate number of keys hashed per step, so that other digest requests do not wait long.
 const STEP_KEYS_MAX: u64 = 100_000;
 /// Maximum number of times that one digest request rehashes the dirty segments. It may need several attempts,
-/// because the result of a step is discarded if a flush version or GC watermark advances during that step.
+/// because the result of a step is discarded if a `FLUSHDB` runs or the GC watermark advances during that
+/// step.
 const STEP_ATTEMPTS_MAX: usize = 3;
 
 /// The result of one hashing step, before it is stored.

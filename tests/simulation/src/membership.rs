@@ -179,7 +179,7 @@ impl Node {
         let mut topology = process.topology.clone();
         let known_incarnation = topology.members[&node_id(self.index)].incarnation;
         let incarnation = self.incarnation.max(known_incarnation) + 1;
-        topology.record_empty_rejoin(node_id(self.index), incarnation);
+        topology.record_rejoin_with_empty_store(node_id(self.index), incarnation);
         Some(RejoinState { incarnation, clock: process.hlc.latest(), topology })
     }
 

@@ -193,7 +193,7 @@ impl World {
         }
         self.env.queue.hash_word(tag.0 << 8 | operation.status as u64);
         if let (OperationStatus::Done, Some(version)) = (operation.status, operation.version) {
-            self.env.journal.acknowledged(node, key, version);
+            self.env.journal.record_acknowledged(node, key, version);
         }
         if let (Action::GetSiblings, Outcome::Record(record)) = (operation.action, &outcome) {
             let mut context = Vec::new();

@@ -327,8 +327,8 @@ impl Shell for SimShell<'_> {
         self.store.is_complete(slot)
     }
 
-    fn accepts_own_cells(&self) -> bool {
-        self.store.accepts_own_cells()
+    fn can_store_own_cells(&self) -> bool {
+        self.store.can_store_own_cells()
     }
 
     fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {

@@ -268,9 +268,9 @@ impl CasRound {
     /// reported a conflict or were not asked.
     fn decide(&mut self, cx: &mut Context<'_>, write: &mut WriteRound) {
         self.is_decided = true;
-        write.required_local_position = write.replicas.index_of(cx.env.config.node);
+        write.required_local_index = write.replicas.index_of(cx.env.config.node);
         write
-            .required_local_position
+            .required_local_index
             .into_iter()
             .filter(|&local| self.primary_bit == bit(local))
             .for_each(|local| self.acceptance_quorum.ack(local));

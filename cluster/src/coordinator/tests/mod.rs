@@ -187,7 +187,7 @@ impl Shell for MockShell {
         self.dropped_hints += 1;
     }
 
-    fn accepts_own_cells(&self) -> bool {
+    fn can_store_own_cells(&self) -> bool {
         !self.has_store_failed
     }
 

@@ -84,7 +84,7 @@ fn lose_conflict(harness: &mut Harness, retry_id: Option<RequestId>) -> RequestI
     for node in [2, 3] {
         harness.reply(node, |_, request| Message::Conflict { request });
     }
-    harness.expect_stale(tag)
+    harness.expect_aborted(tag)
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn a_transaction_claims_priority_from_its_second_conflict_until_it_ends() {
     let retry_id = lose_conflict(&mut harness, Some(retry_id));
     assert_eq!(priority_messages(&harness), [(2, true), (3, true)]);
     let younger = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
-    harness.expect_stale(younger);
+    harness.expect_aborted(younger);
     harness.shell.sent.clear();
     harness.commit_transaction(Vec::new(), Some(retry_id));
     assert_eq!(priority_messages(&harness), [(2, false), (3, false)]);
@@ -149,7 +149,7 @@ fn a_transaction_that_keeps_failing_briefly_delays_the_replies_to_blind_writes()
 fn a_transaction_that_releases_its_locks_between_attempts_keeps_its_conflict_count() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&value(1, b"outdated")), None);
-    let retry_id = harness.expect_stale(tag);
+    let retry_id = harness.expect_aborted(tag);
     assert!(!harness.shell.locks.is_empty());
     harness.core.release_retry_locks(&mut harness.shell, retry_id);
     assert!(harness.shell.locks.is_empty());

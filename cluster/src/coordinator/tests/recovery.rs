@@ -290,7 +290,7 @@ fn a_coordinator_does_not_vote_after_its_node_has_acknowledged_an_abort() {
     harness.commit_batch(true);
     harness.receive_from(2, Message::Forget { transaction });
     harness.reply_prepared(2);
-    harness.commit_transaction(vec![], Some(harness.expect_stale(tag)));
+    harness.commit_transaction(vec![], Some(harness.expect_aborted(tag)));
     assert!(!harness.has_applied_transaction());
     harness.assert_no_transaction_state();
 }

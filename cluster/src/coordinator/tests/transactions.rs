@@ -123,7 +123,7 @@ impl Harness {
     /// Asserts that the commit `tag` has ended with `Outcome::Aborted`, which means that the transaction must
     /// run again. Returns the ID to pass to that retry.
     #[track_caller]
-    pub(super) fn expect_stale(&self, tag: Tag) -> RequestId {
+    pub(super) fn expect_aborted(&self, tag: Tag) -> RequestId {
         match self.outcome(tag) {
             Outcome::Aborted { retry_id, .. } => retry_id,
             other => panic!("{other:?}"),
@@ -200,17 +200,18 @@ fn if_a_key_has_changed_locally_the_attempt_is_aborted_and_its_locks_are_kept_fo
     let tag = harness.commit_transaction(harness.two_writes(&value(1, b"old")), None);
     assert!(harness.shell.sent.is_empty() && harness.shell.locks.len() == 2);
     let tag =
-        harness.commit_transaction(harness.two_writes(&Record::ABSENT), Some(harness.expect_stale(tag)));
+        harness.commit_transaction(harness.two_writes(&Record::ABSENT), Some(harness.expect_aborted(tag)));
     for node in [2, 3] {
         harness.reply(node, |_, request| Message::Conflict { request });
     }
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
-    harness.commit_transaction(vec![], Some(harness.expect_stale(tag)));
+    harness.commit_transaction(vec![], Some(harness.expect_aborted(tag)));
     harness.assert_no_transaction_state();
 }
 
-/// Found by the simulation (`--transactions`, seed 9440), in which a replica was waiting for hints. As at the
-/// read level ALL, only an attempt with fresh reads can commit then.
+/// Found by the simulation (`--transactions`, seed 9440), in which a replica was waiting for hints. In that
+/// state, the retry must read from the replicas instead of the local store. This test uses the read level
+/// ALL, which has the same effect.
 #[test]
 fn locks_are_not_kept_for_a_retry_that_needs_fresh_reads() {
     let mut harness = Harness::new();
@@ -234,7 +235,7 @@ fn with_one_replica_down_a_rejected_prepare_request_ends_the_attempt_immediately
     harness.disconnect(3);
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.reply(2, |_, request| Message::Failed { request, reason: Reason::Busy });
-    harness.expect_stale(tag);
+    harness.expect_aborted(tag);
     assert!(harness.shell.locks.is_empty());
     harness.disconnect(2);
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);

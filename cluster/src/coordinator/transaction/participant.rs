@@ -71,8 +71,8 @@ impl Environment {
     }
 
     /// The initial recovery state of an entry that is created at `now` for a transaction that writes `bytes`
-    /// bytes. Recovery starts shortly before the transaction counts as in doubt. Once the transaction is in
-    /// doubt, operations on its keys stop waiting for it and fail.
+    /// bytes. Recovery starts shortly before the decision is overdue. From then on, the transaction is
+    /// reported as in doubt, and operations on its keys stop waiting for it and fail.
     pub(super) fn new_recovery_state(&self, now: MonoMicros, bytes: usize) -> RecoveryState {
         let recover_at = now + self.config.request_timeout / 2 + self.time_to_write(bytes);
         RecoveryState {
@@ -90,7 +90,7 @@ impl Environment {
         id: TransactionId,
         entry: Entry,
     ) -> Option<Entry> {
-        self.schedule_check(now);
+        self.schedule_recovery_check(now);
         let mut state = self.config.transactions.lock();
         if state.entries.contains_key(&id) {
             return Some(entry);
@@ -151,7 +151,7 @@ impl Environment {
             (record, Some(reply))
         });
         if let (PaxosRequest::Decide(_), Some(Content::Failed(Reason::Busy))) = (request, &reply) {
-            // The sender may not repeat the decision, so this node must soon find it out by itself.
+            // The sender might not resend the decision, so start recovery early to learn it.
             self.expedite_recovery(now, id, OTHER_PROPOSER_GRACE);
         }
         reply
@@ -340,7 +340,7 @@ impl Environment {
     /// Discards the intent of a transaction that will not commit, or that has committed without this node as
     /// a participant. This node's Paxos votes are kept.
     pub(super) fn cancel_intent(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
-        self.schedule_check(now);
+        self.schedule_recovery_check(now);
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
         match state.entries.get_mut(&id) {
@@ -352,7 +352,7 @@ impl Environment {
 
     /// Deletes the record of a transaction whose decision no node needs any more.
     pub(super) fn delete_record(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
-        self.schedule_check(now);
+        self.schedule_recovery_check(now);
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
         // An entry with a write in progress cannot be deleted now. Because the entry stays in the table, this
@@ -377,7 +377,7 @@ impl Environment {
     /// disk is full. An intent that remained in the log would block tombstone GC.
     pub(in crate::coordinator) fn retry_deletion(&mut self, now: MonoMicros, key: LogKey) {
         self.transaction_state.obsolete_log_keys.push(key);
-        self.schedule_check(now);
+        self.schedule_recovery_check(now);
     }
 }
 
@@ -448,7 +448,7 @@ impl Coordinator {
         };
         drop(state);
         if let Some((requester, content)) = ready_reply {
-            self.env.schedule_check(now.mono);
+            self.env.schedule_recovery_check(now.mono);
             self.reply(shell, now, requester, content);
             self.resume_reads(shell, now);
         }

@@ -69,7 +69,7 @@ impl RecoveryState {
 }
 
 impl Environment {
-    pub(in crate::coordinator) fn schedule_check(&mut self, now: MonoMicros) {
+    pub(in crate::coordinator) fn schedule_recovery_check(&mut self, now: MonoMicros) {
         self.transaction_state.check_table_at.get_or_insert(now + CHECK_INTERVAL);
     }
 
@@ -80,7 +80,7 @@ impl Environment {
         {
             entry.recovery.recover_at = entry.recovery.recover_at.min(now + delay);
         }
-        self.schedule_check(now);
+        self.schedule_recovery_check(now);
     }
 
     fn is_reachable(&self, node: NodeId) -> bool {
@@ -216,7 +216,7 @@ impl Coordinator {
                     RecoveryState { recover_at: now.mono, ..self.env.new_recovery_state(now.mono, 0) };
             }
         }
-        self.env.schedule_check(now.mono);
+        self.env.schedule_recovery_check(now.mono);
     }
 
     /// Resumes blocked reads, and starts the recovery attempts that are due.
@@ -245,7 +245,7 @@ impl Coordinator {
         incomplete_ids.into_iter().for_each(|id| self.env.delete_record(shell, now.mono, id));
         self.env.delete_obsolete_log_entries(shell);
         if !is_empty {
-            self.env.schedule_check(now.mono);
+            self.env.schedule_recovery_check(now.mono);
         }
         for recovery in due_recoveries {
             self.start_operation(

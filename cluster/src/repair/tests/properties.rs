@@ -35,7 +35,7 @@ fn apply_write(world: &mut World, (node_mask, key, operation, timestamp_ms): Wri
             0 => world.node(node).delete(&key, row_version),
             1 => world.node(node).put(&key, &timestamp_ms.to_le_bytes(), row_version),
             actor => {
-                // The version of an increment must be newer than its base version, whose timestamp is 5.
+                // An increment must be newer than the value that it adds to, whose timestamp is 5.
                 let row_version = version(timestamp_ms + 6, u64::from(actor));
                 world.node(node).put_counter(&key, u64::from(actor), base, 1, row_version);
             }

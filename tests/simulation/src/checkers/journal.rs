@@ -44,8 +44,8 @@ struct KeyRows {
     /// The entry of each row, by its cell and version.
     rows: BTreeMap<(Cell, Version), JournalEntry>,
     /// For each operation, the lowest version among the rows that it wrote. A row is attributed to the
-    /// operation whose marker comes last in the row's value. An operation has written two rows if one node's
-    /// compare-and-set was not accepted, and another node executed the operation instead.
+    /// operation whose marker comes last in the row's value. An operation can produce two rows: one in a
+    /// rejected compare-and-set, and one when another node retries it.
     versions_by_tag: BTreeMap<u64, Version>,
     /// The dot (the unique ID in a dotted version vector) of the sibling that each operation wrote.
     dots: BTreeMap<u64, Dot>,
@@ -268,7 +268,7 @@ impl Journal {
     }
 
     /// Records the acknowledgment of a write to which `node` assigned `version`.
-    pub(crate) fn acknowledged(&mut self, node: usize, key: usize, version: Version) {
+    pub(crate) fn record_acknowledged(&mut self, node: usize, key: usize, version: Version) {
         if version.node == node_id(node).0 {
             let acknowledged = self.acknowledged.entry((node, key)).or_default();
             *acknowledged = version.max(*acknowledged);

@@ -77,7 +77,7 @@ impl CommitOp {
             cx.env.add_hint_holders(&mut replicas, part.key(), self.levels.quorum_mode);
             read > Consistency::Quorum
                 || read > Consistency::One && !part.needs_validation
-                || replicas.has_stale_owners()
+                || replicas.has_replicas_awaiting_hints()
         })
     }
 
