@@ -88,11 +88,14 @@ fn a_transaction_does_not_commit_if_one_command_lacks_a_quorum() {
 #[test]
 fn pushes_in_and_outside_transactions_are_all_kept_while_every_replica_is_down() {
     let mut cluster = Cluster::start(7);
-    cluster.nodes[3..].iter_mut().for_each(|node| node.kill());
+    for node in &mut cluster.nodes[3..] {
+        node.kill();
+    }
     let (mut client, mut strict_client) = (cluster.client(0), cluster.client(0));
     strict_client.run("CONSISTENCY ONE STRICT");
     let mut keys = (0..10_000).map(|key| format!("list:{key}"));
-    let key = &keys.find(|key| matches!(strict_client.run(&format!("LLEN {key}")), Reply::Error(error) if error.starts_with("UNAVAILABLE"))).unwrap();
+    let is_unavailable = |reply| matches!(reply, Reply::Error(error) if error.starts_with("UNAVAILABLE"));
+    let key = &keys.find(|key| is_unavailable(strict_client.run(&format!("LLEN {key}")))).unwrap();
     let commands = [format!("RPUSH {key} x"), format!("EVAL return(redis.call('RPUSH',KEYS[1],1)) 1 {key}")];
     for node in 0..3 {
         eventually_equals("fallbacks are in use", &Reply::Integer(0), || {
