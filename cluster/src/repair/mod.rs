@@ -43,6 +43,7 @@ mod orphan_handoff;
 mod pair;
 mod rate_limiter;
 mod replica;
+mod retransmit;
 mod schedule;
 mod serve;
 mod session;
@@ -75,6 +76,7 @@ use crate::wire::Malformed;
 use orphan_handoff::OrphanHandoff;
 use pair::{Pair, is_initiator};
 use rate_limiter::RateLimiter;
+use retransmit::SentRequest;
 use serve::ServeQueue;
 
 /// Default interval between the anti-entropy sessions of a pair of nodes.
@@ -202,6 +204,8 @@ pub struct Repair {
     /// Whether any work is waiting for the rate limiter.
     is_throttled: bool,
     last_step_id: u64,
+    /// The unanswered requests, by peer and step ID.
+    sent_requests: BTreeMap<(NodeId, u64), SentRequest>,
     serve_queue: ServeQueue,
     orphan_handoff: Option<OrphanHandoff>,
     handoff_paused_until: MonoMicros,
@@ -234,7 +238,9 @@ impl Repair {
             next_save_at: now,
             rate_limiter: RateLimiter::new(config.rate, now),
             is_throttled: false,
-            last_step_id: 0,
+            // A peer must not mistake a new request for the retransmission of one from before a restart.
+            last_step_id: config.process_id.rotate_left(32),
+            sent_requests: BTreeMap::new(),
             serve_queue: ServeQueue::default(),
             orphan_handoff: None,
             handoff_paused_until: now,
@@ -493,7 +499,7 @@ impl Repair {
     }
 
     fn next_step_id(&mut self) -> u64 {
-        self.last_step_id += 1;
+        self.last_step_id = self.last_step_id.wrapping_add(1);
         self.last_step_id
     }
 }

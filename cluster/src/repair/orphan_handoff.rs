@@ -25,7 +25,6 @@ use gyre_storage::tree::PrefixRange;
 use gyre_storage::{Hlc, Slot, SlotRun, is_same_process};
 
 use super::compare::split_at_page_end;
-use super::message::RepairMessage;
 use super::transfer::{TransferQueue, remaining_requests};
 use super::work::{KeyRecord, KeyRequest, LISTED_RANGES_MAX, RepairWork, WorkOutput, count_rows};
 use super::{Repair, RepairEffect, Requester, WorkId};
@@ -147,18 +146,19 @@ impl Repair {
         if let Some((requests, _)) = handoff.unread_keys.take() {
             self.rate_limiter.charge_records(requests.iter().map(|request| request.hashes.len()).sum());
             handoff.step = HandoffStep::LoadRecords { requests: requests.clone() };
-            return self.start_handoff_step(None, RepairWork::Fetch(requests), effects);
+            return self.start_handoff_step(now, None, RepairWork::Fetch(requests), effects);
         }
         if !handoff.unlisted_ranges.is_empty() {
             let ranges = std::mem::take(&mut handoff.unlisted_ranges);
             handoff.step = HandoffStep::ListKeys { ranges: ranges.clone() };
-            return self.start_handoff_step(None, RepairWork::Keys(ranges), effects);
+            return self.start_handoff_step(now, None, RepairWork::Keys(ranges), effects);
         }
         self.mark_on_replica(now, 0, effects);
     }
 
     fn start_handoff_step(
         &mut self,
+        now: MonoMicros,
         peer: Option<NodeId>,
         work: RepairWork,
         effects: &mut Vec<RepairEffect>,
@@ -168,7 +168,7 @@ impl Repair {
             (handoff.step_id, handoff.awaited_peer) = (id, peer);
         }
         match peer {
-            Some(peer) => self.send(peer, &RepairMessage::Request { id, work }, effects),
+            Some(peer) => self.send_request(now, peer, id, work, effects),
             None => {
                 effects.push(RepairEffect::Work { work_id: WorkId(Requester::OrphanHandoff { id }), work });
             }
@@ -249,7 +249,7 @@ impl Repair {
         };
         self.totals.rows_sent += count_rows(&entries);
         handoff.step = HandoffStep::SendRecords { entries: entries.clone(), replica_index };
-        self.start_handoff_step(Some(replica), RepairWork::Merge(entries), effects);
+        self.start_handoff_step(now, Some(replica), RepairWork::Merge(entries), effects);
     }
 
     /// Asks the replica at `replica_index` to mark the slots for repair. If that index is past the last
@@ -266,7 +266,7 @@ impl Repair {
             return effects.push(RepairEffect::ClearMarks(slots));
         };
         handoff.step = HandoffStep::MarkSlots { replica_index };
-        self.start_handoff_step(Some(replica), RepairWork::Mark(slots), effects);
+        self.start_handoff_step(now, Some(replica), RepairWork::Mark(slots), effects);
     }
 
     /// Aborts the handoff. It restarts from the beginning after a pause.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use gyre_storage::SlotSet;
+use gyre_storage::{Hlc, SlotSet};
 
 use super::session::{PORTION_KEYS_MAX, RepairError, RepairSession};
 use crate::node::NodeId;
@@ -40,6 +40,8 @@ pub(super) struct Pair {
     pub(super) requested_slots: SlotSet,
     /// When the next periodic session over all shared slots is due.
     pub(super) session_due_at: MonoMicros,
+    /// The hybrid logical clock at the time when the previous periodic session was due.
+    pub(super) last_due_hlc: Hlc,
     pub(super) session: Option<RepairSession>,
     pub(super) outstanding_step: Option<OutstandingStep>,
     /// After a failed session, no new session starts before this time.
@@ -67,6 +69,7 @@ impl Pair {
             shared_slots: SlotSet::default(),
             requested_slots: SlotSet::default(),
             session_due_at: (now + FIRST_SESSION_DELAY).plus_millis(jitter % FIRST_SESSION_JITTER_MS),
+            last_due_hlc: Hlc::ZERO,
             session: None,
             outstanding_step: None,
             paused_until: now,

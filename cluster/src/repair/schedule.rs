@@ -37,6 +37,7 @@ impl Repair {
     /// Runs everything that is due at `now`. `clock` is this node's hybrid logical clock.
     pub fn tick(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
         self.abort_timed_out_work(now, effects);
+        self.retransmit_requests(now, effects);
         self.start_due_sessions(now, clock);
         self.request_sessions(now, effects);
         if now >= self.next_marks_read_at && !self.is_reading_marks {
@@ -95,7 +96,12 @@ impl Repair {
                 let half_interval_ms = u64::try_from(interval.as_millis() / 2).unwrap_or(u64::MAX);
                 let recent_cutoff = Hlc::from_millis(clock.millis().saturating_sub(half_interval_ms));
                 let mut due_slots = pair.shared_slots.clone();
-                due_slots.subtract(&self.verified_times.slots_verified_since(peer, recent_cutoff));
+                // A hybrid logical clock that has run ahead stands still until real time catches up. Old
+                // verified times then appear recent, so no slot may be skipped.
+                let is_clock_advancing = std::mem::replace(&mut pair.last_due_hlc, clock) <= recent_cutoff;
+                if is_clock_advancing {
+                    due_slots.subtract(&self.verified_times.slots_verified_since(peer, recent_cutoff));
+                }
                 slots.union_with(&due_slots);
             }
             if !slots.is_empty() {
@@ -183,7 +189,7 @@ impl Repair {
             effects.push(RepairEffect::Work { work_id: WorkId(Requester::Session { peer, id }), work });
         }
         if let Some(work) = remote {
-            self.send(peer, &RepairMessage::Request { id, work }, effects);
+            self.send_request(now, peer, id, work, effects);
         }
     }
 
@@ -198,6 +204,7 @@ impl Repair {
         output: Result<(u64, Hlc, WorkOutput), RepairRejection>,
         effects: &mut Vec<RepairEffect>,
     ) {
+        self.sent_requests.remove(&(from, id));
         if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| orphan_handoff.waits_for(from, id)) {
             return self.on_handoff_output(now, output.ok().map(|(_, _, output)| output), effects);
         }

@@ -26,13 +26,14 @@ const QUEUED_STEPS_PER_PEER_MAX: usize = 4;
 pub(super) struct ServeQueue {
     /// The steps that have not started yet, each with the requesting peer and the request ID.
     queued_steps: VecDeque<(NodeId, u64, RepairWork)>,
-    running_count: usize,
+    /// The requesting peer and the request ID of each step that has started.
+    running_steps: Vec<(NodeId, u64)>,
 }
 
 impl ServeQueue {
     /// Whether queued steps are being delayed by the rate limiter, rather than by the concurrency limit.
     pub(super) fn is_throttled(&self) -> bool {
-        !self.queued_steps.is_empty() && self.running_count < RUNNING_STEPS_MAX
+        !self.queued_steps.is_empty() && self.running_steps.len() < RUNNING_STEPS_MAX
     }
 
     pub(super) fn queued_count(&self) -> usize {
@@ -56,7 +57,9 @@ impl Repair {
         effects: &mut Vec<RepairEffect>,
     ) {
         let queued_steps = &self.serve_queue.queued_steps;
-        if queued_steps.iter().any(|(peer, queued_id, _)| *peer == from && *queued_id == id) {
+        let is_retransmission = self.serve_queue.running_steps.contains(&(from, id))
+            || queued_steps.iter().any(|(peer, queued_id, _)| *peer == from && *queued_id == id);
+        if is_retransmission {
             return;
         }
         let is_full = queued_steps.len() >= QUEUED_STEPS_MAX
@@ -99,7 +102,7 @@ impl Repair {
         clock: Hlc,
         effects: &mut Vec<RepairEffect>,
     ) {
-        while self.serve_queue.running_count < RUNNING_STEPS_MAX
+        while self.serve_queue.running_steps.len() < RUNNING_STEPS_MAX
             && !self.serve_queue.queued_steps.is_empty()
             && self.rate_limiter.has_tokens(now)
             && let Some((peer, id, work)) = self.serve_queue.queued_steps.pop_front()
@@ -112,7 +115,7 @@ impl Repair {
             if let RepairWork::Merge(entries) = &work {
                 self.totals.rows_received += count_rows(entries);
             }
-            self.serve_queue.running_count += 1;
+            self.serve_queue.running_steps.push((peer, id));
             effects.push(RepairEffect::Work { work_id: WorkId(Requester::Peer { peer, id, clock }), work });
         }
     }
@@ -125,7 +128,7 @@ impl Repair {
         output: Option<WorkOutput>,
         effects: &mut Vec<RepairEffect>,
     ) {
-        self.serve_queue.running_count = self.serve_queue.running_count.saturating_sub(1);
+        self.serve_queue.running_steps.retain(|&step| step != (peer, id));
         self.totals.steps_served += 1;
         match &output {
             Some(WorkOutput::Keys { lists, .. }) => {

@@ -7,6 +7,7 @@
 //!
 //! The simulated wall clock starts at 1,000,000 ms, so a time such as 1,060,000 is one minute into a test.
 
+mod liveness;
 mod messages;
 mod properties;
 mod world;

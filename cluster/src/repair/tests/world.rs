@@ -221,7 +221,9 @@ impl World {
                 }
                 let sender_clock = self.nodes[&from].clock.latest();
                 let node = self.nodes.get_mut(&to).unwrap();
-                node.clock.observe(sender_clock, wall_time).unwrap();
+                // A test may set all hybrid clocks ahead of the wall clock.
+                let own_time = wall_time.max(UnixMillis(node.clock.latest().millis()));
+                node.clock.observe(sender_clock, own_time).unwrap();
                 let clock = node.clock.stamp(wall_time);
                 node.core.receive(now, clock, from, &bytes, &mut effects).unwrap();
                 self.perform(to, effects);
