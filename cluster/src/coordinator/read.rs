@@ -179,6 +179,10 @@ pub(crate) struct ReadRound {
     digest_retries: DigestRetries,
     /// Whether [digest retries](digest_retry) have failed, so that the records must be fetched.
     pub(crate) has_found_divergence: bool,
+    /// Whether the caller can repeat the read for just the elements that it needs. If the copies of a large
+    /// collection differ, the read then fails at once instead of retrying: the difference is probably in
+    /// other elements, and may last until anti-entropy repairs it.
+    pub(crate) can_narrow: bool,
     /// A bit mask with the one replica that was asked for its record after all other records had arrived, or
     /// 0 if there is no such replica. Because it was read last, that replica needs no [second read](recheck).
     last_read_mask: u8,
@@ -218,6 +222,7 @@ impl ReadRound {
             contacted_late: 0,
             digest_retries: DigestRetries::default(),
             has_found_divergence: false,
+            can_narrow: false,
             last_read_mask: 0,
             first_merge: None,
             is_collection_too_large: false,
@@ -246,7 +251,7 @@ impl ReadRound {
         // record, so read repair must reach that record.
         let start = match local_index {
             Some(index) => index + 1,
-            None => replicas.candidate_index_of(cx.env.config.node).unwrap_or(default_start),
+            None => replicas.eligible_primary_index_of(cx.env.config.node).unwrap_or(default_start),
         };
         let order = (0..replicas.len()).map(|step| (start + step) % replicas.len());
         for index in replicas.contact_order(order) {
@@ -379,6 +384,9 @@ impl ReadRound {
                 // the record from just one of the agreeing replicas.
                 self.request_record(cx, index);
                 return self.advance(cx);
+            }
+            if self.can_narrow && self.has_large_collection(cx) {
+                return Some(Err(Failure::LargeCollection));
             }
             if self.retry_digests(cx) {
                 return None;

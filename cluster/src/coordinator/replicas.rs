@@ -106,7 +106,7 @@ impl Replicas {
 
     /// The position of `node` if it may act as the key's primary: it is an owner, or it is a fallback and no
     /// owner is alive.
-    pub(crate) fn candidate_index_of(&self, node: NodeId) -> Option<usize> {
+    pub(crate) fn eligible_primary_index_of(&self, node: NodeId) -> Option<usize> {
         self.owner_index_of(node).or_else(|| self.index_of(node).filter(|_| self.live_owners() == 0))
     }
 

@@ -383,6 +383,8 @@ impl RmwOp {
             mode,
         );
         read.has_found_divergence = std::mem::take(&mut self.has_found_divergence);
+        read.can_narrow = matches!(cx.key.projection, Projection::WholeIfReady)
+            && self.group.element_ids(&self.rmw).is_some();
         read.send_initial_requests(cx);
         self.end_cas(cx);
         (self.phase, self.write_round) = (RmwPhase::ReadingQuorum(Box::new(read)), None);

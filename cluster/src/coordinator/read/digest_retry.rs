@@ -76,6 +76,12 @@ impl ReadRound {
         true
     }
 
+    /// Whether one of the records read so far is a collection that is too large to fetch from a peer.
+    pub(super) fn has_large_collection(&self, cx: &Context<'_>) -> bool {
+        let mut records = self.replies.iter().filter_map(ReplicaReply::record);
+        records.any(|record| record.elements().is_some() && record.bytes() > cx.env.config.large_record_bytes)
+    }
+
     /// Whether the quorum needs a fallback that has rows of the key. A fallback stores only the rows that
     /// were written during an outage, so its digest cannot be expected to match, however long the read waits.
     fn depends_on_fallback_rows(&self) -> bool {

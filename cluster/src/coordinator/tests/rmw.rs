@@ -1,7 +1,7 @@
 //! Tests of read-modify-writes (RMWs): how they are forwarded to the primary, and how the primary locks the
 //! key, reads it and commits the new row by compare-and-set (CAS).
 
-use super::{Harness, PEER_REQUEST_ID, QUORUM, timeout, unavailable, value};
+use super::{ALL, Harness, PEER_REQUEST_ID, QUORUM, timeout, unavailable, value};
 use crate::level::QuorumMode;
 use crate::message::{Levels, Message, Reason};
 use crate::node::NodeId;
@@ -269,4 +269,20 @@ fn the_primary_reports_why_it_rejects_a_forwarded_rmw() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     harness.receive_forwarded_rmw(2, SET_NX, Levels { quorum_mode: QuorumMode::Strict, ..LEVELS });
     assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::Declined }]);
+}
+
+#[test]
+fn an_rmw_reads_only_its_own_elements_as_soon_as_the_copies_of_a_large_collection_differ() {
+    let mut patch = Patch::default();
+    patch.put(ElementId::from_name(ElementKind::Hash, b"other"), b"other", &[0; 99_999]);
+    let (key, patch, version) = (KeyRef::new(0, b"k"), patch.into_bytes(), super::version(1));
+    let row = Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) };
+    let (mut harness, mut commands) = (Harness::new(), Vec::new());
+    harness.shell.record = Some(Record::from_row(&row));
+    put_command(&mut commands, b"hdel", [&b"field"[..]].into_iter());
+    harness.rmw(&Rmw::Collection { commands: &commands }, (ALL, ALL));
+    [2, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &Record::ABSENT));
+    let requests = harness.pending_requests(2);
+    let [(_, Message::Digest { key, .. })] = &requests[..] else { panic!("{requests:?}") };
+    assert!(matches!(key.projection, Projection::Elements(_)), "{key:?}");
 }

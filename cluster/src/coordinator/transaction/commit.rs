@@ -292,8 +292,8 @@ impl CommitOp {
     fn validate_from(&mut self, cx: &mut Context<'_>, first_index: usize) -> Action {
         let local_node = cx.env.config.node;
         let parts = self.parts.iter().zip(&self.key_progress).enumerate().skip(first_index);
-        for (index, (part, _)) in
-            parts.filter(|(_, (_, progress))| progress.replicas.candidate_index_of(local_node).is_some())
+        for (index, (part, _)) in parts
+            .filter(|(_, (_, progress))| progress.replicas.eligible_primary_index_of(local_node).is_some())
         {
             self.phase = Phase::Validating(index);
             match validate(cx, part, self.levels.quorum_mode, self.retry.priority.rank) {
