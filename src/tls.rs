@@ -76,7 +76,7 @@ impl TlsState {
     }
 
     /// The current credentials.
-    pub fn load(&self) -> Option<Arc<TlsCredentials>> {
+    pub fn credentials(&self) -> Option<Arc<TlsCredentials>> {
         self.0.load_full()
     }
 

@@ -113,6 +113,9 @@ pub enum Failure {
     /// failed, or the ring is changing. Nothing was done.
     #[error("UNAVAILABLE no replica is ready to act as primary for this key, try again")]
     NoPrimary,
+    /// A transaction reached its deadline before its commit was proposed, and was aborted. It had no effect.
+    #[error("UNAVAILABLE the transaction could not be prepared in time and was aborted, try again")]
+    TransactionAborted,
     /// Another transaction has an intent (a prepared write) on the key, and is in doubt: too few of the
     /// replicas that vote on its outcome (its Paxos acceptors) are reachable. The blocked operation had no
     /// effect.

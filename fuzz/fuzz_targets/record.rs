@@ -18,7 +18,7 @@ fuzz_target!(|input: &[u8]| {
                 black_box(key.0.covers(&row));
                 key.0.add(&row);
             }
-            Ok(Message::Found { record, .. } | Message::Repair { record, .. }) => {
+            Ok(Message::Found { record, .. } | Message::MergeRows { record, .. }) => {
                 black_box(record.rows_missing_in(&key.0, key_ref).count());
                 record.each_row(key_ref, |row| drop(black_box(Record::from_row(row))));
                 key.0 = key.0.merge(&record);

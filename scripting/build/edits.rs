@@ -90,7 +90,7 @@ pub(crate) const EDITS: &[Edit] = &[
         "gyre_charge(8 + nsize / 16);
          void *old = block;
          $0
-         if (block == NULL && nsize > osize && gyre_grow_heap(nsize - osize))
+         if (block == NULL && nsize > osize && gyre_reserve_heap(nsize - osize))
            block = (*g->frealloc)(g->ud, old, osize, nsize);"),
     // A garbage collector step does a fixed amount of work, so a script can turn large strings into garbage
     // much faster than they are collected, and reach its memory limit with garbage alone. With this edit, the

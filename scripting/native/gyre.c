@@ -65,8 +65,8 @@ void gyre_stop(lua_State *L) {
  * Requests a higher heap limit after an allocation of `bytes` has failed. Returns whether the limit was
  * raised, in which case the caller retries the allocation.
  */
-int gyre_grow_heap(size_t bytes) {
-  return gyre_counters.meter && gyre_counters.grow_heap(gyre_counters.meter, bytes);
+int gyre_reserve_heap(size_t bytes) {
+  return gyre_counters.meter && gyre_counters.reserve_heap(gyre_counters.meter, bytes);
 }
 
 int gyre_compare(const char *left, size_t left_length, const char *right, size_t right_length) {

@@ -43,7 +43,7 @@ typedef struct gyre_Counters {
   _Bool is_protected;     /* whether a memory error may be raised now, because mlua would catch it */
   const void *meter;      /* the Rust `Meter` that enforces the limits; NULL while no interpreter runs */
   void (*pause)(const void *meter);
-  _Bool (*grow_heap)(const void *meter, size_t bytes);
+  _Bool (*reserve_heap)(const void *meter, size_t bytes);
 } gyre_Counters;
 
 extern __thread gyre_Counters gyre_counters __attribute__((tls_model("initial-exec")));
@@ -77,7 +77,7 @@ extern __thread gyre_Counters gyre_counters __attribute__((tls_model("initial-ex
 void gyre_pause(void) __attribute__((cold));
 void gyre_tick(lua_State *L) __attribute__((cold));
 void gyre_stop(lua_State *L) __attribute__((cold));
-int gyre_grow_heap(size_t bytes);
+int gyre_reserve_heap(size_t bytes);
 int gyre_compare(const char *left, size_t left_length, const char *right, size_t right_length);
 size_t gyre_hash_tail(const char *text, size_t length, unsigned int *hash);
 void gyre_unpack_range(lua_State *L, int *first, int *last);

@@ -197,7 +197,7 @@ impl<'a> Sandbox<'a> {
         // Collect garbage before `Meter::end` lifts the script's time and memory limits. That way a long
         // garbage collection pauses regularly to let other requests run, and the heap counts against the
         // memory budget until the garbage has been freed.
-        let is_reusable = self.shrink_heap() && !self.run.meter.is_out_of_memory();
+        let is_reusable = self.collect_garbage_for_reuse() && !self.run.meter.is_out_of_memory();
         let result = self.run.meter.end().map_or(result, Err);
         FiberResult { result, functions, logs: self.run.take_logs(), is_reusable }
     }
@@ -322,7 +322,7 @@ impl<'a> Sandbox<'a> {
     }
 
     /// Collects garbage if the heap is large. Returns whether the interpreter is small enough to reuse.
-    fn shrink_heap(&self) -> bool {
+    fn collect_garbage_for_reuse(&self) -> bool {
         self.lua.used_memory() <= IDLE_HEAP_BYTES_MAX
             || self.collect_garbage().is_ok() && self.lua.used_memory() <= RETAINED_HEAP_BYTES_MAX
     }

@@ -72,7 +72,7 @@ impl MemoryAccount {
 
     /// Sets the reservation for the heap to `total_bytes`, rounded up to a multiple of
     /// [`RESERVATION_STEP_BYTES`].
-    pub(crate) fn grow_heap(&mut self, total_bytes: usize) -> Result<(), MemoryLimit> {
+    pub(crate) fn reserve_heap(&mut self, total_bytes: usize) -> Result<(), MemoryLimit> {
         if total_bytes > MEMORY_BYTES_MAX {
             return Err(MemoryLimit::Heap);
         }
@@ -81,7 +81,7 @@ impl MemoryAccount {
 
     /// Lowers the reservation for the heap to `total_bytes`, rounded up to a multiple of
     /// [`RESERVATION_STEP_BYTES`]. A reservation that is already smaller stays unchanged.
-    pub(crate) fn shrink_heap(&mut self, total_bytes: usize) {
+    pub(crate) fn lower_heap_reservation(&mut self, total_bytes: usize) {
         self.shrink(
             self.heap_bytes.min(total_bytes.next_multiple_of(RESERVATION_STEP_BYTES)),
             self.buffer_bytes,

@@ -42,7 +42,7 @@ struct Counters {
     is_protected: Cell<bool>,
     meter: Cell<*const c_void>,
     pause: Cell<Option<extern "C" fn(&Meter<'_>)>>,
-    grow_heap: Cell<Option<extern "C" fn(&Meter<'_>, usize) -> bool>>,
+    reserve_heap: Cell<Option<extern "C" fn(&Meter<'_>, usize) -> bool>>,
 }
 
 // SAFETY: the counters are zero-initialized, live as long as the thread, and are not `Sync`.
@@ -79,7 +79,7 @@ impl Meter<'_> {
         extern "C" fn pause(meter: &Meter<'_>) {
             meter.pause();
         }
-        extern "C" fn grow_heap(meter: &Meter<'_>, bytes: usize) -> bool {
+        extern "C" fn reserve_heap(meter: &Meter<'_>, bytes: usize) -> bool {
             meter.reserve_heap(bytes).is_ok()
         }
         let counters = gyre_thread_counters();
@@ -94,7 +94,7 @@ impl Meter<'_> {
             now_ms: Cell::new(0),
         };
         counters.pause.set(Some(pause));
-        counters.grow_heap.set(Some(grow_heap));
+        counters.reserve_heap.set(Some(reserve_heap));
         counters.is_protected.set(false);
         counters.meter.set(ptr::from_ref(&meter).cast());
         body(&meter)
@@ -128,7 +128,7 @@ impl Meter<'_> {
     pub(crate) fn end(&self) -> Option<String> {
         self.is_running.set(false);
         self.counters.is_stopped.set(false);
-        self.account.borrow_mut().shrink_heap(0);
+        self.account.borrow_mut().lower_heap_reservation(0);
         self.stop_reason.take()
     }
 
@@ -177,7 +177,7 @@ impl Meter<'_> {
         // at most twice the current heap size. Do not shrink it inside `with_reserved_heap` (where
         // `is_protected` is false), because the memory reserved there is about to be allocated.
         if self.counters.is_protected.get() {
-            self.account.borrow_mut().shrink_heap(self.lua.used_memory().saturating_mul(2));
+            self.account.borrow_mut().lower_heap_reservation(self.lua.used_memory().saturating_mul(2));
             self.apply_heap_limit();
         }
         self.handle_input(self.suspend(FiberOutput::Pause));
@@ -217,7 +217,7 @@ impl Meter<'_> {
     pub(crate) fn try_reserve_heap(&self, bytes: usize) -> Result<(), MemoryLimit> {
         let total_bytes = self.lua.used_memory().saturating_add(bytes);
         if total_bytes > self.account.borrow().heap_bytes() {
-            self.account.borrow_mut().grow_heap(total_bytes)?;
+            self.account.borrow_mut().reserve_heap(total_bytes)?;
             self.apply_heap_limit();
         }
         Ok(())

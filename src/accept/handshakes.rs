@@ -62,7 +62,7 @@ impl TlsHandshaker {
         error_reply: Option<String>,
         hand_off: impl FnOnce(DetachedStream) + Send + 'static,
     ) {
-        let credentials = self.node.tls.load();
+        let credentials = self.node.tls.credentials();
         let acceptor = credentials.as_deref().and_then(self.select_acceptor).cloned();
         let log_limiter = Arc::clone(&self.log_limiter);
         self.runtime.spawn(async move {
@@ -117,7 +117,8 @@ async fn watch_certificates(node: &Node) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let config = node.config.load_full();
         let files = TlsFileState::of(&config);
-        let have_files_changed = node.tls.load().is_none_or(|credentials| credentials.file_state != files);
+        let have_files_changed =
+            node.tls.credentials().is_none_or(|credentials| credentials.file_state != files);
         // Load changed files only once two consecutive polls have found them in the same state, because
         // another process may still be writing them. Do not retry files that have already failed to load.
         if have_files_changed

@@ -319,7 +319,7 @@ impl Queue {
     /// Queues a large message whose head is already encoded in `self.head`.
     fn push_large(&mut self, message: &Message<'_>, buffers: &mut SharedBuffers) {
         let tail = match message {
-            Message::Found { record, .. } | Message::Repair { record, .. } => {
+            Message::Found { record, .. } | Message::MergeRows { record, .. } => {
                 Bytes::from_owner(record.clone())
             }
             _ => buffers.share(message.tail()),

@@ -11,11 +11,11 @@
 
 mod bucket_digests;
 mod chunks;
-mod content;
 mod element;
 mod id;
 mod patch;
 mod sequence;
+mod small_bytes;
 mod stream_trim;
 mod watermarks;
 

@@ -11,7 +11,7 @@ use gyre_storage::{Body, Cell, Hlc, Record, Row, StringEncoding, UnixMillis, Ver
 use super::Coordinator;
 use super::context::Context;
 use super::locks::{LockRequest, LockResult, WaitPolicy};
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::shell::{CompletionTag, LinkId, OpId, ReadMode, Shell};
 use crate::level::{Consistency, QuorumMode};
 use crate::message::{CasMode, Message, Reason, RequestId};
@@ -119,7 +119,7 @@ impl Coordinator {
                 let decision = Response {
                     from: primary,
                     round: 0,
-                    content: Content::CasDecision { request, is_commit },
+                    body: ResponseBody::CasDecision { request, is_commit },
                 };
                 self.drive(shell, now, op, |operation, cx| operation.on_response(cx, decision));
             }
@@ -219,9 +219,9 @@ impl CasCondition {
 }
 
 /// The reply after the store has committed or rejected the row.
-pub(super) fn reply_after_write(request: RequestId, content: &Content) -> Message<'static> {
-    match *content {
-        Content::Failed(reason) => Message::Failed { request, reason },
+pub(super) fn reply_after_write(request: RequestId, body: &ResponseBody) -> Message<'static> {
+    match *body {
+        ResponseBody::Failed(reason) => Message::Failed { request, reason },
         _ => Message::Applied { request },
     }
 }
@@ -322,27 +322,27 @@ impl CasReplicaOp {
 
 impl Operation for CasReplicaOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        match response.content {
-            Content::CasDecision { request, is_commit: true } => {
+        match response.body {
+            ResponseBody::CasDecision { request, is_commit: true } => {
                 self.request = request;
                 self.store(cx)
             }
-            Content::CasDecision { .. } => Action::Remove,
-            Content::PeerLost if response.from == self.primary => self.abandon(cx),
+            ResponseBody::CasDecision { .. } => Action::Remove,
+            ResponseBody::PeerLost if response.from == self.primary => self.abandon(cx),
             _ if !cx.is_self(response.from) => Action::Wait,
-            Content::Locked => {
+            ResponseBody::Locked => {
                 self.is_locked = true;
                 let comparison = self.condition.check(cx, self.link);
                 self.on_compared(cx, comparison)
             }
-            Content::Found(record) | Content::Versions(record) => {
+            ResponseBody::Found(record) | ResponseBody::Versions(record) => {
                 self.on_compared(cx, self.condition.compare(&record))
             }
-            Content::Failed(Reason::LargeCollection) => {
+            ResponseBody::Failed(Reason::LargeCollection) => {
                 self.reply_and_remove(cx, &Message::Conflict { request: self.request })
             }
-            content @ (Content::Applied | Content::Superseded { .. } | Content::Failed(_)) => {
-                self.reply_and_remove(cx, &reply_after_write(self.request, &content))
+            body @ (ResponseBody::Applied | ResponseBody::Superseded { .. } | ResponseBody::Failed(_)) => {
+                self.reply_and_remove(cx, &reply_after_write(self.request, &body))
             }
             _ => Action::Wait,
         }

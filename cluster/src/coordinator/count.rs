@@ -7,7 +7,7 @@ use gyre_storage::{KeyCount, SlotSet};
 
 use super::Coordinator;
 use super::context::Context;
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::rmw_buf::NO_KEY;
 use super::shell::{CompletionTag, Shell, Tag};
 use crate::level::Consistency;
@@ -112,7 +112,7 @@ impl Operation for CountOp {
         if completed_requests.is_empty() {
             return Action::Wait;
         }
-        if let Content::Counted(counts) = response.content {
+        if let ResponseBody::Counted(counts) = response.body {
             if self.counts.len() < counts.len() {
                 self.counts.resize(counts.len(), KeyCount::default());
             }

@@ -20,7 +20,7 @@ use gyre_storage::Version;
 
 use super::Coordinator;
 use super::context::Context;
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::rmw_buf::NO_KEY;
 use super::shell::{CompletionTag, Shell, Tag};
 use crate::level::{Consistency, Level};
@@ -222,7 +222,7 @@ impl Operation for FlushOp {
         if let Some((_, progress @ MemberProgress::Pending)) =
             member.filter(|_| response.applies_to(self.phase))
         {
-            let is_done = matches!(response.content, Content::ClockObserved | Content::Applied);
+            let is_done = matches!(response.body, ResponseBody::ClockObserved | ResponseBody::Applied);
             *progress = if is_done { MemberProgress::Done } else { MemberProgress::Failed };
         }
         self.advance(cx)

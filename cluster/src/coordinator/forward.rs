@@ -11,7 +11,7 @@ use gyre_storage::{Hlc, UnixMillis};
 
 use super::Coordinator;
 use super::context::{Context, Environment};
-use super::operation::{Action, AnyOperation, Content, Operation, Response};
+use super::operation::{Action, AnyOperation, Operation, Response, ResponseBody};
 use super::primary::{Failover, PreviousAttempt};
 use super::replicas::Replicas;
 use super::rmw_buf::RmwBuf;
@@ -121,24 +121,24 @@ impl ForwardOp {
 
 impl Operation for ForwardOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        match response.content {
+        match response.body {
             _ if response.from != self.primary => Action::Wait,
-            Content::RmwResult(Ok(reply), receipt) => {
+            ResponseBody::RmwResult(Ok(reply), receipt) => {
                 self.receipt = receipt;
                 Action::Finish(Outcome::RmwDone(reply))
             }
-            Content::RmwResult(Err(error), _) => Action::Finish(Outcome::Rejected(error)),
-            Content::Failed(Reason::Declined) if self.retained_rmw.is_some() => {
+            ResponseBody::RmwResult(Err(error), _) => Action::Finish(Outcome::Rejected(error)),
+            ResponseBody::Failed(Reason::Declined) if self.retained_rmw.is_some() => {
                 Action::Reroute(PreviousAttempt::Rejected(self.primary))
             }
-            Content::Failed(reason) => self.fail(reason),
-            Content::PeerLost if self.can_retry_elsewhere() => {
+            ResponseBody::Failed(reason) => self.fail(reason),
+            ResponseBody::PeerLost if self.can_retry_elsewhere() => {
                 Action::Reroute(PreviousAttempt::Unresponsive(Failover {
                     former_primary: self.primary,
                     requested_at: self.requested_at,
                 }))
             }
-            Content::PeerLost => self.on_deadline(cx),
+            ResponseBody::PeerLost => self.on_deadline(cx),
             _ => Action::Wait,
         }
     }
@@ -173,8 +173,8 @@ impl Coordinator {
                 |in_flight| matches!(&in_flight.operation, AnyOperation::Forward(op) if op.primary == peer),
             );
             if is_forwarded_to_peer {
-                let content = Content::Failed(Reason::Declined);
-                let rejection = Response { from: peer, round: 0, content };
+                let body = ResponseBody::Failed(Reason::Declined);
+                let rejection = Response { from: peer, round: 0, body };
                 self.drive(shell, now, op, |operation, cx| operation.on_response(cx, rejection));
             }
         }
@@ -205,7 +205,9 @@ pub(crate) fn reply_message(
         Outcome::Failed(Failure::BlockedByIntent) => Reason::BlockedByIntent,
         // These failures are transient, and nothing was applied. `Declined` tells the forwarding node that
         // it may retry the RMW on another replica.
-        Outcome::Failed(Failure::ClockUnverified | Failure::NoPrimary) => Reason::Declined,
+        Outcome::Failed(Failure::ClockUnverified | Failure::NoPrimary | Failure::TransactionAborted) => {
+            Reason::Declined
+        }
         unexpected_outcome => {
             unreachable!("unexpected outcome of a read-modify-write: {unexpected_outcome:?}")
         }

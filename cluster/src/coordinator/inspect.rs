@@ -5,7 +5,7 @@ use gyre_storage::KeyRef;
 
 use super::Coordinator;
 use super::context::Context;
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::shell::{ReadMode, Shell, Tag};
 use crate::level::{Consistency, QuorumMode};
 use crate::message::Message;
@@ -63,8 +63,8 @@ impl Operation for InspectOp {
     fn on_response(&mut self, _: &mut Context<'_>, response: Response) -> Action {
         let replica = self.states.iter_mut().find(|(replica, _)| *replica == response.from);
         if let Some((_, state @ None)) = replica {
-            *state = Some(match response.content {
-                Content::Found(record) => ReplicaState::Record(record),
+            *state = Some(match response.body {
+                ResponseBody::Found(record) => ReplicaState::Record(record),
                 _ => ReplicaState::Unresponsive,
             });
         }

@@ -93,7 +93,7 @@ use context::Environment;
 use fence::RoutingEpochs;
 use hot_keys::HotKeys;
 use ledger::Ledger;
-use operation::{Content, Operations, Response};
+use operation::{Operations, Response, ResponseBody};
 use replicas::Replicas;
 use timers::TimerKind;
 use transaction::Requester;
@@ -140,10 +140,10 @@ impl Coordinator {
         link: LinkId,
         message: Message<'_>,
     ) {
-        let (request, content) = match message {
-            Message::Applied { request } => (request, Content::Applied),
-            Message::Superseded { request, by_rmw } => (request, Content::Superseded { by_rmw }),
-            Message::Conflict { request } => (request, Content::Conflict),
+        let (request, body) = match message {
+            Message::Applied { request } => (request, ResponseBody::Applied),
+            Message::Superseded { request, by_rmw } => (request, ResponseBody::Superseded { by_rmw }),
+            Message::Conflict { request } => (request, ResponseBody::Conflict),
             // The operation has already ended, so tell the replica to abort the row that it has prepared.
             Message::CasPrepared { request, prepared_id }
                 if self.operations.get(OpId::of_request(request).0).is_none() =>
@@ -151,9 +151,11 @@ impl Coordinator {
                 shell.send(from, &Message::CasDecision { request, prepared_id, is_commit: false });
                 return;
             }
-            Message::CasPrepared { request, prepared_id } => (request, Content::CasPrepared(prepared_id)),
-            Message::Prepared { request } => (request, Content::Prepared),
-            Message::Voted { request, reply } => (request, Content::Voted(reply)),
+            Message::CasPrepared { request, prepared_id } => {
+                (request, ResponseBody::CasPrepared(prepared_id))
+            }
+            Message::Prepared { request } => (request, ResponseBody::Prepared),
+            Message::Voted { request, reply } => (request, ResponseBody::Voted(reply)),
             // `Paxos`, `Cancel` and `Forget` finish a transaction, which may have begun before the ring
             // changed. They are therefore served even if the sender still uses an outdated ring.
             Message::Paxos { request, transaction, step, members } => {
@@ -164,26 +166,28 @@ impl Coordinator {
                 return self.serve_cancel(shell, now, (link, request), transaction);
             }
             Message::Forget { transaction } => return self.serve_forget(shell, now, transaction),
-            Message::Flushed { request } => (request, Content::Applied),
-            Message::Found { request, record } => (request, Content::Found(record)),
-            Message::DigestReply { request, digest } => (request, Content::DigestReply(digest)),
-            Message::RmwResult { request, receipt, result } => (request, Content::RmwResult(result, receipt)),
-            Message::Failed { request, reason } => (request, Content::Failed(reason)),
-            Message::Scanned { request, page } => (request, Content::Scanned(page)),
-            Message::Counted { request, counts } => (request, Content::Counted(counts)),
-            Message::RpcReply { request, bytes } => (request, Content::RpcReply(bytes.to_vec())),
+            Message::Flushed { request } => (request, ResponseBody::Applied),
+            Message::Found { request, record } => (request, ResponseBody::Found(record)),
+            Message::DigestReply { request, digest } => (request, ResponseBody::DigestReply(digest)),
+            Message::RmwResult { request, receipt, result } => {
+                (request, ResponseBody::RmwResult(result, receipt))
+            }
+            Message::Failed { request, reason } => (request, ResponseBody::Failed(reason)),
+            Message::Scanned { request, page } => (request, ResponseBody::Scanned(page)),
+            Message::Counted { request, counts } => (request, ResponseBody::Counted(counts)),
+            Message::RpcReply { request, bytes } => (request, ResponseBody::RpcReply(bytes.to_vec())),
             Message::ClockReply { request, clock } => {
                 // A peer's clock that is too far ahead is ignored here. The shell reports that problem when
                 // it checks the timestamp that every message carries.
                 let _ = self.env.clock.observe(clock, now.wall);
-                (request, Content::ClockObserved)
+                (request, ResponseBody::ClockObserved)
             }
             Message::InProgress { request } => return self.extend_deadline(request, now.mono),
             Message::RoutingEpoch { epoch } => return self.record_peer_epoch(link, epoch),
             peer_request if self.is_fenced(link) => return self.reject_fenced(shell, link, &peer_request),
             peer_request => return self.serve(shell, now, from, link, peer_request),
         };
-        self.deliver(shell, now, from, request, content);
+        self.deliver(shell, now, from, request, body);
     }
 
     /// Tells the coordinator whether the row or flush version that it passed to the shell with the tag
@@ -195,14 +199,14 @@ impl Coordinator {
         completion: CompletionTag,
         commit_result: Result<(), Reason>,
     ) {
-        self.on_store_result(shell, now, completion, commit_result.map(|()| Content::Applied));
+        self.on_store_result(shell, now, completion, commit_result.map(|()| ResponseBody::Applied));
     }
 
     /// Like [`on_applied`](Coordinator::on_applied), for a row that was committed but may be superseded. The
     /// row holds a string value or a tombstone, and an RMW with a later version, whether finished or still in
     /// progress, may have read the key without seeing the row.
     pub fn on_applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, completion: CompletionTag) {
-        self.on_store_result(shell, now, completion, Ok(Content::Superseded { by_rmw: true }));
+        self.on_store_result(shell, now, completion, Ok(ResponseBody::Superseded { by_rmw: true }));
     }
 
     /// Delivers a record that [`Shell::read`] could not return immediately. `record` is `None` if the store
@@ -214,7 +218,7 @@ impl Coordinator {
         completion: CompletionTag,
         record: Option<Record>,
     ) {
-        self.on_store_result(shell, now, completion, record.map(Content::Found).ok_or(Reason::Storage));
+        self.on_store_result(shell, now, completion, record.map(ResponseBody::Found).ok_or(Reason::Storage));
     }
 
     /// Reports that the key passed to [`Shell::read`] holds a large collection that is not in memory. No
@@ -232,7 +236,7 @@ impl Coordinator {
         completion: CompletionTag,
         page: Option<KeysPage>,
     ) {
-        self.on_store_result(shell, now, completion, page.map(Content::Scanned).ok_or(Reason::Storage));
+        self.on_store_result(shell, now, completion, page.map(ResponseBody::Scanned).ok_or(Reason::Storage));
     }
 
     /// Delivers the result of [`Shell::count`], indexed by database number. `counts` is `None` if the store
@@ -244,7 +248,12 @@ impl Coordinator {
         completion: CompletionTag,
         counts: Option<Vec<KeyCount>>,
     ) {
-        self.on_store_result(shell, now, completion, counts.map(Content::Counted).ok_or(Reason::Storage));
+        self.on_store_result(
+            shell,
+            now,
+            completion,
+            counts.map(ResponseBody::Counted).ok_or(Reason::Storage),
+        );
     }
 
     /// Dispatches the local store's result for the request tagged `completion`.
@@ -253,10 +262,10 @@ impl Coordinator {
         shell: &mut dyn Shell,
         now: Now,
         completion: CompletionTag,
-        result: Result<Content, Reason>,
+        result: Result<ResponseBody, Reason>,
     ) {
         let failure = result.as_ref().err().copied();
-        let content = result.unwrap_or_else(Content::Failed);
+        let body = result.unwrap_or_else(ResponseBody::Failed);
         match completion {
             CompletionTag::LogDeletion(key) if matches!(failure, Some(Reason::DiskFull { .. })) => {
                 self.env.retry_deletion(now.mono, key);
@@ -264,17 +273,20 @@ impl Coordinator {
             CompletionTag::LogDeletion(_) | CompletionTag::Ignored => {}
             CompletionTag::Transaction(id) => self.on_transaction_written(shell, now, id, failure),
             CompletionTag::Peer { link, request, reply_kind } => {
-                shell.respond(link, &serve::reply_message(request, reply_kind, content));
+                shell.respond(link, &serve::reply_message(request, reply_kind, body));
             }
             CompletionTag::CasAccepted { link, request, key_hash } => {
                 shell.unlock(key_hash);
-                shell.respond(link, &cas_replica::reply_after_write(request, &content));
+                shell.respond(link, &cas_replica::reply_after_write(request, &body));
             }
-            CompletionTag::Op(request) => self.deliver(shell, now, self.env.config.node, request, content),
+            CompletionTag::Op(request) => self.deliver(shell, now, self.env.config.node, request, body),
             CompletionTag::Versions(request) => {
-                let content =
-                    if let Content::Found(record) = content { Content::Versions(record) } else { content };
-                self.deliver(shell, now, self.env.config.node, request, content);
+                let body = if let ResponseBody::Found(record) = body {
+                    ResponseBody::Versions(record)
+                } else {
+                    body
+                };
+                self.deliver(shell, now, self.env.config.node, request, body);
             }
         }
     }
@@ -285,7 +297,7 @@ impl Coordinator {
         if self.operations.get(op).is_none() {
             return shell.unlock(key_hash);
         }
-        self.deliver(shell, now, self.env.config.node, op.request(0), Content::Locked);
+        self.deliver(shell, now, self.env.config.node, op.request(0), ResponseBody::Locked);
     }
 
     fn deliver(
@@ -294,10 +306,10 @@ impl Coordinator {
         now: Now,
         from: NodeId,
         request: RequestId,
-        content: Content,
+        body: ResponseBody,
     ) {
         let (op, round) = OpId::of_request(request);
-        let response = Response { from, round, content };
+        let response = Response { from, round, body };
         self.drive(shell, now, op, |operation, cx| operation.on_response(cx, response));
     }
 

@@ -108,12 +108,12 @@ pub(crate) struct Response {
     /// The round number that the operation put in the ID of the request (see [`OpId::request`]). It tells
     /// which step of the operation this response belongs to.
     pub(crate) round: u8,
-    pub(crate) content: Content,
+    pub(crate) body: ResponseBody,
 }
 
 /// What a [`Response`] reports: the reply of a peer or of the local store, or a local event.
 #[derive(Debug)]
-pub(crate) enum Content {
+pub(crate) enum ResponseBody {
     /// The request's data has been stored: a new row, the rows of a repair, or a flush version.
     Applied,
     /// The row has been stored but may be superseded. If `by_rmw` is `false`, the replica may have a newer
@@ -163,7 +163,7 @@ pub(crate) enum Content {
 impl Response {
     /// Whether this response answers a request of the given `round`. `PeerLost` applies to every request.
     pub(crate) fn applies_to(&self, round: u8) -> bool {
-        self.round == round || matches!(self.content, Content::PeerLost)
+        self.round == round || matches!(self.body, ResponseBody::PeerLost)
     }
 }
 

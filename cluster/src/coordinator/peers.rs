@@ -24,7 +24,7 @@ use std::time::Duration;
 use super::Coordinator;
 use super::context::Environment;
 use super::hint_holders::HintHolders;
-use super::operation::{Content, Response};
+use super::operation::{Response, ResponseBody};
 use super::replicas::Replicas;
 use super::shell::Shell;
 use crate::gossip::StoreHealth;
@@ -338,7 +338,7 @@ impl Coordinator {
     fn stop_waiting_for(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         self.env.transaction_state.expedite_check(now.mono);
         for op in self.operations.ids() {
-            let peer_lost = Response { from: peer, round: 0, content: Content::PeerLost };
+            let peer_lost = Response { from: peer, round: 0, body: ResponseBody::PeerLost };
             self.drive(shell, now, op, |operation, cx| operation.on_response(cx, peer_lost));
         }
     }

@@ -29,7 +29,7 @@ use self::digest_retry::DigestRetries;
 pub(super) use self::repair::{apply_rows, send_repair};
 use super::Coordinator;
 use super::context::Context;
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::replicas::Replicas;
 use super::shell::{ReadMode, Shell, Tag};
 use super::statistics::OperationClass;
@@ -319,33 +319,39 @@ impl ReadRound {
             return;
         };
         let Some(current_reply) = self.replies.get(index) else { return };
-        match (&self.phase, response.content) {
-            (ReadPhase::Repair { .. }, Content::Applied | Content::Superseded { .. }) => {
+        match (&self.phase, response.body) {
+            (ReadPhase::Repair { .. }, ResponseBody::Applied | ResponseBody::Superseded { .. }) => {
                 self.quorum.ack(index);
             }
-            (ReadPhase::Repair { .. }, Content::Failed(_) | Content::PeerLost) => self.quorum.fail(index),
+            (ReadPhase::Repair { .. }, ResponseBody::Failed(_) | ResponseBody::PeerLost) => {
+                self.quorum.fail(index);
+            }
             (ReadPhase::Repair { .. }, _) => {}
-            (_, Content::Found(record)) if current_reply.is_pending() => {
+            (_, ResponseBody::Found(record)) if current_reply.is_pending() => {
                 self.save_reply(cx, index, ReplicaReply::Record(record));
             }
             // A record that may lack its value (`Versions`) is ignored if the read has since switched to full
             // records.
-            (_, Content::Versions(record))
+            (_, ResponseBody::Versions(record))
                 if current_reply.is_pending() && self.mode == ReadMode::Versions =>
             {
                 self.save_reply(cx, index, ReplicaReply::Record(record));
             }
             // A duplicate digest must not replace the record that has since been requested.
-            (_, Content::DigestReply(digest)) if matches!(current_reply, ReplicaReply::DigestRequested) => {
+            (_, ResponseBody::DigestReply(digest))
+                if matches!(current_reply, ReplicaReply::DigestRequested) =>
+            {
                 self.save_reply(cx, index, ReplicaReply::Digest(digest));
             }
-            (_, Content::Failed(Reason::LargeCollection)) => {
+            (_, ResponseBody::Failed(Reason::LargeCollection)) => {
                 self.is_collection_too_large = true;
                 self.set_reply(index, ReplicaReply::Failed);
             }
             // A reply remains valid even if its replica fails afterwards.
-            (_, content @ (Content::Failed(_) | Content::PeerLost)) if !current_reply.has_arrived() => {
-                self.is_transaction_in_doubt |= matches!(content, Content::Failed(Reason::BlockedByIntent));
+            (_, body @ (ResponseBody::Failed(_) | ResponseBody::PeerLost))
+                if !current_reply.has_arrived() =>
+            {
+                self.is_transaction_in_doubt |= matches!(body, ResponseBody::Failed(Reason::BlockedByIntent));
                 self.set_reply(index, ReplicaReply::Failed);
             }
             _ => {}

@@ -4,7 +4,7 @@ use gyre_storage::{Hlc, KeyRef, Record};
 
 use super::Coordinator;
 use super::context::Context;
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::shell::{ReadMode, Shell, Tag};
 use crate::level::{Consistency, QuorumMode};
 use crate::message::Message;
@@ -62,7 +62,7 @@ impl ReplayOp {
         let is_large = record.bytes() > cx.env.config.large_record_bytes;
         let record =
             if is_replica && is_large { record.retain_elements_since(self.missed_since) } else { record };
-        let is_sent = cx.send(self.target, &Message::Repair { request, key, record });
+        let is_sent = cx.send(self.target, &Message::MergeRows { request, key, record });
         if is_sent { Action::Wait } else { self.on_deadline(cx) }
     }
 }
@@ -82,10 +82,10 @@ impl Operation for ReplayOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         let expected_sender =
             if response.round == LOCAL_READ_ROUND { cx.env.config.node } else { self.target };
-        match response.content {
+        match response.body {
             _ if response.from != expected_sender => Action::Wait,
-            Content::Found(record) => self.send(cx, record),
-            Content::Applied | Content::Superseded { .. } => {
+            ResponseBody::Found(record) => self.send(cx, record),
+            ResponseBody::Applied | ResponseBody::Superseded { .. } => {
                 cx.env.statistics.replayed_hints += 1;
                 Action::Finish(Outcome::Replayed(std::mem::take(&mut self.record)))
             }

@@ -7,7 +7,7 @@ use gyre_storage::{KeyRef, Record};
 
 use super::Coordinator;
 use super::context::Context;
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::read::send_repair;
 use super::shell::{Shell, Tag};
 use crate::level::{Consistency, QuorumMode};
@@ -59,7 +59,7 @@ impl Operation for RestoreOp {
         if !self.awaited_replicas.contains(&response.from) {
             return Action::Wait;
         }
-        if !matches!(response.content, Content::Applied | Content::Superseded { .. }) {
+        if !matches!(response.body, ResponseBody::Applied | ResponseBody::Superseded { .. }) {
             return self.on_deadline(cx);
         }
         self.awaited_replicas.retain(|node| *node != response.from);

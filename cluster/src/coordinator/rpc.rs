@@ -6,7 +6,7 @@ use gyre_storage::KeyRef;
 
 use super::Coordinator;
 use super::context::Context;
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::rmw_buf::NO_KEY;
 use super::shell::{Shell, Tag};
 use crate::level::{Consistency, QuorumMode};
@@ -104,7 +104,7 @@ impl Operation for RpcOp {
     fn on_response(&mut self, _: &mut Context<'_>, response: Response) -> Action {
         if let Some(at) = self.awaited_nodes.iter().position(|node| *node == response.from) {
             self.awaited_nodes.swap_remove(at);
-            if let Content::RpcReply(reply) = response.content {
+            if let ResponseBody::RpcReply(reply) = response.body {
                 self.replies.push((response.from, reply));
             }
         }

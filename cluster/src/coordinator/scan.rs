@@ -12,7 +12,7 @@ use gyre_storage::{KeyRef, KeysPage, LiveKey, SLOTS, Slot};
 
 use super::Coordinator;
 use super::context::Context;
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::replicas::Replicas;
 use super::rmw_buf::NO_KEY;
 use super::shell::{CompletionTag, Shell, Tag};
@@ -236,8 +236,8 @@ impl Operation for ScanOp {
         };
         // A page must advance the cursor, or the scan would never end.
         let advances_cursor = |received: &KeysPage| received.next.is_none_or(|next| next > self.range.from);
-        *page = match response.content {
-            Content::Scanned(received) if advances_cursor(&received) => PageState::Received(received),
+        *page = match response.body {
+            ResponseBody::Scanned(received) if advances_cursor(&received) => PageState::Received(received),
             _ => PageState::Failed,
         };
         self.advance(cx)

@@ -7,7 +7,7 @@ use gyre_storage::{Cell, KeyRef, Projection, Version};
 use super::Coordinator;
 use super::cas_replica::CasCondition;
 use super::forward::Forwarder;
-use super::operation::{Content, Origin};
+use super::operation::{Origin, ResponseBody};
 use super::primary::Failover;
 use super::read::apply_rows;
 use super::scan::{PAGE_BYTES_MAX, PREFIX_END};
@@ -55,13 +55,13 @@ impl Coordinator {
             Message::StoreHint { target, key, missed_version } if target != self.env.config.node => {
                 shell.store_hint(target, key, missed_version);
             }
-            Message::Repair { request: RequestId::NONE, key, record } => {
+            Message::MergeRows { request: RequestId::NONE, key, record } => {
                 apply_rows(shell, CompletionTag::Ignored, key, &record);
             }
-            Message::Repair { request, record, .. } if record.is_absent() => {
+            Message::MergeRows { request, record, .. } if record.is_absent() => {
                 shell.respond(link, &Message::Applied { request });
             }
-            Message::Repair { request, key, record } => {
+            Message::MergeRows { request, key, record } => {
                 apply_rows(shell, completion(request, PeerReplyKind::Applied), key, &record);
             }
             Message::Read { request, level, key } => {
@@ -134,7 +134,7 @@ impl Coordinator {
         level: Level,
     ) {
         if let Some(record) = self.env.read_committed(shell, now.mono, completion, key, level) {
-            self.on_store_result(shell, now, completion, Ok(Content::Found(record)));
+            self.on_store_result(shell, now, completion, Ok(ResponseBody::Found(record)));
         }
     }
 }
@@ -143,25 +143,25 @@ impl Coordinator {
 pub(super) fn reply_message(
     request: RequestId,
     reply_kind: PeerReplyKind,
-    content: Content,
+    body: ResponseBody,
 ) -> Message<'static> {
-    match (content, reply_kind) {
-        (Content::Found(record), PeerReplyKind::DigestReply) => {
+    match (body, reply_kind) {
+        (ResponseBody::Found(record), PeerReplyKind::DigestReply) => {
             Message::DigestReply { request, digest: record.digest() }
         }
-        (Content::Found(record), PeerReplyKind::FoundWithinLimit { bytes_max })
+        (ResponseBody::Found(record), PeerReplyKind::FoundWithinLimit { bytes_max })
             if record.elements().is_some() && record.bytes() > bytes_max =>
         {
             Message::Failed { request, reason: Reason::LargeCollection }
         }
-        (Content::Found(record), _) => Message::Found { request, record },
-        (Content::Applied, PeerReplyKind::Superseded) => Message::Superseded { request, by_rmw: false },
-        (Content::Superseded { by_rmw }, _) => Message::Superseded { request, by_rmw },
-        (Content::Applied, PeerReplyKind::Flushed) => Message::Flushed { request },
-        (Content::Applied, _) => Message::Applied { request },
-        (Content::Scanned(page), _) => Message::Scanned { request, page },
-        (Content::Counted(counts), _) => Message::Counted { request, counts },
-        (Content::Failed(reason), _) => Message::Failed { request, reason },
+        (ResponseBody::Found(record), _) => Message::Found { request, record },
+        (ResponseBody::Applied, PeerReplyKind::Superseded) => Message::Superseded { request, by_rmw: false },
+        (ResponseBody::Superseded { by_rmw }, _) => Message::Superseded { request, by_rmw },
+        (ResponseBody::Applied, PeerReplyKind::Flushed) => Message::Flushed { request },
+        (ResponseBody::Applied, _) => Message::Applied { request },
+        (ResponseBody::Scanned(page), _) => Message::Scanned { request, page },
+        (ResponseBody::Counted(counts), _) => Message::Counted { request, counts },
+        (ResponseBody::Failed(reason), _) => Message::Failed { request, reason },
         (other, _) => unreachable!("unexpected result from the store: {other:?}"),
     }
 }

@@ -41,7 +41,8 @@ pub struct OutcomeCounts {
     /// as an `INCR` of a value that is not a number.
     pub completed: u64,
     /// Operations that failed with [`Failure::Unavailable`], [`Failure::DiskFull`],
-    /// [`Failure::ClockUnverified`], [`Failure::BlockedByIntent`] or [`Failure::NoPrimary`].
+    /// [`Failure::ClockUnverified`], [`Failure::BlockedByIntent`], [`Failure::NoPrimary`] or
+    /// [`Failure::TransactionAborted`].
     pub unavailable: u64,
     /// Operations that failed with [`Failure::Timeout`].
     pub timed_out: u64,
@@ -138,7 +139,8 @@ impl Statistics {
                 | Failure::DiskFull { .. }
                 | Failure::ClockUnverified
                 | Failure::BlockedByIntent
-                | Failure::NoPrimary,
+                | Failure::NoPrimary
+                | Failure::TransactionAborted,
             ) => outcomes.unavailable += 1,
             Outcome::Failed(Failure::Timeout { .. }) => outcomes.timed_out += 1,
             Outcome::Failed(Failure::Overloaded) => outcomes.overloaded += 1,

@@ -29,7 +29,7 @@ use gyre_storage::{Body, Cell, KeyRef, Row, UnixMillis, Version};
 
 use super::Coordinator;
 use super::context::Context;
-use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use super::priority::backpressure_id;
 use super::replicas::Replicas;
 use super::shell::{CompletionTag, OpId, Shell, Tag};
@@ -312,18 +312,18 @@ impl WriteRound {
         else {
             return;
         };
-        match response.content {
-            Content::Applied => self.quorum.ack(index),
-            Content::Superseded { by_rmw } => {
+        match response.body {
+            ResponseBody::Applied => self.quorum.ack(index),
+            ResponseBody::Superseded { by_rmw } => {
                 self.quorum.ack(index);
                 let superseded_by = if by_rmw { SupersededBy::Rmw } else { SupersededBy::BlindWrite };
                 self.superseded_by = self.superseded_by.max(superseded_by);
             }
-            Content::Failed(reason) => {
+            ResponseBody::Failed(reason) => {
                 self.disk_full_mask |= if matches!(reason, Reason::DiskFull { .. }) { bit(index) } else { 0 };
                 self.quorum.fail(index);
             }
-            Content::PeerLost => self.quorum.fail(index),
+            ResponseBody::PeerLost => self.quorum.fail(index),
             _ => {}
         }
     }

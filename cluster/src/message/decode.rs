@@ -36,7 +36,7 @@ impl<'a> Message<'a> {
             bytes,
             &[
                 kind::APPLY,
-                kind::REPAIR,
+                kind::MERGE_ROWS,
                 kind::RMW,
                 kind::CAS,
                 kind::PREPARE,
@@ -126,8 +126,8 @@ impl<'a> Reader<'a> {
             }
             kind::FOUND => Message::Found { request: self.request()?, record: self.record()? },
             kind::DIGEST_REPLY => Message::DigestReply { request: self.request()?, digest: self.u64()? },
-            kind::REPAIR => {
-                Message::Repair { request: self.request()?, key: self.key()?, record: self.record()? }
+            kind::MERGE_ROWS => {
+                Message::MergeRows { request: self.request()?, key: self.key()?, record: self.record()? }
             }
             kind::RMW => {
                 let (request, deadline) = (self.request()?, UnixMillis(self.u64()?));

@@ -67,8 +67,8 @@ impl Message<'_> {
                 put_header(out, kind::DIGEST_REPLY, *request);
                 put_u64(out, *digest);
             }
-            Message::Repair { request, key, .. } => {
-                put_header(out, kind::REPAIR, *request);
+            Message::MergeRows { request, key, .. } => {
+                put_header(out, kind::MERGE_ROWS, *request);
                 put_key(out, key);
             }
             Message::Rmw {
@@ -204,7 +204,7 @@ impl Message<'_> {
                 | Body::Siblings { set: value, .. } => value,
                 Body::Tombstone | Body::Counter { .. } => &[],
             },
-            Message::Found { record, .. } | Message::Repair { record, .. } => record.encoded(),
+            Message::Found { record, .. } | Message::MergeRows { record, .. } => record.encoded(),
             Message::Topology { bytes }
             | Message::Bootstrap { bytes }
             | Message::Gossip { bytes }

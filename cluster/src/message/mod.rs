@@ -17,7 +17,7 @@
 //! | 3, 4 | Read, Digest | request, level, key |
 //! | 5 | Found | request, record |
 //! | 6 | DigestReply | request, digest |
-//! | 7 | Repair | request, key, record |
+//! | 7 | MergeRows | request, key, record |
 //! | 8 | Rmw | request, deadline, request time, former primary or 0, whether it may fail over, read level, write level and mode, key, RMW |
 //! | 9 | RmwResult | request, [receipt], reply ∣ error |
 //! | 10 | Failed | request, reason, number of replicas needed, number that are alive, have acknowledged or have free space (depending on the reason) |
@@ -311,7 +311,7 @@ pub enum Message<'a> {
     },
     /// Store these rows of a key, which another replica has and the receiver lacks. Answered by
     /// [`Message::Applied`], unless the request is [`RequestId::NONE`].
-    Repair {
+    MergeRows {
         request: RequestId,
         key: KeyRef<'a>,
         /// The rows, as a record.
@@ -475,7 +475,7 @@ impl<'a> Message<'a> {
             Message::Apply { request, .. }
             | Message::Read { request, .. }
             | Message::Digest { request, .. }
-            | Message::Repair { request, .. }
+            | Message::MergeRows { request, .. }
             | Message::Rmw { request, .. }
             | Message::Cas { request, .. }
             | Message::CasDecision { request, .. }
@@ -517,7 +517,7 @@ pub(crate) mod kind {
     pub(crate) const DIGEST: u8 = 4;
     pub(crate) const FOUND: u8 = 5;
     pub(crate) const DIGEST_REPLY: u8 = 6;
-    pub(crate) const REPAIR: u8 = 7;
+    pub(crate) const MERGE_ROWS: u8 = 7;
     pub(crate) const RMW: u8 = 8;
     pub(crate) const RMW_RESULT: u8 = 9;
     pub(crate) const FAILED: u8 = 10;

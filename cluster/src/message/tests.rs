@@ -141,7 +141,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
             }
         }
         7 => Message::DigestReply { request, digest: *number },
-        8 => Message::Repair { request, key, record: record.clone() },
+        8 => Message::MergeRows { request, key, record: record.clone() },
         9 => {
             let quorum_mode = if *flag { QuorumMode::Strict } else { QuorumMode::Sloppy };
             let levels = Levels { read: Consistency::One, write: Consistency::All, quorum_mode };
@@ -270,8 +270,8 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
                 0 => Message::Prepared { request },
                 1 => Message::Cancel { request, transaction },
                 2 => Message::Forget { transaction },
-                3 => paxos_request(PaxosRequest::Commit { is_decisive: *flag }),
-                4 => paxos_request(PaxosRequest::Promise(ballot)),
+                3 => paxos_request(PaxosRequest::AcceptCommit { is_decisive: *flag }),
+                4 => paxos_request(PaxosRequest::RequestPromise(ballot)),
                 5 => paxos_request(PaxosRequest::Accept(vote)),
                 6 => paxos_request(PaxosRequest::Decide(decision)),
                 7 => paxos_reply(PaxosReply::Promised { ballot, accepted: optional_number.map(|_| vote) }),

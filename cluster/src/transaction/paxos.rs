@@ -60,9 +60,9 @@ pub struct Vote {
 pub enum PaxosRequest {
     /// Accept *commit* at ballot zero. If `is_decisive` is set, the receiver's vote completes a majority, so
     /// the receiver commits the transaction at once.
-    Commit { is_decisive: bool },
+    AcceptCommit { is_decisive: bool },
     /// Paxos phase 1: promise to reject lower ballots from now on, and reply with the most recent vote.
-    Promise(Ballot),
+    RequestPromise(Ballot),
     /// Paxos phase 2: accept this vote.
     Accept(Vote),
     /// The decision is final: apply or discard the intent.
@@ -101,7 +101,7 @@ impl PaxosRequest {
     /// `false`, a node without a record rejects the request.
     #[must_use]
     pub const fn creates_record(self) -> bool {
-        matches!(self, PaxosRequest::Promise(_) | PaxosRequest::Decide(_))
+        matches!(self, PaxosRequest::RequestPromise(_) | PaxosRequest::Decide(_))
     }
 }
 
@@ -115,12 +115,12 @@ impl TransactionRecord {
         match request {
             PaxosRequest::Decide(decision) => PaxosReply::Decided(*self.decision.insert(decision)),
             _ if !is_store_intact => PaxosReply::Abstained,
-            PaxosRequest::Commit { is_decisive } if is_prepared && self.promised == Ballot::ZERO => {
+            PaxosRequest::AcceptCommit { is_decisive } if is_prepared && self.promised == Ballot::ZERO => {
                 self.accepted = Some(Vote { ballot: Ballot::ZERO, decision: Decision::Commit });
                 self.decision = is_decisive.then_some(Decision::Commit);
                 self.decision.map_or(PaxosReply::Accepted(Ballot::ZERO), PaxosReply::Decided)
             }
-            PaxosRequest::Promise(ballot) if ballot > self.promised => {
+            PaxosRequest::RequestPromise(ballot) if ballot > self.promised => {
                 self.promised = ballot;
                 PaxosReply::Promised { ballot, accepted: self.accepted }
             }
@@ -170,8 +170,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates the proposer for `ballot`. The caller must then send the acceptors [`PaxosRequest::Commit`] if
-    /// `ballot` is zero, and [`PaxosRequest::Promise`] otherwise.
+    /// Creates the proposer for `ballot`. The caller must then send the acceptors [`PaxosRequest::AcceptCommit`] if
+    /// `ballot` is zero, and [`PaxosRequest::RequestPromise`] otherwise.
     ///
     /// # Panics
     /// If `acceptor_count` is not between 1 and 8.

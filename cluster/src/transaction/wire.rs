@@ -113,8 +113,8 @@ impl TransactionRecord {
 impl PaxosRequest {
     pub(crate) fn put(self, out: &mut Vec<u8>) {
         match self {
-            PaxosRequest::Commit { is_decisive } => out.extend([0, u8::from(is_decisive)]),
-            PaxosRequest::Promise(ballot) => put_ballot(put_tag(out, 1), ballot),
+            PaxosRequest::AcceptCommit { is_decisive } => out.extend([0, u8::from(is_decisive)]),
+            PaxosRequest::RequestPromise(ballot) => put_ballot(put_tag(out, 1), ballot),
             PaxosRequest::Accept(vote) => put_vote(put_tag(out, 2), vote),
             PaxosRequest::Decide(decision) => put_decision(put_tag(out, 3), decision),
         }
@@ -122,8 +122,8 @@ impl PaxosRequest {
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<PaxosRequest, Malformed> {
         match reader.u8()? {
-            0 => Ok(PaxosRequest::Commit { is_decisive: reader.bool()? }),
-            1 => read_ballot(reader).map(PaxosRequest::Promise),
+            0 => Ok(PaxosRequest::AcceptCommit { is_decisive: reader.bool()? }),
+            1 => read_ballot(reader).map(PaxosRequest::RequestPromise),
             2 => read_vote(reader).map(PaxosRequest::Accept),
             3 => read_decision(reader).map(PaxosRequest::Decide),
             _ => Err(Malformed),

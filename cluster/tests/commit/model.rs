@@ -234,7 +234,7 @@ impl CommitModel {
         if self.has_bug(Bug::CoordinatorCreatesEntryLate) {
             node.memory_entry.get_or_insert(Entry { is_prepared: true, ..Entry::default() });
         }
-        let reply = self.handle_request(node, PaxosRequest::Commit { is_decisive: false });
+        let reply = self.handle_request(node, PaxosRequest::AcceptCommit { is_decisive: false });
         let mut proposer = Proposer::new(Ballot::ZERO, self.acceptors.len());
         if let Some(index) = self.acceptors.iter().position(|acceptor| *acceptor == COORDINATOR) {
             proposer.on_reply(index, Some(reply));
@@ -268,7 +268,7 @@ impl CommitModel {
                             if decision == Decision::Commit { applying } else { CoordinatorPhase::Ended };
                     }
                     _ => {
-                        let message = NetworkMessage::FromCoordinator(PaxosRequest::Commit {
+                        let message = NetworkMessage::FromCoordinator(PaxosRequest::AcceptCommit {
                             is_decisive: proposer.is_one_vote_short(),
                         });
                         let voters = if self.has_bug(Bug::CoordinatorIgnoresDecision) {
@@ -389,7 +389,7 @@ impl CommitModel {
         let recovers_atomically = |majority: u8| {
             let (mut state, ballot) = (state.clone(), Ballot { round: u32::MAX, node: 0 });
             let (mut proposer, mut request) =
-                (Proposer::new(ballot, acceptor_count), PaxosRequest::Promise(ballot));
+                (Proposer::new(ballot, acceptor_count), PaxosRequest::RequestPromise(ballot));
             let decision = loop {
                 for index in self.nodes_in(majority) {
                     proposer.on_reply(
@@ -484,7 +484,7 @@ impl Model for CommitModel {
                         &mut state,
                         node,
                         self.acceptors.iter().copied(),
-                        PaxosRequest::Promise(ballot),
+                        PaxosRequest::RequestPromise(ballot),
                     );
                 }
             }

@@ -154,7 +154,7 @@ fn render_text(status: &Json) -> String {
         get("dirty-segments")
     );
     if peers(status).is_empty() {
-        return text + "No other node replicates this node's data.\n";
+        return text + "Anti-entropy is idle, because this node shares no slots with another node.\n";
     }
     let header = [
         "ADDRESS",
@@ -223,7 +223,7 @@ mod tests {
         let line: Vec<&str> =
             text.lines().find(|line| line.starts_with("a:1")).unwrap().split_whitespace().collect();
         assert_eq!(line, ["a:1", "running", "local", "16384", "5", "10", "-", "0", "-", "00cd"]);
-        assert!(super::render_text(&json!({"peers": []})).contains("No other node"));
+        assert!(super::render_text(&json!({"peers": []})).contains("shares no slots"));
     }
 
     /// A fake terminal that records its output.

@@ -149,7 +149,7 @@ async fn open_stream(worker: &Worker, address: &str) -> Result<NetStream, Connec
     let socket =
         tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| ConnectError::TimedOut)??;
     link::set_socket_options(&socket)?;
-    let credentials = worker.node().tls.load();
+    let credentials = worker.node().tls.credentials();
     let Some(peer_tls) = credentials.as_ref().and_then(|credentials| credentials.peer_tls.as_ref()) else {
         return Ok(NetStream::Plain(socket));
     };

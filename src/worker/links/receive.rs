@@ -309,7 +309,7 @@ fn process_message(
                 tick.node.on_control_plane(move |plane| plane.receive(from, link, &bytes));
             }
             LinkDirection::Outbound(link) | LinkDirection::Inbound(link) => {
-                if let Message::Repair { record, .. } = &message
+                if let Message::MergeRows { record, .. } = &message
                     && record.is_register_only()
                     && record.encoded().len() >= LARGE_VALUE_BYTES
                 {

@@ -3,8 +3,8 @@
 use std::cmp::Ordering;
 
 use super::ElementId;
-use super::content::Content;
 use super::sequence::{Item, Key};
+use super::small_bytes::SmallBytes;
 use crate::varint;
 use crate::version::Version;
 
@@ -15,7 +15,7 @@ pub struct Element {
     pub version: Version,
     /// The name and the value, in the encoding that rows use: the length of the name as a varint, followed by
     /// the name and the value.
-    pub(super) content: Content,
+    pub(super) content: SmallBytes,
 }
 
 impl Element {
@@ -25,13 +25,13 @@ impl Element {
         varint::put(&mut content, name.len() as u64);
         content.extend_from_slice(name);
         content.extend_from_slice(value);
-        Element { id, version, content: Content::from(&content[..]) }
+        Element { id, version, content: SmallBytes::from(&content[..]) }
     }
 
     /// Decodes an element from a row; `None` if `content` is malformed.
     pub(super) fn from_row(id: ElementId, version: Version, content: &[u8]) -> Option<Element> {
         split_content(content)?;
-        Some(Element { id, version, content: Content::from(content) })
+        Some(Element { id, version, content: SmallBytes::from(content) })
     }
 
     /// The name of a hash field, or of a set or sorted set member. It is empty for a list element.

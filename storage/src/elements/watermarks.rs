@@ -13,8 +13,8 @@
 
 use std::collections::BTreeMap;
 
-use super::content::Content;
 use super::sequence::Item;
+use super::small_bytes::SmallBytes;
 use super::{Element, ElementId, ElementKind, Elements, StreamTrim};
 use crate::version::Version;
 
@@ -29,7 +29,7 @@ pub(super) struct TrimWatermark {
     pub(super) version: Version,
     /// For a list, this is the outermost position that the watermark covers, as a big-endian `u64`. For a
     /// stream, see [`StreamTrim::content`](super::StreamTrim).
-    pub(super) content: Content,
+    pub(super) content: SmallBytes,
 }
 
 impl Item for TrimWatermark {
@@ -94,7 +94,7 @@ impl Elements {
 
     pub(super) fn put_watermark(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
         let Some(content) = content.filter(|content| is_valid_watermark(id, content)) else { return false };
-        let watermark = TrimWatermark { id, version, content: Content::from(content) };
+        let watermark = TrimWatermark { id, version, content: SmallBytes::from(content) };
         let existing = self.watermarks.get(&id).cloned();
         if existing.as_ref().is_some_and(|existing| existing.version >= version) {
             return false;

@@ -422,7 +422,7 @@ impl Node {
         message: Message<'_>,
     ) {
         if env.mutation == Some(Mutation::RepairSkipsInvalidation)
-            && let Message::Repair { key, .. } = &message
+            && let Message::MergeRows { key, .. } = &message
             && let Some(process) = &mut self.process
         {
             process.repaired_key_hashes.insert(key.hash64());
@@ -440,7 +440,7 @@ impl Node {
                     self.forge_read_digests(bytes, env.mutation == Some(Mutation::IncrementOverlooked));
                 Message::Prepare { request, bytes: &forged_intent }
             }
-            Message::Paxos { request, transaction, step: PaxosRequest::Promise(_), .. }
+            Message::Paxos { request, transaction, step: PaxosRequest::RequestPromise(_), .. }
                 if env.mutation == Some(Mutation::IntentDropped) =>
             {
                 let cancel = Message::Cancel { request, transaction };

@@ -207,7 +207,7 @@ impl Shell for SimShell<'_> {
                 &distorted_message
             }
             (
-                Message::Paxos { transaction, step: PaxosRequest::Promise(_), .. },
+                Message::Paxos { transaction, step: PaxosRequest::RequestPromise(_), .. },
                 Some(Mutation::RecoveryDelayed),
             ) if self.hlc.latest().millis() < transaction.0.hlc.millis() + 5_000 => {
                 return false;
@@ -221,7 +221,7 @@ impl Shell for SimShell<'_> {
         }
         let Env { queue, random, network, node_indices, mutation, .. } = &mut *self.env;
         let (to, clock) = (node_indices[&to], self.hlc.latest());
-        if let (Message::Repair { request, .. }, Some(Mutation::NoReadRepair)) = (message, *mutation) {
+        if let (Message::MergeRows { request, .. }, Some(Mutation::NoReadRepair)) = (message, *mutation) {
             return *request == RequestId::NONE
                 || network.forge_response(queue, random, self.address, to, *request, clock);
         }

@@ -350,6 +350,7 @@ impl World {
                 | Failure::ClockUnverified
                 | Failure::BlockedByIntent
                 | Failure::NoPrimary
+                | Failure::TransactionAborted
                 | Failure::Overloaded,
             ) => TransactionStatus::Rejected,
             Outcome::Failed(_) => TransactionStatus::OutcomeUnknown,

@@ -106,7 +106,7 @@ pub(crate) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId
         apply_rows(cx.shell, completion, cx.key, rows);
         return true;
     }
-    cx.send(node, &Message::Repair { request, key: cx.key, record: rows.clone() })
+    cx.send(node, &Message::MergeRows { request, key: cx.key, record: rows.clone() })
 }
 
 /// Each element row of a collection repeats the key's name. If those repetitions would exceed this many

@@ -24,7 +24,7 @@
 use gyre_storage::{Cell, Hlc, Record, Version};
 
 use super::{Context, Replicas, WriteRound};
-use crate::coordinator::operation::{Content, Response};
+use crate::coordinator::operation::{Response, ResponseBody};
 use crate::level::{Consistency, Quorum, QuorumMode, QuorumStatus};
 use crate::message::{CasMode, Levels, Message, Reason, RequestId};
 use crate::node::NodeId;
@@ -224,31 +224,31 @@ impl CasRound {
         let position = write.replicas.index_of(response.from).filter(|_| write.matches_response(response));
         let Some(index) = position.filter(|&index| self.asked_mask & bit(index) != 0) else { return };
         let has_no_conflict = self.conflict_mask & bit(index) == 0;
-        match response.content {
-            Content::CasPrepared(prepared_id) => {
+        match response.body {
+            ResponseBody::CasPrepared(prepared_id) => {
                 self.prepared_acceptors.push((index, prepared_id));
                 if self.is_decided {
                     self.send_decision(cx, write);
                 }
             }
-            Content::Applied | Content::Superseded { .. } if has_no_conflict => {
+            ResponseBody::Applied | ResponseBody::Superseded { .. } if has_no_conflict => {
                 self.acceptance_quorum.ack(index);
             }
-            Content::Conflict => {
+            ResponseBody::Conflict => {
                 self.conflict_mask |= bit(index);
                 self.acceptance_quorum.fail(index);
                 if self.is_decided {
                     self.send_decided_row(cx, write, bit(index));
                 }
             }
-            Content::Failed(_) | Content::PeerLost
+            ResponseBody::Failed(_) | ResponseBody::PeerLost
                 if has_no_conflict && !self.acceptance_quorum.has_acked(index) =>
             {
                 self.acceptance_quorum.fail(index);
                 let is_outcome_unknown =
-                    matches!(response.content, Content::Failed(Reason::Storage) | Content::PeerLost);
+                    matches!(response.body, ResponseBody::Failed(Reason::Storage) | ResponseBody::PeerLost);
                 self.is_in_doubt |= is_outcome_unknown && !self.is_two_phase;
-                if matches!(response.content, Content::Failed(Reason::BlockedByIntent)) {
+                if matches!(response.body, ResponseBody::Failed(Reason::BlockedByIntent)) {
                     self.blocked_mask |= bit(index);
                 }
                 self.prepared_acceptors.retain(|(position, _)| *position != index);
@@ -291,7 +291,7 @@ impl CasRound {
         for (index, node) in write.replicas.iter().filter(|(index, _)| mask & bit(*index) != 0) {
             if cx.is_self(node) {
                 write.send_to(cx, &row, bit(index));
-            } else if !cx.send(node, &Message::Repair { request, key, record: counter.clone() }) {
+            } else if !cx.send(node, &Message::MergeRows { request, key, record: counter.clone() }) {
                 write.quorum.fail(index);
             }
         }

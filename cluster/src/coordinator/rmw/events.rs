@@ -2,7 +2,7 @@
 
 use super::{RmwOp, RmwPhase};
 use crate::coordinator::context::Context;
-use crate::coordinator::operation::{Action, Content, Operation, Response};
+use crate::coordinator::operation::{Action, Operation, Response, ResponseBody};
 use crate::coordinator::write::WriteRound;
 use crate::message::{Message, Reason, RequestId};
 
@@ -27,7 +27,7 @@ impl Operation for RmwOp {
                 cas.on_response(cx, write, &response);
             }
         }
-        if let Content::CasPrepared(prepared_id) = response.content
+        if let ResponseBody::CasPrepared(prepared_id) = response.body
             && response.round != self.round
         {
             // The reply carries an earlier round number, so the replica has prepared the row of an attempt
@@ -38,21 +38,23 @@ impl Operation for RmwOp {
             );
         }
         let is_current_local_reply = response.round == self.round && cx.is_self(response.from);
-        let action = match (&mut self.phase, response.content) {
+        let action = match (&mut self.phase, response.body) {
             (RmwPhase::Background { .. }, _) => return self.advance_background(cx),
-            (RmwPhase::InIncrementQueue, Content::Locked) => self.on_queue_head_reached(cx),
-            (RmwPhase::Locking, Content::Locked) => self.on_locked(cx),
-            (RmwPhase::ReadingLocal, Content::Found(record) | Content::Versions(record))
+            (RmwPhase::InIncrementQueue, ResponseBody::Locked) => self.on_queue_head_reached(cx),
+            (RmwPhase::Locking, ResponseBody::Locked) => self.on_locked(cx),
+            (RmwPhase::ReadingLocal, ResponseBody::Found(record) | ResponseBody::Versions(record))
                 if is_current_local_reply =>
             {
                 self.on_local_record(cx, record)
             }
-            (RmwPhase::ReadingLocal, Content::Failed(Reason::LargeCollection)) if is_current_local_reply => {
+            (RmwPhase::ReadingLocal, ResponseBody::Failed(Reason::LargeCollection))
+                if is_current_local_reply =>
+            {
                 self.change_projection(cx)
             }
-            (RmwPhase::ReadingLocal, Content::Failed(_)) if is_current_local_reply => self.abstain(cx),
-            (RmwPhase::ReadingQuorum(read) | RmwPhase::Resolving(read), content) => {
-                read.receive(cx, Response { content, ..response });
+            (RmwPhase::ReadingLocal, ResponseBody::Failed(_)) if is_current_local_reply => self.abstain(cx),
+            (RmwPhase::ReadingQuorum(read) | RmwPhase::Resolving(read), body) => {
+                read.receive(cx, Response { body, ..response });
                 self.advance(cx)
             }
             _ => self.advance(cx),

@@ -42,7 +42,7 @@ impl Harness {
                     self.reply_as_replica(node, remote_record);
                 }
             }
-            self.commit_batch(true);
+            self.commit_batch();
             self.deliver_granted_locks();
         }
         self.outcome(tag)
@@ -57,7 +57,7 @@ fn an_increment_is_stored_locally_only_after_another_replica_has_accepted_it() {
     assert!(harness.shell.row_batch.is_empty());
     harness.reply_as_replica(2, &value(5, b"40"));
     assert!(harness.is_pending(tag));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), integer(42));
     assert_eq!(harness.shell.sent.len(), 2, "one message to each replica");
     assert!(harness.shell.locks.is_empty());
@@ -190,7 +190,7 @@ fn the_lock_is_held_until_the_local_commit_even_past_the_deadline() {
     harness.advance_ms(5_000);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     assert!(!harness.shell.locks.is_empty());
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(harness.shell.locks.is_empty());
 }
 
@@ -200,7 +200,7 @@ fn an_increment_fails_if_the_local_store_cannot_commit_its_row() {
     let tag = add(&mut harness, 1);
     harness.reply_as_replica(2, &Record::ABSENT);
     harness.reply_as_replica(3, &Record::ABSENT);
-    harness.commit_batch(false);
+    harness.fail_batch();
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     assert!(harness.shell.locks.is_empty());
 }
@@ -211,7 +211,7 @@ fn at_level_one_an_increment_needs_only_the_local_store() {
     harness.disconnect(2);
     harness.disconnect(3);
     let tag = add_at_level(&mut harness, 3, ONE);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), integer(3));
 }
 
@@ -219,7 +219,7 @@ fn at_level_one_an_increment_needs_only_the_local_store() {
 fn at_level_one_a_node_with_a_failed_store_rejects_increments() {
     let mut harness = Harness::new();
     let failed_increment = add_at_level(&mut harness, 5, ONE);
-    harness.commit_batch(false);
+    harness.fail_batch();
     harness.shell.has_store_failed = true;
     assert!(matches!(harness.outcome(failed_increment), Outcome::Failed(Failure::Timeout { .. })));
     harness.shell.sent.clear();
@@ -259,7 +259,7 @@ fn a_node_that_cannot_read_its_own_cell_reads_it_from_a_quorum_of_other_replicas
                 .into_iter()
                 .for_each(|node| harness.reply(node, |_, request| Message::Applied { request }));
         }
-        harness.commit_batch(true);
+        harness.commit_batch();
         assert_eq!(harness.outcome(tag), integer(45), "{level:?}");
     }
 }
@@ -271,10 +271,10 @@ fn an_increment_at_all_sends_the_whole_counter_to_a_replica_that_missed_another_
     let tag = harness.rmw(&Rmw::Add { delta: 5 }, (QUORUM, Consistency::All));
     harness.reply_as_replica(2, &record);
     harness.reply_as_replica(3, &Record::ABSENT);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(harness.is_pending(tag));
     harness.reply(3, |message, request| {
-        let Message::Repair { record, .. } = message else { panic!("{message:?}") };
+        let Message::MergeRows { record, .. } = message else { panic!("{message:?}") };
         assert_eq!(record.counters().map(|cell| cell.sum).sum::<i64>(), 12);
         Message::Applied { request }
     });

@@ -118,7 +118,7 @@ fn the_new_primary_applies_an_rmw_that_the_former_primary_has_not_applied() {
     let record = value(REQUESTED_AT.0 - 1, b"old");
     let mut harness = harness_after_failover(APPEND, &record);
     harness.reply_as_replica(2, &record);
-    harness.commit_batch(true);
+    harness.commit_batch();
     let result = Ok(RmwReply::Integer(4));
     assert!(
         matches!(&harness.responses()[..], [Message::RmwResult { request: PEER_REQUEST_ID, result: sent, .. }] if *sent == result)
@@ -183,7 +183,7 @@ fn a_replica_rejects_the_cas_of_a_fenced_primary() {
             },
         );
     }
-    harness.commit_batch(true);
+    harness.commit_batch();
     // Only the compare-and-set that was requested after the time of the fence is accepted. The other one gets
     // two replies: a `Failover` message, which informs its sender of the fence, and a conflict.
     let (rejected, accepted) = (RequestId(REQUESTED_AT.0), RequestId(REQUESTED_AT.0 + 1));

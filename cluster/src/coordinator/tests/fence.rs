@@ -42,7 +42,7 @@ fn the_new_epoch_is_announced_only_after_the_operations_on_the_old_ring_have_end
     // `fence` tries to set a fence at the given epoch, and returns whether the fence is set. The argument
     // `true` forces the fence, which means that it is set even if some peers have not announced the epoch.
     assert!(!harness.core.fence(2, true), "even a forced fence waits for this node's own operations");
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_as_replica(2, &Record::ABSENT);
     harness.reply_as_replica(3, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));

@@ -44,7 +44,7 @@ fn commands_that_wait_for_the_same_lock_are_committed_as_one_row_but_get_separat
         start_command(&mut harness, &[b"scard"]),
     ];
     harness.reply_as_replica(2, &Record::ABSENT);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(first), collection_outcome(Ok(CollectionReply::Integer(1))));
     grant_next_lock(&mut harness);
     assert!(harness.shell.granted_locks.is_empty(), "no other operation waits for the lock");
@@ -53,7 +53,7 @@ fn commands_that_wait_for_the_same_lock_are_committed_as_one_row_but_get_separat
     harness.reply_as_replica(2, &stored);
     assert!(waiting.iter().all(|&tag| harness.is_pending(tag)));
     assert_eq!(harness.shell.row_batch.len(), 1);
-    harness.commit_batch(true);
+    harness.commit_batch();
     let expected = [Ok(1), Ok(1), Err(CollectionError::WRONG_TYPE), Ok(3)];
     for (tag, expected) in waiting.into_iter().zip(expected) {
         assert_eq!(harness.outcome(tag), collection_outcome(expected.map(CollectionReply::Integer)));
@@ -68,14 +68,14 @@ fn waiting_increments_are_committed_as_one_row_and_each_returns_its_own_result()
     let first = add(&mut harness, 2);
     let waiting = [add(&mut harness, 3), add(&mut harness, 10), add(&mut harness, -1)];
     harness.reply_as_replica(2, &value(5, b"9223372036854775800"));
-    harness.commit_batch(true);
+    harness.commit_batch();
     let sum = |sum| Outcome::RmwDone(RmwReply::Integer(sum));
     assert_eq!(harness.outcome(first), sum(9_223_372_036_854_775_802));
     let stored = harness.shell.record.clone().unwrap();
     grant_next_lock(&mut harness);
     harness.reply_as_replica(2, &stored);
     assert_eq!(harness.shell.row_batch.len(), 1);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(waiting[0]), sum(9_223_372_036_854_775_805));
     assert_eq!(harness.outcome(waiting[1]), Outcome::Rejected(RmwError::Overflow));
     assert_eq!(harness.outcome(waiting[2]), sum(9_223_372_036_854_775_804));
@@ -111,7 +111,7 @@ fn all_commands_of_a_group_time_out_when_the_first_command_of_the_group_does() {
     let third = add(&mut harness, 1);
     harness.advance_ms(100);
     assert_eq!(harness.outcome(first), timeout(2, 0));
-    harness.commit_batch(true);
+    harness.commit_batch();
     grant_next_lock(&mut harness);
     harness.advance_ms(1_000);
     assert!(
@@ -130,7 +130,7 @@ fn the_cas_of_a_group_carries_the_request_time_of_its_oldest_forwarded_command()
     put_command(&mut commands, b"sadd", [&b"c"[..]].into_iter());
     harness.receive_forwarded_rmw(2, Rmw::Collection { commands: &commands }, (QUORUM, QUORUM));
     harness.reply_as_replica(2, &Record::ABSENT);
-    harness.commit_batch(true);
+    harness.commit_batch();
     grant_next_lock(&mut harness);
     let requested_at = match harness.pending_requests(2)[..] {
         [(_, Message::Cas { requested_at, .. })] => requested_at,
@@ -139,7 +139,7 @@ fn the_cas_of_a_group_carries_the_request_time_of_its_oldest_forwarded_command()
     assert_eq!(requested_at, REQUESTED_AT);
     let stored = harness.shell.record.clone().unwrap();
     harness.reply_as_replica(2, &stored);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(local_command), collection_outcome(Ok(CollectionReply::Integer(1))));
     assert!(matches!(harness.responses()[..], [Message::RmwResult { result: Ok(_), .. }]));
 }

@@ -50,7 +50,7 @@ fn stale_replicas_count_toward_a_quorum_only_once_their_hint_holders_have_replie
     harness.reply_as_replica(hint_holder, &newest_record);
     // Read repair stores the row on two replicas before the read returns it. The hint holder and the other
     // fallback receive no repair.
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_as_replica(stale[0], &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(newest_record));
     assert!(

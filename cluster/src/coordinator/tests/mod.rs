@@ -348,7 +348,7 @@ impl Harness {
         let at = *at;
         let request = match message {
             Message::Apply { request, .. }
-            | Message::Repair { request, .. }
+            | Message::MergeRows { request, .. }
             | Message::Read { request, .. }
             | Message::Digest { request, .. }
             | Message::Rmw { request, .. }
@@ -374,7 +374,7 @@ impl Harness {
         self.reply(node, |message, request| match message {
             Message::Read { .. } => Message::Found { request, record },
             Message::Digest { .. } => Message::DigestReply { request, digest: record.digest() },
-            Message::Apply { .. } | Message::Repair { .. } => Message::Applied { request },
+            Message::Apply { .. } | Message::MergeRows { .. } => Message::Applied { request },
             Message::Cas { expected_digest, .. } if *expected_digest == record.digest() => {
                 Message::Applied { request }
             }
@@ -388,9 +388,17 @@ impl Harness {
         self.reply(node, |_, request| Message::Failed { request, reason: Reason::Storage });
     }
 
-    /// Commits this node's current batch of rows and transaction log updates to the mock store. The commit
-    /// succeeds if `succeeds` is set, and otherwise fails with a storage error.
-    fn commit_batch(&mut self, succeeds: bool) {
+    /// Commits this node's current batch of rows and transaction log updates to the mock store.
+    fn commit_batch(&mut self) {
+        self.finish_batch(true);
+    }
+
+    /// Fails the commit of this node's current batch with a storage error.
+    fn fail_batch(&mut self) {
+        self.finish_batch(false);
+    }
+
+    fn finish_batch(&mut self, succeeds: bool) {
         let row_batch = std::mem::take(&mut self.shell.row_batch);
         for (completion, key, value) in std::mem::take(&mut self.shell.log_batch) {
             match value {

@@ -29,7 +29,7 @@ fn receive_priority(harness: &mut Harness, from: u64, is_requested: bool) {
 fn rejects_transaction(harness: &mut Harness) -> bool {
     harness.shell.responses.clear();
     harness.receive_prepare(5, vec![part(&harness.key, &Record::ABSENT, true)]);
-    harness.commit_batch(true);
+    harness.commit_batch();
     match harness.responses()[..] {
         [Message::Failed { reason: Reason::Busy, .. }] => true,
         [Message::Prepared { .. }] => false,
@@ -47,7 +47,7 @@ fn a_rejected_rmw_asks_for_priority_and_releases_it_even_if_it_writes_nothing() 
     assert_eq!(priority_messages(&harness), [(2, true), (3, true)]);
     harness.reply_as_replica(2, &other);
     harness.reply_as_replica(2, &other);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(matches!(harness.outcome(tag), Outcome::RmwDone(_)));
     assert_eq!(priority_messages(&harness), [(2, true), (3, true), (2, false), (3, false)]);
 }

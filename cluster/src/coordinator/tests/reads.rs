@@ -45,12 +45,12 @@ fn a_newer_row_from_a_peer_is_stored_locally_before_the_read_returns() {
     harness.reply_as_replica(peer, &value(2, b"new"));
     assert!(harness.is_pending(tag));
     assert_eq!(harness.shell.row_batch[0].1, value(2, b"new"));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"new")));
     // The third replica was not contacted, and is repaired in the background.
     let third_replica = if peer == 2 { 3 } else { 2 };
     let requests = harness.pending_requests(third_replica);
-    assert!(matches!(requests[0].1, Message::Repair { request: RequestId::NONE, .. }));
+    assert!(matches!(requests[0].1, Message::MergeRows { request: RequestId::NONE, .. }));
     let statistics = harness.core.statistics();
     assert_eq!(
         (statistics.digest_mismatches, statistics.repairs_blocking, statistics.repairs_background),
@@ -85,7 +85,7 @@ fn large_records_are_compared_by_digest_several_times_before_they_are_fetched() 
             assert!(matches!(harness.pending_requests(2)[0].1, Message::Read { .. }));
         }
         harness.reply_as_replica(2, &new);
-        harness.commit_batch(true);
+        harness.commit_batch();
         assert_eq!(harness.outcome(tag), Outcome::Record(new));
     }
 }
@@ -151,7 +151,7 @@ fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
             }
         }
     }
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::Record(up_to_date));
 }
 
@@ -165,7 +165,7 @@ fn a_stale_replica_is_repaired_before_the_read_returns() {
     harness.reply_as_replica(peer, &Record::ABSENT);
     assert!(harness.is_pending(tag));
     let requests = harness.pending_requests(peer);
-    let Message::Repair { record, .. } = &requests[0].1 else { panic!("not a repair: {requests:?}") };
+    let Message::MergeRows { record, .. } = &requests[0].1 else { panic!("not a repair: {requests:?}") };
     assert_eq!(*record, value(2, b"new"));
     harness.reply_as_replica(peer, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"new")));
@@ -294,7 +294,7 @@ fn a_read_at_level_all_waits_until_every_replica_has_been_repaired() {
     harness.reply_as_replica(2, &value(1, b"v"));
     harness.reply_as_replica(3, &value(2, b"w"));
     harness.reply_as_replica(3, &value(2, b"w"));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(harness.is_pending(tag));
     harness.reply_as_replica(2, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"w")));
@@ -370,7 +370,7 @@ fn a_duplicate_digest_reply_is_not_mistaken_for_the_requested_record() {
     let duplicate = Message::DigestReply { request, digest: newer.digest() };
     harness.core.receive(&mut harness.shell, harness.now, peer, LINK, duplicate);
     harness.reply_as_replica(peer.0, &newer);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::Record(newer));
 }
 

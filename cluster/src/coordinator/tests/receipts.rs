@@ -48,7 +48,7 @@ impl Harness {
                 Message::Prepare { .. } => Message::Prepared { request },
                 _ => Message::Voted { request, reply: COMMITTED },
             });
-            self.commit_batch(true);
+            self.commit_batch();
         }
     }
 }
@@ -57,7 +57,7 @@ impl Harness {
 fn the_acks_of_each_write_are_counted_separately_until_its_deadline() {
     let mut harness = Harness::new();
     let (first, second) = (harness.set(b"1", ONE), harness.set(b"2", ONE));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.ack_state(first), (1, false));
     [2, 2, 3].into_iter().for_each(|node| harness.acknowledge_row(node));
     assert_eq!((harness.ack_state(first), harness.ack_state(second)), ((3, true), (2, false)));
@@ -69,7 +69,7 @@ fn the_acks_of_each_write_are_counted_separately_until_its_deadline() {
 fn a_write_that_timed_out_has_a_receipt_with_its_acks_but_a_rejected_write_has_none() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", ALL);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.advance_ms(2_000);
     assert_eq!((harness.outcome(tag), harness.ack_state(tag)), (timeout(3, 1), (1, true)));
     harness.disconnect(2);
@@ -90,7 +90,7 @@ fn the_commands_of_a_group_commit_share_one_ack_count() {
     let tags = [b"a", b"b", b"c"].map(|member| harness.add_set_member(member));
     for _ in 0..2 {
         harness.acknowledge_row(2);
-        harness.commit_batch(true);
+        harness.commit_batch();
         harness.deliver_granted_locks();
     }
     assert_eq!(tags.map(|tag| harness.ack_state(tag)), [(2, false); 3]);
@@ -105,7 +105,7 @@ fn a_primary_sends_the_receipt_with_its_reply() {
     let mut harness = Harness::new();
     harness.receive_forwarded_rmw(2, INCREMENT, (QUORUM, QUORUM));
     harness.acknowledge_row(2);
-    harness.commit_batch(true);
+    harness.commit_batch();
     let [Message::RmwResult { receipt: Some(receipt), .. }] = harness.responses()[..] else {
         panic!("{:?}", harness.responses());
     };

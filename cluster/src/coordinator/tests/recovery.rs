@@ -47,19 +47,19 @@ impl Harness {
     /// that node 3 reports in Paxos phase 1.
     #[track_caller]
     fn decide_with_node_3(&mut self, earlier_vote: Option<Vote>, decision: Decision) {
-        self.commit_batch(true);
+        self.commit_batch();
         self.reply_to_paxos(
             3,
-            PaxosRequest::Promise(FIRST_BALLOT),
+            PaxosRequest::RequestPromise(FIRST_BALLOT),
             PaxosReply::Promised { ballot: FIRST_BALLOT, accepted: earlier_vote },
         );
-        self.commit_batch(true);
+        self.commit_batch();
         self.reply_to_paxos(
             3,
             PaxosRequest::Accept(Vote { ballot: FIRST_BALLOT, decision }),
             PaxosReply::Accepted(FIRST_BALLOT),
         );
-        self.commit_batch(true);
+        self.commit_batch();
         self.reply_to_paxos(3, PaxosRequest::Decide(decision), PaxosReply::Decided(decision));
     }
 
@@ -124,31 +124,31 @@ fn a_decision_to_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_pr
     let bytes =
         Intent { id, started_at, total_bytes: 0, quorum_mode: QuorumMode::Strict, members, parts }.encode();
     harness.receive_from(9, Message::Prepare { request: RequestId(5), bytes: &bytes });
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.advance_ms(20);
     let (abort_request, aborted_reply) =
         (PaxosRequest::Decide(Decision::Abort), PaxosReply::Decided(Decision::Abort));
     harness.reply_to_paxos(
         2,
-        PaxosRequest::Promise(FIRST_BALLOT),
+        PaxosRequest::RequestPromise(FIRST_BALLOT),
         PaxosReply::Promised { ballot: FIRST_BALLOT, accepted: None },
     );
-    harness.commit_batch(true);
-    harness.commit_batch(true);
+    harness.commit_batch();
+    harness.commit_batch();
     harness.reply_to_paxos(
         2,
         PaxosRequest::Accept(Vote { ballot: FIRST_BALLOT, decision: Decision::Abort }),
         PaxosReply::Accepted(FIRST_BALLOT),
     );
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_to_paxos(
         3,
-        PaxosRequest::Promise(FIRST_BALLOT),
+        PaxosRequest::RequestPromise(FIRST_BALLOT),
         PaxosReply::Promised { ballot: FIRST_BALLOT, accepted: None },
     );
     [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, abort_request, aborted_reply));
     harness.advance_ms(10_000);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(!harness.shell.log.is_empty(), "the decision must stay in the log: node 9 has not learned it");
     harness.advance_ms(30_000);
     [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, abort_request, aborted_reply));
@@ -189,16 +189,16 @@ fn neither_a_restart_nor_a_timeout_removes_an_intent() {
 fn promises_and_votes_survive_a_restart() {
     let mut harness = prepared_harness();
     let ballot = Ballot { round: 4, node: 3 };
-    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: false });
-    harness.commit_batch(true);
-    harness.receive_paxos(3, 5, PaxosRequest::Promise(ballot));
-    harness.commit_batch(true);
+    harness.receive_paxos(2, 5, PaxosRequest::AcceptCommit { is_decisive: false });
+    harness.commit_batch();
+    harness.receive_paxos(3, 5, PaxosRequest::RequestPromise(ballot));
+    harness.commit_batch();
     let mut harness = harness.restarted();
-    harness.receive_paxos(2, 5, PaxosRequest::Promise(Ballot { round: 3, node: 2 }));
+    harness.receive_paxos(2, 5, PaxosRequest::RequestPromise(Ballot { round: 3, node: 2 }));
     assert_eq!(harness.last_paxos_reply(), PaxosReply::Rejected(ballot));
     let ballot = ballot.next(2);
-    harness.receive_paxos(2, 5, PaxosRequest::Promise(ballot));
-    harness.commit_batch(true);
+    harness.receive_paxos(2, 5, PaxosRequest::RequestPromise(ballot));
+    harness.commit_batch();
     assert_eq!(harness.last_paxos_reply(), PaxosReply::Promised { ballot, accepted: Some(COORDINATOR_VOTE) });
 }
 
@@ -210,7 +210,7 @@ fn a_partially_written_intent_is_deleted_after_a_restart() {
     harness.receive_prepare(5, parts);
     // A large intent is written in several chunks. The last chunk never reaches the disk.
     harness.shell.log_batch.pop();
-    harness.commit_batch(true);
+    harness.commit_batch();
     let mut harness = harness.restarted();
     assert_eq!(harness.receive_peer_read(QUORUM).len(), 1);
     harness.assert_no_transaction_state();
@@ -220,7 +220,7 @@ fn a_partially_written_intent_is_deleted_after_a_restart() {
 fn an_acceptor_that_may_have_lost_its_votes_abstains() {
     let mut harness = Harness::new();
     harness.shell.has_lost_rows = true;
-    harness.receive_paxos(3, 5, PaxosRequest::Promise(Ballot { round: 1, node: 3 }));
+    harness.receive_paxos(3, 5, PaxosRequest::RequestPromise(Ballot { round: 1, node: 3 }));
     assert_eq!(harness.last_paxos_reply(), PaxosReply::Abstained);
 }
 
@@ -228,7 +228,7 @@ fn an_acceptor_that_may_have_lost_its_votes_abstains() {
 fn a_prepare_request_is_rejected_if_the_transaction_has_already_been_aborted() {
     let mut harness = Harness::new();
     harness.receive_paxos(3, 5, PaxosRequest::Decide(Decision::Abort));
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.prepare_keys(5, &["a"]);
     assert_eq!(harness.responses()[1..], [Message::Failed { request: RequestId(5), reason: Reason::Busy }]);
     assert!(harness.shell.locks.is_empty());
@@ -239,7 +239,7 @@ fn if_an_acceptor_dies_the_coordinator_commits_with_the_third_replica() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.reply_prepared(2);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_prepared(3);
     harness.disconnect(2);
     harness.advance_ms(1);
@@ -256,9 +256,9 @@ fn the_decision_is_kept_for_a_participant_that_disconnects_after_it_has_prepared
     harness.reply_prepared(3);
     harness.disconnect(3);
     harness.reply_prepared(2);
-    harness.commit_batch(true);
-    harness.reply_to_paxos(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
-    harness.commit_batch(true);
+    harness.commit_batch();
+    harness.reply_to_paxos(2, PaxosRequest::AcceptCommit { is_decisive: true }, COMMITTED);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     assert!(harness.pending_requests(2).is_empty() && !harness.core.env.config.transactions.is_empty());
 }
@@ -269,7 +269,7 @@ fn a_coordinator_that_loses_its_peers_after_it_has_voted_keeps_the_intent() {
     harness.disconnect(3);
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.reply_prepared(2);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.disconnect(2);
     harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
@@ -287,7 +287,7 @@ fn a_coordinator_does_not_vote_after_its_node_has_acknowledged_an_abort() {
         2,
         Message::Paxos { request: RequestId(9), transaction, step: abort_request, members: None },
     );
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.receive_from(2, Message::Forget { transaction });
     harness.reply_prepared(2);
     harness.commit_transaction(vec![], Some(harness.expect_aborted(tag)));
@@ -301,7 +301,7 @@ fn a_quorum_read_waits_for_a_prepared_transaction_but_a_read_at_level_one_does_n
     assert_eq!(harness.receive_peer_read(ONE).len(), 1);
     assert!(harness.receive_peer_read(QUORUM).is_empty());
     harness.receive_paxos(2, 5, PaxosRequest::Decide(Decision::Commit));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(matches!(&harness.responses()[1], Message::Found { record, .. } if !record.is_absent()));
 }
 
@@ -326,7 +326,7 @@ fn a_participant_postpones_the_recovery_of_a_large_transaction_even_if_its_own_i
     let intent =
         Intent { id: id(5), started_at: Hlc(5), total_bytes: 100 << 20, quorum_mode, members, parts };
     harness.receive_from(2, Message::Prepare { request: RequestId(5), bytes: &intent.encode() });
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.advance_ms(5_000);
     assert!(
         harness.pending_requests(3).is_empty() && harness.shell.log_batch.is_empty(),
@@ -342,7 +342,7 @@ fn the_deletion_of_a_log_entry_is_retried_if_it_fails_because_the_disk_is_full()
     let (completion, ..) = harness.shell.log_batch.pop().unwrap();
     harness.core.on_applied(&mut harness.shell, harness.now, completion, Err(Reason::LOCAL_DISK_FULL));
     harness.advance_ms(50);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(harness.shell.log.is_empty());
 }
 
@@ -355,7 +355,7 @@ fn no_vote_is_persisted_for_a_partially_written_intent() {
     *key.last_mut().unwrap() = 2;
     harness.shell.log.insert(key, chunk);
     let mut harness = harness.restarted();
-    harness.receive_paxos(3, 5, PaxosRequest::Promise(Ballot { round: 1, node: 3 }));
+    harness.receive_paxos(3, 5, PaxosRequest::RequestPromise(Ballot { round: 1, node: 3 }));
     assert!(harness.shell.log_batch.is_empty());
     assert!(matches!(harness.responses()[..], [Message::Failed { reason: Reason::Busy, .. }]));
 }
@@ -366,7 +366,7 @@ fn a_node_that_leaves_its_cluster_applies_committed_intents_and_discards_undecid
         let (mut harness, store) = (prepared_harness(), Store::in_memory());
         if is_committed {
             harness.receive_paxos(2, 5, PaxosRequest::Decide(Decision::Commit));
-            harness.commit_batch(true);
+            harness.commit_batch();
         }
         let mut batch = store.batch();
         harness.shell.log.iter().for_each(|(key, value)| batch.put_transaction_entry(key, Some(value)));
@@ -418,10 +418,10 @@ fn a_read_keeps_waiting_for_a_slow_transaction_that_has_reached_its_second_phase
     let mut harness = prepared_harness();
     harness.receive_peer_read(Level::strict(QUORUM));
     harness.advance_ms(900);
-    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: true });
+    harness.receive_paxos(2, 5, PaxosRequest::AcceptCommit { is_decisive: true });
     harness.advance_ms(900);
     assert_eq!(harness.responses(), []);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(matches!(
         harness.responses()[..],
         [Message::Voted { .. }, Message::Found { .. } | Message::DigestReply { .. }]
@@ -431,8 +431,8 @@ fn a_read_keeps_waiting_for_a_slow_transaction_that_has_reached_its_second_phase
 #[test]
 fn a_participant_soon_recovers_a_transaction_whose_recovery_by_another_node_does_not_finish() {
     let mut harness = prepared_harness();
-    harness.receive_paxos(3, 5, PaxosRequest::Promise(Ballot::ZERO.next(3)));
-    harness.commit_batch(true);
+    harness.receive_paxos(3, 5, PaxosRequest::RequestPromise(Ballot::ZERO.next(3)));
+    harness.commit_batch();
     harness.disconnect(2);
     harness.run_for(std::time::Duration::from_millis(300));
     assert!(matches!(harness.pending_requests(3)[..], [(_, Message::Paxos { .. })]));
@@ -441,9 +441,9 @@ fn a_participant_soon_recovers_a_transaction_whose_recovery_by_another_node_does
 #[test]
 fn a_participant_that_was_too_busy_to_store_the_decision_soon_recovers_the_transaction() {
     let mut harness = prepared_harness();
-    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: false });
+    harness.receive_paxos(2, 5, PaxosRequest::AcceptCommit { is_decisive: false });
     harness.receive_paxos(2, 5, PaxosRequest::Decide(Decision::Commit));
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.run_for(std::time::Duration::from_millis(300));
     assert!(matches!(harness.pending_requests(3)[..], [(_, Message::Paxos { .. })]));
 }
@@ -455,12 +455,12 @@ fn a_prepare_request_to_a_paused_node_is_canceled_after_the_commit() {
     harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.run_for(std::time::Duration::from_millis(900));
     harness.reply_prepared(2);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_to_paxos(
         2,
-        PaxosRequest::Commit { is_decisive: true },
+        PaxosRequest::AcceptCommit { is_decisive: true },
         PaxosReply::Decided(Decision::Commit),
     );
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(matches!(harness.pending_requests(3)[..], [_, (_, Message::Cancel { .. })]));
 }

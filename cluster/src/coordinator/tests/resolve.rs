@@ -51,7 +51,7 @@ fn the_same_row_is_proposed_again_before_any_other_write() {
     assert_eq!(pending_cas(&harness), (CasMode::Repeat, version));
     harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(write_conflict(&harness), Some(Reason::Busy), "this node has not stored the row yet");
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Done));
     assert_eq!(write_conflict(&harness), None);
 }
@@ -63,7 +63,7 @@ fn the_outcome_remains_unknown_if_the_key_has_changed() {
     let changed_record = value(1, b"other");
     harness.reply_as_replica(2, &changed_record);
     harness.reply_as_replica(2, &changed_record);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), timeout(2, 0));
     assert_eq!((&harness.shell.record, write_conflict(&harness)), (&Some(changed_record), None));
 }

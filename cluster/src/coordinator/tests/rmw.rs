@@ -35,7 +35,7 @@ fn the_primary_stores_a_row_only_after_another_replica_has_accepted_it() {
     harness.reply_as_replica(2, &Record::ABSENT);
     assert_eq!(harness.shell.row_batch.len(), 1);
     assert!(harness.is_pending(tag) && !harness.shell.locks.is_empty());
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Done));
     assert!(harness.shell.locks.is_empty());
     // A replica that reports a conflict still receives the row.
@@ -56,7 +56,7 @@ fn a_cas_that_all_other_replicas_reject_is_retried_after_a_quorum_read() {
     let peer = if harness.pending_requests(2).is_empty() { 3 } else { 2 };
     harness.reply_as_replica(peer, &peer_record);
     harness.reply_as_replica(peer, &peer_record);
-    harness.commit_batch(true);
+    harness.commit_batch();
     let has_sent_cas = |harness: &Harness| match harness.pending_requests(peer)[..] {
         [(_, Message::Cas { row, .. })] => row.body == Body::string(b"theirs!", Some(StringEncoding::Raw)),
         ref other => panic!("{other:?}"),
@@ -142,7 +142,7 @@ fn a_second_rmw_on_the_same_key_waits_for_the_first() {
     let (first, second) = (harness.rmw(&SET_NX, LEVELS), harness.rmw(&SET_NX, LEVELS));
     assert_eq!(harness.pending_requests(2).len(), 1);
     [2, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &Record::ABSENT));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(!harness.is_pending(first) && harness.is_pending(second));
     harness.deliver_granted_locks();
     let (peer, stored_record) =
@@ -171,7 +171,7 @@ fn a_large_string_is_loaded_only_to_repair_a_replica_that_lacks_it() {
     harness.reply_as_replica(peer, &value(3, b"old"));
     harness.reply_as_replica(peer, &value(3, b"old"));
     match &harness.pending_requests(peer)[..] {
-        [(_, Message::Repair { record, .. })] => {
+        [(_, Message::MergeRows { record, .. })] => {
             assert_eq!(record.register().unwrap().value, Some(&b"long"[..]));
         }
         other => panic!("{other:?}"),

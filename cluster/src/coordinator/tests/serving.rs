@@ -28,7 +28,7 @@ fn a_row_is_acknowledged_once_it_is_stored() {
     let mut harness = Harness::new();
     receive(&mut harness, Message::Apply { request: REQUEST, row: row(1), hints: HintTargets::NONE });
     assert!(harness.responses().is_empty());
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.responses(), [Message::Applied { request: REQUEST }]);
 }
 
@@ -36,7 +36,7 @@ fn a_row_is_acknowledged_once_it_is_stored() {
 fn a_row_that_could_not_be_stored_is_rejected() {
     let mut harness = Harness::new();
     receive(&mut harness, Message::Apply { request: REQUEST, row: row(1), hints: HintTargets::NONE });
-    harness.commit_batch(false);
+    harness.fail_batch();
     assert_eq!(harness.responses(), [Message::Failed { request: REQUEST, reason: Reason::Storage }]);
     assert_eq!(harness.core.unfinished_operations(), 0);
 }
@@ -68,17 +68,17 @@ fn a_replica_answers_record_and_digest_requests_from_memory_or_from_disk() {
 fn a_repair_stores_every_row_and_is_acknowledged_at_most_once() {
     let rows = value(7, b"w").merge(&super::counter(1, 8, super::version(7), 3));
     let mut harness = Harness::new();
-    receive(&mut harness, Message::Repair { request: REQUEST, key: KEY, record: rows.clone() });
+    receive(&mut harness, Message::MergeRows { request: REQUEST, key: KEY, record: rows.clone() });
     assert_eq!(harness.shell.row_batch.len(), 2);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.responses(), [Message::Applied { request: REQUEST }]);
     assert_eq!(harness.shell.record, Some(rows.clone()));
     // `RequestId::NONE` means that the sender wants no reply.
-    receive(&mut harness, Message::Repair { request: RequestId::NONE, key: KEY, record: rows });
-    harness.commit_batch(true);
+    receive(&mut harness, Message::MergeRows { request: RequestId::NONE, key: KEY, record: rows });
+    harness.commit_batch();
     assert_eq!(harness.responses().len(), 1);
     // A repair without rows is acknowledged immediately.
-    receive(&mut harness, Message::Repair { request: REQUEST, key: KEY, record: Record::ABSENT });
+    receive(&mut harness, Message::MergeRows { request: REQUEST, key: KEY, record: Record::ABSENT });
     assert_eq!(harness.responses().len(), 2);
 }
 
@@ -158,7 +158,7 @@ fn a_replica_accepts_a_cas_only_if_its_record_has_the_expected_digest() {
     assert_eq!((harness.responses(), harness.shell.row_batch.len()), (vec![CONFLICT], 0));
     receive_cas(&mut harness, &value(1, b"old"), CasMode::Store);
     assert_eq!((harness.responses().len(), harness.shell.locks.len()), (1, 1), "the row is not stored yet");
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.responses(), [CONFLICT, APPLIED]);
     // A duplicate of the accepted CAS is acknowledged again.
     receive_cas(&mut harness, &value(1, b"old"), CasMode::Store);
@@ -201,7 +201,7 @@ fn the_row_of_a_two_phase_cas_is_stored_only_after_the_decision_to_commit() {
             receive(&mut harness, Message::CasDecision { request: REQUEST, prepared_id, is_commit });
             assert_eq!((harness.responses().len(), harness.shell.row_batch.len()), (1, 1));
         }
-        harness.commit_batch(true);
+        harness.commit_batch();
         assert_eq!(harness.responses()[1..].first(), is_commit.then_some(&APPLIED));
         assert!(harness.shell.locks.is_empty());
         // Another decision arrives when the row is no longer prepared. It is rejected with

@@ -27,7 +27,7 @@ fn set_sibling_on_all_replicas(harness: &mut Harness) -> Tag {
     let stored_record = harness.shell.record.clone().unwrap();
     let peer = harness.pending_requests(2).first().map_or(3, |_| 2);
     harness.reply_as_replica(peer, &stored_record);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_as_replica(2, &stored_record);
     harness.reply_as_replica(3, &stored_record);
     tag
@@ -68,7 +68,7 @@ fn a_write_merges_the_siblings_from_other_replicas_and_waits_for_the_local_commi
     harness.reply_as_replica(peer, &peer_record);
     // The digests differ, so this node first fetches the peer's record and repairs its own copy.
     harness.reply_as_replica(peer, &peer_record);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.shell.row_batch.len(), 1);
     harness.reply_as_replica(2, &peer_record);
     harness.reply_as_replica(3, &peer_record);
@@ -76,7 +76,7 @@ fn a_write_merges_the_siblings_from_other_replicas_and_waits_for_the_local_commi
         harness.is_pending(tag) && !harness.shell.locks.is_empty(),
         "two replicas have the row, but this node has not stored it"
     );
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), DONE);
     assert!(harness.shell.locks.is_empty());
     let record = harness.shell.record.clone().unwrap();
@@ -111,7 +111,7 @@ fn a_fallback_keeps_the_siblings_that_it_wrote_earlier_even_if_the_replicas_lack
                 harness.reply_as_replica(node, &Record::ABSENT);
             }
         }
-        harness.commit_batch(true);
+        harness.commit_batch();
     }
     let record = harness.shell.record.clone().unwrap();
     assert_eq!(sibling_values(&record), [&b"after"[..], b"before"]);
@@ -140,7 +140,7 @@ fn the_written_row_is_newer_than_every_version_in_the_causal_context() {
     let cell = written_record.sibling_cells().next().unwrap();
     assert_eq!(cell.base, version(future_hlc), "the cell is based on the version in the context");
     assert!(cell.version > version(future_hlc));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(
         sibling_values(&harness.shell.record.clone().unwrap()),
         [b"new"],
@@ -161,7 +161,7 @@ fn a_context_whose_version_is_too_far_in_the_future_is_rejected() {
             !is_rejected
         );
         if !is_rejected {
-            harness.commit_batch(true);
+            harness.commit_batch();
             harness.reply_as_replica(2, &Record::ABSENT);
         }
         let expected = if is_rejected { Outcome::Rejected(RmwError::ContextAheadOfClock) } else { DONE };

@@ -78,7 +78,7 @@ fn the_next_node_clockwise_is_the_fallback_and_counts_toward_the_quorum() {
     assert_eq!(harness.hints_sent_to(ring_order[3]), [ring_order[1]]);
     assert!(harness.hints_sent_to(ring_order[2]).is_empty() && harness.shell.hints.is_empty());
     assert!(harness.has_no_requests(ring_order[1]) && harness.has_no_requests(ring_order[4]));
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
     assert!(harness.is_pending(tag));
     harness.reply_as_replica(ring_order[3].0, &Record::ABSENT);
@@ -98,7 +98,7 @@ fn a_fallback_completes_a_quorum_only_if_the_replicas_cannot() {
         let (mut harness, ring_order) = harness();
         harness.disconnect(ring_order[1].0);
         let tag = harness.set(b"v", QUORUM);
-        harness.commit_batch(true);
+        harness.commit_batch();
         harness.reply_as_replica(ring_order[3].0, &Record::ABSENT);
         assert!(harness.is_pending(tag));
         if is_third_replica_lost {
@@ -126,7 +126,7 @@ fn fallbacks_are_distinct_alive_and_in_ring_order() {
 fn a_suspected_peer_is_treated_as_down_but_its_reply_to_an_earlier_request_still_counts() {
     let (mut harness, ring_order) = harness();
     let tag = harness.set(b"v", ALL);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.core.suspect(ring_order[1]);
     harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
     harness.reply_as_replica(ring_order[1].0, &Record::ABSENT);
@@ -159,7 +159,7 @@ fn a_strict_write_uses_no_fallback_and_stores_the_hint_on_a_replica() {
     let tag = harness.set(b"v", STRICT);
     assert!(harness.has_no_requests(ring_order[3]) && harness.hints_sent_to(ring_order[2]).is_empty());
     assert_eq!(harness.local_hints(), [ring_order[1]], "this node is the preferred hint holder");
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     harness.disconnect(ring_order[2].0);
@@ -206,7 +206,7 @@ fn the_coordinator_itself_may_be_a_fallback() {
     let tag = harness.set(b"v", ONE);
     assert_eq!(harness.shell.row_batch.len(), 1);
     assert_eq!(harness.local_hints().len(), 3, "the only live node stores the hints for all replicas");
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     let tag = harness.read(ONE);
     assert!(matches!(harness.outcome(tag), Outcome::Record(record) if !record.is_absent()));
@@ -216,7 +216,7 @@ fn the_coordinator_itself_may_be_a_fallback() {
 fn a_hint_is_stored_at_the_deadline_for_a_replica_that_does_not_reply() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_as_replica(2, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     assert!(harness.shell.hints.is_empty());
@@ -229,7 +229,7 @@ fn a_hint_is_stored_at_the_deadline_for_a_replica_that_does_not_reply() {
 fn a_hint_is_stored_immediately_for_a_replica_that_rejects_the_row_or_disconnects() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_with_storage_error(2);
     harness.disconnect(3);
     assert_eq!(harness.local_hints(), [NodeId(2), NodeId(3)], "this node has the row of the failed write");
@@ -260,7 +260,7 @@ fn another_node_stores_the_hint_if_the_fallback_does_not_reply() {
     let (mut harness, ring_order) = harness();
     harness.disconnect(ring_order[1].0);
     harness.set(b"v", ONE);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
     harness.advance_ms(2_000);
     assert_eq!(harness.local_hints(), [ring_order[1]], "the fallback did not acknowledge the row");
@@ -283,11 +283,11 @@ fn hints_are_stored_immediately_if_too_many_writes_are_waiting_for_acks_in_the_b
     harness.core.env.config.background_writes_max = 1;
     for expected_hints in [0, 2] {
         harness.set(b"v", ONE);
-        harness.commit_batch(true);
+        harness.commit_batch();
         assert_eq!(harness.local_hints().len(), expected_hints);
     }
     let tag = harness.rmw(&Rmw::Append { value: b"x", bytes_max: 100 }, (ONE, ONE));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(!harness.is_pending(tag));
     assert_eq!((harness.local_hints().len(), harness.shell.locks.len()), (4, 0));
     harness.advance_ms(2_000);
@@ -309,7 +309,7 @@ fn a_read_uses_fallbacks_only_when_too_few_replicas_are_alive() {
     harness.reply_as_replica(ring_order[3].0, &Record::ABSENT);
     harness.reply_as_replica(ring_order[3].0, &Record::ABSENT);
     let repairs = harness.pending_requests(ring_order[3].0);
-    let (_, Message::Repair { record, .. }) = &repairs[0] else { panic!("not repaired: {repairs:?}") };
+    let (_, Message::MergeRows { record, .. }) = &repairs[0] else { panic!("not repaired: {repairs:?}") };
     assert_eq!(*record, value(1, b"v"));
     assert_eq!(
         harness.hints_requested(),
@@ -395,7 +395,7 @@ fn a_non_replica_that_receives_an_rmw_acts_as_a_fallback_and_stores_a_hint() {
     assert!(harness.has_no_requests(ring_order[2]) && harness.hints_sent_to(ring_order[0]).is_empty());
     harness.reply_as_replica(ring_order[0].0, &peer_record);
     let result = Ok(RmwReply::Integer(42));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(harness.responses().is_empty(), "the write waits for both live replicas");
     harness.reply_as_replica(ring_order[1].0, &peer_record);
     assert!(
@@ -408,14 +408,14 @@ fn an_increment_ends_and_releases_its_lock_before_hints_are_stored_for_slow_repl
     let mut harness = Harness::new();
     let tag = harness.rmw(&ADD, (QUORUM, QUORUM));
     harness.reply_as_replica(2, &Record::ABSENT);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::RmwDone(RmwReply::Integer(2)));
     assert!(harness.shell.locks.is_empty() && harness.core.unfinished_operations() == 0);
     assert!(harness.shell.hints.is_empty());
     harness.advance_ms(2_000);
     assert_eq!(harness.local_hints(), [NodeId(3)]);
     let tag = harness.rmw(&ADD, (ONE, ONE));
-    harness.commit_batch(true);
+    harness.commit_batch();
     // Node 3 has not yet replied to the first increment.
     [2, 3, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &Record::ABSENT));
     harness.advance_ms(2_000);
@@ -430,7 +430,7 @@ fn an_increment_ends_and_releases_its_lock_before_hints_are_stored_for_slow_repl
 fn an_rmw_that_times_out_stores_hints_for_its_row() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&Rmw::Append { value: b"x", bytes_max: 100 }, (ONE, QUORUM));
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     assert_eq!(harness.local_hints(), [NodeId(2), NodeId(3)]);
@@ -486,7 +486,9 @@ fn a_handoff_of_a_large_collection_sends_only_the_missed_elements() {
         let key = KeyRef::new(0, name.as_bytes());
         harness.core.replay(&mut harness.shell, harness.now, tag, (NodeId(2), Hlc(missed_since)), key);
         let requests = harness.pending_requests(2);
-        let [(_, Message::Repair { record, .. })] = &requests[..] else { panic!("not sent: {requests:?}") };
+        let [(_, Message::MergeRows { record, .. })] = &requests[..] else {
+            panic!("not sent: {requests:?}")
+        };
         assert_eq!(*record, expected_record);
         harness.reply_as_replica(2, &Record::ABSENT);
         assert_eq!(harness.outcome(tag), Outcome::Replayed(old_member.merge(&new_member)));
@@ -499,7 +501,7 @@ fn a_handoff_ends_when_the_target_has_the_record() {
     harness.shell.record = Some(value(5, b"v"));
     let tag = start_handoff(&mut harness, 2);
     let requests = harness.pending_requests(2);
-    let [(_, Message::Repair { record, .. })] = &requests[..] else { panic!("not sent: {requests:?}") };
+    let [(_, Message::MergeRows { record, .. })] = &requests[..] else { panic!("not sent: {requests:?}") };
     assert_eq!(*record, value(5, b"v"));
     assert!(harness.is_pending(tag));
     harness.reply_as_replica(2, &Record::ABSENT);

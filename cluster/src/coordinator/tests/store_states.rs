@@ -27,7 +27,7 @@ fn a_replica_with_a_full_disk_is_sent_no_new_values_and_a_fallback_stores_a_hint
     let requests = harness.pending_requests(fallback.0);
     let [(_, Message::Apply { hints, .. })] = &requests[..] else { panic!("{requests:?}") };
     assert_eq!(hints.iter().collect::<Vec<_>>(), [full_replica]);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_as_replica(healthy_replica.0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     // The node with the full disk has missed that write, so reads use other replicas. The node still receives
@@ -80,7 +80,7 @@ fn with_too_many_full_disks_writes_fail_but_reads_and_deletions_succeed() {
         let delete = harness.rmw(&Rmw::Delete, LEVELS);
         let peer = (2..=3).find(|&node| !harness.pending_requests(node).is_empty()).unwrap();
         harness.reply_as_replica(peer, &stored_record);
-        harness.commit_batch(true);
+        harness.commit_batch();
         assert_eq!(harness.outcome(delete), Outcome::RmwDone(RmwReply::Integer(1)));
     }
 }

@@ -93,7 +93,7 @@ impl Harness {
     /// the intent is on disk.
     pub(super) fn prepare_keys(&mut self, started_at: u64, keys: &[&str]) {
         self.receive_prepare(started_at, keys.iter().map(|key| part(key, &Record::ABSENT, true)).collect());
-        self.commit_batch(true);
+        self.commit_batch();
     }
 
     /// Delivers `node`'s Paxos request `step` for the transaction with the ID `id(started_at)`.
@@ -134,7 +134,7 @@ impl Harness {
     #[track_caller]
     pub(super) fn assert_no_transaction_state(&mut self) {
         self.advance_ms(20);
-        self.commit_batch(true);
+        self.commit_batch();
         assert!(self.core.env.config.transactions.is_empty() && self.shell.locks.is_empty());
         assert_eq!((self.shell.log.len(), self.core.unfinished_operations()), (0, 0));
     }
@@ -149,12 +149,12 @@ fn with_three_replicas_a_transaction_commits_in_two_round_trips() {
         harness.pending_requests(2).is_empty(),
         "no vote is requested before this node's vote is on disk"
     );
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(harness.shell.log.len() == 2 && harness.shell.row_batch.is_empty());
     // The vote of node 2 is *decisive*: together with this node's vote, it forms a majority.
-    harness.reply_to_paxos(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
+    harness.reply_to_paxos(2, PaxosRequest::AcceptCommit { is_decisive: true }, COMMITTED);
     assert!(harness.shell.row_batch.len() == 2 && harness.is_pending(tag));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     assert!(harness.shell.locks.is_empty());
     harness.reply_prepared(3);
@@ -172,7 +172,7 @@ fn on_a_single_node_a_transaction_commits_in_one_batch_without_writing_to_the_tr
     let mut harness = Harness::with_nodes(1, |_| true);
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     assert!(harness.shell.row_batch.len() == 2 && harness.shell.log_batch.is_empty());
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     harness.assert_no_transaction_state();
 }
@@ -186,10 +186,10 @@ fn large_values_are_applied_only_after_the_intent_and_the_decision_are_on_disk()
     // The first batch logs the intent in four chunks, and the second batch logs the decision.
     for log_entry_count in [4, 1] {
         assert_eq!((harness.shell.log_batch.len(), harness.shell.row_batch.len()), (log_entry_count, 0));
-        harness.commit_batch(true);
+        harness.commit_batch();
     }
     assert!(harness.shell.row_batch.len() == 2 && harness.is_pending(tag));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     harness.assert_no_transaction_state();
 }
@@ -261,9 +261,9 @@ fn at_level_one_the_rows_are_written_without_a_prepare_phase() {
     harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
     assert!(matches!(
         harness.pending_requests(2)[..],
-        [(_, Message::Repair { .. }), (_, Message::Repair { .. })]
+        [(_, Message::MergeRows { .. }), (_, Message::MergeRows { .. })]
     ));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     assert!(harness.shell.locks.is_empty() && harness.shell.log.is_empty());
 }
@@ -278,7 +278,7 @@ fn a_coordinator_with_a_full_disk_commits_with_the_votes_of_the_other_replicas()
     for node in [2, 3] {
         harness.reply_to_paxos(
             node,
-            PaxosRequest::Commit { is_decisive: false },
+            PaxosRequest::AcceptCommit { is_decisive: false },
             PaxosReply::Accepted(Ballot::ZERO),
         );
     }
@@ -293,7 +293,7 @@ fn a_replica_counts_toward_the_write_quorum_only_after_it_has_acknowledged_every
     let mut harness = Harness::new();
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
     harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
-    harness.commit_batch(false);
+    harness.fail_batch();
     let request = harness.pending_requests(2)[0].1.request_id().unwrap();
     harness.reply(2, |_, request| Message::Applied { request });
     harness.receive_from(2, Message::Applied { request });
@@ -311,14 +311,14 @@ fn after_the_commit_the_rows_are_sent_to_a_replica_that_was_slow_or_refused_to_p
             harness.reply(3, |_, request| Message::Conflict { request });
         }
         harness.reply_prepared(2);
-        harness.commit_batch(true);
-        harness.reply_to_paxos(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
-        harness.commit_batch(true);
+        harness.commit_batch();
+        harness.reply_to_paxos(2, PaxosRequest::AcceptCommit { is_decisive: true }, COMMITTED);
+        harness.commit_batch();
         harness.advance_ms(60);
         let count_requests = |is_match: fn(&Message<'_>) -> bool| {
             harness.pending_requests(3).iter().filter(|(_, sent)| is_match(sent)).count()
         };
-        assert_eq!(count_requests(|sent| matches!(sent, Message::Repair { .. })), 2);
+        assert_eq!(count_requests(|sent| matches!(sent, Message::MergeRows { .. })), 2);
         assert_eq!(count_requests(|sent| matches!(sent, Message::Cancel { .. })), usize::from(!is_rejecting));
     }
 }
@@ -342,10 +342,10 @@ fn keys_on_different_nodes_each_need_a_majority_of_their_own_replicas() {
     harness.reply_prepared(remote_key_replicas[0]);
     assert!(harness.shell.log_batch.is_empty(), "only one replica of the remote key has prepared");
     harness.reply_prepared(remote_key_replicas[1]);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(harness.pending_requests(remote_key_replicas[0]).is_empty(), "the outcome is not decided yet");
-    harness.reply_to_paxos(local_key_replica, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
-    harness.commit_batch(true);
+    harness.reply_to_paxos(local_key_replica, PaxosRequest::AcceptCommit { is_decisive: true }, COMMITTED);
+    harness.commit_batch();
     for node in remote_key_replicas {
         assert!(harness.is_pending(tag));
         harness.reply_to_paxos(node, PaxosRequest::Decide(Decision::Commit), COMMITTED);
@@ -363,14 +363,14 @@ fn a_participant_replies_only_once_its_state_is_on_disk_and_applies_all_rows_or_
     assert!(harness.shell.locks.is_empty());
     harness.receive_prepare(5, harness.two_writes(&Record::ABSENT));
     assert_eq!(harness.responses().len(), 1);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.responses()[1..], [Message::Prepared { request: RequestId(5) }]);
-    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: true });
+    harness.receive_paxos(2, 5, PaxosRequest::AcceptCommit { is_decisive: true });
     assert_eq!(
         (harness.shell.row_batch.len(), harness.shell.locks.len(), harness.responses().len()),
         (2, 2, 2)
     );
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(harness.last_paxos_reply() == COMMITTED && harness.shell.locks.is_empty());
     harness.receive_from(2, Message::Forget { transaction: id(5) });
     harness.assert_no_transaction_state();
@@ -380,9 +380,9 @@ fn a_participant_replies_only_once_its_state_is_on_disk_and_applies_all_rows_or_
 fn an_intent_that_cannot_be_persisted_is_rejected() {
     let mut harness = Harness::new();
     harness.receive_prepare(5, harness.two_writes(&Record::ABSENT));
-    harness.commit_batch(false);
+    harness.fail_batch();
     assert_eq!(harness.responses(), [Message::Failed { request: RequestId(5), reason: Reason::Storage }]);
-    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: true });
+    harness.receive_paxos(2, 5, PaxosRequest::AcceptCommit { is_decisive: true });
     assert_eq!(harness.last_paxos_reply(), PaxosReply::Rejected(Ballot::ZERO));
     harness.assert_no_transaction_state();
 }
@@ -401,7 +401,7 @@ fn a_transaction_older_than_the_lock_holder_waits_and_a_younger_one_is_rejected(
     assert_eq!(harness.responses().len(), 2);
     harness.receive_from(2, Message::Cancel { request: RequestId(5), transaction: self::id(5) });
     harness.deliver_granted_locks();
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(harness.responses()[2..], [Message::Prepared { request: RequestId(3) }]);
 }
 
@@ -414,7 +414,7 @@ fn a_prepare_request_can_be_canceled_while_it_waits_for_a_lock_or_for_the_disk()
         harness
             .receive_from(2, Message::Cancel { request: RequestId(started_at), transaction: id(started_at) });
     }
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.deliver_granted_locks();
     assert!(!harness.responses().iter().any(|reply| matches!(reply, Message::Prepared { .. })));
     harness.assert_no_transaction_state();
@@ -436,6 +436,6 @@ fn a_transaction_gets_one_deadline_extension_if_it_is_granted_a_lock_after_waiti
     harness.advance_ms(timeout_ms);
     assert!(harness.is_pending(tag));
     harness.advance_ms(timeout_ms);
-    // A transaction that times out before any node has voted has had no effect, and fails with `NoPrimary`.
-    assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::NoPrimary));
+    // A transaction that times out before any node has voted has had no effect.
+    assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::TransactionAborted));
 }

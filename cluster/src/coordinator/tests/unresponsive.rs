@@ -104,7 +104,7 @@ fn if_all_peers_stall_they_are_skipped_only_after_the_full_stall_timeout() {
     let tag = harness.set(b"w", QUORUM);
     assert_eq!(harness.outcome(tag), unavailable(2, 1));
     let tag = harness.rmw(&APPEND, (ONE, ONE));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert_eq!(
         harness.outcome(tag),
         Outcome::RmwDone(RmwReply::Integer(1)),
@@ -145,7 +145,7 @@ fn an_rmw_that_was_forwarded_to_an_unresponsive_primary_fails_over_within_a_seco
 fn operations_in_flight_stop_waiting_for_a_peer_after_the_stall_timeout() {
     let mut harness = Harness::new();
     let (write_at_quorum, write_at_all) = (harness.set(b"v", QUORUM), harness.set(b"v", super::ALL));
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_as_replica(3, &Record::ABSENT);
     harness.reply_as_replica(3, &Record::ABSENT);
     assert!(matches!(harness.outcome(write_at_quorum), Outcome::Written(_)));
@@ -189,7 +189,7 @@ fn a_primary_that_was_paused_reads_again_before_it_replies() {
     let tombstone = Record::from_register(version(2), None, None);
     harness.reply_as_replica(peer, &tombstone);
     harness.reply_as_replica(peer, &tombstone);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(matches!(harness.pending_requests(peer)[..], [(_, Message::Cas { .. })]));
 }
 
@@ -234,7 +234,7 @@ fn an_rmw_whose_deadline_passed_during_a_pause_of_the_primary_is_not_started() {
         receive_increment(&mut harness, 6, deadline);
         harness.now.mono = harness.now.mono + Duration::from_millis(pause_ms);
         harness.now.wall = UnixMillis(harness.now.wall.0 + pause_ms);
-        harness.commit_batch(true);
+        harness.commit_batch();
         let (op, hash) = harness.shell.granted_locks.remove(0);
         harness.core.on_locked(&mut harness.shell, harness.now, op, hash);
         let has_started = !harness.shell.row_batch.is_empty();

@@ -16,7 +16,7 @@ fn a_write_goes_to_all_replicas_and_succeeds_when_a_majority_has_it() {
         (harness.pending_requests(2).len(), harness.pending_requests(3).len(), harness.shell.row_batch.len()),
         (1, 1, 1)
     );
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(harness.is_pending(tag));
     harness.reply_as_replica(3, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
@@ -44,7 +44,7 @@ fn every_replica_gets_the_same_row() {
 fn a_write_at_level_one_needs_one_ack_and_a_write_at_level_all_needs_every_ack() {
     let mut harness = Harness::new();
     let (write_at_one, write_at_all) = (harness.set(b"v", ONE), harness.set(b"v", ALL));
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(matches!(harness.outcome(write_at_one), Outcome::Written(_)));
     for node in [2, 2, 3] {
         assert!(harness.is_pending(write_at_all));
@@ -63,7 +63,7 @@ fn nothing_is_sent_when_too_few_replicas_are_alive() {
     assert_eq!(harness.outcome(tag), unavailable(2, 1));
     assert!(harness.shell.sent.is_empty() && harness.shell.row_batch.is_empty());
     let write_at_one = harness.set(b"v", ONE);
-    harness.commit_batch(true);
+    harness.commit_batch();
     assert!(matches!(harness.outcome(write_at_one), Outcome::Written(_)));
     assert_eq!(harness.core.statistics().outcomes(OperationClass::Write, QUORUM).unavailable, 1);
 }
@@ -72,7 +72,7 @@ fn nothing_is_sent_when_too_few_replicas_are_alive() {
 fn a_timeout_reports_the_ack_count_and_late_replies_are_ignored() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.advance_ms(1_999);
     assert!(harness.is_pending(tag));
     harness.advance_ms(1);
@@ -86,7 +86,7 @@ fn a_timeout_reports_the_ack_count_and_late_replies_are_ignored() {
 fn the_timeout_of_a_write_restarts_when_a_replica_reports_that_it_is_still_processing_the_row() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.advance_ms(1_500);
     let Message::Apply { request, .. } = harness.pending_requests(2)[0].1 else { panic!("not a write") };
     harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, Message::InProgress { request });
@@ -100,7 +100,7 @@ fn the_timeout_of_a_write_restarts_when_a_replica_reports_that_it_is_still_proce
 fn a_write_fails_before_its_deadline_once_its_consistency_level_can_no_longer_be_met() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply_with_storage_error(2);
     assert!(harness.is_pending(tag));
     harness.disconnect(3);
@@ -113,7 +113,7 @@ fn a_replica_counts_as_failed_if_the_send_queue_to_it_is_full_or_its_store_fails
     harness.shell.full_queues.insert(NodeId(2));
     let tag = harness.set(b"v", QUORUM);
     harness.reply_as_replica(3, &Record::ABSENT);
-    harness.commit_batch(false);
+    harness.fail_batch();
     assert_eq!(harness.outcome(tag), timeout(2, 1));
 }
 
@@ -161,7 +161,7 @@ fn a_tombstone_has_no_expiry() {
 fn a_superseded_write_is_resent_once_with_a_new_version() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit_batch(true);
+    harness.commit_batch();
     let rows_before_resend = harness.shell.row_batch.len();
     harness.reply(2, |_, request| Message::Superseded { request, by_rmw: false });
     assert!(harness.is_pending(tag) && harness.shell.row_batch.len() > rows_before_resend);
@@ -174,7 +174,7 @@ fn a_superseded_write_is_resent_once_with_a_new_version() {
     };
     let (resent_version, has_same_value) = inspect_pending_row(&harness);
     assert!(has_same_value);
-    harness.commit_batch(true);
+    harness.commit_batch();
     // The row is not resent a second time. Any row that is newer than the resent one was written
     // concurrently, and may therefore win.
     harness.reply(3, |_, request| Message::Superseded { request, by_rmw: false });
@@ -191,7 +191,7 @@ fn a_replica_reports_a_row_as_superseded_if_it_may_hold_a_newer_value() {
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };
         let message = Message::Apply { request, row, hints: HintTargets::NONE };
         harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, message);
-        harness.commit_batch(true);
+        harness.commit_batch();
         let reply = match is_superseded {
             true => Message::Superseded { request, by_rmw: false },
             false => Message::Applied { request },
@@ -208,7 +208,7 @@ fn a_resent_write_carries_the_value_of_a_later_write_in_the_same_pipeline() {
         harness.core.write(&mut harness.shell, harness.now, tag, key, Some(value), None, QUORUM).unwrap()
     });
     harness.core.order_writes(earlier, later);
-    harness.commit_batch(true);
+    harness.commit_batch();
     harness.reply(2, |_, request| Message::Superseded { request, by_rmw: false });
     let requests = harness.pending_requests(2);
     assert!(matches!(requests[..], [_, (_, Message::Apply { row, .. })] if row.body == Body::Value(b"2")));

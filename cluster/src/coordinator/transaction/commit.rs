@@ -48,7 +48,7 @@ use super::prepare::{VALIDATE_ROUND, Validation, validate, validate_response};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Context;
 use crate::coordinator::locks::{LockResult, WaitPolicy};
-use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::{Shell, Tag};
@@ -409,24 +409,22 @@ impl Operation for CommitOp {
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         let is_local = cx.is_self(response.from);
-        let action = match (self.phase, &response.content) {
-            (Phase::Locking, Content::Locked) => {
+        let action = match (self.phase, &response.body) {
+            (Phase::Locking, ResponseBody::Locked) => {
                 self.locks.on_granted();
                 self.may_extend_deadline.get_or_insert(true);
                 self.lock(cx)
             }
-            (Phase::Validating(index), content) if is_local && response.round == VALIDATE_ROUND => {
-                match validate_response(
-                    self.parts.get(index).expect("the part being validated exists"),
-                    content,
-                ) {
+            (Phase::Validating(index), body) if is_local && response.round == VALIDATE_ROUND => {
+                match validate_response(self.parts.get(index).expect("the part being validated exists"), body)
+                {
                     Validation::Unchanged => self.validate_from(cx, index + 1),
                     validation => self.on_validation_failed(cx, validation),
                 }
             }
             (Phase::Locking | Phase::Validating(_) | Phase::Aborted, _) => Action::Wait,
-            (Phase::Persisting, content) if is_local && response.round == VOTE_ROUND => {
-                self.on_persisted(cx, content)
+            (Phase::Persisting, body) if is_local && response.round == VOTE_ROUND => {
+                self.on_persisted(cx, body)
             }
             _ if response.round >= FIRST_ROWS_ROUND => self.on_rows_reply(cx, &response),
             _ => {
@@ -459,9 +457,9 @@ impl Operation for CommitOp {
         if is_extended || cx.now.mono < self.earliest_deadline {
             return Action::Wait;
         }
-        // A transaction that can still be canceled has had no effect. `NoPrimary` tells the client so, with
-        // an `-UNAVAILABLE` error. Otherwise the outcome is unknown.
-        let action = if self.may_cancel() { Action::fail(Failure::NoPrimary) } else { self.time_out() };
+        // A transaction that can still be canceled has had no effect. Otherwise the outcome is unknown.
+        let action =
+            if self.may_cancel() { Action::fail(Failure::TransactionAborted) } else { self.time_out() };
         self.intercept_finish(cx, action)
     }
 

@@ -15,7 +15,7 @@ use super::recovery::OTHER_PROPOSER_GRACE;
 use super::table::{Entry, HeldIntent, RecoveryState, TableState};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Environment;
-use crate::coordinator::operation::Content;
+use crate::coordinator::operation::ResponseBody;
 use crate::coordinator::shell::{CompletionTag, LinkId, LogKey, Shell};
 use crate::message::{Message, Reason, RequestId};
 use crate::time::{MonoMicros, Now};
@@ -107,7 +107,7 @@ impl Environment {
         shell: &mut dyn Shell,
         id: TransactionId,
         requester: Requester,
-    ) -> Option<Content> {
+    ) -> Option<ResponseBody> {
         self.start_write(shell, id, requester, |entry| (entry.record, None))
     }
 
@@ -123,7 +123,7 @@ impl Environment {
         (id, members): (TransactionId, Option<&TransactionMembers>),
         request: PaxosRequest,
         requester: Requester,
-    ) -> Option<Content> {
+    ) -> Option<ResponseBody> {
         if let Some(members) =
             members.filter(|members| request.creates_record() && members.nodes.contains(&self.config.node))
         {
@@ -138,10 +138,10 @@ impl Environment {
         let in_doubt_at = self.new_recovery_state(now, 0).in_doubt_at;
         let reply = self.start_write(shell, id, requester, |entry| {
             match request {
-                PaxosRequest::Promise(ballot) => entry.recovery.postpone_for(ballot, now),
+                PaxosRequest::RequestPromise(ballot) => entry.recovery.postpone_for(ballot, now),
                 // The commit is making progress, so its second phase gets a timeout of its own. Otherwise a
                 // few slow disk writes in a row would fail the operations that wait for the transaction.
-                PaxosRequest::Commit { .. } if now < entry.recovery.in_doubt_at => {
+                PaxosRequest::AcceptCommit { .. } if now < entry.recovery.in_doubt_at => {
                     entry.recovery.in_doubt_at = entry.recovery.in_doubt_at.max(in_doubt_at);
                 }
                 _ => {}
@@ -150,7 +150,7 @@ impl Environment {
             let reply = record.handle(request, entry.intent.is_some(), is_store_intact);
             (record, Some(reply))
         });
-        if let (PaxosRequest::Decide(_), Some(Content::Failed(Reason::Busy))) = (request, &reply) {
+        if let (PaxosRequest::Decide(_), Some(ResponseBody::Failed(Reason::Busy))) = (request, &reply) {
             // The sender might not resend the decision, so start recovery early to learn it.
             self.expedite_recovery(now, id, OTHER_PROPOSER_GRACE);
         }
@@ -165,16 +165,16 @@ impl Environment {
         id: TransactionId,
         requester: Requester,
         compute_update: impl FnOnce(&mut Entry) -> (TransactionRecord, Option<PaxosReply>),
-    ) -> Option<Content> {
+    ) -> Option<ResponseBody> {
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
         let Some(entry) = state.entries.get_mut(&id) else {
-            return Some(Content::Voted(PaxosReply::Rejected(Ballot::ZERO)));
+            return Some(ResponseBody::Voted(PaxosReply::Rejected(Ballot::ZERO)));
         };
         // An entry without acceptors is left over from a partially written intent, and is about to be
         // deleted.
         if entry.pending_write.is_some() || entry.members.acceptors.is_empty() {
-            return Some(Content::Failed(Reason::Busy));
+            return Some(ResponseBody::Failed(Reason::Busy));
         }
         let (record, reply) = compute_update(entry);
         let (steps, failure, is_canceled) = (Steps::default(), None, false);
@@ -187,7 +187,7 @@ impl Environment {
             failure,
             is_canceled,
         });
-        self.continue_write(shell, &mut state, id).map(|(_, content)| content)
+        self.continue_write(shell, &mut state, id).map(|(_, body)| body)
     }
 
     /// Starts the next steps of the entry's write. If no step is left, ends the write and returns its reply.
@@ -196,7 +196,7 @@ impl Environment {
         shell: &mut dyn Shell,
         state: &mut TableState,
         id: TransactionId,
-    ) -> Option<(Requester, Content)> {
+    ) -> Option<(Requester, ResponseBody)> {
         let entry = state.entries.get_mut(&id).expect("an entry is not removed during its write");
         let mut write = entry.pending_write.take().expect("the entry has a write in progress");
         let has_applied_rows = write.failure.is_none() && write.steps.applies_rows;
@@ -221,13 +221,13 @@ impl Environment {
         if should_release_intent {
             self.release_intent(shell, state, id);
         }
-        let content = match (write.failure, write.reply) {
-            (Some(reason), _) => Content::Failed(reason),
-            (None, Some(reply)) => Content::Voted(reply),
-            (None, None) if should_release_intent => Content::Failed(Reason::Busy),
-            (None, None) => Content::Prepared,
+        let body = match (write.failure, write.reply) {
+            (Some(reason), _) => ResponseBody::Failed(reason),
+            (None, Some(reply)) => ResponseBody::Voted(reply),
+            (None, None) if should_release_intent => ResponseBody::Failed(Reason::Busy),
+            (None, None) => ResponseBody::Prepared,
         };
-        Some((write.requester, content))
+        Some((write.requester, body))
     }
 
     /// The steps that must be performed next, so that the state of `entry` on disk eventually matches
@@ -412,8 +412,8 @@ impl Coordinator {
         step: PaxosRequest,
         requester: Requester,
     ) {
-        if let Some(content) = self.env.handle_paxos_request(shell, now.mono, transaction, step, requester) {
-            self.reply(shell, now, requester, content);
+        if let Some(body) = self.env.handle_paxos_request(shell, now.mono, transaction, step, requester) {
+            self.reply(shell, now, requester, body);
         }
     }
 
@@ -447,27 +447,27 @@ impl Coordinator {
             None
         };
         drop(state);
-        if let Some((requester, content)) = ready_reply {
+        if let Some((requester, body)) = ready_reply {
             self.env.schedule_recovery_check(now.mono);
-            self.reply(shell, now, requester, content);
+            self.reply(shell, now, requester, body);
             self.resume_reads(shell, now);
         }
     }
 
-    fn reply(&mut self, shell: &mut dyn Shell, now: Now, requester: Requester, content: Content) {
+    fn reply(&mut self, shell: &mut dyn Shell, now: Now, requester: Requester, body: ResponseBody) {
         match requester {
-            Requester::Local(request) => self.deliver(shell, now, self.env.config.node, request, content),
-            Requester::Peer { link, request } => shell.respond(link, &reply_message(request, &content)),
+            Requester::Local(request) => self.deliver(shell, now, self.env.config.node, request, body),
+            Requester::Peer { link, request } => shell.respond(link, &reply_message(request, &body)),
         }
     }
 }
 
 /// The reply message for a result of [`Environment::handle_paxos_request`] or [`Environment::log_intent`].
-pub(super) fn reply_message(request: RequestId, content: &Content) -> Message<'static> {
-    match *content {
-        Content::Prepared => Message::Prepared { request },
-        Content::Voted(reply) => Message::Voted { request, reply },
-        Content::Failed(reason) => Message::Failed { request, reason },
+pub(super) fn reply_message(request: RequestId, body: &ResponseBody) -> Message<'static> {
+    match *body {
+        ResponseBody::Prepared => Message::Prepared { request },
+        ResponseBody::Voted(reply) => Message::Voted { request, reply },
+        ResponseBody::Failed(reason) => Message::Failed { request, reason },
         ref other => unreachable!("unexpected reply of a participant: {other:?}"),
     }
 }

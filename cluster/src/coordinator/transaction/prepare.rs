@@ -14,7 +14,7 @@ use super::table::{Entry, HeldIntent};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Context;
 use crate::coordinator::locks::{LockResult, WaitPolicy};
-use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::{CompletionTag, LinkId, Shell};
 use crate::level::QuorumMode;
@@ -68,16 +68,16 @@ pub(super) fn validate(
         CompletionTag::Versions(cx.op.request(VALIDATE_ROUND)),
         key.with_projection(Projection::Whole),
     )?;
-    Some(validate_response(part, &Content::Versions(record)))
+    Some(validate_response(part, &ResponseBody::Versions(record)))
 }
 
-/// Validates `part` against `content`, the result of reading its key from the local store.
-pub(super) fn validate_response(part: &TransactionPart, content: &Content) -> Validation {
-    match content {
-        Content::Found(record) | Content::Versions(record) if part.passes_validation(record) => {
+/// Validates `part` against `body`, the result of reading its key from the local store.
+pub(super) fn validate_response(part: &TransactionPart, body: &ResponseBody) -> Validation {
+    match body {
+        ResponseBody::Found(record) | ResponseBody::Versions(record) if part.passes_validation(record) => {
             Validation::Unchanged
         }
-        Content::Failed(reason) => Validation::Failed(*reason),
+        ResponseBody::Failed(reason) => Validation::Failed(*reason),
         _ => Validation::Changed,
     }
 }
@@ -204,8 +204,8 @@ impl PrepareOp {
             self.locks = unregistered_entry.intent.map(|intent| intent.locks).unwrap_or_default();
             return self.reject(cx, Validation::Failed(Reason::Busy));
         }
-        if let Some(content) = cx.env.log_intent(cx.shell, id, Requester::Peer { link, request }) {
-            cx.shell.respond(link, &reply_message(request, &content));
+        if let Some(body) = cx.env.log_intent(cx.shell, id, Requester::Peer { link, request }) {
+            cx.shell.respond(link, &reply_message(request, &body));
         }
         Action::Remove
     }
@@ -228,16 +228,18 @@ impl Operation for PrepareOp {
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        match (self.validating_index, &response.content) {
-            (_, Content::PeerLost) if response.from == self.intent.id.coordinator() => self.on_deadline(cx),
+        match (self.validating_index, &response.body) {
+            (_, ResponseBody::PeerLost) if response.from == self.intent.id.coordinator() => {
+                self.on_deadline(cx)
+            }
             _ if !cx.is_self(response.from) => Action::Wait,
-            (None, Content::Locked) => {
+            (None, ResponseBody::Locked) => {
                 self.locks.on_granted();
                 self.lock(cx)
             }
-            (Some(index), content) => {
+            (Some(index), body) => {
                 let part = self.intent.parts.get(index).expect("the part being validated exists");
-                match validate_response(part, content) {
+                match validate_response(part, body) {
                     Validation::Unchanged => self.validate_from(cx, index + 1),
                     validation => self.reject(cx, validation),
                 }

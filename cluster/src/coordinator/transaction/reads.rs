@@ -13,7 +13,7 @@ use gyre_storage::{KeyRef, Record};
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Environment;
-use crate::coordinator::operation::Content;
+use crate::coordinator::operation::ResponseBody;
 use crate::coordinator::shell::{CompletionTag, Shell};
 use crate::key::KeyBuf;
 use crate::level::{Consistency, Level, QuorumMode};
@@ -90,7 +90,7 @@ impl Coordinator {
                 }
                 None => {
                     if let Some(record) = shell.read(read.completion, read.key.key()) {
-                        self.on_store_result(shell, now, read.completion, Ok(Content::Found(record)));
+                        self.on_store_result(shell, now, read.completion, Ok(ResponseBody::Found(record)));
                     }
                 }
             }

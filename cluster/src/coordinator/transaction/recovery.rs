@@ -19,7 +19,7 @@ use super::participant::Requester;
 use super::table::{Entry, RecoveryState};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::{Context, Environment};
-use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::Shell;
 use crate::message::Message;
@@ -308,7 +308,7 @@ impl RecoveryOp {
                     Requester::Local(request),
                 )
             } else {
-                (!cx.send(node, &message)).then_some(Content::PeerLost)
+                (!cx.send(node, &message)).then_some(ResponseBody::PeerLost)
             };
             if let Some(reply) = reply {
                 self.record_reply(cx, node, &reply);
@@ -317,10 +317,10 @@ impl RecoveryOp {
         self.advance(cx)
     }
 
-    fn record_reply(&mut self, cx: &Context<'_>, from: NodeId, content: &Content) {
+    fn record_reply(&mut self, cx: &Context<'_>, from: NodeId, body: &ResponseBody) {
         let Some(position) = self.awaited_nodes.iter().position(|&node| node == from) else { return };
         self.awaited_nodes.swap_remove(position);
-        let reply = if let Content::Voted(reply) = *content { Some(reply) } else { None };
+        let reply = if let ResponseBody::Voted(reply) = *body { Some(reply) } else { None };
         if self.round == ANNOUNCE_ROUND {
             self.has_missing_ack |=
                 !matches!(reply, Some(PaxosReply::Decided(_))) && !self.departed_nodes.contains(&from);
@@ -406,7 +406,7 @@ impl Operation for RecoveryOp {
                 cx,
                 PROMISE_ROUND,
                 self.members.acceptors.clone(),
-                PaxosRequest::Promise(self.ballot),
+                PaxosRequest::RequestPromise(self.ballot),
             );
         }
         self.advance(cx)
@@ -414,7 +414,7 @@ impl Operation for RecoveryOp {
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         if response.applies_to(self.round) {
-            self.record_reply(cx, response.from, &response.content);
+            self.record_reply(cx, response.from, &response.body);
         }
         self.advance(cx)
     }

@@ -267,7 +267,8 @@ impl Checkers {
                 Failure::Unavailable { .. }
                 | Failure::DiskFull { .. }
                 | Failure::ClockUnverified
-                | Failure::NoPrimary,
+                | Failure::NoPrimary
+                | Failure::TransactionAborted,
             ) => OperationStatus::Unavailable,
             Outcome::Failed(Failure::Overloaded) => OperationStatus::Overloaded,
             Outcome::Failed(_) => OperationStatus::TimedOut,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::{CommitOp, DECIDE_ROUND, FIRST_ROWS_ROUND, KeyProgress, PREPARE_ROUND, ParticipantState, Phase};
 use crate::coordinator::context::Context;
-use crate::coordinator::operation::{Action, Content, Response};
+use crate::coordinator::operation::{Action, Response, ResponseBody};
 use crate::coordinator::shell::CompletionTag;
 use crate::coordinator::transaction::participant::Requester;
 use crate::level::QuorumStatus;
@@ -122,10 +122,10 @@ impl CommitOp {
                     )
                 } else {
                     let message = Message::Paxos { request, transaction: self.id, step, members: None };
-                    (!cx.shell.send(node, &message)).then_some(Content::PeerLost)
+                    (!cx.shell.send(node, &message)).then_some(ResponseBody::PeerLost)
                 };
-                if let Some(content) = reply {
-                    self.record_reply(cx, &Response { from: node, round: DECIDE_ROUND, content });
+                if let Some(body) = reply {
+                    self.record_reply(cx, &Response { from: node, round: DECIDE_ROUND, body });
                 }
             }
             Some(ParticipantState::NoIntent) => self.send_rows(cx, node, true),
@@ -156,7 +156,7 @@ impl CommitOp {
             } else {
                 let round = requests.register_request();
                 let request = cx.op.request(round);
-                if !cx.send(node, &Message::Repair { request, key, record: part.rows.clone() }) {
+                if !cx.send(node, &Message::MergeRows { request, key, record: part.rows.clone() }) {
                     requests.register_reply(round);
                     progress.write_quorum.fail(index);
                     continue;
@@ -177,7 +177,8 @@ impl CommitOp {
         if !requests.register_reply(response.round) {
             return Action::Wait;
         }
-        requests.has_failed |= !matches!(response.content, Content::Applied | Content::Superseded { .. });
+        requests.has_failed |=
+            !matches!(response.body, ResponseBody::Applied | ResponseBody::Superseded { .. });
         if requests.is_waiting() {
             return Action::Wait;
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{CommitOp, DECIDE_ROUND, KeyProgress, PREPARE_ROUND, ParticipantState, Phase, VOTE_ROUND};
 use crate::coordinator::context::Context;
-use crate::coordinator::operation::{Action, Content, Response};
+use crate::coordinator::operation::{Action, Response, ResponseBody};
 use crate::coordinator::transaction::participant::Requester;
 use crate::coordinator::transaction::table::{Entry, HeldIntent};
 use crate::level::{Consistency, QuorumStatus};
@@ -44,7 +44,11 @@ impl CommitOp {
         let mut shared_encoding = None;
         for node in Vec::from_iter(self.participants.keys().copied()) {
             let reply = if node == local_node {
-                Some(if self.is_abstaining { Content::Failed(Reason::Storage) } else { Content::Prepared })
+                Some(if self.is_abstaining {
+                    ResponseBody::Failed(Reason::Storage)
+                } else {
+                    ResponseBody::Prepared
+                })
             } else {
                 let has_all_keys =
                     self.key_progress.iter().all(|progress| progress.participant_index(node).is_some());
@@ -54,10 +58,10 @@ impl CommitOp {
                     shared_encoding.get_or_insert_with(|| intent_without_parts.encode_with(self.parts.iter()))
                 });
                 (!cx.send(node, &Message::Prepare { request, bytes }))
-                    .then_some(Content::Failed(Reason::Overloaded))
+                    .then_some(ResponseBody::Failed(Reason::Overloaded))
             };
-            if let Some(content) = reply {
-                self.record_reply(cx, &Response { from: node, round: PREPARE_ROUND, content });
+            if let Some(body) = reply {
+                self.record_reply(cx, &Response { from: node, round: PREPARE_ROUND, body });
             }
         }
         if self.participants.keys().any(|&node| node != local_node) {
@@ -140,30 +144,36 @@ impl CommitOp {
     }
 
     /// Records a node's reply to one of three requests: the prepare request, the request for its vote, or the
-    /// announcement of the decision. Also handles `Content::PeerLost`, which means that the node will send no
+    /// announcement of the decision. Also handles `ResponseBody::PeerLost`, which means that the node will send no
     /// more replies.
     pub(super) fn record_reply(&mut self, cx: &mut Context<'_>, response: &Response) {
-        let (node, content) = (response.from, &response.content);
-        if matches!(content, Content::PeerLost) {
+        let (node, body) = (response.from, &response.body);
+        if matches!(body, ResponseBody::PeerLost) {
             self.row_requests.remove(&node);
             self.for_each_key_of(node, |progress, index| progress.write_quorum.fail(index));
         }
         let Some(&current_state) = self.participants.get(&node) else { return };
-        let next_state = match (current_state, response.round, content) {
+        let next_state = match (current_state, response.round, body) {
             (ParticipantState::Applied | ParticipantState::NoIntent, ..) => return,
-            (_, _, Content::PeerLost) => ParticipantState::Unreachable,
-            (ParticipantState::Preparing, PREPARE_ROUND, Content::Prepared) => ParticipantState::Prepared,
+            (_, _, ResponseBody::PeerLost) => ParticipantState::Unreachable,
+            (ParticipantState::Preparing, PREPARE_ROUND, ResponseBody::Prepared) => {
+                ParticipantState::Prepared
+            }
             (ParticipantState::Preparing, PREPARE_ROUND, _) => ParticipantState::NoIntent,
-            (ParticipantState::Voting, VOTE_ROUND, Content::Voted(PaxosReply::Decided(Decision::Commit)))
+            (
+                ParticipantState::Voting,
+                VOTE_ROUND,
+                ResponseBody::Voted(PaxosReply::Decided(Decision::Commit)),
+            )
             | (
                 ParticipantState::Applying,
                 DECIDE_ROUND,
-                Content::Voted(PaxosReply::Decided(Decision::Commit)),
+                ResponseBody::Voted(PaxosReply::Decided(Decision::Commit)),
             ) => ParticipantState::Applied,
             (ParticipantState::Voting, VOTE_ROUND, _) => ParticipantState::Prepared,
             // The participant is still persisting the result of another Paxos request, sent by a node that is
             // recovering this transaction. The next call of `on_slow` resends the decision.
-            (ParticipantState::Applying, DECIDE_ROUND, Content::Failed(Reason::Busy)) => {
+            (ParticipantState::Applying, DECIDE_ROUND, ResponseBody::Failed(Reason::Busy)) => {
                 self.participants.insert(node, ParticipantState::Prepared);
                 return;
             }
@@ -177,8 +187,8 @@ impl CommitOp {
         {
             self.prepared_at_proposal.push(node);
         }
-        self.has_yielded |= matches!(content, Content::Failed(Reason::Busy));
-        let is_in_doubt = matches!(content, Content::Failed(Reason::BlockedByIntent));
+        self.has_yielded |= matches!(body, ResponseBody::Failed(Reason::Busy));
+        let is_in_doubt = matches!(body, ResponseBody::Failed(Reason::BlockedByIntent));
         for progress in &mut self.key_progress {
             let Some(index) = progress.participant_index(node) else { continue };
             match next_state {
@@ -189,7 +199,7 @@ impl CommitOp {
             progress.in_doubt_mask |= if is_in_doubt { bit(index) } else { 0 };
         }
         if current_state == ParticipantState::Voting {
-            self.count_vote(node, if let Content::Voted(reply) = content { Some(*reply) } else { None });
+            self.count_vote(node, if let ResponseBody::Voted(reply) = body { Some(*reply) } else { None });
         }
         if matches!(self.phase, Phase::Applying(_)) {
             self.send_decision_or_rows(cx, node);
@@ -274,7 +284,7 @@ impl CommitOp {
         if !self.participants.get(&local_node).is_some_and(is_voting) {
             return self.propose(cx, None);
         }
-        let step = PaxosRequest::Commit { is_decisive: members.acceptors == [local_node] };
+        let step = PaxosRequest::AcceptCommit { is_decisive: members.acceptors == [local_node] };
         match cx.env.handle_paxos_request(
             cx.shell,
             cx.now.mono,
@@ -282,27 +292,27 @@ impl CommitOp {
             step,
             Requester::Local(cx.op.request(VOTE_ROUND)),
         ) {
-            Some(content) => self.on_persisted(cx, &content),
+            Some(body) => self.on_persisted(cx, &body),
             None => Action::Wait,
         }
     }
 
     /// Handles the result of persisting this node's intent and vote.
-    pub(super) fn on_persisted(&mut self, cx: &mut Context<'_>, content: &Content) -> Action {
-        match (content, self.learned_decision.get()) {
-            (Content::Voted(PaxosReply::Decided(Decision::Commit)), Some(Decision::Commit)) => {
-                let (from, content) =
-                    (cx.env.config.node, Content::Voted(PaxosReply::Decided(Decision::Commit)));
+    pub(super) fn on_persisted(&mut self, cx: &mut Context<'_>, body: &ResponseBody) -> Action {
+        match (body, self.learned_decision.get()) {
+            (ResponseBody::Voted(PaxosReply::Decided(Decision::Commit)), Some(Decision::Commit)) => {
+                let (from, body) =
+                    (cx.env.config.node, ResponseBody::Voted(PaxosReply::Decided(Decision::Commit)));
                 self.participants.entry(from).and_modify(|state| *state = ParticipantState::Voting);
-                self.record_reply(cx, &Response { from, round: VOTE_ROUND, content });
+                self.record_reply(cx, &Response { from, round: VOTE_ROUND, body });
                 self.begin_apply(cx)
             }
             (_, Some(Decision::Commit)) => self.begin_apply(cx),
-            (Content::Voted(reply @ (PaxosReply::Accepted(_) | PaxosReply::Abstained)), None) => {
+            (ResponseBody::Voted(reply @ (PaxosReply::Accepted(_) | PaxosReply::Abstained)), None) => {
                 self.propose(cx, Some(*reply))
             }
             // After a failed write, the vote may or may not be on disk.
-            (Content::Failed(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
+            (ResponseBody::Failed(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
             // A node that is recovering the transaction has already started a higher ballot, so this node has
             // not voted at ballot zero.
             _ => self.retry_with_fresh_reads(cx),
@@ -327,8 +337,10 @@ impl CommitOp {
         if let Some(index) = acceptors.iter().position(|&acceptor| acceptor == local_node) {
             proposer.on_reply(index, own_vote);
         }
-        let (request, step) =
-            (cx.op.request(VOTE_ROUND), PaxosRequest::Commit { is_decisive: proposer.is_one_vote_short() });
+        let (request, step) = (
+            cx.op.request(VOTE_ROUND),
+            PaxosRequest::AcceptCommit { is_decisive: proposer.is_one_vote_short() },
+        );
         let message = Message::Paxos { request, transaction: self.id, step, members: None };
         for (index, &node) in acceptors.iter().enumerate().filter(|&(_, &node)| node != local_node) {
             if self.participants.get(&node) == Some(&ParticipantState::Prepared) && cx.send(node, &message) {

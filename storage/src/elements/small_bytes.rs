@@ -4,38 +4,38 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 /// Maximum length of inline content. It is enough for a hash field with a short value, or a sorted set member
-/// with its score. Together with one byte for the length and one for the enum tag, this makes a [`Content`]
+/// with its score. Together with one byte for the length and one for the enum tag, this makes a [`SmallBytes`]
 /// exactly 40 bytes long, so it needs no padding.
 const INLINE_BYTES_MAX: usize = 38;
 
 /// Bytes that are cheap to clone. Short content is stored inline, so cloning it does not touch the heap. Long
 /// content is reference-counted.
 #[derive(Clone, Debug)]
-pub(super) enum Content {
+pub(super) enum SmallBytes {
     Short { len: u8, bytes: [u8; INLINE_BYTES_MAX] },
     Long(Arc<[u8]>),
 }
 
-impl From<&[u8]> for Content {
-    fn from(content: &[u8]) -> Content {
+impl From<&[u8]> for SmallBytes {
+    fn from(content: &[u8]) -> SmallBytes {
         let mut bytes = [0; INLINE_BYTES_MAX];
         match (bytes.get_mut(..content.len()), u8::try_from(content.len())) {
             (Some(inline_bytes), Ok(len)) => {
                 inline_bytes.copy_from_slice(content);
-                Content::Short { len, bytes }
+                SmallBytes::Short { len, bytes }
             }
-            _ => Content::Long(Arc::from(content)),
+            _ => SmallBytes::Long(Arc::from(content)),
         }
     }
 }
 
-impl Deref for Content {
+impl Deref for SmallBytes {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
         match self {
-            Content::Short { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or_default(),
-            Content::Long(bytes) => bytes,
+            SmallBytes::Short { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or_default(),
+            SmallBytes::Long(bytes) => bytes,
         }
     }
 }
