@@ -5,14 +5,14 @@
 //! merging keeps the newer [entry](Member), the newer [directive](Directive) and the newer
 //! [expiry](MemberExpiry). A directive is an operator's request to give the member a share of the ring, or to
 //! remove the member. An expiry records that tombstone GC has continued without the member. For each
-//! database, merging keeps the greater flush version. Merging is therefore commutative, associative and
-//! idempotent: nodes that have received the same topologies agree, regardless of the order in which they
-//! received them.
+//! database, merging keeps the greater flush version, and for each [setting](ClusterSettings), the newer
+//! value. Merging is therefore commutative, associative and idempotent: nodes that have received the same
+//! topologies agree, regardless of the order in which they received them.
 //!
 //! A topology is encoded as follows. [`Plan`] and [`Member`] describe the individual fields.
 //!
 //! ```text
-//! format: u8 = 4 | cluster id: u128 | cluster name: text
+//! format: u8 = 5 | cluster id: u128 | cluster name: text
 //! epoch, routing epoch: u64 | layout | transition: option of { phase: u8 | layout | dead owners: u16 × u64 }
 //!   layout: replication factor: u8 | owners: u16 × { id, disk_id: u64 | rack: option of text | vnodes: u32
 //!                                                  | token_source: u64 }
@@ -24,6 +24,7 @@
 //!              1 (leave), or 2 (leave; the member is dead)
 //! flush versions: u16 × { database: u8 | version }
 //! expired members: u16 × { id, incarnation, rejoin incarnation: u64 }
+//! settings: u16 × { name: text | timestamp: u64 | value: text }
 //! ```
 //! Integers are little-endian. `u16 × item` is a list: a count followed by that many items. A text is a
 //! length (u16) followed by its bytes. An address is a text (the host) and a port (u16). A version is an HLC
@@ -35,6 +36,7 @@ mod directive;
 mod expiry;
 mod member;
 mod plan;
+mod settings;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -47,6 +49,7 @@ pub use self::directive::{Directive, Directives};
 pub use self::expiry::MemberExpiry;
 pub use self::member::{Endpoint, HOST_BYTES_MAX, LABEL_BYTES_MAX, Member, MemberState};
 pub use self::plan::{Layout, OwnerShare, Plan, RingTransition, Rings, TransitionPhase};
+pub use self::settings::ClusterSettings;
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_count, put_text};
 
@@ -57,7 +60,7 @@ pub const CLUSTER_NAME_BYTES_MAX: usize = 64;
 /// Maximum replication factor.
 pub const REPLICATION_FACTOR_MAX: u8 = 7;
 
-const FORMAT: u8 = 4;
+const FORMAT: u8 = 5;
 
 /// A cluster's identity, membership and ring assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,6 +80,8 @@ pub struct Topology {
     /// For each member that has ever expired, the record of its most recent expiry. The record is kept even
     /// after the member has rejoined.
     pub expiries: BTreeMap<NodeId, MemberExpiry>,
+    /// The settings that have been changed for all nodes.
+    pub settings: ClusterSettings,
 }
 
 /// The parts of a topology that a merge or update changed. Each field is `true` if that part changed.
@@ -92,13 +97,15 @@ pub struct TopologyChanges {
     pub flush_versions: bool,
     /// A member's expiry.
     pub expiries: bool,
+    /// A cluster-wide setting.
+    pub settings: bool,
 }
 
 impl TopologyChanges {
     /// Whether anything changed. If so, the caller must persist and propagate the topology.
     #[must_use]
     pub const fn any(self) -> bool {
-        self.members || self.plan || self.directives || self.flush_versions || self.expiries
+        self.members || self.plan || self.directives || self.flush_versions || self.expiries || self.settings
     }
 }
 
@@ -187,6 +194,7 @@ impl Topology {
             directives: Directives::default(),
             flush_versions: BTreeMap::new(),
             expiries: BTreeMap::new(),
+            settings: ClusterSettings::default(),
         }
     }
 
@@ -207,6 +215,7 @@ impl Topology {
             self.plan.clone_from(&other.plan);
         }
         changes.directives = self.directives.merge(&other.directives);
+        changes.settings = self.settings.merge(&other.settings);
         for member in other.members.values() {
             self.merge_member(member, &mut changes);
         }
@@ -334,6 +343,7 @@ impl Topology {
         }
         put_count(&mut out, self.expiries.len());
         self.expiries.iter().for_each(|(&id, expiry)| expiry.encode(id, &mut out));
+        self.settings.encode(&mut out);
         out
     }
 
@@ -355,6 +365,7 @@ impl Topology {
             Ok((reader.u8()?, Version { hlc: Hlc(reader.u64()?), node: reader.u64()? }))
         })?;
         let expiries = reader.list(MEMBERS_MAX, MemberExpiry::decode)?;
+        let settings = ClusterSettings::decode(&mut reader)?;
         reader.expect_end()?;
         let is_valid = cluster_id != 0
             && members.is_sorted_by(|a, b| a.id < b.id)
@@ -368,7 +379,16 @@ impl Topology {
         let members = members.into_iter().map(|member| (member.id, member)).collect();
         let flush_versions = flush_versions.into_iter().collect();
         let expiries = expiries.into_iter().collect();
-        Ok(Topology { cluster_id, cluster_name, plan, members, directives, flush_versions, expiries })
+        Ok(Topology {
+            cluster_id,
+            cluster_name,
+            plan,
+            members,
+            directives,
+            flush_versions,
+            expiries,
+            settings,
+        })
     }
 
     fn check_same_cluster(&self, other: &Topology) -> Result<(), TopologyError> {

@@ -1,6 +1,6 @@
 //! The RPCs that nodes send each other on behalf of clients: blocking on a key, managing scripts,
-//! synchronizing ACL users, refreshing write receipts, and monitoring. Transactions that are forwarded to
-//! another node are handled in [a separate module](super::transaction_request).
+//! synchronizing ACL users and settings, refreshing write receipts, and monitoring. Transactions that are
+//! forwarded to another node are handled in [a separate module](super::transaction_request).
 //!
 //! A client that blocks on a key, for example with `BLPOP`, waits in the key's *wait queue* on the key's
 //! primary.
@@ -16,6 +16,7 @@ use futures_util::future::{Either, join_all};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::LedgerId;
+use gyre_cluster::topology::Topology;
 use gyre_protocol::{Limits, Parsed, Parser, parse_i64};
 use gyre_storage::{ElementKind, Hlc, KeyRef, Record};
 use tokio::sync::oneshot;
@@ -55,6 +56,8 @@ const HAS_COPY_PREFIX: &[u8] = b"+";
 /// The name of the RPC that fetches the current acknowledgment counts of receipts. The arguments are the
 /// receipts and the index of the worker that owns their ledger.
 const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
+/// The name of the RPC that makes a node merge a topology. The arguments are the topology and the sender's ID.
+const MERGE_TOPOLOGY: &[u8] = b"merge-topology";
 
 /// A client's place in a wait queue on this node or another one. Dropping the guard removes the client from
 /// the queue.
@@ -137,6 +140,15 @@ pub async fn call(
 pub async fn refresh_users_on_all_nodes(cx: &CommandContext) {
     // A node that does not respond picks up the change with its periodic refresh, within a second.
     tokio::join!(refresh(cx.worker(), &cx.shared().users), call_all_peers(cx.worker(), &[REFRESH_USERS]));
+}
+
+/// Sends this node's topology to all live peers, and waits until they have merged it. The other nodes receive
+/// it later by gossip.
+pub async fn send_topology_to_all_peers(worker: &Rc<Worker>) {
+    let node = worker.node();
+    let Some(topology) = (**node.topology.load()).as_ref().map(Topology::encode) else { return };
+    call_all_peers(worker, &[MERGE_TOPOLOGY, &topology, node.id.0.cast_signed().to_string().as_bytes()])
+        .await;
 }
 
 /// Asks every other member for its copy of the ACL users.
@@ -224,6 +236,7 @@ pub(super) enum RpcRequest {
     Script(ScriptRequest),
     RefreshUsers,
     GetUsers,
+    MergeTopology { topology: Vec<u8>, from: NodeId },
     RefreshReceipts { ledger_worker: u16, receipts: Acknowledgments },
     Monitoring(Arguments),
 }
@@ -247,6 +260,9 @@ impl RpcRequest {
             ScriptRequest::RPC_NAME => ScriptRequest::decode(args).map(RpcRequest::Script),
             GET_USERS => Some(RpcRequest::GetUsers),
             REFRESH_USERS => Some(RpcRequest::RefreshUsers),
+            MERGE_TOPOLOGY => {
+                Some(RpcRequest::MergeTopology { topology: args.arg(1).to_vec(), from: NodeId(number(2)?) })
+            }
             REFRESH_RECEIPTS => {
                 let (receipts, _) = Acknowledgments::decode(args.arg(1)).ok()?;
                 Some(RpcRequest::RefreshReceipts { ledger_worker: number(2)?.try_into().ok()?, receipts })
@@ -274,6 +290,7 @@ impl RpcRequest {
             RpcRequest::CancelWait { waiter_id } => wait_queues.cancel_remote(waiter_id),
             RpcRequest::Script(request) => return request.serve(worker.node(), &shared.scripts),
             RpcRequest::RefreshUsers => _ = refresh(worker, &shared.users).await,
+            RpcRequest::MergeTopology { topology, from } => worker.node().merge_topology(from, &topology),
             RpcRequest::GetUsers => {
                 return shared
                     .users

@@ -17,6 +17,7 @@ pub mod memory;
 mod reference;
 pub mod rewrite;
 pub mod rules;
+mod setting;
 pub mod table;
 pub mod value;
 pub mod view;

@@ -1,6 +1,7 @@
 //! Checks that docs/configuration.md matches the settings table.
 
 use super::Config;
+use super::setting::SettingScope;
 use super::table::SETTINGS;
 
 const DOCUMENT: &str = include_str!("../../docs/configuration.md");
@@ -14,9 +15,13 @@ fn rows() -> String {
             (None, text) if text.is_empty() => "unset".to_string(),
             (None, text) => format!("`{text}`"),
         };
-        let runtime = if setting.runtime { "yes" } else { "" };
+        let scope = match setting.scope {
+            SettingScope::Startup => "",
+            SettingScope::Node => "node",
+            SettingScope::Cluster => "cluster",
+        };
         let value = setting.value_name.replace('|', "\\|");
-        format!("| `{}` | {value} | {default} | {runtime} | {} |\n", setting.name, setting.help)
+        format!("| `{}` | {value} | {default} | {scope} | {} |\n", setting.name, setting.help)
     };
     SETTINGS.iter().map(row).collect()
 }

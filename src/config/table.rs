@@ -10,78 +10,37 @@ use gyre_cluster::topology::Endpoint;
 use gyre_storage::FsyncPolicy;
 
 use super::memory::MEMORY_BYTES_MIN;
+pub use super::setting::Setting;
+use super::setting::SettingScope;
 use super::value::{ClientMode, LogFormat, LogLevel, SecretString, TlsClientAuth, endpoint, size, yes_no};
 use super::{Addresses, Config, KeyEvents, PEER_PORT_OFFSET};
-
-/// One entry of [`SETTINGS`].
-pub struct Setting {
-    /// The name, in kebab case.
-    pub name: &'static str,
-    /// The placeholder for the value in the help text.
-    pub value_name: &'static str,
-    /// The help text, which `gyre server --help` and docs/configuration.md show.
-    pub help: &'static str,
-    /// A description of the valid values, for the error message "bad value for …; it must be {expected}".
-    pub expected: &'static str,
-    /// Whether CONFIG SET may change the setting at runtime.
-    pub runtime: bool,
-    /// Formats the current value in a form that `write` accepts.
-    pub read: fn(&Config) -> String,
-    /// Parses and stores a value. Returns `None` if the text is invalid.
-    pub write: fn(&mut Config, &str) -> Option<()>,
-}
-
-impl Setting {
-    /// Whether the value is a secret, which must never be logged, or copied from a flag or environment
-    /// variable into the config file.
-    pub fn is_secret(&self) -> bool {
-        matches!(self.name, "requirepass" | "cluster-secret" | "cluster-secret-secondary")
-    }
-
-    /// Describes how the default is derived, or returns `None` if it is a constant.
-    pub fn default_rule(&self) -> Option<&'static str> {
-        match self.name {
-            "workers" => Some("number of cores minus 1"),
-            "tombstone-grace" => Some("72 hours, or 1 hour with max-data and an allkeys eviction policy"),
-            "peer-port" => Some("port + 10000"),
-            "http-port" => Some("port + 1000"),
-            "memory" => Some("half of the machine's or container's memory"),
-            "memtable-size" | "block-cache-size" | "row-cache-size" => Some("derived from memory"),
-            _ => None,
-        }
-    }
-}
 
 /// Looks up a setting by name, ignoring case.
 pub fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(name))
 }
 
-/// Builds a [`Setting`]. The arguments are its `name`, `value_name` and `expected`, then the word `runtime`
-/// (`CONFIG SET` may change the setting) or `start` (it can be set only at startup), and then its `help`,
-/// `read` and `write`.
+/// Builds a [`Setting`] from its `name`, `value_name`, `expected`, `scope`, `help`, `read` and `write`.
 macro_rules! setting {
-    ($name:literal $value:literal $expected:literal $when:ident, $help:literal, $read:expr, $write:expr) => {
+    ($name:literal $value:literal $expected:literal $scope:ident, $help:literal, $read:expr, $write:expr) => {
         Setting {
             name: $name,
             value_name: $value,
             help: $help,
             expected: $expected,
-            runtime: setting!(@runtime $when),
+            scope: SettingScope::$scope,
             read: $read,
             write: $write,
         }
     };
-    (@runtime runtime) => { true };
-    (@runtime start) => { false };
 }
 
 /// Like `setting!`, for a setting that maps directly to one field of [`Config`]. Instead of `read` and
 /// `write`, it takes the field, a formatter and a parser.
 macro_rules! plain {
-    ($name:literal $value:literal $expected:literal $when:ident, $help:literal, $field:ident,
+    ($name:literal $value:literal $expected:literal $scope:ident, $help:literal, $field:ident,
      $show:expr, $parse:expr) => {
-        setting!($name $value $expected $when, $help,
+        setting!($name $value $expected $scope, $help,
             |config| $show(&config.$field),
             |config, text| { config.$field = $parse(text)?; Some(()) })
     };
@@ -89,242 +48,242 @@ macro_rules! plain {
 
 /// All settings, in the order of the help text.
 pub static SETTINGS: &[Setting] = &[
-    setting!("dir" "DIR" "a directory" start, "Data directory; created if missing",
+    setting!("dir" "DIR" "a directory" Startup, "Data directory; created if missing",
         |config| config.dir.display().to_string(),
         |config, text| { config.dir = not_empty(text)?.into(); Some(()) }),
     plain!("bind" "ADDR …" "one or more IP addresses, *, ::* or localhost; prefix optional ones with -"
-        start, "Addresses to listen on for clients; without a password, only loopback clients are served (see protected-mode)",
+        Startup, "Addresses to listen on for clients; without a password, only loopback clients are served (see protected-mode)",
         bind, show, Addresses::parse),
-    setting!("port" "PORT" "a port, 0 to 65535" start, "Plaintext client port; 0 disables it, so that clients must use tls-port",
+    setting!("port" "PORT" "a port, 0 to 65535" Startup, "Plaintext client port; 0 disables it, so that clients must use tls-port",
     |config| config.port.to_string(),
     |config, text| { let port = text.parse().ok()?; set_client_port(config, |config| config.port = port); Some(()) }),
-    setting!("tls-port" "PORT" "a port, 0 to 65535" start, "TLS client port; 0 disables it",
+    setting!("tls-port" "PORT" "a port, 0 to 65535" Startup, "TLS client port; 0 disables it",
     |config| config.tls_port.to_string(),
     |config, text| { let port = text.parse().ok()?; set_client_port(config, |config| config.tls_port = port); Some(()) }),
-    plain!("peer-port" "PORT" "a port, 1 to 65535" start, "Port for connections from other nodes",
+    plain!("peer-port" "PORT" "a port, 1 to 65535" Startup, "Port for connections from other nodes",
         peer_port, show, port),
-    setting!("peer-bind" "ADDR …" "a list of addresses in the format of bind" start,
+    setting!("peer-bind" "ADDR …" "a list of addresses in the format of bind" Startup,
         "Addresses to listen on for other nodes; defaults to the addresses in bind if cluster-secret is set, \
          and to loopback otherwise",
         |config| show_optional(&config.peer_bind),
         |config, text| { config.peer_bind = parse_optional(text, Addresses::parse)?; Some(()) }),
-    plain!("seeds" "HOST:PORT,…" "a list of host:port, separated by commas" start,
+    plain!("seeds" "HOST:PORT,…" "a list of host:port, separated by commas" Startup,
         "Addresses (host and peer port) of the seed nodes, which this node contacts to find its cluster",
         seeds, show_seeds, seeds),
-    plain!("replication-factor" "N" "a number from 1 to 7" start,
+    plain!("replication-factor" "N" "a number from 1 to 7" Startup,
         "Number of replicas of each key when a new cluster is formed; change it later with gyre topology set",
         replication_factor, show, |text| integer_in_range(text, 1, gyre_cluster::level::REPLICAS_MAX)),
-    setting!("node-id" "HEX" "16 hex digits, not all zero, or the 40-digit form that gyre status shows" start,
+    setting!("node-id" "HEX" "16 hex digits, not all zero, or the 40-digit form that gyre status shows" Startup,
         "Node ID; if unset, a random one is generated at the first start",
         |config| show_optional(&config.node_id),
         |config, text| { config.node_id = parse_optional(text, |text| text.parse().ok())?; Some(()) }),
-    plain!("rack" "NAME" "a name without spaces, 64 bytes at most" start,
+    plain!("rack" "NAME" "a name without spaces, 64 bytes at most" Startup,
         "This node's failure domain; the replicas of a key are placed in different racks", rack, show, rack_or_cluster_name),
-    setting!("announce-host" "HOST" "a host name or an IP address" start,
+    setting!("announce-host" "HOST" "a host name or an IP address" Startup,
         "Host that clients are told to connect to; defaults to an address from bind",
         |config| show_optional(&config.announce_host),
         |config, text| { config.announce_host = parse_optional(text, host)?; Some(()) }),
-    setting!("announce-port" "PORT" "a port, 1 to 65535" start,
+    setting!("announce-port" "PORT" "a port, 1 to 65535" Startup,
         "Port that clients are told to connect to, if it differs from the client port (as behind NAT)",
         |config| show_optional(&config.announce_port),
         |config, text| { config.announce_port = parse_optional(text, port)?; Some(()) }),
-    setting!("announce-tls-port" "PORT" "a port, 1 to 65535" start,
+    setting!("announce-tls-port" "PORT" "a port, 1 to 65535" Startup,
         "TLS port that clients are told to connect to, if it differs from tls-port",
         |config| show_optional(&config.announce_tls_port),
         |config, text| { config.announce_tls_port = parse_optional(text, port)?; Some(()) }),
-    setting!("announce-peer-host" "HOST" "a host name or an IP address" start,
+    setting!("announce-peer-host" "HOST" "a host name or an IP address" Startup,
         "Host that other nodes are told to connect to; defaults to an address from peer-bind or bind",
         |config| show_optional(&config.announce_peer_host),
         |config, text| { config.announce_peer_host = parse_optional(text, host)?; Some(()) }),
-    setting!("announce-peer-port" "PORT" "a port, 1 to 65535" start,
+    setting!("announce-peer-port" "PORT" "a port, 1 to 65535" Startup,
         "Port that other nodes are told to connect to, if it differs from peer-port",
         |config| show_optional(&config.announce_peer_port),
         |config, text| { config.announce_peer_port = parse_optional(text, port)?; Some(()) }),
-    plain!("cluster-name" "NAME" "a name without spaces, 1 to 64 bytes" start,
+    plain!("cluster-name" "NAME" "a name without spaces, 1 to 64 bytes" Startup,
         "Cluster name; nodes with different names never join the same cluster", cluster_name, show,
         |text| rack_or_cluster_name(text).filter(|name| !name.is_empty())),
-    plain!("cluster-secret" "SECRET" "a string" start,
+    plain!("cluster-secret" "SECRET" "a string" Startup,
         "Shared secret with which nodes authenticate each other; required for nodes on different machines",
         cluster_secret, show_secret, secret),
-    plain!("cluster-secret-secondary" "SECRET" "a string" start,
+    plain!("cluster-secret-secondary" "SECRET" "a string" Startup,
         "Additional secret that is accepted from other nodes while cluster-secret is being rotated", cluster_secret_secondary,
         show_secret, secret),
-    plain!("requirepass" "PASSWORD" "a string" runtime, "Password for clients", requirepass, show_secret, secret),
-    plain!("protected-mode" "yes|no" "'yes' or 'no'" runtime, "Accept only loopback clients while no password is set",
+    plain!("requirepass" "PASSWORD" "a string" Node, "Password for clients", requirepass, show_secret, secret),
+    plain!("protected-mode" "yes|no" "'yes' or 'no'" Node, "Accept only loopback clients while no password is set",
         protected_mode, show_yes_no, yes_no),
-    plain!("tls-cert-file" "FILE" "a file" runtime, "This node's certificate, followed by any intermediate certificates (PEM)",
+    plain!("tls-cert-file" "FILE" "a file" Node, "This node's certificate, followed by any intermediate certificates (PEM)",
         tls_cert_file, show_path, path),
-    plain!("tls-key-file" "FILE" "a file" runtime,
+    plain!("tls-key-file" "FILE" "a file" Node,
         "Private key of the certificate in tls-cert-file (PEM, unencrypted)", tls_key_file, show_path, path),
-    plain!("tls-ca-cert-file" "FILE" "a file" runtime, "One or more trusted CA certificates (PEM)",
+    plain!("tls-ca-cert-file" "FILE" "a file" Node, "One or more trusted CA certificates (PEM)",
         tls_ca_cert_file, show_path, path),
-    plain!("tls-auth-clients" "yes|no|optional" "one of the following: 'yes', 'no', 'optional'" runtime,
+    plain!("tls-auth-clients" "yes|no|optional" "one of the following: 'yes', 'no', 'optional'" Node,
         "Whether TLS clients must present a certificate", tls_auth_clients,
         |mode: &TlsClientAuth| mode.name().to_string(), TlsClientAuth::parse),
-    plain!("tls-cluster" "yes|no" "'yes' or 'no'" start,
+    plain!("tls-cluster" "yes|no" "'yes' or 'no'" Startup,
         "Use mutual TLS between nodes; must be the same on all nodes", tls_cluster, show_yes_no, yes_no),
-    plain!("tls-cluster-ca-cert-file" "FILE" "a file" start,
+    plain!("tls-cluster-ca-cert-file" "FILE" "a file" Startup,
         "Certificate of a separate CA that signs only node certificates (PEM). If it is set, nodes verify \
          each other with this CA instead of tls-ca-cert-file, and need no cluster-secret",
         tls_cluster_ca_cert_file, show_path, path),
-    plain!("maxclients" "N" "between 1 and 1000000 inclusive" runtime, "Maximum number of client connections", maxclients, show,
+    plain!("maxclients" "N" "between 1 and 1000000 inclusive" Node, "Maximum number of client connections", maxclients, show,
         |text| integer_in_range(text, 1, 1_000_000)),
-    plain!("workers" "N" "a number from 0 (automatic) to 1024" start,
+    plain!("workers" "N" "a number from 0 (automatic) to 1024" Startup,
         "Number of worker threads; 0 selects the default", workers, show, |text| integer_in_range(text, 0, 1024)),
-    plain!("databases" "N" "a number from 1 to 254" start, "Number of logical databases for SELECT", databases, show,
+    plain!("databases" "N" "a number from 1 to 254" Startup, "Number of logical databases for SELECT", databases, show,
         |text| integer_in_range(text, 1, 254)),
-    plain!("appendfsync" "POLICY" "always, everysec or no" start,
+    plain!("appendfsync" "POLICY" "always, everysec or no" Startup,
         "When writes are synced to disk: always (before the reply), everysec (within a second) or no (left to the OS)",
         appendfsync, show_fsync, fsync),
     // `memory` must precede the sizes derived from it, so that explicit sizes override the derived ones.
-    setting!("memory" "SIZE" "a size of at least 32mb, such as 4gb" start,
+    setting!("memory" "SIZE" "a size of at least 32mb, such as 4gb" Startup,
         "Total memory for caches and RocksDB memtables (write buffers); determines the defaults of \
          memtable-size, block-cache-size and row-cache-size",
         |config| config.memory.to_string(),
         |config, text| { config.set_memory(size_at_least(text, MEMORY_BYTES_MIN)?); Some(()) }),
-    plain!("memtable-size" "SIZE" "a size of at least 1mb, such as 64mb" start, "Amount of data that RocksDB buffers in memtables before a flush",
+    plain!("memtable-size" "SIZE" "a size of at least 1mb, such as 64mb" Startup, "Amount of data that RocksDB buffers in memtables before a flush",
         memtable_size, show, |text| size_at_least(text, 1 << 20)),
-    plain!("block-cache-size" "SIZE" "a size of at least 1mb, such as 128mb" start, "Size of RocksDB's block cache",
+    plain!("block-cache-size" "SIZE" "a size of at least 1mb, such as 128mb" Startup, "Size of RocksDB's block cache",
         block_cache_size, show, |text| size_at_least(text, 1 << 20)),
-    plain!("row-cache-size" "SIZE" "a size such as 256mb; 0 turns the cache off" start,
+    plain!("row-cache-size" "SIZE" "a size such as 256mb; 0 turns the cache off" Startup,
         "Size of the row cache, which keeps frequently used keys in memory. A Bloom filter of all stored \
          keys takes an additional 1/32 of this size",
         row_cache_size, show, size),
-    plain!("disk-reserve" "SIZE" "a size such as 2gb; 0 means 10% of the disk, at most 2gb" runtime,
+    plain!("disk-reserve" "SIZE" "a size such as 2gb; 0 means 10% of the disk, at most 2gb" Node,
         "Free disk space below which the node rejects all writes except deletes. The node warns when less \
          than twice this amount is free. 0 means 10% of the disk, but at most 2 GiB",
         disk_reserve, show, size),
-    plain!("max-data" "SIZE" "a size such as 100gb; 0 means no limit" runtime,
+    plain!("max-data" "SIZE" "a size such as 100gb; 0 means no limit" Node,
         "Maximum size of the keys and values on this node, before compression; 0 means no limit", max_data, show, size),
     plain!("maxmemory-policy" "POLICY"
         "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, volatile-random or volatile-ttl"
-        runtime,
+        Cluster,
         "Which keys are evicted when the data size reaches max-data; the policies are named as in Redis",
         maxmemory_policy, |policy: &EvictionPolicy| policy.name().into(), EvictionPolicy::parse),
-    plain!("proto-max-bulk-len" "SIZE" "a size from 1mb to 2gb" runtime,
+    plain!("proto-max-bulk-len" "SIZE" "a size from 1mb to 2gb" Node,
         "Maximum length of a request argument, and of a string that a command produces", proto_max_bulk_len, show,
         |text| size_at_least(text, 1 << 20).filter(|bytes| *bytes as u64 <= STRING_BYTES_MAX)),
-    plain!("client-query-buffer-limit" "SIZE" "a size of at least 1mb" runtime,
+    plain!("client-query-buffer-limit" "SIZE" "a size of at least 1mb" Node,
         "Maximum size of the requests buffered for a client that is not reading its replies", client_query_buffer_limit, show,
         |text| size_at_least(text, 1 << 20)),
     setting!("client-output-buffer-limit" "LIMITS" "'<class> <hard size> <soft size> <soft seconds>', where the class is normal or pubsub"
-        runtime,
+        Node,
         "Limits on the size of a client's unread replies; a client that exceeds them is disconnected",
         |config| config.client_output_buffer_limit.to_string(),
     |config, text| {
         config.client_output_buffer_limit = config.client_output_buffer_limit.parse(text)?;
         Some(())
     }),
-    plain!("timeout" "SECONDS" "between 0 and 2147483647 inclusive" runtime,
+    plain!("timeout" "SECONDS" "between 0 and 2147483647 inclusive" Node,
         "Close client connections that are idle for this long; 0 disables the timeout",
         timeout_seconds, show, seconds),
-    plain!("tcp-keepalive" "SECONDS" "between 0 and 2147483647 inclusive" runtime,
+    plain!("tcp-keepalive" "SECONDS" "between 0 and 2147483647 inclusive" Node,
         "TCP keepalive interval of client connections; 0 disables keepalive",
         tcp_keepalive_seconds, show, seconds),
-    plain!("read-consistency" "LEVEL" "one, quorum or all" runtime, "Default consistency level of reads; a connection can override it",
+    plain!("read-consistency" "LEVEL" "one, quorum or all" Cluster, "Default consistency level of reads; a connection can override it",
         read_consistency, show_level, level),
-    plain!("write-consistency" "LEVEL" "one, quorum or all" runtime,
+    plain!("write-consistency" "LEVEL" "one, quorum or all" Cluster,
         "Default consistency level of writes; a connection can override it", write_consistency, show_level, level),
-    plain!("quorum-mode" "MODE" "sloppy or strict" runtime,
+    plain!("quorum-mode" "MODE" "sloppy or strict" Cluster,
         "Default quorum mode, which a connection can override: sloppy (other nodes replace replicas \
          that are down) or strict (only the key's own replicas count)",
         quorum_mode, |mode: &QuorumMode| mode.name().to_ascii_lowercase(), quorum_mode),
-    plain!("tracking-staleness-ms" "MS" "a number of milliseconds from 100 to 60000" runtime,
+    plain!("tracking-staleness-ms" "MS" "a number of milliseconds from 100 to 60000" Node,
         "Maximum time for which a value in a client's cache (CLIENT TRACKING) may be out of date before the \
          client receives an invalidation",
         tracking_staleness_ms, show, |text| integer_in_range(text, 100, 60_000)),
-    plain!("tracking-table-max-keys" "N" "a number from 1 to 1000000000" runtime,
+    plain!("tracking-table-max-keys" "N" "a number from 1 to 1000000000" Node,
         "Maximum number of client-side cache entries that this node tracks", tracking_table_max_keys, show,
         |text| integer_in_range(text, 1, 1_000_000_000)),
-    plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnKE" runtime,
-        "Keyspace notifications that this node publishes, given as Redis's flag letters", notify_keyspace_events, show, KeyEvents::parse),
-    plain!("hint-window" "SECONDS" "a number of seconds" runtime,
+    plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnKE" Cluster,
+        "Keyspace notifications to publish, given as Redis's flag letters", notify_keyspace_events, show, KeyEvents::parse),
+    plain!("hint-window" "SECONDS" "a number of seconds" Node,
         "How long a node may be down before other nodes stop storing hints (notes of the writes that it \
          missed) for it; capped at half of tombstone-grace",
         hint_window_seconds, show, seconds),
-    plain!("max-hint-bytes" "SIZE" "a size such as 256mb; 0 disables hints" runtime,
+    plain!("max-hint-bytes" "SIZE" "a size such as 256mb; 0 disables hints" Node,
         "Maximum total size of the hints on this node; further hints are dropped, and anti-entropy delivers \
          the missed writes instead",
         max_hint_bytes, show, size),
-    plain!("hint-replay-rate" "N" "a number of keys per second from 1 to 1000000" runtime,
+    plain!("hint-replay-rate" "N" "a number of keys per second from 1 to 1000000" Node,
         "Rate limit of hinted handoff, in keys per second. No node sends faster than this, and no node \
          receives faster than this from all other nodes combined",
         hint_replay_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
-    plain!("ttl-sweep-interval" "SECONDS" "a number of seconds from 1 to 86400" runtime,
+    plain!("ttl-sweep-interval" "SECONDS" "a number of seconds from 1 to 86400" Node,
         "Interval between passes of the expiry sweeper, which frees the values of expired keys", ttl_sweep_interval_seconds, show,
         |text| integer_in_range(text, 1, 86_400)),
-    setting!("tombstone-grace" "SECONDS" "a number of seconds from 10 to 315360000" runtime,
+    setting!("tombstone-grace" "SECONDS" "a number of seconds from 10 to 315360000" Node,
         "Minimum time for which a tombstone (the record of a deletion) is kept. A node that is down for \
          longer must rejoin with an empty store. Must be the same on all nodes",
         |config| config.tombstone_grace_seconds().to_string(),
         |config, text| { config.tombstone_grace_seconds = Some(integer_in_range(text, 10, 315_360_000)?); Some(()) }),
-    plain!("repair-interval" "SECONDS" "a number of seconds; 0 means never" runtime,
+    plain!("repair-interval" "SECONDS" "a number of seconds; 0 means never" Node,
         "Interval between anti-entropy sessions with each peer; 0 disables periodic sessions, so that \
          a session runs only on request (gyre repair) or after a hint was dropped",
         repair_interval_seconds, show, seconds),
-    plain!("repair-rate" "N" "a number of records per second from 1 to 1000000" runtime,
+    plain!("repair-rate" "N" "a number of records per second from 1 to 1000000" Node,
         "Maximum number of records per second that this node sends and receives for anti-entropy",
         repair_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
-    plain!("streaming-rate" "N" "a number of records per second from 1 to 1000000" runtime,
+    plain!("streaming-rate" "N" "a number of records per second from 1 to 1000000" Node,
         "Maximum number of records per second that this node sends and receives during rebalancing",
         streaming_rate, show, |text| integer_in_range(text, 1, 1_000_000)),
-    plain!("replace-after" "SECONDS" "a number of seconds; 0 means never" runtime,
+    plain!("replace-after" "SECONDS" "a number of seconds; 0 means never" Node,
         "How long a node may be down before it is removed from the cluster and the remaining nodes \
          re-replicate its data; 0 means never. Must be the same on all nodes",
         replace_after_seconds, show, seconds),
-    plain!("phi-threshold" "PHI" "a number from 1 to 64" runtime,
+    plain!("phi-threshold" "PHI" "a number from 1 to 64" Node,
         "Suspicion level (phi) above which the failure detector marks a silent peer as down. A higher value \
          tolerates a longer silence: with the default gossip-interval, 8 allows about 19 seconds without a \
          heartbeat, and 16 allows twice as long",
         phi_threshold, show, |text: &str| text.parse().ok().filter(|phi| (1.0..=64.0).contains(phi))),
-    plain!("gossip-interval" "MS" "a number of milliseconds from 10 to 60000" runtime,
+    plain!("gossip-interval" "MS" "a number of milliseconds from 10 to 60000" Node,
         "Interval between gossip rounds; must be the same on all nodes", gossip_interval_ms, show,
         |text| integer_in_range(text, INTERVAL_MS_MIN, INTERVAL_MS_MAX)),
-    plain!("client-mode" "MODE" "standalone or cluster" runtime,
+    plain!("client-mode" "MODE" "standalone or cluster" Node,
         "Server mode that HELLO and INFO report (standalone or cluster); CLUSTER commands work in both modes",
         client_mode, |mode: &ClientMode| mode.name().to_string(), ClientMode::parse),
-    setting!("http-port" "PORT" "a port, 0 to 65535" start,
+    setting!("http-port" "PORT" "a port, 0 to 65535" Startup,
         "HTTP port for /kv, /metrics and /healthz; 0 disables HTTP. A configured port is opened on the \
          addresses in bind, the default port only on loopback",
         |config| config.http_port().unwrap_or(0).to_string(),
     |config, text| { config.http_port = Some(text.parse().ok()?); Some(()) }),
-    plain!("tls-http-port" "PORT" "a port, 0 to 65535" start,
+    plain!("tls-http-port" "PORT" "a port, 0 to 65535" Startup,
         "HTTPS port for the same endpoints as http-port, opened on the addresses in bind; 0 disables HTTPS",
         tls_http_port, show, |text: &str| text.parse().ok()),
-    plain!("log-level" "LEVEL" "error, warn, info, debug or trace" runtime, "Log verbosity", log_level,
+    plain!("log-level" "LEVEL" "error, warn, info, debug or trace" Node, "Log verbosity", log_level,
         |level: &LogLevel| level.name().to_string(), LogLevel::parse),
-    plain!("log-format" "FORMAT" "text or json" start, "Format of log lines", log_format,
+    plain!("log-format" "FORMAT" "text or json" Startup, "Format of log lines", log_format,
         |format: &LogFormat| format.name().to_string(), LogFormat::parse),
-    plain!("max-clock-skew" "MS" "a number of milliseconds from 1 to 3600000" start,
+    plain!("max-clock-skew" "MS" "a number of milliseconds from 1 to 3600000" Startup,
         "Maximum tolerated offset between the clocks of nodes. If a node's clock \
          differs from the median of all clocks by more than this, the node uses the median instead. \
          A node also rejects messages whose timestamps are more than this far in the future",
         max_clock_skew_ms, show, |text| integer_in_range(text, 1, 3_600_000)),
-    plain!("request-timeout-ms" "MS" "a number of milliseconds from 10 to 600000" start,
+    plain!("request-timeout-ms" "MS" "a number of milliseconds from 10 to 600000" Startup,
         "How long a request's coordinator waits for the replicas before it replies with a TIMEOUT error",
         request_timeout_ms, show, |text| integer_in_range(text, 10, 600_000)),
-    plain!("stall-timeout-ms" "MS" "a number of milliseconds from 100 to 600000" start,
+    plain!("stall-timeout-ms" "MS" "a number of milliseconds from 100 to 600000" Startup,
         "How long a request waits for a peer whose connection has stalled (transfers nothing although a \
          response is due). New requests already avoid the peer after 3/8 of this time",
         stall_timeout_ms, show, |text| integer_in_range(text, 100, 600_000)),
-    plain!("script-timeout-ms" "MS" "a number of milliseconds from 0 to 86400000" runtime,
+    plain!("script-timeout-ms" "MS" "a number of milliseconds from 0 to 86400000" Node,
         "How long a script, function or EXEC may run before it is stopped and its writes are discarded; 0 means no limit",
         script_timeout_ms, show, |text| integer_in_range(text, 0, 86_400_000)),
-    plain!("vnodes" "N" "a number from 1 to 4096" start,
+    plain!("vnodes" "N" "a number from 1 to 4096" Startup,
         "Number of virtual nodes (ring tokens), which determines this node's share of the data", vnodes, show,
         |text| integer_in_range(text, 1, 4096)),
-    plain!("bootstrap-settle-ms" "MS" "a number of milliseconds from 0 to 600000" start,
+    plain!("bootstrap-settle-ms" "MS" "a number of milliseconds from 0 to 600000" Startup,
         "Before new nodes form a cluster, they wait until the set of nodes that they have discovered has not \
          changed for this long",
         bootstrap_settle_ms, show, |text| integer_in_range(text, 0, 600_000)),
-    plain!("slowlog-log-slower-than" "MICROS" "between -1 and 9223372036854775807 inclusive" runtime,
+    plain!("slowlog-log-slower-than" "MICROS" "between -1 and 9223372036854775807 inclusive" Node,
         "Commands that take at least this long are recorded in SLOWLOG", slowlog_log_slower_than_micros, show,
         |text| integer_in_range(text, -1, i64::MAX)),
-    plain!("slowlog-max-len" "N" "between 0 and 1000000 inclusive" runtime, "Maximum number of SLOWLOG entries", slowlog_max_len, show,
+    plain!("slowlog-max-len" "N" "between 0 and 1000000 inclusive" Node, "Maximum number of SLOWLOG entries", slowlog_max_len, show,
         |text| integer_in_range(text, 0, 1_000_000)),
-    plain!("acllog-max-len" "N" "between 0 and 1000000 inclusive" runtime, "Maximum number of ACL LOG entries", acllog_max_len, show,
+    plain!("acllog-max-len" "N" "between 0 and 1000000 inclusive" Node, "Maximum number of ACL LOG entries", acllog_max_len, show,
         |text| integer_in_range(text, 0, 1_000_000)),
-    plain!("latency-monitor-threshold" "MS" "between 0 and 9223372036854775807 inclusive" runtime,
+    plain!("latency-monitor-threshold" "MS" "between 0 and 9223372036854775807 inclusive" Node,
         "Events that take at least this long are recorded for the LATENCY commands; 0 disables the recording",
         latency_monitor_threshold_ms, show, |text| integer_in_range(text, 0, i64::MAX.unsigned_abs())),
 ];

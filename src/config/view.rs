@@ -3,12 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use gyre_cluster::topology::ClusterSettings;
 use gyre_collections::glob;
 
 use super::Config;
 use super::error::{ConfigError, SettingSource};
 use super::load::{apply, closest_setting_name};
 use super::rules;
+use super::setting::SettingScope;
 use super::table::{SETTINGS, Setting, find};
 use super::value::{ClientMode, LogLevel};
 
@@ -116,6 +118,26 @@ impl Config {
         Ok(new_config)
     }
 
+    /// The canonical name and current value of the setting `name`, or `None` if it is not cluster-wide.
+    pub fn cluster_setting(&self, name: &str) -> Option<(&'static str, String)> {
+        find_cluster_setting(name).map(|setting| (setting.name, (setting.read)(self)))
+    }
+
+    /// Returns a copy of the configuration in which `settings` override this node's own values. A name or
+    /// value that this build does not know, because a newer build has set it, is logged and ignored.
+    #[must_use]
+    pub fn with_cluster_settings(&self, settings: &ClusterSettings) -> Config {
+        let mut config = self.clone();
+        for (name, value) in settings.iter() {
+            if find_cluster_setting(name).and_then(|setting| (setting.write)(&mut config, value)).is_none() {
+                tracing::warn!(name, value, "ignored an unsupported cluster-wide setting: upgrade this node");
+            } else if config.cluster_setting(name) != self.cluster_setting(name) {
+                tracing::info!(name, value, "applied a cluster-wide setting; use CONFIG SET to change it");
+            }
+        }
+        config
+    }
+
     /// Resolves a CONFIG SET parameter name.
     fn resolve_parameter(&self, name: &str) -> Result<Parameter, ConfigError> {
         let lowercase_name = name.to_ascii_lowercase();
@@ -125,7 +147,7 @@ impl Config {
             return Ok(Parameter::Fixed(name, value));
         }
         match find(if lowercase_name == "loglevel" { "log-level" } else { &lowercase_name }) {
-            Some(setting) if setting.runtime => Ok(Parameter::Setting(setting)),
+            Some(setting) if setting.scope != SettingScope::Startup => Ok(Parameter::Setting(setting)),
             Some(_) => Err(ConfigError::Immutable { name: name.into() }),
             None => {
                 // Redis prints the name as a C string, which ends at the first NUL byte. Truncate the name in
@@ -186,6 +208,10 @@ fn to_redis_log_level(level: LogLevel) -> &'static str {
         LogLevel::Debug => "verbose",
         LogLevel::Trace => "debug",
     }
+}
+
+fn find_cluster_setting(name: &str) -> Option<&'static Setting> {
+    find(name).filter(|setting| setting.scope == SettingScope::Cluster)
 }
 
 #[cfg(test)]

@@ -126,7 +126,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError`] if the stored metadata contradicts the settings, or cannot be read or written.
-    pub fn new(config: Config, store: Store, mailboxes: Vec<Mailbox>) -> Result<Node, NodeError> {
+    pub fn new(mut config: Config, store: Store, mailboxes: Vec<Mailbox>) -> Result<Node, NodeError> {
         let tls = TlsState::new(&config)?;
         let identity = LocalIdentity::load(&store, config.node_id)?;
         let id = identity.node;
@@ -140,6 +140,7 @@ impl Node {
             // crashed after storing the topology but before storing the flush versions, or it is rejoining
             // empty and has kept only the topology.
             store.set_flush_versions(&topology.flush_versions_by_database())?;
+            config = config.with_cluster_settings(&topology.settings);
         }
         // The hybrid logical clock resumes from the *clock ceiling*, a persisted upper bound on the
         // timestamps in the store. The ceiling may be slightly in the future, so wait briefly for the wall
@@ -385,6 +386,9 @@ impl Node {
         }
         self.store.meta_put(META_TOPOLOGY, &topology.encode())?;
         self.store.set_flush_versions(&topology.flush_versions_by_database())?;
+        if (*current).as_ref().is_none_or(|current| current.settings != topology.settings) {
+            self.config.rcu(|config| config.with_cluster_settings(&topology.settings));
+        }
         self.rings.store(rings);
         self.topology.store(Arc::new(Some(topology)));
         self.on_every_worker(Worker::topology_changed);

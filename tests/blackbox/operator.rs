@@ -369,3 +369,29 @@ fn gyre_dev_with_tls_prints_working_connection_flags() {
     run_subcommand("hot");
     assert!(Client::connect(first_port).try_run("PING").is_err());
 }
+
+#[test]
+fn a_cluster_wide_setting_reaches_every_node_and_survives_restarts() {
+    let mut cluster = Cluster::start_with(3, &["--quorum-mode", "sloppy"]);
+    let get =
+        |client: &mut Client, name: &str| client.run(&format!("CONFIG GET {name}")).array().remove(1).text();
+    cluster.nodes[2].kill();
+    assert_eq!(cluster.client(0).run("CONFIG SET QUORUM-MODE strict maxclients 77"), Reply::ok());
+    assert!(cluster.client(0).run("CONFIG SET quorum-mode sloppy timeout soon").error().starts_with("ERR"));
+    assert_eq!(get(&mut cluster.client(1), "quorum-mode"), "strict");
+    assert_ne!(get(&mut cluster.client(1), "maxclients"), "77");
+
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+    cluster.nodes[1].restart();
+    assert_eq!(get(&mut cluster.nodes[1].client_when_listening(), "quorum-mode"), "strict");
+
+    cluster.nodes[0].restart();
+    cluster.nodes[2].restart();
+    cluster.add(&[]);
+    for node in &mut cluster.nodes[2..] {
+        let mut client = node.client_when_ready();
+        eventually_equals("the node has the setting", &"strict".to_string(), || {
+            get(&mut client, "quorum-mode")
+        });
+    }
+}

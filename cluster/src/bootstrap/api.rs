@@ -89,6 +89,7 @@ pub enum BootstrapEvent {
 /// An action for the caller. Perform effects in order. If an effect persists data, wait until the data is
 /// durable before starting the next effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a node produces only a few of these effects, once")]
 pub enum BootstrapEffect {
     /// Persist the promise durably, replacing any earlier one.
     SavePromise(Promise),

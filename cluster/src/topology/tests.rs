@@ -59,10 +59,14 @@ fn any_topology() -> impl Strategy<Value = Topology> {
         any::<bool>().prop_map(|is_dead| Directive::Leave { is_dead }),
     ];
     let directives = vec((1u64..6, 0u64..4, directive), 0..4);
-    (members, btree_map(0u8..4, flush_version, 0..4), any_plan(), expiries, directives).prop_map(
-        |(members, flush_versions, plan, expiries, directives)| {
+    let settings = vec(("[a-b]", "[x-y]?", 0u64..3), 0..3);
+    (members, btree_map(0u8..4, flush_version, 0..4), any_plan(), expiries, directives, settings).prop_map(
+        |(members, flush_versions, plan, expiries, directives, settings)| {
             let members = members.into_iter().map(|member| (member.id, member)).collect();
             let mut topology = Topology { members, flush_versions, plan, expiries, ..topology_of(&[]) };
+            for (name, value, hlc) in settings {
+                topology.settings.set(&name, &value, Hlc(hlc));
+            }
             for (id, hlc, directive) in directives {
                 // In a real cluster, different directives have different versions. To imitate that, derive
                 // the version's node ID from the member and the kind of directive.

@@ -1,4 +1,4 @@
-//! The `CONFIG` subcommands, which read and change this node's settings.
+//! The `CONFIG` subcommands, which read and change settings.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -7,9 +7,11 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use gyre_collections::glob;
 use gyre_protocol::{Args, Reply};
+use gyre_storage::Hlc;
 
 use crate::client::commands::args::text_error;
-use crate::client::commands::{CommandError, CommandResult, ImmediateContext};
+use crate::client::commands::{CommandContext, CommandError, CommandResult, ImmediateContext};
+use crate::client::rpc;
 use crate::config::Config;
 use crate::tls::{TlsCredentials, TlsState};
 
@@ -30,8 +32,39 @@ pub fn get(config: &Config, args: Args<'_>) -> Reply {
     Reply::Map(parameters.into_values().collect())
 }
 
-/// `CONFIG SET parameter value …`: changes either all of the parameters or none.
-pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandResult {
+/// `CONFIG SET parameter value …`. Changes of cluster-wide settings are stored in the topology, which is sent
+/// to all reachable nodes before the reply.
+pub async fn set(cx: &CommandContext, args: Args<'_>) -> CommandResult {
+    let node = cx.node();
+    let cluster_settings = |config: &Config| -> Vec<_> {
+        let names = args.from(2).iter().step_by(2);
+        names.filter_map(|name| config.cluster_setting(str::from_utf8(name).ok()?)).collect()
+    };
+    if !node.is_bootstrapped() && !cluster_settings(&node.config.load()).is_empty() {
+        return Err(CommandError::text(
+            "UNAVAILABLE a cluster-wide setting cannot be changed before the cluster has formed",
+        ));
+    }
+    let changes = cluster_settings(&*set_locally(&node.config, &node.tls, args)?);
+    if changes.is_empty() {
+        return Ok(Reply::Ok);
+    }
+    node.install_topology(|current| {
+        let (mut topology, now) = (current?.clone(), Hlc::from_millis(node.now().wall.0));
+        changes.iter().for_each(|(name, value)| topology.settings.set(name, value, now));
+        Some(topology)
+    })
+    .map_err(|error| text_error(format!("ERR the setting was changed only on this node: {error}")))?;
+    rpc::send_topology_to_all_peers(cx.worker()).await;
+    Ok(Reply::Ok)
+}
+
+/// Changes either all of the parameters in `args` on this node, or none. Returns the new configuration.
+fn set_locally(
+    config: &ArcSwap<Config>,
+    tls: &TlsState,
+    args: Args<'_>,
+) -> Result<Arc<Config>, CommandError> {
     let argv: Vec<Cow<'_, str>> = args.from(2).into_iter().map(String::from_utf8_lossy).collect();
     let (pairs, []) = argv.as_chunks::<2>() else { return Err(CommandError::SYNTAX) };
     // A value with invalid UTF-8 is rejected below, because `from_utf8_lossy` has altered it. That function
@@ -53,13 +86,14 @@ pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandR
         let credentials = credentials
             .transpose()
             .map_err(|error| text_error(format!("ERR CONFIG SET failed - {error}")))?;
-        let previous_config = config.compare_and_swap(&current_config, Arc::new(new_config));
+        let new_config = Arc::new(new_config);
+        let previous_config = config.compare_and_swap(&current_config, Arc::clone(&new_config));
         if Arc::ptr_eq(&previous_config, &current_config) {
             crate::logging::set_level(config.load().log_level);
             if let Some(credentials) = credentials {
                 tls.replace(credentials);
             }
-            return Ok(Reply::Ok);
+            return Ok(new_config);
         }
     }
 }
@@ -80,6 +114,10 @@ pub fn rewrite(config: &Config) -> CommandResult {
 mod tests {
     use super::*;
     use crate::client::commands::fixtures::{args, error_text};
+
+    fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandResult {
+        set_locally(config, tls, args).map(|_| Reply::Ok)
+    }
 
     #[test]
     fn a_parameter_that_matches_several_patterns_is_returned_once() {

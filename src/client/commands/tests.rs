@@ -129,7 +129,6 @@ fn error_messages_match_redis() {
         ("CLIENT ID x", "ERR wrong number of arguments for 'client|id' command"),
         ("CLIENT KILL foo", "ERR No such client"),
         ("CLIENT REPLY foo", "ERR syntax error"),
-        ("CONFIG SET foo bar", "ERR Unknown option or number of arguments for CONFIG SET - 'foo'"),
         ("CONFIG REWRITE", "ERR The server is running without a config file"),
         ("SLOWLOG GET a", "ERR count should be greater than or equal to -1"),
         ("LATENCY GRAPH foo", "ERR No samples available for event 'foo'"),
@@ -177,7 +176,7 @@ fn info_has_the_fields_that_client_libraries_read() {
         assert!(info.contains(&format!("\r\n{field}")), "{field}");
     }
     for mode in ["STRICT", "SLOPPY"] {
-        assert_eq!(client.send(&format!("CONFIG SET quorum-mode {mode}")), Reply::Ok);
+        client.node.config.rcu(|config| config.with_parameters(&[("quorum-mode", mode)]).unwrap());
         assert!(client.info("gyre").contains(&format!("\r\nconsistency_mode:{mode}\r\n")));
     }
     assert!(!info.contains("# Commandstats") && client.info("all").contains("# Commandstats"));

@@ -39,12 +39,12 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "config|set",
-        handler: Handler::Immediate(|cx, args| config::set(&cx.node.config, &cx.node.tls, args)),
+        handler: Handler::Task(|cx, args| Box::pin(config::set(cx, args.args()))),
         arity: -4,
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.0.0",
-        summary: "Change settings at runtime, on this node only",
+        summary: "Change settings at runtime, on this node or, for cluster-wide settings, on all nodes",
         complexity: "O(M) for M settings given",
         arguments: "setting:(parameter value)...",
         ..DEFAULTS

@@ -1,0 +1,83 @@
+//! The settings that `CONFIG SET` changes on all nodes, stored as a last-write-wins map.
+
+use std::collections::BTreeMap;
+
+use gyre_storage::Hlc;
+
+use crate::wire::{Malformed, Reader, put_count, put_text};
+
+/// Maximum number of settings.
+const SETTINGS_MAX: usize = 256;
+/// Maximum length of a setting's name or value, in bytes.
+const TEXT_BYTES_MAX: usize = 255;
+
+/// The latest value of each cluster-wide setting that has been changed at runtime. The server interprets the
+/// names and values. Of two values with the same timestamp, the lexicographically greater one wins.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterSettings(BTreeMap<String, (Hlc, String)>);
+
+impl ClusterSettings {
+    /// Sets `name` to `value` at the time `now`. The value replaces the current one even if that has a later
+    /// timestamp, so a wrong clock cannot make a value permanent.
+    ///
+    /// # Panics
+    /// If `name` or `value` is longer than 255 bytes.
+    pub fn set(&mut self, name: &str, value: &str, now: Hlc) {
+        assert!(name.len().max(value.len()) <= TEXT_BYTES_MAX, "the setting {name} is too long to encode");
+        let timestamp =
+            self.0.get(name).map_or(now, |(current, _)| now.max(Hlc(current.0.saturating_add(1))));
+        self.merge_entry(name, &(timestamp, value.to_owned()));
+    }
+
+    /// The names and values, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|(name, (_, value))| (name.as_str(), value.as_str()))
+    }
+
+    /// Adopts the newer values of `other`. Returns whether anything changed.
+    pub(super) fn merge(&mut self, other: &ClusterSettings) -> bool {
+        other.0.iter().fold(false, |is_changed, (name, entry)| self.merge_entry(name, entry) | is_changed)
+    }
+
+    fn merge_entry(&mut self, name: &str, entry: &(Hlc, String)) -> bool {
+        let is_adopted = self.0.get(name).map_or(self.0.len() < SETTINGS_MAX, |current| current < entry);
+        if is_adopted {
+            self.0.insert(name.to_owned(), entry.clone());
+        }
+        is_adopted
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_count(out, self.0.len());
+        for (name, (timestamp, value)) in &self.0 {
+            put_text(out, name);
+            out.extend_from_slice(&timestamp.0.to_le_bytes());
+            put_text(out, value);
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<ClusterSettings, Malformed> {
+        let entries = reader.list(SETTINGS_MAX, |reader| {
+            Ok((reader.text(TEXT_BYTES_MAX)?, (Hlc(reader.u64()?), reader.text(TEXT_BYTES_MAX)?)))
+        })?;
+        if !entries.is_sorted_by(|a, b| a.0 < b.0) {
+            return Err(Malformed);
+        }
+        Ok(ClusterSettings(entries.into_iter().collect()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_replaces_a_value_that_was_set_by_a_clock_in_the_future() {
+        let mut earlier = ClusterSettings::default();
+        earlier.set("mode", "z", Hlc(1_000));
+        let mut later = earlier.clone();
+        later.set("mode", "a", Hlc(1));
+        assert!(!later.merge(&earlier) && earlier.merge(&later));
+        assert!(earlier.iter().eq([("mode", "a")]));
+    }
+}
