@@ -17,7 +17,7 @@ use gyre_storage::KeyRef;
 
 use crate::client::footprint::resize_reservation;
 use crate::client::render::{ReplyShape, long_string, render};
-use crate::client::table::Command;
+use crate::client::table::{Command, Traits};
 
 /// The maximum number of commands in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 256;
@@ -89,7 +89,7 @@ impl Access {
     pub fn of(command: &Command, args: Args<'_>, db: u8) -> (u64, Access) {
         let mut keys = command.keys(args);
         match (keys.next(), keys.next()) {
-            (Some((key_index, _)), None) if !command.is_barrier => {
+            (Some((key_index, _)), None) if !command.has(Traits::BARRIER) => {
                 let hash = KeyRef::new(db, args.arg(key_index)).hash64();
                 (hash, if command.flags.contains("write") { Access::Rmw } else { Access::Read })
             }

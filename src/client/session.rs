@@ -5,6 +5,7 @@
 
 mod completion;
 mod input;
+mod task;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -12,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, Bytes, BytesMut};
-use futures_util::future::LocalBoxFuture;
 use gyre_cluster::coordinator::Tag;
 use gyre_protocol::{
     Args, Limits, Parsed, Parser, ProtocolError, Reply, Reservation, Resp, Writer, is_http_keyword,
@@ -24,17 +24,16 @@ use crate::client::acknowledgments::Acknowledgments;
 use crate::client::batch::CommandBatch;
 use crate::client::channels;
 use crate::client::collection_read::CollectionRead;
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, ImmediateContext};
+use crate::client::commands::{CommandResult, ImmediateContext};
 use crate::client::connections::Connections;
 use crate::client::fast_path::FastPathRequest;
-use crate::client::notifications;
 use crate::client::pipeline::{Access, PendingCommand, Pipeline};
 use crate::client::registry::ClientEntry;
 use crate::client::render::ReplyShape;
 use crate::client::settings::{MultiState, ReplyMode, SessionSettings};
-use crate::client::table::{self, Command, Handler};
+use crate::client::table::{self, Command, Handler, Traits};
 use crate::client::tracking;
-use crate::client::transaction_request::{self, MultiQueue, TransactionRequest};
+use crate::client::transaction_request::MultiQueue;
 use crate::worker::backpressure::LARGE_REQUEST_BYTES;
 use crate::worker::clients::ClientPermit;
 use crate::worker::{Tick, command_tag};
@@ -344,7 +343,7 @@ impl Session {
         }
         if self.settings.resp == Resp::Two
             && self.settings.is_subscriber()
-            && !command.is_allowed_while_subscribed()
+            && !command.has(Traits::ALLOWED_WHILE_SUBSCRIBED)
         {
             let text = format!("ERR Can't execute '{}': {SUBSCRIBER_MODE_ERROR}", command.name);
             return self.reject_command(command, &Reply::error(text));
@@ -359,7 +358,7 @@ impl Session {
             );
             return self.reject_command(command, &Reply::error(text));
         }
-        if self.settings.multi.is_some() && !command.bypasses_multi_queue() {
+        if self.settings.multi.is_some() && !command.has(Traits::SKIPS_MULTI_QUEUE) {
             return self.queue(command, args, tick);
         }
         if !self.must_bypass_fast_path(command, tick)
@@ -496,61 +495,6 @@ impl Session {
         if !self.settings.take_reply_suppression() {
             self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));
         }
-        Dispatch::Handled
-    }
-
-    fn start_task(
-        &mut self,
-        command: &'static Command,
-        run: for<'a> fn(&'a CommandContext, &'a Arguments) -> LocalBoxFuture<'a, CommandResult>,
-        args: Args<'_>,
-        tick: &mut Tick<'_>,
-    ) -> Dispatch {
-        let (key_hash, access) = Access::of(command, args, self.settings.db);
-        if !self.pipeline.may_start(key_hash, access) {
-            return Dispatch::MustWait;
-        }
-        let sequence = self.begin(command, key_hash, access, ReplyShape::Custom, tick);
-        self.is_changing_subscriptions = command.changes_subscriptions() || command.name == "client|tracking";
-        if command.changes_subscriptions() {
-            self.pipeline.force_reply();
-        }
-        if command.name == "exec" {
-            self.running_exec =
-                self.settings.multi.take().map(|multi| (multi, std::mem::take(&mut self.queue)));
-        }
-        let (arguments, resp) = (args.to_owned(), self.settings.resp);
-        let mut needs_transaction = transaction_request::needs_transaction(command, args);
-        let may_notify = tick.config.notify_keyspace_events.is_enabled() && command.flags.contains("write");
-        let written_keys = may_notify.then(|| notifications::written_keys(command, args, self.settings.db));
-        let is_reply_cached = self
-            .settings
-            .tracking
-            .as_mut()
-            .is_some_and(|tracking| tracking.record_if_reply_is_cached(command, sequence));
-        let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
-        let cx = CommandContext::new(worker, connections, self.index, &self.settings, is_reply_cached);
-        let permit = Rc::clone(&self.permit);
-        tokio::task::spawn_local(async move {
-            let _permit = permit;
-            if !needs_transaction {
-                let execution = async {
-                    let result = run(&cx, &arguments).await;
-                    needs_transaction = matches!(result, Err(CommandError::NeedsTransaction));
-                    result.unwrap_or_else(Reply::from)
-                };
-                let reply = match written_keys {
-                    Some(keys) => Box::pin(notifications::run_and_notify(&cx, keys, execution)).await,
-                    None => execution.await,
-                };
-                if !needs_transaction {
-                    return cx.complete(sequence, &reply, &arguments);
-                }
-            }
-            let txn = Rc::new(TransactionRequest::for_command(&cx, resp, arguments));
-            let reply = Box::pin(txn.submit(&cx)).await;
-            cx.complete(sequence, &reply, txn.commands.first().unwrap_or(&Arguments::default()));
-        });
         Dispatch::Handled
     }
 

@@ -28,7 +28,7 @@ use crate::client::footprint::Footprint;
 use crate::client::notifications;
 use crate::client::rpc::RpcRequest;
 use crate::client::scripts;
-use crate::client::table::{self, Command, Handler};
+use crate::client::table::{self, Command, Handler, Traits};
 use crate::client::transaction;
 use crate::client::watch::WatchedKey;
 use crate::worker::Worker;
@@ -100,7 +100,7 @@ pub fn keys_of(arguments: &Arguments) -> Vec<&[u8]> {
 pub fn needs_transaction(command: &Command, args: Args<'_>) -> bool {
     command.flags.contains("write")
         && !command.flags.contains("blocking")
-        && (matches!(command.name, "move" | "msetnx") || command.keys(args).nth(1).is_some())
+        && (command.has(Traits::MULTI_STEP) || command.keys(args).nth(1).is_some())
 }
 
 impl TransactionRequest {

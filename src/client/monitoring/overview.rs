@@ -12,6 +12,7 @@ use super::{MONITORING_RPC, REPORT_REQUEST, query_all_nodes};
 use crate::client::commands::gyre::{status, topology};
 use crate::client::commands::{CommandContext, CommandResult};
 use crate::client::metrics::DurationHistogram;
+use crate::client::table::Traits;
 use crate::client::{health, table};
 use crate::worker::node::Node;
 
@@ -148,9 +149,9 @@ impl TrafficStats {
         for traffic in command_traffic {
             sum.per_second += traffic.per_second;
             sum.errors_per_second += traffic.errors_per_second;
-            if table::by_full_name(traffic.name.as_bytes())
-                .is_none_or(|command| !command.is_latency_exempt && !command.flags.contains("blocking"))
-            {
+            if table::by_full_name(traffic.name.as_bytes()).is_none_or(|command| {
+                !command.has(Traits::LATENCY_EXEMPT) && !command.flags.contains("blocking")
+            }) {
                 durations = durations.merged(&traffic.durations);
             }
         }

@@ -29,7 +29,7 @@ pub use self::running::stop_when_abandoned;
 use crate::client::access::{MAX_DATA_EXCEEDED, is_rejected_by_max_data};
 use crate::client::acl::CommandOrigin;
 use crate::client::commands::{Arguments, CommandContext, CommandError};
-use crate::client::table::{self, Handler};
+use crate::client::table::{self, Handler, Traits};
 use crate::client::transaction_request;
 use crate::worker::node::Node;
 
@@ -182,7 +182,7 @@ async fn call_command(
     if let Err(denial) = cx.authorize(CommandOrigin::Script, arguments.args()) {
         return Reply::Error(format!("ERR ACL failure in script: {}", denial.message).into());
     }
-    if is_read_only && (command.flags.contains("write") || matches!(command.name, "publish" | "spublish")) {
+    if is_read_only && (command.flags.contains("write") || command.has(Traits::PUBLISHES)) {
         return Reply::error("ERR Write commands are not allowed from read-only scripts.");
     }
     // Once a script has written, its further commands are allowed even if the node exceeds `max-data`. Redis

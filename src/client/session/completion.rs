@@ -8,7 +8,7 @@ use gyre_protocol::{Reply, Resp, Writer};
 
 use super::Session;
 use crate::client::commands::Arguments;
-use crate::client::table::Command;
+use crate::client::table::{Command, Traits};
 use crate::client::{slowlog, tracking};
 use crate::worker::Tick;
 
@@ -114,7 +114,7 @@ impl Session {
             if let Some(text) = error {
                 self.count_failure(command, text);
             }
-            if !command.is_latency_exempt && slowlog::is_slow(tick.config, duration_us) {
+            if !command.has(Traits::LATENCY_EXEMPT) && slowlog::is_slow(tick.config, duration_us) {
                 self.add_to_slow_log(duration_us, arguments.from(0), tick);
             }
         }

@@ -18,6 +18,7 @@ mod resolve;
 mod syntax;
 #[cfg(test)]
 mod tests;
+mod traits;
 mod unsupported;
 
 pub use introspect::{by_full_name, find_by_args};
@@ -30,6 +31,7 @@ use gyre_protocol::Args;
 use hashbrown::HashMap;
 
 pub use self::flags::FlagSet;
+pub use self::traits::Traits;
 
 use self::flags::{CATEGORIES, categories, flags};
 use self::key_spec::{
@@ -72,14 +74,7 @@ pub struct Command {
     tips: &'static [&'static str],
     /// Which arguments are keys.
     keys: &'static [KeySpec],
-    /// Whether the command is never reported as slow. This is set for commands whose purpose is to wait, such
-    /// as WAIT.
-    pub is_latency_exempt: bool,
-    /// Whether the command must run alone on its connection: it waits for all earlier commands, and all later
-    /// commands wait for it. Without this flag, a request that names exactly one key may run at the same time
-    /// as requests for other keys. The flag is set for commands that affect more than the keys that they
-    /// name.
-    pub is_barrier: bool,
+    traits: Traits,
     group: Group,
     /// The Redis version that introduced the command, or the Gyre version for Gyre's own commands.
     since: &'static str,
@@ -139,8 +134,7 @@ const DEFAULTS: Command = Command {
     categories: categories(""),
     tips: &[],
     keys: &[],
-    is_latency_exempt: false,
-    is_barrier: false,
+    traits: Traits::empty(),
     group: Group::Generic,
     since: "",
     summary: "",
@@ -224,9 +218,9 @@ impl Command {
         self.group == Group::Connection
     }
 
-    /// Whether the command runs at once even inside a MULTI block, instead of being queued for EXEC.
-    pub fn bypasses_multi_queue(&self) -> bool {
-        matches!(self.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
+    /// Whether the command has all of `traits`.
+    pub fn has(&self, traits: Traits) -> bool {
+        self.traits.contains(traits)
     }
 
     /// Whether the command operates only on data, and so does not need access to the state of the client's
@@ -238,16 +232,6 @@ impl Command {
     /// Whether the command is EVAL, EVALSHA, FCALL or one of their read-only variants.
     pub fn runs_script(&self) -> bool {
         self.group == Group::Scripting && !self.keys.is_empty()
-    }
-
-    /// Whether the command changes its connection's subscriptions.
-    pub fn changes_subscriptions(&self) -> bool {
-        self.group == Group::PubSub && self.name.ends_with("subscribe")
-    }
-
-    /// Whether a RESP2 connection with subscriptions may run the command.
-    pub fn is_allowed_while_subscribed(&self) -> bool {
-        self.changes_subscriptions() || matches!(self.name, "ping" | "quit" | "reset")
     }
 
     /// The class of the keyspace notifications that the command triggers. The result is the letter that

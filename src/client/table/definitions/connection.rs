@@ -3,7 +3,9 @@
 use gyre_protocol::Reply;
 
 use crate::client::commands::{client, connection, consistency};
-use crate::client::table::{self, CONTAINER, Command, Deprecation, Group, HELP, Handler, categories, flags};
+use crate::client::table::{
+    self, CONTAINER, Command, Deprecation, Group, HELP, Handler, Traits, categories, flags,
+};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command =
@@ -16,6 +18,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -1,
         flags: flags("fast"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
+        traits: Traits::ALLOWED_WHILE_SUBSCRIBED,
         since: "1.0.0",
         summary: "Check that the node responds; it replies PONG, or repeats the message",
         arguments: "[message]",
@@ -65,6 +68,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Immediate(|cx, _| Ok(connection::quit(cx.settings))),
         arity: -1,
         flags: flags("noscript loading stale fast no_auth allow_busy"),
+        traits: Traits::SKIPS_MULTI_QUEUE.union(Traits::ALLOWED_WHILE_SUBSCRIBED),
         since: "1.0.0",
         summary: "Reply OK, and then disconnect",
         deprecated: Some(Deprecation { since: "7.2.0", replaced_by: "closing the socket" }),
@@ -77,6 +81,7 @@ pub(super) const COMMANDS: &[Command] = &[
         }),
         arity: 1,
         flags: flags("noscript loading stale fast no_auth allow_busy"),
+        traits: Traits::SKIPS_MULTI_QUEUE.union(Traits::ALLOWED_WHILE_SUBSCRIBED),
         since: "6.2.0",
         summary: "Put this connection back into its initial state: user, database, protocol, transaction and subscriptions",
         ..DEFAULTS

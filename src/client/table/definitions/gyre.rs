@@ -2,7 +2,7 @@
 
 use crate::client::commands::{gyre, replicas, siblings};
 use crate::client::monitoring;
-use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, categories, flags, keys};
+use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, Traits, categories, flags, keys};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Gyre, ..table::DEFAULTS };
@@ -78,7 +78,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 2,
         flags: flags("admin noscript no_multi"),
         tips: &["nondeterministic_output"],
-        is_latency_exempt: true,
+        traits: Traits::LATENCY_EXEMPT,
         since: "1.0.0",
         summary: "Report the state, load, command rates, hot keys and slow log of all nodes, as JSON",
         complexity: "O(N) for N nodes",
@@ -90,7 +90,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("admin noscript no_multi"),
         tips: &["nondeterministic_output"],
-        is_latency_exempt: true,
+        traits: Traits::LATENCY_EXEMPT,
         since: "1.0.0",
         summary: "Run SLOWLOG, LATENCY, CLIENT LIST or ACL LOG on every node, and collect the replies",
         complexity: "O(N) for N nodes",

@@ -4,7 +4,8 @@ use crate::client::commands::object::ObjectSubcommand;
 use crate::client::commands::{dump, keys, object, scan, sort, wait};
 use crate::client::fast_path;
 use crate::client::table::{
-    self, CONTAINER, Command, Group, HELP, Handler, categories, derived_keys, flags, key_anywhere_after, keys,
+    self, CONTAINER, Command, Group, HELP, Handler, Traits, categories, derived_keys, flags,
+    key_anywhere_after, keys,
 };
 
 /// Default values for the entries in this file.
@@ -133,7 +134,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
-        is_barrier: true,
+        traits: Traits::BARRIER.union(Traits::MULTI_STEP),
         since: "1.0.0",
         summary: "Transfer a key and its expiry to a different database, unless that database already has a key with the same name",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
@@ -208,7 +209,7 @@ pub(super) const COMMANDS: &[Command] = &[
             derived_keys("RO access"),
             key_anywhere_after("STORE", "OW update"),
         ],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "1.0.0",
         summary: "Order a collection's elements numerically, alphabetically or by other keys' values, and optionally store them as a list",
         complexity: "O(N log N) for N elements, plus one read per element for each BY or GET option",
@@ -222,7 +223,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly movablekeys"),
         categories: categories("set sortedset list dangerous"),
         keys: &[keys(1, 0, 1, "RO access"), derived_keys("RO access")],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "7.0.0",
         summary: "Like SORT, but without STORE",
         complexity: "O(N log N) for N elements, plus one read per element for each BY or GET option",
@@ -286,7 +287,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 3,
         categories: categories("connection"),
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
-        is_latency_exempt: true,
+        traits: Traits::LATENCY_EXEMPT,
         since: "3.0.0",
         summary: "Block until this connection's earlier writes have reached the given number of nodes",
         arguments: "numreplicas:integer timeout:integer",
@@ -299,7 +300,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("noscript"),
         categories: categories("connection"),
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
-        is_latency_exempt: true,
+        traits: Traits::LATENCY_EXEMPT,
         since: "7.2.0",
         summary: "Block until this connection's earlier writes are on disk on the given number of nodes",
         arguments: "numlocal:integer numreplicas:integer timeout:integer",

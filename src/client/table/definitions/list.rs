@@ -4,7 +4,7 @@ use crate::client::batch;
 use crate::client::collection_read;
 use crate::client::commands::{blocking, collections};
 use crate::client::table::{
-    self, Command, Deprecation, Group, Handler, categories, counted_keys, flags, keys,
+    self, Command, Deprecation, Group, Handler, Traits, categories, counted_keys, flags, keys,
 };
 
 /// Default values for the entries in this file.
@@ -235,8 +235,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write noscript blocking"),
         keys: &[keys(1, -2, 1, "RW access delete")],
-        is_latency_exempt: true,
-        is_barrier: true,
+        traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
         since: "2.0.0",
         summary: "Like LPOP on the first non-empty list; if all are empty, wait until a client of any node pushes a value",
         complexity: "O(K + log N) for K keys and a list of N elements",
@@ -249,8 +248,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write noscript blocking"),
         keys: &[keys(1, -2, 1, "RW access delete")],
-        is_latency_exempt: true,
-        is_barrier: true,
+        traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
         since: "2.0.0",
         summary: "Like RPOP on the first non-empty list; if all are empty, wait until a client of any node pushes a value",
         complexity: "O(K + log N) for K keys and a list of N elements",
@@ -263,7 +261,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 6,
         flags: flags("write denyoom noscript blocking"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
-        is_latency_exempt: true,
+        traits: Traits::LATENCY_EXEMPT,
         since: "6.2.0",
         summary: "Like LMOVE, but wait up to a timeout while the source is empty",
         complexity: "O(log N) for N elements in the longer list",
@@ -276,7 +274,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write denyoom noscript blocking"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
-        is_latency_exempt: true,
+        traits: Traits::LATENCY_EXEMPT,
         since: "2.2.0",
         summary: "Like RPOPLPUSH, but wait up to a timeout while the source is empty",
         complexity: "O(log N) for N elements in the longer list",
@@ -290,8 +288,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -5,
         flags: flags("write blocking movablekeys"),
         keys: &[counted_keys(2, "RW access delete")],
-        is_latency_exempt: true,
-        is_barrier: true,
+        traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
         since: "7.0.0",
         summary: "Like LMPOP, but wait up to a timeout while all of the lists are empty",
         complexity: "O(K + M log N) for K keys, M elements removed and a list of N elements",

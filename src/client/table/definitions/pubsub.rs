@@ -3,15 +3,19 @@
 use gyre_cluster::pubsub::SubscriptionKind;
 
 use crate::client::commands::pubsub;
-use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, flags, keys};
+use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, Traits, flags, keys};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::PubSub, flags: flags("pubsub loading stale"), ..table::DEFAULTS };
 
 /// Default values for the commands that change subscriptions.
-const SUBSCRIPTION_DEFAULTS: Command =
-    Command { arity: -2, flags: flags("pubsub noscript loading stale"), ..DEFAULTS };
+const SUBSCRIPTION_DEFAULTS: Command = Command {
+    traits: Traits::CHANGES_SUBSCRIPTIONS.union(Traits::ALLOWED_WHILE_SUBSCRIBED).union(Traits::BARRIER),
+    arity: -2,
+    flags: flags("pubsub noscript loading stale"),
+    ..DEFAULTS
+};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -58,6 +62,7 @@ pub(super) const COMMANDS: &[Command] = &[
         fast_path: Some(|request| pubsub::publish_now(request, SubscriptionKind::Channel)),
         arity: 3,
         flags: flags("pubsub loading stale fast"),
+        traits: Traits::PUBLISHES,
         since: "2.0.0",
         summary: "Deliver a message to a channel's subscribers on all nodes, and report the number of subscribers",
         complexity: "O(S + P) for S subscribers of the channel and P patterns in the cluster",
@@ -125,7 +130,6 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "ssubscribe",
         handler: Handler::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, SubscriptionKind::Shard))),
         keys: &[keys(1, -1, 1, "not_key")],
-        is_barrier: true,
         since: "7.0.0",
         summary: "Start receiving the messages that SPUBLISH sends to the named shard channels; any node accepts any shard channel",
         complexity: "O(M) for M shard channels",
@@ -137,7 +141,6 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, SubscriptionKind::Shard))),
         arity: -1,
         keys: &[keys(1, -1, 1, "not_key")],
-        is_barrier: true,
         since: "7.0.0",
         summary: "Cancel the named SSUBSCRIBE subscriptions, or all of them",
         complexity: "O(M) for M shard channels",
@@ -151,7 +154,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 3,
         flags: flags("pubsub loading stale fast"),
         keys: &[keys(1, 0, 1, "not_key")],
-        is_barrier: true,
+        traits: Traits::BARRIER.union(Traits::PUBLISHES),
         since: "7.0.0",
         summary: "Deliver a message to a shard channel's subscribers on all nodes, and report the number of subscribers",
         complexity: "O(S) for S subscribers of the shard channel",

@@ -1,7 +1,9 @@
 //! Commands that run and manage Lua scripts and functions.
 
 use crate::client::commands::{functions, scripting};
-use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, categories, counted_keys, flags};
+use crate::client::table::{
+    self, CONTAINER, Command, Group, HELP, Handler, Traits, categories, counted_keys, flags,
+};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command =
@@ -14,7 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RW access update")],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "2.6.0",
         summary: "Run Lua source code as one transaction, which may access keys in any slots",
         complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
@@ -27,7 +29,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RW access update")],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "2.6.0",
         summary: "Like EVAL, but identify the script by its SHA-1; the script must have been sent earlier with SCRIPT LOAD or EVAL",
         complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
@@ -40,7 +42,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("readonly noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RO access")],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "7.0.0",
         summary: "Like EVAL, but reject any write that the script attempts",
         complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
@@ -53,7 +55,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("readonly noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RO access")],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "7.0.0",
         summary: "Like EVALSHA, but reject any write that the script attempts",
         complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
@@ -66,7 +68,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RW access update")],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "7.0.0",
         summary: "Run a Lua function from a loaded library as one transaction, which may access keys in any slots",
         complexity: "The cost of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
@@ -79,7 +81,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("readonly noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RO access")],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "7.0.0",
         summary: "Like FCALL, but only for functions that have the no-writes flag",
         complexity: "The cost of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",

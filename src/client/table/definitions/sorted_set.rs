@@ -4,7 +4,7 @@ use crate::client::batch;
 use crate::client::collection_read;
 use crate::client::commands::{blocking, collections};
 use crate::client::table::{
-    self, Command, Deprecation, Group, Handler, categories, counted_keys, flags, keys,
+    self, Command, Deprecation, Group, Handler, Traits, categories, counted_keys, flags, keys,
 };
 
 /// Default values for the entries in this file.
@@ -431,8 +431,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write noscript blocking fast"),
         keys: &[keys(1, -2, 1, "RW access delete")],
-        is_latency_exempt: true,
-        is_barrier: true,
+        traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
         since: "5.0.0",
         summary: "Like ZPOPMIN on the first non-empty key; if all are empty, wait until a client of any node adds a member",
         complexity: "O(K + log N) for K keys and a sorted set of N members",
@@ -445,8 +444,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write noscript blocking fast"),
         keys: &[keys(1, -2, 1, "RW access delete")],
-        is_latency_exempt: true,
-        is_barrier: true,
+        traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
         since: "5.0.0",
         summary: "Like ZPOPMAX on the first non-empty key; if all are empty, wait until a client of any node adds a member",
         complexity: "O(K + log N) for K keys and a sorted set of N members",
@@ -459,8 +457,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -5,
         flags: flags("write blocking movablekeys"),
         keys: &[counted_keys(2, "RW access delete")],
-        is_latency_exempt: true,
-        is_barrier: true,
+        traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
         since: "7.0.0",
         summary: "Like ZMPOP, but wait up to a timeout while all of the keys are empty",
         complexity: "O(K + M log N) for K keys, M members removed and a sorted set of N members",

@@ -4,7 +4,7 @@ use crate::client::batch;
 use crate::client::collection_read;
 use crate::client::commands::{collections, streams};
 use crate::client::table::{
-    self, CONTAINER, Command, Group, HELP, Handler, categories, first_half_after, flags, keys,
+    self, CONTAINER, Command, Group, HELP, Handler, Traits, categories, first_half_after, flags, keys,
 };
 
 /// Default values for the entries in this file.
@@ -70,7 +70,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("readonly blocking movablekeys"),
         keys: &[first_half_after("STREAMS", 1, "RO access")],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "5.0.0",
         summary: "Read the entries after a given ID in each stream, optionally waiting for new entries",
         complexity: "O(log N + M) per stream, for M entries returned and a stream of N entries",
@@ -83,7 +83,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -7,
         flags: flags("write blocking movablekeys"),
         keys: &[first_half_after("STREAMS", 4, "RO access")],
-        is_barrier: true,
+        traits: Traits::BARRIER,
         since: "5.0.0",
         summary: "Deliver new entries to one consumer of a group, or reread the entries that the consumer has not acknowledged",
         complexity: "O(M log N) per stream, for M entries returned and a stream of N entries; rereading adds O(P) for the group's P pending entries",

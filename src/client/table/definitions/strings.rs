@@ -3,7 +3,7 @@
 use crate::client::commands::options::TimeFormat;
 use crate::client::commands::{lcs, multi_key, strings};
 use crate::client::fast_path;
-use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, keys};
+use crate::client::table::{self, Command, Deprecation, Group, Handler, Traits, categories, flags, keys};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command =
@@ -136,6 +136,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, -1, 2, "OW insert")],
+        traits: Traits::MULTI_STEP,
         since: "1.0.1",
         summary: "Like MSET, but write nothing if any of the keys already exists",
         complexity: "O(K^2) for K keys, which are written in one transaction",

@@ -1,7 +1,7 @@
 //! Transactions.
 
 use crate::client::commands::transaction;
-use crate::client::table::{self, Command, Group, Handler, categories, flags, keys};
+use crate::client::table::{self, Command, Group, Handler, Traits, categories, flags, keys};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command =
@@ -13,6 +13,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Immediate(|cx, _| transaction::multi(cx.settings)),
         arity: 1,
         flags: flags("noscript loading stale fast allow_busy"),
+        traits: Traits::SKIPS_MULTI_QUEUE,
         since: "1.2.0",
         summary: "Queue the commands that follow, until EXEC or DISCARD",
         ..DEFAULTS
@@ -22,6 +23,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Task(|cx, _| Box::pin(transaction::exec(cx))),
         arity: 1,
         flags: flags("noscript loading stale skip_slowlog"),
+        traits: Traits::SKIPS_MULTI_QUEUE,
         since: "1.2.0",
         summary: "Commit the queued commands atomically, even if their keys are on different nodes",
         complexity: "The cost of the queued commands, plus O(K^2) for K keys; conflicts cause retries",
@@ -32,6 +34,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Immediate(|cx, _| transaction::discard(cx.settings)),
         arity: 1,
         flags: flags("noscript loading stale fast allow_busy"),
+        traits: Traits::SKIPS_MULTI_QUEUE,
         since: "2.0.0",
         summary: "Drop the queued commands, and stop watching keys",
         complexity: "O(M) for M queued commands",
@@ -43,7 +46,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("noscript loading stale fast allow_busy"),
         keys: &[keys(1, -1, 1, "RO")],
-        is_barrier: true,
+        traits: Traits::BARRIER.union(Traits::SKIPS_MULTI_QUEUE),
         since: "2.2.0",
         summary: "Make the next EXEC abort if any of these keys changes in the meantime",
         complexity: "O(K) for K keys",

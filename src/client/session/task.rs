@@ -1,0 +1,74 @@
+//! Starts the commands that run as async tasks, because they may wait for replicas.
+
+use std::rc::Rc;
+
+use futures_util::future::LocalBoxFuture;
+use gyre_protocol::{Args, Reply};
+
+use super::{Dispatch, Session};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
+use crate::client::notifications;
+use crate::client::pipeline::Access;
+use crate::client::render::ReplyShape;
+use crate::client::table::{Command, Traits};
+use crate::client::transaction_request::{self, TransactionRequest};
+use crate::worker::Tick;
+
+impl Session {
+    /// Spawns a task that runs the handler `run`, unless `command` must wait for earlier commands.
+    pub(super) fn start_task(
+        &mut self,
+        command: &'static Command,
+        run: for<'a> fn(&'a CommandContext, &'a Arguments) -> LocalBoxFuture<'a, CommandResult>,
+        args: Args<'_>,
+        tick: &mut Tick<'_>,
+    ) -> Dispatch {
+        let (key_hash, access) = Access::of(command, args, self.settings.db);
+        if !self.pipeline.may_start(key_hash, access) {
+            return Dispatch::MustWait;
+        }
+        let sequence = self.begin(command, key_hash, access, ReplyShape::Custom, tick);
+        self.is_changing_subscriptions =
+            command.has(Traits::CHANGES_SUBSCRIPTIONS) || command.name == "client|tracking";
+        if command.has(Traits::CHANGES_SUBSCRIPTIONS) {
+            self.pipeline.force_reply();
+        }
+        if command.name == "exec" {
+            self.running_exec =
+                self.settings.multi.take().map(|multi| (multi, std::mem::take(&mut self.queue)));
+        }
+        let (arguments, resp) = (args.to_owned(), self.settings.resp);
+        let mut needs_transaction = transaction_request::needs_transaction(command, args);
+        let may_notify = tick.config.notify_keyspace_events.is_enabled() && command.flags.contains("write");
+        let written_keys = may_notify.then(|| notifications::written_keys(command, args, self.settings.db));
+        let is_reply_cached = self
+            .settings
+            .tracking
+            .as_mut()
+            .is_some_and(|tracking| tracking.record_if_reply_is_cached(command, sequence));
+        let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
+        let cx = CommandContext::new(worker, connections, self.index, &self.settings, is_reply_cached);
+        let permit = Rc::clone(&self.permit);
+        tokio::task::spawn_local(async move {
+            let _permit = permit;
+            if !needs_transaction {
+                let execution = async {
+                    let result = run(&cx, &arguments).await;
+                    needs_transaction = matches!(result, Err(CommandError::NeedsTransaction));
+                    result.unwrap_or_else(Reply::from)
+                };
+                let reply = match written_keys {
+                    Some(keys) => Box::pin(notifications::run_and_notify(&cx, keys, execution)).await,
+                    None => execution.await,
+                };
+                if !needs_transaction {
+                    return cx.complete(sequence, &reply, &arguments);
+                }
+            }
+            let txn = Rc::new(TransactionRequest::for_command(&cx, resp, arguments));
+            let reply = Box::pin(txn.submit(&cx)).await;
+            cx.complete(sequence, &reply, txn.commands.first().unwrap_or(&Arguments::default()));
+        });
+        Dispatch::Handled
+    }
+}
