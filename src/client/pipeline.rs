@@ -1,10 +1,9 @@
 //! Keeps a connection's replies in request order, although its commands may complete in any order.
 //!
-//! A connection may have many commands in flight, as long as the client cannot observe the concurrency:
-//! commands on the same key wait for each other unless their order cannot matter
-//! ([`Access::may_overlap_with`]), and a command that names several keys or no key runs only while no other
-//! command of its connection is in flight. Pipelined commands therefore run in parallel across the cluster,
-//! but behave as if a single server had run them in order.
+//! A connection may have many commands in flight, so that they run in parallel across the cluster. Three
+//! rules limit this. Commands on the same key wait for each other unless their order cannot matter
+//! ([`Access::may_overlap_with`]). A command that names several keys or no key runs alone. A write that can
+//! wake another client waits for earlier writes ([`Pipeline::may_signal`]).
 
 use std::collections::VecDeque;
 
@@ -293,6 +292,21 @@ impl Pipeline {
             earlier.access != Access::Barrier
                 && (earlier.key_hash != key_hash || access.may_overlap_with(earlier.access))
         })
+    }
+
+    /// Whether `command`, which can [wake another client](Traits::SIGNALS), may write its key now: no other
+    /// kind of command is still writing another key. Writes of the same key keep their order anyway.
+    pub fn may_signal(&self, command: &Command, key_hash: u64) -> bool {
+        let is_same_command = |earlier: &PendingCommand| earlier.command.index() == command.index();
+        let in_flight = self.reply_slots.iter().rev().filter_map(|slot| slot.pending.as_ref());
+        // The same command on the same key has already passed this check for all commands before it.
+        in_flight.take_while(|earlier| !is_same_command(earlier) || earlier.key_hash != key_hash).all(
+            |earlier| {
+                matches!(earlier.access, Access::Read | Access::DiskRead)
+                    || is_same_command(earlier)
+                    || earlier.key_hash == key_hash
+            },
+        )
     }
 
     /// Whether the most recently started command is a single-key read that is still in flight.

@@ -361,6 +361,11 @@ impl Session {
         if self.settings.multi.is_some() && !command.has(Traits::SKIPS_MULTI_QUEUE) {
             return self.queue(command, args, tick);
         }
+        if command.has(Traits::SIGNALS)
+            && !self.pipeline.may_signal(command, KeyRef::new(self.settings.db, args.arg(1)).hash64())
+        {
+            return Dispatch::MustWait;
+        }
         if !self.must_bypass_fast_path(command, tick)
             && let Some(fast_path) = command.fast_path
             && let Some(dispatch) = fast_path(FastPathRequest { session: self, command, args, tick })

@@ -182,3 +182,26 @@ fn a_pipelined_write_waits_for_an_earlier_sort_or_blocking_read() {
     assert_eq!(client.receive().unwrap().array().len(), 1);
     assert_eq!(client.receive().unwrap(), Reply::bulk("v"));
 }
+
+#[test]
+fn a_job_is_not_queued_before_the_data_that_precedes_it_in_the_pipeline() {
+    let cluster = Cluster::start_with(3, &["--stall-timeout-ms", "10000"]);
+    let (mut producer, mut consumer) = (cluster.client(0), cluster.client(1));
+    for (round, enqueue) in
+        ["LPUSH KEY job", "ZADD KEY 1 job", "XADD KEY * job 1"].iter().cycle().take(9).enumerate()
+    {
+        let queue = format!("queue:{round}");
+        let jobs = Vec::from_iter((0..20).map(|job| format!("job:{round}:{job}")));
+        let mut lines = Vec::from_iter(jobs.iter().map(|job| encode_line(&format!("HSET {job} data x"))));
+        lines.push(encode_line(&enqueue.replace("KEY", &queue)));
+        // This delays the writes for which the frozen node is the primary.
+        cluster.nodes[2].freeze_and_wait();
+        producer.send_raw(&lines.concat()).unwrap();
+        std::thread::sleep(Duration::from_millis(50));
+        let counts = [queue, jobs.join(" ")].map(|keys| consumer.run(&format!("EXISTS {keys}")).integer());
+        cluster.nodes[2].thaw();
+        let has_failed =
+            (0..lines.len()).filter(|_| matches!(producer.receive().unwrap(), Reply::Error(_))).count() > 0;
+        assert!(matches!(counts, [0, _] | [1, 20]) || has_failed, "{enqueue}: {counts:?}");
+    }
+}

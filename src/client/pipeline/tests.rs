@@ -227,3 +227,23 @@ fn a_suppressed_reply_writes_no_bytes() {
     complete(&mut pipeline, first, "a");
     assert_eq!(pipeline.out, b"");
 }
+
+#[test]
+fn a_push_waits_only_for_other_commands_that_write_other_keys() {
+    let lpush = lookup(b"lpush").unwrap();
+    for (name, key_hash, access, may_push) in [
+        ("hset", 2, Access::Rmw, false),
+        ("set", 2, Access::BlindWrite, false),
+        ("incr", 2, INCREMENT, false),
+        ("zadd", 2, Access::Rmw, false),
+        ("get", 2, Access::Read, true),
+        ("lpush", 2, Access::Rmw, true),
+        ("rpop", 1, Access::Rmw, true),
+    ] {
+        let (mut pipeline, command) = (pipeline(), lookup(name.as_bytes()).unwrap());
+        let earlier = pipeline.begin(PendingCommand { command, ..pending_command(key_hash, access) });
+        assert_eq!(pipeline.may_signal(lpush, 1), may_push, "{name}");
+        complete(&mut pipeline, earlier, "");
+        assert!(pipeline.may_signal(lpush, 1));
+    }
+}

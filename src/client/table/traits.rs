@@ -20,5 +20,8 @@ bitflags::bitflags! {
         const MULTI_STEP = 1 << 5;
         /// Publishes a message, which a read-only script must not do.
         const PUBLISHES = 1 << 6;
+        /// Adds an element that another client may be waiting for, as in a job queue. The command starts only
+        /// after the connection's earlier writes by other commands, which may hold the job's data.
+        const SIGNALS = 1 << 7;
     }
 }

@@ -3,7 +3,9 @@
 use crate::client::batch;
 use crate::client::collection_read;
 use crate::client::commands::collections;
-use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, key_after, keys};
+use crate::client::table::{
+    self, Command, Deprecation, Group, Handler, Traits, categories, flags, key_after, keys,
+};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Geo, categories: categories("geo"), ..table::DEFAULTS };
@@ -16,6 +18,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -5,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update")],
+        traits: Traits::SIGNALS,
         since: "3.2.0",
         summary: "Store named locations in a sorted set, with their coordinates encoded as scores",
         complexity: "O(M log N) for M members given and a sorted set of N members",

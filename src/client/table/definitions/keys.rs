@@ -19,6 +19,7 @@ const RESTORE: Command = Command {
     flags: flags("write denyoom"),
     categories: categories("keyspace dangerous"),
     keys: &[keys(1, 0, 1, "OW update")],
+    traits: Traits::SIGNALS,
     since: "2.6.0",
     summary: "Load a payload in Redis's DUMP format into a key",
     complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes",

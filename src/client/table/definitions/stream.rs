@@ -20,6 +20,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW update")],
+        traits: Traits::SIGNALS,
         since: "5.0.0",
         summary: "Add an entry with a higher ID than all earlier ones, and optionally drop the oldest entries",
         complexity: "O(log N) for N entries, plus O(M log N) for M entries trimmed",
