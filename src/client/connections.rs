@@ -28,7 +28,7 @@ use crate::client::connection_table::ConnectionTable;
 use crate::client::http::{self, HttpState};
 use crate::client::metrics::WorkerMetrics;
 use crate::client::notifications;
-use crate::client::registry::AcceptedConnection;
+use crate::client::registry::{AcceptedConnection, UnblockReason};
 use crate::client::scripts::{Interpreters, Libraries, is_client_db};
 use crate::client::session::Session;
 use crate::client::settings::SessionSettings;
@@ -233,6 +233,7 @@ impl Connections {
     pub fn remove(&self, worker: &Rc<Worker>, connection: &Connection) {
         let session = connection.session.borrow();
         let handle = tracking::client_handle(worker.index, connection.index, session.settings.id);
+        session.entry.unblock(UnblockReason::Disconnected);
         self.shared.tracking_table.lock().set_prefixes(handle, Vec::new());
         if session.settings.is_subscriber() {
             worker.step(|tick| channels::unsubscribe_all(tick, &self.shared, handle));

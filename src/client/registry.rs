@@ -61,13 +61,15 @@ pub struct BufferSizes {
     pub total_bytes: usize,
 }
 
-/// How a blocking command ends when `CLIENT UNBLOCK` interrupts it.
+/// How a blocking command ends when it is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnblockReason {
     /// As if it had timed out.
     Timeout,
     /// With an `UNBLOCKED` error.
     Error,
+    /// By closing the connection, because the client has disconnected.
+    Disconnected,
 }
 
 impl ClientEntry {

@@ -28,7 +28,7 @@ use crate::client::commands::{CommandResult, ImmediateContext};
 use crate::client::connections::Connections;
 use crate::client::fast_path::FastPathRequest;
 use crate::client::pipeline::{Access, PendingCommand, Pipeline};
-use crate::client::registry::ClientEntry;
+use crate::client::registry::{ClientEntry, UnblockReason};
 use crate::client::render::ReplyShape;
 use crate::client::settings::{MultiState, ReplyMode, SessionSettings};
 use crate::client::table::{self, Command, Handler, Traits};
@@ -311,6 +311,7 @@ impl Session {
     /// Records that the client has shut down its sending side.
     pub fn end_input(&mut self) {
         self.input_ended = true;
+        self.entry.unblock(UnblockReason::Disconnected);
     }
 
     fn close_with_error(&mut self, error: &ProtocolError) {

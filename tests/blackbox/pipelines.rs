@@ -205,3 +205,18 @@ fn a_job_is_not_queued_before_the_data_that_precedes_it_in_the_pipeline() {
         assert!(matches!(counts, [0, _] | [1, 20]) || has_failed, "{enqueue}: {counts:?}");
     }
 }
+
+#[test]
+fn a_blocked_client_that_hangs_up_is_closed_at_once() {
+    let cluster = Cluster::start(1);
+    let mut observer = cluster.client(0);
+    for line in ["BLPOP l 0.9", "BZPOPMIN z 0.9", "BLMOVE l m LEFT LEFT 0.9", "XREAD BLOCK 900 STREAMS s $"] {
+        // The `SET` would run if the blocking command reached its timeout.
+        let mut client = cluster.client(0);
+        client.send_raw(&[line, "SET timed-out 1"].map(encode_line).concat()).unwrap();
+        std::thread::sleep(Duration::from_millis(20));
+        client.finish_sending();
+        client.read_until_close().unwrap();
+        assert_eq!(observer.run("EXISTS timed-out"), Reply::Integer(0), "{line}");
+    }
+}

@@ -153,7 +153,8 @@ pub async fn wait(
         cx.authorize(CommandOrigin::TopLevel, request.args()).map_err(Denial::into_error)?;
         attempt().await
     };
-    loop {
+    let is_ending = || cx.node().is_stopping.load(Ordering::Relaxed) || connection.has_disconnected();
+    while !is_ending() {
         let mut conditions = Vec::new();
         if kind == ElementKind::Stream {
             for key in keys {
@@ -183,6 +184,7 @@ pub async fn wait(
         let _wait_guards = tokio::select! {
             reason = &mut unblocked => match reason {
                 Ok(UnblockReason::Error) => return Err(UNBLOCKED),
+                Ok(UnblockReason::Disconnected) => break,
                 _ => return Ok(None),
             },
             woken = wait => match woken {
@@ -190,12 +192,8 @@ pub async fn wait(
                 None => return Ok(None),
             }
         };
-        let is_stopping = cx.node().is_stopping.load(Ordering::Relaxed);
-        if is_stopping || connection.has_disconnected() {
-            // Do not retry, because a popped element would be lost: the client would not receive the reply.
-            // Close the connection, since the replies to later requests would not arrive either.
-            connection.session.borrow_mut().start_closing();
-            return Ok(None);
+        if is_ending() {
+            break;
         }
         // An attempt that runs as a transaction returns its error as a `Reply::Error`, because it may have
         // run on another node. Other attempts return an `Err`. Convert that to a `Reply::Error` too, so that
@@ -214,6 +212,10 @@ pub async fn wait(
             result => return Ok(result),
         }
     }
+    // Do not retry, because a popped element would be lost: the client would not receive the reply. Close the
+    // connection, since the replies to later requests would not arrive either.
+    connection.session.borrow_mut().start_closing();
+    Ok(None)
 }
 
 /// Whether one of `keys` is a collection of `kind`.
