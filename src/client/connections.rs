@@ -67,6 +67,8 @@ pub struct Connections {
     /// The peers to which this worker has resent the full list of its clients' subscriptions, and which have
     /// not yet confirmed that they have applied that list.
     pub(super) unconfirmed_peers: RefCell<BTreeSet<NodeId>>,
+    /// The number of commands that change subscriptions, and whose tasks are spawned but have not started.
+    pub(super) queued_subscription_changes: Cell<usize>,
     /// Indexes of the connections whose next request is waiting for free space in the send queues to peers,
     /// in FIFO order.
     waiting_for_peers: RefCell<Vec<u32>>,
@@ -84,6 +86,7 @@ impl Connections {
             waiting_for_peers: RefCell::default(),
             announced_epoch: Cell::new(0),
             unconfirmed_peers: RefCell::default(),
+            queued_subscription_changes: Cell::new(0),
             http: HttpState::default(),
             http_warning_limiter: RefCell::default(),
             transaction_groups: TransactionGroups::default(),

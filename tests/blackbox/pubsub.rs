@@ -402,3 +402,19 @@ fn every_expired_key_causes_a_notification_even_if_the_expiry_sweeper_rarely_run
         (0..KEYS).map(|_| next_message(&mut subscriber).remove(2).text()).collect();
     assert_eq!(notified_keys.len(), KEYS);
 }
+
+#[test]
+fn a_message_reaches_a_subscriber_whose_request_arrived_just_before_it() {
+    let cluster = Cluster::start_with(1, &["--workers", "1"]);
+    for round in 0..10 {
+        let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
+        publisher.run("PING");
+        subscriber.run("PING");
+        // The node reads both requests in the same iteration of its event loop.
+        cluster.nodes[0].freeze_and_wait();
+        subscriber.send_raw(format!("SUBSCRIBE c{round}\r\n").as_bytes()).unwrap();
+        publisher.send_raw(format!("PUBLISH c{round} first\r\n").as_bytes()).unwrap();
+        cluster.nodes[0].thaw();
+        assert_eq!(publisher.receive().unwrap(), Reply::Integer(1));
+    }
+}

@@ -121,15 +121,20 @@ pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKi
 }
 
 /// The fast path of `PUBLISH`, which publishes the message at once instead of spawning a task. Returns `None`
-/// if that is impossible, which happens in four cases: this node is not one of the channel's replicas (the
-/// nodes that track its subscribers), the message is so long that it must be sent in chunks, the queues to
-/// subscribers or peers are full, or matching the channel against the patterns may take long.
+/// if that is impossible, which happens in five cases: an earlier `SUBSCRIBE` or `UNSUBSCRIBE` has yet to
+/// start, this node is not one of the channel's replicas (the nodes that track its subscribers), the message
+/// is so long that it must be sent in chunks, the queues to subscribers or peers are full, or matching the
+/// channel against the patterns may take long.
 pub fn publish_now(
     FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>,
     kind: SubscriptionKind,
 ) -> Option<Dispatch> {
     if !session.pipeline.may_start(0, Access::Barrier) {
         return Some(Dispatch::MustWait);
+    }
+    if session.connections.queued_subscription_changes.get() > 0 {
+        // Tasks start in the order in which they are spawned, so a task publishes after those changes.
+        return None;
     }
     let shared = &session.connections.shared;
     let subscriber_count = channels::try_publish(tick, shared, (kind, args.arg(1)), args.arg(2))?;

@@ -32,6 +32,7 @@ impl Session {
             command.has(Traits::CHANGES_SUBSCRIPTIONS) || command.name == "client|tracking";
         if command.has(Traits::CHANGES_SUBSCRIPTIONS) {
             self.pipeline.force_reply();
+            self.connections.queued_subscription_changes.update(|count| count + 1);
         }
         if command.name == "exec" {
             self.running_exec =
@@ -51,6 +52,9 @@ impl Session {
         let permit = Rc::clone(&self.permit);
         tokio::task::spawn_local(async move {
             let _permit = permit;
+            if command.has(Traits::CHANGES_SUBSCRIPTIONS) {
+                cx.connections().queued_subscription_changes.update(|count| count - 1);
+            }
             if !needs_transaction {
                 let execution = async {
                     let result = run(&cx, &arguments).await;
