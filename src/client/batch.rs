@@ -67,7 +67,7 @@ pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     batch.command_count += 1;
     put_command(&mut batch.commands, args.arg(0), args.from(2).iter());
     let hash = KeyRef::at_position(db, key, batch.position).hash64();
-    session.begin(command, hash, Access::Rmw, shape, tick);
+    session.begin(command, args, hash, Access::Rmw, shape, tick);
     Some(Dispatch::Handled)
 }
 

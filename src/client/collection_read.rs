@@ -37,7 +37,7 @@ pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     if !session.pipeline.may_start(key.hash64(), Access::Read) {
         return Some(Dispatch::MustWait);
     }
-    let sequence = session.begin(command, key.hash64(), Access::Read, ReplyShape::Custom, tick);
+    let sequence = session.begin(command, args, key.hash64(), Access::Read, ReplyShape::Custom, tick);
     session.collection_reads.push_back(CollectionRead { sequence, db, levels, arguments: args.to_owned() });
     tick.core.read(tick.shell, tick.now, session.tag(sequence), key, ReadMode::Record, levels.read_level());
     Some(Dispatch::Handled)
@@ -74,9 +74,9 @@ impl Session {
         match result {
             Ok(result) => {
                 let write = |writer: &mut Writer<'_>| write_collection_reply(&result, writer);
-                self.complete_with(sequence, write, None, arguments, tick);
+                self.complete_with(sequence, write, None, tick);
             }
-            Err(error) => self.complete_task(sequence, &error.into(), &[], arguments, tick),
+            Err(error) => self.complete_task(sequence, &error.into(), &[], tick),
         }
     }
 
@@ -96,7 +96,7 @@ impl Session {
         let target = (self.index, sequence);
         tokio::task::spawn_local(async move {
             let reply = collections::run(&cx, &arguments).await.unwrap_or_else(Reply::from);
-            cx.connections().complete_reply(cx.worker(), target, &reply, &[], &arguments);
+            cx.connections().complete_reply(cx.worker(), target, &reply, &[]);
         });
     }
 }

@@ -22,7 +22,6 @@ use tokio::task::spawn_local;
 
 use crate::client::acl::refresh;
 use crate::client::channels;
-use crate::client::commands::Arguments;
 use crate::client::connection::{Connection, serve};
 use crate::client::connection_table::ConnectionTable;
 use crate::client::http::{self, HttpState};
@@ -136,11 +135,10 @@ impl Connections {
         (index, sequence): (u32, u32),
         reply: &Reply,
         invalidations: &[Invalidation],
-        arguments: &Arguments,
     ) {
         let Some(connection) = self.get(index) else { return };
         worker.step(|tick| {
-            connection.session.borrow_mut().complete_task(sequence, reply, invalidations, arguments, tick);
+            connection.session.borrow_mut().complete_task(sequence, reply, invalidations, tick);
             self.after_completion(&connection);
         });
     }

@@ -34,7 +34,7 @@ pub fn get(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     if !session.pipeline.may_start(key.hash64(), Access::Read) {
         return Some(Dispatch::MustWait);
     }
-    let sequence = session.begin(command, key.hash64(), Access::Read, ReplyShape::Value, tick);
+    let sequence = session.begin(command, args, key.hash64(), Access::Read, ReplyShape::Value, tick);
     tick.shell.last_read = LocalReadResult::NoRead;
     let (tag, level) = (session.tag(sequence), session.settings.levels.read_level());
     tick.core.read(tick.shell, tick.now, tag, key, ReadMode::Record, level);
@@ -53,7 +53,7 @@ pub fn set(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     if !session.pipeline.may_start(key.hash64(), Access::BlindWrite) {
         return Some(Dispatch::MustWait);
     }
-    let sequence = session.begin(command, key.hash64(), Access::BlindWrite, ReplyShape::Ok, tick);
+    let sequence = session.begin(command, args, key.hash64(), Access::BlindWrite, ReplyShape::Ok, tick);
     let (tag, level) = (session.tag(sequence), session.settings.levels.write_level());
     // An expiry time in the past deletes the key, as in Redis.
     let value = Some(args.arg(2)).filter(|_| expiry.is_none_or(|expiry_time| expiry_time > tick.now.wall));
@@ -111,7 +111,7 @@ impl FastPathRequest<'_, '_> {
         if !session.pipeline.may_start(key.hash64(), access) {
             return Dispatch::MustWait;
         }
-        let sequence = session.begin(command, key.hash64(), access, ReplyShape::Integer, tick);
+        let sequence = session.begin(command, args, key.hash64(), access, ReplyShape::Integer, tick);
         tick.core.read_modify_write(
             tick.shell,
             tick.now,

@@ -31,6 +31,7 @@ use crate::client::pipeline::{Access, PendingCommand, Pipeline};
 use crate::client::registry::{ClientEntry, UnblockReason};
 use crate::client::render::ReplyShape;
 use crate::client::settings::{MultiState, ReplyMode, SessionSettings};
+use crate::client::slowlog::ArgumentQueue;
 use crate::client::table::{self, Command, Handler, Traits};
 use crate::client::tracking;
 use crate::client::transaction_request::MultiQueue;
@@ -61,6 +62,8 @@ pub struct Session {
     pub buffer: BytesMut,
     /// Commands in flight, and unsent replies.
     pub pipeline: Pipeline,
+    /// The arguments of the commands in flight, for the slow log.
+    arguments: ArgumentQueue,
     parser: Parser,
     /// How many more bytes the parser needs for the incomplete request in the buffer.
     missing_bytes: usize,
@@ -137,6 +140,7 @@ impl Session {
             permit: Rc::new(permit),
             connections,
             buffer: BytesMut::new(),
+            arguments: ArgumentQueue::default(),
             parser: Parser::new(),
             missing_bytes: 0,
             parsed_request_bytes: None,
@@ -508,6 +512,7 @@ impl Session {
     pub(super) fn begin(
         &mut self,
         command: &'static Command,
+        args: Args<'_>,
         key_hash: u64,
         access: Access,
         shape: ReplyShape,
@@ -515,6 +520,7 @@ impl Session {
     ) -> u32 {
         self.mark_command_started(command, tick);
         let is_suppressed = self.settings.take_reply_suppression();
+        self.arguments.push(self.pipeline.next_sequence(), args);
         self.pipeline.begin(PendingCommand {
             key_hash,
             access,

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use gyre_protocol::Args;
 use parking_lot::Mutex;
 
 use crate::client::commands::args::is;
@@ -13,9 +14,8 @@ use crate::config::Config;
 const ARGUMENTS_MAX: usize = 32;
 /// The maximum number of bytes that are logged for one argument. Redis has the same limit.
 const ARGUMENT_BYTES_MAX: usize = 128;
-/// The placeholder for the arguments of a command that ran on the [fast path](super::fast_path), such as GET,
-/// SET or INCR. The fast path saves time by not copying the arguments, so they cannot be logged.
-pub const ARGUMENTS_OMITTED: &[u8] = b"(arguments not kept)";
+/// [`ArgumentQueue`] frees buffers that are larger than this when it becomes empty.
+const IDLE_QUEUE_BYTES_MAX: usize = 16 << 10;
 /// The placeholder for a credential, such as a password.
 const REDACTED: &[u8] = b"(redacted)";
 
@@ -51,16 +51,15 @@ pub fn is_slow(config: &Config, duration_us: u64) -> bool {
 impl SlowLog {
     /// Adds a command. If the log then has more than `entries_max` (`slowlog-max-len`) entries, the oldest
     /// ones are dropped.
-    pub fn record<'a>(
+    pub fn record(
         &self,
         entries_max: usize,
         duration_us: u64,
         unix_seconds: u64,
-        arguments: impl ExactSizeIterator<Item = &'a [u8]>,
+        arguments: Vec<Vec<u8>>,
         address: SocketAddr,
         client_name: &[u8],
     ) {
-        let arguments = shorten_arguments(arguments);
         let mut entries = self.entries.lock();
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let client_name = client_name.to_vec();
@@ -84,23 +83,104 @@ impl SlowLog {
     }
 }
 
+/// The arguments of a connection's commands in flight, as far as the slow log would show them. Whether a
+/// command is slow is known only when it completes, and the read buffer has been reused by then.
+///
+/// All commands share the same ring buffers, so keeping the arguments costs no allocation per command.
+#[derive(Default)]
+pub struct ArgumentQueue {
+    commands: VecDeque<QueuedCommand>,
+    /// The full length of each retained argument.
+    lengths: VecDeque<usize>,
+    /// The first [`ARGUMENT_BYTES_MAX`] bytes of each retained argument.
+    prefixes: VecDeque<u8>,
+}
+
+struct QueuedCommand {
+    sequence: u32,
+    argument_count: usize,
+    /// How many bytes of [`ArgumentQueue::prefixes`] belong to the command.
+    prefix_bytes: usize,
+}
+
+impl ArgumentQueue {
+    /// Keeps the arguments of the command with the number `sequence`.
+    pub fn push(&mut self, sequence: u32, args: Args<'_>) {
+        let bytes_before = self.prefixes.len();
+        for argument in args.iter().take(retained_count(args.len())) {
+            self.lengths.push_back(argument.len());
+            self.prefixes.extend(prefix_of(argument));
+        }
+        let prefix_bytes = self.prefixes.len() - bytes_before;
+        self.commands.push_back(QueuedCommand { sequence, argument_count: args.len(), prefix_bytes });
+    }
+
+    /// The [shortened](shorten_arguments) arguments of the command with the number `sequence`, if it is queued.
+    pub fn get(&self, sequence: u32) -> Option<Vec<Vec<u8>>> {
+        let (mut lengths_before, mut bytes_before) = (0, 0);
+        for command in &self.commands {
+            let count = retained_count(command.argument_count);
+            if command.sequence == sequence {
+                let mut bytes = self.prefixes.range(bytes_before..).copied();
+                let lengths = self.lengths.range(lengths_before..).take(count);
+                let retained = lengths
+                    .map(|&length| (bytes.by_ref().take(length.min(ARGUMENT_BYTES_MAX)).collect(), length));
+                return Some(render_arguments(&Vec::from_iter(retained), command.argument_count));
+            }
+            lengths_before += count;
+            bytes_before += command.prefix_bytes;
+        }
+        None
+    }
+
+    /// Removes the oldest commands, up to the first whose sequence number satisfies `is_needed`.
+    pub fn discard_until(&mut self, is_needed: impl Fn(u32) -> bool) {
+        while let Some(command) = self.commands.pop_front_if(|command| !is_needed(command.sequence)) {
+            self.lengths.drain(..retained_count(command.argument_count));
+            self.prefixes.drain(..command.prefix_bytes);
+        }
+        if self.commands.is_empty()
+            && self.prefixes.capacity() + self.lengths.capacity() * size_of::<usize>() > IDLE_QUEUE_BYTES_MAX
+        {
+            *self = ArgumentQueue::default();
+        }
+    }
+}
+
 /// Shortens the arguments as Redis does for its slow log. Excess arguments are replaced by a note such as
 /// `... (3 more arguments)`, and the end of a long argument by a note such as `... (7 more bytes)`.
 /// Credentials are redacted.
 pub fn shorten_arguments<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let count = arguments.len();
-    let retained_arguments: Vec<&[u8]> =
-        arguments.take(if count > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { count }).collect();
-    let logged_arguments =
-        retained_arguments.iter().enumerate().map(|(index, argument)| {
-            match is_credential(&retained_arguments, index) {
-                true => REDACTED.to_vec(),
-                false => truncate(argument),
-            }
-        });
-    let omission_note = (count > retained_arguments.len())
-        .then(|| format!("... ({} more arguments)", count - retained_arguments.len()).into_bytes());
-    logged_arguments.chain(omission_note).collect()
+    let retained =
+        arguments.take(retained_count(count)).map(|argument| (prefix_of(argument).to_vec(), argument.len()));
+    render_arguments(&Vec::from_iter(retained), count)
+}
+
+/// How many of a command's `count` arguments are logged.
+fn retained_count(count: usize) -> usize {
+    if count > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { count }
+}
+
+/// The part of `argument` that is logged.
+fn prefix_of(argument: &[u8]) -> &[u8] {
+    argument.get(..ARGUMENT_BYTES_MAX).unwrap_or(argument)
+}
+
+/// Builds the logged form of a command that has `count` arguments, from the prefix and the full length of each
+/// `retained` argument.
+fn render_arguments(retained: &[(Vec<u8>, usize)], count: usize) -> Vec<Vec<u8>> {
+    let prefixes: Vec<&[u8]> = retained.iter().map(|(prefix, _)| prefix.as_slice()).collect();
+    let logged = retained.iter().enumerate().map(|(index, (prefix, length))| {
+        if is_credential(&prefixes, index) {
+            REDACTED.to_vec()
+        } else {
+            with_truncation_note(prefix, *length)
+        }
+    });
+    let omission_note = (count > retained.len())
+        .then(|| format!("... ({} more arguments)", count - retained.len()).into_bytes());
+    logged.chain(omission_note).collect()
 }
 
 /// Whether the argument at `index` is a credential in AUTH, `HELLO … AUTH`, `CONFIG SET` or `ACL SETUSER`.
@@ -122,13 +202,13 @@ fn is_credential(arguments: &[&[u8]], index: usize) -> bool {
 
 /// Truncates a long argument as Redis does.
 pub fn truncate(argument: &[u8]) -> Vec<u8> {
-    match argument.split_at_checked(ARGUMENT_BYTES_MAX) {
-        Some((prefix, excess)) if !excess.is_empty() => {
-            let mut truncated = prefix.to_vec();
-            truncated.extend_from_slice(format!("... ({} more bytes)", excess.len()).as_bytes());
-            truncated
-        }
-        _ => argument.to_vec(),
+    with_truncation_note(prefix_of(argument), argument.len())
+}
+
+fn with_truncation_note(prefix: &[u8], full_length: usize) -> Vec<u8> {
+    match full_length - prefix.len() {
+        0 => prefix.to_vec(),
+        excess => [prefix, format!("... ({excess} more bytes)").as_bytes()].concat(),
     }
 }
 
@@ -139,7 +219,14 @@ mod tests {
     const CLIENT_ADDRESS: &str = "127.0.0.1:5000";
 
     fn record(log: &SlowLog, arguments: &[&[u8]]) {
-        log.record(3, 10, 1_700_000_000, arguments.iter().copied(), CLIENT_ADDRESS.parse().unwrap(), b"app");
+        log.record(
+            3,
+            10,
+            1_700_000_000,
+            shorten_arguments(arguments.iter().copied()),
+            CLIENT_ADDRESS.parse().unwrap(),
+            b"app",
+        );
     }
 
     fn logged(arguments: &[&str]) -> String {
@@ -165,7 +252,7 @@ mod tests {
     #[test]
     fn a_log_with_a_maximum_length_of_zero_keeps_no_entries() {
         let log = SlowLog::default();
-        log.record(0, 1, 1, [&b"ping"[..]].into_iter(), CLIENT_ADDRESS.parse().unwrap(), b"");
+        log.record(0, 1, 1, vec![b"ping".to_vec()], CLIENT_ADDRESS.parse().unwrap(), b"");
         assert_eq!(log.len(), 0);
     }
 
@@ -182,6 +269,20 @@ mod tests {
         assert_eq!(args.len(), 32);
         assert_eq!(args[31], b"... (2 more arguments)");
         assert_eq!(shorten_arguments(many_arguments.iter().take(32).copied()).len(), 32);
+    }
+
+    #[test]
+    fn queued_arguments_are_logged_like_the_original_ones() {
+        let lines =
+            ["get k".into(), format!("set  {}", "v".repeat(200)), "del ".repeat(40), "auth pass".into()];
+        let commands = lines.map(|line| line.split(' ').collect::<gyre_protocol::OwnedArgs>());
+        let mut queue = ArgumentQueue::default();
+        for (sequence, command) in (0..100).zip(commands.iter().cycle()) {
+            queue.push(sequence, command.args());
+            queue.discard_until(|queued| queued + 2 >= sequence);
+            assert_eq!(queue.get(sequence), Some(shorten_arguments(command.from(0))));
+            assert_eq!(queue.get(sequence.wrapping_sub(3)), None);
+        }
     }
 
     #[test]

@@ -102,3 +102,15 @@ fn client_list_shows_buffers_and_queued_commands() {
         }
     });
 }
+
+#[test]
+fn the_slow_log_shows_the_arguments_of_every_kind_of_command() {
+    let cluster = start_cluster();
+    let mut client = cluster.client(0);
+    let lines = ["SET k v", "GET k", "INCRBY n 2", "LPUSH l a", "LPUSH l b", "LLEN l", "MSET a 1 b 2"];
+    client.pipeline(&lines.map(String::from));
+    let line_of =
+        |entry: Reply| Vec::from_iter(entry.array().remove(3).array().into_iter().map(Reply::text)).join(" ");
+    let logged: Vec<String> = client.run("SLOWLOG GET 100").array().into_iter().map(line_of).collect();
+    assert!(lines.iter().all(|line| logged.iter().any(|entry| entry == line)), "{logged:?}");
+}

@@ -22,8 +22,8 @@ use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis, Version};
 use crate::client::access::AuthState;
 use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl::{CommandOrigin, Denial, User, UserId, authorize};
+use crate::client::commands::CommandError;
 use crate::client::commands::client::line;
-use crate::client::commands::{Arguments, CommandError};
 use crate::client::connection::Connection;
 use crate::client::connections::Connections;
 use crate::client::registry::{AcceptedConnection, ClientEntry};
@@ -213,13 +213,13 @@ impl CommandContext {
     }
 
     /// Delivers the command's reply to its connection. `sequence` is the command's position in the pipeline.
-    pub fn complete(&self, sequence: u32, reply: &Reply, arguments: &Arguments) {
+    pub fn complete(&self, sequence: u32, reply: &Reply) {
         let (target, mut invalidations) =
             ((self.connection_index, sequence), self.effects.invalidations.take());
         if self.redirects_invalidations && !invalidations.is_empty() {
             tracking::invalidate(&self.worker, self.shared(), None, |_| std::mem::take(&mut invalidations));
         }
-        self.connections.complete_reply(&self.worker, target, reply, &invalidations, arguments);
+        self.connections.complete_reply(&self.worker, target, reply, &invalidations);
     }
 
     /// The connection's database number.

@@ -58,7 +58,14 @@ mod tests {
         let log = SlowLog::default();
         for _ in 0..entry_count {
             let args = [&b"get"[..], b"k"];
-            log.record(128, 42, 1_700_000_000, args.into_iter(), ([127, 0, 0, 1], 5000).into(), b"app");
+            log.record(
+                128,
+                42,
+                1_700_000_000,
+                args.map(<[u8]>::to_vec).into(),
+                ([127, 0, 0, 1], 5000).into(),
+                b"app",
+            );
         }
         log
     }

@@ -7,7 +7,6 @@ use gyre_cluster::tracking::Invalidation;
 use gyre_protocol::{Reply, Resp, Writer};
 
 use super::Session;
-use crate::client::commands::Arguments;
 use crate::client::table::{Command, Traits};
 use crate::client::{slowlog, tracking};
 use crate::worker::Tick;
@@ -51,13 +50,7 @@ impl Session {
             if let Some(receipt) = receipt {
                 self.acknowledgments.add(receipt);
             }
-            let duration_us = self.record_metrics(command, started_us, tick);
-            if slowlog::is_slow(tick.config, duration_us) {
-                // This command ran on the fast path (without a task), which does not keep the arguments.
-                // Copying the arguments would slow down every command, although few commands are ever logged.
-                let args = [command.name.to_uppercase().into_bytes(), slowlog::ARGUMENTS_OMITTED.to_vec()];
-                self.add_to_slow_log(duration_us, args.iter().map(Vec::as_slice), tick);
-            }
+            self.record_completion(sequence, command, started_us, tick);
             match outcome {
                 Outcome::Record(record) => {
                     self.connections.metrics.count_lookup(record.is_live(tick.now.wall));
@@ -81,7 +74,6 @@ impl Session {
         sequence: u32,
         reply: &Reply,
         invalidations: &[Invalidation],
-        arguments: &Arguments,
         tick: &mut Tick<'_>,
     ) {
         // It is safe to clear `is_changing_subscriptions` unconditionally. A command that sets the flag runs
@@ -94,30 +86,35 @@ impl Session {
             }
         };
         let error = if let Reply::Error(text) = reply { Some(&**text) } else { None };
-        self.complete_with(sequence, write, error, arguments, tick);
+        self.complete_with(sequence, write, error, tick);
     }
 
     /// Completes the command with the number `sequence`, using the reply that `write` produces. If that reply
-    /// is an error, `error` is its text. `arguments` are for the slow log.
+    /// is an error, `error` is its text.
     pub(in crate::client) fn complete_with(
         &mut self,
         sequence: u32,
         write: impl FnOnce(&mut Writer<'_>),
         error: Option<&str>,
-        arguments: &Arguments,
         tick: &Tick<'_>,
     ) {
         let completed =
             self.pipeline.complete_with(sequence, |out, resp, _| write(&mut Writer::new(out, resp)));
         if let Some((command, started_us)) = completed {
-            let duration_us = self.record_metrics(command, started_us, tick);
+            self.record_completion(sequence, command, started_us, tick);
             if let Some(text) = error {
                 self.count_failure(command, text);
             }
-            if !command.has(Traits::LATENCY_EXEMPT) && slowlog::is_slow(tick.config, duration_us) {
-                self.add_to_slow_log(duration_us, arguments.from(0), tick);
-            }
         }
+    }
+
+    /// Records the command with the number `sequence` in the metrics and, if it was slow, in the slow log.
+    fn record_completion(&mut self, sequence: u32, command: &Command, started_us: u64, tick: &Tick<'_>) {
+        let duration_us = self.record_metrics(command, started_us, tick);
+        if slowlog::is_slow(tick.config, duration_us) && !command.has(Traits::LATENCY_EXEMPT) {
+            self.add_to_slow_log(sequence, duration_us, tick);
+        }
+        self.arguments.discard_until(|sequence| self.pipeline.is_reply_pending(sequence));
     }
 
     /// Records a completed command in the metrics, and returns its duration in microseconds.
@@ -137,12 +134,8 @@ impl Session {
     }
 
     #[cold]
-    fn add_to_slow_log<'w>(
-        &self,
-        duration_us: u64,
-        args: impl ExactSizeIterator<Item = &'w [u8]>,
-        tick: &Tick<'_>,
-    ) {
+    fn add_to_slow_log(&self, sequence: u32, duration_us: u64, tick: &Tick<'_>) {
+        let args = self.arguments.get(sequence).expect("the arguments are kept until the command completes");
         let (entries_max, unix_seconds) = (tick.config.slowlog_max_len, tick.now.wall.0 / 1_000);
         let (address, name) = (self.entry.address, &self.settings.name);
         self.connections.shared.slowlog.record(entries_max, duration_us, unix_seconds, args, address, name);

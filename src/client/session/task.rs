@@ -27,7 +27,7 @@ impl Session {
         if !self.pipeline.may_start(key_hash, access) {
             return Dispatch::MustWait;
         }
-        let sequence = self.begin(command, key_hash, access, ReplyShape::Custom, tick);
+        let sequence = self.begin(command, args, key_hash, access, ReplyShape::Custom, tick);
         self.is_changing_subscriptions =
             command.has(Traits::CHANGES_SUBSCRIPTIONS) || command.name == "client|tracking";
         if command.has(Traits::CHANGES_SUBSCRIPTIONS) {
@@ -66,12 +66,12 @@ impl Session {
                     None => execution.await,
                 };
                 if !needs_transaction {
-                    return cx.complete(sequence, &reply, &arguments);
+                    return cx.complete(sequence, &reply);
                 }
             }
             let txn = Rc::new(TransactionRequest::for_command(&cx, resp, arguments));
             let reply = Box::pin(txn.submit(&cx)).await;
-            cx.complete(sequence, &reply, txn.commands.first().unwrap_or(&Arguments::default()));
+            cx.complete(sequence, &reply);
         });
         Dispatch::Handled
     }
