@@ -78,6 +78,11 @@ fn monitor_shows_each_command_from_every_node_once_with_passwords_redacted() {
         client.pipeline(&["SET k v", "GET k", "CONFIG GET port", "AUTH secret"].map(String::from));
         assert_eq!([(); 3].map(|()| next_command(&mut monitor)), ["SET k v", "GET k", "AUTH (redacted)"]);
     }
+    cluster.client(1).run("EVAL redis.call('echo',ARGV[1]) 0 hello");
+    assert!(next_command(&mut monitor).starts_with("EVAL"));
+    assert!(
+        matches!(monitor.receive().unwrap(), Reply::Simple(line) if line.ends_with(r#" [0 lua] "echo" "hello""#))
+    );
     // In `CLIENT LIST`, the flag `O` marks a client that is running `MONITOR`.
     let is_monitor_listed = || cluster.client(0).run("CLIENT LIST").text().contains("flags=O");
     assert!(is_monitor_listed());

@@ -71,6 +71,14 @@ impl Monitors {
             .unwrap_or_default()
     }
 
+    /// Reports a command that a script has called in the database `db`.
+    pub fn report_script_call(&self, node: &Node, db: u8, args: Args<'_>) {
+        if self.is_active.load(Ordering::Relaxed) {
+            let line = format_line(wall_us(), db, "lua", &slowlog::shorten_arguments(args.iter()));
+            self.add_line(&line, node.now().mono);
+        }
+    }
+
     fn add_line(&self, line: &[u8], now: MonoMicros) {
         let mut buffers = self.buffers.lock();
         buffers.retain(|_, buffer| now.since(buffer.last_poll) < IDLE_TIMEOUT);

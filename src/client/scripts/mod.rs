@@ -191,6 +191,9 @@ async fn call_command(
         return Reply::error(MAX_DATA_EXCEEDED);
     }
     has_written.set(has_written.get() || command.flags.contains("write"));
+    if !command.flags.contains("admin") {
+        cx.shared().monitors.report_script_call(cx.node(), cx.db(), arguments.args());
+    }
     transaction_request::run_command(cx, command, &arguments).await
 }
 
