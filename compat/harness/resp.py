@@ -40,12 +40,13 @@ class Resp:
         lost connection.
         """
         self.socket.sendall(encode(arguments))
-        reply = self._read_reply()
+        reply = self.read_reply()
         if isinstance(reply, RespError):
             raise reply
         return reply
 
-    def _read_reply(self):
+    def read_reply(self):
+        """Reads and decodes the next reply or pub/sub message."""
         line = self.reader.readline()
         if not line.endswith(b"\r\n"):
             raise ConnectionError("the server closed the connection")
@@ -59,7 +60,7 @@ class Resp:
         if type_byte == b"$":
             return self._read_bulk_string(int(payload))
         if type_byte == b"*":
-            return None if int(payload) < 0 else [self._read_reply() for _ in range(int(payload))]
+            return None if int(payload) < 0 else [self.read_reply() for _ in range(int(payload))]
         raise ConnectionError(f"not a RESP2 reply: {line[:80]!r}")
 
     def _read_bulk_string(self, length):

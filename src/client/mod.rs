@@ -33,6 +33,7 @@ pub mod render;
 
 mod acknowledgments;
 mod connection_table;
+mod events;
 mod footprint;
 pub mod health;
 pub mod metrics;

@@ -1,10 +1,9 @@
-//! Keyspace notifications. The events that a command causes are published by the node that executes the
-//! command.
+//! Publishes keyspace notifications.
 //!
-//! Events are derived by reading each key before and after the command, so they describe actual changes,
-//! regardless of what the command replies. If two commands change a key concurrently, the events of each
-//! command may also reflect the change that the other command made. The `expired` event of a key is published
-//! by the key's primary.
+//! The [events of a command](super::events) are derived from its keys before and after it. A command that can
+//! cause an enabled event runs as a transaction, so that concurrent writes do not affect that comparison. The
+//! node that runs the transaction publishes the events after the commit. The `expired` event of a key is
+//! published by the key's primary.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -12,15 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gyre_cluster::pubsub::SubscriptionKind;
-use gyre_collections::stream;
-use gyre_protocol::{Args, Reply, parse_i64};
+use gyre_protocol::{Args, Reply};
 use gyre_storage::{
     Cell, ElementId, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
 };
 
 use crate::client::channels;
 use crate::client::commands::CommandContext;
-use crate::client::commands::args::is;
+use crate::client::commands::options::parse_database;
+use crate::client::events::{EventSpec, KeyChange};
 use crate::client::shared::SharedState;
 use crate::client::table::Command;
 use crate::config::KeyEvents;
@@ -34,173 +33,71 @@ const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// about expired keys. At all other times, the node checks at this interval whether polling has become
 /// necessary.
 const EXPIRY_POLL_INTERVAL_IDLE: Duration = Duration::from_secs(1);
-/// The event for a new consumer in a stream's consumer group.
-const CREATE_CONSUMER_EVENT: &str = "xgroup-createconsumer";
 /// The maximum number of expiry index entries that are read at a time.
 const EXPIRED_BATCH_MAX: usize = 1_000;
 
-/// A key that a command may change, and the event to publish if it does.
-#[derive(Debug, PartialEq, Eq)]
-pub struct WrittenKey {
-    db: u8,
-    key: Vec<u8>,
-    /// The class of the event, as a letter of `notify-keyspace-events`, such as `l` for lists.
-    class: char,
-    /// The name of the event that is published if the key changes.
-    event: String,
-}
-
-/// The keys that `command` may change when it runs in database `db`.
-pub fn written_keys(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey> {
-    // Redis's key flags mark XREADGROUP as read-only, although it can create a consumer.
-    let is_written = |(_, flags): &(usize, crate::client::table::FlagSet)| {
-        !flags.contains("RO") || command.name == "xreadgroup"
-    };
-    let event_names = event_names_of(command, args);
-    let keys = command.keys(args).filter(is_written).map(|(index, _)| args.arg(index).to_vec());
-    let mut written_keys = Vec::new();
-    for (key_index, key) in keys.enumerate() {
-        let event = event_names.get(key_index).or(event_names.last()).cloned().unwrap_or_default();
-        written_keys.push(WrittenKey { db, key, class: command.event_class(), event });
-    }
-    // MOVE and COPY take the destination database as an argument.
-    let target_db = match command.name {
-        "move" => Some(args.arg(2)),
-        "copy" => args.iter().skip(3).skip_while(|arg| !is(arg, "DB")).nth(1),
-        _ => None,
-    };
-    let target_db = target_db.and_then(parse_i64).and_then(|db| u8::try_from(db).ok());
-    match (command.name, target_db, written_keys.first_mut()) {
-        ("copy", Some(db), Some(destination)) => destination.db = db,
-        ("move", Some(db), Some(source)) => {
-            let destination =
-                WrittenKey { db, key: source.key.clone(), class: source.class, event: "move_to".into() };
-            written_keys.push(destination);
-        }
-        _ => {}
-    }
-    written_keys
-}
-
-/// Redis's event names for the keys that `command` writes, in order. The last name also applies to any
-/// further keys.
-fn event_names_of(command: &Command, args: Args<'_>) -> Vec<String> {
-    let event_for_side =
-        |arg: &[u8], left: &str, right: &str| if is(arg, "LEFT") { left } else { right }.to_string();
-    let arg_after_keys = || args.arg(command.keys(args).last().map_or(0, |(index, _)| index + 1));
-    let event = match command.name {
-        "bitop" | "getset" | "mset" | "msetnx" | "psetex" | "setex" | "setnx" | "vc.set" => "set",
-        "incr" | "decr" | "decrby" => "incrby",
-        "bitfield" => "setbit",
-        "pfmerge" => "pfadd",
-        "copy" => "copy_to",
-        "move" => "move_from",
-        "expireat" | "pexpire" | "pexpireat" | "getex" => "expire",
-        "geoadd" => "zadd",
-        "georadius" | "georadiusbymember" => "georadiusstore",
-        "hmset" | "hsetnx" => "hset",
-        "lpushx" => "lpush",
-        "rpushx" => "rpush",
-        "sort" => "sortstore",
-        "zincrby" => "zincr",
-        "zmpop" if is(arg_after_keys(), "MAX") => "zpopmax",
-        "zmpop" => "zpopmin",
-        "lmpop" if is(arg_after_keys(), "LEFT") => "lpop",
-        "lmpop" => "rpop",
-        "lmove" => {
-            return vec![
-                event_for_side(args.arg(3), "lpop", "rpop"),
-                event_for_side(args.arg(4), "lpush", "rpush"),
-            ];
-        }
-        "rename" | "renamenx" => return vec!["rename_from".into(), "rename_to".into()],
-        "rpoplpush" => return vec!["rpop".into(), "lpush".into()],
-        "smove" => return vec!["srem".into(), "sadd".into()],
-        "xautoclaim" | "xclaim" | "xreadgroup" => CREATE_CONSUMER_EVENT,
-        subcommand_name if subcommand_name.starts_with("xgroup|") => {
-            return vec![subcommand_name.replace('|', "-")];
-        }
-        command_name => command_name,
-    };
-    vec![event.into()]
-}
-
-impl WrittenKey {
-    /// The class and name of each event that the change from `before` to `after` causes, in order.
-    fn events(&self, before: &Record, after: &Record, now: UnixMillis) -> Vec<(char, &str)> {
-        let (existed, exists) = (before.is_live(now), after.is_live(now));
-        if before.digest() == after.digest() || !existed && !exists {
-            return Vec::new();
-        }
-        let command_event = (self.class, self.event.as_str());
-        // As in Redis, XACK publishes no event, and commands that read or claim entries publish one only if
-        // they create a consumer.
-        let consumer_count = |record: &Record| record.elements().map_or(0, stream::consumer_count);
-        if self.event == "xack"
-            || self.event == CREATE_CONSUMER_EVENT && consumer_count(after) <= consumer_count(before)
-        {
-            return Vec::new();
-        }
-        let expiry = after.expiry(now);
-        // If a command deletes a collection by removing its last element, the command's own event is
-        // published before `del`. A command such as SINTERSTORE, which replaces the whole key, causes only
-        // `del`.
-        let changes_elements = matches!(self.class, 'h' | 'l' | 's' | 'z') && !self.event.ends_with("store");
-        let mut events = Vec::new();
-        if !existed {
-            events.push(('n', "new"));
-        }
-        match self.event.as_str() {
-            "expire" if exists && expiry.is_none() => events.push(('g', "persist")),
-            "rename_from" | "move_from" => events.push(command_event),
-            _ if exists => events.push(command_event),
-            _ if changes_elements => events.extend([command_event, ('g', "del")]),
-            _ => events.push(('g', "del")),
-        }
-        let entry_count = |record: &Record| record.elements().map_or(0, stream::length);
-        if self.event == "xadd" && entry_count(after) <= entry_count(before) {
-            events.push((self.class, "xtrim"));
-        }
-        if self.event == "set" && expiry.is_some() && expiry != before.expiry(now) {
-            events.push(('g', "expire"));
-        }
-        events
-    }
-}
-
-/// Runs `command`, which may change `written_keys`, and publishes the resulting events.
+/// Awaits `execution`, which runs `command` with `args`, and publishes the enabled events that it causes.
 pub async fn run_and_notify(
     cx: &CommandContext,
-    written_keys: Vec<WrittenKey>,
-    command: impl Future<Output = Reply>,
+    command: &Command,
+    args: Args<'_>,
+    execution: impl Future<Output = Reply>,
 ) -> Reply {
-    let enabled_events = cx.node().config.load().notify_keyspace_events;
-    let mut before = Vec::new();
-    for WrittenKey { db, key, .. } in &written_keys {
-        before.push(cx.peek(*db, key).await);
+    let enabled = cx.node().config.load().notify_keyspace_events;
+    let Some(spec) = command.enabled_events(enabled) else { return execution.await };
+    // These futures are boxed so that they do not enlarge the task of every command.
+    let keys = Box::pin(read_before(cx, keys_of(cx, command, spec, args))).await;
+    let reply = execution.await;
+    if let Some(keys) = keys.filter(|_| !matches!(reply, Reply::Error(_))) {
+        Box::pin(notify(cx, spec, args, keys)).await;
     }
-    let reply = command.await;
-    for (written_key, before) in written_keys.iter().zip(before) {
-        // No event is published for a key that cannot be read.
-        let (Some(before), Some(after)) = (before, cx.peek(written_key.db, &written_key.key).await) else {
-            continue;
-        };
-        for (class, event) in written_key.events(&before, &after, cx.now()) {
-            if enabled_events.contains(class) {
-                for (channel, message) in
-                    event_messages(enabled_events, (written_key.db, &written_key.key), event)
-                {
-                    match cx.transaction() {
-                        Some(transaction) => {
-                            transaction.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
-                        }
-                        None => publish_event(cx.worker(), cx.shared(), &channel, &message).await,
-                    }
+    reply
+}
+
+/// The database and name of each key that `command` accesses.
+fn keys_of<'a>(
+    cx: &CommandContext,
+    command: &Command,
+    spec: &EventSpec,
+    args: Args<'a>,
+) -> Vec<(u8, &'a [u8])> {
+    let mut keys = Vec::from_iter(command.keys(args).map(|(index, _)| (cx.db(), args.arg(index))));
+    let target_db =
+        (spec.target_db)(args).and_then(|db| parse_database(db, cx.node().config.load().databases).ok());
+    keys.extend(target_db.zip(keys.last().map(|&(_, name)| name)));
+    keys
+}
+
+/// Reads `keys` before a command runs. Returns `None` if a read fails.
+async fn read_before<'a>(cx: &CommandContext, keys: Vec<(u8, &'a [u8])>) -> Option<Vec<KeyChange<'a>>> {
+    if let Some(transaction) = cx.transaction() {
+        transaction.read_many(cx, keys.iter().map(|&(db, name)| KeyRef::new(db, name))).await.ok()?;
+    }
+    let (mut changes, mut seen) = (Vec::with_capacity(keys.len()), BTreeSet::new());
+    for (db, name) in keys {
+        let (before, is_repeated) = (cx.peek(db, name).await?, !seen.insert((db, name)));
+        changes.push(KeyChange { db, name, is_repeated, before, after: Record::ABSENT });
+    }
+    Some(changes)
+}
+
+/// Reads `keys` again after a command has succeeded, and publishes its events.
+async fn notify(cx: &CommandContext, spec: &EventSpec, args: Args<'_>, mut keys: Vec<KeyChange<'_>>) {
+    for key in &mut keys {
+        let Some(after) = cx.peek(key.db, key.name).await else { return };
+        key.after = after;
+    }
+    let enabled = cx.node().config.load().notify_keyspace_events;
+    for event in spec.events(args, &keys, cx.now()).iter().filter(|event| enabled.contains(event.class)) {
+        for (channel, message) in event_messages(enabled, (event.key.db, event.key.name), event.name) {
+            match cx.transaction() {
+                Some(transaction) => {
+                    transaction.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
                 }
+                None => publish_event(cx.worker(), cx.shared(), &channel, &message).await,
             }
         }
     }
-    reply
 }
 
 /// The channel and payload of each message that announces `event`. The letters `K` and `E` of
@@ -315,45 +212,6 @@ mod tests {
     use super::*;
     use crate::client::table::resolve;
 
-    fn written_keys_for(line: &str) -> Vec<(u8, String, char, String)> {
-        let args: OwnedArgs = line.split(' ').collect();
-        let written_keys = written_keys(resolve(args.args()).unwrap(), args.args(), 3);
-        written_keys
-            .into_iter()
-            .map(|key| (key.db, String::from_utf8(key.key).unwrap(), key.class, key.event))
-            .collect()
-    }
-
-    #[test]
-    fn each_command_has_the_same_written_keys_and_event_names_as_in_redis() {
-        for (line, expected) in [
-            ("SET a 1", &[(3, "a", '$', "set")][..]),
-            ("MSET a 1 b 2", &[(3, "a", '$', "set"), (3, "b", '$', "set")]),
-            ("DECR a", &[(3, "a", '$', "incrby")]),
-            ("DEL a b", &[(3, "a", 'g', "del"), (3, "b", 'g', "del")]),
-            ("RENAME a b", &[(3, "a", 'g', "rename_from"), (3, "b", 'g', "rename_to")]),
-            ("MOVE a 5", &[(3, "a", 'g', "move_from"), (5, "a", 'g', "move_to")]),
-            ("COPY a b DB 6", &[(6, "b", 'g', "copy_to")]),
-            ("COPY a b", &[(3, "b", 'g', "copy_to")]),
-            ("LMOVE a b LEFT RIGHT", &[(3, "a", 'l', "lpop"), (3, "b", 'l', "rpush")]),
-            ("SMOVE a b x", &[(3, "a", 's', "srem"), (3, "b", 's', "sadd")]),
-            ("SINTERSTORE a b c", &[(3, "a", 's', "sinterstore")]),
-            ("SORT a STORE b", &[(3, "b", 'l', "sortstore")]),
-            ("GEOADD a 1 1 x", &[(3, "a", 'z', "zadd")]),
-            ("ZMPOP 2 a b MAX", &[(3, "a", 'z', "zpopmax"), (3, "b", 'z', "zpopmax")]),
-            ("ZMPOP 1 max MIN", &[(3, "max", 'z', "zpopmin")]),
-            ("LMPOP 1 left RIGHT", &[(3, "left", 'l', "rpop")]),
-            ("COPY db b DB 6", &[(6, "b", 'g', "copy_to")]),
-            ("HSET a f v", &[(3, "a", 'h', "hset")]),
-        ] {
-            let expected: Vec<_> = expected
-                .iter()
-                .map(|&(db, key, class, event)| (db, key.into(), class, event.into()))
-                .collect();
-            assert_eq!(written_keys_for(line), expected, "{line}");
-        }
-    }
-
     fn record(timestamp: u64, value: Option<&[u8]>, expiry: Option<u64>) -> Record {
         Record::from_register(Version { hlc: Hlc(timestamp), node: 1 }, expiry.map(UnixMillis), value)
     }
@@ -363,26 +221,37 @@ mod tests {
         let (absent, first_value, second_value) =
             (Record::ABSENT, record(1, Some(b"1"), None), record(2, Some(b"2"), None));
         let (deleted, expiring) = (record(3, None, None), record(4, Some(b"1"), Some(900)));
-        let events = |class, event: &str, before: &Record, after: &Record| -> String {
-            let written_key = WrittenKey { db: 0, key: Vec::new(), class, event: event.into() };
-            let events = written_key.events(before, after, UnixMillis(100));
-            events.iter().map(|(class, event)| format!("{class}:{event} ")).collect()
-        };
-        for (class, event, before, after, expected) in [
-            ('$', "set", &absent, &first_value, "n:new $:set "),
-            ('$', "set", &first_value, &second_value, "$:set "),
-            ('$', "set", &first_value, &expiring, "$:set g:expire "),
-            ('$', "set", &first_value, &first_value, ""),
-            ('$', "set", &absent, &deleted, ""),
-            ('s', "srem", &first_value, &deleted, "s:srem g:del "),
-            ('s', "sinterstore", &first_value, &deleted, "g:del "),
-            ('g', "del", &first_value, &deleted, "g:del "),
-            ('g', "expire", &first_value, &expiring, "g:expire "),
-            ('g', "expire", &expiring, &first_value, "g:persist "),
-            ('g', "expire", &first_value, &deleted, "g:del "),
-            ('g', "rename_from", &first_value, &deleted, "g:rename_from "),
+        for (line, before, after, expected) in [
+            ("SET k 1", &absent, &first_value, "n:new $:set "),
+            ("SET k 2", &first_value, &second_value, "$:set "),
+            ("SET k 1 PX 800", &first_value, &expiring, "$:set g:expire "),
+            ("SET k 1 NX", &first_value, &first_value, ""),
+            ("SET k 1 PXAT 1", &absent, &deleted, ""),
+            ("DECR k", &second_value, &first_value, "$:incrby "),
+            ("SREM k a", &first_value, &deleted, "s:srem g:del "),
+            ("SINTERSTORE k k", &first_value, &deleted, "g:del "),
+            ("DEL k", &first_value, &deleted, "g:del "),
+            ("PEXPIRE k 800", &first_value, &expiring, "g:expire "),
+            ("GETEX k PERSIST", &expiring, &first_value, "g:persist "),
+            ("EXPIRE k 0", &first_value, &deleted, "g:del "),
+            ("ZMPOP 1 min MAX", &first_value, &second_value, "z:zpopmax "),
+            ("BLMPOP 0 1 left RIGHT", &first_value, &second_value, "l:rpop "),
+            ("ZADD k 1 incr", &first_value, &second_value, "z:zadd "),
+            ("ZADD k XX INCR 1 a", &first_value, &second_value, "z:zincr "),
         ] {
-            assert_eq!(events(class, event, before, after), expected, "{class} {event}");
+            let args: OwnedArgs = line.split(' ').collect();
+            let spec = resolve(args.args()).unwrap().enabled_events(KeyEvents::parse("AE").unwrap()).unwrap();
+            let keys = [KeyChange {
+                db: 0,
+                name: b"k",
+                is_repeated: false,
+                before: before.clone(),
+                after: after.clone(),
+            }];
+            let events = spec.events(args.args(), &keys, UnixMillis(100));
+            let text: String =
+                events.iter().map(|event| format!("{}:{} ", event.class, event.name)).collect();
+            assert_eq!(text, expected, "{line}");
         }
     }
 

@@ -396,10 +396,8 @@ impl Session {
     /// Whether `command` must bypass the [fast path](super::fast_path): either this client uses client-side
     /// caching, or the command is a write that may cause cache invalidations or keyspace notifications.
     fn must_bypass_fast_path(&self, command: &Command, tick: &Tick<'_>) -> bool {
-        let (are_keys_tracked, are_events_enabled) =
-            (tick.node.are_keys_tracked(), tick.config.notify_keyspace_events.is_enabled());
-        are_keys_tracked && self.settings.tracking.is_some()
-            || (are_keys_tracked || are_events_enabled) && command.flags.contains("write")
+        tick.node.are_keys_tracked() && (self.settings.tracking.is_some() || command.flags.contains("write"))
+            || command.enabled_events(tick.config.notify_keyspace_events).is_some()
     }
 
     /// Rejects a known command that this client may not run now.

@@ -31,6 +31,7 @@ use crate::client::scripts;
 use crate::client::table::{self, Command, Handler, Traits};
 use crate::client::transaction;
 use crate::client::watch::WatchedKey;
+use crate::config::KeyEvents;
 use crate::worker::Worker;
 use crate::worker::clients::RequestOrigin;
 
@@ -94,13 +95,15 @@ pub fn keys_of(arguments: &Arguments) -> Vec<&[u8]> {
     keys.map(|(index, _)| arguments.get(index)).collect()
 }
 
-/// Whether `command` with `args` must be wrapped in a transaction, because it writes several keys or consists
-/// of several steps. Blocking commands are excluded: each of their attempts either writes a single key or, as
-/// with `BLMOVE`, starts its own transaction.
-pub fn needs_transaction(command: &Command, args: Args<'_>) -> bool {
-    command.flags.contains("write")
-        && !command.flags.contains("blocking")
-        && (command.has(Traits::MULTI_STEP) || command.keys(args).nth(1).is_some())
+/// Whether `command` with `args` must be wrapped in a transaction: it writes several keys, consists of several
+/// steps, or can cause one of the `enabled` [keyspace events](notifications). For a blocking command, the
+/// result applies to each attempt, which writes one key at a time however many keys the command names.
+pub fn needs_transaction(command: &Command, args: Args<'_>, enabled: KeyEvents) -> bool {
+    command.has(Traits::MULTI_STEP)
+        || command.flags.contains("write")
+            && !command.flags.contains("blocking")
+            && command.keys(args).nth(1).is_some()
+        || command.enabled_events(enabled).is_some() && !command.flags.contains("no_multi")
 }
 
 impl TransactionRequest {
@@ -419,14 +422,7 @@ pub async fn run_command(cx: &CommandContext, command: &'static Command, argumen
             Handler::Subcommands => table::wrong_arity(command),
         }
     };
-    let should_notify =
-        cx.node().config.load().notify_keyspace_events.is_enabled() && command.flags.contains("write");
-    if should_notify {
-        let written_keys = notifications::written_keys(command, args, cx.db());
-        Box::pin(notifications::run_and_notify(cx, written_keys, reply_future)).await
-    } else {
-        reply_future.await
-    }
+    notifications::run_and_notify(cx, command, args, std::pin::pin!(reply_future)).await
 }
 
 impl Connections {

@@ -418,3 +418,22 @@ fn a_message_reaches_a_subscriber_whose_request_arrived_just_before_it() {
         assert_eq!(publisher.receive().unwrap(), Reply::Integer(1));
     }
 }
+
+#[test]
+fn a_push_and_the_pop_of_a_blocked_client_each_cause_exactly_one_event() {
+    let cluster = Cluster::start(3);
+    let [mut subscriber, mut producer, mut consumer] = [0, 1, 2].map(|node| cluster.client(node));
+    assert_eq!(subscriber.run("CONFIG SET notify-keyspace-events Kl"), Reply::ok());
+    update_subscriptions(&mut subscriber, "PSUBSCRIBE __keyspace@0__:*", 1);
+    for round in 0..50 {
+        consumer.send_raw(format!("BRPOP q{round} 0\r\n").as_bytes()).unwrap();
+        producer.run(&format!("LPUSH q{round} job"));
+        assert_eq!(consumer.receive().unwrap().array().len(), 2);
+        for event in ["lpush", "rpop"] {
+            assert_eq!(
+                next_message(&mut subscriber)[2..],
+                bulk_strings(&[&format!("__keyspace@0__:q{round}"), event])
+            );
+        }
+    }
+}

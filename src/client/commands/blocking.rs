@@ -20,8 +20,8 @@ use crate::client::commands::collections::{mpop, write};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, collections};
 use crate::client::footprint::Footprint;
 use crate::client::registry::UnblockReason;
-use crate::client::rpc;
 use crate::client::transaction_request::{self, TransactionRequest};
+use crate::client::{rpc, table};
 use crate::worker::wait_queues::{WaitCondition, newest_entry};
 
 /// The delay before a retry after an `UNAVAILABLE` error.
@@ -87,18 +87,7 @@ pub async fn lmove(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let non_blocking_args: Arguments =
         [&b"lmove"[..], args.get(1), args.get(2), from, to].into_iter().collect();
     let attempt = async || {
-        let reply = match cx.transaction() {
-            Some(_) => collections::lmove(cx, &non_blocking_args).await?,
-            None => {
-                // Skip the ACL check of this internal `LMOVE`, because the user needs permission only for the
-                // blocking command that the client sent. `wait` checks that permission before each retry.
-                let cx = &cx.copy().with_user(None);
-                Rc::new(TransactionRequest::for_command(cx, Resp::Two, non_blocking_args.clone()))
-                    .submit(cx)
-                    .await
-            }
-        };
-        Ok(Some(reply).filter(|reply| *reply != Reply::Null))
+        Ok(Some(collections::lmove(cx, &non_blocking_args).await?).filter(|reply| *reply != Reply::Null))
     };
     wait(cx, args, &[args.get(1)], ElementKind::List, timeout, attempt)
         .await
@@ -115,6 +104,25 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
         Some(seconds) => Duration::try_from_secs_f64(seconds).map(Some).map_err(|_| invalid_error),
         None => Err(invalid_error),
     }
+}
+
+/// Makes one attempt to serve `request` without blocking, and returns `None` if there is nothing to read. If
+/// the command [needs a transaction](transaction_request::needs_transaction), submits `request` as one, in
+/// which the command's handler runs again and calls `attempt`.
+pub async fn try_once(
+    cx: &CommandContext,
+    request: &Arguments,
+    attempt: &impl AsyncFn() -> Result<Option<Reply>, CommandError>,
+) -> Result<Option<Reply>, CommandError> {
+    let (args, enabled_events) = (request.args(), cx.node().config.load().notify_keyspace_events);
+    let needs_transaction = |command| transaction_request::needs_transaction(command, args, enabled_events);
+    if cx.transaction().is_some() || !table::resolve(args).is_ok_and(needs_transaction) {
+        return attempt().await;
+    }
+    let resp = cx.connection().map_or(Resp::Two, |connection| connection.session.borrow().settings.resp);
+    let transaction = Rc::new(TransactionRequest::for_command(cx, resp, request.clone()));
+    let reply = Box::pin(transaction.submit(cx)).await;
+    Ok(Some(reply).filter(|reply| !matches!(reply, Reply::Null | Reply::NullArray)))
 }
 
 /// Runs `attempt` until it returns a reply. Between attempts, waits until one of `keys` holds a collection of
@@ -139,7 +147,7 @@ pub async fn wait(
         footprint.add_values(cx, keys.iter().map(|key| WAIT_BYTES_PER_KEY + key.len()).sum())?;
     }
     let waiting_since = cx.node().clock.mark(cx.now());
-    if let Some(reply) = attempt().await? {
+    if let Some(reply) = try_once(cx, request, &attempt).await? {
         return Ok(Some(reply));
     }
     let Some(connection) = cx.connection().filter(|_| cx.transaction().is_none()) else { return Ok(None) };
@@ -151,7 +159,7 @@ pub async fn wait(
     connection.wake_reader();
     let attempt = async || {
         cx.authorize(CommandOrigin::TopLevel, request.args()).map_err(Denial::into_error)?;
-        attempt().await
+        try_once(cx, request, &attempt).await
     };
     let is_ending = || cx.node().is_stopping.load(Ordering::Relaxed) || connection.has_disconnected();
     while !is_ending() {

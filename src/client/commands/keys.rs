@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
-use gyre_protocol::Reply;
+use gyre_protocol::{Args, Reply};
 use gyre_storage::{Record, ValueView};
 
 use crate::client::commands::gather::sum;
@@ -85,6 +85,11 @@ pub async fn copy(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let condition = if options.replace { SetCondition::Always } else { SetCondition::Nx };
     let is_copied = write_copy(cx, &record, to, condition).await? == TransferOutcome::Done;
     Ok(Reply::Integer(i64::from(is_copied)))
+}
+
+/// The value of the last `DB` option of a `COPY` command.
+pub fn copy_target_db(args: Args<'_>) -> Option<&[u8]> {
+    args.get((3..args.len()).rfind(|&index| args.arg(index).eq_ignore_ascii_case(b"DB"))? + 1)
 }
 
 /// Writes the value in `record` to the key `to`, with the same encoding and expiry.

@@ -88,7 +88,7 @@ async fn attempt_or_block(
         return Err(text_error(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
     }
     let reply = match request.block_ms {
-        None => attempt().await?,
+        None => blocking::try_once(cx, args, &attempt).await?,
         Some(ms) => {
             let keys: Vec<&[u8]> = request.streams.iter().map(|(key, _)| *key).collect();
             let timeout = Some(Duration::from_millis(ms)).filter(|timeout| !timeout.is_zero());

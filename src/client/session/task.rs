@@ -39,9 +39,10 @@ impl Session {
                 self.settings.multi.take().map(|multi| (multi, std::mem::take(&mut self.queue)));
         }
         let (arguments, resp) = (args.to_owned(), self.settings.resp);
-        let mut needs_transaction = transaction_request::needs_transaction(command, args);
-        let may_notify = tick.config.notify_keyspace_events.is_enabled() && command.flags.contains("write");
-        let written_keys = may_notify.then(|| notifications::written_keys(command, args, self.settings.db));
+        // A blocking command starts a transaction for each attempt that needs one.
+        let is_blocking = command.flags.contains("blocking");
+        let mut needs_transaction = !is_blocking
+            && transaction_request::needs_transaction(command, args, tick.config.notify_keyspace_events);
         let is_reply_cached = self
             .settings
             .tracking
@@ -61,9 +62,11 @@ impl Session {
                     needs_transaction = matches!(result, Err(CommandError::NeedsTransaction));
                     result.unwrap_or_else(Reply::from)
                 };
-                let reply = match written_keys {
-                    Some(keys) => Box::pin(notifications::run_and_notify(&cx, keys, execution)).await,
-                    None => execution.await,
+                let reply = if is_blocking {
+                    execution.await
+                } else {
+                    notifications::run_and_notify(&cx, command, arguments.args(), std::pin::pin!(execution))
+                        .await
                 };
                 if !needs_transaction {
                     return cx.complete(sequence, &reply);

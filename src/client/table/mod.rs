@@ -38,8 +38,10 @@ use self::key_spec::{
     KeyLocation, KeySpec, counted_keys, derived_keys, first_half_after, key_after, key_anywhere_after, keys,
 };
 use crate::client::commands::{Arguments, CommandContext, CommandResult, ImmediateContext};
+use crate::client::events::EventSpec;
 use crate::client::fast_path::FastPathRequest;
 use crate::client::session::Dispatch;
+use crate::config::KeyEvents;
 
 /// How a command is run, after its arity has been checked.
 #[derive(Clone, Copy)]
@@ -75,6 +77,8 @@ pub struct Command {
     /// Which arguments are keys.
     keys: &'static [KeySpec],
     traits: Traits,
+    /// The keyspace events that the command causes, if any.
+    events: Option<EventSpec>,
     group: Group,
     /// The Redis version that introduced the command, or the Gyre version for Gyre's own commands.
     since: &'static str,
@@ -135,6 +139,7 @@ const DEFAULTS: Command = Command {
     tips: &[],
     keys: &[],
     traits: Traits::empty(),
+    events: None,
     group: Group::Generic,
     since: "",
     summary: "",
@@ -234,21 +239,9 @@ impl Command {
         self.group == Group::Scripting && !self.keys.is_empty()
     }
 
-    /// The class of the keyspace notifications that the command triggers. The result is the letter that
-    /// stands for that class in `notify-keyspace-events`.
-    pub fn event_class(&self) -> char {
-        match self.group {
-            Group::Hash => 'h',
-            Group::List => 'l',
-            Group::Set => 's',
-            Group::SortedSet | Group::Geo => 'z',
-            Group::Stream => 't',
-            // `SORT … STORE` writes a list.
-            _ if self.name == "sort" => 'l',
-            Group::Generic => 'g',
-            _ if self.name == "getdel" || self.name == "getex" => 'g',
-            _ => '$',
-        }
+    /// The command's keyspace events, if any of them can be among the `enabled` ones.
+    pub fn enabled_events(&self, enabled: KeyEvents) -> Option<&EventSpec> {
+        self.events.as_ref().filter(|events| events.is_enabled(enabled))
     }
 
     /// Whether `arg_count`, which includes the command's name, satisfies the arity.

@@ -124,3 +124,16 @@ proptest! {
         assert_eq!(lookup(&name).map(Command::index), expected.map(Command::index));
     }
 }
+
+#[test]
+fn every_command_that_writes_a_key_declares_its_events() {
+    let writes = all().iter().filter(|command| command.flags.contains("write") && !command.keys.is_empty());
+    let silent_writes = writes.filter(|command| command.events.is_none()).map(|command| command.name);
+    assert_eq!(Vec::from_iter(silent_writes), ["xack", "gyre|restore"]);
+}
+
+#[test]
+fn expiry_and_eviction_events_add_no_work_to_any_command() {
+    let enabled = KeyEvents::parse("KExe").unwrap();
+    assert!(all().iter().all(|command| command.enabled_events(enabled).is_none()));
+}

@@ -1,7 +1,7 @@
 //! Commands that treat strings as bitmaps or bit fields.
 
 use crate::client::commands::{bitfield, bits};
-use crate::client::table::{self, Command, Group, Handler, categories, flags, keys};
+use crate::client::table::{self, Command, EventSpec, Group, Handler, categories, flags, keys};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command =
@@ -14,6 +14,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access update")],
+        events: Some(EventSpec::new('$', |log| log.updated("setbit"))),
         since: "2.2.0",
         summary: "Write one bit, padding the string with zeros as needed, and reply with the old bit",
         complexity: "O(B) for a string of B bytes; a string longer than 64 KiB is split into 4 KiB chunks on its first update, after which an update rewrites only the affected chunks",
@@ -61,6 +62,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("write denyoom"),
         keys: &[keys(2, 0, 1, "OW update"), keys(3, -1, 1, "RO access")],
+        events: Some(EventSpec::new('$', |log| log.replaced("set"))),
         since: "2.6.0",
         summary: "Compute AND, OR, XOR or NOT of strings, and write the result to the destination key",
         complexity: "O(K * B) for K source keys, the longest of which has B bytes",
@@ -73,6 +75,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access update variable_flags")],
+        events: Some(EventSpec::new('$', |log| log.updated("setbit"))),
         since: "3.2.0",
         summary: "Read, write or increment integers of up to 64 bits that are packed into a string",
         complexity: "O(M) for M operations; if any of them writes, add the cost of a SETBIT",

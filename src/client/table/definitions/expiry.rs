@@ -3,7 +3,7 @@
 use crate::client::commands::expiry;
 use crate::client::commands::expiry::ExpiryFormat;
 use crate::client::commands::options::TimeFormat;
-use crate::client::table::{self, Command, Handler, categories, flags, keys};
+use crate::client::table::{self, Command, EventSpec, Handler, categories, flags, keys};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command = Command { categories: categories("keyspace"), ..table::DEFAULTS };
@@ -15,6 +15,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
+        events: Some(EventSpec::new('g', |log| log.expiry_changed())),
         since: "1.0.0",
         summary: "Schedule a key for deletion a number of seconds from now",
         arguments: "key seconds:integer [condition:<NX|XX|GT|LT>]",
@@ -26,6 +27,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
+        events: Some(EventSpec::new('g', |log| log.expiry_changed())),
         since: "2.6.0",
         summary: "Schedule a key for deletion a number of milliseconds from now",
         arguments: "key milliseconds:integer [condition:<NX|XX|GT|LT>]",
@@ -39,6 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
+        events: Some(EventSpec::new('g', |log| log.expiry_changed())),
         since: "1.2.0",
         summary: "Schedule a key for deletion at an absolute time, in seconds since 1970",
         arguments: "key unix-time-seconds:unix-time [condition:<NX|XX|GT|LT>]",
@@ -52,6 +55,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
+        events: Some(EventSpec::new('g', |log| log.expiry_changed())),
         since: "2.6.0",
         summary: "Schedule a key for deletion at an absolute time, in milliseconds since 1970",
         arguments: "key unix-time-milliseconds:unix-time [condition:<NX|XX|GT|LT>]",
@@ -109,6 +113,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
+        events: Some(EventSpec::new('g', |log| log.expiry_changed())),
         since: "2.2.0",
         summary: "Cancel a key's scheduled deletion",
         arguments: "key",

@@ -4,7 +4,7 @@ use crate::client::batch;
 use crate::client::collection_read;
 use crate::client::commands::collections;
 use crate::client::table::{
-    self, Command, Deprecation, Group, Handler, Traits, categories, flags, key_after, keys,
+    self, Command, Deprecation, EventSpec, Group, Handler, Traits, categories, flags, key_after, keys,
 };
 
 /// Default values for the entries in this file.
@@ -19,6 +19,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update")],
         traits: Traits::SIGNALS,
+        events: Some(EventSpec::new('z', |log| log.updated("zadd"))),
         since: "3.2.0",
         summary: "Store named locations in a sorted set, with their coordinates encoded as scores",
         complexity: "O(M log N) for M members given and a sorted set of N members",
@@ -83,6 +84,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -8,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, 0, 1, "RO access")],
+        events: Some(EventSpec::new('z', |log| log.replaced("geosearchstore"))),
         since: "6.2.0",
         summary: "Run GEOSEARCH, and overwrite the destination key with the matches",
         complexity: "O(log N + M log M) for a source of N members; M is the number of members examined or stored, plus the previous size of the destination",
@@ -99,6 +101,7 @@ pub(super) const COMMANDS: &[Command] = &[
             key_after("STORE", 6, "OW update"),
             key_after("STOREDIST", 6, "OW update"),
         ],
+        events: Some(EventSpec::new('z', |log| log.replaced("georadiusstore"))),
         since: "3.2.0",
         summary: "Find the locations within a radius of given coordinates, and optionally store them",
         complexity: "O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area",
@@ -133,6 +136,7 @@ pub(super) const COMMANDS: &[Command] = &[
             key_after("STORE", 5, "OW update"),
             key_after("STOREDIST", 5, "OW update"),
         ],
+        events: Some(EventSpec::new('z', |log| log.replaced("georadiusstore"))),
         since: "3.2.0",
         summary: "Find the locations within a radius of a stored location, and optionally store them",
         complexity: "O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area",

@@ -2,7 +2,9 @@
 
 use crate::client::commands::{gyre, replicas, siblings};
 use crate::client::monitoring;
-use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, Traits, categories, flags, keys};
+use crate::client::table::{
+    self, CONTAINER, Command, EventSpec, Group, HELP, Handler, Traits, categories, flags, keys,
+};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Gyre, ..table::DEFAULTS };
@@ -176,6 +178,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom noscript no_multi"),
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW update")],
+        events: Some(EventSpec::new('$', |log| log.strings_set(false))),
         since: "1.0.0",
         summary: "Write a value that replaces the siblings covered by a causal context from VC.GET; all other siblings are kept",
         complexity: "O(N) for N siblings",
@@ -189,6 +192,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write noscript no_multi"),
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW delete")],
+        events: Some(EventSpec::new('$', |log| log.replaced("vc.del"))),
         since: "1.0.0",
         summary: "Delete the siblings covered by a causal context from VC.GET; all other siblings are kept",
         complexity: "O(N) for N siblings",

@@ -3,7 +3,7 @@
 use crate::client::batch;
 use crate::client::collection_read;
 use crate::client::commands::collections;
-use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, keys};
+use crate::client::table::{self, Command, Deprecation, EventSpec, Group, Handler, categories, flags, keys};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Hash, categories: categories("hash"), ..table::DEFAULTS };
@@ -16,6 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
+        events: Some(EventSpec::new('h', |log| log.touched("hset"))),
         since: "2.0.0",
         summary: "Write fields of a hash, and report how many are new; each field is versioned separately",
         complexity: "O(M log N) for M fields given and a hash of N fields",
@@ -29,6 +30,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
+        events: Some(EventSpec::new('h', |log| log.updated("hset"))),
         since: "2.0.0",
         summary: "Add a field to a hash, but never overwrite an existing one",
         complexity: "O(log N) for N fields",
@@ -42,6 +44,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
+        events: Some(EventSpec::new('h', |log| log.touched("hset"))),
         since: "2.0.0",
         summary: "Like HSET, but reply OK instead of a count",
         complexity: "O(M log N) for M fields given and a hash of N fields",
@@ -82,6 +85,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW delete")],
+        events: Some(EventSpec::new('h', |log| log.updated("hdel"))),
         since: "2.0.0",
         summary: "Drop the named fields, and report how many of them existed",
         complexity: "O(M log N) for M fields given and a hash of N fields",
@@ -175,6 +179,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
+        events: Some(EventSpec::new('h', |log| log.touched("hincrby"))),
         since: "2.0.0",
         summary: "Add a signed integer to a field; if the field is changed on both sides of a network partition, only the later result is kept",
         complexity: "O(log N) for N fields",
@@ -188,6 +193,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
+        events: Some(EventSpec::new('h', |log| log.touched("hincrbyfloat"))),
         since: "2.6.0",
         summary: "Add a decimal number to a field; if the field is changed on both sides of a network partition, only the later result is kept",
         complexity: "O(log N) for N fields",

@@ -2,7 +2,7 @@
 
 use crate::client::batch;
 use crate::client::commands::{collections, hyperloglog};
-use crate::client::table::{self, Command, Group, Handler, categories, flags, keys};
+use crate::client::table::{self, Command, EventSpec, Group, Handler, categories, flags, keys};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command =
@@ -16,6 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
+        events: Some(EventSpec::new('$', |log| log.updated("pfadd"))),
         since: "2.8.9",
         summary: "Record elements in a HyperLogLog sketch, which estimates the number of distinct elements; concurrent additions on different nodes are merged",
         complexity: "O(M) for M elements given; a change rewrites a sketch of 12 KiB",
@@ -40,6 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access insert"), keys(2, -1, 1, "RO access")],
+        events: Some(EventSpec::new('$', |log| log.touched("pfadd"))),
         since: "2.8.9",
         summary: "Merge source sketches into the destination sketch, which then estimates the size of their union",
         complexity: "O(K) for K keys; each call reads all 12 KiB of every sketch",

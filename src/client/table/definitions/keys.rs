@@ -4,7 +4,7 @@ use crate::client::commands::object::ObjectSubcommand;
 use crate::client::commands::{dump, keys, object, scan, sort, wait};
 use crate::client::fast_path;
 use crate::client::table::{
-    self, CONTAINER, Command, Group, HELP, Handler, Traits, categories, derived_keys, flags,
+    self, CONTAINER, Command, EventSpec, Group, HELP, Handler, Traits, categories, derived_keys, flags,
     key_anywhere_after, keys,
 };
 
@@ -20,6 +20,7 @@ const RESTORE: Command = Command {
     categories: categories("keyspace dangerous"),
     keys: &[keys(1, 0, 1, "OW update")],
     traits: Traits::SIGNALS,
+    events: Some(EventSpec::new('g', |log| log.recreated("restore"))),
     since: "2.6.0",
     summary: "Load a payload in Redis's DUMP format into a key",
     complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes",
@@ -36,6 +37,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write"),
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         keys: &[keys(1, -1, 1, "RM delete")],
+        events: Some(EventSpec::new('g', |log| log.replaced("del"))),
         since: "1.0.0",
         summary: "Replace keys with tombstones, atomically, and report how many of them existed",
         complexity: "O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction",
@@ -50,6 +52,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write fast"),
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         keys: &[keys(1, -1, 1, "RM delete")],
+        events: Some(EventSpec::new('g', |log| log.replaced("del"))),
         since: "4.0.0",
         summary: "Same as DEL; in Gyre, both commands free the space later, in the background",
         complexity: "O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction",
@@ -99,6 +102,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 3,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "OW update")],
+        events: Some(EventSpec::new('g', |log| log.key_moved("rename_from", "rename_to"))),
         since: "1.0.0",
         summary: "Give a key a new name atomically, keeping its expiry and overwriting any key that already has that name",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
@@ -111,6 +115,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "OW insert")],
+        events: Some(EventSpec::new('g', |log| log.key_moved("rename_from", "rename_to"))),
         since: "1.0.0",
         summary: "Like RENAME, but do nothing if the target name is taken",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
@@ -123,6 +128,9 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RO access"), keys(2, 0, 1, "OW update")],
+        events: Some(
+            EventSpec::new('g', |log| log.recreated("copy_to")).with_target_db(keys::copy_target_db),
+        ),
         since: "6.2.0",
         summary: "Duplicate a value and its expiry under another name, optionally in another database",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
@@ -136,6 +144,10 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         traits: Traits::BARRIER.union(Traits::MULTI_STEP),
+        events: Some(
+            EventSpec::new('g', |log| log.key_moved("move_from", "move_to"))
+                .with_target_db(|args| args.get(2)),
+        ),
         since: "1.0.0",
         summary: "Transfer a key and its expiry to a different database, unless that database already has a key with the same name",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
@@ -211,6 +223,7 @@ pub(super) const COMMANDS: &[Command] = &[
             key_anywhere_after("STORE", "OW update"),
         ],
         traits: Traits::BARRIER,
+        events: Some(EventSpec::new('l', |log| log.replaced("sortstore"))),
         since: "1.0.0",
         summary: "Order a collection's elements numerically, alphabetically or by other keys' values, and optionally store them as a list",
         complexity: "O(N log N) for N elements, plus one read per element for each BY or GET option",

@@ -4,7 +4,7 @@ use crate::client::batch;
 use crate::client::collection_read;
 use crate::client::commands::{blocking, collections};
 use crate::client::table::{
-    self, Command, Deprecation, Group, Handler, Traits, categories, counted_keys, flags, keys,
+    self, Command, Deprecation, EventSpec, Group, Handler, Traits, categories, counted_keys, flags, keys,
 };
 
 /// Default values for the entries in this file.
@@ -19,6 +19,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
         traits: Traits::SIGNALS,
+        events: Some(EventSpec::new('l', |log| log.updated("lpush"))),
         since: "1.0.0",
         summary: "Insert values at the head of a list, and report its new length",
         complexity: "O(M log N) for M elements given and a list of N elements",
@@ -33,6 +34,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
         traits: Traits::SIGNALS,
+        events: Some(EventSpec::new('l', |log| log.updated("rpush"))),
         since: "1.0.0",
         summary: "Insert values at the tail of a list, and report its new length",
         complexity: "O(M log N) for M elements given and a list of N elements",
@@ -47,6 +49,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
         traits: Traits::SIGNALS,
+        events: Some(EventSpec::new('l', |log| log.updated("lpush"))),
         since: "2.2.0",
         summary: "Like LPUSH, but never create the key",
         complexity: "O(M log N) for M elements given and a list of N elements",
@@ -61,6 +64,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
         traits: Traits::SIGNALS,
+        events: Some(EventSpec::new('l', |log| log.updated("rpush"))),
         since: "2.2.0",
         summary: "Like RPUSH, but never create the key",
         complexity: "O(M log N) for M elements given and a list of N elements",
@@ -74,6 +78,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
+        events: Some(EventSpec::new('l', |log| log.updated("lpop"))),
         since: "1.0.0",
         summary: "Take one value, or up to a given number of values, off the head of a list",
         complexity: "O(M log N) for M elements removed and a list of N elements",
@@ -87,6 +92,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
+        events: Some(EventSpec::new('l', |log| log.updated("rpop"))),
         since: "1.0.0",
         summary: "Take one value, or up to a given number of values, off the tail of a list",
         complexity: "O(M log N) for M elements removed and a list of N elements",
@@ -138,6 +144,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update")],
+        events: Some(EventSpec::new('l', |log| log.touched("lset"))),
         since: "1.0.0",
         summary: "Overwrite the value at an existing position of a list",
         complexity: "O(log N) for N elements",
@@ -152,6 +159,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW insert")],
         traits: Traits::SIGNALS,
+        events: Some(EventSpec::new('l', |log| log.updated("linsert"))),
         since: "2.2.0",
         summary: "Search a list for a pivot value, and add a new value next to the pivot's first occurrence",
         complexity: "O(N) for N elements",
@@ -165,6 +173,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
+        events: Some(EventSpec::new('l', |log| log.updated("lrem"))),
         since: "1.0.0",
         summary: "Delete all occurrences of a value, or up to a given number of them, starting at the head or the tail",
         complexity: "O(N + M log N) for M elements removed and a list of N elements",
@@ -178,6 +187,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
+        events: Some(EventSpec::new('l', |log| log.touched("ltrim"))),
         since: "1.0.0",
         summary: "Keep only the values between two positions of a list, and discard the rest",
         complexity: "O(M log N) for M elements removed and a list of N elements",
@@ -203,6 +213,9 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 5,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
+        events: Some(EventSpec::new('l', |log| {
+            log.element_moved(log.arg_is(3, "LEFT"), log.arg_is(4, "LEFT"));
+        })),
         since: "6.2.0",
         summary: "Transfer one value atomically from either end of the source list to either end of the destination",
         complexity: "O(log N) for N elements in the longer list",
@@ -215,6 +228,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
+        events: Some(EventSpec::new('l', |log| log.element_moved(false, true))),
         since: "1.2.0",
         summary: "Transfer one value atomically from the source's tail to the destination's head",
         complexity: "O(log N) for N elements in the longer list",
@@ -228,6 +242,9 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("write movablekeys"),
         keys: &[counted_keys(1, "RW access delete")],
+        events: Some(EventSpec::new('l', |log| {
+            log.updated(if log.follows_keys(2, "LEFT") { "lpop" } else { "rpop" });
+        })),
         since: "7.0.0",
         summary: "Find the first non-empty list among the keys, and take up to COUNT values off one of its ends",
         complexity: "O(K + M log N) for K keys, M elements removed and a list of N elements",
@@ -241,6 +258,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write noscript blocking"),
         keys: &[keys(1, -2, 1, "RW access delete")],
         traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
+        events: Some(EventSpec::new('l', |log| log.updated("lpop"))),
         since: "2.0.0",
         summary: "Like LPOP on the first non-empty list; if all are empty, wait until a client of any node pushes a value",
         complexity: "O(K + log N) for K keys and a list of N elements",
@@ -254,6 +272,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write noscript blocking"),
         keys: &[keys(1, -2, 1, "RW access delete")],
         traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
+        events: Some(EventSpec::new('l', |log| log.updated("rpop"))),
         since: "2.0.0",
         summary: "Like RPOP on the first non-empty list; if all are empty, wait until a client of any node pushes a value",
         complexity: "O(K + log N) for K keys and a list of N elements",
@@ -266,7 +285,10 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 6,
         flags: flags("write denyoom noscript blocking"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
-        traits: Traits::LATENCY_EXEMPT,
+        traits: Traits::LATENCY_EXEMPT.union(Traits::MULTI_STEP),
+        events: Some(EventSpec::new('l', |log| {
+            log.element_moved(log.arg_is(3, "LEFT"), log.arg_is(4, "LEFT"));
+        })),
         since: "6.2.0",
         summary: "Like LMOVE, but wait up to a timeout while the source is empty",
         complexity: "O(log N) for N elements in the longer list",
@@ -279,7 +301,8 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write denyoom noscript blocking"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
-        traits: Traits::LATENCY_EXEMPT,
+        traits: Traits::LATENCY_EXEMPT.union(Traits::MULTI_STEP),
+        events: Some(EventSpec::new('l', |log| log.element_moved(false, true))),
         since: "2.2.0",
         summary: "Like RPOPLPUSH, but wait up to a timeout while the source is empty",
         complexity: "O(log N) for N elements in the longer list",
@@ -294,6 +317,9 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write blocking movablekeys"),
         keys: &[counted_keys(2, "RW access delete")],
         traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
+        events: Some(EventSpec::new('l', |log| {
+            log.updated(if log.follows_keys(3, "LEFT") { "lpop" } else { "rpop" });
+        })),
         since: "7.0.0",
         summary: "Like LMPOP, but wait up to a timeout while all of the lists are empty",
         complexity: "O(K + M log N) for K keys, M elements removed and a list of N elements",

@@ -3,7 +3,7 @@
 use crate::client::batch;
 use crate::client::collection_read;
 use crate::client::commands::collections;
-use crate::client::table::{self, Command, Group, Handler, categories, counted_keys, flags, keys};
+use crate::client::table::{self, Command, EventSpec, Group, Handler, categories, counted_keys, flags, keys};
 
 /// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Set, categories: categories("set"), ..table::DEFAULTS };
@@ -16,6 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
+        events: Some(EventSpec::new('s', |log| log.updated("sadd"))),
         since: "1.0.0",
         summary: "Put values into a set, and report how many are new",
         complexity: "O(M log N) for M members given and a set of N members",
@@ -29,6 +30,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW delete")],
+        events: Some(EventSpec::new('s', |log| log.updated("srem"))),
         since: "1.0.0",
         summary: "Take values out of a set, and report how many were present",
         complexity: "O(M log N) for M members given and a set of N members",
@@ -95,6 +97,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write fast"),
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW access delete")],
+        events: Some(EventSpec::new('s', |log| log.updated("spop"))),
         since: "1.0.0",
         summary: "Pick up to a given number of members of a set (one by default) uniformly at random, and remove them",
         complexity: "O(M log N) for M members removed and a set of N members",
@@ -121,6 +124,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
+        events: Some(EventSpec::new('s', |log| log.member_moved())),
         since: "1.0.0",
         summary: "Transfer one member atomically from the source set to the destination set",
         complexity: "O(log N) for N members in the larger set",
@@ -160,6 +164,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update"), keys(2, -1, 1, "RO access")],
+        events: Some(EventSpec::new('s', |log| log.replaced("sinterstore"))),
         since: "1.0.0",
         summary: "Run SINTER, and overwrite the destination key with the result",
         complexity: "O(N log N) for a total of N members across all keys, including the destination",
@@ -197,6 +202,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, -1, 1, "RO access")],
+        events: Some(EventSpec::new('s', |log| log.replaced("sunionstore"))),
         since: "1.0.0",
         summary: "Run SUNION, and overwrite the destination key with the result",
         complexity: "O(N log N) for a total of N members across all keys, including the destination",
@@ -222,6 +228,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, -1, 1, "RO access")],
+        events: Some(EventSpec::new('s', |log| log.replaced("sdiffstore"))),
         since: "1.0.0",
         summary: "Run SDIFF, and overwrite the destination key with the result",
         complexity: "O(N log N) for a total of N members across all keys, including the destination",

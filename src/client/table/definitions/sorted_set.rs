@@ -4,7 +4,7 @@ use crate::client::batch;
 use crate::client::collection_read;
 use crate::client::commands::{blocking, collections};
 use crate::client::table::{
-    self, Command, Deprecation, Group, Handler, Traits, categories, counted_keys, flags, keys,
+    self, Command, Deprecation, EventSpec, Group, Handler, Traits, categories, counted_keys, flags, keys,
 };
 
 /// Default values for the entries in this file.
@@ -20,6 +20,13 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         traits: Traits::SIGNALS,
+        events: Some(EventSpec::new('z', |log| {
+            log.updated(if log.has_leading_option(2, "INCR", &["NX", "XX", "GT", "LT", "CH"]) {
+                "zincr"
+            } else {
+                "zadd"
+            });
+        })),
         since: "1.2.0",
         summary: "Assign scores to members, inserting the members that are new; options can make the write conditional",
         complexity: "O(M log N) for M members given and a sorted set of N members",
@@ -34,6 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         traits: Traits::SIGNALS,
+        events: Some(EventSpec::new('z', |log| log.updated("zincr"))),
         since: "1.2.0",
         summary: "Add a number to one member's score; if the score is changed on both sides of a network partition, only the later result is kept",
         complexity: "O(log N) for N members",
@@ -47,6 +55,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW delete")],
+        events: Some(EventSpec::new('z', |log| log.updated("zrem"))),
         since: "1.2.0",
         summary: "Drop the named members, and report how many were present",
         complexity: "O(M log N) for M members given and a sorted set of N members",
@@ -233,6 +242,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
+        events: Some(EventSpec::new('z', |log| log.updated("zremrangebyrank"))),
         since: "2.0.0",
         summary: "Delete the members between two ranks, and report how many there were",
         complexity: "O(M log N) for M members removed and a sorted set of N members",
@@ -246,6 +256,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
+        events: Some(EventSpec::new('z', |log| log.updated("zremrangebyscore"))),
         since: "1.2.0",
         summary: "Delete the members between two scores, and report how many there were",
         complexity: "O(M log N) for M members removed and a sorted set of N members",
@@ -259,6 +270,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
+        events: Some(EventSpec::new('z', |log| log.updated("zremrangebylex"))),
         since: "2.8.9",
         summary: "Delete the members between two member names, and report how many there were; all scores must be equal",
         complexity: "O(M log N) for M members removed and a sorted set of N members",
@@ -272,6 +284,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
+        events: Some(EventSpec::new('z', |log| log.updated("zpopmin"))),
         since: "5.0.0",
         summary: "Take one member, or up to a given number of members, off the low-score end of a sorted set",
         complexity: "O(M log N) for M members removed and a sorted set of N members",
@@ -285,6 +298,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
+        events: Some(EventSpec::new('z', |log| log.updated("zpopmax"))),
         since: "5.0.0",
         summary: "Take one member, or up to a given number of members, off the high-score end of a sorted set",
         complexity: "O(M log N) for M members removed and a sorted set of N members",
@@ -297,6 +311,9 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("write movablekeys"),
         keys: &[counted_keys(1, "RW access delete")],
+        events: Some(EventSpec::new('z', |log| {
+            log.updated(if log.follows_keys(2, "MIN") { "zpopmin" } else { "zpopmax" });
+        })),
         since: "7.0.0",
         summary: "Find the first non-empty sorted set among the keys, and take up to COUNT members off one of its ends",
         complexity: "O(K + M log N) for K keys, M members removed and a sorted set of N members",
@@ -337,6 +354,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -5,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, 0, 1, "RO access")],
+        events: Some(EventSpec::new('z', |log| log.replaced("zrangestore"))),
         since: "6.2.0",
         summary: "Run ZRANGE, and overwrite the destination key with the result",
         complexity: "O(log N + M log M) for a source of N members; M is the number of members stored, plus the previous size of the destination",
@@ -361,6 +379,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("write denyoom movablekeys"),
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
+        events: Some(EventSpec::new('z', |log| log.replaced("zunionstore"))),
         since: "2.0.0",
         summary: "Run ZUNION, and overwrite the destination key with the result",
         complexity: "O(N log N) for a total of N members across all keys, including the destination",
@@ -385,6 +404,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("write denyoom movablekeys"),
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
+        events: Some(EventSpec::new('z', |log| log.replaced("zinterstore"))),
         since: "2.0.0",
         summary: "Run ZINTER, and overwrite the destination key with the result",
         complexity: "O(N log N) for a total of N members across all keys, including the destination",
@@ -421,6 +441,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -4,
         flags: flags("write denyoom movablekeys"),
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
+        events: Some(EventSpec::new('z', |log| log.replaced("zdiffstore"))),
         since: "6.2.0",
         summary: "Run ZDIFF, and overwrite the destination key with the result",
         complexity: "O(N log N) for a total of N members across all keys, including the destination",
@@ -434,6 +455,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write noscript blocking fast"),
         keys: &[keys(1, -2, 1, "RW access delete")],
         traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
+        events: Some(EventSpec::new('z', |log| log.updated("zpopmin"))),
         since: "5.0.0",
         summary: "Like ZPOPMIN on the first non-empty key; if all are empty, wait until a client of any node adds a member",
         complexity: "O(K + log N) for K keys and a sorted set of N members",
@@ -447,6 +469,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write noscript blocking fast"),
         keys: &[keys(1, -2, 1, "RW access delete")],
         traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
+        events: Some(EventSpec::new('z', |log| log.updated("zpopmax"))),
         since: "5.0.0",
         summary: "Like ZPOPMAX on the first non-empty key; if all are empty, wait until a client of any node adds a member",
         complexity: "O(K + log N) for K keys and a sorted set of N members",
@@ -460,6 +483,9 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write blocking movablekeys"),
         keys: &[counted_keys(2, "RW access delete")],
         traits: Traits::BARRIER.union(Traits::LATENCY_EXEMPT),
+        events: Some(EventSpec::new('z', |log| {
+            log.updated(if log.follows_keys(3, "MIN") { "zpopmin" } else { "zpopmax" });
+        })),
         since: "7.0.0",
         summary: "Like ZMPOP, but wait up to a timeout while all of the keys are empty",
         complexity: "O(K + M log N) for K keys, M members removed and a sorted set of N members",

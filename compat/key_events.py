@@ -1,0 +1,105 @@
+#!/usr/bin/env python3
+"""Compares the side effects of random commands on Gyre and on real Redis: the keyspace notifications that each
+command publishes, and whether it aborts a transaction that watches its keys.
+
+differential.py compares the replies. This script takes the same options, and shrinks a difference in the same way.
+"""
+
+import os
+import random
+import signal
+import sys
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+
+from differential import COMMANDS_PER_ROUND, describe, parse_arguments, shrink  # noqa: E402
+from harness.random_commands import KEYS, choose_templates, parse_templates, random_command  # noqa: E402
+from harness.resp import RawResp, Resp  # noqa: E402
+from harness.servers import GyreCluster, RedisReference  # noqa: E402
+
+# A message on this channel separates the events of one command from those of the next.
+SEPARATOR = b"__keyevent@0__:separator"
+BLOCKING_TEMPLATES = parse_templates("""
+BLPOP key key 0.001|BRPOP key 0.001|BLMOVE key key side side 0.001|BRPOPLPUSH key key 0.001|BLMPOP 0.001 2 key key side
+BZPOPMIN key key 0.001|BZPOPMAX key 0.001|BZMPOP 0.001 2 key key MAX
+""")
+# Gyre computes events only if a command can cause one of an enabled class, so the classes vary.
+EVENT_CLASSES = [b"AnE", b"AnE", b"AnE", b"AnE", b"gE", b"nE", b"$lzE", b"shtE", b"xE"]
+
+
+def main():
+    """Runs the rounds, and returns the exit status."""
+    options = parse_arguments()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # stop the servers on SIGTERM too
+    print(f"seed {options.seed}", flush=True)
+    rng, differences = random.Random(options.seed), {}
+    with GyreCluster(options.binary, nodes=options.nodes) as gyre, RedisReference(options.redis, 0) as redis:
+        pair = ObserverPair(redis.standalone, gyre.addresses[0])
+        for _ in range(options.rounds):
+            pair.event_classes, templates = rng.choice(EVENT_CLASSES), choose_templates(rng)
+            commands = [random_command(rng, templates) for _ in range(COMMANDS_PER_ROUND)]
+            commands += [random_command(rng, BLOCKING_TEMPLATES) for _ in range(4)]
+            commands = [args for args in commands if is_suitable(args)]
+            difference = pair.first_difference(commands, b"2")
+            if difference and (name := commands[difference[0]][0].upper()) not in differences:
+                commands = shrink(pair, commands, b"2")
+                differences[name] = describe(commands, b"2", pair.first_difference(commands, b"2") or difference)
+            if len(differences) >= options.find:
+                break
+    print(*differences.values(), f"{len(differences)} differences in {pair.compared_count} commands", sep="\n")
+    return 1 if differences else 0
+
+
+def is_suitable(args):
+    """Whether a command can be observed: it does not change the protocol, or block because its timeout was replaced."""
+    name = args[0].upper()
+    if name.startswith((b"BL", b"BR", b"BZ")):
+        return args[1:2] == [b"0.001"] if name.endswith(b"MPOP") else args[-1] == b"0.001"
+    return name not in (b"HELLO", b"RESET")
+
+
+class Observer:
+    """Runs commands on one server, and records their side effects."""
+
+    def __init__(self, address):
+        self.client, self.subscriber = RawResp(address), Resp(address)
+        self.subscriber.call("PSUBSCRIBE", "__keyevent@*")
+
+    def run(self, commands, event_classes):
+        """Runs `commands` on empty databases. Returns the reply and the side effects of each command."""
+        self.client.pipeline([[b"SELECT", b"0"], [b"FLUSHALL"], [b"CONFIG", b"SET", b"notify-keyspace-events", event_classes]])
+        return [self.observe(command) for command in commands]
+
+    def observe(self, command):
+        """Runs `command` while all keys are watched. Returns its reply, and its side effects as one line."""
+        _, reply, _, result, _ = self.client.pipeline([[b"WATCH", *KEYS], command, [b"MULTI"], [b"EXEC"], [b"PUBLISH", SEPARATOR, b""]])
+        effects = [b"EXEC aborted"] if result == b"*-1\r\n" else []
+        while (message := self.subscriber.read_reply())[2] != SEPARATOR:
+            effects.append(b" ".join(message[2:]).removeprefix(b"__keyevent"))
+        return reply, b", ".join(effects)
+
+
+class ObserverPair:
+    """Observers of Redis and Gyre, which receive the same commands."""
+
+    def __init__(self, redis_address, gyre_address):
+        self.redis, self.gyre = Observer(redis_address), Observer(gyre_address)
+        # Redis checks the timeouts of blocked clients only `hz` times per second.
+        self.redis.client.pipeline([[b"CONFIG", b"SET", b"hz", b"500"]])
+        self.event_classes, self.compared_count = EVENT_CLASSES[0], 0
+
+    def first_difference(self, commands, _protocol):
+        """Returns `(index of the command, Redis's side effects, Gyre's side effects)` for the first command
+        whose side effects differ, or `None` if there is no such command.
+        """
+        results = zip(self.redis.run(commands, self.event_classes), self.gyre.run(commands, self.event_classes), strict=True)
+        for index, ((_, redis_effects), (_, gyre_effects)) in enumerate(results):
+            self.compared_count += 1
+            if redis_effects != gyre_effects:
+                return index, redis_effects, gyre_effects
+        return None
+
+
+if __name__ == "__main__":
+    sys.exit(main())
