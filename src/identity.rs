@@ -4,7 +4,7 @@
 //! Both are stored in the data directory, which may be a stale copy. In every handshake, the peer reports the
 //! latest incarnation of this node that it has seen. If the directory has no record of that incarnation,
 //! another process has run as this node since the copy was made. This process then moves to a higher
-//! incarnation, and serves no replica reads until anti-entropy has completed
+//! incarnation, and serves no reads from its own store until anti-entropy has completed
 //! ([`LocalIdentity::advance_if_stale`]). The two processes never serve as this node at the same time,
 //! because a peer accepts a new process only once its connections to the previous process with that node ID
 //! have closed (see `fencing` in [`crate::worker::links`]).
@@ -96,9 +96,9 @@ impl LocalIdentity {
     }
 
     /// Moves to an incarnation above `unknown_incarnation`. The process that had that incarnation may have
-    /// stored data that this directory lacks, so this node serves no replica reads until anti-entropy has
-    /// completed. The exception is slots that have no other replica in `ring`, which the node keeps serving.
-    /// May block on disk I/O.
+    /// stored data that this directory lacks, so this node serves no reads from its own store until
+    /// anti-entropy has completed. The exception is slots that have no other replica in `ring`, which the
+    /// node keeps serving. May block on disk I/O.
     pub fn advance_past(
         &self,
         store: &Store,

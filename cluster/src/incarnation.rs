@@ -6,8 +6,8 @@
 //!
 //! If a directory's history lacks that incarnation, the directory is stale: another process, possibly on
 //! another machine, has run as this node, and may have acknowledged writes that this directory lacks. The
-//! node then continues under a higher incarnation, and serves no replica reads until anti-entropy has
-//! completed.
+//! node then continues under a higher incarnation, and serves no reads from its own store until anti-entropy
+//! has completed.
 //!
 //! On disk, the history is an ascending sequence of at most [`INCARNATIONS_MAX`] big-endian `u64` values.
 

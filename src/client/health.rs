@@ -74,7 +74,7 @@ struct HealthInputs {
     /// Addresses of the members whose disk is full.
     disk_full_members: Vec<String>,
     /// Addresses of the members that have incomplete slots: slots for which they may have lost data, and for
-    /// which they serve no replica reads until anti-entropy has restored that data.
+    /// which they serve no reads from their own stores until anti-entropy has restored that data.
     members_with_incomplete_slots: Vec<String>,
 }
 

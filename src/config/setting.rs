@@ -42,7 +42,9 @@ impl Setting {
     pub fn default_rule(&self) -> Option<&'static str> {
         match self.name {
             "workers" => Some("number of cores minus 1"),
-            "tombstone-grace" => Some("72 hours, or 1 hour with max-data and an allkeys eviction policy"),
+            "tombstone-grace" => {
+                Some("72 hours, or 1 hour if max-data is set and maxmemory-policy is an allkeys policy")
+            }
             "peer-port" => Some("port + 10000"),
             "http-port" => Some("port + 1000"),
             "memory" => Some("half of the machine's or container's memory"),

@@ -285,7 +285,8 @@ impl Node {
         }
     }
 
-    /// Whether `member` has slots for which it serves no replica reads until anti-entropy has completed.
+    /// Whether `member` has slots for which it serves no reads from its own store until anti-entropy has
+    /// completed.
     pub fn has_incomplete_slots(&self, member: NodeId) -> bool {
         if member == self.id {
             return self.store.corruption_stats().incomplete_slots > 0;
@@ -379,7 +380,7 @@ impl Node {
         {
             // An operator has forced a recovery after losing a quorum of the
             // owners. A forced recovery reassigns slots without streaming their data, so this node serves no
-            // replica reads for its new slots until anti-entropy has completed.
+            // reads from its own store for its new slots until anti-entropy has completed.
             let mut new_slots = identity::shared_slots(&rings.joint, self.id);
             new_slots.subtract(&identity::shared_slots(&self.rings.load().current, self.id));
             self.store.mark_incomplete(&new_slots)?;

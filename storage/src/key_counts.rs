@@ -96,10 +96,11 @@ struct Counts {
     slots: Box<[SlotState]>,
     /// Indexed by database, then by slot. Empty for a database that was never written.
     databases: Vec<Vec<SlotCount>>,
-    /// The flush versions, per database, that the counts reflect.
+    /// The version of each database's latest `FLUSHDB` or `FLUSHALL`, as reflected in the counts.
     flush_versions: Arc<Vec<Version>>,
     /// A superset of the counted slots whose count is inexact or includes expiring keys.
-    /// [`KeyCounts::slots_to_recount`] examines only these slots, and removes all others that it finds.
+    /// [`KeyCounts::slots_to_recount`] examines only the slots in this set, and removes from the set any slot
+    /// that is uncounted, or is exact and has no expiring keys.
     recount_candidates: SlotSet,
     /// The slots whose accuracy is [`Accuracy::Uncounted`].
     uncounted_slots: SlotSet,

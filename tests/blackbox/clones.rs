@@ -151,7 +151,7 @@ fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_re
     // After a full anti-entropy pass, the node serves reads like any other replica. The status field
     // `can-stop` shows when that has happened: it is 1 only if every slot would still have a quorum after any
     // one node stopped.
-    eventually("the node serves replica reads for all its slots", || {
+    eventually("the node serves reads from its own store for all its slots", || {
         let status = client.run("GYRE STATUS");
         if status.field("can-stop") == Some(&Reply::Integer(1)) { Ok(()) } else { Err(status) }
     });

@@ -7,7 +7,7 @@ use crate::support::client::encode;
 use crate::support::{Client, Cluster, Reply};
 
 /// One entry for each path that a write can take through the server. An entry is one request, or a pipeline
-/// of several. `@` is replaced with a key name, and `@:full` is a list that has been filled beforehand.
+/// of several. `@` is replaced with a key name, and `@:prefilled` is a list that has been filled beforehand.
 const WRITES: &[&[&str]] = &[
     &["SET @ v"],
     &["SETEX @ 100 v"],
@@ -16,9 +16,9 @@ const WRITES: &[&[&str]] = &[
     &["INCR @", "INCR @", "INCR @"],
     &["HSET @ f v"],
     &["LPUSH @ a", "LPUSH @ b", "LPOP @"],
-    &["DEL @:full"],
-    &["BLPOP @:full 1"],
-    &["BLMOVE @:full @ LEFT LEFT 1"],
+    &["DEL @:prefilled"],
+    &["BLPOP @:prefilled 1"],
+    &["BLMOVE @:prefilled @ LEFT LEFT 1"],
     &["MSET @ v @:other v"],
     &["MULTI", "INCR @", "SADD @:other m", "EXEC"],
     &["EVAL redis.call('set',KEYS[1],1) 1 @"],
@@ -65,7 +65,7 @@ fn find_hash_tag(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> Str
 fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, &'static [&'static str])> {
     let mut setup = cluster.client(0);
     // The first `EVAL` of a script also stores the script in the cluster. Run the script from `WRITES` and
-    // fill the `@:full` lists now, at level ALL, so that all replicas have the script and the lists before
+    // fill the `@:prefilled` lists now, at level ALL, so that all replicas have the script and the lists before
     // the test freezes or kills a node.
     setup.run("CONSISTENCY ALL");
     write(&mut setup, &["EVAL redis.call('set',KEYS[1],1) 1 @"], tag);
@@ -73,7 +73,7 @@ fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, 
     for &node in nodes {
         for (number, &requests) in WRITES.iter().enumerate() {
             let key = format!("{tag}:{node}:{number}");
-            write(&mut setup, &["RPUSH @:full a b"], &key);
+            write(&mut setup, &["RPUSH @:prefilled a b"], &key);
             cases.push((cluster.client(node), key, requests));
         }
     }
@@ -138,7 +138,7 @@ fn writes_at_level_one_reach_the_two_replicas_that_are_up() {
 }
 
 #[test]
-fn wait_ignores_non_replicas_and_counts_a_fallback() {
+fn wait_is_unaffected_by_a_frozen_unrelated_node_and_counts_a_fallback() {
     let mut cluster = Cluster::start(5);
     let unaffected_tag =
         find_hash_tag(&cluster, |replica_nodes| !replica_nodes.contains(&4) && !replica_nodes.contains(&0));

@@ -82,8 +82,8 @@ pub struct NodeState {
     pub is_stopping: bool,
     /// The health of the node's store.
     pub store_health: StoreHealth,
-    /// Whether the node may have lost data. It then serves no replica reads for the affected slots until
-    /// anti-entropy has completed.
+    /// Whether the node may have lost data. It then serves no reads from its own store for the affected slots
+    /// until anti-entropy has completed.
     pub is_incomplete: bool,
     /// The address to which Redis clients connect.
     pub client_addr: Endpoint,

@@ -1,9 +1,9 @@
-//! A worker's peer connections (*links*). A worker dials one outbound link to every other node. On that node,
+//! A worker's peer connections (*links*). A worker opens one outbound link to every other node. On that node,
 //! the link is served by one particular worker, which is called the dialing worker's
 //! [partner](gyre_cluster::handshake::partner_worker). Each worker also serves the inbound links that workers
-//! of other nodes have dialed to it.
+//! of other nodes have opened to it.
 //!
-//! Requests are sent by the side that has dialed the link. Two nodes with two workers each therefore have
+//! Requests are sent by the side that opened the link. Two nodes with two workers each therefore have
 //! four links between them. Because each worker has its own links, it never has to pass a request to another
 //! worker of its node. A worker replies on its own outbound link to the requesting worker if it has one, or
 //! else on the link on which the request arrived. The links of worker 0 carry only control plane traffic.

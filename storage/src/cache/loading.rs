@@ -34,7 +34,8 @@ struct PendingLoad {
 }
 
 impl CurrentLoad {
-    /// Buffers a finished `row`, whose key hashes to `hash`, if it belongs to the key being loaded.
+    /// Buffers `row`, whose commit has finished, if it belongs to the key being loaded. `hash` is the hash of
+    /// the row's key.
     pub(super) fn buffer_row(&self, hash: u64, row: &Row<'_>) {
         if let Some(load) = self.0.lock().as_mut().filter(|load| load.hash == hash)
             && load.entry_key.split_first() == Some((&row.key.db, row.key.key))

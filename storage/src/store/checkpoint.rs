@@ -46,7 +46,7 @@ impl Checkpoint {
         !self.0.incomplete_slots.all().contains(slot)
     }
 
-    /// The flush version of database `db`.
+    /// The version up to which `FLUSHDB` or `FLUSHALL` has deleted the rows of database `db`.
     pub fn flush_version(&self, db: u8) -> Version {
         self.0.flush_version(db)
     }

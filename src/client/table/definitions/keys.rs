@@ -183,7 +183,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         tips: &["request_policy:all_shards", "response_policy:special", "nondeterministic_output"],
         since: "1.0.0",
-        summary: "Pick a key at random, from among the first keys after a random position on the ring",
+        summary: "Pick a random position on the ring, and return one of the first few keys after it",
         ..DEFAULTS
     },
     Command {
