@@ -124,6 +124,8 @@ faults: build ## run every fault scenario, including the long ones, and print th
 
 compat: build ## compare Gyre's replies with those of redis-server, and test existing Redis clients against a three-node cluster
 	python3 compat/differential.py --binary $(GYRE)
+	for server in $$(scripts/newer-references.sh redis-server=7.2.11); do \
+		python3 compat/key_events.py --binary $(GYRE) --redis $$server || exit 1; done
 	python3 compat/dumps.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh | sed 's/^/--redis /')
 	python3 compat/suite.py --binary $(GYRE) --quick
 	python3 compat/run.py --binary $(GYRE) --entries 1 --quick --client redis-cli --client redis-py --client ioredis

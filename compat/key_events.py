@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares the side effects of random commands on Gyre and on real Redis: the keyspace notifications that each
+"""Compares the side effects of random commands on Gyre and on Redis 7.2: the keyspace notifications that each
 command publishes, and whether it aborts a transaction that watches its keys.
 
 differential.py compares the replies. This script takes the same options, and shrinks a difference in the same way.
@@ -9,6 +9,7 @@ import os
 import random
 import signal
 import sys
+from itertools import pairwise
 
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
@@ -26,6 +27,15 @@ BZPOPMIN key key 0.001|BZPOPMAX key 0.001|BZMPOP 0.001 2 key key MAX
 """)
 # Gyre computes events only if a command can cause one of an enabled class, so the classes vary.
 EVENT_CLASSES = [b"AnE", b"AnE", b"AnE", b"AnE", b"gE", b"nE", b"$lzE", b"shtE", b"xE"]
+# The known differences, which docs/pubsub.md and docs/transactions.md list. The differences of each set are
+# accepted in one direction only.
+ABORTED = b"EXEC aborted"
+# Redis counts these commands as writes even if they change nothing, so only Redis aborts.
+ABORT_ONLY_IN_REDIS = {b"LTRIM", b"PFCOUNT", b"PFMERGE"}
+# Redis does not count a change of a stream's metadata or consumer groups as a write, so only Gyre aborts.
+ABORT_ONLY_IN_GYRE = {b"XACK", b"XAUTOCLAIM", b"XCLAIM", b"XGROUP", b"XREADGROUP", b"XSETID"}
+# Gyre rewrites the string even if no bit changes.
+WRITE_ONLY_IN_GYRE = {b"SETBIT", b"BITFIELD"}
 
 
 def main():
@@ -56,7 +66,19 @@ def is_suitable(args):
     name = args[0].upper()
     if name.startswith((b"BL", b"BR", b"BZ")):
         return args[1:2] == [b"0.001"] if name.endswith(b"MPOP") else args[-1] == b"0.001"
+    if name == b"SET" and any(option.upper() in (b"EXAT", b"PXAT") and len(time) < 9 for option, time in pairwise(args)):
+        # The time has passed, so Redis publishes `expired` at an unpredictable moment.
+        return False
     return name not in (b"HELLO", b"RESET")
+
+
+def is_known_difference(name, redis_effects, gyre_effects):
+    """Whether the side effects of the command `name` differ in one of the known ways."""
+    if name in ABORT_ONLY_IN_REDIS:
+        return redis_effects == [ABORTED, *gyre_effects]
+    if name in ABORT_ONLY_IN_GYRE:
+        return gyre_effects == [ABORTED, *redis_effects]
+    return name in WRITE_ONLY_IN_GYRE and ABORTED not in redis_effects
 
 
 class Observer:
@@ -72,12 +94,12 @@ class Observer:
         return [self.observe(command) for command in commands]
 
     def observe(self, command):
-        """Runs `command` while all keys are watched. Returns its reply, and its side effects as one line."""
+        """Runs `command` while all keys are watched. Returns its reply and a list of its side effects."""
         _, reply, _, result, _ = self.client.pipeline([[b"WATCH", *KEYS], command, [b"MULTI"], [b"EXEC"], [b"PUBLISH", SEPARATOR, b""]])
-        effects = [b"EXEC aborted"] if result == b"*-1\r\n" else []
+        effects = [ABORTED] if result == b"*-1\r\n" else []
         while (message := self.subscriber.read_reply())[2] != SEPARATOR:
             effects.append(b" ".join(message[2:]).removeprefix(b"__keyevent"))
-        return reply, b", ".join(effects)
+        return reply, effects
 
 
 class ObserverPair:
@@ -94,9 +116,12 @@ class ObserverPair:
         whose side effects differ, or `None` if there is no such command.
         """
         results = zip(self.redis.run(commands, self.event_classes), self.gyre.run(commands, self.event_classes), strict=True)
-        for index, ((_, redis_effects), (_, gyre_effects)) in enumerate(results):
+        for index, ((redis_reply, redis_effects), (gyre_reply, gyre_effects)) in enumerate(results):
+            if redis_reply.startswith(b"-") != gyre_reply.startswith(b"-"):
+                # Only one server has run the command, so their data may differ from here on.
+                break
             self.compared_count += 1
-            if redis_effects != gyre_effects:
+            if redis_effects != gyre_effects and not is_known_difference(commands[index][0].upper(), redis_effects, gyre_effects):
                 return index, redis_effects, gyre_effects
         return None
 
