@@ -18,6 +18,7 @@ use gyre_cluster::time::MonoMicros;
 use gyre_cluster::tracking::{ClientId, Invalidation, WriteNotifications};
 use gyre_cluster::wire::Malformed;
 use gyre_protocol::Reply;
+use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use crate::client::acl::refresh;
@@ -51,6 +52,8 @@ pub struct Connections {
     to_flush: RefCell<Vec<u32>>,
     /// Indexes of the connections whose next request could not start earlier, and should now be tried again.
     resumable: RefCell<Vec<u32>>,
+    /// Wakes the task that polls for expired keys, if this worker runs it.
+    expiry_poll_wakeup: Rc<Notify>,
     pub http: HttpState,
     /// Transactions that are queued for the next group commit.
     pub transaction_groups: TransactionGroups,
@@ -86,6 +89,7 @@ impl Connections {
             announced_epoch: Cell::new(0),
             unconfirmed_peers: RefCell::default(),
             queued_subscription_changes: Cell::new(0),
+            expiry_poll_wakeup: Rc::default(),
             http: HttpState::default(),
             http_warning_limiter: RefCell::default(),
             transaction_groups: TransactionGroups::default(),
@@ -254,7 +258,11 @@ impl Clients for Connections {
     fn start_background_tasks(self: Rc<Self>, worker: &Rc<Worker>) {
         // Worker 0 runs the control plane, so worker 1 is the first that serves clients.
         if worker.index == 1 {
-            spawn_local(notifications::notify_expired(Rc::clone(worker), Arc::clone(&self.shared)));
+            spawn_local(notifications::notify_expired(
+                Rc::clone(worker),
+                Arc::clone(&self.shared),
+                Rc::clone(&self.expiry_poll_wakeup),
+            ));
             spawn_local(refresh::run(Rc::clone(worker), Arc::clone(&self.shared)));
         }
     }
@@ -402,6 +410,7 @@ impl Clients for Connections {
 
     fn topology_changed(&self, worker: &Rc<Worker>) {
         worker.step(|tick| self.sync_with_ring(tick));
+        self.expiry_poll_wakeup.notify_one();
     }
 
     fn handle_pubsub_message(

@@ -15,6 +15,7 @@ use gyre_protocol::{Args, Reply};
 use gyre_storage::{
     Cell, ElementId, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
 };
+use tokio::sync::Notify;
 
 use crate::client::channels;
 use crate::client::commands::CommandContext;
@@ -118,14 +119,15 @@ async fn publish_event(worker: &Rc<Worker>, shared: &Arc<SharedState>, channel: 
 /// Polls for expired keys for as long as the node runs, and publishes their `expired` events. Also adds the
 /// expired keys to the store's change log (its list of recently changed keys), so that clients that have
 /// those keys in their client-side caches receive invalidations.
-pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
+pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topology_changed: Rc<Notify>) {
     let mut checked_until = worker.now().wall;
     loop {
         let enabled_events = worker.config().notify_keyspace_events;
         let publishes_events = enabled_events.is_enabled() && enabled_events.contains('x');
         let needs_polling = publishes_events || worker.node().store.is_change_log_polled();
-        tokio::time::sleep(if needs_polling { EXPIRY_POLL_INTERVAL } else { EXPIRY_POLL_INTERVAL_IDLE })
-            .await;
+        let interval = if needs_polling { EXPIRY_POLL_INTERVAL } else { EXPIRY_POLL_INTERVAL_IDLE };
+        // Wake up early if `CONFIG SET` may have enabled the events, so that the first ones are not missed.
+        let _ = tokio::time::timeout(interval, topology_changed.notified()).await;
         let now = worker.now().wall;
         let mut resume_from = Some(ExpiryCursor::at(std::mem::replace(&mut checked_until, now)));
         if !needs_polling && !worker.node().store.is_change_log_polled() {

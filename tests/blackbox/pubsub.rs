@@ -437,3 +437,14 @@ fn a_push_and_the_pop_of_a_blocked_client_each_cause_exactly_one_event() {
         }
     }
 }
+
+#[test]
+fn enabling_expiry_events_through_one_node_covers_all_keys_at_once() {
+    let cluster = Cluster::start(3);
+    let (mut subscriber, mut client) = (cluster.client(0), cluster.client(0));
+    update_subscriptions(&mut subscriber, "SUBSCRIBE __keyevent@0__:expired", 1);
+    assert_eq!(client.run("CONFIG SET notify-keyspace-events Ex"), Reply::ok());
+    client.pipeline(&Vec::from_iter((0..30).map(|key| format!("SET {key} v PX 400"))));
+    let keys = (0..30).map(|_| next_message(&mut subscriber).remove(2).text());
+    assert_eq!(std::collections::BTreeSet::from_iter(keys).len(), 30);
+}
