@@ -151,9 +151,9 @@ fn accept_http(
 
 /// Starts a thread that accepts peer connections and hands them to worker 0, the control plane's worker.
 ///
-/// `handshake_counter` counts the unauthenticated connections of all peer listeners, by means of its weak
-/// count. Each connection holds a weak reference to it until the connection has completed the handshake of
-/// the peer protocol, which follows the TLS handshake if TLS is used.
+/// The weak reference count of `handshake_counter` is the number of unauthenticated connections on all peer
+/// listeners. Each connection holds a weak reference to the counter until the connection has completed the
+/// handshake of the peer protocol, which follows the TLS handshake if TLS is used.
 fn accept_peers(
     node: &Arc<Node>,
     listener: TcpListener,

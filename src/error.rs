@@ -30,7 +30,7 @@ pub enum NodeError {
         source: io::Error,
     },
     /// The store is so badly corrupted that the node cannot start. A salvage, which copies the readable data
-    /// into a new store, is not possible either, because only a running node can perform one.
+    /// into a new store, is not possible, because only a running node can perform one.
     #[error(
         "{reason}\nIf other nodes have replicas of this node's data, move {dir} away and start this node \
          with the same settings, and with its previous ID as `--node-id` (`gyre status` on another node \

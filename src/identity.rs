@@ -143,8 +143,8 @@ pub fn detach_from_cluster(store: &Store, name: &str) -> Result<(), StorageError
     }
     let clock = store.clock_ceiling();
     store.mark_for_repair(&(0..SLOTS).map(|slot| (slot, clock)).collect::<Vec<_>>())?;
-    // Keep the local copy of the ACL users, so that they restrict access in the new cluster from the start,
-    // even before the key that holds them has reached its new replicas.
+    // Keep the local copy of the ACL users, so that access control applies in the new cluster from the start,
+    // even before the key that holds the users has reached its new replicas.
     let users = store.meta_get(META_USERS)?;
     let users = users.as_deref().map(|users| (META_USERS, users));
     store
@@ -165,7 +165,7 @@ pub fn has_data_from_previous_cluster(store: &Store) -> Result<bool, StorageErro
     Ok(store.meta_get(META_NEW_CLUSTER)?.is_some())
 }
 
-/// The slots that `node` replicates together with at least one other node.
+/// The slots whose replicas are `node` and at least one other node.
 pub(crate) fn shared_slots(ring: &Ring, node: NodeId) -> SlotSet {
     let is_shared = |slot: &u16| ring.is_replica(node, *slot) && ring.replicas(*slot).len() > 1;
     let mut shared_slots = SlotSet::default();

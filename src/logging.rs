@@ -66,8 +66,8 @@ pub fn abort_on_panic() {
     }));
 }
 
-/// Formats the message and the fields of an event with control characters escaped, so that text from a
-/// client, a script or a peer cannot contain a line break and so forge a log line.
+/// Formats the message and the fields of an event with control characters escaped, so that a client, a script
+/// or a peer cannot forge a log line by injecting a line break.
 struct SingleLineFields;
 
 impl<'writer> FormatFields<'writer> for SingleLineFields {

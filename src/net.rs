@@ -14,8 +14,9 @@ pub use stream::{DetachedStream, NetStream, StreamReader, StreamWriter};
 /// Size of the listen backlog.
 const BACKLOG: i32 = 511;
 
-/// Listens on `port` at each of `addresses`, skipping optional addresses that this machine does not have.
-/// Returns no listeners if `port` is 0. `setting` is the name of the port's setting, for error messages.
+/// Listens on `port` at each of `addresses`, skipping optional addresses (those with a `-` prefix, as in
+/// Redis's `bind`) that this machine does not have. Returns no listeners if `port` is 0. `setting` is the
+/// name of the port's setting, for error messages.
 ///
 /// # Errors
 /// [`NodeError::Listen`] if an address is in use, if an address that is not optional cannot be bound, or
@@ -68,7 +69,7 @@ pub struct SocketSender {
     writer: StreamWriter,
     sent_bytes: Cell<usize>,
     is_shut_down: Cell<bool>,
-    /// Whether the socket is full and a task is waiting for it to become writable.
+    /// Whether the socket's send buffer is full and a task is waiting for it to become writable.
     pub is_blocked: Cell<bool>,
 }
 
@@ -77,7 +78,7 @@ pub struct SocketSender {
 pub enum SendProgress {
     /// Everything was sent; the buffer is empty.
     Complete,
-    /// The socket is full; this many bytes remain.
+    /// The socket's send buffer is full; this many bytes remain.
     Remaining(usize),
 }
 

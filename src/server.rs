@@ -34,7 +34,8 @@ use crate::worker::{self, maintenance};
 enum ExitReason {
     /// The node received SIGTERM or SIGINT.
     Signal,
-    /// The node is an expired member, so it must restart in a new process, with an empty store ([`rejoin`]).
+    /// The node is an expired member (it was down for longer than `tombstone-grace`), so it must restart in a
+    /// new process, with an empty store ([`rejoin`]).
     MustRejoin,
 }
 

@@ -26,7 +26,7 @@ use crate::config::{Config, TlsClientAuth};
 #[derive(Default)]
 pub struct TlsState(ArcSwapOption<TlsCredentials>);
 
-/// The TLS configurations built from one version of the files.
+/// The TLS configurations built from the certificate, key and CA files, as they were at one point in time.
 pub struct TlsCredentials {
     /// The acceptor for RESP and HTTP clients.
     pub client_acceptor: TlsAcceptor,
@@ -36,7 +36,7 @@ pub struct TlsCredentials {
     pub file_state: TlsFileState,
 }
 
-/// The TLS configurations for accepting and for dialing peer connections. Each side verifies the other's
+/// The TLS configurations for inbound and outbound peer connections. Each side verifies the other's
 /// certificate.
 pub struct PeerTls {
     pub acceptor: TlsAcceptor,
@@ -102,8 +102,7 @@ impl TlsCredentials {
         let trusted_ca = ("tls-ca-cert-file", config.tls_ca_cert_file.as_path());
         let client_cert_verifier = match config.tls_auth_clients {
             TlsClientAuth::No => WebPkiClientVerifier::no_client_auth(),
-            // If no client port uses TLS, only peer connections do, so no CA for client certificates is
-            // required.
+            // Only peer connections use TLS in this case, so no CA for client certificates is required.
             _ if config.tls_port == 0 && config.tls_http_port == 0 => WebPkiClientVerifier::no_client_auth(),
             mode => client_verifier(trusted_ca, mode == TlsClientAuth::Optional)?,
         };
@@ -122,10 +121,10 @@ impl TlsCredentials {
                 .with_custom_certificate_verifier(Arc::new(AnyHostNameVerifier(server_verifier(
                     trusted_ca,
                 )?)));
-            let dial_config = builder.with_client_auth_cert(certificates.clone(), key.clone_key())?;
+            let outbound_config = builder.with_client_auth_cert(certificates.clone(), key.clone_key())?;
             Some(PeerTls {
                 acceptor: build_acceptor(client_verifier(trusted_ca, false)?)?,
-                connector: TlsConnector::from(Arc::new(dial_config)),
+                connector: TlsConnector::from(Arc::new(outbound_config)),
             })
         } else {
             None

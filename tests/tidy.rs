@@ -381,7 +381,7 @@ fn raw_string_end(chars: &[char], from: usize) -> usize {
     (from + hashes + 2..chars.len()).find(is_end).map_or(chars.len(), |index| index + 1 + hashes)
 }
 
-/// The end of the character literal that starts at `at`, or `None` if the quote there starts a lifetime.
+/// The end of the character literal that starts at `index`, or `None` if the quote there starts a lifetime.
 fn char_literal_end(chars: &[char], index: usize) -> Option<usize> {
     let closing_quote = if chars.get(index + 1) == Some(&'\\') {
         (index + 3..chars.len()).find(|index| chars[*index] == '\'')?
@@ -474,7 +474,8 @@ fn rust_files(dir: &Path) -> Vec<PathBuf> {
 }
 
 mod rule_tests {
-    //! Tests that the check for each rule detects violations. Otherwise, passing it would prove nothing.
+    //! Tests that the check for each rule detects violations. If a check detected none, passing it would
+    //! prove nothing.
     use super::*;
 
     fn impure_lines(code: &str) -> Vec<usize> {

@@ -177,7 +177,7 @@ fn sampled_slots() -> SlotSet {
     slots
 }
 
-/// The model's parameters that describe how a session divides up the keys.
+/// The model parameters that describe how a session divides up the keys.
 #[derive(Clone, Copy)]
 struct SessionShape {
     /// Number of *portions*: the groups of slots that the session compares one after another.

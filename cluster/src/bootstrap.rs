@@ -45,7 +45,7 @@
 //!
 //! # Rejoining after disk loss
 //! A node that lost its disk returns under its old ID if the operator has configured that ID. A member sends
-//! the topology to it. The node sees that it is listed as an owner although its disk is empty, and
+//! the topology to it. The node sees that it is listed as an owner of slots although its disk is empty, and
 //! concludes that it has lost its data. The node reclaims its membership with an incarnation number higher
 //! than the one in the topology ([`Topology::admit`]), and [`BootstrapEffect::Join`] then reports the loss of
 //! the disk. A node that returns under a different ID is simply a new node.
@@ -258,7 +258,8 @@ impl Bootstrap {
         effects.push(BootstrapEffect::Send { to, message: BootstrapMessage::RequestAdmission { member } });
     }
 
-    /// Handles the topology of an existing cluster. This node joins that cluster if the topology lists it.
+    /// Handles the topology of an existing cluster. If the topology lists this node, the node joins that
+    /// cluster.
     fn handle_topology(
         &mut self,
         now: MonoMicros,
@@ -291,9 +292,9 @@ impl Bootstrap {
         }
     }
 
-    /// Handles disk loss: `topology` lists this node as an owner, but the node's disk holds neither a
-    /// topology nor a promise to form that cluster. The node requests readmission under a higher incarnation
-    /// number, and joins once the topology shows that number.
+    /// Handles disk loss: `topology` lists this node as an owner of slots, but the node's disk holds neither
+    /// a topology nor a promise to form that cluster. The node requests readmission under a higher
+    /// incarnation number, and joins once the topology shows that number.
     fn handle_disk_loss(
         &mut self,
         now: MonoMicros,

@@ -115,9 +115,9 @@ impl HybridClock {
     /// Records the HLC value that a majority of members has reached. While that value is ahead of the cluster
     /// time, remote timestamps are checked for skew against that value instead of the cluster time.
     ///
-    /// That happens if the system clocks of a majority were set too far forward and have since been
-    /// corrected: the cluster time goes back, but the members' HLCs never do. Checking against the cluster
-    /// time would then reject the messages of most members, and the cluster could not work.
+    /// The majority's HLC is ahead if the system clocks of a majority were set too far forward and have since
+    /// been corrected: the cluster time goes back, but the members' HLCs never do. Checking against the
+    /// cluster time would then reject the messages of most members, and the cluster could not work.
     pub fn set_majority_hlc(&self, majority_hlc: Hlc) {
         self.majority_hlc_ms.store(majority_hlc.millis(), Ordering::Relaxed);
     }
@@ -166,12 +166,11 @@ impl HybridClock {
         }
     }
 
-    /// Generates a version that has the node ID `node` and is greater than `newest_read_version`. Use this
-    /// method for a row that is computed from a read, where `newest_read_version` is the newest version that
-    /// was read.
+    /// Generates a version that has the node ID `node` and is greater than `newest_read`. Use this method for
+    /// a row that is computed from a read, where `newest_read` is the newest version that was read.
     ///
-    /// If `newest_read_version` is so far in the future that the clock rejects it, the result has the
-    /// timestamp of `newest_read_version` plus one, and the clock is not advanced to that timestamp.
+    /// If `newest_read` is so far in the future that the clock rejects it, the result has the timestamp of
+    /// `newest_read` plus one, and the clock is not advanced to that timestamp.
     pub fn stamp_after(&self, now: Now, node: u64, newest_read: Version) -> Version {
         let version = Version { hlc: self.stamp_precisely(now), node };
         if version > newest_read {

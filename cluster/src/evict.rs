@@ -12,9 +12,9 @@
 //! third of its data, it frees a third of the excess. The primaries of its other keys free the remainder.
 //! Unlike in Redis, writes never wait for eviction.
 //!
-//! This is a state machine. The shell calls [`step`](Evictor::step), reads the requested page from the store,
-//! passes the result to [`on_size_measured`](Evictor::on_size_measured), and reports the deleted victims to
-//! [`on_evicted`](Evictor::on_evicted).
+//! This is a state machine. The I/O shell calls [`step`](Evictor::step), reads the requested page from the
+//! store, passes the result to [`on_size_measured`](Evictor::on_size_measured), and reports the deleted
+//! victims to [`on_evicted`](Evictor::on_evicted).
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ const SAMPLES_PER_VICTIM: u64 = 5;
 /// A round evicts keys until the data is `limit / HEADROOM_DIVISOR` bytes below the limit.
 const HEADROOM_DIVISOR: u64 = 10;
 /// A round starts early once the bytes written since the start of the last round exceed the space that was
-/// left below the limit. So that rounds do not run constantly when little space is left, those bytes must
-/// also exceed `limit / WRITE_TRIGGER_DIVISOR`.
+/// left below the limit. The bytes written must also exceed `limit / WRITE_TRIGGER_DIVISOR`, so that rounds
+/// do not run constantly when little space is left.
 const WRITE_TRIGGER_DIVISOR: u64 = 32;
 /// Number of keys that one step reads. Reading that many takes a few milliseconds.
 const KEYS_PER_STEP: usize = 4_096;
@@ -118,7 +118,7 @@ impl EvictionPolicy {
 /// The limit on the size of a node's data, and the settings that determine how the limit is enforced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DataLimit {
-    /// Maximum total size of a node's keys, in bytes; 0 means no limit.
+    /// Maximum total size of a node's keys and values, in bytes; 0 means no limit.
     pub bytes: u64,
     pub policy: EvictionPolicy,
     /// Number of client databases. Databases with this index or a higher one are internal, and their keys are
@@ -131,7 +131,7 @@ pub struct DataLimit {
 /// Eviction statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionStatus {
-    /// Size of this node's keys at the last measurement, in bytes; 0 without a limit.
+    /// Size of this node's keys and values at the last measurement, in bytes; 0 without a limit.
     pub data_bytes: u64,
     /// Number of keys that this node has evicted since it started. Each was deleted on all of its replicas.
     pub evicted_keys: u64,

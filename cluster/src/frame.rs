@@ -35,7 +35,8 @@ pub const OPEN_MESSAGES_MAX: usize = 4;
 pub const OPEN_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Once `1 / PREALLOCATE_DIVISOR` of a chunked message has arrived, a buffer of its full size is allocated.
-/// Growing the buffer when most of the message has arrived would briefly hold two copies of that data.
+/// This is done early because growing the buffer when most of the message has arrived would briefly hold two
+/// copies of that data.
 const PREALLOCATE_DIVISOR: usize = 8;
 
 /// Marks a frame as a chunk of a larger message.
@@ -252,8 +253,8 @@ fn write_chunk_header(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IncomingMessage<'a> {
     pub kind: u8,
-    /// The time on the sender's clock when it wrote the frame. For a chunked message, this is the time in the
-    /// last chunk.
+    /// The sender's hybrid logical clock when the frame was written. For a chunked message, the value is
+    /// taken from the last chunk.
     pub hlc: Hlc,
     /// The payload: a slice of the read buffer, or the reassembled chunks of a large message.
     pub payload: Cow<'a, [u8]>,
@@ -268,7 +269,7 @@ pub struct Reassembled<'a> {
     /// The message, or `None` if the input ends before a message is complete.
     pub message: Option<IncomingMessage<'a>>,
     /// How many bytes of input, counted from `consumed_bytes`, are needed before decoding can continue. This
-    /// is at most [`FRAME_HEADER_BYTES`] + [`FRAME_BYTES_MAX`], and is zero if there is a message.
+    /// is at most [`FRAME_HEADER_BYTES`] + [`FRAME_BYTES_MAX`], and is zero if `message` is `Some`.
     pub needed_bytes: usize,
 }
 

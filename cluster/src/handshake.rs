@@ -26,10 +26,10 @@
 //! **Secret rotation.** An acceptor may [accept a second secret](Handshake::with_alternate_secret), and
 //! computes its own proof with the secret that the dialer used.
 //!
-//! **Identity fencing** admits only one process per node ID. If a data directory is copied, two processes run
-//! under one node ID. If the acceptor authenticates a dialer, but knows of another live process with the same
-//! node ID, it replies with TAKEN, and the dialer exits. If the two processes connect to each other, the one
-//! that started later exits.
+//! **Identity fencing** admits only one process per node ID. If a data directory is copied, two processes can
+//! run under one node ID. If the acceptor authenticates a dialer, but knows of another live process with the
+//! same node ID, it replies with TAKEN, and the dialer exits. If the two processes connect to each other, the
+//! one that started later exits.
 //!
 //! **Stale data directories.** Every start of a node has its own [incarnation number](crate::incarnation).
 //! Each side reports the latest incarnation of its peer that it has seen. If the peer has no record of that
@@ -38,8 +38,8 @@
 //!
 //! Each message is `"GYRE\n" | type: u8 | payload length: u16 | payload`, little-endian and at most
 //! [`HANDSHAKE_BYTES_MAX`] in total. After the last message, the connection carries [frames](crate::frame).
-//! If a node dials the client port of Gyre or Redis by mistake, the line feed after `GYRE` makes that server
-//! reply with an error immediately.
+//! If a node connects to the client port of Gyre or Redis by mistake, the line feed after `GYRE` makes that
+//! server reply with an error immediately.
 
 use std::fmt;
 
@@ -104,8 +104,8 @@ pub struct NodeIdentity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthenticatedPeer {
     pub identity: NodeIdentity,
-    /// The number of the worker that handles the link on the peer. Worker 0 is the control plane, and the
-    /// others serve clients.
+    /// The index of the peer's worker that handles the link. Worker 0 is the control plane, and the others
+    /// serve clients.
     pub worker: u16,
     /// The negotiated protocol version.
     pub protocol_version: u16,
@@ -113,7 +113,7 @@ pub struct AuthenticatedPeer {
     pub last_seen_incarnation: u64,
 }
 
-/// Returns the number of the local worker that handles a link opened by the peer's worker with the number
+/// Returns the index of the local worker that handles a link opened by the peer's worker with the index
 /// `peer_worker`. `worker_count` is the number of local workers that serve clients.
 ///
 /// If two nodes have the same number of workers, the links that they open to each other join the same pairs
@@ -156,7 +156,7 @@ pub enum HandshakeError {
     /// The node has connected to itself, which happens when it is one of its own seeds.
     #[error("the peer is this node itself")]
     SelfConnection,
-    /// Another process has this node's ID. That process is either already connected to the cluster, or
+    /// Another process has this node's ID. That process either is already connected to the cluster or was
     /// started before this process. This process must exit.
     #[error(
         "another process runs as node {id} and started before this one, so this data directory is a copy. To test a \
@@ -276,9 +276,9 @@ impl Handshake {
         }
     }
 
-    /// Processes `input`, which must start after the bytes that the previous call consumed, and appends
-    /// replies to `out`. `known_incarnation` returns the latest incarnation of a given node that this node
-    /// has seen, or 0 if it has seen none.
+    /// Processes `input`, which must start with the first byte that earlier calls have not consumed, and
+    /// appends replies to `out`. `known_incarnation` returns the latest incarnation of a given node that this
+    /// node has seen, or 0 if it has seen none.
     ///
     /// # Errors
     /// After any [`HandshakeError`], the caller must send the contents of `out` and close the connection.
@@ -304,8 +304,8 @@ impl Handshake {
         Ok(HandshakeProgress { consumed, peer: None })
     }
 
-    /// The node ID that the remote end claims to have, or `None` if it has not arrived yet. The ID is
-    /// unauthenticated until the handshake completes.
+    /// The node ID that the remote end claims to have, or `None` if the ID has not been received yet. The ID
+    /// is unauthenticated until the handshake completes.
     pub fn claimed_node_id(&self) -> Option<NodeId> {
         self.peer.as_ref().map(|peer| peer.identity.node)
     }
@@ -496,7 +496,7 @@ fn common_version(ours: (u16, u16), theirs: (u16, u16)) -> Option<u16> {
     (newest >= ours.0 && newest >= theirs.0).then_some(newest)
 }
 
-/// The identity, worker number and nonce that each side sends in its first message.
+/// The identity, worker index and nonce that each side sends in its first message.
 #[derive(Debug)]
 struct Introduction {
     identity: NodeIdentity,

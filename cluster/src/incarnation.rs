@@ -4,10 +4,10 @@
 //! copies of one directory are therefore very unlikely to start with the same incarnation. Peers remember a
 //! node's latest incarnation and send it in every [handshake](crate::handshake).
 //!
-//! If a directory's history lacks that incarnation, the directory is stale: another process, possibly on
-//! another machine, has run as this node, and may have acknowledged writes that this directory lacks. The
-//! node then continues under a higher incarnation, and serves no reads from its own store until anti-entropy
-//! has completed.
+//! If a directory's history lacks the incarnation that a peer reports, the directory is stale: another
+//! process, possibly on another machine, has run as this node, and may have acknowledged writes that this
+//! directory lacks. The node then continues under a higher incarnation, and serves no reads from its own
+//! store until anti-entropy has completed.
 //!
 //! On disk, the history is an ascending sequence of at most [`INCARNATIONS_MAX`] big-endian `u64` values.
 

@@ -11,15 +11,15 @@ pub const REPLICAS_MAX: usize = REPLICATION_FACTOR_MAX as usize;
 pub enum Consistency {
     /// Any one replica.
     One,
-    /// A majority of the preference list.
+    /// A majority of the key's replicas.
     Quorum,
-    /// Every replica of the preference list.
+    /// All of the key's replicas.
     All,
 }
 
 impl Consistency {
-    /// The number of replies required. `replica_count` is the length of the preference list. It includes the
-    /// nodes that are down, so that at most one side of a network partition can have a majority.
+    /// The number of replies required. `replica_count` is the number of the key's replicas. It includes those
+    /// that are down, so that at most one side of a network partition can have a majority.
     #[must_use]
     pub const fn needed(self, replica_count: usize) -> usize {
         match self {

@@ -9,8 +9,8 @@ use crate::rmw::{RmwError, RmwReply};
 /// The result of an operation. Every started operation ends with exactly one outcome.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// A write or a `FLUSHDB` has met its consistency level. Holds the version of the write, or the flush
-    /// version of the `FLUSHDB`.
+    /// A write or a `FLUSHDB` has met its consistency level. Holds the version of the write, or the version
+    /// up to which the `FLUSHDB` deletes all rows.
     Written(Version),
     /// The result of a read: the newest record, which may be absent, deleted or expired (see
     /// [`Record::view`]).
@@ -34,8 +34,9 @@ pub enum Outcome {
         /// Whether the next attempt must read its keys at the client's consistency level, instead of from a
         /// single replica. That is necessary if other replicas may have newer rows than this node.
         needs_fresh_reads: bool,
-        /// Whether the attempt has conflicted with another write, or writes a key on which a conflict would
-        /// go undetected. Otherwise it has aborted only because it must read at the client's level.
+        /// `true` if the attempt has conflicted with another write, or may have done so undetected because it
+        /// writes a key that is not validated. `false` if it has aborted only because its keys must be read
+        /// at the client's consistency level.
         is_conflict: bool,
     },
     /// One page of a scan.

@@ -9,9 +9,9 @@
 //! does not depend on the cluster size.
 //!
 //! An announcement states by how much a subscriber count has changed. Each worker announces the changes of
-//! its own clients, in order, over its own link to the other node. After a reconnect or a ring change, the
-//! worker announces all subscriptions of its clients again, which is called a *resync*. Until all workers of
-//! a node have completed their resync, a replica might not know all subscribers on that node. The replica
+//! its own clients, in order, over its own link to each receiving node. After a reconnect or a ring change,
+//! the worker announces all subscriptions of its clients again, which is called a *resync*. Until all workers
+//! of a node have completed their resync, a replica might not know all subscribers on that node. The replica
 //! therefore forwards every published message to that node, so that no subscriber misses one.
 
 mod local;
@@ -34,13 +34,15 @@ use crate::tracking::ClientId;
 use local::LocalSubscriptions;
 use remote::RemoteSubscriptions;
 
-/// The limit on the [cost of matching](PubSubRouter::matching_cost) a channel name against all patterns. That
-/// many comparisons take about a tenth of a second.
+/// The limit on the [cost of matching](PubSubRouter::matching_cost) a channel name against all patterns. The
+/// cost is measured in byte comparisons, and this many take about a tenth of a second.
 pub const MATCHING_COST_MAX: usize = 1 << 24;
 
-/// Whether a message on `channel` is matched against patterns whose costs per byte add up to `pattern_cost`.
-/// `PUBLISH` rejects a message that exceeds the limit. The limit is checked again here for keyspace
-/// notifications, and for patterns that the publisher's node did not know of yet.
+/// Whether `channel` should be matched against the subscribed patterns: it must be an ordinary channel, and
+/// the cost must not exceed [`MATCHING_COST_MAX`]. `pattern_cost` is the maximum number of comparisons that
+/// all patterns together need for each byte of the channel name. `PUBLISH` already rejects a message whose
+/// cost is too high. The cost is checked again here for keyspace notifications, and for patterns that the
+/// publisher's node did not know of yet.
 fn uses_patterns(kind: SubscriptionKind, channel: &[u8], pattern_cost: usize) -> bool {
     kind == SubscriptionKind::Channel && pattern_cost.saturating_mul(channel.len()) <= MATCHING_COST_MAX
 }
@@ -131,7 +133,7 @@ pub struct SubscriberGroup {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubscriptionLimitError;
 
-/// A node's pub/sub routing state. See the [module](self).
+/// A node's pub/sub routing state. See the [module documentation](self).
 #[derive(Default)]
 pub struct PubSubRouter {
     view: RoutingView,
@@ -232,9 +234,10 @@ impl PubSubRouter {
         patterns.len()
     }
 
-    /// An upper bound on the byte comparisons that are needed to match `channel` against the patterns of
-    /// either this node's clients or the other nodes' clients. Above [`MATCHING_COST_MAX`], a message must be
-    /// rejected, because it would not reach the subscribers of patterns.
+    /// An upper bound on the byte comparisons that are needed to match `channel` against the subscribed
+    /// patterns. Local and remote subscriptions are counted separately, and the higher cost is returned. If
+    /// the cost exceeds [`MATCHING_COST_MAX`], the caller must reject the message, because pattern matching
+    /// would be skipped and pattern subscribers would miss the message.
     pub fn matching_cost(&self, kind: SubscriptionKind, channel: &[u8]) -> usize {
         let pattern_cost = self.local.pattern_cost.max(self.remote.pattern_cost);
         if kind == SubscriptionKind::Channel { pattern_cost.saturating_mul(channel.len()) } else { 0 }
@@ -269,9 +272,9 @@ impl PubSubRouter {
         self.local.subscriber_count(kind, name) + self.remote.subscriber_count(&Topic::new(kind, name))
     }
 
-    /// Announces all subscriptions of one worker's clients to node `to` again (a resync). `worker_index`
-    /// identifies that worker, `worker_count` is the number of workers on this node, and `is_on_worker`
-    /// selects the worker's clients.
+    /// Performs a resync: announces all subscriptions of one worker's clients again. `to` is the receiving
+    /// node. `worker_index` identifies the worker, `worker_count` is the number of workers on this node, and
+    /// `is_on_worker` selects the worker's clients.
     ///
     /// `send` returns `false` if a message cannot be sent. The resync then stops. The receiving node
     /// continues to treat this node's subscriptions as unknown, and therefore forwards every published

@@ -1,5 +1,5 @@
-//! The ring, which maps each slot to its preference list. It is a pure function of the membership, so every
-//! node computes the same ring.
+//! The ring, which maps each slot to its preference list. The ring is a pure function of the membership, so
+//! every node computes the same ring.
 //!
 //! This is consistent hashing with virtual nodes (vnodes), as in Dynamo (DeCandia et al. 2007, section 4.2)
 //! and Cassandra, but aligned to the slots of Redis Cluster. The position (token) of every vnode is rounded
@@ -14,12 +14,12 @@
 //!
 //! Placement is rack-aware, like Cassandra's `NetworkTopologyStrategy`: a slot's preference list is built by
 //! walking clockwise from the slot and taking the first node of each rack. If there are fewer racks than
-//! replicas, the list is filled up with the other nodes, in clockwise order. A node without a configured rack
-//! counts as a rack of its own.
+//! replicas, the list is completed with the nodes that have not been chosen yet, in clockwise order. A node
+//! without a configured rack counts as a rack of its own.
 //!
 //! In this module, the *owners* of a slot are the nodes that a ring assigns it to, and its *primary* is the
 //! first of them, whether or not that node is up. During a ring transition, a preference list also contains
-//! the slot's *future owners*: the nodes that only the next ring assigns it to.
+//! the slot's *future owners*: the nodes that own it in the next ring but not in the current one.
 
 mod coverage;
 mod joint;
@@ -42,7 +42,7 @@ pub const VNODES_MAX: u32 = 4_096;
 /// replica.
 pub const PREFERENCE_LIST_LEN_MAX: usize = 8;
 
-/// The attributes of a member that determine its position on the ring.
+/// The attributes of a member that determine its positions on the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingMember {
     /// The node.
@@ -273,7 +273,8 @@ impl Ring {
     }
 
     /// The number of replicas per slot, not counting future owners: `min(replication factor, members)`.
-    /// During a ring transition, it is the smaller of the numbers in the current and the next ring.
+    /// During a ring transition, it is the number in the current ring or in the next ring, whichever is
+    /// smaller.
     #[must_use]
     pub fn replicas_per_slot(&self) -> usize {
         self.replicas_per_slot
@@ -297,8 +298,8 @@ impl Ring {
     }
 
     /// Divides the slots into ranges in which all slots have the same preference list and the same
-    /// [owner masks](Ring::owner_masks), in ascending order. Use it to do work once per range instead of once
-    /// per slot.
+    /// [owner masks](Ring::owner_masks), in ascending order. Use this method to do work once per range
+    /// instead of once per slot.
     pub fn ranges(&self) -> impl Iterator<Item = SlotRange<'_>> {
         let mut end: Slot = 0;
         self.list_index.chunk_by(u16::eq).map(move |run| {
@@ -378,9 +379,9 @@ impl Ring {
     }
 
     /// Computes the preference list of `slot`. Walking clockwise, it takes each node whose rack is not in the
-    /// list yet, until the list has `racks_needed` racks. It then fills up the list with the other nodes in
-    /// clockwise order, starting with the nodes that it has skipped. `rack_numbers` holds the rack number of
-    /// each member.
+    /// list yet, until the list has `racks_needed` racks. It then completes the list with the remaining nodes
+    /// in clockwise order, starting with the nodes that it has skipped. `rack_numbers` holds the rack number
+    /// of each member.
     fn compute_list(&self, slot: Slot, rack_numbers: &[u32], racks_needed: usize) -> Vec<NodeId> {
         let (mut chosen_nodes, mut chosen_racks, mut skipped_nodes) = (Vec::new(), Vec::new(), Vec::new());
         for (member_index, node) in self.walk(slot) {

@@ -105,8 +105,8 @@ impl Sweeper {
     /// The step to run now, if one is due.
     pub fn step(&mut self, now: Now) -> Option<SweepRequest> {
         let (started_at, pass) = match &mut self.phase {
-            Phase::Idle { until: expired_by } if *expired_by <= now.mono => (now.mono, SweepPass::default()),
-            Phase::Paused { until: expired_by, started_at, pass } if *expired_by <= now.mono => {
+            Phase::Idle { until } if *until <= now.mono => (now.mono, SweepPass::default()),
+            Phase::Paused { until, started_at, pass } if *until <= now.mono => {
                 (*started_at, std::mem::take(pass))
             }
             _ => return None,

@@ -11,12 +11,12 @@ pub use gyre_storage::UnixMillis;
 pub struct MonoMicros(pub u64);
 
 impl MonoMicros {
-    /// The time from `earlier` to `self`, in microseconds; 0 if `earlier` is later.
+    /// The time from `earlier` to `self`, in microseconds; 0 if `earlier` is actually after `self`.
     pub const fn micros_since(self, earlier: MonoMicros) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The time from `earlier` to `self`; zero if `earlier` is later.
+    /// The time from `earlier` to `self`; zero if `earlier` is actually after `self`.
     pub const fn since(self, earlier: MonoMicros) -> Duration {
         Duration::from_micros(self.micros_since(earlier))
     }

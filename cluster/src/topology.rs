@@ -4,10 +4,11 @@
 //! ring and which ring transition is in progress, and the owners decide each plan by Paxos. For each member,
 //! merging keeps the newer [entry](Member), the newer [directive](Directive) and the newer
 //! [expiry](MemberExpiry). A directive is an operator's request to give the member a share of the ring, or to
-//! remove the member. An expiry records that tombstone GC has continued without the member. For each
-//! database, merging keeps the greater flush version, and for each [setting](ClusterSettings), the newer
-//! value. Merging is therefore commutative, associative and idempotent: nodes that have received the same
-//! topologies agree, regardless of the order in which they received them.
+//! remove the member. An expiry records that the member was down for so long that tombstone GC stopped
+//! waiting for it. For each database, merging keeps the greater flush version (the version of the latest
+//! `FLUSHDB` or `FLUSHALL`), and for each [setting](ClusterSettings), the newer value. Merging is therefore
+//! commutative, associative and idempotent: nodes that have received the same topologies agree, regardless of
+//! the order in which they received them.
 //!
 //! A topology is encoded as follows. [`Plan`] and [`Member`] describe the individual fields.
 //!
@@ -75,10 +76,11 @@ pub struct Topology {
     pub members: BTreeMap<NodeId, Member>,
     /// Operator directives: the desired state of the ring.
     pub directives: Directives,
-    /// The flush version of each flushed database. Rows whose versions are at or below it count as deleted.
+    /// For each flushed database, the version of its latest `FLUSHDB` or `FLUSHALL`. Rows at or below that
+    /// version count as deleted.
     pub flush_versions: BTreeMap<u8, Version>,
-    /// For each member that has ever expired, the record of its most recent expiry. The record is kept even
-    /// after the member has rejoined.
+    /// For each member that tombstone GC has ever stopped waiting for, the record of the member's most recent
+    /// expiry. The record is kept even after the member has rejoined.
     pub expiries: BTreeMap<NodeId, MemberExpiry>,
     /// The settings that have been changed for all nodes.
     pub settings: ClusterSettings,
@@ -113,7 +115,7 @@ impl TopologyChanges {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TopologyError {
-    /// The other node belongs to another cluster.
+    /// The peer belongs to a different cluster.
     #[error("the peer belongs to cluster {theirs:032x}, this node to {ours:032x}")]
     OtherCluster {
         /// This node's cluster ID.
@@ -198,8 +200,8 @@ impl Topology {
         }
     }
 
-    /// Merges `other` into this topology, as described in the [module](self). Member entries are compared by
-    /// (incarnation, revision).
+    /// Merges `other` into this topology, as described in the [module documentation](self). Member entries
+    /// are compared by (incarnation, revision).
     ///
     /// # Errors
     /// If `other` has a different cluster ID or name, or the result would have too many members. Nothing

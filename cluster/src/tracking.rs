@@ -132,9 +132,9 @@ fn long_name_bytes(name: &[u8]) -> usize {
 }
 
 /// The estimated memory use of `prefixes`. Each is stored three times (twice in the table and once in the
-/// client's settings), and has a set of clients in the index.
-fn prefixes_bytes(prefixes_by_client: &[Vec<u8>]) -> usize {
-    prefixes_by_client.iter().map(|prefix| 512 + 3 * prefix.len()).sum()
+/// client's settings), and has a set of clients in `clients_by_prefix`.
+fn prefixes_bytes(prefixes: &[Vec<u8>]) -> usize {
+    prefixes.iter().map(|prefix| 512 + 3 * prefix.len()).sum()
 }
 
 impl TrackingTable {

@@ -79,7 +79,7 @@ fn reply_with<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult 
     ))
 }
 
-/// A result that stores `members` as a set at the destination key, and replies with their number.
+/// A result that stores `members` as a set at the destination key, and replies with the size of that set.
 fn store_as_set<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
     MultiKeyResult::store_and_count(
         ElementKind::Set,

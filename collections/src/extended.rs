@@ -3,7 +3,7 @@
 //!
 //! Every replica, on every CPU architecture, must produce the same text for a sum, and that text should match
 //! Redis's. An `f64`, with its 53-bit mantissa, is not precise enough: Redis prints 10.5 + 0.1 as 10.6,
-//! whereas the `f64` sum, printed with the same 17 decimals, is 10.59999999999999964. The `long double`
+//! whereas the `f64` sum, printed with the same 17 decimal places, is 10.59999999999999964. The `long double`
 //! arithmetic is therefore emulated in software, and results are formatted like `printf("%.17Lf")` with
 //! trailing zeros removed.
 
@@ -13,7 +13,7 @@ use rustc_apfloat::{Float, Round};
 /// Redis parses at most this many bytes as a float (its buffer of `MAX_LONG_DOUBLE_CHARS` bytes, minus one
 /// for the terminating zero byte).
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
-/// Number of decimals printed before trailing zeros are removed.
+/// Number of decimal places printed before trailing zeros are removed.
 const DECIMALS: usize = 17;
 /// If the exponent field of a `long double` has this value, the number equals its 64-bit mantissa, read as an
 /// integer. The constant is the sum of the exponent bias and the number of fraction bits in the mantissa.
@@ -75,7 +75,7 @@ impl Extended {
     }
 }
 
-/// Formats `mantissa / 2^shift` with 17 decimals, rounding ties to even and removing trailing zeros.
+/// Formats `mantissa / 2^shift` with 17 decimal places, rounding ties to even and removing trailing zeros.
 fn fraction_text(mantissa: u128, shift: u32) -> String {
     let scaled_mantissa = mantissa * 10u128.pow(17);
     let rounded_quotient = match shift {

@@ -151,7 +151,7 @@ impl Shape {
             Shape::Circle { radius } => radius,
             Shape::Rectangle { width, height } => (width / 2.0).hypot(height / 2.0),
         };
-        // Count how often half the equator must be halved to reach the size of the shape. Each halving
+        // Count how many times half the equator must be halved to reach the size of the shape. Each halving
         // corresponds to one bit of each coordinate in the cell's score prefix.
         let mut halvings = 0;
         while size < HALF_EQUATOR_METERS && halvings <= COORDINATE_BITS {

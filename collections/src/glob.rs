@@ -37,8 +37,8 @@ pub fn check_cost(pattern: &[u8]) -> Result<(), CollectionError> {
 /// recurses once for each `*`, and to avoid a stack overflow it reports no match if a pattern needs more than
 /// 1,000 levels of recursion (CVE-2024-31228). Such a pattern matches normally here.
 ///
-/// If a client chooses both the pattern and the text, limit the time with [`cost_per_byte`], or use a
-/// [`Matcher`].
+/// If a client chooses both the pattern and the text, estimate the cost with [`cost_per_byte`] first, or use
+/// a [`Matcher`].
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     // Remembering only the latest star suffices: a later star can consume anything that an earlier one could.
     let (mut pattern, mut text) = (pattern, text);
@@ -75,8 +75,9 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
-/// The factor by which the time that [`matches()`] takes grows with the length of the text: at most this many
-/// bytes of `pattern` are compared with each byte of the text. It is 0 for a pattern such as `news.*`.
+/// The worst-case cost of [`matches()`] per byte of text: the number of bytes after the first `*` of
+/// `pattern`, which backtracking may compare with every byte of the text. The cost is 0 for a pattern such as
+/// `news.*`, whose matching time does not grow with the length of the text.
 pub fn cost_per_byte(pattern: &[u8]) -> usize {
     pattern.iter().skip_while(|byte| **byte != b'*').skip(1).count()
 }
@@ -242,10 +243,10 @@ mod tests {
 
     fn check_pattern(pattern: &str, matching: &[&str], non_matching: &[&str]) {
         for text in matching {
-            assert!(matches(pattern.as_bytes(), text.as_bytes()), "{pattern} matches {text}");
+            assert!(matches(pattern.as_bytes(), text.as_bytes()), "{pattern} should match {text}");
         }
         for text in non_matching {
-            assert!(!matches(pattern.as_bytes(), text.as_bytes()), "{pattern} does not match {text}");
+            assert!(!matches(pattern.as_bytes(), text.as_bytes()), "{pattern} should not match {text}");
         }
     }
 
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_bytes_after_the_first_star_have_a_cost_per_byte() {
+    fn cost_per_byte_counts_only_the_bytes_after_the_first_star() {
         assert_eq!(
             ["news", "news.*", "*.news", "a*b*"].map(|pattern| cost_per_byte(pattern.as_bytes())),
             [0, 0, 5, 2]
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compiled_pattern_may_have_the_maximum_length() {
+    fn a_pattern_compiles_only_up_to_the_length_limit() {
         let pattern = format!("{}*{}b", "p".repeat(1_000), "a".repeat(510));
         let matcher = Matcher::new(pattern.as_bytes()).unwrap();
         let text = |count| format!("{}{}b", "p".repeat(1_000), "a".repeat(count)).into_bytes();
@@ -321,7 +322,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(5_000))]
 
         #[test]
-        fn a_compiled_pattern_matches_the_same_texts(
+        fn compiled_and_uncompiled_patterns_match_the_same_texts(
             pattern in r"(\*|\*|a|b|\?|\[|\[\^|\]|-|\\){0,7}",
             texts in prop::collection::vec(r"[ab]{0,5}|[ab*\]\\-]{0,5}", 20),
         ) {

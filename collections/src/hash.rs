@@ -28,7 +28,7 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
 
 const KIND: ElementKind = ElementKind::Hash;
 
-/// `HSET key field value …`: the number of fields added.
+/// `HSET key field value …`: returns the number of fields added.
 fn hset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     put_all(key, args, "ERR wrong number of arguments for 'hset' command").map(CollectionReply::count)
 }
@@ -49,7 +49,7 @@ fn put_all(key: &mut KeyView, args: &[&[u8]], arity_error: &'static str) -> Resu
     Ok(pairs.iter().filter(|[field, value]| key.put(KIND, field, value)).count())
 }
 
-/// `HSETNX key field value`: whether the field was added. An existing field is left unchanged.
+/// `HSETNX key field value`: returns whether the field was added. An existing field is left unchanged.
 fn hsetnx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let &[field, value] = args else { return Err(CollectionError::SYNTAX) };
@@ -76,7 +76,7 @@ fn field_value_reply(key: &KeyView, field: &[u8]) -> CollectionReply {
     key.get(KIND, field).map_or(CollectionReply::Nil, value_reply)
 }
 
-/// `HDEL key field …`: the number of fields removed.
+/// `HDEL key field …`: returns the number of fields removed.
 fn hdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(args.iter().filter(|field| key.remove(KIND, field)).count()))
@@ -88,13 +88,13 @@ fn hexists(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collect
     Ok(CollectionReply::flag(args.first().is_some_and(|field| key.get(KIND, field).is_some())))
 }
 
-/// `HLEN key`: the number of fields.
+/// `HLEN key`: returns the number of fields.
 fn hlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
-/// `HSTRLEN key field`: the length of the value in bytes.
+/// `HSTRLEN key field`: returns the length of the value in bytes.
 fn hstrlen(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let field = args.first().and_then(|field| key.get(KIND, field));

@@ -50,7 +50,8 @@ impl End {
     }
 }
 
-/// The bit position of the primary rank in an actor ID. [`actor`] defines *primary rank* and *actor ID*.
+/// The bit position of the primary rank in an actor ID. The documentation of [`actor`] defines *primary rank*
+/// and *actor ID*.
 const ACTOR_RANK_SHIFT: u32 = 60;
 
 /// Builds an *actor ID*, which identifies a node as the author of changes to a collection. The top four bits
@@ -98,8 +99,8 @@ impl KeyView {
         KeyView { elements, string, env, original_expiry, new_expiry: None }
     }
 
-    /// Converts the changes to a [`Patch`], the form in which they are stored and replicated as one row. The
-    /// patch is empty if nothing changed.
+    /// Converts the changes to a [`Patch`], which is replicated as a unit and stored atomically. The patch is
+    /// empty if nothing changed.
     pub fn into_patch(self) -> Patch {
         let (mut patch, mut watermarks) = (Patch::default(), BTreeMap::new());
         let stream_watermarks = self.stream_watermarks();
@@ -266,8 +267,8 @@ impl KeyView {
         self.elements.len(kind)
     }
 
-    /// Iterates over the elements of `kind` in the order of their IDs, starting at `index`. For a list or a
-    /// stream's entries, that is the order that clients see. For other collections, it is arbitrary but
+    /// Iterates over the elements of `kind` in the order of their IDs, starting at `index`. For list elements
+    /// and stream entries, that is the order that clients see. For other collections, it is arbitrary but
     /// stable.
     pub fn iter(&self, kind: ElementKind, index: usize) -> impl Iterator<Item = &Element> + Clone {
         self.elements.with_changes().iter(kind, index)

@@ -2,9 +2,9 @@
 //!
 //! A single-key command that only reads runs on the node that received it from the client. One that may write
 //! runs on the key's primary. In both cases, the command works on a [`KeyView`], which holds the key's
-//! elements and buffers the changes to them. All changes that the command makes become one row, which lists
-//! the changed elements ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs
-//! again, so a command must depend only on its arguments and on the `KeyView`.
+//! elements and buffers the changes to them. All changes that the command makes are replicated as one row,
+//! which lists the changed elements ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the
+//! command runs again, so a command must depend only on its arguments and on the `KeyView`.
 //!
 //! A [multi-key command](MultiKeyCommand) runs on the node that received it from the client. The command
 //! reads its source keys without changing them, and may return a collection that the caller then stores at a

@@ -56,7 +56,7 @@ fn smembers(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, Collectio
     Ok(CollectionReply::Set(key.iter(KIND, 0).map(name_reply).collect()))
 }
 
-/// The name of `member`, as a reply.
+/// `member` as a reply. A set member's string is stored as the name of its element.
 fn name_reply(member: &Element) -> CollectionReply {
     CollectionReply::bytes(member.name())
 }
@@ -86,8 +86,8 @@ fn srandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Col
     if args.len() > 1 {
         return Err(CollectionError::SYNTAX);
     }
-    // Set members have no values, so `SRANDMEMBER` has no option like `WITHVALUES`, and the last two
-    // arguments of this call are never used.
+    // Set members have no values, so `SRANDMEMBER` has no option like the `WITHVALUES` of `HRANDFIELD`. The
+    // last two arguments of this call describe that option, and are therefore never used.
     sample_reply(key, KIND, args, "", name_reply)
 }
 

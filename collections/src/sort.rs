@@ -300,7 +300,7 @@ impl Pattern {
     }
 }
 
-/// The type of `source`. A missing key counts as a list.
+/// The type of `source`. A missing key counts as an empty list.
 fn kind(source: &KeyView) -> Result<ElementKind, CollectionError> {
     let kinds = [ElementKind::List, ElementKind::Set, ElementKind::SortedSet];
     kinds.into_iter().find(|kind| source.check_kind(*kind).is_ok()).ok_or(CollectionError::WRONG_TYPE)

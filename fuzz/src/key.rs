@@ -14,9 +14,8 @@ use gyre_storage::{
 pub const KEY: &[u8] = b"key";
 pub const NOW: UnixMillis = UnixMillis(1_700_000_000_000);
 const ACTOR: u64 = 7;
-/// A few bytes of fuzzer input can form a valid command, such as `SETRANGE`, that creates a string of
-/// gigabytes. If the key holds a string above this size, the string is neither read in full nor modified
-/// further.
+/// A few bytes of fuzzer input can form a valid command, such as `SETRANGE`, that creates a huge string. If
+/// the key holds a string above this size, the string is neither read in full nor modified further.
 const STRING_BYTES_MAX: usize = 1 << 16;
 
 /// The record of the key [`KEY`].

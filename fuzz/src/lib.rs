@@ -1,4 +1,5 @@
-//! Shared code of the fuzz targets: a test key, and the server modules that parse client input.
+//! Shared code of the fuzz targets: a database key that the targets modify and read, and the server modules
+//! that parse client input.
 
 mod key;
 

@@ -1,4 +1,5 @@
-//! Detects HTTP among inline commands, to prevent cross-protocol scripting attacks from web browsers.
+//! Detects HTTP requests that would otherwise be parsed as inline commands, to prevent cross-protocol
+//! scripting attacks from web browsers.
 //!
 //! A web page can send an HTTP request with any body to any address, including localhost, and the lines of
 //! that body would parse as commands. The node must therefore recognize HTTP by the request line or the

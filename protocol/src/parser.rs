@@ -149,11 +149,11 @@ impl Parser {
         match self.stage {
             Stage::Start => match buffer.first() {
                 Some(b'*') => self.parse_array(buffer, 0, limits),
-                Some(_) => self.inline_command(buffer, 0, limits),
+                Some(_) => self.parse_inline(buffer, 0, limits),
                 None => Ok(Parsed::Incomplete { missing_bytes: 1 }),
             },
             Stage::Count { searched_up_to } => self.parse_array(buffer, searched_up_to, limits),
-            Stage::Inline { searched_up_to } => self.inline_command(buffer, searched_up_to, limits),
+            Stage::Inline { searched_up_to } => self.parse_inline(buffer, searched_up_to, limits),
             Stage::Length { .. } | Stage::Bulk { .. } => self.parse_arguments(buffer, limits),
         }
     }
@@ -311,7 +311,7 @@ impl Parser {
     }
 
     /// Reads an inline command whose first `searched_up_to` bytes contain no line feed.
-    fn inline_command(
+    fn parse_inline(
         &mut self,
         buffer: &[u8],
         searched_up_to: usize,

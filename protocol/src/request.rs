@@ -1,4 +1,4 @@
-//! The arguments of one request: a view of the read buffer, or an owned copy of it.
+//! The arguments of one request: either borrowed from the read buffer, or copied out of it.
 
 use std::fmt;
 use std::iter::FusedIterator;

@@ -135,7 +135,7 @@ impl<'o> Writer<'o> {
         });
     }
 
-    /// The start of an array. The caller must then write `item_count` replies.
+    /// The start of an array. The caller must then write `item_count` items.
     #[inline]
     pub fn array(&mut self, item_count: usize) {
         self.header(b'*', item_count);
@@ -150,14 +150,14 @@ impl<'o> Writer<'o> {
         }
     }
 
-    /// The start of a set. The caller must then write `item_count` replies.
+    /// The start of a set. The caller must then write `item_count` items.
     #[inline]
     pub fn set(&mut self, item_count: usize) {
         self.header_for_resp_version(b'*', b'~', item_count);
     }
 
     /// The start of a push (a message that is not the reply to a command). The caller must then write
-    /// `item_count` replies.
+    /// `item_count` items.
     #[inline]
     pub fn push(&mut self, item_count: usize) {
         self.header_for_resp_version(b'*', b'>', item_count);

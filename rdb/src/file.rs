@@ -88,7 +88,7 @@ impl<R: Read> RdbReader<R> {
             match source.byte()? {
                 END => return self.verify_checksum().map(|()| None),
                 SELECT_DB => self.db = source.length()?,
-                // A time before 1970 is clamped to zero, which is also in the past.
+                // A time before 1970 is clamped to zero, so the key still counts as expired.
                 EXPIRY_MS => expiry_ms = Some(i64::from_le_bytes(source.array()?).try_into().unwrap_or(0)),
                 EXPIRY_SECONDS => {
                     let seconds = u64::try_from(i32::from_le_bytes(source.array()?)).unwrap_or(0);

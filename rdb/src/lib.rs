@@ -6,7 +6,7 @@
 //! later. Output that contains a stream needs Redis 7.0 or later, because older formats cannot hold all of a
 //! stream's metadata.
 //!
-//! No input causes a panic, or makes a value use more memory than the caller allows.
+//! No input can cause a panic or make a decoded value use more memory than the caller allows.
 
 mod aof;
 mod encode;

@@ -9,8 +9,8 @@ use crate::{Error, lzf};
 
 pub(crate) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
-/// At most this much memory is allocated for a string before its bytes have been read, because the announced
-/// length may be wrong.
+/// At most this much memory is allocated for a string before its bytes have been read, because the length
+/// that the input declares may be wrong.
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 10;
 /// The estimated memory overhead of one string or collection element. It counts against the value's memory
 /// limit, in addition to the bytes of the string or element.

@@ -235,8 +235,9 @@ fn read_group<R: Read>(source: &mut Source<R>, version: EncodingVersion) -> Resu
     }
     if version >= EncodingVersion::Five {
         // In Redis 8.8, a pending entry that a consumer has released belongs to no consumer. Gyre requires
-        // each pending entry to have a consumer, so such an entry is assigned to the first one. Other
-        // consumers can still claim the entry, because Redis gives it a delivery time that is long past.
+        // each pending entry to have a consumer, so such an entry is assigned to the group's first consumer.
+        // Other consumers can still claim the entry, because Redis gives it a delivery time that is long
+        // past.
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
             let pending_entry = pending.binary_search_by_key(&id, |pending| pending.id).ok();

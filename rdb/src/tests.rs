@@ -27,7 +27,7 @@ fn byte_strings<T: ToString>(byte_strings: impl IntoIterator<Item = T>) -> Vec<V
 }
 
 fn pairs<A: ToString, B>(pairs: impl IntoIterator<Item = (A, B)>) -> Vec<(Vec<u8>, B)> {
-    pairs.into_iter().map(|(one, other)| (one.to_string().into_bytes(), other)).collect()
+    pairs.into_iter().map(|(name, value)| (name.to_string().into_bytes(), value)).collect()
 }
 
 /// The keys that `make.py` writes, except for the stream. The elements of sets, hashes and sorted sets are in
@@ -232,8 +232,8 @@ fn unsupported_values_are_reported_and_skipped() {
 
 #[test]
 fn no_value_takes_more_memory_than_allowed() {
-    // The inputs are a compressed string and a plain string that each announce a length of 200 MiB, and a
-    // list of 65,536 empty elements.
+    // The inputs are a compressed string and a plain string that each declare a length of 200 MiB, and a list
+    // of 65,536 empty elements.
     let mut long_list = vec![1, 0x80, 0, 1, 0, 0];
     long_list.extend([0; 1 << 16]);
     for content in
@@ -246,7 +246,7 @@ fn no_value_takes_more_memory_than_allowed() {
             restore(&payload, VALUE_BYTES_MAX)
         );
     }
-    // A list that announces `u64::MAX` elements, but has none.
+    // A list that declares `u64::MAX` elements, but has none.
     assert!(matches!(
         restore(&with_footer(b"\x01\x81\xff\xff\xff\xff\xff\xff\xff\xff"), VALUE_BYTES_MAX),
         Err(Error::Truncated)

@@ -7,7 +7,7 @@ use crate::source::Source;
 use crate::stream::{self, EncodingVersion};
 use crate::{Error, Unsupported, Value};
 
-const CORRUPT: Error = Error::Malformed("invalid quicklist node");
+const INVALID_QUICKLIST_NODE: Error = Error::Malformed("invalid quicklist node");
 
 /// The server that wrote the input. The same type code can mean different types in Redis and Valkey, because
 /// both have added types since Valkey was forked from Redis.
@@ -97,7 +97,7 @@ fn read_quicklist_node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, 
     match source.length()? {
         1 => Ok(vec![source.string()?]),
         2 => read_packed_elements(source, Encoding::Listpack),
-        _ => Err(CORRUPT),
+        _ => Err(INVALID_QUICKLIST_NODE),
     }
 }
 

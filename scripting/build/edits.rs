@@ -40,11 +40,11 @@ pub(crate) const EDITS: &[Edit] = &[
         "setsvalue2s(L, L->top, luaS_new(L, name)); incr_top(L);
          luaX_setinput(L, &lexstate, z, rawtsvalue(L->top - 1));"),
     edit("lparser.c", "return funcstate.f;", "L->top--; $0"),
-    // A stack index of -10000 or less refers to the registry or an upvalue, not to the stack. mlua, the Rust
-    // binding for Lua, reads arguments and results by negative index, so in a call with 10,000 or more values
-    // it would read the registry or an upvalue by mistake. C functions may therefore take and return at most
-    // `GYRE_VALUES_MAX` values. The limit on a C function's stack (`LUAI_MAXCSTACK`) is 500 slots higher,
-    // which leaves room for mlua's own temporary values.
+    // A Lua stack index of -10000 or less refers to the registry or an upvalue, not to the stack. mlua, the
+    // Rust binding for Lua, reads arguments and results by negative index, so in a call with 10,000 or more
+    // values it would read the registry or an upvalue by mistake. C functions may therefore take and return
+    // at most `GYRE_VALUES_MAX` values. The limit on a C function's stack (`LUAI_MAXCSTACK`) is 500 slots
+    // higher, which leaves room for mlua's own temporary values.
     edit("luaconf.h", "#define LUAI_MAXCSTACK\t8000", "#define LUAI_MAXCSTACK (GYRE_VALUES_MAX + 500)"),
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);",
         r#"if (L->top - L->base > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many arguments)");
@@ -110,7 +110,7 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("lvm.c", "size_t lr = rs->tsv.len;", "$0 return gyre_compare(l, ll, r, lr);"),
     edit("lvm.c", "if (b != 0) L->top = ra+b-1;", "$0 else gyre_charge(L->top - ra);"),
     edit("lvm.c", "Protect(luaD_checkstack(L, n));", "gyre_charge(n); $0"),
-    // Check whether the script was stopped before each call to a C function, unless the function is a
+    // Before each call to a C function, check whether the script was stopped, unless the function is a
     // finalizer (Lua clears `allowhook` while a finalizer runs). Finalizers free Rust memory, so they must
     // run even in a stopped script.
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);", "if (L->allowhook) gyre_check(L, 20 + (L->top - L->base)); $0"),
@@ -134,7 +134,7 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("ltable.c", "while (!ttisnil(luaH_getnum(t, i))) i++;", "while (!ttisnil(luaH_getnum(t, i))) { gyre_charge(2); i++; }"),
     edit("ltable.c", "Node *nold = t->node;", "$0 gyre_charge(oldasize / 2);"),
     // Rehashing a table with colliding keys takes quadratic time, so the rehash of a large table (more than
-    // 2^`GYRE_HOST_TABLE_BITS_MAX` hash slots) is abandoned if the script was stopped. The table then loses
+    // 2^`GYRE_HOST_TABLE_BITS_MAX` buckets) is abandoned if the script was stopped. The table then loses
     // entries. That is harmless, because such a large table always belongs to the stopped script, and is
     // never used again.
     edit("ltable.c", "Node *old = nold+i;",
@@ -164,7 +164,7 @@ pub(crate) const EDITS: &[Edit] = &[
     // ---- Time limits: the libraries. Pattern matching and `string.rep` are reimplemented in Rust.
 
     edit("lauxlib.c", "LUALIB_API char *luaL_prepbuffer (luaL_Buffer *B) {", "$0 gyre_check(B->L, LUAL_BUFFERSIZE);"),
-    // Check whether the script was stopped before each conversion of an argument to a number, because a call
+    // Before each conversion of an argument to a number, check whether the script was stopped, because a call
     // can have thousands of arguments, and each can be a long string of digits that is slow to parse.
     edit("lauxlib.c", "lua_Number d = lua_tonumber(L, narg);", "gyre_check(L, 1); $0"),
     edit("lauxlib.c", "lua_Integer d = lua_tointeger(L, narg);", "gyre_check(L, 1); $0"),

@@ -297,9 +297,9 @@ impl<'a> Sandbox<'a> {
         Ok(table)
     }
 
-    /// Formats the error reply for an error that the script raised. `raised` is the value that the sandbox's
-    /// error handler returned. `name` is the script's SHA-1 or the function's name, and is empty while a
-    /// library is being loaded.
+    /// Formats the error reply for an error that the script raised. `error_value` is the value that the
+    /// sandbox's error handler returned. `name` is the script's SHA-1 or the function's name, and is empty
+    /// while a library is being loaded.
     fn format_raised_error(error_value: &Value, name: &str) -> String {
         let Value::Table(error_value) = error_value else {
             let text =

@@ -9,8 +9,8 @@ use crate::native::{MESSAGE_BYTES_MAX, NativeError, to_truncated_string};
 use crate::number;
 use crate::to_lua::FieldNames;
 
-/// Maximum nesting depth of a reply. Redis has no fixed limit, but fails when Lua's stack is full. Gyre
-/// replaces a table that is nested more deeply with the error that Redis returns for a full stack.
+/// Maximum nesting depth of a reply. Redis has no fixed limit, but fails when Lua's stack is full. If a table
+/// is nested deeper than this limit, Gyre replaces it with the error that Redis returns for a full stack.
 const DEPTH_MAX: usize = 1000;
 /// Maximum total number of items in a reply. Without this limit, a small table could expand to a huge reply
 /// by referencing itself or another table many times.

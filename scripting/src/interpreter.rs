@@ -71,8 +71,8 @@ pub enum ScriptInput {
     Reply(Reply),
     /// Stops the script with this error message. The script cannot catch the error, runs no further
     /// instruction, and calls no further command. [`ScriptExecution::resume`] then normally returns
-    /// [`ScriptStep::Done`]. If the script has left a large heap, `resume` first returns
-    /// [`ScriptStep::Pause`] until that heap has been freed.
+    /// [`ScriptStep::Done`]. If the script's heap is large, `resume` keeps returning [`ScriptStep::Pause`]
+    /// until that heap has been freed.
     Stop(String),
 }
 

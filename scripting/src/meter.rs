@@ -106,9 +106,9 @@ impl Meter<'_> {
     /// If this function is called from code that does not run on an interpreter's stack.
     pub(crate) fn with_current<T>(action: impl FnOnce(&Meter<'_>) -> T) -> T {
         let meter = gyre_thread_counters().meter.get().cast::<Meter<'_>>();
-        // SAFETY: the pointer is cleared whenever control leaves the meter's stack, and when the meter is
-        // dropped. So it is either null, or points to the meter in the stack frame of an `install` call that
-        // has not returned yet.
+        // SAFETY: the pointer is cleared whenever control leaves the interpreter's stack, and when the meter
+        // is dropped. So it is either null, or points to the meter in the stack frame of an `install` call
+        // that has not returned yet.
         #[expect(unsafe_code, reason = "C code and buffers cannot borrow the meter")]
         let meter = unsafe { meter.as_ref() };
         action(meter.expect("this code must run on an interpreter's stack"))
@@ -123,8 +123,8 @@ impl Meter<'_> {
         self.now_ms.set(now_ms);
     }
 
-    /// Ends the metering of the script, and releases the reservation for its heap. Returns the error reply if
-    /// the script was stopped.
+    /// Ends the metering of the script, and releases the memory that was reserved for its heap. Returns the
+    /// error reply if the script was stopped.
     pub(crate) fn end(&self) -> Option<String> {
         self.is_running.set(false);
         self.counters.is_stopped.set(false);
@@ -204,8 +204,8 @@ impl Meter<'_> {
         self.counters.work.set(WORK_BETWEEN_PAUSES);
     }
 
-    /// Stops the script because it has reached `limit`. The script cannot catch this error with `pcall`.
-    /// Otherwise the script's result would depend on how much of the memory budget other requests are using.
+    /// Stops the script because it has reached `limit`. The script cannot catch this error with `pcall`. If
+    /// it could, its result would depend on how much of the memory budget other requests are using.
     fn stop_out_of_memory(&self, limit: MemoryLimit) -> NativeError {
         self.is_out_of_memory.set(true);
         self.stop(format!("ERR not enough memory: {limit}"));
@@ -243,8 +243,8 @@ impl Meter<'_> {
     }
 
     /// Reserves `bytes` of heap, and runs `action` without checking its individual allocations. `action`
-    /// should allocate about `bytes`. This is faster than [`Meter::protected`]: when allocations cannot fail,
-    /// `mlua` does not wrap the creation of each value in a protected call (`lua_pcall`).
+    /// should allocate about `bytes`. This is faster than [`Meter::run_protected`]: when allocations cannot
+    /// fail, `mlua` does not wrap the creation of each value in a protected call (`lua_pcall`).
     pub(crate) fn with_reserved_heap<T>(
         &self,
         bytes: usize,

@@ -168,7 +168,7 @@ fn pack_integer(out: &mut Vec<u8>, number: i64) {
 
 /// Unpacks up to `limit` values, starting at byte `offset` of the input. The first result is the offset of
 /// the next value, or -1 if the input is used up. The other results are the unpacked values. If `limit` is
-/// `None`, the results are all values of the input, with no offset before them.
+/// `None`, the whole input is unpacked, and only the values are returned, without an offset.
 fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<MultiValue, NativeError> {
     let input = args.text(1)?;
     let input = input.as_bytes();

@@ -261,7 +261,7 @@ pub(crate) fn truncate_message(bytes: &[u8]) -> &[u8] {
     bytes
 }
 
-/// Converts at most the first [`MESSAGE_BYTES_MAX`] of `bytes` to a string, replacing invalid UTF-8.
+/// Converts at most the first [`MESSAGE_BYTES_MAX`] bytes of the input to a string, replacing invalid UTF-8.
 pub(crate) fn to_truncated_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(truncate_message(bytes)).into_owned()
 }

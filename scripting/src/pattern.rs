@@ -48,7 +48,7 @@ pub(crate) fn find(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
 }
 
 /// The offset of the first occurrence of `needle` in `subject`. Searches one slice of `subject` at a time, so
-/// that the script can pause.
+/// that the script can be paused between slices.
 fn find_plain(subject: &[u8], needle: &[u8], work: Work) -> Result<Option<usize>, NativeError> {
     let head = needle.get(..NEEDLE_HEAD_BYTES).unwrap_or(needle);
     let mut at = 0;
@@ -162,7 +162,7 @@ struct Matcher<'a> {
     pattern: &'a [u8],
     /// Whether the pattern began with the anchor `^`, which has been removed from `pattern`.
     is_anchored: bool,
-    /// For each capture, the offset in the subject at which it starts, and how or where it ends.
+    /// For each capture, the offset in the subject at which it starts, and its [`CaptureEnd`].
     captures: Vec<(usize, CaptureEnd)>,
     depth: usize,
     work: Work,
@@ -422,8 +422,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Whether `byte` is in the set whose `[` is at pattern offset `p` and whose `]` is at offset
-    /// `set_capture_end`.
+    /// Whether `byte` is in the set whose `[` is at pattern offset `p` and whose `]` is at offset `set_end`.
     fn is_in_set(&self, byte: u8, mut p: usize, set_end: usize) -> bool {
         let result_if_found = self.pattern_byte(p + 1) != Some(b'^');
         if !result_if_found {

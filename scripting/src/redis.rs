@@ -190,7 +190,8 @@ fn call(
         return Ok(run_state.field_names.to_lua(args.lua, &reply, run_state.resp())?);
     }
     // Reserve memory for both the Rust reply and its Lua copy. Both exist until the conversion ends, and the
-    // script can pause during the conversion, so other requests may allocate from the budget in the meantime.
+    // script can pause during the conversion, so other requests may allocate from the shared memory budget in
+    // the meantime.
     let (bytes, mut reservation) = (estimate_reply_bytes(&reply), BufferReservation::default());
     reservation.grow(bytes)?;
     run_state

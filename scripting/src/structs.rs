@@ -1,4 +1,4 @@
-//! The `struct` library: packs numbers and strings into C struct layouts, and unpacks them.
+//! The `struct` library for Lua scripts: packs numbers and strings into C struct layouts, and unpacks them.
 
 use mlua::{Lua, MultiValue, Table, Value};
 

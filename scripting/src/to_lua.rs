@@ -133,8 +133,7 @@ impl FieldNames {
     }
 }
 
-/// The estimated size of one value in Lua, such as an array element. For a string, the string's length must
-/// be added.
+/// The estimated size of one value in Lua, such as an array element, not counting the contents of a string.
 pub(crate) const VALUE_BYTES: usize = 48;
 /// The estimated size of a small table.
 const TABLE_BYTES: usize = 128;

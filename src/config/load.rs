@@ -14,8 +14,8 @@ use super::table::{SETTINGS, Setting, find};
 /// Prefix of the environment variables that hold settings.
 pub const VARIABLE_PREFIX: &str = "GYRE_";
 
-/// The name under which the path of the config file is given: `--config` as a flag, and `GYRE_CONFIG` as an
-/// environment variable.
+/// The name of the option that specifies the path of the config file: `--config` as a flag, and `GYRE_CONFIG`
+/// as an environment variable.
 const CONFIG_FILE_OPTION: &str = "config";
 
 /// Explicitly set values and their sources, by setting name.

@@ -11,8 +11,8 @@ pub const MEMORY_BYTES_MIN: usize = 32 << 20;
 /// The memory that a node always needs in addition to its caches and memtables, in bytes.
 const FIXED_OVERHEAD_BYTES: usize = 128 << 20;
 /// By default, `memory` is the available memory minus [`FIXED_OVERHEAD_BYTES`], divided by this. The
-/// remaining memory is left for transient allocations (clients, messages, flushes, compactions), allocator
-/// overhead and the OS page cache.
+/// remaining memory is left for transient allocations (client buffers, messages, memtable flushes,
+/// compactions), allocator overhead and the OS page cache.
 const DEFAULT_MEMORY_DIVISOR: usize = 2;
 /// Assumed physical memory if the OS does not report it, in bytes.
 const ASSUMED_MACHINE_BYTES: usize = 2 << 30;
@@ -28,9 +28,9 @@ const MEMTABLE_BYTES_MAX: usize = 64 << 20;
 /// The size of the key filter (a Bloom filter of all stored keys) is the row cache's size divided by this.
 /// The filter's memory is not part of `row-cache-size`.
 const KEY_FILTER_DIVISOR: usize = 32;
-/// The memory for the access statistics, from which eviction chooses its keys, is the smaller of `max-data`
-/// and `memory`, divided by this. The statistics need 8 bytes per key, so a sixteenth of the data size is
-/// enough if a key and its value take at least 128 bytes on average.
+/// The memory for the access statistics, which are used to choose the keys to evict, is the smaller of
+/// `max-data` and `memory`, divided by this. The statistics need 8 bytes per key, so a sixteenth of the data
+/// size is enough if a key and its value take at least 128 bytes on average.
 const ACCESS_TRACKING_DIVISOR: usize = 16;
 /// The memory budget for requests in progress is `memory` divided by this. The budget is not part of
 /// `memory`, but comes on top of it.

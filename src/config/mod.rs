@@ -83,7 +83,7 @@ pub struct Config {
     pub announce_port: Option<u16>,
     /// The TLS port advertised to clients.
     pub announce_tls_port: Option<u16>,
-    /// The host advertised to peers. Defaults to an address on which the peer port listens.
+    /// The host advertised to peers. Defaults to an address on which the node listens for peers.
     pub announce_peer_host: Option<String>,
     /// The peer port advertised to peers.
     pub announce_peer_port: Option<u16>,
@@ -113,7 +113,7 @@ pub struct Config {
     pub tls_cluster_ca_cert_file: PathBuf,
     /// Maximum number of client connections.
     pub maxclients: usize,
-    /// Number of worker threads; at least 1 after loading.
+    /// Number of worker threads; 0 = automatic, which [`Config::load`] replaces with the actual number.
     pub workers: usize,
     /// Number of logical databases for SELECT, 1 to 254.
     pub databases: usize,
@@ -149,7 +149,7 @@ pub struct Config {
     pub read_consistency: Consistency,
     /// The write consistency level of a new connection.
     pub write_consistency: Consistency,
-    /// Whether a new connection uses sloppy quorums, in which fallbacks may replace replicas that are down.
+    /// Whether a new connection uses sloppy quorums, in which other nodes may replace replicas that are down.
     pub quorum_mode: QuorumMode,
     /// How long a node may be down before hints are no longer stored for it.
     pub hint_window_seconds: u64,
@@ -174,7 +174,7 @@ pub struct Config {
     pub repair_interval_seconds: u64,
     /// Rate limit of anti-entropy, in records per second sent and received by this node.
     pub repair_rate: u32,
-    /// Rate limit of streaming during ring transitions, in records per second sent and received by this node.
+    /// Rate limit of data transfer during rebalancing, in records per second sent and received by this node.
     pub streaming_rate: u32,
     /// Seconds of downtime after which a node is removed from the cluster, and its data is re-replicated; 0 =
     /// never.
@@ -223,8 +223,8 @@ pub struct Config {
     pub changed_settings: BTreeSet<&'static str>,
 }
 
-/// The value of `memory` in `Config::default()`. [`Config::load`] replaces it with one based on the available
-/// memory.
+/// The value of `memory` in `Config::default()`. [`Config::load`] replaces it with a value based on the
+/// available memory.
 const PLACEHOLDER_MEMORY: usize = 1 << 30;
 
 impl Default for Config {
@@ -316,7 +316,7 @@ impl Default for Config {
 impl Config {
     /// The effective `tombstone-grace`. The default is shorter if Gyre is used as a cache, with `max-data`
     /// and an `allkeys-*` eviction policy. A full cache evicts keys as fast as they are written, and each
-    /// eviction leaves a tombstone, so the tombstones of several days would take too much space.
+    /// eviction leaves a tombstone, so keeping tombstones for several days would take too much space.
     pub fn tombstone_grace_seconds(&self) -> u64 {
         const CACHE_GRACE_SECONDS: u64 = 3_600;
         let is_cache = self.max_data > 0 && matches!(self.maxmemory_policy, EvictionPolicy::AllKeys(_));

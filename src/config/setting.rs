@@ -7,9 +7,10 @@ use super::Config;
 pub enum SettingScope {
     /// Nowhere: the setting can be given only at startup.
     Startup,
-    /// On the node that receives the command, until it restarts.
+    /// On the node that receives the command, until that node restarts.
     Node,
-    /// On all nodes, permanently. The value is stored in the topology.
+    /// On all nodes, permanently. The value is stored in the topology, the cluster state that all nodes
+    /// share.
     Cluster,
 }
 

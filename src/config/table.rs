@@ -373,7 +373,7 @@ fn secret(text: &str) -> Option<SecretString> {
     Some(SecretString::new(text))
 }
 
-/// Parses a rack name. Cluster names follow the same rules.
+/// Parses a rack name or a cluster name: up to 64 printable ASCII characters, without spaces.
 pub fn rack_or_cluster_name(text: &str) -> Option<String> {
     let is_valid = text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic());
     is_valid.then(|| text.to_string())
@@ -417,8 +417,8 @@ mod tests {
 
     use super::*;
 
-    /// One valid and two invalid values for each setting. Secrets and file paths have no invalid values, so
-    /// their entries have empty strings in that position, which the test skips.
+    /// One valid and two invalid values for each setting. Secrets and the `*-file` settings have no invalid
+    /// values, so their entries have empty strings as placeholders, which the test skips.
     const EXAMPLES: &[(&str, &str, [&str; 2])] = &[
         ("dir", "/var/lib/gyre", ["", ""]),
         ("bind", "10.0.0.1", ["host", "10.0.0"]),

@@ -124,7 +124,8 @@ impl Config {
     }
 
     /// Returns a copy of the configuration in which `settings` override this node's own values. A name or
-    /// value that this build does not know, because a newer build has set it, is logged and ignored.
+    /// value that this version of Gyre does not know, because it was set on a node with a newer version, is
+    /// logged and ignored.
     #[must_use]
     pub fn with_cluster_settings(&self, settings: &ClusterSettings) -> Config {
         let mut config = self.clone();
@@ -167,7 +168,7 @@ impl Config {
         parameters
     }
 
-    /// [`FIXED`], plus the read-only Redis parameters that are derived from a setting.
+    /// [`FIXED_PARAMETERS`], plus the read-only Redis parameters that are derived from a setting.
     fn fixed_parameters(&self) -> Vec<(&'static str, String)> {
         let cluster_enabled = if self.client_mode == ClientMode::Cluster { "yes" } else { "no" };
         let mut parameters: Vec<(&'static str, String)> =

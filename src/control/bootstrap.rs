@@ -51,8 +51,8 @@ pub(super) fn join(node: &Node, mut topology: Topology, rejoin_incarnation: Opti
         return node.stop_with_error(&format!("cannot update this node's entry in the topology: {error}"));
     }
     for db in 0..=u8::MAX {
-        // Copy the store's flush versions into the topology, so that flushed keys stay deleted when a new
-        // cluster is bootstrapped from a copied data directory.
+        // Copy the store's flush versions (up to which `FLUSHDB` has deleted all rows) into the topology, so
+        // that those rows stay deleted when a new cluster is bootstrapped from a copied data directory.
         topology.raise_flush_version(db, node.store.flush_version(db));
     }
     let (members, cluster_id) = (topology.members.len(), topology.cluster_id);
@@ -114,9 +114,9 @@ fn encode_message(message: &BootstrapMessage) -> Vec<u8> {
 }
 
 /// Sends the topology to a newly connected `peer`. Normally, two nodes exchange their topologies when gossip
-/// shows that they differ. That does not work for an expired member or for a node that was started from a
-/// stale data directory, because the other nodes reject the messages of such a node until it has learned from
-/// the topology that it is expired or stale.
+/// shows that the topologies differ. That does not work for an expired member or for a node that was started
+/// from a stale data directory, because the other nodes reject the messages of such a node until it has
+/// learned from the topology that it is expired or stale.
 pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };

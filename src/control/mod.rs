@@ -74,9 +74,9 @@ struct ControlShell {
 /// Starts the control plane on `worker`, which must not serve clients.
 pub fn start(worker: &Rc<Worker>) {
     let node = worker.node();
-    // A previous process may have stored a topology that marks this node as expired, and exited before it
-    // wrote the rejoin file (see `rejoin`). Check for that now, because the only other check runs when the
-    // topology changes, which might never happen.
+    // A previous process may have stored a topology that marks this node as expired (down for longer than
+    // `tombstone-grace`), and exited before it wrote the rejoin file (see `rejoin`). Check for that now,
+    // because the only other check runs when the topology changes, which might never happen.
     rejoin::start_if_expired(node);
     let mut effects = Vec::new();
     let (store, clock) = (Arc::clone(&node.store), Arc::clone(&node.clock));
@@ -363,7 +363,7 @@ async fn replay_hint(worker: Rc<Worker>, target: NodeId, hint: Hint) {
 /// If the hint's key is a collection that does not fit in memory, marks its slot for repair and returns
 /// `true`. Such a key is not handed off: anti-entropy sends the differences instead, page by page.
 async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint) -> bool {
-    // Only a key whose read needs disk I/O, which is what `Ok(None)` means, can be too large for memory.
+    // `Ok(None)` means that reading the key needs disk I/O. Only such a key can be too large for memory.
     if !matches!(store.try_read_versions(hint.key()), Ok(None)) {
         return false;
     }
@@ -445,8 +445,8 @@ async fn exit_after_decommission() {
     let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
 }
 
-/// Fences every worker, so that the worker rejects requests that were routed by the ring of an epoch before
-/// `epoch`. Notifies the control plane once all previously accepted writes are stored.
+/// Fences every worker, so that the worker rejects requests that were routed according to the ring of an
+/// epoch before `epoch`. Notifies the control plane once all previously accepted writes are stored.
 ///
 /// A worker cannot be fenced while a local operation or a peer still uses an older ring. With `is_forced`,
 /// only local operations prevent the fence. If a worker cannot be fenced yet, the control plane is not
@@ -457,8 +457,8 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
         let is_fenced = worker.step(|tick| tick.core.fence(epoch, is_forced));
         let (worker, sender) = (Rc::clone(worker), sender.clone());
         // Accepted rows are committed at the end of this event-loop iteration. Large rows are stored
-        // separately, one at a time under `large_row_lock`, so once this task gets that lock, they are stored
-        // too.
+        // separately, one at a time under `large_row_lock`, so once this task gets that lock, the large rows
+        // have been stored too.
         spawn_local(async move {
             worker.wait_for_tick_end().await;
             drop(worker.node().large_row_lock.lock().await);

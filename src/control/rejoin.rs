@@ -106,7 +106,7 @@ impl RejoinIdentity {
         store.meta_put(META_INCARNATION, &(self.incarnation - 1).to_be_bytes())?;
         store.meta_put(META_TOPOLOGY, &self.topology.encode())?;
         store.persist_clock(self.clock)?;
-        // The store is empty, so it serves no reads from its own store until anti-entropy has refilled it.
+        // The store is empty, so the node serves no reads from it until anti-entropy has refilled it.
         store.mark_incomplete(&identity::shared_slots(&self.topology.plan.rings().joint, self.node))?;
         store.sync()?;
         fs::remove_file(dir.join(REJOIN_FILE))

@@ -154,8 +154,8 @@ impl StreamWriter {
     /// Writes as much of `bytes` as the socket accepts, and returns the number of bytes written.
     ///
     /// # Errors
-    /// `WouldBlock` if the socket is full. The next call must pass the same bytes, optionally followed by
-    /// more.
+    /// `WouldBlock` if the socket's send buffer is full. The next call must then pass the same bytes,
+    /// optionally followed by more.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             StreamWriter::Plain(socket) => socket.try_write(bytes),

@@ -76,7 +76,7 @@ pub struct MetricsSnapshot {
     /// Age of the oldest GC watermark; `None` while some slot has no watermark yet.
     pub gc_watermark_age_seconds: Option<u64>,
     pub repair: RepairStatus,
-    /// Seconds since the least recently repaired slot completed anti-entropy.
+    /// Seconds since anti-entropy last completed for the least recently repaired slot.
     pub repair_age_seconds: Option<u64>,
     pub peer_metrics: Vec<PeerMetrics>,
 }
@@ -195,11 +195,11 @@ fn add_client_metrics(out: &mut MetricFamilies, metrics: &Metrics, snapshot: &Me
     );
     let ByKind { channels, patterns, shard_channels } = snapshot.subscriptions;
     let counts = [("channel", channels), ("pattern", patterns), ("shard", shard_channels)];
-    let counts = counts.map(|(kind, counts)| ([("kind", kind)], counts as u64));
+    let counts = counts.map(|(kind, count)| ([("kind", kind)], count as u64));
     out.gauges(
         "gyre_pubsub_subscriptions",
         "Channels, patterns and shard channels that this node's clients subscribe to.",
-        counts.iter().map(|(labels, counts)| (&labels[..], *counts)),
+        counts.iter().map(|(labels, count)| (&labels[..], *count)),
     );
     out.counter(
         "gyre_pubsub_dropped_messages_total",

@@ -125,8 +125,7 @@ impl NodeClient {
         Ok(nodes.iter().filter(is_up).filter_map(|node| self.for_node(node)).collect())
     }
 
-    /// A client for the node that `node` describes, which is one entry in the node list of a `GYRE STATUS`
-    /// reply.
+    /// A client for `node`, which is one entry in the node list of a `GYRE STATUS` reply.
     fn for_node(&self, node: &Json) -> Option<NodeClient> {
         let address = field(node, "address");
         let (host, port) = address.rsplit_once(':')?;

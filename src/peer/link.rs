@@ -45,7 +45,7 @@ const COUNTED_BYTES_PER_MESSAGE_MAX: usize = 4 << 20;
 pub const MESSAGE_FRAME: u8 = 1;
 
 /// Chunks are added to the send buffer only while it holds fewer than this many bytes. That is enough to keep
-/// the socket busy, and little enough that a small message does not wait long behind the chunks.
+/// the socket busy, yet few enough that a small message does not wait long behind the chunks.
 const SEND_BUFFER_TARGET_BYTES: usize = 512 << 10;
 /// Maximum number of times that [`Link::send`] refills the send buffer and writes it to the socket, before it
 /// lets other tasks run.
@@ -54,7 +54,7 @@ const REFILLS_MAX: usize = 8;
 /// small message from waiting long behind the chunks of a large one.
 const UNSENT_BYTES_MAX: u32 = 512 << 10;
 
-/// A connection whose data stays unacknowledged this long is closed and redialed (`TCP_USER_TIMEOUT`). TCP
+/// A connection whose data stays unacknowledged this long is closed and reopened (`TCP_USER_TIMEOUT`). TCP
 /// retransmits with exponential backoff, so without this timeout, a connection could stay silent for another
 /// minute after a one-minute network partition has healed.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -134,7 +134,7 @@ struct Queue {
     head: Vec<u8>,
     /// The large messages whose chunks are currently being sent.
     started_messages: Vec<ChunkedMessage<Bytes>>,
-    /// The head and the tail of each large message of which no chunk has been sent yet.
+    /// The head and the tail of each large message whose first chunk has not been sent yet.
     waiting_messages: VecDeque<(Vec<u8>, Bytes)>,
     /// The number of bytes that the messages in `started_messages` and `waiting_messages` add to the queue
     /// size.
@@ -291,8 +291,8 @@ impl Link {
         }
     }
 
-    /// The time since which the link has made no progress in either direction although a reply was due.
-    /// `None` if the link is not stalled.
+    /// When the current stall began, or `None` if the link is not stalled. A link is *stalled* if it makes no
+    /// progress in either direction although a reply is due.
     pub fn stalled_since(&self) -> Option<MonoMicros> {
         if self.has_become_writable.get() { None } else { self.stall_detector.get().stalled_since() }
     }

@@ -1,5 +1,5 @@
-//! The peer connections (*links*) of one worker. An *outbound* link is one that this worker has dialed, and
-//! an *inbound* link is one that a peer has dialed. Outbound links can be looked up by node, and links of
+//! The peer connections (*links*) of one worker. An *outbound* link is one that this worker has opened, and
+//! an *inbound* link is one that a peer has opened. Outbound links can be looked up by node, and links of
 //! both kinds by their ID.
 
 use std::rc::Rc;
@@ -172,14 +172,15 @@ impl Outboxes {
     }
 
     /// Whether replies to this worker's requests are expected on the link `inbound`. That is the case if this
-    /// worker also has an outbound link to the remote worker of `inbound`. This worker then sends its
-    /// requests to that remote worker, which replies on the link that it has dialed itself.
+    /// worker also has an outbound link to the worker at the other end of `inbound`. This worker then sends
+    /// its requests to that remote worker, which replies on its own outbound link (`inbound`, as seen from
+    /// here).
     pub fn expects_replies_on(&self, inbound: &Link) -> bool {
         self.has_outbound_link_to(inbound.remote_end())
     }
 
-    /// Records that data arrived from `remote_end`, on a link of either direction. This counts as progress of
-    /// the outbound link to `remote_end`. Returns whether there is such an outbound link.
+    /// Records that data arrived from `remote_end`, on an inbound or outbound link. This counts as progress
+    /// of the outbound link to `remote_end`. Returns whether there is such an outbound link.
     pub fn record_progress(&self, remote_end: RemoteEnd, now: MonoMicros) -> bool {
         let link = self.by_node.get_by_remote_end(remote_end);
         link.inspect(|link| link.record_progress(now)).is_some()

@@ -60,7 +60,7 @@ struct Peer {
     instance: u128,
     /// Number of inbound handshakes from the peer.
     inbound_handshakes: u64,
-    /// The time at which this node sent the latest ping that the process with the ID `instance` has answered.
+    /// The send time of the latest ping that the peer's process (identified by `instance`) has answered.
     answered_ping_sent_at: MonoMicros,
     /// Whether the failure detector suspects the peer.
     is_suspected: bool,

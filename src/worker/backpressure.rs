@@ -1,5 +1,6 @@
 //! Backpressure: new requests start only while the send queues to peers have capacity. Waiting requests
-//! resume in FIFO order. To a client, this looks like a server that reads slowly.
+//! resume in FIFO order. To a client, backpressure looks like a server that is slow to read from the
+//! connection.
 
 use std::cell::Cell;
 
@@ -30,7 +31,8 @@ impl Worker {
     }
 
     /// Waits until the reply to the read tagged `completion` can be sent. Only a peer's request for a full
-    /// record has to wait, until the link that will carry the reply has capacity in its send queue.
+    /// record ever has to wait. It waits until the link that will carry the reply has capacity in its send
+    /// queue.
     pub async fn wait_for_reply_capacity(&self, completion: CompletionTag) {
         while !self.has_reply_capacity(completion) {
             self.wait_for_wakeup().await;

@@ -23,8 +23,8 @@ use crate::worker::{Tick, Worker};
 /// permits.
 ///
 /// A connection holds its permit from `accept` until its socket is closed and its last command has ended.
-/// Otherwise clients that disconnect while their commands wait could accumulate file descriptors and memory
-/// without limit.
+/// Otherwise, clients that disconnect while their commands are still waiting could tie up file descriptors
+/// and memory without limit.
 pub struct ClientPermit {
     _guard: Arc<()>,
 }
@@ -111,8 +111,8 @@ pub trait Clients {
         changed_by: Option<u64>,
     ) -> Vec<(ClientId, Vec<Invalidation>)>;
 
-    /// Sends the client `target` the invalidations that another client has redirected to `target`. Returns
-    /// whether `target` is still connected.
+    /// Sends `invalidations`, which another client has redirected, to the client `target`. Returns whether
+    /// `target` is still connected.
     fn invalidate_redirected(
         &self,
         worker: &Rc<Worker>,
@@ -150,7 +150,8 @@ pub trait Clients {
     /// forwarded the commands on behalf of one of its clients.
     fn run_transaction(self: Rc<Self>, worker: &Rc<Worker>, origin: RequestOrigin, commands: &[u8]);
 
-    /// Removes the pub/sub subscriptions that a peer has announced on `link`, which has closed.
+    /// Handles the closing of the peer connection `link`: removes the pub/sub subscriptions that the peer
+    /// announced on it.
     fn link_closed(&self, worker: &Worker, link: LinkId);
 
     /// Resumes the connections that had to wait, for example because of backpressure, and that may now

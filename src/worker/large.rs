@@ -1,9 +1,9 @@
 //! Writes of rows with large values.
 //!
-//! Each such row is committed in its own batch on a blocking thread, so that the event loop keeps serving
-//! other requests and answering pings. A node writes only one large row at a time. Large rows therefore
-//! occupy only one disk thread, and cannot fill RocksDB's memtables so fast that small writes would have to
-//! wait for a flush.
+//! Each such row is committed in its own batch on a disk thread (a thread that may block), so that the event
+//! loop keeps serving other requests and answering pings. A node writes only one large row at a time. Large
+//! rows therefore occupy only one disk thread, and cannot fill RocksDB's memtables so fast that small writes
+//! would have to wait for a flush.
 //!
 //! While a large row is waiting or being written, the coordinator that requested the write is notified of
 //! progress, so that the request does not time out. Smaller rows may overtake a large one. That is harmless,
@@ -64,7 +64,7 @@ impl LargeRow {
     }
 
     /// Adds a hint for `target` to be stored with the row. The hint says that `target` has missed the write
-    /// of `key` at `missed_version`. If this row is not the row of that write, adds nothing and returns
+    /// of `key` at `missed_version`. If this row belongs to a different write, adds nothing and returns
     /// `false`.
     pub fn try_add_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed_version: Version) -> bool {
         let is_same_row = (key.db, key.key, missed_version) == (self.db, &self.key[..], self.version);

@@ -1,6 +1,6 @@
-//! Store maintenance: syncs the store and checks disk space once per second. When the store fails, becomes
-//! full or becomes writable again, that change is *announced* once: it is logged, and the workers and the
-//! peers are notified.
+//! Store maintenance: syncs the write-ahead log to disk and checks disk space once per second. When the store
+//! fails, becomes full or becomes writable again, that change is *announced* once: it is logged, and the
+//! workers and the peers are notified.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::thread;
@@ -93,8 +93,8 @@ pub fn disk_space_warning(node: &Node) -> Option<String> {
 
 /// Logs a failed store operation. Two kinds of error are logged only at debug level. The first kind means
 /// that the store has failed or is full, which [`announce_state`] already logs once. The second kind is the
-/// rejected read of an [incomplete](StorageError::Incomplete) slot. That error is harmless, because other
-/// replicas serve the read.
+/// rejected read of an [incomplete](StorageError::Incomplete) slot (one for which this node may have lost
+/// data). That error is harmless, because other replicas serve the read.
 pub fn log_error(error: &StorageError, operation: &str) {
     match error {
         StorageError::Poisoned { .. } | StorageError::Full { .. } | StorageError::Incomplete => {

@@ -2,10 +2,10 @@
 //! own link to every peer.
 //!
 //! In each event-loop iteration (*tick*), the tasks whose sockets are readable parse client requests and peer
-//! messages, and start the operations that these ask for. Once all ready input is consumed, the iteration
-//! ends: the outcomes of finished operations are delivered to their clients, the new rows are committed as
-//! one batch, and each link and client socket is written once. Batches therefore grow with the load. The
-//! common request path takes no locks and stays on one thread.
+//! messages, and start the requested operations. Once all ready input is consumed, the iteration ends: the
+//! outcomes of finished operations are delivered to their clients, the new rows are committed as one batch,
+//! and each link and client socket is written once. Batches therefore grow with the load. The common request
+//! path takes no locks and stays on one thread.
 
 pub mod backpressure;
 pub mod clients;
@@ -46,8 +46,8 @@ use crate::worker::shell::WorkerShell;
 pub use shell::command_tag;
 pub use start::start;
 
-/// The coordinator may handle a deadline up to this much too late. Allowing this delay lets one wakeup of the
-/// timer handle many deadlines under load.
+/// The coordinator may handle a deadline late by up to this duration. Allowing this delay lets one wakeup of
+/// the timer handle many deadlines under load.
 const TIMER_GRANULARITY: Duration = Duration::from_millis(5);
 
 /// One worker. Confined to its thread, where tasks share it through `Rc`.
@@ -70,7 +70,7 @@ pub struct Worker {
     timer_deadline: Cell<MonoMicros>,
     /// Average duration of a disk read in the latest batch of reads.
     read_latency: Cell<Duration>,
-    /// The members for which this worker has spawned a task that keeps an outbound link open.
+    /// The cluster members for which this worker has spawned a task that keeps an outbound link open.
     dialed_members: RefCell<HashSet<NodeId>>,
     control_plane: OnceCell<Rc<dyn ControlPlane>>,
     is_stop_requested: Cell<bool>,
@@ -79,7 +79,8 @@ pub struct Worker {
 /// A future that resolves to the outcome of an operation.
 pub struct OutcomeFuture(oneshot::Receiver<(Outcome, Option<Receipt>)>);
 
-/// The outcome if the sender of an [`OutcomeFuture`] is dropped, which happens only when the worker stops.
+/// The outcome if the sending half of an [`OutcomeFuture`]'s channel is dropped, which happens only when the
+/// worker stops.
 const OUTCOME_IF_STOPPED: Outcome = Outcome::Failed(Failure::Overloaded);
 
 impl OutcomeFuture {

@@ -42,10 +42,10 @@ pub struct Node {
     pub id: NodeId,
     /// The node's persisted identity, including the history of its incarnation numbers.
     pub identity: LocalIdentity,
-    /// The actor ID under which this process writes counter and sibling cells. An actor computes each new row
-    /// of its cell from the previous row in its own store. If that previous row had been lost, the new row
-    /// would overwrite updates that other replicas still hold. The ID is therefore chosen at random at each
-    /// start, so that no earlier process has used it, even if the disk or unsynced writes were lost.
+    /// The actor ID under which this process writes counter and sibling cells. The process computes each new
+    /// row of its cell from the previous row in its own store. If that previous row had been lost, the new
+    /// row would overwrite updates that other replicas still hold. The ID is therefore chosen at random at
+    /// each start, so that no earlier process has used it, even if the disk or unsynced writes were lost.
     pub actor: Actor,
     /// The *writer ID*, which identifies this node as the author of the list elements that it pushes, and of
     /// the increments that it commits by compare-and-set or in a transaction.
@@ -67,7 +67,7 @@ pub struct Node {
     pub store: Arc<Store>,
     /// The hybrid logical clock, shared so that two workers never assign the same version.
     pub clock: Arc<HybridClock>,
-    /// Messages rejected because the sender's clock was too far ahead.
+    /// The number of messages rejected because the sender's clock was too far ahead.
     pub clock_rejections: AtomicU64,
     /// The rings of the current topology. There are several rings because a ring transition involves both old
     /// and new owners. All rings are empty until the cluster has bootstrapped.
@@ -136,9 +136,9 @@ impl Node {
             return Err(NodeError::Identity { reason: message.into() });
         }
         if let Some(topology) = &topology {
-            // Copy the topology's flush versions to the store, which may lack them in two cases: the node
-            // crashed after storing the topology but before storing the flush versions, or it is rejoining
-            // empty and has kept only the topology.
+            // Copy the topology's flush versions (recorded by `FLUSHDB` and `FLUSHALL`) to the store, which
+            // may lack them in two cases: the node crashed after storing the topology but before storing the
+            // flush versions, or it is rejoining with an empty store and has kept only the topology.
             store.set_flush_versions(&topology.flush_versions_by_database())?;
             config = config.with_cluster_settings(&topology.settings);
         }
@@ -226,7 +226,7 @@ impl Node {
         self.start_instant.elapsed()
     }
 
-    /// The monotonic time and the corrected wall-clock time.
+    /// The monotonic time, and the wall-clock time as corrected by clock agreement.
     pub fn now(&self) -> Now {
         self.clock.time_at(MonoMicros(u64::try_from(self.uptime().as_micros()).unwrap_or(u64::MAX)))
     }
@@ -246,8 +246,8 @@ impl Node {
         self.install_topology(|current| {
             let mut topology = current?.clone();
             // The node has lost the Paxos promises that it made after the copy was taken, so its votes must
-            // no longer count. Changing the *disk ID* in its member entry achieves that: an owner's votes
-            // count only while this ID equals the one that the ring has recorded for the owner. An error from
+            // no longer count. Changing the *disk ID* in its member entry achieves that: a node's votes count
+            // only while this ID equals the one that the ring has recorded for that node. An error from
             // `update_member` can be ignored, because the entry was already valid when the node joined.
             let member = Member { disk_id: self.incarnation(), ..self.local_member() };
             topology.update_member(&member).ok()?.any().then_some(topology)
@@ -308,7 +308,7 @@ impl Node {
             .is_some_and(|topology| topology.member_state(self.id) == Some(MemberState::Left))
     }
 
-    /// Whether this node is an expired member, and so must rejoin empty.
+    /// Whether this node is an expired member, and so must rejoin the cluster with an empty store.
     pub fn is_expired(&self) -> bool {
         self.is_expired_member(self.id, self.incarnation())
     }
@@ -378,9 +378,9 @@ impl Node {
         if let Some(current) = &*current
             && current.plan.forced_recovery_count() != topology.plan.forced_recovery_count()
         {
-            // An operator has forced a recovery after losing a quorum of the
-            // owners. A forced recovery reassigns slots without streaming their data, so this node serves no
-            // reads from its own store for its new slots until anti-entropy has completed.
+            // An operator has forced a recovery after the cluster lost its quorum of slot owners. A forced
+            // recovery reassigns slots without streaming their data, so this node serves no reads of its new
+            // slots from its own store until anti-entropy has completed.
             let mut new_slots = identity::shared_slots(&rings.joint, self.id);
             new_slots.subtract(&identity::shared_slots(&self.rings.load().current, self.id));
             self.store.mark_incomplete(&new_slots)?;
@@ -452,8 +452,9 @@ impl Node {
         self.on_control_plane(|plane| plane.handle(input));
     }
 
-    /// Raises the flush version of `databases` to at least `version`. The flush version is persisted, and
-    /// recorded in the topology so that it also reaches nodes that are currently down.
+    /// Applies a `FLUSHDB` or `FLUSHALL`: raises the *flush version* of `databases`, up to which all their
+    /// rows count as deleted, to at least `version`. The flush version is persisted, and recorded in the
+    /// topology so that it also reaches nodes that are currently down.
     pub fn raise_flush_versions(
         &self,
         databases: DatabaseRange,

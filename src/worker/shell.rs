@@ -1,6 +1,6 @@
-//! The shell that performs the coordinator's I/O in the server. It holds the current write batch, the send
-//! queues to peers, and the outcomes (results of operations) that have yet to be delivered to client
-//! sessions.
+//! The server's *shell* for the coordinator: the layer that performs I/O on behalf of that sans-I/O state
+//! machine. The shell holds the current write batch, the send queues to peers, and the outcomes (results of
+//! operations) that have yet to be delivered to client sessions.
 //!
 //! Nothing here blocks. The coordinator's effects are buffered, and the worker executes them at the end of
 //! the event-loop iteration ([`super::Worker::end_tick`]). The code calls such an iteration a *tick*.
@@ -119,10 +119,10 @@ impl BatchEntry {
 pub struct WorkerShell {
     worker_index: usize,
     node: Arc<Node>,
-    /// The rows of this event-loop iteration.
+    /// The rows to commit in this event-loop iteration.
     pub batch: Batch,
     /// One entry for each row, hint and transaction log entry in the batch. Each entry identifies the
-    /// operation to notify after the commit.
+    /// operation, if any, to notify after the commit.
     pub batch_entries: Vec<BatchEntry>,
     /// Outcomes to deliver to sessions. Each comes with the index of its connection and the sequence number
     /// of its command. The outcome of a write may also have a [`Receipt`], which describes how far the write
@@ -145,7 +145,7 @@ pub struct WorkerShell {
     pub large_rows: Vec<LargeRow>,
     /// Large transaction log entries, each in its own batch.
     pub large_log_entries: Vec<(CompletionTag, Batch)>,
-    /// Flush versions to persist.
+    /// The versions of `FLUSHDB` and `FLUSHALL` commands that have yet to be persisted.
     pub flush_versions: Vec<(CompletionTag, DatabaseRange, Version)>,
     /// The send queues to peers.
     pub outboxes: Outboxes,

@@ -1,5 +1,5 @@
 //! A worker's thread: its runtime, its background tasks, and the loop that runs the closures that other
-//! threads send to its *mailbox*.
+//! threads send to the worker's *mailbox*.
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The end of an event-loop iteration (a *tick*): the worker delivers outcomes, commits the batch, and
-//! flushes the sockets.
+//! The end of an event-loop iteration (a *tick*): the worker delivers the outcomes of finished operations to
+//! their client sessions, commits the iteration's batch of rows, and flushes the sockets.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ impl Worker {
         }
         self.persist_clock();
         self.spawn_disk_io();
-        self.flush();
+        self.flush_sockets();
         self.wake_timer();
     }
 
@@ -152,7 +152,7 @@ impl Worker {
         }
     }
 
-    fn flush(self: &Rc<Self>) {
+    fn flush_sockets(self: &Rc<Self>) {
         self.clients.flush(self);
         let state = &mut *self.state.borrow_mut();
         state.shell.flush();
@@ -173,9 +173,9 @@ fn resume_lock_holders(tick: &mut Tick<'_>) {
     }
 }
 
-/// Commits the iteration's rows as one batch, and reports the result to the coordinator. A register row is
-/// reported as possibly superseded if a read-modify-write with a later version may have read the key without
-/// seeing that row.
+/// Commits the iteration's rows as one batch, and reports the result to the coordinator. A register row (a
+/// string value or a tombstone) is reported as possibly superseded if a read-modify-write with a later
+/// version may have read the key without seeing that row.
 fn commit(tick: &mut Tick<'_>) {
     if tick.shell.batch_entries.is_empty() {
         return;
@@ -306,6 +306,8 @@ fn ok_or_log<T>(result: Result<T, StorageError>, operation: &'static str) -> Opt
     result.inspect_err(|error| maintenance::log_error(error, operation)).ok()
 }
 
+/// Persists the version of a `FLUSHDB` or `FLUSHALL` (the *flush version*), which deletes all rows of
+/// `databases` up to that version.
 async fn set_flush_version(
     worker: Rc<Worker>,
     completion: CompletionTag,

@@ -36,8 +36,7 @@ impl WaitCondition {
     }
 }
 
-/// The timestamp of the version of a stream's newest entry, which serves to identify that entry; 0 if the
-/// stream is empty.
+/// Identifies a stream's newest entry by the timestamp in its version. Returns 0 if the stream is empty.
 pub fn newest_entry(record: &Record) -> u64 {
     let newest = record.elements().and_then(|elements| {
         elements.nth(ElementKind::StreamEntry, elements.len(ElementKind::StreamEntry).checked_sub(1)?)
@@ -133,7 +132,7 @@ impl WaitQueues {
     }
 
     /// Given the `hashes` of the keys that a commit will write, returns those keys that have waiters. Call
-    /// this before the commit, and pass the result to [`WaitQueues::wake_after_commit`] afterwards.
+    /// this before the commit, and pass the result to [`WaitQueues::wake_after_commit`] afterward.
     pub fn keys_with_waiters(&self, hashes: impl Iterator<Item = u64>) -> KeysWithWaiters {
         let next_sequence = self.next_sequence.load(Ordering::SeqCst);
         if self.waiter_count.load(Ordering::SeqCst) == 0 {
@@ -145,7 +144,7 @@ impl WaitQueues {
         KeysWithWaiters { hashes, next_sequence }
     }
 
-    /// Wakes the waiters that the commit which has just finished may have unblocked.
+    /// Called after a commit, to wake the waiters that it may have unblocked.
     pub fn wake_after_commit(
         &self,
         store: &Store,

@@ -49,7 +49,7 @@ fn spread_key(number: u64) -> Vec<u8> {
 }
 
 /// A key of the same length as those of `spread_key`. Hash tags confine these keys to 16 slots.
-fn clustered_key(number: u64) -> Vec<u8> {
+fn hash_tagged_key(number: u64) -> Vec<u8> {
     format!("{{{:02}}}:{:011}", number % 16, number / 16).into_bytes()
 }
 
@@ -59,7 +59,7 @@ fn main() {
     let mode = arguments.get(1).map_or("all", String::as_str);
     if mode != "commits" {
         measure_tree("1 M keys over 16,384 slots", spread_key);
-        measure_tree("1 M keys in 16 slots", clustered_key);
+        measure_tree("1 M keys in 16 slots", hash_tagged_key);
     }
     if mode != "size" {
         commits_during_hashing(Duration::from_secs(seconds));
@@ -114,8 +114,8 @@ fn measure_tree(name: &str, key_of: fn(u64) -> Vec<u8>) {
         percent_of(user_bytes),
         percent_of(table_bytes)
     );
-    // This flush version is too old to delete any row. Its only effect is that every non-empty slot must be
-    // hashed again.
+    // Simulate a `FLUSHDB` whose version is too old to delete any row. Its only effect is that every
+    // non-empty slot must be hashed again.
     store.set_flush_versions(&[Version { hlc: Hlc(1), node: 0 }]).expect("a flush version");
     let before = store.tree_stats();
     timed("full rebuild, after compaction", || store.refresh_tree(usize::MAX)).expect("hashing");

@@ -57,8 +57,9 @@ struct AccessEntry {
 }
 
 impl AccessStats {
-    /// Enables recording. Reads are recorded with the time `now` until the next call. The first call
-    /// allocates a table of `table_bytes` bytes, in which each key takes eight bytes.
+    /// Enables recording, and sets the table's clock: until this method is called again, every read counts as
+    /// having happened at `now`. The first call allocates a table of `table_bytes` bytes, in which each key
+    /// takes eight bytes.
     pub fn enable(&self, now: UnixMillis, table_bytes: usize) {
         let bucket_count = (table_bytes / size_of::<Bucket>()).max(1);
         self.buckets.get_or_init(|| std::iter::repeat_with(Bucket::default).take(bucket_count).collect());

@@ -58,8 +58,7 @@ struct StagedRowInfo {
     value_end: usize,
 }
 
-/// A summary of a hint in the batch. The store uses it to update the statistics on hints that it keeps in
-/// memory.
+/// A summary of a hint in the batch. The store uses it to update its in-memory hint statistics.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StagedHint {
     /// The ID of the node that missed the write.
@@ -175,12 +174,12 @@ impl Batch {
         };
         // Keep the older row if other entries may depend on it, such as an expiry index entry, a hint, or the
         // parts of a long string.
-        let is_standalone =
+        let has_no_dependent_entries =
             !last_row.is_patch && last_row.value_end == self.data.len() && self.long_strings.is_empty();
         let is_older = |key: RowKey<'_>| {
             (key.db, key.key, key.cell) == (row.key.db, row.key.key, row.cell) && key.version < row.version
         };
-        let key = self.data.get(last_row.key_start..last_row.key_end).filter(|_| is_standalone);
+        let key = self.data.get(last_row.key_start..last_row.key_end).filter(|_| has_no_dependent_entries);
         if key.is_some_and(|key| decode_row_key(key).is_ok_and(is_older)) {
             self.data.truncate(last_row.start);
             self.staged.pop();

@@ -3,24 +3,26 @@
 //!
 //! Keys hash to *stripes* (one lock and one table each) and to *groups* within a stripe. A group counts the
 //! rows whose commit has begun (`rows_started`) and those whose commit has finished (`rows_finished`). A row
-//! whose commit has begun but not finished is *in flight*. The group's high-water mark (*mark*) is the
-//! highest version of a finished row. The *engine* is the storage engine behind the cache, normally RocksDB.
+//! whose commit has begun but not finished is *in flight*. Once its commit has finished, the row is
+//! *committed*. The group's high-water mark (*mark*) is the highest version of its committed rows. The
+//! *engine* is the storage engine behind the cache, normally RocksDB.
 //!
 //! - **Write.** A commit registers its rows ([`RowCache::begin`]), writes them to the engine, and then
-//!   *finishes* each row ([`RowCache::finish`]). Finishing raises the mark and, under the stripe lock, merges
-//!   the row into the key's entry, if there is one. If there is none, a register row creates an entry, but
-//!   only if its version is above the previous mark and no other row of the group is in flight. The row is
-//!   then provably the key's newest, and it supersedes all counter and sibling cells.
+//!   calls [`RowCache::finish`] for each row. That call raises the mark and, under the stripe lock, merges
+//!   the row into the key's entry, if there is one. If there is none, a register row (a string value or a
+//!   tombstone) creates an entry, but only if its version is above the previous mark and no other row of the
+//!   group is in flight. The row is then provably the key's newest, and it supersedes all counter and sibling
+//!   cells.
 //! - **Miss.** A reader takes a [`FillLease`], reads the engine, and caches the record only if no row of the
-//!   group was in flight when it took the lease and none has begun since. The record that it has read is
-//!   then still the engine's current record.
+//!   group was in flight when it took the lease, and no commit in the group has begun since. The record that
+//!   it has read is then still current.
 //! - **Delete.** [`crate::Store::delete_fallback_rows`] deletes rows from the engine. The group counts the
 //!   deletion as one row in flight. The deletion begins only while no row of the group is in flight
-//!   ([`RowCache::begin_exclusive`]), so every row that it deletes has finished. It ends by removing the
+//!   ([`RowCache::begin_exclusive`]), so every row that it deletes is committed. It ends by removing the
 //!   entry ([`RowCache::finish_deletion`]). A reader that may have read the deleted rows took its lease
-//!   before the deletion ended, so its result is not cached. A row that finishes during the deletion is
-//!   merged into the old entry and removed with it. If a peer sends a deleted row again, the row is not above
-//!   the mark, so it creates no entry.
+//!   before the deletion ended, so its result is not cached. A row whose commit finishes during the deletion
+//!   is merged into the old entry and removed with it. If a peer sends a deleted row again, the row is not
+//!   above the mark, so it creates no entry.
 //! - **Expiry sweep.** [`crate::Store::sweep`] replaces an expired row with a tombstone of the same version.
 //!   A sweep follows the same steps as a deletion, but puts the tombstone into the entry instead of removing
 //!   the entry. If a peer sends the expired row again, the entry may hold the tombstone while the engine
@@ -30,9 +32,10 @@
 //!   added when its commit begins, before the row is written. So a key that is not in the filter has no
 //!   visible row, and a lookup returns [`Lookup::Absent`] at once. The filter also shows when a row is the
 //!   first row of a new key. Whichever cell that row belongs to, it is the key's whole record. Such a row
-//!   creates an entry if no other row of the group was in flight when it began and none has begun since.
+//!   creates an entry if no other row of the group was in flight when its commit began, and no other commit
+//!   in the group has begun since.
 //!
-//! So an entry always contains every finished row of its key, and a new entry never lacks an in-flight row
+//! So an entry always contains every committed row of its key, and a new entry never lacks an in-flight row
 //! that a reader may already have seen in the engine. Reads are therefore monotonic.
 //!
 //! Each stripe has a budget in bytes, and evicts entries with the CLOCK algorithm to stay within it.
@@ -94,7 +97,7 @@ pub(crate) struct RowCache {
     is_loading: AtomicBool,
 }
 
-/// The state of the cache at the time when a row's commit began.
+/// The state of the cache when a row's commit began.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WriteLease {
     /// Whether the Bloom filter has shown that the key had no earlier row.
@@ -263,9 +266,9 @@ impl RowCache {
         self.key_filter.has_bits(hash)
     }
 
-    /// Finishes `row` after it was written to the engine. Returns the change in the key's effective expiry,
-    /// or `None` if the expiry is known to be unchanged. `visibility` determines which rows are hidden, for
-    /// example by `FLUSHDB`. `scratch` is a reusable buffer.
+    /// Finishes the commit of `row`, which has been written to the engine. Returns the change in the key's
+    /// effective expiry, or `None` if the expiry is known to be unchanged. `visibility` determines which rows
+    /// are hidden, for example by `FLUSHDB`. `scratch` is a reusable buffer.
     pub(crate) fn finish(
         &self,
         hash: u64,
@@ -319,7 +322,7 @@ impl RowCache {
         })
     }
 
-    /// If a large collection is being loaded, passes the finished `row` to that load (see [`loading`]).
+    /// If a large collection is being loaded, passes the committed `row` to that load (see [`loading`]).
     fn forward_to_load(&self, hash: u64, row: &Row<'_>) {
         if self.is_loading.load(Ordering::Relaxed) {
             self.current_load.buffer_row(hash, row);

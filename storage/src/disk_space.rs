@@ -17,9 +17,9 @@ const RESERVE_BYTES_MAX: u64 = 2 << 30;
 /// by `reserve / HYSTERESIS_DIVISOR`, so that the disk does not alternate between full and not full with each
 /// memtable flush.
 const HYSTERESIS_DIVISOR: u64 = 4;
-/// If the storage engine has failed because it ran out of space, it is reopened once more than
-/// `reserve / REOPEN_DIVISOR` bytes are free. Reopening needs space, because it flushes the write-ahead log
-/// to SST files.
+/// If the storage engine has failed because it ran out of space, it is reopened as soon as the free space
+/// exceeds `reserve / REOPEN_DIVISOR`. Reopening needs space, because RocksDB then replays the write-ahead
+/// log and writes its contents to SST files.
 const REOPEN_DIVISOR: u64 = 8;
 /// The operator is warned while the free space is below this multiple of the reserve.
 const LOW_SPACE_FACTOR: u64 = 2;
@@ -36,7 +36,7 @@ const CHECK_BYTES_MIN: u64 = 64 << 10;
 pub(crate) struct DiskSpace {
     /// Size in bytes.
     pub(crate) size_bytes: u64,
-    /// Free bytes, minus those that the memtables will need.
+    /// Free bytes, minus the space that flushing the memtables will need.
     pub(crate) free_bytes: u64,
 }
 
@@ -50,7 +50,7 @@ impl DiskSpace {
 pub struct DiskStats {
     /// Size of the file system in bytes; 0 if unknown, in which case the disk never counts as full.
     pub size_bytes: u64,
-    /// Free bytes, minus those that the memtables will need.
+    /// Free bytes, minus the space that flushing the memtables will need.
     pub free_bytes: u64,
     /// Rows are rejected while fewer bytes than this are free.
     pub reserve_bytes: u64,
@@ -59,8 +59,7 @@ pub struct DiskStats {
 }
 
 impl DiskStats {
-    /// Whether the disk is full or nearly full, which means that the free space is less than twice the
-    /// reserve.
+    /// Whether the disk is full, or its free space is less than twice the reserve.
     pub fn is_low(&self) -> bool {
         self.size_bytes > 0
             && (self.is_full || self.free_bytes < self.reserve_bytes.saturating_mul(LOW_SPACE_FACTOR))

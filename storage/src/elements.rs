@@ -2,8 +2,8 @@
 //!
 //! Each element has an [element ID](ElementId) within its key, and the newest row for an ID wins. So if the
 //! two sides of a network partition write different elements, all of those writes survive. The key's register
-//! supersedes every element row that is not newer than the register, so `DEL` and `SET` write one row
-//! regardless of the number of elements.
+//! (the cell that holds its string value or tombstone) supersedes every element row that is not newer than
+//! the register, so `DEL` and `SET` write one row regardless of the number of elements.
 //!
 //! A deleted element leaves a tombstone, whose only purpose is to supersede older rows of that element. An
 //! element that is not deleted is *live*. Reads and counts ignore tombstones. The digest ignores them too,
@@ -62,7 +62,8 @@ pub struct Elements {
     is_bulk_loading: bool,
     /// Number of live elements, by kind.
     live_counts: [usize; ElementKind::COUNT],
-    /// The trim watermarks, sorted by ID.
+    /// The trim watermarks, sorted by ID. Each one records a position in a list or stream up to which
+    /// elements have been removed.
     watermarks: Sequence<TrimWatermark>,
     /// The version and content of the *expiry row*, which sets or removes the key's expiry. That row
     /// overrides the expiry in the register row.
@@ -73,8 +74,7 @@ pub struct Elements {
     newest_version: Version,
     /// No row has a version below this one.
     version_lower_bound: Version,
-    /// Rows at or below this version are ignored, because the key's register or a flush version supersedes
-    /// them.
+    /// Rows at or below this version are ignored, because the key's register or a `FLUSHDB` supersedes them.
     base: Version,
     /// The approximate memory usage.
     bytes: usize,

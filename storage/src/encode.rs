@@ -17,9 +17,9 @@
 //!
 //! A string longer than [`PART_BYTES`] is split into *parts*, which are stored as separate entries after all
 //! rows of its key. This limits memory use, because the storage engine holds several copies of a value in
-//! memory during a flush or compaction. The string's register row then stores only the string's length. The
-//! parts have the same version as that row. They are written before the row and removed after it, so the row
-//! never exists without its parts (see [`crate::superseded`]).
+//! memory during a memtable flush or a compaction. The string's register row then stores only the string's
+//! length. The parts have the same version as that row. They are written before the row and removed after it,
+//! so the row never exists without its parts (see [`crate::superseded`]).
 //!
 //! Varints are LEB128 in shortest form. The top two bits of a row value's first byte are reserved for a
 //! format number, which is currently 0.
@@ -207,7 +207,7 @@ pub(crate) fn decode_row_value(bytes: &[u8]) -> Result<RowValue<'_>, StorageErro
     parse_row_value(bytes).ok_or_else(|| StorageError::corrupt("malformed row value"))
 }
 
-/// Assembles a row from its decoded key and value. `key` must be the key that the row belongs to.
+/// Assembles a row from its decoded key and value. `key` must be the Redis key that the row belongs to.
 pub(crate) fn assemble_row<'a>(key: KeyRef<'a>, decoded_key: &RowKey<'_>, value: &RowValue<'a>) -> Row<'a> {
     Row { key, cell: decoded_key.cell, version: decoded_key.version, expiry: value.expiry, body: value.body }
 }

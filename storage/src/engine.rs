@@ -42,7 +42,8 @@ pub(crate) enum Advance {
     NextKey,
     /// At the given element of this row's key, which must sort after the current row.
     Element(ElementId),
-    /// At the register of this row's key, after all its elements.
+    /// At the register of this row's key (the cell for a string value or tombstone), which sorts after all of
+    /// the key's elements.
     Register,
     /// The walk ends.
     Stop,
@@ -61,11 +62,11 @@ pub(crate) enum WalkResult {
 /// call the engine, because such a call could deadlock.
 pub(crate) type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageError> + 'a;
 
-/// The last step of a *salvage*, which copies the readable data of a corrupt database. Writes a final batch
-/// to the copy, and replaces the corrupt database with that copy.
+/// A *salvage* copies the readable data of a corrupt database. This callback writes a final batch to the
+/// copy, and replaces the corrupt database with that copy.
 pub(crate) type InstallCopy<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
-/// The last step of a salvage. Receives the ranges of ring positions in which rows were unreadable, and calls
-/// [`InstallCopy`] to install the salvaged copy.
+/// The callback that the engine calls at the end of a salvage. It receives the ranges of ring positions in
+/// which rows were unreadable, and calls [`InstallCopy`] to install the salvaged copy.
 pub(crate) type FinishSalvage<'a> =
     dyn FnMut(&[PrefixRange], &mut InstallCopy<'_>) -> Result<(), StorageError> + 'a;
 

@@ -23,8 +23,8 @@ pub enum StorageError {
     /// caller should read from other replicas instead.
     #[error("this replica may have lost rows, and anti-entropy has not restored them yet")]
     Incomplete,
-    /// The data directory uses another version of the on-disk format. The failed attempt to open the
-    /// directory has not modified any data.
+    /// The data directory uses a version of the on-disk format that this program does not support. The failed
+    /// attempt to open the directory has not modified any data.
     #[error(
         "the data directory has on-disk format {found}, this program supports format {supported}: run `gyre export` with the version that wrote it, and `gyre import` into a new cluster"
     )]

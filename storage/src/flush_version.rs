@@ -17,13 +17,13 @@ const VERSION_BYTES: usize = 16;
 pub(crate) struct FlushVersions(Arc<ArcSwap<Vec<Version>>>);
 
 impl FlushVersions {
-    /// The flush version of `db`; [`Version::ZERO`] if it was never flushed.
+    /// The flush version of `db`; [`Version::ZERO`] if `FLUSHDB` or `FLUSHALL` has never cleared it.
     pub(crate) fn for_db(&self, db: u8) -> Version {
         for_db(&self.0.load(), db)
     }
 
     /// All flush versions, indexed by database number. A database whose number is beyond the end of the
-    /// vector was never flushed.
+    /// vector was never cleared.
     pub(crate) fn all(&self) -> Arc<Vec<Version>> {
         self.0.load_full()
     }
@@ -53,7 +53,7 @@ impl FlushVersions {
 }
 
 /// Looks up `db` in `flush_versions`, which is indexed by database number. Returns [`Version::ZERO`] if the
-/// database was never flushed.
+/// database was never cleared.
 pub(crate) fn for_db(flush_versions: &[Version], db: u8) -> Version {
     flush_versions.get(usize::from(db)).copied().unwrap_or_default()
 }

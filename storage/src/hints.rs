@@ -52,7 +52,7 @@ const HEADER_BYTES: usize = 8 + 4 + 1;
 const OVERHEAD_BYTES: u64 = 64;
 const REPAIR_MARK_PREFIX: &str = "storage.mark.";
 
-/// A key for which a node missed writes.
+/// A note that a node has missed one or more writes to a key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Hint {
     pub db: u8,
@@ -85,8 +85,8 @@ pub struct HintStats {
     pub keys: u64,
     /// Approximate size of the hints.
     pub bytes: u64,
-    /// Lower bound on the timestamps of the missed rows. Each pass of [`crate::Store::expire_hints`] resets
-    /// the bound to the exact minimum.
+    /// Lower bound on the timestamps of the missed rows. Each complete [`HintExpiryPass`] resets the bound to
+    /// the exact minimum.
     pub oldest_missed_hlc: Hlc,
     /// Lower bound on the sequence numbers of all future hints for this node.
     pub next_sequence: u64,
@@ -351,7 +351,7 @@ impl HintIndex {
         Removal { index: self, _guard: guard }
     }
 
-    /// Records that `slots` are durably marked for repair.
+    /// Records that repair marks for `slots` have been written to the engine.
     pub(crate) fn record_repair_marks(&self, slots: &[Slot]) {
         if let Some(concurrent_commits) = self.concurrent_commits.lock().as_mut() {
             concurrent_commits.marked_slots.extend(slots);
@@ -475,9 +475,9 @@ pub(crate) struct Removal<'a> {
 
 impl Removal<'_> {
     /// Calls `write`, which must delete the entries that the removal has found, except those whose key or
-    /// slot has received a new hint or repair mark in the meantime. The argument of `write` lists these keys
-    /// and slots. Commits that contain hints are blocked during the call, so `write` must not read from or
-    /// wait for the disk.
+    /// slot has received a new hint or repair mark in the meantime. The argument of `write` lists the keys
+    /// and slots to skip. Commits that contain hints are blocked during the call, so `write` must not read
+    /// from or wait for the disk.
     pub(crate) fn finish<T>(self, write: impl FnOnce(&ConcurrentCommits) -> T) -> T {
         let _exclusive = self.index.commit_lock.write();
         let concurrent_commits = mem::take(&mut *self.index.concurrent_commits.lock()).unwrap_or_default();

@@ -13,10 +13,10 @@
 //! In this file, "register" means one of the 16,384 counters of a HyperLogLog, not the cell that holds a
 //! key's string. A register's value is called its *rank*.
 //!
-//! Each actor records its additions (`PFADD`) in its own cell, which holds a complete HyperLogLog (a
-//! *sketch*) and is stored like an element of a collection. The key's value is the register-wise maximum of
-//! these cells and of the key's stored string, if it has one (for example, a HyperLogLog that was written
-//! with `SET`).
+//! Each actor (one run of one node's process) records its additions (`PFADD`) in its own cell, which holds a
+//! complete HyperLogLog (a *sketch*) and is stored like an element of a collection. The key's value is the
+//! register-wise maximum of these cells and of the key's stored string, if it has one (for example, a
+//! HyperLogLog that was written with `SET`).
 
 use crate::elements::{ElementId, ElementKind, Elements};
 

@@ -44,9 +44,10 @@ impl IncompleteSlots {
         Ok(incomplete_slots)
     }
 
-    /// Fails if any of `slots` is incomplete. Call this method after reading the slots' rows, not before. A
-    /// salvage declares a slot incomplete before it switches to the copy of the database that lacks the lost
-    /// rows. So a check after the read catches every read that has missed rows.
+    /// Fails if any of `slots` is incomplete. Call this method after reading the slots' rows, not before.
+    /// When a corrupt store is *salvaged* (replaced by a copy of its readable rows), the affected slots are
+    /// declared incomplete before the switch to that copy. So a check after the read catches every read that
+    /// has missed rows.
     pub(crate) fn check(&self, mut slots: impl Iterator<Item = Slot>) -> Result<(), StorageError> {
         if self.is_nonempty.load(Ordering::Acquire) {
             let incomplete_slots = self.slots.load();

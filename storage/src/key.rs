@@ -35,7 +35,8 @@ pub enum Projection<'a> {
     /// request only the elements that it needs.
     WholeIfReady,
     /// Only the elements with these [encoded IDs](crate::ElementId::put). For each [kind of
-    /// element](crate::ElementKind), the result also says whether the key has further elements.
+    /// element](crate::ElementKind), the result also says whether the key has elements besides the requested
+    /// ones.
     Elements(&'a [u8]),
 }
 

@@ -96,7 +96,8 @@ struct Counts {
     slots: Box<[SlotState]>,
     /// Indexed by database, then by slot. Empty for a database that was never written.
     databases: Vec<Vec<SlotCount>>,
-    /// The version of each database's latest `FLUSHDB` or `FLUSHALL`, as reflected in the counts.
+    /// Each database's *flush version*: the version of the latest `FLUSHDB` or `FLUSHALL` that the counts
+    /// reflect.
     flush_versions: Arc<Vec<Version>>,
     /// A superset of the counted slots whose count is inexact or includes expiring keys.
     /// [`KeyCounts::slots_to_recount`] examines only the slots in this set, and removes from the set any slot
@@ -105,7 +106,7 @@ struct Counts {
     /// The slots whose accuracy is [`Accuracy::Uncounted`].
     uncounted_slots: SlotSet,
     /// The latest time that the count of any slot refers to. If the clock goes back before this time, all
-    /// slots are candidates again.
+    /// slots become recount candidates again.
     latest_as_of: UnixMillis,
 }
 
@@ -120,7 +121,7 @@ impl Recount {
     }
 }
 
-/// The result of a recount: a list of slot, database number and key count, sorted by slot.
+/// The result of a recount: a list of (slot, database number, key count) tuples, sorted by slot.
 #[derive(Default)]
 pub(crate) struct RecountResult(Vec<(Slot, u8, SlotCount)>);
 
@@ -170,7 +171,8 @@ impl SlotCount {
         self.expiring > 0 && (self.earliest_expiry..self.latest_expiry).contains(&now.0)
     }
 
-    /// Statistics on the keys that are live at `now`. They may include some expired keys.
+    /// Statistics on the keys that are live at `now`. If the count is inexact at that time, they may also
+    /// include some expired keys.
     fn live_at(&self, now: UnixMillis) -> KeyCount {
         let persistent = u64::try_from(self.persistent).unwrap_or(0);
         if self.expiring <= 0 || self.latest_expiry <= now.0 {
@@ -300,7 +302,7 @@ impl KeyCounts {
         (uncounted, inexact)
     }
 
-    /// Begins a recount of the slots of `run`.
+    /// Begins a recount of the slots in the range `run`.
     pub(crate) fn begin_recount(&self, run: SlotRun) -> Recount {
         let counts = self.0.lock();
         let change_counter =

@@ -41,7 +41,7 @@ pub struct StoreOptions {
     /// Size of the cache for SST file blocks.
     pub block_cache_bytes: usize,
     /// Size of the row cache; 0 disables it. The key filter, a Bloom filter that tells which keys are absent,
-    /// is allocated in addition to the row cache, and is 1/32 of its size.
+    /// is allocated in addition to the row cache, and is 1/32 of the cache's size.
     pub row_cache_bytes: usize,
     /// A collection is *large* if it has more elements than this, including tombstones. Loading a large
     /// collection from disk is slow. So if such a collection is not cached, a read with

@@ -9,14 +9,15 @@
 //! one:
 //!
 //! 1. `hidden`: Merkle trees omit dead keys, and reads report them as absent. However, another replica may
-//!    not have reached this phase yet. It still sees a dead key's tombstone, and would discard a counter cell
-//!    whose base is older than that tombstone. So an increment of a dead key still writes a new register row
-//!    as the base of its counter cell, just as an increment of an expired key does.
+//!    not have reached this phase yet. That replica still sees a dead key's tombstone, and would discard a
+//!    counter cell whose *base* (the register row on top of which the increments apply) is older than that
+//!    tombstone. So an increment of a dead key still writes a new register row as the base of its counter
+//!    cell, just as an increment of an expired key does.
 //! 2. `confirmed`: all replicas now hide the dead keys, so an increment can treat a dead key as a new key. It
 //!    writes only a counter cell, and no register row.
 //! 3. `purged`: no node can still write a counter cell that is based on the register row of a dead key, and a
 //!    further anti-entropy session has confirmed that all replicas have the counter cells written earlier.
-//!    The rows may be removed ([`Store::purge`](crate::Store::purge)).
+//!    The dead keys' rows may now be removed ([`Store::purge`](crate::Store::purge)).
 //!
 //! ```text
 //! "storage.purge.NNNNN" (slot) = hidden u64 BE | confirmed u64 BE | purged u64 BE      in the meta family
@@ -49,8 +50,8 @@ pub struct GcWatermark {
 }
 
 impl GcWatermark {
-    /// Merges `self` with `other`. Each phase gets the greater of its two timestamps, capped at the timestamp
-    /// of the preceding phase.
+    /// Merges `self` with `other`. For each phase, the result has the greater of the two watermarks'
+    /// timestamps, capped at the timestamp of the preceding phase.
     fn merge(self, other: GcWatermark) -> GcWatermark {
         let hidden = self.hidden.max(other.hidden);
         let confirmed = self.confirmed.max(other.confirmed).min(hidden);

@@ -43,9 +43,9 @@ pub(crate) enum IncludeStrings {
 }
 
 /// Reads `key` from the engine. Returns `None` if the key has more than `elements_max` elements, including
-/// tombstones, or if a [`Tier::Memory`] read would need disk I/O. Assembling a long string is slow, so a
-/// [`Tier::Memory`] read returns `None` for such a string too. `assembly_lock` serializes the reads of
-/// strings of at least [`EXCLUSIVE_READ_BYTES_MIN`] bytes.
+/// tombstones. A [`Tier::Memory`] read, which must be fast, also returns `None` if it would need disk I/O or
+/// would have to assemble a long string. `assembly_lock` serializes the reads of strings of at least
+/// [`EXCLUSIVE_READ_BYTES_MIN`] bytes.
 pub(crate) fn read_key(
     engine: &dyn Engine,
     key: KeyRef<'_>,

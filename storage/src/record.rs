@@ -101,7 +101,7 @@ impl Collection {
     }
 }
 
-/// An encoded record, which occupies `bytes[start..]`. The row cache stores the key before the record, so
+/// An encoded record, which occupies `bytes[start..]`. The row cache stores the key in `bytes[..start]`, so
 /// that an entry needs only one allocation.
 #[derive(Clone)]
 struct SharedBytes {
@@ -124,7 +124,7 @@ impl AsRef<[u8]> for Record {
     }
 }
 
-/// The newest register row of a record.
+/// The newest row of a key's *register*, the cell that holds the key's string value or tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Register<'a> {
     pub version: Version,
@@ -164,8 +164,8 @@ impl<'a> Register<'a> {
         self.expiry.is_some() && self.value.is_none()
     }
 
-    /// Whether `other` replaces `self` in a merge. It does if it is newer, or if both are the same row and
-    /// the expiry sweeper has freed the value in `self` but not in `other`.
+    /// Whether `other` replaces `self` in a merge. That is the case if `other` is newer, or if both are the
+    /// same row and the expiry sweeper has freed the value in `self` but not in `other`.
     ///
     /// Preferring the value to its swept tombstone is deliberate. Readers see no difference, because the
     /// value has expired. But if a wrong clock caused the row to be swept too early, this rule allows the
@@ -343,7 +343,7 @@ impl Record {
         self.register().map_or(Version::ZERO, |register| register.version)
     }
 
-    /// All counter cells, by ascending actor, including those whose base is superseded.
+    /// All counter cells, by ascending actor, including those that a newer register row has superseded.
     pub fn counters(&self) -> impl Iterator<Item = CounterCell> + '_ {
         let bytes = self.head();
         let start = HEADER_BYTES + self.register_bytes();
@@ -398,8 +398,9 @@ impl Record {
         });
         match self.elements().map_or(0, Elements::digest) {
             0 => digest,
-            // Make the digest differ from that of replicas that still have the value, so that repair restores
-            // the value on this replica.
+            // The expiry sweeper freed the value before a write that extended its expiry arrived. Make the
+            // digest differ from that of replicas that still have the value, so that repair restores the
+            // value on this replica.
             elements_digest if self.is_swept_too_early() => mix(mix(digest, elements_digest), 1),
             elements_digest => mix(digest, elements_digest),
         }

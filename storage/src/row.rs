@@ -25,8 +25,7 @@ pub enum Cell {
         /// The actor that owns the cell.
         actor: u64,
     },
-    /// The key's siblings as far as one actor knows them ([`crate::siblings`]). Only that actor writes this
-    /// cell.
+    /// One actor's view of the key's siblings ([`crate::siblings`]). Only that actor writes this cell.
     Siblings {
         /// The actor that owns the cell.
         actor: u64,
@@ -78,8 +77,8 @@ pub enum Body<'a> {
     Value(&'a [u8]),
     /// A short string value with an explicit [`StringEncoding`]. Only in a [`Cell::Register`].
     ValueWithEncoding(StringEncoding, &'a [u8]),
-    /// The sum of the actor's increments to the register row of version `base` ([`Version::ZERO`] if there
-    /// was none). Only in a [`Cell::Counter`].
+    /// The sum of the actor's increments on top of the register row of version `base` ([`Version::ZERO`] if
+    /// there was none). Only in a [`Cell::Counter`].
     Counter {
         /// The register version that the sum is relative to. The sum is ignored if the register has any other
         /// version.
@@ -141,8 +140,8 @@ impl<'a> Row<'a> {
     /// For a [`Cell::Patch`], the extra bytes that are written because each of its element rows repeats the
     /// key name (see [`repeated_name_bytes`]); 0 for other rows.
     pub fn repeated_name_bytes(&self) -> usize {
-        // Most key names are so short that the result is 0 for any number of rows, so the patch need not be
-        // parsed.
+        // Only long key names are counted. For most keys, the result is therefore 0 for any number of rows,
+        // and the patch need not be parsed.
         match repeated_name_bytes(self.key.key, 1) {
             0 => 0,
             _ => repeated_name_bytes(self.key.key, self.element_rows().len()),

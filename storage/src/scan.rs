@@ -76,8 +76,8 @@ pub(crate) struct ScanSpec<'a> {
 }
 
 /// The data to read for each key. A key's [effective expiry](crate::record::EffectiveExpiry) is the time at
-/// which it ceases to exist. All variants except `Values` and `Versions` use bounded memory, regardless of
-/// the number of elements.
+/// which the key ceases to exist. All variants except `Values` and `Versions` use bounded memory, regardless
+/// of the number of elements.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Detail<'a> {
     /// The whole record.
@@ -148,8 +148,8 @@ pub(crate) fn page(
 }
 
 /// Appends to `page` the keys in the range of `spec` that are live at `now`, until a limit is reached.
-/// `visibility` provides the flush versions and GC watermarks, which hide deleted keys. Returns what is left
-/// of `limits`, for use in a further call that appends to the same page.
+/// `visibility` is used to hide keys that were deleted by `FLUSHDB` or that tombstone GC is removing. Returns
+/// what is left of `limits`, for use in a further call that appends to the same page.
 pub(crate) fn live_keys(
     engine: &dyn Engine,
     visibility: &Visibility,
@@ -191,7 +191,7 @@ pub(crate) struct ScannedKey<'a> {
     pub(crate) sibling_cell_count: usize,
     /// Number of the key's elements on disk, including superseded ones that are not in its record.
     pub(crate) element_count: usize,
-    /// Length of the string that was omitted from the record.
+    /// Length of the key's string value, if that value was omitted from the record.
     pub(crate) omitted_string_bytes: usize,
     /// Whether the key is a large collection, so that its record has only the requested [`Detail`].
     pub(crate) is_large: bool,
@@ -338,12 +338,12 @@ impl Walker<'_> {
         let sibling_cell_count = current.assembler.as_ref().map_or(0, RecordAssembler::sibling_cell_count);
         let element_count = current.assembler.as_ref().map_or(0, RecordAssembler::element_count);
         let omitted_string_bytes =
-            current.assembler.as_ref().map_or(0, |key_data| key_data.omitted_string_bytes);
-        let key_data = current.assembler.take().map(|key_data| (current.db, key, key_data.into_record()));
+            current.assembler.as_ref().map_or(0, |assembler| assembler.omitted_string_bytes);
+        let entry = current.assembler.take().map(|assembler| (current.db, key, assembler.into_record()));
         let slot = KeyRef::at_position(current.db, key, u64::from(current.position_prefix) << 32).slot();
         if !(self.visit)(ScannedKey {
             slot,
-            entry: key_data,
+            entry,
             sibling_cell_count,
             element_count,
             omitted_string_bytes,

@@ -21,8 +21,8 @@
 //!   vector, so it usually takes only two bytes for an actor's newest sibling. Timestamps also give siblings
 //!   an order that all replicas agree on, and commands without a context, such as `GET`, see the newest
 //!   sibling.
-//! - Siblings may expire. The expiry sweeper then frees the value. Such a *swept* sibling keeps its dot and
-//!   its expiry.
+//! - Siblings may expire. The expiry sweeper frees the value of an expired sibling. Such a *swept* sibling
+//!   keeps its dot and its expiry.
 //! - A value written without a context (by `SET`) is not in the set. It is an event of the reserved actor
 //!   [`PLAIN`], so that a context can cover it.
 
@@ -46,7 +46,7 @@ pub const ENCODED_SIBLINGS_MAX: usize = 1_024;
 #[error("malformed sibling set")]
 pub struct MalformedSiblings;
 
-/// Identifies one write. Dots are ordered by event, so all replicas agree on which of two is newer.
+/// Identifies one write. Dots are ordered by event number, so all replicas agree on which of two is newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     /// A hybrid logical clock timestamp (see [`crate::Hlc`]), greater than the event number of every write to
@@ -261,10 +261,10 @@ impl<'a> SiblingSet<'a> {
     }
 
     /// Removes from the version vector every actor, other than `actor`, that has no sibling in the set. This
-    /// is safe only if the caller stores the set with a new base (the register version on which a set builds)
-    /// that none of the removed actors can have used, because sets with different bases are never joined.
-    /// Otherwise a join with an older set could resurrect a replaced value, because the vector would no
-    /// longer show that the value has been seen.
+    /// is safe only if the caller stores the set with a new base that none of the removed actors can have
+    /// used. (The *base* is the version of the write, normally a `SET` or `DEL`, on which a set builds. Sets
+    /// with different bases are never joined.) With the old base, a join with an older set could resurrect a
+    /// replaced value, because the vector would no longer show that the value has been seen.
     pub fn prune_other_actors(&mut self, actor: u64) {
         let siblings = &self.siblings;
         self.version_vector.retain(|vector_actor| {

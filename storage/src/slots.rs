@@ -157,14 +157,14 @@ impl SlotSet {
         self.iter_from(0)
     }
 
-    /// The slots from `first` on, ascending. Fast for a sparse set, because it skips the words of the bitmap
-    /// that are zero.
+    /// The slots at or after `first`, in ascending order. Fast for a sparse set, because it skips the words
+    /// of the bitmap that are zero.
     pub fn iter_from(&self, first: Slot) -> impl Iterator<Item = Slot> + '_ {
         self.runs_from(first).flat_map(|run| run.first..run.last + 1)
     }
 
-    /// Searches from the slot `first` on. Returns the first slot that is in the set if `is_member` is `true`,
-    /// and the first slot that is not in the set if `is_member` is `false`.
+    /// Returns the lowest slot, at or after `first`, that is in the set (if `is_member` is `true`) or is not
+    /// in the set (if `is_member` is `false`).
     #[inline]
     fn find(&self, first: Slot, is_member: bool) -> Option<Slot> {
         let xor_mask = if is_member { 0 } else { u64::MAX };

@@ -38,8 +38,8 @@ pub struct CorruptionStats {
     pub needs_salvage: bool,
     /// Number of completed salvages.
     pub salvages: u64,
-    /// Number of slots that may have lost rows. The node serves no reads from its own store for these slots
-    /// until anti-entropy has restored the rows.
+    /// Number of slots that may have lost rows. The store rejects reads of these slots until anti-entropy has
+    /// restored the rows.
     pub incomplete_slots: u64,
 }
 

@@ -1,6 +1,7 @@
-//! The store: a storage engine with a row cache in front of it. It also handles flush versions, metadata
-//! records and disk failures. A *long* string is one of more than 1 MiB. Scans address keys by *prefix*, the
-//! top 32 bits of their ring position, and never split the keys of one prefix between two pages.
+//! The store: a storage engine with a row cache in front of it. It also handles metadata records, disk
+//! failures and *flush versions* (the versions up to which `FLUSHDB` has deleted all rows). A *long* string
+//! is one of more than 1 MiB. Scans address keys by *prefix*, the top 32 bits of their ring position, and
+//! never split the keys of one prefix between two pages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter;
@@ -65,7 +66,7 @@ const SCANNED_KEYS_MAX: usize = 1 << 14;
 
 const META_FLUSH_VERSIONS: &str = "storage.flush-versions";
 
-/// Versioned rows on disk. `Send + Sync`; the node's workers share one.
+/// Versioned rows on disk. `Send + Sync`; all workers of a node share one store.
 pub struct Store {
     engine: Box<dyn Engine>,
     cache: RowCache,
@@ -80,7 +81,7 @@ pub struct Store {
     /// so it is never held across a disk read or a sync.
     meta_lock: Mutex<()>,
     key_counts: KeyCounts,
-    /// Number of keys that recounts (see [`count`]) have added to the row cache's Bloom filter since startup.
+    /// Number of keys that key-counting scans (see [`count`]) have added to the row cache's Bloom filter.
     keys_in_filter: AtomicUsize,
     /// The highest timestamp of any row. After a restart, it starts at `clock_ceiling`, which may be higher.
     newest: AtomicU64,
@@ -95,15 +96,15 @@ pub struct Store {
     incomplete_slots: IncompleteSlots,
     space: SpaceMonitor,
     access_stats: AccessStats,
-    /// Held while a salvaged copy replaces the database, so that no Merkle tree or key count mixes data from
-    /// the old and the new database.
+    /// Held while a corrupt RocksDB database is replaced by its salvaged copy, so that no Merkle tree or key
+    /// count mixes data from the two.
     salvage_lock: RwLock<()>,
     commits: AtomicU64,
     rows_committed: AtomicU64,
     /// A collection with more elements than this is *large*: most reads do not wait for it to load.
     large_collection_threshold: usize,
     /// The key hashes of large, uncached collections, so that reads need not scan them again to find their
-    /// size. If a collection was too large to cache, its entry holds the version that its register had then.
+    /// size. If a collection was too large to cache, its hash maps to its register's version at that time.
     large_keys: Mutex<HashMap<u64, Option<Version>>>,
     /// Held while a large collection is loaded.
     load_lock: Mutex<()>,
@@ -305,7 +306,7 @@ impl Store {
         self.read_unless_large(key, false)?.map_or_else(|| self.read(key), Ok)
     }
 
-    /// Hides the rows of `record` that the GC watermark or the flush version of `key` makes invisible.
+    /// Hides the rows of `record` that count as removed under the GC watermark or the flush version of `key`.
     fn apply_visibility(&self, key: KeyRef<'_>, record: Record) -> Record {
         self.apply_flush_version(key.db, self.hide_if_dead(key, record)).detach_from_cache()
     }
@@ -453,7 +454,8 @@ impl Store {
         Ok(expiry::due_entries(self.engine.as_ref(), Vec::new(), now, limit)?.0)
     }
 
-    /// Like [`Store::due_entries`], but starts after `cursor`. Also returns a new cursor if more may be due.
+    /// Like [`Store::due_entries`], but starts after `cursor`. Also returns a new cursor if more entries may
+    /// be due.
     pub fn due_entries_after(
         &self,
         cursor: ExpiryCursor,
@@ -465,7 +467,7 @@ impl Store {
         Ok((entries, next))
     }
 
-    /// The flush version of database `db`; [`Version::ZERO`] if it was never flushed.
+    /// The flush version of database `db`; [`Version::ZERO`] if no `FLUSHDB` or `FLUSHALL` has cleared it.
     pub fn flush_version(&self, db: u8) -> Version {
         self.flush_versions.for_db(db)
     }
@@ -529,7 +531,7 @@ impl Store {
     }
 
     /// Whether callers should stop writing values, because the disk is nearly full. This is only advice:
-    /// while any space is left, the store accepts deletions, metadata, writes in flight and all other writes.
+    /// while any space is left, the store accepts all writes, such as deletions and writes in flight.
     pub fn is_full(&self) -> bool {
         self.space.is_full()
     }

@@ -12,9 +12,10 @@ use crate::version::Version;
 ///
 /// The first row of each cell is kept, because it is the cell's newest row in this compaction. A file outside
 /// this compaction may hold an even newer row, in which case a later compaction that includes both rows drops
-/// the older one. So the newest row of a cell is never dropped as superseded, even if it is a tombstone. A
-/// row at or below its database's flush version can always be dropped, because every read treats such a row
-/// as deleted by a tombstone that has the flush version.
+/// the older one. So the newest row of a cell is never dropped as superseded, even if it is a tombstone.
+/// However, a row that `FLUSHDB` or `FLUSHALL` has deleted can always be dropped. These commands record a
+/// *flush version* for the database (unrelated to memtable flushes), and every read treats the rows at or
+/// below that version as deleted.
 ///
 /// A list or stream element is dropped if a [trim watermark](crate::elements) covers it. Watermarks sort
 /// before the elements, so the filter sees them first. Dropping the element cannot expose an older row with
@@ -39,7 +40,8 @@ pub(crate) struct SupersededFilter {
 }
 
 impl SupersededFilter {
-    /// Creates the filter for a compaction that begins under `flush_versions`, indexed by database number.
+    /// Creates the filter for one compaction. `flush_versions` holds the version of each database's latest
+    /// `FLUSHDB` or `FLUSHALL` at the start of the compaction, indexed by database number.
     pub(crate) fn new(flush_versions: Arc<Vec<Version>>) -> SupersededFilter {
         SupersededFilter { flush_versions, ..SupersededFilter::default() }
     }
@@ -53,11 +55,12 @@ impl SupersededFilter {
             return false;
         };
         let flush_version = flush_version::for_db(&self.flush_versions, db);
-        let is_flushed = flush_version != Version::ZERO && version <= flush_version;
+        // Whether `FLUSHDB` or `FLUSHALL` has deleted the row.
+        let is_deleted = flush_version != Version::ZERO && version <= flush_version;
         if part_index.is_some() {
             let is_same_key =
                 row_key.get(..key_bytes).is_some_and(|key_prefix| self.cell_prefix.starts_with(key_prefix));
-            return is_flushed || is_same_key && self.register_version.is_some_and(|newest| version < newest);
+            return is_deleted || is_same_key && self.register_version.is_some_and(|newest| version < newest);
         }
         let cell_prefix = row_key.get(..row_key.len().saturating_sub(VERSION_BYTES)).unwrap_or_default();
         if cell_prefix == self.cell_prefix {
@@ -66,7 +69,7 @@ impl SupersededFilter {
         self.cell_prefix.clear();
         self.cell_prefix.extend_from_slice(cell_prefix);
         self.register_version = (cell == Cell::Register).then_some(version);
-        is_flushed || self.is_trimmed(cell, version, row_key.get(..key_bytes).unwrap_or_default(), value)
+        is_deleted || self.is_trimmed(cell, version, row_key.get(..key_bytes).unwrap_or_default(), value)
     }
 
     /// Whether the row is an element that a preceding trim watermark covers.
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_up_to_the_flush_version_are_dropped() {
+    fn rows_that_flushdb_has_deleted_are_dropped() {
         let flush_version = Version { hlc: Hlc(5), node: 3 };
         let mut filter = SupersededFilter::new(Arc::new(vec![Version::ZERO, flush_version]));
         assert!(!filter.should_drop(&encoded_row_key(0, b"a", Cell::Register, 4), b""));
@@ -143,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_dropped_only_if_a_newer_register_row_or_a_flush_supersedes_it() {
+    fn a_part_is_dropped_only_if_a_newer_register_row_or_a_flushdb_supersedes_it() {
         let mut filter = SupersededFilter::new(Arc::default());
         assert!(!filter.should_drop(&encoded_row_key(0, b"k", Cell::Register, 5), b""));
         // Parts of a row that is not written yet, of the current row, and of an older row.

@@ -1,9 +1,10 @@
 //! In-memory upper bounds on four timestamps of each key, which are available without reading the key:
 //!
-//! - the key's latest string write, which the version of a later write must exceed;
+//! - the key's latest write of a string, a tombstone or collection elements (a later write needs a higher
+//!   timestamp);
 //! - its latest read-modify-write (RMW), which may not be stored yet;
 //! - its latest RMW with an unknown outcome (rare), whose row other replicas may or may not have;
-//! - its latest failover (rare), which is the time up to which a new primary has taken over the key's RMWs.
+//! - its latest failover (rare): a new primary has taken over the RMWs that were requested up to this time.
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
@@ -19,8 +20,8 @@ const BUCKET_INDEX_BITS: u32 = 16;
 /// cache.
 const RARE_BUCKETS: usize = 1 << u8::BITS;
 
-/// The highest timestamp of any register row and of any RMW, per bucket of keys. A bound is never too low for
-/// a key. It can be too high if another key in the bucket has a higher timestamp. It can also be too high
+/// The highest timestamp of any recorded write and of any RMW, per bucket of keys. A bound is never too low
+/// for a key. It can be too high if another key in the bucket has a higher timestamp. It can also be too high
 /// after a restart, when only the store-wide maximum is known.
 #[derive(Debug)]
 pub(crate) struct TimestampBounds {
@@ -82,7 +83,7 @@ impl TimestampBounds {
         }
     }
 
-    /// Upper bound on the timestamps of string writes to the key with `hash`.
+    /// Upper bound on the timestamps of the recorded writes to the key with `hash`.
     pub(crate) fn latest_write(&self, hash: u64) -> Hlc {
         self.read_bound(hash, |bucket| &bucket.latest_write)
     }

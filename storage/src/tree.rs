@@ -16,9 +16,9 @@
 //! times between two anti-entropy sessions.
 //!
 //! A slot is *stale* if it must be rehashed entirely, because its dirty marks do not show what is out of
-//! date: part of its tree is corrupt, or a flush version or GC watermark has advanced and now hides keys that
-//! the tree includes. The set of stale slots is a metadata record, and every segment of a stale slot counts
-//! as dirty.
+//! date: part of its tree is corrupt, or the tree includes keys that a `FLUSHDB` or a newer GC watermark has
+//! since hidden. The set of stale slots is stored as a metadata record, and every segment of a stale slot
+//! counts as dirty.
 //!
 //! ```text
 //! "storage.tree" = version u8 | [2,048 bytes: one bit per stale slot, lowest first]     in the meta family
@@ -48,7 +48,7 @@ pub(crate) mod hashing;
 pub(crate) mod leaves;
 pub(crate) mod marks;
 
-/// The format version of the trees. If the stored version differs, they are rebuilt.
+/// The format version of the trees. If the stored version differs, the trees are rebuilt.
 const TREE_FORMAT_VERSION: u8 = 1;
 const META_TREE: &str = "storage.tree";
 /// A position prefix consists of the slot number followed by this many bits.
@@ -110,8 +110,8 @@ impl AddAssign for RangeDigest {
 
 impl Sum for RangeDigest {
     fn sum<I: Iterator<Item = RangeDigest>>(digests: I) -> RangeDigest {
-        digests.fold(RangeDigest::default(), |mut total, sum| {
-            total += sum;
+        digests.fold(RangeDigest::default(), |mut total, digest| {
+            total += digest;
             total
         })
     }
@@ -138,7 +138,7 @@ pub struct KeyState {
 pub struct KeyStates {
     /// The states, in the order of their keys on disk, and therefore sorted by position prefix.
     pub states: Vec<KeyState>,
-    /// The prefix of the next page; `None` at the end of the range.
+    /// The position prefix at which the next page starts; `None` at the end of the range.
     pub next: Option<u64>,
 }
 
@@ -147,7 +147,7 @@ pub struct KeyStates {
 pub struct RecordPage {
     /// The database, name and record of each key, in the order of the keys on disk.
     pub entries: Vec<(u8, Vec<u8>, Record)>,
-    /// The prefix of the next page; `None` at the end of the range.
+    /// The position prefix at which the next page starts; `None` at the end of the range.
     pub next: Option<u64>,
 }
 
@@ -157,12 +157,12 @@ pub struct TreeStats {
     /// Number of keys in the trees, as of the last hashing.
     pub keys: u64,
     pub leaves: u64,
-    /// Size of the trees on disk, before compression and without old versions.
+    /// Size of the trees on disk, before compression and not counting overwritten entries.
     pub bytes: u64,
     /// Number of segments (sixteenths of slots) that need rehashing.
     pub dirty_segments: u64,
-    /// Number of slots that need a full rehash: their tree is missing or corrupt, or a flush version or GC
-    /// watermark advanced.
+    /// Number of slots that need a full rehash: their tree is missing or corrupt, or may include keys that a
+    /// `FLUSHDB` or a newer GC watermark has since hidden.
     pub stale_slots: u64,
     /// Number of dirty marks written by commits.
     pub marks_written: u64,

@@ -24,8 +24,8 @@ impl Hlc {
     }
 }
 
-/// When and where a row was written: the timestamp and the node ID of its coordinator. Versions are ordered
-/// by timestamp first, and then by node ID.
+/// When and where a row was written: a timestamp, and the ID of the node that coordinated the write. Versions
+/// are ordered by timestamp first, and then by node ID.
 ///
 /// Versions are compared the same way on every node, so every replica picks the same newest row.
 /// Two rows of a cell that have the same version are identical.

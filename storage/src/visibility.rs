@@ -1,5 +1,6 @@
-//! Row visibility: hides the rows at or below the database's flush version, and the rows of dead keys. A key
-//! is *dead* if it was deleted or had expired by the time of its slot's GC watermark.
+//! Row visibility: hides the rows that `FLUSHDB` or `FLUSHALL` has deleted (those at or below the database's
+//! *flush version*), and the rows of dead keys. A key is *dead* if it was deleted or had expired by the time
+//! of its slot's GC watermark.
 
 use std::sync::Arc;
 

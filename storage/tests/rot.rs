@@ -1,5 +1,5 @@
 //! Tests of bit rot. Corruption is detected, and reads return an error, never stale data. Salvage keeps all
-//! data that is still readable, and the store is healthy again once the lost rows are repaired.
+//! data that is still readable, and the store is healthy again once repair has restored the lost rows.
 #![cfg(feature = "rocksdb")]
 #![allow(
     clippy::unwrap_used,
@@ -142,7 +142,7 @@ fn populated_store(dir: &Path, level: Level) -> Store {
         store.compact().unwrap();
         return store;
     }
-    // Reopening flushes the write-ahead log to a level-0 file.
+    // Reopening replays the write-ahead log and flushes the rows to a level-0 file.
     drop(store);
     let store = open(dir);
     assert!(store.stats().engine.files_at_level[0] > 0);
@@ -282,8 +282,8 @@ fn writes_during_salvage_are_preserved() {
     check_repaired(&open(dir.path()), |_| last_round);
 }
 
-/// Half of the keys are overwritten, and the file that holds their new rows is then lost entirely. The older
-/// rows survive in another file.
+/// Half of the keys are overwritten, and every block of the file that holds their new rows is then corrupted.
+/// The older rows survive in another file.
 #[test]
 fn older_rows_become_readable_after_salvage_only_if_there_are_no_other_replicas() {
     for has_other_replicas in [false, true] {
@@ -298,7 +298,7 @@ fn older_rows_become_readable_after_salvage_only_if_there_are_no_other_replicas(
             .find(|table| has_rows(table) && *table != last_level_table)
             .unwrap();
         corrupt_every_block(&level0_table);
-        // Reads of the keys that were not overwritten skip the destroyed file because of its Bloom filter,
+        // Reads of the keys that were not overwritten skip the corrupt file because of its Bloom filter,
         // except for a few false positives.
         assert!(
             (KEY_COUNT / 2..KEY_COUNT * 6 / 10).contains(&(unreadable_keys(&read_all(&store)).len() as u64))
@@ -323,7 +323,7 @@ fn older_rows_become_readable_after_salvage_only_if_there_are_no_other_replicas(
 /// records and hints cannot be recovered, so the operation that hits the corruption fails with an error that
 /// names the corrupt file, and the file is kept.
 #[test]
-fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_name() {
+fn a_corrupt_file_that_holds_no_rows_is_salvaged_or_reported_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let expiry = UnixMillis(1 << 40);
     {
@@ -346,7 +346,7 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
         let corrupted_file = copy.path().join(table.file_name().unwrap());
         flip_bit(&corrupted_file, corrupted_file.metadata().unwrap().len() / 3);
         let path = corrupted_file.display().to_string();
-        let open_result = try_open(copy.path()).and_then(|store| {
+        let result = try_open(copy.path()).and_then(|store| {
             let affects_rows = !unreadable_keys(&read_all(&store)).is_empty();
             let _ = (store.due_entries(expiry, 10_000), store.range_digests(&[PrefixRange::ALL]));
             if affects_rows || !store.corruption_stats().needs_salvage {
@@ -359,7 +359,7 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
             salvaged_files += 1;
             Ok(())
         });
-        if let Err(error) = open_result {
+        if let Err(error) = result {
             assert!(error.to_string().contains(&path) && corrupted_file.exists(), "{error}");
             reported_files += 1;
         }
@@ -370,10 +370,10 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
     );
 }
 
-/// An SST file holds RocksDB's deletion markers for rows that are in older files. Corruption of that file
-/// must not resurrect those rows.
+/// In this test, one SST file holds RocksDB's deletion markers for rows that are in older files. Corruption
+/// of that file must not resurrect those rows.
 #[test]
-fn losing_a_file_of_deletions_does_not_resurrect_rows() {
+fn corrupting_a_file_of_deletion_markers_does_not_resurrect_rows() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path(), Level::Last);
     let old_files = tables(dir.path());
@@ -404,8 +404,9 @@ fn losing_a_file_of_deletions_does_not_resurrect_rows() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
-    /// With rows in several files and levels and arbitrary bit flips, every read returns the newest row or an
-    /// error. Salvage keeps everything that was readable, and repair restores the rest.
+    /// Rows are spread over several files and levels, and arbitrary bits are flipped. Every read still
+    /// returns the newest row or an error. Salvage keeps everything that was readable, and repair restores
+    /// the rest.
     #[test]
     fn salvage_loses_no_readable_row_and_reads_are_never_stale(
         rounds in prop::collection::vec((0..3u8, 0..KEY_COUNT, 1..KEY_COUNT), 2..5),

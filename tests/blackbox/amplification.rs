@@ -487,16 +487,16 @@ fn a_channel_name_that_is_too_costly_to_match_against_the_patterns_is_rejected_o
     for number in 0..50 {
         subscriber.run(&format!("PSUBSCRIBE *{}b{number}", "a".repeat(500)));
     }
-    let (overlong_key, matching) = ("a".repeat(MIB), format!("{}b7", "a".repeat(500)));
+    let (long_channel, matching_channel) = ("a".repeat(MIB), format!("{}b7", "a".repeat(500)));
     for mut publisher in [cluster.client(0), cluster.client(1)] {
-        assert_fails(&publisher.run(&format!("PUBLISH {overlong_key} m")), "ERR channel name is too long");
-        assert_eq!(publisher.run(&format!("SPUBLISH {overlong_key} m")), integer_reply(0));
-        assert_eq!(publisher.run(&format!("PUBLISH {matching} m")), integer_reply(1));
+        assert_fails(&publisher.run(&format!("PUBLISH {long_channel} m")), "ERR channel name is too long");
+        assert_eq!(publisher.run(&format!("SPUBLISH {long_channel} m")), integer_reply(0));
+        assert_eq!(publisher.run(&format!("PUBLISH {matching_channel} m")), integer_reply(1));
     }
     drop(subscriber);
     for mut publisher in [cluster.client(0), cluster.client(1)] {
-        eventually("the patterns no longer count", || {
-            match publisher.run(&format!("PUBLISH {overlong_key} m")) {
+        eventually("the long channel name is accepted", || {
+            match publisher.run(&format!("PUBLISH {long_channel} m")) {
                 reply if reply == integer_reply(0) => Ok(()),
                 reply => Err(format!("{reply:?}")),
             }
@@ -505,7 +505,7 @@ fn a_channel_name_that_is_too_costly_to_match_against_the_patterns_is_rejected_o
 }
 
 #[test]
-fn the_prefixes_that_all_clients_of_a_node_track_are_limited() {
+fn the_total_size_of_the_tracked_prefixes_on_a_node_is_limited() {
     let cluster = Cluster::start(1);
     let prefixes: String = (0..1_024).map(|number| format!(" PREFIX {number:04}")).collect();
     let request = format!("CLIENT TRACKING ON BCAST{prefixes}");
@@ -558,7 +558,9 @@ fn a_request_that_takes_too_long_to_publish_loses_only_its_own_messages() {
     let cluster = Cluster::start_with(1, &["--script-timeout-ms", "1000"]);
     let (mut subscriber, mut slow, mut other) = (cluster.client(0), cluster.client(0), cluster.client(0));
     subscriber.run("SUBSCRIBE marker");
-    // The messages become costly only once they are queued, because the pattern is subscribed to afterward.
+    // The script queues its messages, and then loops until `pattern_subscriber` has subscribed. The pattern
+    // makes the queued messages slow to deliver, because each of their long channel names is matched against
+    // it.
     let script = "for i = 1, 2000 do redis.call('PUBLISH', ARGV[1], 'm') end \
         redis.call('PUBLISH', 'marker', 'dropped') \
         while redis.call('PUBLISH', string.rep('a', 200) .. 'b', '') == 0 do end";

@@ -30,7 +30,7 @@ fn assert_unauthenticated_commands_fail(client: &mut Client) {
 }
 
 #[test]
-fn a_client_that_connects_to_a_joining_node_is_not_logged_in() {
+fn a_client_that_connects_to_a_joining_node_is_not_logged_in_automatically() {
     let mut cluster = Cluster::start(1);
     write_secret_and_require_login(&mut cluster.client(0));
     cluster.nodes[0].freeze();
@@ -48,7 +48,8 @@ fn a_client_that_connects_to_a_joining_node_is_not_logged_in() {
     assert_eq!(early_client.run("GET secret"), Reply::bulk("42"));
 }
 
-/// Each node keeps its own copy of the ACL users, from which the lost replica is restored.
+/// Every node keeps a local copy of the ACL users, even if it is not a replica of the key that stores them.
+/// The lost key is restored from such a copy.
 #[test]
 fn acl_users_survive_the_loss_of_all_replicas_that_store_them() {
     let flags = ["--replication-factor", "1"];

@@ -1,4 +1,5 @@
-//! Online backups: a backup survives the loss of all nodes, and a restore does not resurrect deleted keys.
+//! Tests of online backups: a backup survives the loss of all nodes, and a restore does not resurrect deleted
+//! keys.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,5 @@
-//! Cluster bootstrap: when nodes form one cluster, and when they must not form or join one.
+//! Cluster bootstrap: the cases in which nodes form a cluster, and those in which they must not form or join
+//! one.
 
 use std::time::Duration;
 

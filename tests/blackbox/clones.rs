@@ -125,8 +125,8 @@ fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_re
     assert_eq!(cluster.client(2).run("INCRBY counter 5"), Reply::Integer(5));
     cluster.nodes[2].terminate();
     let (_dir, stale_copies) = clones(&cluster.nodes[2..]);
-    // Each restart raises the incarnation number of node 2, so the number in the copy of its data directory
-    // falls far behind.
+    // Each restart raises the incarnation number of node 2, so the incarnation number in the copied data
+    // directory falls far behind.
     for _ in 0..4 {
         cluster.nodes[2].restart();
         cluster.wait_until_ready();
@@ -237,8 +237,8 @@ fn clones_of_all_nodes_form_a_new_cluster_with_all_keys() {
         let mut client = clone.client_when_ready();
         let expected_info = Ok(("ok".to_string(), 5));
         eventually_equals("the clones form a cluster", &expected_info, || clone.cluster_info());
-        // The clones have new node IDs, so the ring may assign a key to other replicas than before. Such a
-        // key is readable only after it has been transferred to its new replicas.
+        // The clones have new node IDs, so the ring may assign a key to different replicas than before. Such
+        // a key is readable only after it has been transferred to its new replicas.
         eventually("all keys are readable", || match mismatches(&mut client, "original").len() {
             0 => Ok(()),
             missing_count => Err(missing_count),

@@ -241,8 +241,8 @@ fn a_pipelined_read_of_an_uncached_large_collection_is_answered_in_order_from_th
 fn a_stale_replica_neither_resurrects_an_emptied_large_set_nor_blocks_writes_to_it() {
     // This is a regression test for a bug that was found with the Python library `channels_redis`. When a
     // replica reads only some elements of a large collection, its response includes a flag that tells whether
-    // the collection has other elements. In the bug, the responses of two replicas differed only in that
-    // flag. Read repair copied only the requested elements, so the difference remained, and a
+    // the collection has other elements. The bug occurred when the responses of two replicas differed only in
+    // that flag. Read repair copied only the requested elements, so the difference remained, and a
     // read-modify-write was retried until it timed out. Hints and anti-entropy are disabled here, so that a
     // replica that misses writes stays stale.
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-interval", "0"]);

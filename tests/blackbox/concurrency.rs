@@ -83,7 +83,7 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
 fn exactly_one_concurrent_set_nx_succeeds() {
     const KEYS: usize = 40;
     let cluster = Cluster::start(3);
-    let keys_by_client: Vec<Vec<usize>> = thread::scope(|scope| {
+    let acquired_keys: Vec<Vec<usize>> = thread::scope(|scope| {
         let clients = cluster.clients().into_iter().chain(cluster.clients());
         let threads: Vec<_> = clients
             .enumerate()
@@ -101,7 +101,7 @@ fn exactly_one_concurrent_set_nx_succeeds() {
     let mut client = cluster.client(0);
     for key in 0..KEYS {
         let winning_clients: Vec<usize> =
-            (0..6).filter(|client_number| keys_by_client[*client_number].contains(&key)).collect();
+            (0..6).filter(|client_number| acquired_keys[*client_number].contains(&key)).collect();
         assert_eq!(winning_clients.len(), 1, "lock:{key} was acquired by the clients {winning_clients:?}");
         assert_eq!(client.run(&format!("GET lock:{key}")), Reply::bulk(&winning_clients[0].to_string()));
     }

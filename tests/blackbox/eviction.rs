@@ -100,7 +100,7 @@ fn a_full_node_with_no_evictable_keys_rejects_writes_until_keys_are_deleted() {
 }
 
 #[test]
-fn deletions_reach_a_node_that_is_full() {
+fn deletions_are_replicated_to_a_node_that_has_reached_max_data() {
     let cluster = Cluster::start(3);
     let (mut client, mut full_node_client) = (cluster.client(0), cluster.client(2));
     run_for_each_key(&mut client, 0..200, |key, value| format!("SET k:{key} {value}"));

@@ -122,8 +122,8 @@ fn conditional_writes_check_the_etag() {
 fn concurrent_writes_are_returned_as_siblings() {
     let (_nodes, http_ports, _dir) = start_nodes(1, &[]);
     let port = http_ports[0];
-    // The header `Gyre-Context` carries the causal context. A write with an empty context replaces no
-    // sibling.
+    // The header `Gyre-Context` carries the causal context. A write with an empty context keeps all existing
+    // siblings.
     for value in ["tea", "milk"] {
         assert_eq!(send(port, "PUT", "/kv/cart", &["Gyre-Context:"], value.as_bytes()).status, 204);
     }

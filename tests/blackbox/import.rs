@@ -357,7 +357,7 @@ fn keys_of_a_nonexistent_database_are_not_imported_into_another_database() {
 }
 
 #[test]
-fn ttls_and_expiry_times_in_a_log_are_comparable_and_scripts_cause_a_warning() {
+fn expire_gt_in_a_log_extends_an_absolute_expiry_time_and_scripts_cause_a_warning() {
     let cluster = Cluster::start(1);
     let lines = ["SET k v PXAT 5", "EXPIRE k 1000 GT", "EVAL return(1) 0"];
     let output = import_content(&cluster, &encode_commands(&lines), &[]);

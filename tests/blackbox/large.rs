@@ -22,7 +22,7 @@ const COPIES_MAX: usize = 6;
 const TIMEOUT_FLAGS: &[&str] = &["--request-timeout-ms", "5000"];
 
 /// Each of these tests saturates the CPU and the disk, so concurrent tests would distort each other's
-/// measurements.
+/// measurements. Each test therefore holds this lock.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 fn run_exclusively() -> MutexGuard<'static, ()> {

@@ -26,11 +26,11 @@ fn write_keys(client: &mut Client, key_count: u64) {
     }
 }
 
-/// Checks the values that [`write_keys`] has written. `keys` is the number of written keys, of which one in
-/// every `step` is read. Each pipeline reads keys that are spread over the whole data set.
-fn assert_values(client: &mut Client, keys: u64, step: u64) {
-    for first_key in (0..keys / KEYS_PER_PIPELINE).step_by(step as usize) {
-        let keys = (first_key..keys).step_by((keys / KEYS_PER_PIPELINE) as usize);
+/// Checks the values that [`write_keys`] has written. Of the `key_count` keys, one in every `step` is read.
+/// Each pipeline reads keys that are spread over the whole data set.
+fn assert_values(client: &mut Client, key_count: u64, step: u64) {
+    for first_key in (0..key_count / KEYS_PER_PIPELINE).step_by(step as usize) {
+        let keys = (first_key..key_count).step_by((key_count / KEYS_PER_PIPELINE) as usize);
         let lines: Vec<String> = keys.clone().map(|key| format!("GET key:{key}")).collect();
         for (key, reply) in keys.zip(client.pipeline(&lines)) {
             assert_eq!(reply, Reply::bulk(&value(key)), "key:{key}");

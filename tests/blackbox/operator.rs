@@ -88,8 +88,8 @@ fn settings_come_from_the_file_and_flags_and_can_be_changed_at_run_time() {
 fn a_node_listens_on_every_address_it_is_given() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
-    // The last address is in a range reserved for documentation, so no machine has it. As in Redis, the
-    // prefix `-` makes an address optional.
+    // The last address is in a range reserved for documentation, so it cannot be bound on any machine. As in
+    // Redis, the prefix `-` makes an address optional.
     node.start(&["--bind", "127.0.0.1 127.0.0.2 -192.0.2.1"]);
     node.client_when_ready();
     for host in ["127.0.0.1", "127.0.0.2"] {
@@ -160,7 +160,7 @@ fn clients_cannot_use_up_the_file_descriptors_that_the_store_needs() {
     });
 }
 
-/// Sends a GET request and returns the status line and body of the response.
+/// Sends an HTTP GET request and returns the status line and body of the response.
 pub(crate) fn http_get(port: u16, path: &str) -> Result<(String, String), String> {
     let request = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;

@@ -155,7 +155,7 @@ fn the_client_reply_command_suppresses_replies() {
 }
 
 /// The small write overtakes the large one on its way to the replicas, so the large one is resent with a
-/// newer version.
+/// newer version. The small write must still win, because the client sent it last.
 #[test]
 fn the_last_of_several_pipelined_sets_of_a_key_wins() {
     let cluster = Cluster::start(3);
@@ -184,7 +184,7 @@ fn a_pipelined_write_waits_for_an_earlier_sort_or_blocking_read() {
 }
 
 #[test]
-fn a_job_is_not_queued_before_the_data_that_precedes_it_in_the_pipeline() {
+fn a_pipelined_push_to_a_job_queue_waits_for_the_earlier_writes_of_the_job_data() {
     let cluster = Cluster::start_with(3, &["--stall-timeout-ms", "10000"]);
     let (mut producer, mut consumer) = (cluster.client(0), cluster.client(1));
     for (round, enqueue) in
@@ -207,7 +207,7 @@ fn a_job_is_not_queued_before_the_data_that_precedes_it_in_the_pipeline() {
 }
 
 #[test]
-fn a_blocked_client_that_hangs_up_is_closed_at_once() {
+fn the_node_closes_the_connection_at_once_if_a_blocked_client_hangs_up() {
     let cluster = Cluster::start(1);
     let mut observer = cluster.client(0);
     for line in ["BLPOP l 0.9", "BZPOPMIN z 0.9", "BLMOVE l m LEFT LEFT 0.9", "XREAD BLOCK 900 STREAMS s $"] {

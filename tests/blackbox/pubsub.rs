@@ -404,7 +404,7 @@ fn every_expired_key_causes_a_notification_even_if_the_expiry_sweeper_rarely_run
 }
 
 #[test]
-fn a_message_reaches_a_subscriber_whose_request_arrived_just_before_it() {
+fn publish_counts_a_subscriber_whose_subscribe_arrived_immediately_before() {
     let cluster = Cluster::start_with(1, &["--workers", "1"]);
     for round in 0..10 {
         let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(0));
@@ -420,7 +420,7 @@ fn a_message_reaches_a_subscriber_whose_request_arrived_just_before_it() {
 }
 
 #[test]
-fn a_push_and_the_pop_of_a_blocked_client_each_cause_exactly_one_event() {
+fn an_lpush_and_the_brpop_that_it_unblocks_each_cause_exactly_one_event() {
     let cluster = Cluster::start(3);
     let [mut subscriber, mut producer, mut consumer] = [0, 1, 2].map(|node| cluster.client(node));
     assert_eq!(subscriber.run("CONFIG SET notify-keyspace-events Kl"), Reply::ok());

@@ -47,7 +47,7 @@ fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
     repair(&cluster, 0, &[]);
     let sessions_afterward: u64 =
         (0..3).map(|index| completed_sessions(&repair(&cluster, index, &["status"]))).sum();
-    assert!(sessions_afterward >= sessions + 3 + 2, "{sessions} rose to {sessions_afterward}");
+    assert!(sessions_afterward >= sessions + 3 + 2, "{sessions} before, {sessions_afterward} after");
     let text = String::from_utf8(cluster.nodes[0].run_cli(&["repair", "status"]).stdout).unwrap();
     assert!(text.contains("on request only") && text.contains("16384"), "{text}");
 }

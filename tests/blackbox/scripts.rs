@@ -1,4 +1,5 @@
-//! The script cache, and the termination of scripts that loop forever.
+//! The script cache, the limits on scripts, and the termination of scripts that loop forever. Some tests use
+//! a slow script to keep an `EXEC` running while another client interferes with it.
 
 use gyre_scripting::sha1hex;
 
@@ -183,7 +184,7 @@ fn an_acl_change_during_an_exec_applies_to_all_of_its_commands_or_to_none() {
 }
 
 #[test]
-fn a_select_in_a_discarded_attempt_has_no_effect() {
+fn a_select_in_an_aborted_run_of_a_transaction_has_no_effect() {
     let cluster = Cluster::start(1);
     let (mut client, mut admin) = (cluster.client(0), cluster.client(0));
     start_slow_exec(&mut client, &mut admin, &["PING", "INCR first", "SELECT 1"], &[]);
@@ -199,10 +200,11 @@ fn a_select_in_a_discarded_attempt_has_no_effect() {
 }
 
 #[test]
-fn a_database_that_is_revoked_during_an_exec_can_no_longer_be_used() {
+fn a_client_that_loses_access_to_its_database_during_an_exec_can_no_longer_use_that_database() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
-    // Without `SELECT`, the transaction is forwarded from at least two of the nodes.
+    // A transaction without `SELECT` runs on the primary of the key `first`, so at least two of the three
+    // nodes have to forward it.
     for (node, before) in [(0, "SELECT 0"), (0, "INCR first"), (1, "INCR first"), (2, "INCR first")] {
         assert_eq!(admin.run("ACL SETUSER app on >secret +@all ~*"), Reply::ok());
         let mut client = cluster.client(node);
@@ -217,7 +219,7 @@ fn a_database_that_is_revoked_during_an_exec_can_no_longer_be_used() {
 }
 
 #[test]
-fn a_flush_in_a_transaction_takes_effect_only_if_the_transaction_commits() {
+fn flushall_or_flushdb_in_a_transaction_takes_effect_only_if_the_transaction_commits() {
     let cluster = Cluster::start(3);
     let (mut client, mut admin) = (cluster.client(0), cluster.client(1));
     ["MSET untouched 1 counter 5", "RPUSH list old"].iter().for_each(|line| drop(client.run(line)));

@@ -125,8 +125,9 @@ fn a_web_page_cannot_run_commands() {
     }
 }
 
-/// Found by the command fuzzer. A very long name caused a panic, and a shorter one was stored in a topology
-/// that the node could not decode after a restart.
+/// A regression test for bugs that the command fuzzer found. A very long rack name caused a panic. A name
+/// that was only slightly too long was stored in the topology, which the node then could not decode after a
+/// restart.
 #[test]
 fn an_invalid_rack_name_is_rejected() {
     let cluster = Cluster::start(1);

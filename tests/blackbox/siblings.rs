@@ -1,5 +1,5 @@
 //! `VC.GET`, `VC.SET` and `VC.DEL`: their replies and errors, the effect of other commands on keys with
-//! siblings, and node crashes.
+//! siblings, and the survival of siblings when nodes crash.
 //!
 //! A causal context *covers* the values that `VC.GET` returned with it, and a write with that context
 //! replaces exactly those values. A *plain* command is one that takes no context, such as `SET`, and a
@@ -113,7 +113,7 @@ fn a_context_that_is_invalid_or_belongs_to_another_key_is_rejected_with_a_specif
 }
 
 #[test]
-fn plain_commands_read_the_newest_sibling_and_replace_all_siblings() {
+fn plain_reads_return_the_newest_sibling_and_plain_writes_replace_all_siblings() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     let client = &mut clients[0];
@@ -177,7 +177,7 @@ fn vc_set_keeps_a_plain_value_as_a_sibling_unless_the_context_covers_that_value(
     assert_eq!(vc_get(&mut clients[0], "k").1, ["seen", "blind"]);
     clients[0].run("INCRBY n 5");
     let (context, values) = vc_get(&mut clients[1], "n");
-    assert_eq!(values, ["5"], "a counter is returned as its sum");
+    assert_eq!(values, ["5"], "VC.GET returns a counter as a single value");
     vc_set(&mut clients[1], "n", &context, "7");
     assert_eq!(
         (vc_get(&mut clients[2], "n").1, clients[0].run("INCR n")),

@@ -20,7 +20,7 @@ fn total_balance(client: &mut Client, account_count: usize) -> i64 {
 /// Regression test: a node used to scan all keys of a transaction for each row that it stored. That took
 /// quadratic time, and blocked a worker for minutes.
 #[test]
-fn a_transaction_on_very_many_keys_completes() {
+fn a_transaction_on_a_large_number_of_keys_completes() {
     const KEYS: usize = 150_000;
     let cluster = Cluster::start_with(1, &["--request-timeout-ms", "600000"]);
     let pairs: String = (0..KEYS).map(|key| format!(" {key} v")).collect();
@@ -218,9 +218,9 @@ fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any_node() {
     assert_eq!(call(&mut clients[1], &["FUNCTION", "LOAD", library]), Reply::bulk("l"));
     assert_eq!(clients[2].run("FCALL next 1 n"), Reply::Integer(4));
     thread::scope(|scope| {
-        let mut busy_script = cluster.client(0);
-        let busy_script = scope.spawn(move || {
-            call(&mut busy_script, &["EVAL", "redis.call('SET','x','1') while true do end", "1", "x"])
+        let mut script_client = cluster.client(0);
+        let script_thread = scope.spawn(move || {
+            call(&mut script_client, &["EVAL", "redis.call('SET','x','1') while true do end", "1", "x"])
         });
         // Other clients are served while the script runs.
         eventually("the script is killed", || {
@@ -230,7 +230,7 @@ fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any_node() {
                 _ => Ok(()),
             }
         });
-        assert!(busy_script.join().unwrap().error().contains("killed"));
+        assert!(script_thread.join().unwrap().error().contains("killed"));
     });
     assert_eq!(clients[2].run("GET x"), Reply::Null, "the killed script's write must be discarded");
 }
@@ -304,7 +304,7 @@ fn watch_detects_a_push_even_if_the_element_is_popped_again() {
 }
 
 #[test]
-fn a_transaction_may_call_the_function_that_it_has_loaded() {
+fn a_transaction_can_load_a_function_and_then_call_it() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     client.run("MULTI");
@@ -337,7 +337,7 @@ fn hello_and_select_pipelined_after_a_transaction_take_effect_only_after_it() {
 }
 
 /// Node 2 misses writes to 300 keys. It is a replica of all these keys, and the primary of some. A replica
-/// rejects a transaction if it has stale data for one of the transaction's keys. A retry with quorum reads
+/// that has stale data for one of a transaction's keys rejects the transaction. A retry with quorum reads
 /// might never update node 2, because read repair updates only the replicas that a read queries. The
 /// transactions on these keys must nevertheless succeed. They cannot rely on anti-entropy, which the test
 /// disables, or on hinted handoff, which the test slows down.

@@ -42,16 +42,16 @@ fn acl_rules_apply_to_transactions_and_scripts_whichever_node_runs_them() {
     for key in 0..12 {
         for client in &mut log_in_on_all_nodes(&cluster, "p") {
             let script = format!("return redis.call('SET', KEYS[1], 'v') and redis.call('GET', 'x{key}')");
-            let own_key = format!("app:{key}");
-            let rejection = client.call(&[b"EVAL", script.as_bytes(), b"1", own_key.as_bytes()]);
+            let app_key = format!("app:{key}");
+            let rejection = client.call(&[b"EVAL", script.as_bytes(), b"1", app_key.as_bytes()]);
             assert!(
                 rejection.error().starts_with("ERR ACL failure in script: No permissions to access a key"),
                 "{rejection:?}"
             );
             let check_script = format!(
-                "return {{redis.acl_check_cmd('GET', '{own_key}'), redis.acl_check_cmd('GET', 'x')}}"
+                "return {{redis.acl_check_cmd('GET', '{app_key}'), redis.acl_check_cmd('GET', 'x')}}"
             );
-            let permissions = client.call(&[b"EVAL", check_script.as_bytes(), b"1", own_key.as_bytes()]);
+            let permissions = client.call(&[b"EVAL", check_script.as_bytes(), b"1", app_key.as_bytes()]);
             assert_eq!(permissions, Reply::Array(vec![Reply::Integer(1), Reply::Null]));
             client.run("MULTI");
             assert_eq!(client.run(&format!("GET x{key}")).error(), KEY_DENIED_ERROR);

@@ -124,7 +124,7 @@ fn wait_counts_all_replicas_after_many_contended_writes() {
 }
 
 #[test]
-fn writes_at_level_one_reach_the_two_replicas_that_are_up() {
+fn wait_counts_both_live_replicas_after_a_write_at_level_one() {
     let mut cluster = Cluster::start(3);
     let cases = cases(&cluster, &[0, 1], &find_hash_tag(&cluster, |replica_nodes| replica_nodes[0] == 0));
     cluster.nodes[2].kill();
@@ -138,7 +138,7 @@ fn writes_at_level_one_reach_the_two_replicas_that_are_up() {
 }
 
 #[test]
-fn wait_is_unaffected_by_a_frozen_unrelated_node_and_counts_a_fallback() {
+fn wait_ignores_a_frozen_non_replica_and_counts_the_fallback_of_a_dead_replica() {
     let mut cluster = Cluster::start(5);
     let unaffected_tag =
         find_hash_tag(&cluster, |replica_nodes| !replica_nodes.contains(&4) && !replica_nodes.contains(&0));

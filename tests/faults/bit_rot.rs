@@ -1,5 +1,5 @@
 //! Tests with bit rot on one node's disk. No client may read corrupt data, and the node must salvage its
-//! store without being restarted.
+//! store (copy the readable data to new files) without being restarted.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -62,7 +62,7 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
     let mut client = cluster.client(0);
     assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok());
     write_all_keys(&mut client);
-    // A restart flushes the write-ahead log to SST files.
+    // On a restart, RocksDB replays the write-ahead log and flushes the rows to SST files.
     cluster.nodes[2].kill();
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
@@ -116,7 +116,7 @@ fn a_single_node_salvages_readable_rows_and_logs_the_data_loss() {
     write_all_keys(&mut cluster.client(0));
     let node = &mut cluster.nodes[0];
     node.kill();
-    // A restart flushes the write-ahead log to SST files.
+    // On a restart, RocksDB replays the write-ahead log and flushes the rows to SST files.
     node.restart();
     node.client_when_ready();
     node.kill();
@@ -156,7 +156,7 @@ fn a_node_too_corrupted_to_start_prints_recovery_instructions() {
     let node = &mut cluster.nodes[2];
     for _ in 0..2 {
         node.kill();
-        // A restart flushes the write-ahead log to SST files.
+        // On a restart, RocksDB replays the write-ahead log and flushes the rows to SST files.
         node.restart();
         node.client_when_ready();
     }

@@ -91,7 +91,7 @@ fn set(client: &mut Client, number: usize) -> Reply {
     client.call(&[b"SET", key(number).as_bytes(), &value(number)])
 }
 
-/// Asserts that `line` is rejected because the disk is full.
+/// Asserts that the command `line` is rejected because the disk is full.
 fn assert_rejected(client: &mut Client, line: &str) {
     let reply = client.run(line);
     assert!(matches!(&reply, Reply::Error(error) if error.starts_with(DISK_FULL_ERROR)), "{line}: {reply:?}");
@@ -198,8 +198,8 @@ fn deleting_keys_frees_disk_space() {
 #[test]
 fn writes_succeed_on_the_other_replicas_while_one_node_has_a_full_disk() {
     let disk = RefCell::new(None);
-    // A hint is delivered only once all requests that were in flight at its creation must have finished or
-    // timed out. A short request timeout therefore keeps the test fast.
+    // A node may keep a hint for twice the request timeout, so that all requests that were in flight when the
+    // hint was created have time to end. A short request timeout therefore keeps the test fast.
     let flags = [&FLAGS[..], &["--request-timeout-ms", "5000"]].concat();
     let mut cluster = Cluster::start_with_builder(3, &flags, |index, dir, name| {
         let node = Node::new(dir, name);
@@ -214,7 +214,8 @@ fn writes_succeed_on_the_other_replicas_while_one_node_has_a_full_disk() {
         let nodes = client.run("GYRE STATUS").field("nodes").cloned().unwrap().array();
         nodes.iter().filter(|node| node.field("health") == Some(&Reply::bulk("full"))).count()
     };
-    // Write more than twice the disk's capacity, through all nodes. No client sees an error.
+    // Write more than twice as much as the small disk can hold outside its reserve, and spread the requests
+    // over all nodes. No client sees an error.
     let key_count = 1_500;
     for number in 0..key_count {
         assert_eq!(set(&mut clients[number % 3], number), Reply::ok(), "{number}");

@@ -99,19 +99,16 @@ fn anti_entropy_alone_repairs_a_node_that_missed_110_000_writes() {
     let keys: Vec<String> = (0..KEYS).map(key).collect();
     let differing_keys = diverged_keys(&mut cluster.client(1), &keys);
     assert!(differing_keys.is_empty(), "{} keys differ, such as {}", differing_keys.len(), differing_keys[0]);
-    let mut restarted_client = cluster.client(2);
-    assert_eq!(restarted_client.run("CONSISTENCY ONE"), Reply::ok());
+    let mut restarted_node = cluster.client(2);
+    assert_eq!(restarted_node.run("CONSISTENCY ONE"), Reply::ok());
     for n in (0..UPDATED_KEYS).step_by(97) {
         assert_eq!(
-            restarted_client.run(&format!("GET {}", key(n * 17 % KEYS))),
+            restarted_node.run(&format!("GET {}", key(n * 17 % KEYS))),
             Reply::bulk(&format!("after-{n}"))
         );
     }
     for n in (0..DELETED_KEYS).step_by(31) {
-        assert_eq!(
-            restarted_client.run(&format!("GET {}", key((UPDATED_KEYS + n) * 17 % KEYS))),
-            Reply::Null
-        );
+        assert_eq!(restarted_node.run(&format!("GET {}", key((UPDATED_KEYS + n) * 17 % KEYS))), Reply::Null);
     }
     // Write to standard error directly, so that the measurements are shown even if the test passes.
     let _ = writeln!(

@@ -1,5 +1,5 @@
-//! Tests that a node that is frozen (stopped with SIGSTOP) delays the clients of other nodes by at most about
-//! one second. Requests that are in flight get a reply within that second, and later requests succeed.
+//! Checks that a frozen node (one that is stopped with SIGSTOP) delays the clients of other nodes by at most
+//! about one second. Requests that are in flight get a reply within that second, and later requests succeed.
 
 use std::thread;
 use std::time::{Duration, Instant};

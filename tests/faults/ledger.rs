@@ -34,7 +34,7 @@ impl Register {
     }
 }
 
-/// A key that clients increment by one.
+/// The tally of increments for a key that clients increment by one at a time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counter {
     /// The number of increments that were acknowledged.

@@ -10,7 +10,7 @@ use crate::processes::{PRODUCTION_TIMEOUTS, groups_at_one_and_quorum};
 use crate::report::verify_and_report;
 use crate::switch::LinkCondition;
 
-/// A node closes a connection to a peer if it receives nothing for some time. `SHORT_PARTITION` is shorter
+/// A node closes a connection to a peer if it receives nothing within a timeout. `SHORT_PARTITION` is shorter
 /// than that timeout, and `LONG_PARTITION` is longer.
 const SHORT_PARTITION: Duration = Duration::from_secs(5);
 const LONG_PARTITION: Duration = Duration::from_secs(15);

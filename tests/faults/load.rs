@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use crate::ledger::{Counter, GroupLedger, Ledger, Register};
 use crate::support::{Client, Reply, eventually};
 
-/// The client's timeout for a connection or a reply. It is well above the stall timeout, so a node normally
-/// replies in time even if one of its peers is unresponsive.
+/// The client's timeout for a connection or a reply. It is well above `stall-timeout-ms` (how long a node
+/// waits for a peer), so a node normally replies in time even if one of its peers is unresponsive.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long a client retries one operation before it gives up.
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(10);
@@ -44,8 +44,8 @@ impl Level {
 }
 
 /// A client's workload. Increments are forwarded to the key's primary, so a fault can block them while plain
-/// reads and writes still succeed. Each workload therefore has its own clients: a client that waits for a
-/// blocked increment sends no reads or writes, which would make those appear unavailable too.
+/// reads and writes still succeed. Each workload therefore has its own clients. Otherwise reads and writes
+/// would appear unavailable too, because a client sends nothing while it waits for a blocked increment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoadKind {
     /// SET and GET.
@@ -71,7 +71,7 @@ impl LoadKind {
 #[derive(Clone, Debug)]
 pub(crate) struct ClientGroup {
     /// The name of the side of a network partition that the clients are on. It distinguishes groups with the
-    /// same level and workload, and is empty if there are no such groups.
+    /// same level and workload, and is empty if no other group has this level and workload.
     pub(crate) side: &'static str,
     pub(crate) level: Level,
     pub(crate) kind: LoadKind,
@@ -122,7 +122,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Waits until every group has completed `count` more operations successfully.
+    /// Waits until every client group has completed `count` more operations successfully.
     pub(crate) fn wait_for(&self, count: u64) {
         let current = || self.acknowledged.iter().map(|group| group.load(Ordering::Relaxed));
         let before: Vec<u64> = current().collect();

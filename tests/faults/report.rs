@@ -51,8 +51,8 @@ impl Report {
         }
     }
 
-    /// Asserts that hinted handoff alone had brought every replica up to date, before the reads of the
-    /// verification could trigger read repair.
+    /// Asserts that hinted handoff alone had brought every replica up to date, before the reads in [`verify`]
+    /// could trigger read repair.
     pub(crate) fn assert_no_stale_replicas(&self) {
         for (group, verdict) in &self.groups {
             assert_eq!(

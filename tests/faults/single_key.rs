@@ -1,5 +1,5 @@
-//! Tests the guarantees for a single key at STRICT QUORUM: a later write replaces an earlier one, and a lock
-//! has at most one holder.
+//! Tests the guarantees for a single key at QUORUM: a later write replaces an earlier one and, with strict
+//! quorums, a lock has at most one holder.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -20,9 +20,9 @@ const FREEZE_DURATION: Duration = Duration::from_secs(2);
 /// How long the clients compete for the lock.
 const LOAD_DURATION: Duration = Duration::from_secs(40);
 
-/// Starts `node_count` nodes, of which every second one has a clock that is ahead. Each of the
+/// Starts `node_count` nodes, and sets the clocks of the odd-numbered nodes ahead. Each of the
 /// `attempt_count` attempts sets a key through one node and immediately overwrites it through another.
-/// Returns how often the second SET failed to replace the first.
+/// Returns how many times the second SET failed to replace the first.
 fn count_lost_writes(node_count: usize, attempt_count: usize) -> usize {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();

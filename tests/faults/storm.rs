@@ -1,6 +1,6 @@
-//! Tests with several faults at the same time (a fault storm). In each round, a seeded schedule picks two of
-//! five nodes, and gives each of them one fault: the node is killed, frozen or partitioned from the others,
-//! or its links lose packets.
+//! Tests with several faults at the same time (a fault storm). In each round, the test picks two of five
+//! nodes with a seeded random number generator, and injects one fault into each: the node is killed, frozen
+//! or partitioned from the others, or its links lose packets.
 
 use std::thread;
 use std::time::Duration;

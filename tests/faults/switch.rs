@@ -1,9 +1,10 @@
-//! A userspace switch between network namespaces, which drops and delays packets on demand.
+//! A userspace network switch that connects network namespaces, and drops and delays packets on demand.
 //!
-//! Every namespace has a TUN device whose file descriptor this process holds. The switch reads each packet
-//! from its source device and writes it to its destination device. The usual alternative is a Linux bridge
-//! combined with `tc netem` and packet filters. The switch is used instead because it controls each direction
-//! between each pair of hosts separately, works on kernels without netem, and needs no extra tools.
+//! Each namespace acts as one host, and has a TUN device whose file descriptor this process holds. The switch
+//! reads each packet from its source device and writes it to its destination device. The usual alternative is
+//! a Linux bridge combined with `tc netem` and packet filters. The switch is used instead because it controls
+//! each direction between each pair of hosts separately, works on kernels without netem, and needs no extra
+//! tools.
 
 use std::collections::BinaryHeap;
 use std::fs::File;

@@ -20,8 +20,9 @@ const CLIENTS: usize = 3;
 /// unresponsive nodes before it proceeds without them.
 const TRANSITION_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// The current step of the ring transition and the number of ring owners, according to node `index`. The step
-/// is `pending` if a transition is due but has not started, and `none` if no transition is due.
+/// The current step of the ring transition and the number of ring *owners* (nodes that have tokens on the
+/// ring), according to node `index`. The step is `pending` if a transition is due but has not started, and
+/// `none` if no transition is due.
 fn ring_state(cluster: &Cluster, index: usize) -> (String, usize) {
     let status = cluster.client(index).run("GYRE TOPOLOGY");
     let is_changing = status.field("changing") != Some(&Reply::Integer(0));
@@ -68,7 +69,7 @@ fn wait_for_owners(cluster: &Cluster, index: usize, owner_count: usize) {
     });
 }
 
-/// Client groups at ONE and at STRICT QUORUM, whose clients all connect to node `index`.
+/// Client groups at ONE and at QUORUM STRICT, whose clients all connect to node `index`.
 fn groups_connected_to(cluster: &Cluster, index: usize) -> Vec<ClientGroup> {
     let groups =
         ClientGroup::for_levels(&[Level::One, Level::StrictQuorum], &[cluster.nodes[index].address()]);

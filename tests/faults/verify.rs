@@ -17,7 +17,7 @@ pub(crate) struct Verdict {
     /// The number of keys whose replicas still diverged after the cluster had recovered, before any read
     /// repair.
     pub(crate) diverged_key_count: usize,
-    /// Descriptions of the writes that were missing from a replica or a read.
+    /// A description of each read that returned an invalid value, normally because a write was lost.
     pub(crate) lost_writes: Vec<String>,
 }
 
@@ -45,15 +45,15 @@ pub(crate) fn verify(
     let mut verdict = Verdict { verified_key_count: keys.len(), ..Verdict::default() };
     verdict.diverged_key_count = diverged_keys(&mut clients[0], &keys).len();
     if group.group.level != Level::One {
-        read_all(&mut clients[0], "QUORUM", &expected, &mut verdict);
+        read_every_key(&mut clients[0], "QUORUM", &expected, &mut verdict);
     }
-    read_all(&mut clients[0], "ALL", &expected, &mut verdict);
+    read_every_key(&mut clients[0], "ALL", &expected, &mut verdict);
     eventually("all replicas agree", || match diverged_keys(&mut clients[0], &keys) {
         keys if keys.is_empty() => Ok(()),
         keys => Err(keys),
     });
     for client in &mut clients {
-        read_all(client, "QUORUM", &expected, &mut verdict);
+        read_every_key(client, "QUORUM", &expected, &mut verdict);
     }
     verdict
 }
@@ -103,7 +103,7 @@ pub(crate) fn diverged_keys(client: &mut Client, keys: &[String]) -> Vec<String>
 }
 
 /// Reads every key at `level` and records unexpected values in `verdict`.
-fn read_all(client: &mut Client, level: &str, expected: &ExpectedRanges, verdict: &mut Verdict) {
+fn read_every_key(client: &mut Client, level: &str, expected: &ExpectedRanges, verdict: &mut Verdict) {
     assert_eq!(client.run(&format!("CONSISTENCY READ {level} STRICT")), Reply::ok());
     let replies = pipeline_with_retries(client, expected.0.keys().map(|key| format!("GET {key}")));
     for ((key, (min, max)), reply) in expected.0.iter().zip(replies) {

@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 use super::{Client, Reply};
 
 const DOCUMENT: &str = include_str!("../../docs/siblings.md");
-/// The wall clock time between commands. The example relies on a later write getting the greater version. If
-/// both sides of the network partition in the example wrote within the same millisecond, either write could
-/// get the greater version.
+/// The minimum delay between two commands, measured on the wall clock. The example relies on a later write
+/// getting the greater version. If both sides of the network partition in the example wrote within the same
+/// millisecond, either write could get the greater version.
 const COMMAND_GAP: Duration = Duration::from_millis(5);
 
 /// The side of the partition to which a command of the example is sent.

@@ -16,7 +16,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream
 /// How long a client waits for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// A CA and the directory of its files.
+/// A CA and the directory that holds its files.
 pub(crate) struct CertificateAuthority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: PathBuf,
@@ -137,7 +137,8 @@ impl TlsClient {
         let mut reply = Vec::new();
         match self.stream.read_to_end(&mut reply) {
             // Tolerate `UnexpectedEof`, which means that the connection closed without the TLS `close_notify`
-            // alert. The server cannot send that alert if its socket buffer is full when it closes.
+            // alert. The server cannot send that alert if its socket buffer is full when it closes the
+            // connection.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
             _ => String::from_utf8(reply).map_err(io::Error::other),
         }

@@ -95,7 +95,7 @@ impl Client {
         Ok(Client { stream: BufReader::new(stream) })
     }
 
-    /// Sends a whitespace-separated command and returns its reply.
+    /// Splits `line` at whitespace, sends it as a command, and returns the reply.
     pub(crate) fn run(&mut self, line: &str) -> Reply {
         self.try_run(line).unwrap_or_else(|error| panic!("{line}: {error}"))
     }

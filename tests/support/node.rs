@@ -110,7 +110,7 @@ impl Node {
         self.open_files_limits = Some((soft, hard));
     }
 
-    /// Crashes the process with SIGKILL.
+    /// Kills the process with SIGKILL, to simulate a crash.
     pub(crate) fn kill(&mut self) {
         let mut child = self.child.take().expect("the node is running");
         child.kill().unwrap();

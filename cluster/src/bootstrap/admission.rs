@@ -10,14 +10,15 @@ use crate::topology::{Topology, TopologyChanges};
 ///
 /// A fresh node that is not in the topology is told to request admission, and is then
 /// [admitted](Topology::admit) in the state `Joining`. A fresh node that is already in the topology receives
-/// the topology as the reply. If the topology lists that node as an owner of a cluster that the node did not
-/// promise to form, the node must have lost its disk, and it requests admission again to reclaim its
-/// membership. (Granting that request is safe, because the [handshake](crate::handshake) has ensured that no
-/// other live process has the same node ID.)
+/// the topology as the reply. If the topology lists that node as an owner of slots, but the node has no
+/// record of having promised to form this cluster, the node must have lost its disk. It then requests
+/// admission again to reclaim its membership. (Granting that request is safe, because the
+/// [handshake](crate::handshake) has ensured that no other live process has the same node ID.)
 ///
 /// When a handshake reveals a fresh peer (one that reports the cluster ID 0), the member should send
 /// [`BootstrapMessage::ClusterExists`] without waiting for a message from that peer. The peer may be a seed
-/// that has lost its disk. Unless it learns in time that the cluster exists, it may form a second cluster.
+/// that has lost its disk. Unless the peer learns in time that the cluster exists, it may form a second
+/// cluster.
 pub fn handle_fresh_node(
     topology: &mut Topology,
     from: NodeId,

@@ -26,8 +26,8 @@ pub struct BootstrapOptions {
     pub has_previous_cluster_data: bool,
 }
 
-/// A promise not to form any other cluster, which a node gives to the proposer of a cluster. The node keeps
-/// the promise on disk, so that the promise survives a restart.
+/// A node's promise to the proposer of a cluster that the node will not form any other cluster. The node
+/// stores the promise on disk, so that the promise survives a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promise {
     /// Identifies the proposer, and which of its attempts to form a cluster the promise applies to.
@@ -95,13 +95,13 @@ pub enum BootstrapEffect {
     SavePromise(Promise),
     /// Send the message over any link to the node `to`. If there is no such link, drop the message.
     Send { to: NodeId, message: BootstrapMessage },
-    /// Connect to the node unless there is already a link. Emitted repeatedly.
+    /// Connect to `node` unless there is already a link to it. Emitted repeatedly.
     Dial {
         node: NodeId,
         /// The node's peer address.
         addr: Endpoint,
     },
-    /// The node now belongs to the cluster of `topology`. Persist all fields of this effect durably before
+    /// This node now belongs to the cluster of `topology`. Persist all fields of this effect durably before
     /// the node starts to act as a member.
     ///
     /// The state machine ignores all later events. The caller must pass later bootstrap messages to

@@ -98,7 +98,8 @@ impl Bootstrap {
         }
     }
 
-    /// Handles a reply in which the node `from` reports that it is already committed to `other_proposer`.
+    /// Handles a reply in which the node `from` reports that it is already taking part in an attempt of
+    /// `other_proposer`.
     ///
     /// If `from` is an optional node, it is left out of the attempt. If `from` is a required node, the
     /// proposer with the lower ID takes precedence: this node aborts its attempt if `other_proposer` has the
@@ -202,7 +203,7 @@ impl Bootstrap {
         required_nodes.first() == Some(&self.options.member.id)
     }
 
-    /// Records `now` as the time of the last change of each set of nodes that differs from the previous call.
+    /// If either set of nodes has changed since the previous call, records `now` as the time of that change.
     fn track_settling(
         &mut self,
         now: MonoMicros,

@@ -87,7 +87,7 @@ pub enum BootstrapMessage {
     Busy {
         /// The attempt for which the promise was requested.
         ballot: BootstrapBallot,
-        /// The proposer to which the sender is committed. This may be the sender itself.
+        /// The proposer that has the sender's promise, or the sender itself if it is a proposer.
         other_proposer: NodeId,
     },
     /// The sender already belongs to a cluster. The recipient should request admission to that cluster.
@@ -97,7 +97,7 @@ pub enum BootstrapMessage {
         /// The topology entry of the requesting node.
         member: Box<Member>,
     },
-    /// The topology of the cluster that the recipient belongs to.
+    /// The topology of the cluster of which the recipient is now a member.
     Topology(Box<Topology>),
     /// Admission is denied.
     Rejected(AdmissionError),

@@ -49,7 +49,7 @@ struct Process {
     role: Role,
     /// How many times the process has been started, which is also its incarnation number.
     incarnation: u64,
-    /// The encoded promise on the simulated disk.
+    /// The process's encoded [`Promise`] on the simulated disk.
     promise: Option<Vec<u8>>,
     /// The encoded topology on the simulated disk.
     topology: Option<Vec<u8>>,
@@ -309,7 +309,7 @@ impl World {
         let promise = process.promise.as_ref().map(|bytes| Promise::decode(bytes).unwrap());
         let mut effects = Vec::new();
         let mut bootstrap = Bootstrap::start(options, promise, now, &mut effects);
-        // If competing proposers are enabled, about two out of three processes become one.
+        // If competing proposers are enabled, about two out of three processes take that role.
         bootstrap.is_competing_proposer = has_competing_proposers && now.0 % 3 != 0;
         process.role = Role::Fresh(Box::new(bootstrap));
         self.perform(index, effects);

@@ -145,7 +145,7 @@ fn no_cluster_forms_while_a_seed_is_unreachable() {
 
 #[test]
 fn an_optional_node_is_included_in_a_new_cluster_even_if_one_of_its_own_seeds_is_down() {
-    // Process 0 is the proposer. Process 1 is optional for it, and has process 2 as a seed, which is down.
+    // Process 0 is the proposer. Process 1 is an optional node, and one of its seeds, process 2, is down.
     let mut world = World::fault_free(&[(&[0], 0), (&[0, 2], 0), (&[0], 50_000)]);
     assert_eq!(world.states_at(5_000), [ACTIVE, ACTIVE, None]);
 }

@@ -10,7 +10,7 @@ use super::{REACHABILITY_TIMEOUT_MS, WaitReason};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Time without a status after which a node is dropped from the view, in milliseconds.
+/// A peer is dropped from the view once no status has arrived from it for this many milliseconds.
 const STATUS_RETENTION_MS: u64 = 60_000;
 
 /// A node's *view* of its fresh peers: the latest status that it has received directly from each of them. A
@@ -59,12 +59,12 @@ impl View {
             .retain(|_, received| now.micros_since(received.received_at) < STATUS_RETENTION_MS * 1_000);
     }
 
-    /// The node's latest status, however old.
+    /// The latest status of `node`, however old.
     pub(super) fn latest_status(&self, node: NodeId) -> Option<&BootstrapStatus> {
         self.received.get(&node).map(|received| &received.status)
     }
 
-    /// The node's latest status, if it arrived within the last [`REACHABILITY_TIMEOUT_MS`].
+    /// The latest status of `node`, if it arrived within the last [`REACHABILITY_TIMEOUT_MS`].
     pub(super) fn recent_status(&self, now: MonoMicros, node: NodeId) -> Option<&BootstrapStatus> {
         self.received.get(&node).filter(|received| is_recent(now, received)).map(|received| &received.status)
     }
@@ -93,8 +93,8 @@ impl View {
         })
     }
 
-    /// The required nodes of this node, whose ID is `own_id`: the node itself and its transitive seeds (its
-    /// seeds, their seeds, and so on).
+    /// The nodes that must agree before this node (`own_id`) can form a cluster: the node itself and its
+    /// transitive seeds (its seeds, their seeds, and so on).
     ///
     /// Returns `None` if some required nodes do not have this node as a transitive seed. Those nodes can form
     /// a cluster without this node, so one of them must propose the cluster, and this node must not.

@@ -4,9 +4,9 @@
 //! An operator or a bad time server can set a wall clock to the wrong time, but cannot change the monotonic
 //! clock. The cluster time is therefore kept as an *offset* from the monotonic clock, and checked against the
 //! wall clock once a second. In that check, called a *round*, the local wall clock counts as one vote, and so
-//! does the wall clock of each member that was recently measured. The value of a vote is the offset of that
-//! wall clock from the local monotonic clock. At least half of the votes lie on either side of the median, so
-//! a minority of wrong clocks cannot move the median outside the range of the correct clocks. (Lamport and
+//! does each peer's wall clock, if it was measured recently. The value of a vote is the offset of that wall
+//! clock from the local monotonic clock. At least half of the votes lie on either side of the median, so a
+//! minority of wrong clocks cannot move the median outside the range of the correct clocks. (Lamport and
 //! Melliar-Smith, "Synchronizing Clocks in the Presence of Faults", 1985, use the mean after discarding
 //! outliers. Gyre uses the median instead, because a wrong clock that is not discarded still shifts the
 //! mean.) The median determines the cluster time as follows:
@@ -40,8 +40,8 @@
 //!
 //! **Startup.** A node has no cluster time, and must not issue timestamps, until it has the votes of a
 //! majority, or until [`STARTUP_WAIT_MS_MAX`] has elapsed. Wherever a majority is required,
-//! [`VOTES_NEEDED_MAX`] votes are enough, even in a large cluster in which they are less than half of the
-//! members.
+//! [`VOTES_NEEDED_MAX`] votes are enough, even in a large cluster in which they come from fewer than half of
+//! the members.
 //!
 //! Peers vote with their wall clocks, not their cluster times. Otherwise nodes could keep adopting each
 //! other's cluster times, and together move further and further from the real time.

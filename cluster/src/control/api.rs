@@ -49,8 +49,8 @@ pub struct ControlOptions {
 pub struct ControlSettings {
     pub gossip: GossipSettings,
     /// The grace period: the age that a tombstone must reach before tombstone GC removes it, and also how
-    /// long a member must be down before it expires. A value greater than the time that has passed since the
-    /// Unix epoch disables both tombstone GC and member expiry.
+    /// long a member must be down before it *expires* (tombstone GC stops waiting for it). A value greater
+    /// than the time that has passed since the Unix epoch disables both tombstone GC and member expiry.
     pub tombstone_grace: Duration,
     /// How long a node may be down before hints are no longer stored for it. Capped at half of
     /// `tombstone_grace`.
@@ -66,8 +66,8 @@ pub struct ControlSettings {
     /// The limit that applies instead of `repair_rate` during a ring transition, in which anti-entropy
     /// streams data to the new owners.
     pub streaming_rate: u32,
-    /// If an owner is down for longer than this, the other nodes take over its slots. Zero disables this
-    /// automatic replacement.
+    /// If an owner (a member that stores slots) is down for longer than this, the other nodes take over its
+    /// slots. Zero disables this automatic replacement.
     pub replace_after: Duration,
     /// Interval between runs of the expiry sweeper.
     pub sweep_interval: Duration,
@@ -95,12 +95,12 @@ impl Default for ControlSettings {
     }
 }
 
-/// State that the control plane cannot observe itself. The shell passes it with every input.
+/// State that the control plane cannot observe itself. The I/O shell passes it with every input.
 #[derive(Clone, Copy, Debug)]
 pub struct ControlContext {
     pub now: Now,
     /// The operating system's wall clock, in microseconds since the Unix epoch. In contrast, `now.wall` is
-    /// the cluster time.
+    /// the cluster time: the time that most nodes' clocks agree on.
     pub wall_us: u64,
     pub settings: ControlSettings,
     /// This process's incarnation number. It can increase while the process runs ([`crate::incarnation`]).
@@ -178,7 +178,7 @@ pub enum ControlInput {
     RepairEverywhere(SlotSet),
 }
 
-/// An action for the shell to perform.
+/// An action for the I/O shell to perform.
 ///
 /// Each worker of a node has its own [`Coordinator`](crate::coordinator::Coordinator). Below, "a coordinator"
 /// and "every coordinator" refer to these coordinators of the local node.
@@ -266,10 +266,11 @@ pub enum ControlEvent {
     },
     /// Bootstrap is still waiting, for this reason.
     BootstrapWaiting(String),
-    /// Paxos failed to choose the assignment of slots for the next epoch, and will be retried. Lists the
-    /// voters that did not reply, and those that rejected the proposal with their reasons.
+    /// Paxos failed to choose the assignment of slots for the next epoch, and will be retried. The status
+    /// lists the voters that did not reply, the voters that rejected the proposal, and the reason for each
+    /// rejection.
     PaxosFailed(ProposalStatus),
-    /// A file failed its checksum; salvage is starting.
+    /// A file failed its checksum, so *salvage* is starting: the readable data is copied into a new store.
     CorruptionDetected,
     /// Salvage has completed or failed.
     Salvaged {

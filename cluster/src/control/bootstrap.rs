@@ -14,7 +14,8 @@ use crate::wire::Malformed;
 
 /// Tick interval of the bootstrap state machine.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// While bootstrap keeps waiting for the same reason, that reason is logged again at this interval.
+/// As long as the reason why bootstrap is waiting does not change, that reason is logged again at this
+/// interval.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Name of the metadata record that holds this node's [`Promise`]. When this node accepts another node's
 /// proposal to create a cluster, it promises not to take part in creating any other cluster.

@@ -1,5 +1,5 @@
 //! Drives clock agreement: asks the peers for readings of their clocks, and lets [`ClockAgreement`] compute
-//! this node's cluster time from those readings.
+//! the cluster time (the time that most nodes' clocks agree on) from those readings.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -82,8 +82,8 @@ impl Control {
     /// Handles a [`Message::KeyUsage`]: adds another replica's access counts to this node's statistics.
     pub(super) fn on_access_counts(&self, bytes: &[u8]) -> Result<(), Malformed> {
         let mut reader = Reader::new(bytes);
-        // Read entries until the message is exhausted: `Reader::end` returns an error as long as unread bytes
-        // remain.
+        // Read entries until the message is exhausted: `Reader::expect_end` returns an error as long as
+        // unread bytes remain.
         while reader.expect_end().is_err() {
             self.store
                 .access_stats()

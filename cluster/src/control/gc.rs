@@ -33,8 +33,8 @@ const FLOOR_UPDATES_PER_GRACE_PERIOD: u32 = 24;
 /// Minimum interval between two computations of the retention floor.
 const FLOOR_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// Orphaned rows are deleted once they are older than the grace period divided by this number. A row is
-/// orphaned if this node is not one of its replicas, has no hint for it, and has not marked its slot for
-/// repair.
+/// orphaned if this node is not a replica of the row's key, has no hint for that key, and has not marked the
+/// key's slot for repair.
 const ORPHAN_AGE_DIVISOR: u32 = 2;
 /// Minimum interval between log messages about a change in the nodes that block tombstone GC.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -148,8 +148,8 @@ impl Control {
         NEVER
     }
 
-    /// Tracks how long members have been down. Marks a member as expired once all remaining members agree
-    /// that this member has been down for longer than the grace period.
+    /// Tracks how long members have been down. Marks a member as expired once all other members agree that it
+    /// has been down for longer than the grace period.
     pub(super) fn track_downtime(
         &mut self,
         context: &ControlContext,

@@ -66,7 +66,8 @@ pub enum StorageJob {
     ReadMarks,
     /// Clear these repair marks (see `ReadMarks`).
     ClearMarks(Vec<(Slot, Hlc)>),
-    /// Delete records that this node held only for other nodes, now that it has sent them to their replicas.
+    /// Delete records that this node held only for other nodes, now that it has sent them to the replicas of
+    /// their keys.
     DeleteRecords(Vec<KeyRecord>),
     /// Persist the verified times of anti-entropy. This also syncs all previously committed rows to disk.
     SaveVerifiedTimes(Vec<u8>),
@@ -87,11 +88,12 @@ pub enum StorageJob {
     ComputeRetentionFloor {
         /// The replicas of each slot.
         ring: Arc<Ring>,
-        /// This node and its current actor.
+        /// This node and its current actor (this run of the node's process).
         holder: NodeAndActor,
         /// The value of this node's hybrid logical clock when the job was created.
         hlc: Hlc,
-        /// Orphaned rows older than this are deleted.
+        /// Orphaned rows older than this are deleted. A row is *orphaned* if this node is not a replica of
+        /// its key and has no hint for that key.
         delete_before: Hlc,
     },
     /// Persist how long members have been down.
@@ -107,7 +109,7 @@ pub enum StorageJob {
         /// Whether other nodes have replicas of this node's data.
         has_replicas: bool,
     },
-    /// Compact all files to reclaim the space of deleted data.
+    /// Compact the whole store to reclaim the space of deleted data.
     Compact,
 }
 
@@ -145,7 +147,7 @@ pub enum JobResult {
     Salvaged(Result<SlotSet, StorageError>),
     /// Result of [`StorageJob::Compact`].
     Compacted(Result<(), StorageError>),
-    /// Result of a job that no task waits for. The string describes the job in the log message if it has
+    /// Result of a job that no task waits for. The string describes the job, and is logged if the job has
     /// failed.
     NoFollowUp(&'static str, Result<(), StorageError>),
 }

@@ -51,8 +51,8 @@ impl Control {
         NEVER
     }
 
-    /// Handles a counting step that ran for `elapsed`. `has_more` says whether more keys remain to be
-    /// counted.
+    /// Handles the result of a counting step that ran for `elapsed`. `has_more` says whether more keys remain
+    /// to be counted.
     pub(super) fn on_keys_counted(
         &mut self,
         context: &ControlContext,
@@ -126,7 +126,7 @@ impl Control {
         context.now.mono + CHECK_INTERVAL
     }
 
-    /// Handles a compaction that ran for `elapsed`.
+    /// Handles the result of a compaction that ran for `elapsed`.
     pub(super) fn on_compacted(
         &mut self,
         context: &ControlContext,

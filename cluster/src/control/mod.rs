@@ -89,7 +89,8 @@ pub struct Control {
     /// The replicas of each slot, including the nodes that will become replicas when the ring transition in
     /// progress completes. Empty until the node belongs to a cluster.
     ring: Arc<Ring>,
-    /// The members that the topology marks as expired.
+    /// The members that the topology marks as *expired*: they have been down for so long that tombstone GC no
+    /// longer waits for them.
     expired_members: BTreeSet<NodeId>,
     /// `None` until the node belongs to a cluster.
     gossip: Option<Gossip>,
@@ -103,15 +104,15 @@ pub struct Control {
     /// The nodes for which this node holds hints, as last announced to peers.
     hint_targets: HintTargetSet,
     repair: Repair,
-    /// Results of anti-entropy jobs whose handling is delayed to leave CPU time for clients, each with the
-    /// time at which it will be handled.
+    /// Results of anti-entropy jobs, each with the time at which it will be handled. Handling is delayed to
+    /// leave CPU time for clients.
     throttled_results: Vec<(MonoMicros, JobResult)>,
     sweeper: Sweeper,
     evictor: Evictor,
     /// `None` until the cluster exists and this node has checked its clock against its peers' clocks.
     gc: Option<TombstoneGc>,
-    /// The time of the last log message about the nodes that block tombstone GC, and the nodes that it
-    /// listed.
+    /// The time of the last log message about the nodes that block tombstone GC, and the nodes that the
+    /// message listed.
     gc_blockers_logged: (MonoMicros, Vec<NodeId>),
     /// The *retention floor*: the timestamp of the oldest data, such as hints, that this node holds for other
     /// nodes. Zero while unknown.

@@ -1,4 +1,5 @@
-//! Peer availability: combines the failure detector's verdicts with the state of the links.
+//! Peer availability: combines the failure detector's verdicts with the state of the links (the connections
+//! to peers).
 
 use gyre_storage::Slot;
 
@@ -65,8 +66,8 @@ impl Control {
             // Send this node's state to the peer now, instead of in a later gossip round. If this node has
             // just restarted, the peer may still consider it down, because this node announced its shutdown
             // before it stopped. In a rolling restart, the operator stops the next node as soon as this node
-            // is connected. Without this message, the peer would then consider two nodes down at once: this
-            // node and the next one.
+            // has reconnected. Without this message, the peer would then consider two nodes down at once:
+            // this node and the next one.
             let core_effects = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();
             self.apply_gossip_effects(context, core_effects, effects);
         }
@@ -222,7 +223,7 @@ impl Control {
     }
 
     /// This node's own gossip state; `None` if this node is not a member. The field `load` is the number of
-    /// connected clients. The field `topology` is a placeholder that [`Gossip`] overwrites.
+    /// connected clients. The field `topology_fingerprint` is a placeholder that [`Gossip`] overwrites.
     fn node_state(&self, context: &ControlContext) -> Option<NodeState> {
         let member = self.topology.as_ref()?.members.get(&self.options.node)?.clone();
         let oldest_hint = self.store.hint_stats().iter().map(|stats| stats.oldest_missed_hlc.millis()).min();

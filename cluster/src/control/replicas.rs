@@ -17,9 +17,9 @@ use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
 /// If an anti-entropy step takes at least `THROTTLE_THRESHOLD`, its result is held back for the step's
-/// duration multiplied by this factor. That delays the next step, so that large sessions leave CPU time for
-/// clients. The only step that can be slow is the one that updates the Merkle digests of the keys written
-/// since the last session, and the rate limit in [`Repair`] does not cover that work.
+/// duration multiplied by this factor. That delays the next step, so that long anti-entropy sessions leave
+/// CPU time for clients. The only step that can be slow is the one that updates the Merkle digests of the
+/// keys written since the last session, and the rate limit in [`Repair`] does not cover that work.
 const THROTTLE_FACTOR: u32 = 4;
 /// An anti-entropy step that takes less time than this is not throttled.
 const THROTTLE_THRESHOLD: Duration = Duration::from_millis(2);

@@ -1,7 +1,7 @@
 //! Ring transitions: drives [`TransitionCore`](crate::transition::TransitionCore), and runs
-//! [Paxos](crate::paxos). The owners use Paxos to agree on each step of a transition. The value that they
-//! agree on is a [`Plan`], which consists of the layout of the ring and the transition in progress, if there
-//! is one.
+//! [Paxos](crate::paxos). The *owners* (the members that have tokens on the ring) use Paxos to agree on each
+//! step of a transition. The value that they agree on is a [`Plan`], which consists of the layout of the ring
+//! and the transition in progress, if there is one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

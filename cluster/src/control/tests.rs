@@ -23,8 +23,8 @@ struct Node {
     emitted_effects: Vec<ControlEffect>,
 }
 
-/// A simulated cluster of two nodes, in which messages are delivered instantly. The nodes at the indexes 0
-/// and 1 have the IDs 1 and 2.
+/// A simulated cluster of two nodes, in which messages are delivered instantly. The nodes at indexes 0 and 1
+/// have IDs 1 and 2.
 struct World {
     nodes: [Node; 2],
     now_ms: u64,

@@ -46,7 +46,7 @@ pub(super) enum Task {
     ReclaimSpace,
     /// Ring transitions (rebalancing).
     RingTransition,
-    /// Invalidation of client-side caches.
+    /// Polls for changed keys, in order to invalidate client-side caches.
     PollChangedKeys,
 }
 

@@ -46,8 +46,8 @@ struct PollState {
     /// The time at which this node sent the most recent poll that the member has answered. This node knows of
     /// all changes on the member up to that time.
     complete_as_of: Option<MonoMicros>,
-    /// Identifies the run of the member that replied to the last poll (not an OS PID). The value changes when
-    /// the member restarts.
+    /// The process ID in the member's last reply. It is not an OS PID, but a number that changes when the
+    /// member restarts.
     process_id: u64,
     /// Sequence number of the first change that the member's process has not reported yet.
     next_change: u64,

@@ -39,7 +39,8 @@ impl Coordinator {
         let replicas = self.env.ring.replicas(row.key.slot());
         let primary_index = replicas.iter().position(|&replica| replica == primary).unwrap_or(replicas.len());
         let is_two_phase = mode == CasMode::Prepare;
-        // A primary that repeats a CAS has released its own lock, so waiting cannot cause a deadlock.
+        // A primary that resends a CAS has already released its own lock on the key, so waiting for the lock
+        // here cannot cause a deadlock.
         let wait_policy =
             if mode == CasMode::Repeat { WaitPolicy::BehindAny } else { WaitPolicy::BehindLowerPriority };
         let lock_request = LockRequest::for_rmw(primary, primary_index, wait_policy);
@@ -76,8 +77,8 @@ impl Coordinator {
             Body::ValueWithEncoding(encoding, value) => {
                 OwnedBody::String(shell.retain_value(value), Some(encoding))
             }
-            Body::Tombstone => OwnedBody::WithoutBytes(Body::Tombstone),
-            Body::Counter { base, sum } => OwnedBody::WithoutBytes(Body::Counter { base, sum }),
+            Body::Tombstone => OwnedBody::TombstoneOrCounter(Body::Tombstone),
+            Body::Counter { base, sum } => OwnedBody::TombstoneOrCounter(Body::Counter { base, sum }),
             Body::Siblings { base, set: sibling_set } => {
                 OwnedBody::Siblings(base, shell.retain_value(sibling_set))
             }
@@ -123,7 +124,8 @@ impl Coordinator {
                 };
                 self.drive(shell, now, op, |operation, cx| operation.on_response(cx, decision));
             }
-            // This decision is a duplicate. The reply to the first copy is sent once the row is stored.
+            // This decision is a duplicate. The reply to the original decision is sent once the row is
+            // stored.
             Some(Phase::Storing) => {}
             // The row can no longer be committed: this node has dropped it, for example after a timeout, and
             // may have accepted another row since.
@@ -183,13 +185,13 @@ impl CasCondition {
         }
     }
 
-    /// Checks the preconditions of the request that arrived over `link`: that no failover or transaction
-    /// blocks the key, and that the local record has the expected digest.
+    /// Checks the preconditions of the request that arrived over `link`: that the RMW has not been fenced by
+    /// a failover, that no transaction blocks the key, and that the local record has the expected digest.
     fn check(&mut self, cx: &mut Context<'_>, link: LinkId) -> Comparison {
         let (key_hash, requested_at) = (cx.key.hash64(), self.requested_at);
         if cx.shell.is_fenced_by_failover(key_hash, requested_at) {
-            // Another replica has taken over this RMW as primary, but the sender does not know that. Tell the
-            // sender, which would otherwise keep retrying.
+            // This RMW has failed over to a new primary, but the sender (the former primary) does not know
+            // that. Tell the sender, which would otherwise keep retrying.
             cx.shell.respond(link, &Message::Failover { key_hash, requested_at });
             return Comparison::Conflict;
         }
@@ -248,8 +250,8 @@ enum Phase {
 enum OwnedBody {
     String(Bytes, Option<StringEncoding>),
     Siblings(Version, Bytes),
-    /// A tombstone or a counter. These bodies do not borrow from the message, so nothing needs to be copied.
-    WithoutBytes(Body<'static>),
+    /// Tombstones and counters do not borrow from the message, so nothing needs to be copied.
+    TombstoneOrCounter(Body<'static>),
 }
 
 /// A CAS request that this replica cannot complete at once, because it must wait for the key's lock, a disk
@@ -292,7 +294,7 @@ impl CasReplicaOp {
         let body = match &self.value {
             OwnedBody::String(value, encoding) => Body::string(value, *encoding),
             OwnedBody::Siblings(base, sibling_set) => Body::Siblings { base: *base, set: sibling_set },
-            OwnedBody::WithoutBytes(body) => *body,
+            OwnedBody::TombstoneOrCounter(body) => *body,
         };
         let (version, expiry) = (self.condition.version, self.expiry);
         let row = Row { key: cx.key, cell: self.cell, version, expiry, body };

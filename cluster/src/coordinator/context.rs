@@ -48,9 +48,9 @@ pub struct CoordinatorConfig {
     ///
     /// The ID changes after every start, and whenever a read-modify-write (RMW) may have stored its row on
     /// other replicas but not on this node. The reason is that a [trim
-    /// watermark](gyre_storage::Elements::list_watermark_after_pop) removes all elements with a given writer
-    /// ID up to a position. If this node kept its ID, a later pop could therefore also remove an element that
-    /// only other replicas have, and that no client has popped.
+    /// watermark](gyre_storage::Elements::list_watermark_after_pop) (the row that records pops from a list)
+    /// removes all elements with a given writer ID up to a position. If this node kept its ID, a later pop
+    /// could therefore also remove an element that only other replicas have, and that no client has popped.
     pub writer_id: Arc<AtomicU64>,
     /// The number of times that the set of live peers has changed. Shared by all workers of the node.
     pub liveness_change_count: Arc<AtomicU64>,
@@ -63,7 +63,8 @@ pub struct CoordinatorConfig {
     /// time, new operations skip the link's peer, provided that another peer is responsive. After the full
     /// time, operations in flight stop waiting for the peer too.
     pub stall_timeout: Duration,
-    /// The timeout for each page of a scan, and for each node to store the flush version of a `FLUSHDB`.
+    /// The timeout for each page of a scan, and for the second phase of `FLUSHDB`, in which all members store
+    /// the version up to which rows count as deleted.
     pub scan_timeout: Duration,
     /// The maximum number of unfinished operations; further ones are rejected. At most 8,388,608.
     pub operations_max: usize,
@@ -73,9 +74,9 @@ pub struct CoordinatorConfig {
     /// acknowledgments, but immediately store a hint for every replica that has not replied.
     pub background_writes_max: usize,
     /// The size in bytes above which a record counts as large. For example, if the replicas return different
-    /// digests for a large record, a read compares them a few more times before it fetches the record from
-    /// other replicas. A string value that was omitted from a read ([`ReadMode::Versions`]) does not count
-    /// toward the size.
+    /// digests for a large record, a read compares the digests a few more times before it fetches the record
+    /// from other replicas. A string value that was omitted from a read ([`ReadMode::Versions`]) does not
+    /// count toward the size.
     pub large_record_bytes: usize,
 }
 
@@ -108,8 +109,7 @@ pub(crate) struct Environment {
     pub(crate) ring: Arc<Ring>,
     /// The epoch in which `ring` took effect for routing requests.
     pub(crate) epoch: u64,
-    /// A peer's request is rejected if the peer chose its replicas from the ring of an epoch before
-    /// `fence_epoch`.
+    /// A peer's request is rejected if the peer routed it using the ring of an epoch before `fence_epoch`.
     pub(crate) fence_epoch: u64,
     /// The previous ring. Peers may still use it to route requests until `fence_epoch` reaches `epoch`.
     pub(crate) former_ring: Option<Arc<Ring>>,
@@ -122,7 +122,7 @@ pub(crate) struct Environment {
     pub(crate) statistics: Statistics,
     pub(crate) transaction_state: WorkerTransactionState,
     /// For each key hash, the RMW that most recently began to wait for the key's lock. Later RMWs of the key
-    /// may join it in a group commit.
+    /// may join that RMW in a group commit.
     pub(crate) joinable_groups: HashTable<(u64, OpId)>,
     /// The outcomes of RMWs whose group commit has finished, until they are reported to the requesters.
     pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
@@ -183,8 +183,8 @@ impl Environment {
     ///
     /// Without that majority, a record is read from fallbacks or from a minority of the replicas, and may
     /// lack earlier writes of this node. If this node kept its usual writer ID, an increment would overwrite
-    /// this node's earlier increments, and a trim watermark would remove the list elements that it pushed
-    /// earlier.
+    /// this node's earlier increments, and a trim watermark would remove the list elements that this node
+    /// pushed earlier.
     fn outage_salt(&self, slot: Slot) -> u64 {
         if self.peers.are_all_writable || self.replicas_of_slot(slot).has_live_majority() {
             return 0;
@@ -224,7 +224,7 @@ impl Environment {
         self.new_version(now)
     }
 
-    /// A new version that is greater than `newest_read_version`. See [`HybridClock::new_version_after`].
+    /// A new version that is greater than `newest_read`. See [`HybridClock::stamp_after`].
     pub(crate) fn new_version_after(&self, now: Now, newest_read: Version) -> Version {
         self.clock.stamp_after(now, self.config.node.0, newest_read)
     }

@@ -38,8 +38,8 @@ pub(crate) struct RoutingEpochs {
 
 impl Coordinator {
     /// Resumes at `epoch` after a restart. The worker routes requests by the ring of that epoch. It also
-    /// rejects requests from earlier epochs, because this node may have set that fence before it restarted.
-    /// Must be called before any link is up.
+    /// rejects requests from earlier epochs, because this node may have set a fence at `epoch` before it
+    /// restarted. Must be called before any link is up.
     pub fn resume_at_epoch(&mut self, epoch: u64) {
         // Epoch 1 needs no fence, because there is no earlier ring.
         (self.env.epoch, self.env.fence_epoch) = (epoch, if epoch > 1 { epoch } else { 0 });
@@ -62,7 +62,7 @@ impl Coordinator {
     /// once the fence is set and the ring transition may proceed.
     ///
     /// Returns `false` and sets no fence while a peer or a local operation may still send such requests. If
-    /// `is_forced` is set, the fence waits only for local operations and not for peers.
+    /// `is_forced` is set, only local operations delay the fence, and peers are ignored.
     ///
     /// If this node still holds a transaction's intent from before `epoch`, the fence is set but the result
     /// is `false`. The transition must wait for that transaction, because new replicas copy only rows and
@@ -70,7 +70,7 @@ impl Coordinator {
     pub fn fence(&mut self, epoch: u64, is_forced: bool) -> bool {
         let RoutingEpochs { oldest_active_epoch, announced_epochs, .. } = &self.routing;
         if *oldest_active_epoch < epoch
-            || (!is_forced && announced_epochs.iter().any(|&(_, announced_epochs)| announced_epochs < epoch))
+            || (!is_forced && announced_epochs.iter().any(|&(_, announced_epoch)| announced_epoch < epoch))
         {
             return false;
         }

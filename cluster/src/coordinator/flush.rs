@@ -30,12 +30,12 @@ use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
 use crate::topology::DatabaseRange;
 
-/// The steps of a flush that an operation runs.
+/// Selects which of the two steps of a flush an operation runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushSteps {
     /// Chooses a flush version and stores it.
     All,
-    /// Only chooses a flush version, which deletes nothing.
+    /// Chooses a flush version without storing it, so nothing is deleted yet.
     ChooseVersion,
     /// Stores a flush version that an earlier operation has chosen.
     Store(Version),
@@ -94,8 +94,8 @@ enum MemberProgress {
     Failed,
 }
 
-/// The first phase of a flush. Each request ID contains the number of its phase, so that late replies to an
-/// earlier phase can be recognized.
+/// The first phase of a flush (step 1 in the module documentation), which reads the members' clocks. Each
+/// request ID contains the number of its phase, so that late replies to an earlier phase can be recognized.
 const PHASE_READ_CLOCKS: u8 = 1;
 /// The second phase, which stores the flush version.
 const PHASE_STORE_VERSION: u8 = 2;

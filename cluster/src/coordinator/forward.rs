@@ -2,10 +2,10 @@
 //!
 //! If the primary rejects the request or becomes unresponsive ([`super::peers`]), another replica may act as
 //! primary ([`super::primary`]). However, an increment that may have been applied is never sent to another
-//! node. Its client is told that the outcome is unknown. A forwarded RMW carries a deadline, because it could
-//! otherwise be applied much later, when a paused primary resumes or a network partition heals. If the link
-//! to the primary breaks, the RMWs in flight are not sent to another replica, because one of them may have
-//! crashed the primary and would crash that replica too.
+//! node. Instead, the client is told that the outcome is unknown. A forwarded RMW carries a deadline, because
+//! it could otherwise be applied much later, when a paused primary resumes or a network partition heals. If
+//! the link to the primary breaks, the RMWs in flight are not sent to another replica, because one of them
+//! may have crashed the primary and would crash that replica too.
 
 use gyre_storage::{Hlc, UnixMillis};
 
@@ -33,8 +33,9 @@ const TRANSFER_BYTES_PER_MS: u64 = 1_000;
 const RETAINED_BYTES_MAX: usize = 64 << 10;
 
 /// The wall-clock time after which the primary must reject `rmw`, which is forwarded at `now`. It is the time
-/// at which the coordinator stops waiting, plus the maximum clock skew between members. With an earlier
-/// deadline, a primary that is merely busy could reject a request that the coordinator is still waiting for.
+/// at which the forwarding node stops waiting, plus the maximum clock skew between members. With an earlier
+/// deadline, a primary that is merely busy could reject a request that the forwarding node is still waiting
+/// for.
 pub(crate) fn deadline(env: &Environment, now: Now, rmw: &Rmw<'_>) -> UnixMillis {
     let timeout_ms = u64::try_from(env.timers.forwards.timeout.as_millis()).unwrap_or(u64::MAX);
     let transfer_ms = rmw.payload_len() as u64 / TRANSFER_BYTES_PER_MS;
@@ -50,7 +51,7 @@ pub(crate) struct Forwarder {
     pub(crate) deadline: UnixMillis,
     /// When the RMW was requested, according to the forwarder's clock.
     pub(crate) requested_at: Hlc,
-    /// Whether the forwarder repeats the RMW on another replica if this node becomes unresponsive.
+    /// Whether the forwarder retries the RMW on another replica if this node becomes unresponsive.
     pub(crate) may_fail_over: bool,
 }
 
@@ -74,8 +75,8 @@ pub(crate) struct ForwardOp {
 
 impl ForwardOp {
     /// Creates the operation that waits for the result of `rmw`, which is being forwarded to `primary`.
-    /// `previous_attempt` tells what happened if the RMW was sent to another node first. `replicas_needed` is
-    /// the number of replicas that must store the RMW's row.
+    /// If the RMW was first sent to another node, `previous_attempt` tells how that attempt ended.
+    /// `replicas_needed` is the number of replicas that must store the RMW's row.
     pub(crate) fn new(
         primary: NodeId,
         replicas_needed: usize,

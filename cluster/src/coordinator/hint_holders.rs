@@ -3,9 +3,9 @@
 //!
 //! While a replica was down, fallbacks replaced it, and a write may have been acknowledged by fallbacks
 //! alone. A replica that has not received all its hints is therefore *stale*: its reply to a read counts
-//! toward the quorum only if its *hint holders* have replied too. In this module, that term means the nodes
-//! that store hints for the stale replica and are not themselves replicas of the key. Usually enough other
-//! replicas are available, and the read contacts neither the stale replica nor its hint holders.
+//! toward the quorum only if its *hint holders* have replied too. In this module, the hint holders are the
+//! nodes that store hints for the stale replica and are not themselves replicas of the key. Usually enough
+//! other replicas are available, and the read contacts neither the stale replica nor its hint holders.
 //!
 //! The *target* of a hint is the replica that has missed the write. Gossip reports which nodes hold hints for
 //! which targets ([`HintTargetSet`]), but with a delay. For a short time after a node *returns* (becomes

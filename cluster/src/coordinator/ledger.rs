@@ -63,7 +63,7 @@ impl Ledger {
         self.next_number() - 1
     }
 
-    /// Closes entry `number` with the final count `acked`, unless its count is already higher. Does nothing
+    /// Closes entry `number`. Its final count is the greater of `acked` and its current count. Does nothing
     /// if the entry has left the window.
     fn close(&mut self, number: u64, acked: u8) {
         let index = number.checked_sub(self.window_start).and_then(|index| usize::try_from(index).ok());
@@ -166,7 +166,8 @@ fn ack_count(operation: &AnyOperation) -> Option<u8> {
 }
 
 /// The receipt to report with `outcome`, given the `receipt` that was issued to the operation. An operation
-/// that was rejected or has failed reports none, except after a timeout, when its write may have been stored.
+/// that was rejected or has failed reports no receipt, unless it has timed out, in which case its write may
+/// have been stored.
 pub(super) fn receipt_for(outcome: &Outcome, receipt: Option<Receipt>) -> Option<Receipt> {
     match outcome {
         Outcome::Failed(Failure::Timeout { .. }) => receipt.or(Some(Receipt::UNKNOWN)),

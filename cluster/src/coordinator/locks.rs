@@ -34,13 +34,13 @@ pub enum WaitPolicy {
     /// The request may wait behind any other, because the operation holds no other lock.
     BehindAny,
     /// The request may wait only behind requests of equal or lower priority. This policy is for an operation
-    /// that holds locks on other keys. A compare-and-set on a replica also uses it, because the primary holds
-    /// locks for the same key on other nodes.
+    /// that holds locks on other keys. A compare-and-set on a replica also uses it, because the same RMW
+    /// holds the key's lock on other nodes.
     BehindLowerPriority,
     /// Like `BehindLowerPriority`, but the request may also wait if the holder and all waiters come from the
-    /// same node as the request itself. Only a transaction uses this policy. Its coordinator locked the same
-    /// keys locally before sending the request, so its earlier operations on those keys have already been
-    /// decided, and are about to release the lock.
+    /// same node as the request itself. Only a transaction uses this policy. The transaction's coordinator
+    /// locked the same keys locally before sending the request, so that coordinator's earlier operations on
+    /// those keys have already been decided, and are about to release the lock.
     BehindLowerPriorityOrSameNode,
 }
 
@@ -49,8 +49,8 @@ pub enum WaitPolicy {
 pub enum LockResult {
     /// The operation now holds the lock.
     Acquired,
-    /// Another operation holds the lock. The shell calls
-    /// [`Coordinator::on_locked`](super::Coordinator::on_locked) when it grants the lock, even if the
+    /// Another operation holds the lock, and the request has been queued. The shell (the I/O layer) calls
+    /// [`Coordinator::on_locked`](super::Coordinator::on_locked) when it grants the lock, even if the waiting
     /// operation has ended by then.
     Queued,
     /// The lock is taken, and the request's [`WaitPolicy`] does not let it wait, because the holder or a

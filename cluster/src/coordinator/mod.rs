@@ -35,12 +35,12 @@
 //!    [`on_applied`](Coordinator::on_applied) with the [`CompletionTag`] of each row in the batch. The
 //!    coordinator attaches a completion tag to each request that it makes to the shell, in order to recognize
 //!    the result.
-//! 3. It flushes peer and client connections, then sleeps until the next input or
+//! 3. It sends the buffered output of the peer and client connections, then sleeps until the next input or
 //!    [`next_deadline`](Coordinator::next_deadline).
 //!
-//! The outcome of every operation that the shell starts is reported by exactly one call of [`Shell::finish`].
-//! Every message carries a timestamp from the sender's clock. The shell advances the local clock to that
-//! timestamp ([`HybridClock::observe`]) before it passes the message to the coordinator.
+//! For every operation that the shell starts, the coordinator calls [`Shell::finish`] exactly once, with the
+//! outcome. Every peer message carries a timestamp from the sender's clock. The shell advances the local
+//! clock to that timestamp ([`HybridClock::observe`]) before it passes the message to the coordinator.
 
 mod cas_replica;
 mod context;
@@ -144,7 +144,7 @@ impl Coordinator {
             Message::Applied { request } => (request, ResponseBody::Applied),
             Message::Superseded { request, by_rmw } => (request, ResponseBody::Superseded { by_rmw }),
             Message::Conflict { request } => (request, ResponseBody::Conflict),
-            // The operation has already ended, so tell the replica to abort the row that it has prepared.
+            // The operation has already ended, so tell the replica to discard the row that it has prepared.
             Message::CasPrepared { request, prepared_id }
                 if self.operations.get(OpId::of_request(request).0).is_none() =>
             {
@@ -177,8 +177,8 @@ impl Coordinator {
             Message::Counted { request, counts } => (request, ResponseBody::Counted(counts)),
             Message::RpcReply { request, bytes } => (request, ResponseBody::RpcReply(bytes.to_vec())),
             Message::ClockReply { request, clock } => {
-                // A peer's clock that is too far ahead is ignored here. The shell reports that problem when
-                // it checks the timestamp that every message carries.
+                // If the peer's clock is too far ahead, the error is ignored here. The shell reports that
+                // problem when it checks the timestamp that every message carries.
                 let _ = self.env.clock.observe(clock, now.wall);
                 (request, ResponseBody::ClockObserved)
             }
@@ -190,8 +190,8 @@ impl Coordinator {
         self.deliver(shell, now, from, request, body);
     }
 
-    /// Tells the coordinator whether the row or flush version that it passed to the shell with the tag
-    /// `completion` was committed.
+    /// Tells the coordinator whether the store has committed the write tagged `completion`, such as a row or
+    /// the version that records a `FLUSHDB`.
     pub fn on_applied(
         &mut self,
         shell: &mut dyn Shell,
@@ -222,8 +222,8 @@ impl Coordinator {
     }
 
     /// Reports that the key passed to [`Shell::read`] holds a large collection that is not in memory. No
-    /// record will be delivered, because the read [does not wait for it to
-    /// load](gyre_storage::Projection::WholeIfReady).
+    /// record will be delivered, because the read [does not wait](gyre_storage::Projection::WholeIfReady) for
+    /// the collection to load.
     pub fn on_large_collection(&mut self, shell: &mut dyn Shell, now: Now, completion: CompletionTag) {
         self.on_store_result(shell, now, completion, Err(Reason::LargeCollection));
     }

@@ -114,7 +114,8 @@ pub(crate) struct Response {
 /// What a [`Response`] reports: the reply of a peer or of the local store, or a local event.
 #[derive(Debug)]
 pub(crate) enum ResponseBody {
-    /// The request's data has been stored: a new row, the rows of a repair, or a flush version.
+    /// The request's data has been stored: a new row, the rows of a repair, or the version of a `FLUSHDB` or
+    /// `FLUSHALL`.
     Applied,
     /// The row has been stored but may be superseded. If `by_rmw` is `false`, the replica may have a newer
     /// row. If it is `true`, an RMW with a newer version may have read the key without seeing this row.
@@ -147,7 +148,7 @@ pub(crate) enum ResponseBody {
     RmwResult(Result<RmwReply, RmwError>, Option<Receipt>),
     Scanned(KeysPage),
     Counted(Vec<KeyCount>),
-    /// The reply to an RPC to another node's shell.
+    /// The reply to an RPC to another node's shell (the I/O layer around its coordinator).
     RpcReply(Vec<u8>),
     /// A peer has replied with the time on its clock, and the local clock has been advanced to at least that
     /// time.
@@ -182,7 +183,7 @@ pub(crate) enum Origin {
 
 impl Origin {
     /// The origin of an operation that the statistics count under [`OperationClass::Admin`] rather than as a
-    /// client's read, write or RMW. Examples are a scan, a flush and the replay of a hint.
+    /// client's read, write or RMW. Examples are a scan, a `FLUSHDB` and the replay of a hint.
     pub(crate) fn admin_operation(tag: Tag, level: Consistency) -> Origin {
         Origin::Client { tag, class: OperationClass::Admin, level }
     }
@@ -263,8 +264,8 @@ pub(crate) struct InFlight {
     pub(crate) deadline: MonoMicros,
     pub(crate) key: KeyBuf,
     pub(crate) operation: AnyOperation,
-    /// The number of the operation's entry in the [ledger](super::ledger), while it collects the remaining
-    /// acknowledgments of its write in the background.
+    /// The number of the operation's entry in the [ledger](super::ledger), which counts acknowledgments for
+    /// `WAIT`. Set while the operation collects the remaining acknowledgments of its write in the background.
     pub(crate) ledger_entry: Option<u64>,
 }
 
@@ -379,7 +380,7 @@ impl Coordinator {
         self.drive(shell, now, op, |operation, cx| operation.start(cx));
     }
 
-    /// Passes an input to the operation `op`. Does nothing if it has been removed.
+    /// Passes an input to the operation `op`. Does nothing if the operation has been removed.
     pub(super) fn drive(
         &mut self,
         shell: &mut dyn Shell,

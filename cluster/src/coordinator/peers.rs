@@ -1,5 +1,5 @@
-//! Peer liveness for request routing. A peer counts as alive if it has a link, the failure detector does not
-//! suspect it of being down, and it is not *unresponsive* as described below.
+//! Peer liveness for request routing. A peer counts as alive if this worker has a link to it, the failure
+//! detector does not suspect it of being down, and it is not *unresponsive* as described below.
 //!
 //! A frozen process, a paused machine, a hung disk and a cut cable all look the same: the link *stalls*, that
 //! is, it makes no progress although traffic is expected. The failure detector ([`crate::gossip`]) decides
@@ -62,7 +62,7 @@ const IDLE_LINKS_PER_INTERVAL: usize = 20;
 pub(crate) struct Peers {
     /// Peers to which this worker has a link.
     pub(crate) linked: Vec<NodeId>,
-    /// Peers that the failure detector suspects, with or without a link.
+    /// Peers that the failure detector suspects of being down, whether or not this worker has a link to them.
     suspected: Vec<NodeId>,
     /// Unresponsive peers: their links have stalled.
     unresponsive: Vec<NodeId>,
@@ -83,8 +83,8 @@ pub(crate) struct Peers {
     checked_at: MonoMicros,
     /// When this worker resumed after its last pause.
     resumed_at: MonoMicros,
-    /// Stalls are measured from this time at the earliest. Before it, the worker was paused or did not check
-    /// its links, so it did not repeat a ping that may have been dropped.
+    /// Stalls are measured from this time at the earliest. Until then, the worker was paused or was not
+    /// checking its links, so a peer's silence may only mean that a ping was dropped and never resent.
     monitored_since: MonoMicros,
     /// Whether a link has stalled but has not reached the stall timeout yet.
     has_pending_stall: bool,
@@ -199,8 +199,8 @@ impl Environment {
     }
 
     /// Whether this worker was paused after `since`. The caller must be an operation that has been in flight
-    /// since that time or earlier: pauses are detected by late link checks, which are frequent only while
-    /// operations are in flight.
+    /// since that time or earlier: a pause is detected when a link check runs late, and links are checked
+    /// frequently only while operations are in flight.
     pub(crate) fn has_paused_since(&self, since: MonoMicros, now: MonoMicros) -> bool {
         let is_check_overdue = |due| since <= due && now > due + PAUSE_MIN;
         self.peers.resumed_at > since || self.next_check().is_some_and(is_check_overdue)

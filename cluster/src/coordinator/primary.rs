@@ -14,8 +14,8 @@
 //!    unknown ([`Failure::Timeout`]).
 //!
 //! The forwarded request states whether the RMW may fail over. A primary that would need fallbacks to reach a
-//! quorum declines such a request, because a new primary would neither send the fence to those fallbacks nor
-//! read from them.
+//! quorum declines an RMW that may fail over, because a new primary would neither send the fence to those
+//! fallbacks nor read from them.
 
 use gyre_storage::{EvictionSample, Hlc, KeyRef};
 
@@ -181,10 +181,10 @@ impl Environment {
     /// node may not act as primary.
     ///
     /// The peer may have chosen this node as a fallback because the two nodes disagree about which replicas
-    /// are down. This node is then missing from the set that it computes itself. With sloppy quorums, it
-    /// takes the place of the last replica that is down, or of the last replica if none is down. This node
-    /// must be in the set so that it stores the new row: it will compute the next row of its own counter cell
-    /// from that stored row. Hinted handoff later delivers the rows to the replica that was replaced.
+    /// are down. This node is then missing from the set that it computes itself. With sloppy quorums, this
+    /// node takes the place of the last replica that is down, or of the last replica if none is down. This
+    /// node must be in the set so that it stores the new row: it will compute the next row of its own counter
+    /// cell from that stored row. Hinted handoff later delivers the rows to the replica that was replaced.
     ///
     /// If this node may not act as primary under the current ring, the previous ring is tried, because the
     /// peer may not have learned of the new one yet.

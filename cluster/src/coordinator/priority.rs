@@ -2,16 +2,17 @@
 //!
 //! Both use optimistic concurrency control: they read their keys, and the replicas later reject the write if
 //! a key has changed. The locks on the coordinating node do not prevent such a change, because another node
-//! can write through a majority of the replicas that does not include that node. An operation on a frequently
-//! written key could therefore lose every conflict until it times out.
+//! can write through a majority of the replicas that does not include the coordinator. An operation on a
+//! frequently written key could therefore lose every conflict until it times out.
 //!
 //! After a conflict, an operation *claims priority* on its keys at their replicas. Until the claim is
 //! released, the replicas reject younger transactions on those keys, and the keys' primaries briefly postpone
 //! new RMWs. As in wait-die, an operation keeps its original timestamp, its *rank*, when it retries, so it
 //! eventually becomes the oldest and succeeds. The claim of an RMW counts as older than any transaction.
 //!
-//! Blind writes have no primary that could postpone them. If an operation keeps failing despite its claim, it
-//! therefore applies backpressure: all nodes briefly delay their replies to the blind writes of its keys.
+//! Blind writes do not go through a primary that could postpone them. An operation that keeps failing despite
+//! its claim therefore applies backpressure: all nodes briefly delay their replies to the blind writes of its
+//! keys.
 //!
 //! Claims affect only latency, never correctness. They cannot cause a deadlock, because an operation releases
 //! its key locks before it yields to a claim. A claim expires after the stall timeout unless it is renewed,
@@ -26,12 +27,15 @@ use crate::message::Message;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// From this [failure](Priority::failure_count) on, a claim also delays the replies to blind writes.
+/// Once an operation has [failed](Priority::failure_count) this many times, its claim also delays the replies
+/// to blind writes.
 const FAILURES_BEFORE_BACKPRESSURE: u32 = 3;
-/// The maximum number of keys in a claim. A claim must fit in one frame, or its release could overtake it.
+/// The maximum number of keys in a claim. A claim must fit in one frame of the peer protocol, or the message
+/// that releases the claim could arrive before the claim itself.
 const CLAIMED_KEYS_MAX: usize = 16_384;
 
-/// The ID that is claimed in order to delay the replies to blind writes of the keys that hash to `key_hash`.
+/// The ID that an operation claims, as if it were a key hash, to delay the replies to blind writes of the
+/// keys that hash to `key_hash`.
 pub(super) const fn backpressure_id(key_hash: u64) -> u64 {
     key_hash ^ 1
 }
@@ -42,7 +46,8 @@ pub(super) struct Priority {
     /// The time and node of the operation's first attempt; zero before that attempt. The lower the rank, the
     /// higher the priority.
     pub(super) rank: Version,
-    /// How many failed attempts have led to a claim, not counting those known to have yielded to others.
+    /// How many failed attempts have led to a claim, not counting attempts that are known to have yielded to
+    /// another operation.
     pub(super) failure_count: u32,
     claimed_on: Vec<NodeId>,
 }

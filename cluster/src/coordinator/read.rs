@@ -5,16 +5,16 @@
 //!    level needs.
 //! 2. If a quorum has the same digest as that record, the record is the result.
 //! 3. Otherwise the coordinator fetches and merges the differing records. The copies of a large, frequently
-//!    written record almost always differ, but each difference lasts only briefly, so their digests are
-//!    compared a few more times before they are fetched. For a counter or a collection, the replicas that
-//!    replied earliest may have to be [read a second time](recheck).
+//!    written record almost always differ, but each difference lasts only briefly, so the coordinator
+//!    compares the digests a few more times before it fetches such a record. For a counter or a collection,
+//!    the replicas that replied earliest may have to be [read a second time](recheck).
 //! 4. The coordinator sends each replica the rows that the replica lacks, and replies once a quorum has the
 //!    merged record.
 //!
 //! A read therefore returns a record that a quorum is known to hold, or to have replaced with a newer one.
 //! Any later read whose quorum overlaps with that quorum returns the same record or a newer one, so such
 //! reads are monotonic. If a replica fails or is slow, the coordinator contacts another. A fallback may not
-//! have the key, so the coordinator contacts one only if too few replicas remain.
+//! have the key, so it is contacted only if too few replicas remain.
 //!
 //! [`ReadRound`] implements these steps, both for a client's read and for the read within a
 //! read-modify-write.
@@ -179,9 +179,9 @@ pub(crate) struct ReadRound {
     digest_retries: DigestRetries,
     /// Whether [digest retries](digest_retry) have failed, so that the records must be fetched.
     pub(crate) has_found_divergence: bool,
-    /// Whether the caller can repeat the read for just the elements that it needs. If the copies of a large
-    /// collection differ, the read then fails at once instead of retrying: the difference is probably in
-    /// other elements, and may last until anti-entropy repairs it.
+    /// Whether the caller can repeat the read for just the elements that it needs. If so, and the copies of a
+    /// large collection differ, the read fails at once instead of retrying: the difference is probably in
+    /// elements that the caller does not need, and may last until anti-entropy repairs it.
     pub(crate) can_narrow: bool,
     /// A bit mask with the one replica that was asked for its record after all other records had arrived, or
     /// 0 if there is no such replica. Because it was read last, that replica needs no [second read](recheck).
@@ -242,13 +242,13 @@ impl ReadRound {
     /// take longer to reply than the local store.
     pub(crate) fn send_initial_requests(&mut self, cx: &mut Context<'_>) {
         let (replicas, local_index) = (self.replicas, self.replicas.owner_index_of(cx.env.config.node));
-        // A coordinator that is not a replica starts at an index derived from its actor ID. Different
-        // coordinators thus start at different replicas, which spreads the reads of a hot key over all
-        // replicas.
+        // A coordinator that is not a replica uses its actor ID to choose which replica to contact first.
+        // Different coordinators thus choose different replicas, which spreads the reads of a hot key over
+        // all replicas.
         let default_start = usize::try_from(cx.env.config.actor.current() % PREFERENCE_LIST_LEN_MAX as u64)
             .unwrap_or_default();
-        // A fallback that may act as primary starts with itself. It validates transactions against its own
-        // record, so read repair must reach that record.
+        // A fallback that may act as primary includes its own store in the read. It validates transactions
+        // against its own record, so read repair must reach that record.
         let start = match local_index {
             Some(index) => index + 1,
             None => replicas.eligible_primary_index_of(cx.env.config.node).unwrap_or(default_start),
@@ -433,7 +433,7 @@ impl ReadRound {
         None
     }
 
-    /// A record that a quorum holds.
+    /// The record whose digest a quorum of the replies agrees on, if any.
     fn agreed_record(&self) -> Option<&Record> {
         self.replies.iter().filter_map(ReplicaReply::record).find(|record| {
             let digest = record.digest();

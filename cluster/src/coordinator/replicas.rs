@@ -176,8 +176,8 @@ impl Replicas {
 
     /// The subset of the `replied` positions that counts toward a read quorum. A stale owner or a fallback
     /// may lack writes that other nodes have acknowledged, so its reply counts only once every live owner and
-    /// every hint holder has replied. The positions in the mask `without_rows`, which are known to have no
-    /// rows to contribute, need not reply.
+    /// every hint holder has replied. No reply is needed from the contacts in the mask `without_rows`, which
+    /// are known to have no rows to contribute.
     pub(crate) fn countable_replies(&self, replied: u8, without_rows: u8) -> u8 {
         let required = self.live_owners() | self.hint_holders;
         if required & !(replied | without_rows) == 0 { replied } else { replied & !self.stale_or_fallbacks() }
@@ -185,7 +185,7 @@ impl Replicas {
 
     /// Sorts `indexes` into the order in which their nodes should be contacted. This is like
     /// [`sort_by_preference`](Replicas::sort_by_preference), except that during a ring transition the
-    /// positions that count in both rings come first.
+    /// positions that count toward the quorums of both rings come first.
     pub(crate) fn contact_order(
         self,
         indexes: impl Iterator<Item = usize> + Clone,
@@ -281,9 +281,10 @@ impl Replicas {
         if new == 0 { quorum_of(old) } else { quorum_of(old).joint_with(quorum_of(new)) }
     }
 
-    /// The status of a write that has the acknowledgments in `quorum`. Above the level ONE, the write stays
-    /// pending while the owners can still meet the quorum without fallbacks. Otherwise an absent owner that
-    /// returns could form a majority with another owner that has not received the row yet.
+    /// The status of a write that has the acknowledgments in `quorum`. At levels above ONE, the write stays
+    /// pending as long as the owners have not met the quorum without fallbacks but still can. If the write
+    /// completed earlier, an absent owner that returns could form a read quorum with another owner that has
+    /// not received the row yet.
     pub(crate) fn write_status(&self, quorum: Quorum) -> QuorumStatus {
         let may_avoid_fallbacks = self.has_fallbacks()
             && quorum.needed() > 1
@@ -344,9 +345,9 @@ impl Replicas {
     }
 
     /// The position whose contact stores the hint for the absent owner of position `index`. That contact is
-    /// the owner's fallback if it has one, otherwise this node if it is a contact (`local` is its position),
-    /// and otherwise the first live contact. Each absent owner thus has exactly one hint holder, and that
-    /// hint holder is a node that receives the row in any case.
+    /// the owner's fallback if there is one, otherwise this node if it is a contact (`local` is its
+    /// position), and otherwise the first live contact. Each absent owner thus has exactly one hint holder,
+    /// and that hint holder is a node that receives the row in any case.
     pub(crate) fn hint_holder_index(&self, index: usize, local: Option<usize>) -> Option<usize> {
         if self.is_fallback(index) {
             return Some(index);

@@ -107,7 +107,8 @@ pub(crate) struct RmwOp {
     /// How many times the operation has tried to resolve that CAS.
     resolve_attempts: u8,
     priority: Priority,
-    /// Whether an earlier read has requested the replicas' digests repeatedly, and still found a mismatch.
+    /// Whether an earlier read found that the replicas' digests still differed after several retries. The
+    /// next read then skips those retries.
     has_found_divergence: bool,
     /// Whether the operation is at the front of the [queue of increments](locking).
     is_queue_head: bool,
@@ -119,7 +120,7 @@ pub(crate) struct RmwOp {
     saved_record: Record,
     /// Tracks the replicas' acknowledgments of the row; `None` until the row has been sent.
     write_round: Option<WriteRound>,
-    /// The other RMWs in this group commit.
+    /// The other RMWs on the same key that are committed together with this one (group commit).
     group: Group,
 }
 
@@ -185,8 +186,8 @@ impl RmwOp {
             return self.begin_attempt(cx);
         }
         if !cx.shell.can_store_own_cells() {
-            // The local store cannot store a new row of this node's own cell at present, although other
-            // replicas would. The next RMW would then start from the old local row, and undo this RMW on
+            // At present, the local store cannot store a new row of this node's own cell. If only the other
+            // replicas stored that row, the next RMW would start from the old local row, and undo this RMW on
             // those replicas.
             return self.fail_as_unavailable();
         }
@@ -286,8 +287,8 @@ impl RmwOp {
         }
     }
 
-    /// Whether the whole key must be read, although `record` has all the elements that the RMW accesses. That
-    /// is the case if the RMW adds elements to a collection that has expired: all old elements must be
+    /// Whether the whole key must be read even though `record` has all the elements that the RMW accesses.
+    /// That is the case if the RMW adds elements to a collection that has expired: all old elements must be
     /// deleted first, so all of them must be read.
     fn needs_whole_key(&self, cx: &Context<'_>, record: &Record) -> bool {
         record.has_implicitly_deleted_rows(cx.now.wall)
@@ -320,8 +321,8 @@ impl RmwOp {
             // With a CAS, the writer ID (`CoordinatorConfig::writer_id`) identifies this node's counter cell
             // in place of the actor ID, because the writer ID changes after a CAS whose outcome is unknown.
             // The row of that CAS may be stored only on other replicas, and the next increment must not
-            // overwrite it. The offset is 2 because transactions already use the writer ID plus 1 for their
-            // counter cell.
+            // overwrite it. Add 2 to the writer ID, because transactions already use the writer ID plus 1 for
+            // their counter cell.
             RmwBuf::Add(_) if self.acceptors.is_some() => cx.env.writer_id(cx.key.slot()).wrapping_add(2),
             _ => config.actor.current(),
         };
@@ -527,7 +528,7 @@ impl RmwOp {
         let Action::Finish(mut outcome) = action else { return action };
         self.priority.release(cx);
         if let (Outcome::Failed(_), Some(_)) = (&outcome, self.failover) {
-            // The previous primary may have applied the RMW.
+            // The former primary may have applied the RMW.
             outcome = Outcome::Failed(Failure::Timeout { needed: self.write_quorum().needed(), acked: 0 });
         }
         if let (Outcome::Failed(_), Some(_)) = (&outcome, &self.cas) {
@@ -537,8 +538,8 @@ impl RmwOp {
             }
         }
         // At this point, `outcome` describes the whole group. Check it for success before it is replaced by
-        // the outcome of the group's first RMW. The group's row is written even if that one RMW returns an
-        // error.
+        // the outcome of the group's first RMW. The two can differ, because the group's row is written even
+        // if the first RMW returns an error.
         let has_succeeded = matches!(outcome, Outcome::RmwDone(_));
         if !self.group.is_empty() {
             outcome = self.group.distribute_outcome(cx, &outcome);

@@ -4,7 +4,8 @@
 //!
 //! Each replica lists only its *live* keys, those that are neither deleted nor expired, so no tombstones are
 //! sent. If the replicas disagree about a key, one of them may have missed a deletion or a write. The scan
-//! returns such keys as *unresolved*. The caller then checks them with normal reads, which also repair them.
+//! returns such keys as *unresolved*. The caller then checks them with normal reads, which also repair the
+//! stale replicas.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,7 @@ const PAGES_MAX: usize = 64;
 pub(crate) const PAGE_BYTES_MAX: u32 = 4 << 20;
 
 impl Coordinator {
-    /// Scans the keys of database `db` whose position prefixes lie in `from..end`, at the consistency level
+    /// Scans the keys of database `db` whose position prefixes lie in `cursor..end`, at the consistency level
     /// `level`. Requests one page after another until it has about `keys_max` keys, the range ends, or it has
     /// reached the limit on pages. Contacts only replicas, because fallbacks have few of the keys. On
     /// success, the outcome is [`Outcome::Scanned`].

@@ -22,8 +22,8 @@ use crate::time::Now;
 const PAGE_KEYS_MAX: u32 = 200_000;
 
 impl Coordinator {
-    /// Handles a request from the peer `from` and replies on `link`. Requests that need the store are
-    /// answered by [`reply_message`] once the store has delivered its result.
+    /// Handles a request from the peer `from` and replies on `link`. If the request needs the store,
+    /// [`reply_message`] builds the reply once the store has delivered its result.
     pub(super) fn serve(
         &mut self,
         shell: &mut dyn Shell,
@@ -90,8 +90,9 @@ impl Coordinator {
             } => {
                 let replicas =
                     self.env.replicas_as_primary(key, &rmw, levels).filter(|_| now.wall <= deadline);
-                // Decline an RMW that may fail over unless a majority of the key's own replicas is alive. A
-                // new primary would not see a row that only fallbacks store, and would apply the RMW again.
+                // If the RMW is allowed to fail over, accept it only if a majority of the key's own replicas
+                // is alive. Otherwise a new primary could miss a row that only fallbacks store, and apply the
+                // RMW again.
                 let replicas = replicas.filter(|replicas| !may_fail_over || replicas.has_live_majority());
                 let Some(replicas) = replicas else {
                     return shell.respond(link, &Message::Failed { request, reason: Reason::Declined });
@@ -116,7 +117,7 @@ impl Coordinator {
                 shell.respond(link, &Message::ClockReply { request, clock: self.env.clock.latest() });
             }
             Message::Flush { request, databases, version } => {
-                // Make all later writes of this node newer than the flush version.
+                // Make all later writes of this node newer than the `FLUSHDB` or `FLUSHALL`.
                 let _ = self.env.clock.observe(version.hlc, now.wall);
                 shell.set_flush_version(completion(request, PeerReplyKind::Flushed), databases, version);
             }

@@ -91,7 +91,8 @@ pub enum CompletionTag {
         request: RequestId,
         reply_kind: PeerReplyKind,
     },
-    /// For a row accepted by compare-and-set: the coordinator unlocks the key and replies to the peer.
+    /// For the row of a peer's compare-and-set that this node has accepted: the coordinator unlocks the key
+    /// and replies to the peer.
     CasAccepted { link: LinkId, request: RequestId, key_hash: u64 },
     /// For the write of a transaction's intent, its Paxos state, or its committed rows.
     Transaction(TransactionId),
@@ -108,11 +109,11 @@ pub enum PeerReplyKind {
     Applied,
     /// [`Message::Superseded`].
     Superseded,
-    /// [`Message::Flushed`].
+    /// [`Message::Flushed`], the reply to a request for `FLUSHDB` or `FLUSHALL`.
     Flushed,
     /// [`Message::Found`].
     Found,
-    /// Like `Found`, but the reply is an error if the record is a collection larger than `bytes`.
+    /// Like `Found`, but the reply is an error if the record is a collection larger than `bytes_max`.
     FoundWithinLimit { bytes_max: usize },
     /// [`Message::DigestReply`].
     DigestReply,
@@ -228,8 +229,9 @@ pub trait Shell {
     /// [`on_counted`](super::Coordinator::on_counted).
     fn count(&mut self, completion: CompletionTag, slots: &SlotSet);
 
-    /// Durably raises the flush version of `databases` to at least `version` and records it in the topology,
-    /// then calls [`on_applied`](super::Coordinator::on_applied).
+    /// Applies a `FLUSHDB` or `FLUSHALL`: durably raises the *flush version* of `databases`, up to which
+    /// their rows count as deleted, to at least `version`. Records the flush version in the topology, then
+    /// calls [`on_applied`](super::Coordinator::on_applied).
     fn set_flush_version(&mut self, completion: CompletionTag, databases: DatabaseRange, version: Version);
 
     /// Acquires the lock of all keys that hash to `key_hash`, or adds `op` to the lock's FIFO

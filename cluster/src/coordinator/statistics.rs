@@ -14,8 +14,8 @@ pub enum OperationClass {
     /// Read-modify-writes and the commits of transactions. A read-modify-write is counted on the node that
     /// its client is connected to, even if it is forwarded to another node.
     Rmw,
-    /// Administrative and internal operations. This class covers all that the other classes do not, such as
-    /// key scans, key counts, `FLUSHDB`, eviction and hinted handoff.
+    /// Administrative and internal operations. This class covers all operations that belong to no other
+    /// class, such as key scans, key counts, `FLUSHDB`, eviction and hinted handoff.
     Admin,
 }
 
@@ -77,7 +77,7 @@ pub struct Statistics {
     /// operator.
     pub writes_with_many_siblings: u64,
     /// Writes with a causal context that dropped all siblings of their key except the newest, because the
-    /// siblings were too many or too large.
+    /// number or total size of the siblings was too large.
     pub writes_that_dropped_siblings: u64,
     /// The total number of siblings dropped by the writes that `writes_that_dropped_siblings` counts.
     pub siblings_dropped: u64,
@@ -95,7 +95,7 @@ pub struct Statistics {
     pub fallback_writes: u64,
     /// How often a peer was marked unresponsive because its link had stalled.
     pub times_marked_unresponsive: u64,
-    /// Peer requests rejected because they were routed by an outdated ring.
+    /// Peer requests rejected because they were routed according to an outdated ring.
     pub fenced_requests: u64,
     /// Hints that this worker stored, or asked another node to store, at the end of a write because a replica
     /// or its fallback had not acknowledged the row.

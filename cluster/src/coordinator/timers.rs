@@ -39,8 +39,8 @@ pub(crate) struct Timers {
     /// The deadlines of forwarded read-modify-writes, whose timeout is slightly longer than that of local
     /// ones.
     pub(crate) forwards: Deadlines,
-    /// The deadlines of the pages of key scans, and of the second phase of `FLUSHDB`, which stores the flush
-    /// version on all members.
+    /// The deadlines of key scans (one for each page of results), and of the second phase of `FLUSHDB`, in
+    /// which all members store the version up to which rows count as deleted.
     pub(crate) scans: Deadlines,
 }
 

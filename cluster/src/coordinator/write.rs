@@ -18,7 +18,7 @@
 //!    until every contact has replied or the deadline has passed. This step is skipped if too many writes are
 //!    already completing in the background.
 //! 4. If a replica has not acknowledged the row and no hint has been stored for that replica yet, a node that
-//!    has the row stores such a hint.
+//!    has the row stores the missing hint.
 //!
 //! RMWs use the same code, [`WriteRound`], to replicate the row that they have computed.
 
@@ -42,7 +42,8 @@ use crate::ring::{PREFERENCE_LIST_LEN_MAX, bit};
 use crate::rmw::limits;
 use crate::time::{MonoMicros, Now};
 
-/// The longest time for which a [priority claim](super::priority) delays the reply to a write.
+/// The longest time for which the reply to a write is delayed because another operation has [claimed
+/// priority](super::priority) on the key.
 const BACKPRESSURE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Coordinator {
@@ -100,8 +101,8 @@ impl Coordinator {
     /// Orders two writes of one key that a client has pipelined. Call this right after starting `later`, for
     /// each `earlier` write that is still in flight.
     ///
-    /// If `earlier` is resent, it gets a greater version than `later`. It must then carry the value of
-    /// `later`, or it would overwrite that value.
+    /// If `earlier` is resent, it gets a greater version than `later`. The resent row must therefore carry
+    /// the value of `later`, or the earlier value would overwrite the later one.
     pub fn order_writes(&mut self, earlier: OpId, later: OpId) {
         // The caller may have compared only the hashes of the keys.
         let key_of = |op| self.operations.get(op).map(|in_flight| in_flight.key.key());
@@ -163,7 +164,8 @@ impl WriteOp {
         }
     }
 
-    /// Whether a starving operation has asked for [backpressure](super::priority) on the key.
+    /// Whether the reply must be delayed because an operation that keeps losing conflicts on the key has
+    /// asked for [backpressure](super::priority).
     fn must_delay_reply(&self, cx: &Context<'_>) -> bool {
         cx.env.must_yield(cx.now.mono, backpressure_id(cx.key.hash64()), self.round.version)
             && cx.now.mono < self.sent_at + BACKPRESSURE_DELAY_MAX

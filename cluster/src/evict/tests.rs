@@ -52,7 +52,7 @@ impl Node {
         keys.filter(|key| read(key).is_live(now)).count()
     }
 
-    /// Runs the evictor until no step is due.
+    /// Runs the evictor until it is idle.
     fn run(&mut self) -> EvictionStatus {
         let now = Now { mono: MonoMicros(self.now_ms * 1_000), wall: UnixMillis(self.now_ms) };
         for _ in 0..100 {
@@ -146,7 +146,7 @@ fn a_node_frees_only_its_share_of_the_excess_and_never_evicts_internal_keys() {
     let mut node = Node::new("allkeys-lru");
     node.primary_slots = (0..SLOTS).step_by(3).collect();
     node.set(0..12_000, None);
-    // With zero client databases, all keys count as internal.
+    // With zero client databases, all keys count as internal, that is, as Gyre's own data.
     node.limit.client_databases = 0;
     assert_eq!(node.run().evicted_keys, 0);
     node.limit.client_databases = 1;
@@ -165,7 +165,7 @@ fn a_node_rejects_new_data_only_if_the_keys_that_no_node_may_evict_exceed_the_li
 }
 
 #[test]
-fn no_other_key_is_evicted_if_evicting_one_oversized_key_frees_enough() {
+fn no_other_key_is_evicted_if_evicting_one_oversized_key_frees_enough_space() {
     let mut node = Node::new("allkeys-lru");
     node.set(0..500, None);
     node.put(KeyRef::new(0, b"large"), None, Body::Value(&vec![0; 2_000_000]));

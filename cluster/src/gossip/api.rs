@@ -50,7 +50,7 @@ impl GossipSettings {
 #[derive(Clone, Debug)]
 pub struct GossipOptions {
     pub id: NodeId,
-    /// The node's incarnation, which increases with each process start.
+    /// The node's incarnation number, which increases with each process start.
     pub incarnation: u64,
     pub node_state: NodeState,
     /// The settings that the operator has configured.
@@ -72,8 +72,8 @@ pub enum GossipEffect {
     DiskSpaceChanged { peer: NodeId, has_free_space: bool },
     /// The set of nodes for which the peer holds hints has changed. `hint_targets` is the new set.
     HintTargetsChanged { peer: NodeId, hint_targets: HintTargetSet },
-    /// Send this node's topology to the peer, because the peer's topology differs from it and does not have a
-    /// later epoch.
+    /// Send this node's topology to the peer, because the peer has a different topology with the same or an
+    /// earlier epoch.
     SendTopology { to: NodeId },
 }
 

@@ -1,11 +1,11 @@
 //! Versioned gossip entries: one node's state as other nodes store it.
 //!
 //! An *entry* is one item of a node's state, such as its address. Only that node writes its entries. It
-//! numbers its updates within an incarnation, and the *version* of an entry is the number of the update that
-//! wrote it. A peer therefore only needs to report the highest version that it has received: the entries that
-//! it lacks are exactly those with a higher version. This is Scuttlebutt reconciliation (van Renesse,
-//! Dumitriu, Gough and Thomas, "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", LADIS
-//! 2008).
+//! numbers its updates within each incarnation (one run of its process), and the *version* of an entry is the
+//! number of the update that wrote it. A peer therefore only needs to report the highest version that it has
+//! received: the entries that it lacks are exactly those with a higher version. This is Scuttlebutt
+//! reconciliation (van Renesse, Dumitriu, Gough and Thomas, "Efficient Reconciliation and Flow Control for
+//! Anti-Entropy Protocols", LADIS 2008).
 
 use std::sync::Arc;
 

@@ -189,13 +189,13 @@ pub(super) struct MessageBuilder {
 }
 
 impl MessageBuilder {
-    /// Creates a builder, and preallocates memory for the expected number of digests, `digests`.
+    /// Creates a builder, and preallocates memory for `expected_digest_count` digests.
     pub(super) fn new(
         step: GossipStep,
         topology_fingerprint: TopologyFingerprint,
-        digests: usize,
+        expected_digest_count: usize,
     ) -> MessageBuilder {
-        let digests = Vec::with_capacity(digests.min(DIGESTS_PER_MESSAGE_ESTIMATE));
+        let digests = Vec::with_capacity(expected_digest_count.min(DIGESTS_PER_MESSAGE_ESTIMATE));
         let message = GossipMessage { step, topology_fingerprint, digests, deltas: Vec::new() };
         MessageBuilder {
             message,
@@ -209,7 +209,7 @@ impl MessageBuilder {
         self.remaining_bytes
     }
 
-    /// Adds a digest if it fits, and returns whether it did.
+    /// Adds a digest if it fits, and returns whether it was added.
     pub(super) fn add_digest(&mut self, digest: Digest) -> bool {
         let bytes = digest_bytes(&digest, self.previous_id);
         let reserved_bytes =
@@ -223,7 +223,8 @@ impl MessageBuilder {
         true
     }
 
-    /// Adds all entries of `peer` above version `after_version` if they fit, and returns whether they did.
+    /// Adds all entries of `peer` above version `after_version` if they fit, and returns whether they were
+    /// added.
     pub(super) fn add_delta(&mut self, peer: &Peer, after_version: u64) -> bool {
         let entries = peer.entries.newer_than(after_version);
         let delta = Delta { id: peer.id, incarnation: peer.heartbeat.incarnation, after_version, entries };

@@ -1,7 +1,8 @@
 //! Gossip: leaderless dissemination of each node's liveness and published state.
 //!
 //! A node publishes its state as *entries*: items such as its address, each with a version number. A
-//! [`Digest`] summarizes what a node knows of one member: the last heartbeat and the highest entry version.
+//! [`Digest`] is not a hash, but a summary of what a node knows about one member: the last heartbeat and the
+//! highest entry version.
 //!
 //! Once per interval, each node runs a *round*: it increments its heartbeat and starts an exchange with each
 //! of three random live peers. It also contacts a down peer, with a probability that grows with the number of
@@ -37,7 +38,7 @@
 //!
 //! # The topology
 //! The topology determines which nodes gossip and whose state is gossiped. Nodes that are not in the topology
-//! are ignored. Every message carries the epoch and digest of the sender's topology. If they differ from the
+//! are ignored. Every message carries the epoch and a hash of the sender's topology. If they differ from the
 //! receiver's, [`GossipEffect::SendTopology`] asks the caller to send the topology itself.
 
 mod api;
@@ -150,12 +151,12 @@ impl Gossip {
         self.seeds = seeds.into_iter().filter(|seed| *seed != own_id).collect();
     }
 
-    /// Applies changed operator settings.
+    /// Applies new gossip settings.
     pub fn set_settings(&mut self, settings: GossipSettings) {
         self.settings = settings.clamped();
     }
 
-    /// Raises this node's incarnation, which is necessary if peers have seen a higher incarnation from
+    /// Raises this node's incarnation number, which is necessary if peers have seen a higher number from
     /// another process with this node's ID. Does nothing unless `incarnation` is higher than the current one.
     pub fn set_incarnation(&mut self, incarnation: u64) {
         let own_heartbeat = &mut self.members.own_mut().heartbeat;
@@ -382,8 +383,8 @@ impl Gossip {
         builder.finish()
     }
 
-    /// Asks the caller to send this node's topology to the peer `from`, if that peer's topology differs from
-    /// it and does not have a later epoch.
+    /// Asks the caller to send this node's topology to the peer `from`, if the two nodes' topologies differ
+    /// and the peer's does not have a later epoch.
     fn compare_topologies(
         &mut self,
         from: NodeId,

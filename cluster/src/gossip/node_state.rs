@@ -1,5 +1,5 @@
-//! The state that a node gossips about itself (Cassandra's application state), and its encoding as separately
-//! versioned items, called *entries*.
+//! The state that a node gossips about itself (what Cassandra calls *application state*), and its encoding as
+//! separately versioned items, called *entries*.
 
 use gyre_storage::{Hlc, Store, UnixMillis};
 
@@ -82,8 +82,8 @@ pub struct NodeState {
     pub is_stopping: bool,
     /// The health of the node's store.
     pub store_health: StoreHealth,
-    /// Whether the node may have lost data. It then serves no reads from its own store for the affected slots
-    /// until anti-entropy has completed.
+    /// Whether the node may have lost data. If so, its store rejects reads of the affected slots until
+    /// anti-entropy has completed.
     pub is_incomplete: bool,
     /// The address to which Redis clients connect.
     pub client_addr: Endpoint,
@@ -110,9 +110,9 @@ pub struct NodeState {
     /// advance past this bound, because such a row could otherwise bring back a deleted key
     /// ([`crate::tombstone_gc::retention`]). Published lazily.
     pub retention_floor: Option<Hlc>,
-    /// The node's votes to declare members expired ([`crate::tombstone_gc::member_expiry`]). The node casts a
-    /// vote for each member that it has considered down for longer than `tombstone-grace`, up to
-    /// [`VOTES_MAX`] votes.
+    /// The node's votes to declare members expired, so that tombstone GC stops waiting for them
+    /// ([`crate::tombstone_gc::member_expiry`]). The node casts a vote for each member that it has considered
+    /// down for longer than `tombstone-grace`, up to [`VOTES_MAX`] votes.
     pub expiry_votes: Vec<ExpiryVote>,
     /// The node's progress in the current ring transition.
     pub progress: TransitionProgress,

@@ -41,8 +41,8 @@ pub(super) struct Peer {
     is_disk_full: bool,
     /// The nodes for which the member holds hints.
     hint_targets: HintTargetSet,
-    /// Whether another node has relayed a new heartbeat of this member while the member was not up. A second
-    /// relayed heartbeat marks the member up.
+    /// Whether another node has relayed a new heartbeat of this member while the member was not marked up. A
+    /// second relayed heartbeat marks the member up.
     has_relayed_heartbeat: bool,
 }
 
@@ -116,8 +116,8 @@ impl Peer {
     /// Merges the entries in `delta`. Returns whether they contain an [urgent](node_state::is_urgent) update.
     pub(super) fn apply_delta(&mut self, delta: &Delta) -> bool {
         // Ignore the delta if it omits entries that this node lacks. If it were applied, this node's digest
-        // of the member would report a version above those entries, so no peer would ever send them. The next
-        // exchange transfers all missing entries.
+        // of the member would report a higher version than those entries have, so no peer would ever send
+        // them. The next exchange transfers all missing entries.
         let is_contiguous =
             delta.incarnation == self.heartbeat.incarnation && delta.after_version <= self.entries.version();
         is_contiguous && self.entries.merge(&delta.entries)
@@ -158,7 +158,8 @@ impl Peer {
         Some(cause)
     }
 
-    /// Marks the member down if it is up and its phi exceeds the threshold.
+    /// Marks the member down if it is up and its phi (the failure detector's suspicion level) exceeds the
+    /// threshold.
     pub(super) fn detect_failure(
         &mut self,
         time: DetectorTime,

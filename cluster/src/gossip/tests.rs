@@ -192,7 +192,7 @@ fn one_exchange_makes_two_nodes_mark_each_other_up() {
 }
 
 #[test]
-fn an_exchange_without_changes_has_no_third_step_and_no_entries() {
+fn an_exchange_without_changes_sends_no_deltas_and_no_ack2() {
     let mut nodes = nodes(3);
     exchange(&mut nodes, 0, 1, START);
     let syn = nodes[0].build_syn();

@@ -23,7 +23,7 @@ fn secret(text: &str) -> ClusterSecret {
     ClusterSecret(text.as_bytes().to_vec())
 }
 
-/// An arbitrary number that, in these tests, the other side reports as the last known incarnation of `node`.
+/// The last incarnation number of `node` that its peer claims to have seen. The value is arbitrary.
 fn known_incarnation(node: NodeId) -> u64 {
     node.0 * 7
 }

@@ -2,10 +2,10 @@
 //!
 //! A hint's *target* is the node that missed the write, and to *replay* a hint is to send the key's record to
 //! the target. The store keeps hints as a set of keys per target ([`gyre_storage::Hint`]). Each node runs one
-//! [`HintedHandoff`], which pages through the keys of every live target and has the coordinator send each
-//! key's newest record ([`replay`](crate::coordinator::Coordinator::replay)). A hint is deleted only after
-//! the target has acknowledged the record, and only if the target has not missed a newer row in the meantime.
-//! If this node was only a fallback for the key, its copy of the rows is then deleted too.
+//! [`HintedHandoff`], which pages through the hinted keys of every live target and has the coordinator send
+//! each key's newest record ([`replay`](crate::coordinator::Coordinator::replay)). A hint is deleted only
+//! after the target has acknowledged the record, and only if the target has not missed a newer row in the
+//! meantime. If this node was only a fallback for the key, its copy of the rows is then deleted too.
 //!
 //! If a replica has not acknowledged a write by the timeout, the write's coordinator asks a node that has the
 //! row to store a hint for that replica. If that node is a fallback, it must still have the row when this
@@ -47,8 +47,8 @@ use target::Target;
 /// Default replay rate, in keys per second. It limits both the total that one node sends to all targets and
 /// the total that one target receives from all nodes. In a benchmark with five nodes on two cores, replaying
 /// 8,000 keys per second to one of them reduced client throughput by a quarter, so the default rate, which is
-/// four times lower, should reduce throughput by about 6%. If 500 distinct keys per second are written during
-/// a three-hour outage, replaying them at the default rate takes 45 minutes.
+/// a quarter of that rate, should reduce throughput by about 6%. If 500 distinct keys per second are written
+/// during a three-hour outage, replaying them at the default rate takes 45 minutes.
 pub const REPLAY_RATE_DEFAULT: u32 = 2_000;
 /// Default hint window: how long a node may be down before hints are no longer stored for it.
 pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
@@ -133,8 +133,8 @@ pub enum ReplayEffect {
         /// The hint, which names the key.
         hint: Hint,
     },
-    /// Delete these hints ([`Store::drop_hints`](gyre_storage::Store::drop_hints)), then any records in
-    /// [`DeliveredHint::record_to_delete`]
+    /// Delete these hints ([`Store::remove_delivered_hints`](gyre_storage::Store::remove_delivered_hints)),
+    /// then any records in [`DeliveredHint::record_to_delete`]
     /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). Call
     /// [`HintedHandoff::on_hints_deleted`] afterward.
     DeleteHints {

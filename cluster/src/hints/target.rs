@@ -45,8 +45,9 @@ pub(super) struct Target {
     tokens: u64,
     /// Acknowledged hints that have yet to be deleted.
     acknowledged_hints: Vec<DeliveredHint>,
-    /// The sequence numbers of the acknowledged hints that must not be deleted yet. The replay rate times
-    /// [`fallback_delay`](super::ReplayConfig::fallback_delay) bounds their number.
+    /// The sequence numbers of the acknowledged hints that must not be deleted yet, because this node holds
+    /// them as a fallback and they are younger than [`fallback_delay`](super::ReplayConfig::fallback_delay).
+    /// The size of this set is at most the replay rate multiplied by that delay.
     retained_hints: BTreeSet<u64>,
     /// Whether a batch of acknowledged hints is being deleted.
     is_deleting: bool,

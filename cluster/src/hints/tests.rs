@@ -309,8 +309,8 @@ fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
 
 /// For some time after a write, its coordinator may still ask a fallback to store a hint for another replica
 /// that has not responded. The fallback needs the row to deliver that hint, so it must keep the row until
-/// `fallback_delay` has passed. The target receives the row at once, because STRICT reads never ask
-/// fallbacks.
+/// `fallback_delay` has passed. Delivery to the target must not wait that long, because STRICT reads never
+/// ask fallbacks, and so cannot see the fallback's copy.
 #[test]
 fn fallback_rows_are_delivered_at_once_but_deleted_only_after_the_fallback_delay() {
     let mut world = World::with_fallback_delay(8, Duration::from_secs(10));
@@ -327,8 +327,8 @@ fn fallback_rows_are_delivered_at_once_but_deleted_only_after_the_fallback_delay
     assert!(world.received.is_empty(), "a retained hint is not replayed again during the delay");
     world.write(&fallback_keys[1], 2, &[NodeId(2)]);
     world.run(500);
-    assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "one hint is too new");
-    // The hint is stored again, which restarts that delay.
+    assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "the new hint is kept");
+    // The hint is stored again, which restarts its fallback delay.
     world.write(&fallback_keys[1], 1, &[NodeId(2)]);
     world.run(800);
     assert_eq!(world.pending_hints(), 1);

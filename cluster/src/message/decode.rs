@@ -29,8 +29,9 @@ impl<'a> Message<'a> {
         if reader.bytes.is_empty() { Ok(message) } else { Err(DecodeError::Malformed) }
     }
 
-    /// Given the first `bytes` of a message, returns its request ID if it is a kind of request that can be
-    /// large. The caller uses the ID to extend the request's deadline while the request is still being sent.
+    /// Given the first `bytes` of a message, returns its request ID if the message is a kind of request that
+    /// can be large. The caller uses the ID to extend the request's deadline while the request is still being
+    /// sent.
     pub fn large_request_id(bytes: &[u8]) -> Option<RequestId> {
         Message::request_id_if_kind(
             bytes,
@@ -46,8 +47,9 @@ impl<'a> Message<'a> {
         )
     }
 
-    /// Given the first `bytes` of a message, returns its request ID if it is a kind of reply that can be
-    /// large. The caller uses the ID to extend the request's deadline while the reply is still arriving.
+    /// Given the first `bytes` of a message, returns its request ID if the message is a kind of reply that
+    /// can be large. The caller uses the ID to extend the request's deadline while the reply is still
+    /// arriving.
     pub fn large_reply_id(bytes: &[u8]) -> Option<RequestId> {
         Message::request_id_if_kind(bytes, &[kind::FOUND, kind::RMW_RESULT, kind::SCANNED, kind::RPC_REPLY])
     }

@@ -289,8 +289,8 @@ fn put_scan(out: &mut Vec<u8>, kind: u8, request: RequestId, range: &ScanRange) 
     out.extend_from_slice(&range.bytes_max.to_le_bytes());
 }
 
-/// Writes the kind byte and the request ID. A message whose first field is another `u64`, such as an epoch or
-/// a nonce, passes that number as `request`, because the encoding is the same.
+/// Writes the kind byte and the request ID. If a message starts with a `u64` that is not a request ID, such
+/// as an epoch or a nonce, the caller passes that number as `request`, because the encoding is the same.
 fn put_header(out: &mut Vec<u8>, kind: u8, request: RequestId) {
     out.push(kind);
     put_u64(out, request.0);

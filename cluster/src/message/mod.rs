@@ -179,7 +179,8 @@ pub enum Reason {
     /// The replica holds the intent of a transaction whose outcome is in doubt. Nothing was applied.
     BlockedByIntent,
     /// The node is not a replica of the key or is not ready to act as one, or the request is outdated (for
-    /// example, it was routed by a former ring). Nothing was applied, so another node may be tried.
+    /// example, it was routed according to an earlier ring). Nothing was applied, so another node may be
+    /// tried.
     Declined,
     /// The primary of an RMW saw too few live replicas. Nothing was applied.
     Unavailable {
@@ -232,13 +233,13 @@ pub enum Message<'a> {
         /// Replicas to which the row is not sent. The receiver stores a hint for each, in the same batch.
         hints: HintTargets<'a>,
     },
-    /// The requested rows are stored, as durably as the replica's fsync policy requires.
+    /// The rows in the request are stored, as durably as the replica's fsync policy requires.
     Applied { request: RequestId },
-    /// Like `Applied`, but the replica may already have had a newer row of the key, which supersedes this
-    /// one.
+    /// Like `Applied`, but the replica may already have had a newer row of the key, which supersedes the row
+    /// in the request.
     Superseded {
         request: RequestId,
-        /// Whether the newer write may be an RMW that read the key without seeing this row.
+        /// Whether the newer write may be an RMW that read the key without seeing the request's row.
         by_rmw: bool,
     },
     /// Compare-and-set: store this row of an RMW if the key's record has the expected digest and the replica
@@ -273,8 +274,8 @@ pub enum Message<'a> {
     /// The keys have not changed since the transaction read them, and cannot change until its outcome is
     /// decided.
     Prepared { request: RequestId },
-    /// Discard the intent of the [`Message::Prepare`] that was sent as `request`, or stop preparing it. Not
-    /// answered.
+    /// Discard the intent of the [`Message::Prepare`] whose request ID was `request`, or stop preparing it.
+    /// Not answered.
     Cancel { request: RequestId, transaction: TransactionId },
     /// A Paxos request about the outcome of a transaction. Answered by [`Message::Voted`] or
     /// [`Message::Failed`].
@@ -337,8 +338,9 @@ pub enum Message<'a> {
     /// Primary failover: from now on, reject the RMWs requested up to `requested_at` on keys with this hash.
     /// Not answered.
     Failover { key_hash: u64, requested_at: Hlc },
-    /// Claims priority on keys for the sender's operation that started at `started_at`, which has lost a
-    /// conflict. Replaces the operation's previous claim, so an empty list releases it. Not answered.
+    /// An operation on the sender, identified by `started_at`, has lost a conflict and claims priority on
+    /// these keys. Replaces the operation's previous claim, so an empty list releases that claim. Not
+    /// answered.
     Priority { started_at: Hlc, key_hashes: Vec<u64> },
     /// The sender is closing this link gracefully. It has not started, and never will start, any
     /// [`Message::Rmw`] that it has not answered yet.
@@ -380,11 +382,12 @@ pub enum Message<'a> {
     ClockRead { request: RequestId },
     /// The sender's clock value, which is later than every version that the sender has assigned or seen.
     ClockReply { request: RequestId, clock: Hlc },
-    /// Delete every row of `databases` up to `version`. Answered by [`Message::Flushed`].
+    /// Delete every row of `databases` up to `version`, for `FLUSHDB` or `FLUSHALL`. Answered by
+    /// [`Message::Flushed`].
     Flush {
         request: RequestId,
         databases: DatabaseRange,
-        /// The flush version.
+        /// The *flush version*: the greatest version to delete.
         version: Version,
     },
     /// The sender has durably stored the flush version.
@@ -467,8 +470,8 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// The request ID of a request that a coordinator sends to a replica. Returns `None` for the requests
-    /// [`Message::Paxos`] and [`Message::Cancel`], and for all other messages.
+    /// The request ID of a request that a coordinator sends to a replica. Returns `None` for any other
+    /// message, and also for [`Message::Paxos`] and [`Message::Cancel`].
     #[must_use]
     pub fn request_id(&self) -> Option<RequestId> {
         match self {

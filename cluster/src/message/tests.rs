@@ -350,7 +350,7 @@ fn a_database_range_that_ends_before_it_starts_is_malformed() {
 /// If a length field claims more bytes than the message contains, the decoder must reject the message instead
 /// of allocating that many bytes.
 #[test]
-fn a_message_that_is_shorter_than_a_length_field_claims_is_malformed() {
+fn a_message_whose_length_field_exceeds_the_remaining_bytes_is_malformed() {
     let mut bytes = encoded(&Message::Read {
         request: RequestId(1),
         level: Consistency::One.into(),

@@ -42,8 +42,8 @@ pub enum PaxosRejection {
     /// The acceptor has promised a higher ballot.
     #[error("it has promised a higher ballot to node {:016x}", .0.stamp.node)]
     Promised(EpochBallot),
-    /// The node has no vote in this epoch: it is not one of the acceptors, or it has lost its disk, and thus
-    /// its promises, after it became an acceptor.
+    /// The node has no vote in this epoch: it is not one of the acceptors, or it lost its disk, and thus its
+    /// promises, after it became an acceptor.
     #[error("its current disk is not registered as a Paxos acceptor")]
     NotAVoter,
     /// The proposed value failed the acceptor's validation.

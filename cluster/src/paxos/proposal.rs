@@ -1,4 +1,6 @@
-//! The proposer's side of Paxos: the state of one proposal, which uses a single ballot.
+//! The proposer's side of Paxos: the state of one proposal, which uses a single ballot. Unlike in classic
+//! Paxos, `Prepare` carries the proposed value, so that acceptors can validate that value before they
+//! promise.
 
 use std::collections::{BTreeMap, BTreeSet};
 

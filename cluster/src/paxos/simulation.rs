@@ -1,7 +1,7 @@
 //! Deterministic simulation of Paxos under faults. A *world* is one simulated cluster, whose random choices
-//! all derive from one seed. In each world, one to seven nodes propose concurrently, crash at any point, lose
-//! their disks and fall several epochs behind, while the network delays, reorders, duplicates and drops
-//! messages.
+//! all derive from one seed. In each world, one to seven nodes decide a sequence of values, one for each
+//! *epoch*. The nodes propose concurrently, crash at any point, lose their disks and fall several epochs
+//! behind, while the network delays, reorders, duplicates and drops messages.
 //!
 //! The simulation checks safety: only one value is decided for each epoch, that value was proposed for that
 //! epoch, and a majority has validated it. It also checks liveness: after the faults stop, at least one more
@@ -35,7 +35,8 @@ enum Bug {
     None,
     /// An acceptor replies before its state has been saved, so a crash can lose a promise that it has sent.
     RespondsBeforeSave,
-    /// A node that has lost its disk votes under its old disk ID.
+    /// A node that has lost its disk keeps its old disk ID, and so continues to vote although it has
+    /// forgotten its promises.
     VotesAfterDiskLoss,
     /// The proposer ignores previously accepted values.
     IgnoresAcceptedValues,
@@ -69,7 +70,8 @@ struct Node {
 /// epoch's acceptors.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ProposedValue {
-    /// A number that is unique to this value. The proposed bytes are its encoding.
+    /// A number that is unique to this value. The bytes that are passed to Paxos are the encoding of this
+    /// number.
     number: u64,
     proposer: u64,
     /// Whether the value passes validation on every node.
@@ -92,7 +94,8 @@ struct World {
     lost_disks: BTreeSet<Voter>,
     /// The probability, in percent, that a message is dropped while faults are enabled.
     drop_percent: usize,
-    /// The maximum delay of a message or a save while faults are enabled.
+    /// The maximum time that it takes to deliver a message or to save an acceptor's state while faults are
+    /// enabled.
     delay_ms_max: usize,
     /// The probability, in percent, that a node makes a proposal in a given tick while faults are enabled.
     propose_percent: usize,
@@ -212,8 +215,8 @@ impl World {
         }
     }
 
-    /// Completes a save, unless the node has crashed since requesting it. While faults are enabled, the save
-    /// occasionally fails.
+    /// Finishes saving an acceptor's `state`, unless the node has crashed since it requested the save. While
+    /// faults are enabled, the save occasionally fails.
     fn complete_save(&mut self, node_index: usize, incarnation: u64, state: Vec<u8>) {
         if self.nodes[node_index].incarnation != incarnation || self.nodes[node_index].core.is_none() {
             return;

@@ -6,8 +6,8 @@ use super::*;
 
 const DEADLINE: MonoMicros = MonoMicros(1_000);
 
-/// A test cluster in which messages and saves complete immediately, and no node crashes. All nodes start in
-/// epoch 7, which is an arbitrary number.
+/// A test cluster in which messages are delivered and acceptor state is saved immediately, and no node
+/// crashes. All nodes start in epoch 7, which is an arbitrary number.
 struct Cluster {
     nodes: Vec<Paxos>,
     /// Nodes that are unreachable.
@@ -50,8 +50,8 @@ impl Cluster {
                 PaxosEffect::Send { to, message } if !self.unresponsive_nodes.contains(&to) => {
                     receiver = to.0;
                     let is_rejecting = self.rejecting_nodes.contains(&to);
-                    // The text of the rejection is only an example. A real acceptor might reject a proposal
-                    // to remove a supposedly dead node in this way.
+                    // The text of the rejection is only an example. A real acceptor might give this reason
+                    // when it rejects a proposal to remove a supposedly dead node.
                     let validate =
                         |_: &[u8]| if is_rejecting { Err("the node is alive".into()) } else { Ok(()) };
                     self.node(receiver).receive(NodeId(sender), message, &validate, &mut effects);

@@ -15,10 +15,9 @@ pub enum PubSubMessage<'a> {
     /// The number of the sending worker's clients that subscribe to `topic` (a channel or a pattern) has
     /// changed by `delta`.
     SubscriberDelta { topic: Topic, delta: i32 },
-    /// Ends a resync: the sending worker has announced every subscription that the receiver must know of. The
-    /// ring determines which subscriptions the receiver must know of, so `epoch` identifies the ring that the
-    /// worker used. `worker_index` identifies that worker, and `worker_count` is the number of workers on its
-    /// node.
+    /// Ends a resync: the sending worker has announced every subscription that the receiver must know of.
+    /// Which subscriptions those are depends on the ring, so `epoch` identifies the ring that the worker
+    /// used. `worker_index` identifies that worker, and `worker_count` is the number of workers on its node.
     ResyncEnd { epoch: u64, worker_index: u16, worker_count: u16 },
     /// Asks the receiver to reply with [`PubSubResponse::Done`] once it has applied all earlier announcements
     /// from this link.

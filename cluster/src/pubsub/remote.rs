@@ -25,7 +25,8 @@ pub(super) struct RemoteSubscriptions {
     /// The nodes that have not completed a resync for the current ring, and so may have subscribers that this
     /// node does not know of.
     unsynced_nodes: Vec<NodeId>,
-    /// The sum of [`glob::cost_per_byte`] over the distinct patterns.
+    /// The cost of matching a channel name against all patterns: the sum of [`glob::cost_per_byte`] over the
+    /// distinct patterns.
     pub(super) pattern_cost: usize,
 }
 
@@ -50,7 +51,7 @@ impl RemoteSubscriptions {
             PubSubMessage::SubscriberDelta { topic, delta } => {
                 let announcements = self.announcements(source, from);
                 announcements.topics.insert(topic.clone());
-                self.pattern_cost += self.cost_if_unknown(topic);
+                self.pattern_cost += self.cost_if_unannounced(topic);
                 let count = self.subscriber_counts.entry((topic.clone(), source)).or_default();
                 *count = count.saturating_add(i64::from(*delta));
                 if *count == 0 {
@@ -84,12 +85,12 @@ impl RemoteSubscriptions {
 
     fn remove_count(&mut self, topic: &Topic, source: AnnouncementSource) {
         self.subscriber_counts.remove(&(topic.clone(), source));
-        self.pattern_cost -= self.cost_if_unknown(topic);
+        self.pattern_cost -= self.cost_if_unannounced(topic);
     }
 
     /// The [`glob::cost_per_byte`] of `topic` if it is a pattern that no source has announced, and otherwise
     /// 0.
-    fn cost_if_unknown(&self, topic: &Topic) -> usize {
+    fn cost_if_unannounced(&self, topic: &Topic) -> usize {
         match topic {
             Topic::Pattern(pattern) if self.node_counts_of(topic).next().is_none() => {
                 glob::cost_per_byte(pattern)

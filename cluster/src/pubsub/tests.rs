@@ -167,8 +167,7 @@ impl Cluster {
     }
 
     /// Checks that every node routes a message to all other nodes that have a subscriber for that message. A
-    /// node is exempt from routing to a peer while any link from that peer is down or still has announcements
-    /// in flight.
+    /// node may omit a peer while any link from that peer is down or still has announcements in flight.
     fn assert_no_subscriber_is_missed(&self) {
         for (kind, name) in [SubscriptionKind::Channel, SubscriptionKind::Shard]
             .into_iter()

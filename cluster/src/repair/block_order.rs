@@ -24,8 +24,8 @@ pub(super) const SLOTS_PER_BLOCK_USIZE: usize = SLOTS_PER_BLOCK as usize;
 /// The block order of one pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockOrder {
-    /// The sum of the two nodes' indexes in the list of members. This pair compares a block in round `(block
-    /// + round_offset) % round_count`.
+    /// The sum of the two nodes' indexes in the list of members. This pair compares a block in round
+    /// `(block + round_offset) % round_count`.
     round_offset: usize,
     /// Number of rounds, which equals the number of members of the ring.
     round_count: usize,

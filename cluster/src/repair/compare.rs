@@ -20,8 +20,8 @@ use super::work::{
 const SMALL_RANGE_KEYS_MAX: u64 = 8;
 /// Target average number of keys per subrange after a split.
 const KEYS_PER_SUBRANGE: u64 = 4;
-/// If one replica has more than this many times as many keys in a range as the other replica, nearly all
-/// subranges would differ, so the range is listed without being split.
+/// If the two replicas' key counts for a range differ by more than this factor, nearly all subranges would
+/// differ, so the range is listed without being split.
 const IMBALANCE_RATIO: u64 = 4;
 /// Target number of keys per subrange when a range has too many keys to be listed in one step. The target is
 /// below the number of keys that fit in a step, because some subranges get more keys than the average.

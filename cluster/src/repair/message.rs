@@ -98,8 +98,8 @@ pub enum RepairMessage {
     },
     /// The step was rejected or failed.
     Rejected { id: u64, reason: RepairRejection },
-    /// The node that runs the session tells its peer that these slots are in sync: both nodes now hold every
-    /// row that either held at the time `clock`.
+    /// The node that runs the anti-entropy session tells its peer that these slots are in sync: both nodes
+    /// now hold every row that either held at the time `clock`.
     Verified {
         /// The `process_id` that the receiver reported during the session. If the receiver has restarted
         /// since, it ignores the message.
@@ -165,8 +165,8 @@ impl RepairMessage {
         }
     }
 
-    /// Decodes a message that occupies all of `bytes`. The memory that it allocates is proportional to the
-    /// length of `bytes`.
+    /// Decodes a message that occupies all of `bytes`. The allocated memory is proportional to the length of
+    /// `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<RepairMessage, Malformed> {
         let mut reader = Reader::new(bytes);
         let message = read_message(&mut reader)?;

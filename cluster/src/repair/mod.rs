@@ -4,10 +4,10 @@
 //! Any two nodes that share slots form a *pair*, and compare those slots in a *session*, once per
 //! [`interval`](RepairConfig::interval). A slot is compared sooner if it is [marked for
 //! repair](gyre_storage::Store::repair_marks), which happens when a hint for one of its keys had to be
-//! dropped. The store maintains digests of ranges of ring positions. The nodes compare these digests, then
-//! the keys of the ranges that differ, and finally send the differing rows in both directions. The elements
-//! of a large collection are grouped into *buckets*: the nodes compare a digest of each bucket, and send only
-//! the buckets that differ.
+//! dropped. The store maintains a digest of the keys in each range of ring positions. The nodes compare these
+//! digests, then the keys of the ranges that differ, and finally send the differing rows in both directions.
+//! The elements of a large collection are grouped into *buckets*: the nodes compare a digest of each bucket,
+//! and send only the buckets that differ.
 //!
 //! Unlike in Dynamo, the digest of a range is the sum of the hashes of its keys, not a hash of the digests of
 //! its subranges. Any range can therefore be compared, whatever the shape and depth of either tree, and the
@@ -25,8 +25,9 @@
 //!
 //! A [session](session) processes the slots in *portions*: groups of slots with a limited number of keys.
 //! When a portion is complete, its slots are *verified* as of the time at which the portion started: both
-//! nodes hold every row that either held at that time. These *verified times* ([`VerifiedTimes`]) remain
-//! valid if a later portion fails, and are persisted across restarts.
+//! nodes hold every row that either held at that time. That time is their *verified time*
+//! ([`VerifiedTimes`]). Verified times remain valid if a later portion fails, and are persisted across
+//! restarts.
 //!
 //! A slot can also be marked for repair on a node that is not one of its replicas, because the node acted as
 //! a fallback for one of those replicas. The rows that the node holds in that slot are *orphaned*, and the
@@ -189,8 +190,9 @@ pub struct Repair {
     pairs: BTreeMap<NodeId, Pair>,
     /// Live peers, whether or not they share slots with this node.
     live_peers: BTreeSet<NodeId>,
-    /// Expired members ([`crate::topology::MemberExpiry`]). They will rejoin empty, so the handoff of
-    /// orphaned rows does not wait for them.
+    /// Members that have been down for longer than the tombstone grace period
+    /// ([`crate::topology::MemberExpiry`]). They will discard their data before they rejoin, so the handoff
+    /// of orphaned rows does not wait for them.
     expired_members: BTreeSet<NodeId>,
     /// The current verified times, which might not have been persisted yet.
     verified_times: VerifiedTimes,

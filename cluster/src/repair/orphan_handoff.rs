@@ -12,8 +12,9 @@
 //! to mark the slots for repair, so that the replicas run anti-entropy with each other even if this node
 //! fails, and then clears its own marks.
 //!
-//! The handoff starts once all replicas of a slot are up. It does not wait for expired members, because they
-//! will rejoin empty and get the rows from the other replicas.
+//! The handoff starts once all replicas of a slot are up. It does not wait for expired members, which have
+//! been down for longer than `tombstone-grace`, because they will rejoin with an empty store and get the rows
+//! from the other replicas.
 //!
 //! As in [hinted handoff](crate::hints), a record is not deleted if it has a counter or sibling cell that was
 //! written by this node's current process, because the process computes the next row of such a cell from its

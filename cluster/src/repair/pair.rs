@@ -40,7 +40,7 @@ pub(super) struct Pair {
     pub(super) requested_slots: SlotSet,
     /// When the next periodic session over all shared slots is due.
     pub(super) session_due_at: MonoMicros,
-    /// The hybrid logical clock at the time when the previous periodic session was due.
+    /// The value of the hybrid logical clock when the previous periodic session was due.
     pub(super) last_due_hlc: Hlc,
     pub(super) session: Option<RepairSession>,
     pub(super) outstanding_step: Option<OutstandingStep>,

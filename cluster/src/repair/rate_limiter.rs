@@ -1,5 +1,5 @@
 //! The anti-entropy rate limiter: one token bucket for all anti-entropy work of a node, both in the sessions
-//! that the node runs itself and in those that its peers run with it.
+//! that the node initiates and in those that its peers initiate.
 
 use crate::time::MonoMicros;
 

@@ -10,7 +10,7 @@ pub trait ReplicaStore {
     fn inner(&self) -> &Store;
     /// The Merkle digests of `ranges`, which reflect all rows that were stored before the call.
     fn digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError>;
-    /// Stores rows atomically.
+    /// Stores `rows`, possibly in several batches. After an error, some of them may have been stored.
     fn store_rows(&self, rows: &[Row<'_>]) -> Result<(), StorageError>;
 }
 

@@ -13,7 +13,7 @@ use super::{Repair, RepairEffect};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// The delay before the first retransmission. It doubles with each further one.
+/// The delay before the first retransmission. The delay doubles after each retransmission.
 const RETRANSMIT_DELAY_MIN: Duration = Duration::from_secs(5);
 
 /// A request that has been sent to a peer, and may have to be sent again.

@@ -80,8 +80,8 @@ impl Repair {
                 ready_pairs.push((pair.requested_slots.is_empty(), pair.session_due_at, peer));
             }
         }
-        // Pairs with requested slots come first. Otherwise, pairs are ordered by the time at which they are
-        // due.
+        // Pairs for which a comparison of some slots has been requested come first. Ties are broken by the
+        // time at which each pair's periodic session is due.
         ready_pairs.sort_unstable();
         for (_, _, peer) in ready_pairs {
             if running_sessions >= SESSIONS_MAX {
@@ -96,8 +96,9 @@ impl Repair {
                 let half_interval_ms = u64::try_from(interval.as_millis() / 2).unwrap_or(u64::MAX);
                 let recent_cutoff = Hlc::from_millis(clock.millis().saturating_sub(half_interval_ms));
                 let mut due_slots = pair.shared_slots.clone();
-                // A hybrid logical clock that has run ahead stands still until real time catches up. Old
-                // verified times then appear recent, so no slot may be skipped.
+                // If the hybrid logical clock is ahead of real time, its physical component stands still
+                // until real time catches up. Slots that were verified long ago then appear to have been
+                // verified recently, so no slot may be skipped.
                 let is_clock_advancing = std::mem::replace(&mut pair.last_due_hlc, clock) <= recent_cutoff;
                 if is_clock_advancing {
                     due_slots.subtract(&self.verified_times.slots_verified_since(peer, recent_cutoff));
@@ -117,8 +118,8 @@ impl Repair {
         }
     }
 
-    /// Asks peers to start sessions. If slots are waiting to be compared (`requested_slots`) and the peer is
-    /// the pair's initiator, this node cannot start the session itself.
+    /// Asks a peer to start a session if slots are waiting to be compared (`requested_slots`) and the peer is
+    /// the pair's initiator, because only the initiator can start a session.
     fn request_sessions(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let is_due = |pair: &Pair| {
             let is_retry_due =
@@ -138,14 +139,14 @@ impl Repair {
     fn advance_session(
         &mut self,
         now: MonoMicros,
-        verified_time: Hlc,
+        clock: Hlc,
         peer: NodeId,
         effects: &mut Vec<RepairEffect>,
     ) {
         loop {
             let Some(pair) = self.pairs.get_mut(&peer) else { return };
             let Some(session) = &mut pair.session else { return };
-            match session.next(now, verified_time, &mut self.rate_limiter) {
+            match session.next(now, clock, &mut self.rate_limiter) {
                 NextAction::Wait => return,
                 NextAction::Throttled => return self.is_throttled = true,
                 NextAction::Run { local, remote } => {
@@ -253,8 +254,8 @@ impl Repair {
         }
     }
 
-    /// Ends the session with `peer`, if any. The slots that the session has not finished are scheduled for
-    /// the next one.
+    /// Ends the session with `peer`, if any. The slots that the session has not finished comparing are
+    /// scheduled for the next session.
     pub(super) fn end_session(
         &mut self,
         now: MonoMicros,
@@ -309,8 +310,8 @@ impl Repair {
     /// been verified with all other replicas since it was marked.
     ///
     /// A slot is not scheduled while one of its replicas is down. That replica is most likely the one that
-    /// missed rows, and each further write that it misses can mark the slot again, so sessions among the
-    /// other replicas would be wasted.
+    /// missed rows, and each further write that it misses can cause the slot to be marked again, so sessions
+    /// among the other replicas would be wasted.
     pub(super) fn schedule_marked_slots(&mut self, effects: &mut Vec<RepairEffect>) {
         let mut requested_slots_by_peer: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
         let mut repaired_marks: Vec<(Slot, Hlc)> = Vec::new();

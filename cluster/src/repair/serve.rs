@@ -15,10 +15,11 @@ use crate::time::MonoMicros;
 
 /// Maximum number of steps that this node runs for its peers at the same time.
 const RUNNING_STEPS_MAX: usize = 4;
-/// Maximum number of queued steps of all peers together.
+/// Maximum number of queued steps across all peers.
 const QUEUED_STEPS_MAX: usize = 1_024;
 /// Maximum number of queued steps per peer. A peer runs at most one session with this node, and so normally
-/// has one step outstanding, or two while it also hands off orphaned rows.
+/// has one step outstanding, or two while it also hands off orphaned rows (rows of keys for which the peer is
+/// not a replica).
 const QUEUED_STEPS_PER_PEER_MAX: usize = 4;
 
 /// The queue of steps that peers have requested.

@@ -36,9 +36,9 @@ use crate::time::MonoMicros;
 /// per slot in the portion before it. A portion always lies within one [block](super::block_order) of
 /// consecutive slots.
 const FIRST_PORTION_SLOTS: usize = 256;
-/// Bounds of the target number of keys per portion. The target limits the duration of a step, in which either
-/// side may have to hash all keys of the portion again to bring its Merkle digests up to date. The target
-/// starts at the maximum, and is reduced after a session times out.
+/// Bounds of the target number of keys per portion. The target limits the duration of a step, because in a
+/// single step either side may have to rehash all keys of the portion to bring its Merkle digests up to date.
+/// The target starts at the maximum, and is reduced after a session times out.
 pub(super) const PORTION_KEYS_MAX: u64 = 1 << 16;
 pub(super) const PORTION_KEYS_MIN: u64 = 1 << 10;
 
@@ -99,7 +99,7 @@ pub(super) enum NextAction {
         /// The ID of the peer's process.
         peer_process_id: u64,
     },
-    /// All slots are done.
+    /// All slots have been compared.
     Done,
 }
 
@@ -393,7 +393,8 @@ impl RepairSession {
             }
             (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
                 self.requeue_elements(request, next, true)?;
-                // Elements are sent in both directions anyway, so `true` prevents a needless second round.
+                // Elements are sent in both directions anyway, so no second round is needed. Passing `true`
+                // for `is_second_round` keeps one from being queued.
                 self.store_records(Vec::from_iter(entry), true)
             }
             (PendingStep::Fetch { requests, is_second_round }, WorkOutput::Records { entries, next }) => {

@@ -36,8 +36,8 @@ pub struct SlotVerifiedTimes {
 
 impl SlotVerifiedTimes {
     /// The oldest of the slot's verified times: up to this time, the slot is in sync with every other
-    /// replica. It is [`Hlc::ZERO`] if the slot has never been compared with one of those replicas, and the
-    /// maximum timestamp if there is no other replica.
+    /// replica. It is [`Hlc::ZERO`] if there is a replica with which the slot has never been compared, and
+    /// the maximum timestamp if there is no other replica.
     pub fn min_time(&self) -> Hlc {
         self.peers.iter().map(|&(_, time)| time).min().unwrap_or(Hlc(u64::MAX))
     }

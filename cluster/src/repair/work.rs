@@ -203,7 +203,7 @@ pub enum WorkOutput {
         /// The end of the page; `None` if it covers all requested keys.
         next: Option<PageEnd>,
     },
-    /// The records have been stored. The list holds the index of each record whose key has rows on this node
+    /// The records have been stored. The list holds the index of each record for whose key this node has rows
     /// that the sender lacks.
     Merged(Vec<u16>),
     /// The slots have been marked for repair.

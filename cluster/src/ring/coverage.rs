@@ -13,7 +13,8 @@ pub struct Coverage {
     pub majority_slots: u32,
     /// Slots that would still have a live majority if one more of their replicas failed.
     pub redundant_slots: u32,
-    /// Slots with a live replica but no majority, which are available only at consistency level ONE.
+    /// Slots with a live replica but no majority. Without fallbacks, they are available only at consistency
+    /// level ONE.
     pub minority_slots: u32,
     /// Slots without any live replica.
     pub unavailable_slots: u32,

@@ -14,7 +14,8 @@ impl Ring {
     /// The joint ring of this ring and `next`.
     ///
     /// Each preference list has this ring's replicas in order, followed by the nodes that are replicas of the
-    /// slot only in `next`. [`Ring::owner_masks`] tells which of the two rings each replica belongs to.
+    /// slot only in `next`. [`Ring::owner_masks`] tells whether each node owns the slot in this ring, in
+    /// `next`, or in both.
     #[must_use]
     pub fn joined_with(&self, next: &Ring) -> Ring {
         let members: BTreeSet<NodeId> = self.members.iter().chain(&next.members).copied().collect();

@@ -4,7 +4,7 @@ use gyre_storage::{GcWatermark, Hlc, Slot};
 
 use crate::node::NodeId;
 
-/// An action for the shell to perform.
+/// An action for the shell (the I/O layer) to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GcEffect {
     /// Send a message. No reply is expected.
@@ -28,7 +28,7 @@ pub enum GcEffect {
     },
 }
 
-/// The state of tombstone GC, and its totals since it started.
+/// The state of tombstone GC, and counts of the work that it has done since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcStatus {
     /// Number of keys examined for removal.
@@ -45,8 +45,8 @@ pub struct GcStatus {
     /// Replicas from which this node has not received a recent report of their GC progress. The watermarks of
     /// their slots cannot advance.
     pub unresponsive_replicas: Vec<NodeId>,
-    /// Members that hold data (rows or hints) on behalf of other nodes, if that data is older than the grace
-    /// period or its age is unknown. No watermark can advance beyond the timestamps of that data.
+    /// Members that hold old data (rows or hints) on behalf of other nodes. Data counts as old if its age
+    /// exceeds the grace period or is unknown. No watermark can advance beyond the timestamps of that data.
     pub members_with_old_data: Vec<NodeId>,
 }
 

@@ -19,9 +19,9 @@
 //!   node's data counts as complete if, since its last start, the node has gossiped a
 //!   [retention floor](super::retention), which is the timestamp of the oldest data that it holds for other
 //!   nodes. A floor is evidence of complete data because a node that has rejoined with an empty store gossips
-//!   one only after anti-entropy has compared each of its slots with all other replicas. A slot thus loses at
-//!   most one replica at a time, as with a disk failure, and is fully replicated again before it can lose
-//!   another.
+//!   one only after anti-entropy has compared each of its slots with all other replicas. An expired member
+//!   must discard its data, so this rule ensures that a slot loses at most one replica at a time, as with a
+//!   disk failure, and is fully replicated again before it can lose another.
 //! - Each of the member's slots has another replica.
 //!
 //! This is a pure core: the shell reports which members are up, persists the downtimes, and performs the
@@ -47,7 +47,7 @@ const STEP_GAP_MAX: Duration = Duration::from_secs(10);
 const SAVES_PER_GRACE: u32 = 72;
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const FORMAT: u8 = 1;
-/// Maximum number of entries in the persisted record.
+/// Maximum number of persisted downtimes.
 const DOWNTIMES_MAX: usize = crate::topology::MEMBERS_MAX;
 
 /// A vote to expire a member: the voter has observed the given incarnation of the member to be down for
@@ -94,18 +94,18 @@ pub struct DowntimeTracker {
     votes: Vec<ExpiryVote>,
     stepped_at: MonoMicros,
     saved_at: MonoMicros,
-    /// The members in the last persisted record.
+    /// The members whose downtimes were included in the last save.
     saved_members: BTreeSet<NodeId>,
 }
 
 impl DowntimeTracker {
-    /// Creates the tracker of `node`, resuming from the persisted record `saved_members`, if any.
+    /// Creates the tracker of `node`, resuming from the persisted downtimes in `saved_downtimes`, if any.
     pub fn new(
         node: NodeId,
-        saved_members: Option<&[u8]>,
+        saved_downtimes: Option<&[u8]>,
         now: MonoMicros,
     ) -> Result<DowntimeTracker, Malformed> {
-        let downtimes = saved_members.map_or(Ok(BTreeMap::new()), decode)?;
+        let downtimes = saved_downtimes.map_or(Ok(BTreeMap::new()), decode)?;
         let saved_members = downtimes.keys().copied().collect();
         Ok(DowntimeTracker {
             node,
@@ -225,9 +225,9 @@ fn may_expire(
         other_nodes.all(|(_, other)| other.is_up && other.has_complete_data && other.votes.contains(&vote));
     all_agree
         && (0..SLOTS).filter(|&slot| ring.is_replica(vote.member, slot)).all(|slot| {
-            let other_nodes = ring.replicas(slot).iter().filter(|&&replica| replica != vote.member);
+            let other_replicas = ring.replicas(slot).iter().filter(|&&replica| replica != vote.member);
             let (replica_count, expired_count) =
-                other_nodes.fold((0, 0), |(replica_count, expired_count), replica| {
+                other_replicas.fold((0, 0), |(replica_count, expired_count), replica| {
                     (replica_count + 1, expired_count + usize::from(expired_members.contains(replica)))
                 });
             replica_count > 0 && expired_count == 0

@@ -1,10 +1,11 @@
 //! Tombstone garbage collection: decides when a tombstone can be removed without resurrecting deleted data.
 //!
 //! If a tombstone is removed too early, the deleted data can return from a replica that never received the
-//! tombstone, from a hint holder, or from an orphaned row (Cassandra calls such data "zombies"). It is
-//! therefore not enough that a tombstone is old. The replicas of a slot agree on a *GC watermark*, a
-//! timestamp such that every older write has reached all replicas. The replicas remove only keys that are
-//! *dead* at the watermark, which means that the keys had been deleted or had expired by then.
+//! tombstone, from a hint holder, or from an orphaned row (one left on a node that is not a replica of its
+//! key). Cassandra calls resurrected data "zombies". Age alone therefore does not make a tombstone safe to
+//! remove. The replicas of a slot agree on a *GC watermark*, a timestamp such that every older write has
+//! reached all replicas. The replicas remove only keys that are *dead* at the watermark, which means that the
+//! keys had been deleted or had expired by then.
 //!
 //! Replicas learn of a new watermark at different times, so each new watermark goes through three phases. A
 //! slot stores the latest watermark that has reached each phase, in the fields `hidden`, `confirmed` and
@@ -17,11 +18,10 @@
 //!    of the slot against all other replicas ([`VerifiedTimes`]). A retention floor is the timestamp of the
 //!    oldest data that a member holds for other nodes, with or without a hint ([`retention`]). Replicas
 //!    report their verified times to each other, and members gossip their retention floors. A member that is
-//!    down reports nothing new, so the watermark cannot advance until that member returns, or has been down
-//!    for longer than the grace period and expires ([`member_expiry`]).
-//! 2. **Counted.** All replicas have reported that they hide those keys. From now on, incrementing such a key
-//!    starts a new counter at zero, as if the key had never existed. (The phase is named after this change to
-//!    counters.)
+//!    down reports nothing new, so the watermark cannot advance until that member returns, or becomes an
+//!    *expired member* after being down for longer than the grace period ([`member_expiry`]).
+//! 2. **Confirmed.** All replicas have reported that they hide those keys. From now on, incrementing such a
+//!    key starts a new counter at zero, as if the key had never existed.
 //! 3. **Purged.** Every replica has reported that it has *settled*: since phase 2, it has completed another
 //!    anti-entropy session with each of the other replicas. Before phase 2, a counter increment could still
 //!    be written on top of the tombstone or expired value of a dead key. All such increments have now reached
@@ -111,7 +111,7 @@ impl SlotState {
 struct CheckCycle {
     /// The next slot to check.
     next_slot: Slot,
-    /// The replicas that had no recent report for one of the slots checked so far.
+    /// The replicas from which this node has no recent report on at least one of the slots checked so far.
     unresponsive_replicas: BTreeSet<NodeId>,
     /// The lowest `hidden` watermark of the slots checked so far.
     oldest_watermark: Option<Hlc>,
@@ -237,8 +237,8 @@ impl TombstoneGc {
 
     /// Performs the work that is due at `now`. `verified_times` holds this node's verified times, and
     /// `retention_floors` the members' retention floors. While any member is expired, the caller must include
-    /// a node in `retention_floors` only if that node is known to have learned of the expiry, and therefore
-    /// rejects rows from the expired member.
+    /// a node in `retention_floors` only if that node is known to have learned that the member has expired,
+    /// and therefore rejects that member's rows.
     pub fn step(
         &mut self,
         now: Now,

@@ -1,6 +1,6 @@
 //! Removes (purges) the rows of keys that are *dead* at the GC watermark, that is, keys that had been deleted
-//! or had expired by then. A *pass* scans one slot for such keys. The passes run in *steps* of bounded size,
-//! with pauses between the steps.
+//! or had expired by the watermark's timestamp. A *pass* scans one slot for such keys. The passes run in
+//! *steps* of bounded size, with pauses between the steps.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ impl RemovalPass {
 pub(super) enum RemovalState {
     /// No step is running.
     Idle {
-        /// The earliest start of the next step.
+        /// The earliest time at which the next step may start.
         next_step_at: MonoMicros,
     },
     /// A step is running.

@@ -1,5 +1,5 @@
-//! Reports of a replica's GC progress in each slot. This module stores the reports of the other replicas, and
-//! builds this node's own reports.
+//! Reports of a replica's tombstone GC progress in each slot. This module stores the reports of the other
+//! replicas, and builds this node's own reports.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

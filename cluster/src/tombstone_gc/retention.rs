@@ -29,7 +29,7 @@ const PAGE_BYTES: usize = 256 << 10;
 /// by this many bits of the key's hash.
 const SLOT_SHIFT: u32 = 18;
 
-/// The node whose retention floor is computed.
+/// The node whose retention floor is computed, and its actor ID.
 #[derive(Clone, Debug)]
 pub struct NodeAndActor {
     pub node: NodeId,

@@ -1,4 +1,6 @@
-//! Tests of tombstone GC on several replicas with in-memory stores. Some of the tests simulate failures.
+//! Tests of tombstone GC on several replicas with in-memory stores. Some of the tests simulate failures. The
+//! [parent module](super) explains verified times, retention floors and the three phases of a GC watermark
+//! (`hidden`, `confirmed` and `purged`).
 
 use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRun, Store, Version};
 
@@ -196,7 +198,7 @@ fn a_tombstone_is_purged_once_it_is_old_and_on_all_replicas() {
 }
 
 #[test]
-fn no_node_is_reported_as_blocking_within_the_first_grace_period() {
+fn no_node_is_reported_as_blocking_gc_within_the_first_grace_period() {
     let mut world = World::new(3, 3);
     // No node has run anti-entropy or published a retention floor yet.
     world.run(GRACE_MS / 2, &[1, 2, 3]);
@@ -329,7 +331,7 @@ fn only_recent_reports_from_live_peers_count_and_failed_storage_operations_make_
 }
 
 #[test]
-fn a_pass_is_repeated_until_it_skips_no_busy_key() {
+fn a_removal_pass_is_repeated_until_it_skips_no_key() {
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
     let watermark_at = |at| GcWatermark { hidden: clock(at), confirmed: clock(at), purged: clock(at) };
@@ -349,21 +351,21 @@ fn a_pass_is_repeated_until_it_skips_no_busy_key() {
         );
         effects
     };
-    let from = |from| [GcEffect::Purge { slots: vec![(3, from)], keys_max: 256 }];
+    let purge_from = |from| [GcEffect::Purge { slots: vec![(3, from)], keys_max: 256 }];
     raise(&mut core, 1);
-    assert_eq!(step(&mut core, 1, Some(7)), from(None));
-    assert_eq!(step(&mut core, 0, None), from(Some(7)));
-    assert_eq!(core.slot_states[3].removed_up_to, Hlc::ZERO, "a busy key was skipped");
-    assert_eq!(step(&mut core, 0, Some(7)), from(None));
+    assert_eq!(step(&mut core, 1, Some(7)), purge_from(None));
+    assert_eq!(step(&mut core, 0, None), purge_from(Some(7)));
+    assert_eq!(core.slot_states[3].removed_up_to, Hlc::ZERO, "the pass has skipped a key");
+    assert_eq!(step(&mut core, 0, Some(7)), purge_from(None));
     raise(&mut core, 2);
-    assert_eq!(step(&mut core, 0, Some(7)), from(None), "a new watermark restarts the pass");
+    assert_eq!(step(&mut core, 0, Some(7)), purge_from(None), "a new watermark restarts the pass");
     // The watermark advances while a step is running.
     core.removal_state = RemovalState::Idle { next_step_at: at };
     core.start_removal_step(at, &mut Vec::new());
     raise(&mut core, 3);
     core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep::default()]));
     assert_eq!((core.slot_states[3].removed_up_to, core.pending_passes.len()), (Hlc::ZERO, 1));
-    assert_eq!(step(&mut core, 0, None), from(None));
+    assert_eq!(step(&mut core, 0, None), purge_from(None));
     assert_eq!((core.slot_states[3].removed_up_to, core.pending_passes.len()), (clock(3), 0));
 }
 

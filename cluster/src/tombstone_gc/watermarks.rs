@@ -1,6 +1,6 @@
 //! Advances the GC watermarks of each slot to the minimum progress that its replicas have reported. The
 //! [parent module](super) explains the three watermarks (`hidden`, `confirmed` and `purged`), and the terms
-//! *dead*, *settled*, *verified time* and *retention floor*.
+//! *dead*, *settled*, *verified time*, *retention floor* and *expired member*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,8 +41,8 @@ const SLOTS_PER_BATCH: Slot = 1_024;
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 impl TombstoneGc {
-    /// The minimum retention floor of all unexpired members; [`Hlc::ZERO`] if any member's floor is unknown.
-    /// Also updates `status.members_with_old_data`.
+    /// The minimum retention floor of all members except expired members; [`Hlc::ZERO`] if any member's floor
+    /// is unknown. Also updates `status.members_with_old_data`.
     pub(super) fn min_retention_floor(&mut self, now: Now, retention_floors: &BTreeMap<NodeId, Hlc>) -> Hlc {
         let cutoff = Hlc::from_millis(now.wall.0.saturating_sub(millis(self.grace)));
         let floor_of = |member: &NodeId| retention_floors.get(member).copied().unwrap_or_default();
@@ -206,7 +206,7 @@ impl TombstoneGc {
     }
 }
 
-/// The unexpired replicas of `slot` other than `node`.
+/// The replicas of `slot`, except for `node` and the `expired_members`.
 fn other_replicas<'a>(
     ring: &'a Ring,
     expired_members: &'a BTreeSet<NodeId>,

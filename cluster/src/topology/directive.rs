@@ -2,9 +2,9 @@
 //!
 //! There is at most one directive for each member, and at most one for the replication factor. If two
 //! directives concern the same member, or both concern the replication factor, the one with the greater
-//! version wins. An owner without a directive keeps its current share of the ring. A member that has no
-//! directive and is not yet an owner should receive the share that its own settings (`rack` and `vnodes`)
-//! specify.
+//! version wins. An *owner* is a member that has a share of the ring. An owner without a directive keeps its
+//! current share. A member that has no directive and is not yet an owner should receive the share that its
+//! own settings (`rack` and `vnodes`) specify.
 
 use std::collections::{BTreeMap, BTreeSet};
 

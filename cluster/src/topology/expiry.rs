@@ -1,11 +1,11 @@
 //! Member expiry: invalidates the data of a member that was down for longer than tombstones are kept.
 //!
-//! Tombstone GC removes a tombstone once the tombstone is on all replicas and is older than the grace period.
-//! A member that stays down for longer than the grace period would block GC until it returned, so the other
-//! members continue GC without it, and the absent member *expires*. An expired member may have missed a
-//! tombstone that has since been removed, in which case the member's data would resurrect the deleted key.
-//! Expiry is recorded in the topology, because a node that runs GC without a member must be sure that all
-//! other nodes reject that member's data.
+//! Tombstone GC removes a tombstone once the tombstone is on all replicas and is older than the grace period
+//! (`tombstone-grace`). A member that stays down for longer than the grace period would block GC until it
+//! returned, so the other members continue GC without it, and the absent member *expires*. An expired member
+//! may have missed a tombstone that has since been removed, in which case the member's data would resurrect
+//! the deleted key. Expiry is recorded in the topology, because a node that runs GC without a member must be
+//! sure that all other nodes reject that member's data.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,8 @@ use crate::wire::{Malformed, Reader};
 /// `rejoin_incarnation`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberExpiry {
-    /// The member's incarnation when it expired. Never zero.
+    /// The member's incarnation (a number that increases at each restart) when the member expired. Never
+    /// zero.
     pub incarnation: u64,
     /// The member's incarnation when it returned with an empty store, or zero if that has not happened yet. A
     /// nonzero value is greater than `incarnation`.
@@ -53,8 +54,8 @@ impl MemberExpiry {
 impl Topology {
     /// Expires `member`, whose latest known incarnation is `incarnation`. Returns whether anything changed.
     ///
-    /// Does nothing if the member is not an owner, is already expired, or has an incarnation other than
-    /// `incarnation` in the topology (for example because it has restarted).
+    /// Does nothing if the member is not an owner (has no tokens on the ring), is already expired, or has an
+    /// incarnation other than `incarnation` in the topology (for example because it has restarted).
     pub fn expire_member(&mut self, member: NodeId, incarnation: u64) -> bool {
         let is_current_incarnation =
             self.members.get(&member).is_some_and(|existing| existing.incarnation == incarnation);
@@ -66,7 +67,8 @@ impl Topology {
     }
 
     /// Records that the expired `member` has returned with an empty store and the incarnation number
-    /// `incarnation`, which also becomes its disk ID. Returns whether anything changed.
+    /// `incarnation`. That number also becomes the member's `disk_id`, which identifies the new store.
+    /// Returns whether anything changed.
     pub fn record_rejoin_with_empty_store(&mut self, member: NodeId, incarnation: u64) -> bool {
         let Some(expiry) = self.expiries.get(&member).filter(|expiry| expiry.applies_to(incarnation)) else {
             return false;

@@ -60,8 +60,9 @@ pub enum MemberState {
     /// The member owns its share of the ring.
     Active,
     /// An operator has told the member to leave, but the ring still includes it. There are two cases. Either
-    /// the member is an owner, and remains one until other nodes have copied its data. Or the member was
-    /// still joining, and the ring transition that would make it an owner has not been rolled back yet.
+    /// the member is an *owner* (it has tokens on the ring), and remains one until other nodes have copied
+    /// its data. Or the member was still joining, and the ring transition that would make it an owner has not
+    /// been rolled back yet.
     Leaving,
     /// The member has left permanently. Its entry is kept so that merging an older topology cannot resurrect
     /// the member.
@@ -96,7 +97,8 @@ pub struct Member {
     pub revision: u64,
     /// The disk ID: the incarnation number that the node had when it last started with an empty disk. A node
     /// that loses its disk also loses its Paxos promises, so an owner's Paxos votes count only while this ID
-    /// equals the disk ID that the plan records for the owner ([`OwnerShare`](super::OwnerShare)).
+    /// equals the disk ID that the topology's ring plan records for the owner
+    /// ([`OwnerShare`](super::OwnerShare)).
     pub disk_id: u64,
     /// The address for Redis clients.
     pub client_addr: Endpoint,

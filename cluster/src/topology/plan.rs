@@ -235,7 +235,7 @@ impl Plan {
     /// Reads one plan from `reader`. Unlike [`Plan::decode`], it allows further bytes to follow the plan.
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Plan, Malformed> {
         let (epoch, routing_epoch) = (reader.u64()?, reader.u64()?);
-        let target_layout = Layout::decode(reader)?;
+        let layout = Layout::decode(reader)?;
         let transition = reader.option(|reader| {
             let phase = match reader.u8()? {
                 0 => TransitionPhase::Streaming,
@@ -252,7 +252,7 @@ impl Plan {
         if routing_epoch > epoch {
             return Err(Malformed);
         }
-        Ok(Plan { epoch, routing_epoch, layout: target_layout, transition })
+        Ok(Plan { epoch, routing_epoch, layout, transition })
     }
 
     /// Decodes a plan that occupies all of `bytes`.

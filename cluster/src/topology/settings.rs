@@ -11,13 +11,14 @@ const SETTINGS_MAX: usize = 256;
 /// Maximum length of a setting's name or value, in bytes.
 const TEXT_BYTES_MAX: usize = 255;
 
-/// The latest value of each cluster-wide setting that has been changed at runtime. The server interprets the
-/// names and values. Of two values with the same timestamp, the lexicographically greater one wins.
+/// The latest value of each cluster-wide setting that has been changed at runtime. Names and values are
+/// opaque strings here; the server crate interprets them. Of two values with the same timestamp, the
+/// lexicographically greater one wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterSettings(BTreeMap<String, (Hlc, String)>);
 
 impl ClusterSettings {
-    /// Sets `name` to `value` at the time `now`. The value replaces the current one even if that has a later
+    /// Sets `name` to `value` at the time `now`. The new value wins even if the current value has a later
     /// timestamp, so a wrong clock cannot make a value permanent.
     ///
     /// # Panics
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_replaces_a_value_that_was_set_by_a_clock_in_the_future() {
+    fn a_change_replaces_a_value_whose_timestamp_is_in_the_future() {
         let mut earlier = ClusterSettings::default();
         earlier.set("mode", "z", Hlc(1_000));
         let mut later = earlier.clone();

@@ -91,20 +91,18 @@ fn any_plan() -> impl Strategy<Value = Plan> {
             token_source: NodeId(token_source),
         },
     );
-    let target_layout = (1u8..4, btree_map((1u64..6).prop_map(NodeId), share, 0..4))
+    let layout = (1u8..4, btree_map((1u64..6).prop_map(NodeId), share, 0..4))
         .prop_map(|(replication_factor, owners)| Layout { replication_factor, owners });
     let phase = prop_oneof![Just(TransitionPhase::Streaming), Just(TransitionPhase::Joint)];
     let dead_owners = proptest::collection::btree_set((1u64..6).prop_map(NodeId), 0..2);
-    let transition = (phase, target_layout.clone(), dead_owners)
+    let transition = (phase, layout.clone(), dead_owners)
         .prop_map(|(phase, target_layout, dead_owners)| RingTransition { phase, target_layout, dead_owners });
-    (0u64..4, target_layout, proptest::option::of(transition)).prop_map(
-        |(epoch, target_layout, transition)| Plan {
-            epoch,
-            routing_epoch: epoch,
-            layout: target_layout,
-            transition,
-        },
-    )
+    (0u64..4, layout, proptest::option::of(transition)).prop_map(|(epoch, layout, transition)| Plan {
+        epoch,
+        routing_epoch: epoch,
+        layout,
+        transition,
+    })
 }
 
 fn merged(left: &Topology, right: &Topology) -> Topology {
@@ -156,7 +154,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_random_bytes_never_panics_and_fails_if_too_short(mut bytes in vec(any::<u8>(), 0..200)) {
+    fn decoding_random_bytes_never_panics_and_rejects_short_input(mut bytes in vec(any::<u8>(), 0..200)) {
         bytes.insert(0, FORMAT);
         prop_assert!(Topology::decode(&bytes).is_err() || bytes.len() > 30);
     }
@@ -273,7 +271,7 @@ fn a_restarted_member_keeps_its_share_of_the_ring() {
     assert_eq!((entry.disk_id, entry.incarnation), (1, 2));
     assert!(
         topology.desired_layout().is_same_ring(&topology.plan.layout),
-        "changed settings do not change the ring"
+        "restarting with different `vnodes` does not change the ring"
     );
     assert_eq!(entry.client_addr.host, "new");
     assert!(!topology.update_member(&restarted).unwrap().any());
@@ -294,7 +292,7 @@ fn the_numbers_of_members_and_of_vnodes_are_limited() {
 }
 
 #[test]
-fn flush_versions_never_decrease() {
+fn the_version_recorded_by_flushdb_never_decreases() {
     let version_at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
     let mut topology = topology_of(&[1]);
     assert!(

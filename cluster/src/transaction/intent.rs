@@ -54,9 +54,8 @@ impl TransactionPart {
         !self.rows.is_absent()
     }
 
-    /// Whether this part passes validation on a replica that holds `record`. It passes if the key has not
-    /// changed since the transaction read it, and if the rows that the transaction writes, if any, are newer
-    /// than the record.
+    /// Whether this part passes validation on a replica that holds `record`. The key must not have changed
+    /// since the transaction read it, and any rows that the transaction writes must be newer than the record.
     pub(crate) fn passes_validation(&self, record: &Record) -> bool {
         let are_rows_newer = !self.is_write() || record.newest_version() < self.rows.newest_version();
         are_rows_newer && record.digest() == self.read_digest
@@ -77,7 +76,7 @@ pub struct TransactionMembers {
     pub(crate) epoch: u64,
 }
 
-/// The request that asks one participant to prepare a transaction. Unless the transaction only reads, the
+/// The request that asks one participant to prepare a transaction. Unless the transaction is read-only, the
 /// participant persists this request until the transaction has been decided.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Intent {
@@ -90,7 +89,7 @@ pub struct Intent {
     /// the longer the timeouts that participants use for the transaction.
     pub(crate) total_bytes: u32,
     pub(crate) quorum_mode: QuorumMode,
-    /// The nodes that take part in the commit. `None` if the transaction only reads, in which case the
+    /// The nodes that take part in the commit. `None` if the transaction is read-only, in which case the
     /// participant validates the keys but persists nothing.
     pub(crate) members: Option<TransactionMembers>,
     /// The transaction's parts for those keys that this participant stores, as a replica or as a fallback.

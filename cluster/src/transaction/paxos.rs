@@ -97,8 +97,8 @@ pub struct TransactionRecord {
 }
 
 impl PaxosRequest {
-    /// Whether a node that has no record of the transaction creates one for this request. If the result is
-    /// `false`, a node without a record rejects the request.
+    /// Whether a node that has no record of the transaction creates one for this request. If not, such a node
+    /// rejects the request.
     #[must_use]
     pub const fn creates_record(self) -> bool {
         matches!(self, PaxosRequest::RequestPromise(_) | PaxosRequest::Decide(_))
@@ -170,8 +170,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Creates the proposer for `ballot`. The caller must then send the acceptors [`PaxosRequest::AcceptCommit`] if
-    /// `ballot` is zero, and [`PaxosRequest::RequestPromise`] otherwise.
+    /// Creates the proposer for `ballot`. The caller must then send the acceptors
+    /// [`PaxosRequest::AcceptCommit`] if `ballot` is zero, and [`PaxosRequest::RequestPromise`] otherwise.
     ///
     /// # Panics
     /// If `acceptor_count` is not between 1 and 8.

@@ -22,7 +22,8 @@ pub struct WriteSet {
     /// transaction's writes are committed together, so `limits::check_repeated_name_bytes` is applied to
     /// this total, not just to each write.
     repeated_name_bytes: usize,
-    /// The flushes that the transaction has executed, oldest first, with at most one for each range.
+    /// The `FLUSHDB` and `FLUSHALL` commands that the transaction has executed, oldest first, with at most
+    /// one for each range of databases. Each has a *flush version*, and deletes all rows up to that version.
     flushes: Vec<(DatabaseRange, Version)>,
 }
 
@@ -106,10 +107,10 @@ impl WriteSet {
         let actor = match rmw {
             Rmw::Collection { .. } => env.writer_id,
             // Do not use the counter cell of `env.actor`, which an `INCR` outside a transaction updates from
-            // the local record alone. If this transaction ends up in doubt, its rows may be stored only on
-            // other replicas, and such an `INCR` would overwrite them. A cell whose ID is derived from the
-            // writer ID is safe: if the transaction ends up in doubt, the node switches to a new writer ID,
-            // so its next increment goes to another cell.
+            // the local record alone. If this transaction ends up in doubt (with an unknown outcome), its
+            // rows may be stored only on other replicas, and such an `INCR` would overwrite them. A cell
+            // whose ID is derived from the writer ID is safe: if the transaction ends up in doubt, the node
+            // switches to a new writer ID, so its next increment goes to another cell.
             Rmw::Add { .. } => env.writer_id.wrapping_add(1),
             _ => env.actor,
         };
@@ -139,8 +140,9 @@ impl WriteSet {
         self.written_bytes
     }
 
-    /// Hides all rows of `databases` up to `flush_version` from the transaction, and discards its earlier
-    /// writes to them. Its earlier reads are still validated at the commit.
+    /// Applies a `FLUSHDB` or `FLUSHALL`: hides all rows of `databases` up to `flush_version` from the
+    /// transaction, and discards its earlier writes to those databases. Its earlier reads are still validated
+    /// at the commit.
     pub fn flush(&mut self, databases: DatabaseRange, flush_version: Version) {
         self.flushes.retain(|(earlier, _)| *earlier != databases);
         self.flushes.push((databases, flush_version));
@@ -150,12 +152,13 @@ impl WriteSet {
         }
     }
 
-    /// The flush versions that the caller must store once the transaction has committed.
+    /// The database ranges and versions of the transaction's `FLUSHDB` and `FLUSHALL` commands. The caller
+    /// must store them once the transaction has committed.
     pub fn flushes(&self) -> &[(DatabaseRange, Version)] {
         &self.flushes
     }
 
-    /// The version of the transaction's latest flush of `db`, if any.
+    /// The version of the transaction's latest `FLUSHDB` or `FLUSHALL` that covers `db`, if any.
     fn flush_version(&self, db: u8) -> Option<Version> {
         self.flushes.iter().rfind(|(databases, _)| databases.contains(db)).map(|(_, version)| *version)
     }

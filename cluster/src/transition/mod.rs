@@ -1,17 +1,18 @@
-//! Ring transitions (rebalancing): nodes join, leave or change their share without any acknowledged write
-//! being lost, or being missed by a read.
+//! Ring transitions (rebalancing): nodes join, leave or change their share of the data without any
+//! acknowledged write being lost, or being missed by a read.
 //!
 //! The current layout of the ring and the state of any transition are recorded in the [`Plan`]. A transition
 //! has two phases ([`TransitionPhase`](crate::topology::TransitionPhase)). A new plan is needed to start each
-//! phase, and another to complete the transition. The owners decide each plan by Paxos ([`crate::paxos`]).
+//! phase, and another to complete the transition. The *owners* (the members that store slots) decide each
+//! plan by Paxos ([`crate::paxos`]).
 //!
 //! 1. **Streaming**: the new owners copy the data of the slots that they will own, using ordinary
 //!    anti-entropy. Requests still go to the old owners only.
 //! 2. **Joint**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
-//!    sets a *fence*: from then on, it rejects requests that were routed by an earlier plan. A coordinator
-//!    that still uses an earlier plan can therefore no longer reach a majority. Each new owner then runs
-//!    anti-entropy again, with a set of fenced old owners that is large enough to overlap every majority of
-//!    the old owners. After that, the new owners hold every acknowledged write.
+//!    sets a *fence*: from then on, it rejects requests that were routed according to an earlier plan. A
+//!    coordinator that still uses an earlier plan can therefore no longer reach a majority. Each new owner
+//!    then runs anti-entropy again, with a set of fenced old owners that is large enough to overlap every
+//!    majority of the old owners. After that, the new owners hold every acknowledged write.
 //!
 //! The new ring then takes effect. Until that point the transition can be rolled back. The protocol is
 //! model-checked exhaustively in `cluster/tests/transition`. This module determines which plan to propose
@@ -140,7 +141,7 @@ pub struct TransitionContext<'a> {
     /// Anti-entropy bytes received since startup.
     pub bytes_received: u64,
     /// An owner that is down for longer than this is removed from the ring, and the other owners
-    /// re-replicate its slots. Zero disables this.
+    /// re-replicate its slots. Zero disables automatic removal.
     pub replace_after: Duration,
     /// The other members.
     pub other_members: &'a BTreeMap<NodeId, MemberView>,
@@ -149,9 +150,9 @@ pub struct TransitionContext<'a> {
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransitionEffect {
-    /// Make every worker of this node reject requests that were routed by the ring of an epoch before
-    /// `epoch`, then call [`TransitionCore::on_fenced`]. Unless `is_forced` is set, first wait until no peer
-    /// can still send such requests.
+    /// Make every worker of this node reject requests that were routed according to the ring of an epoch
+    /// before `epoch`, then call [`TransitionCore::on_fenced`]. Unless `is_forced` is set, first wait until
+    /// no peer can still send such requests.
     Fence {
         /// The lowest epoch that remains accepted.
         epoch: u64,
@@ -237,7 +238,8 @@ impl TransitionCore {
         }
         self.update_down_since(context);
         let is_fenced = self.fence.is_some_and(|(epoch, _)| epoch >= plan.routing_epoch);
-        // No fence is needed while the cluster's first ring still routes requests: no earlier ring exists.
+        // No fence is needed while requests still use the cluster's first ring, because no earlier ring
+        // exists.
         if !is_fenced && plan.routing_epoch > 1 {
             let is_forced = now.since(self.learned_at) >= FENCE_FORCED_AFTER;
             effects.push(TransitionEffect::Fence { epoch: plan.routing_epoch, is_forced });

@@ -7,11 +7,10 @@ use super::{MemberView, TransitionContext, TransitionProgress, streaming};
 use crate::node::NodeId;
 use crate::topology::{Directive, Layout, OwnerShare, Plan, RingTransition, TransitionPhase};
 
-/// Owners that are down are not replaced during a *mass outage*. The cluster has a mass outage if two
-/// conditions hold. The first is that at least this many owners are down at once. [`MASS_OUTAGE_DIVISOR`]
-/// defines the second.
+/// Owners that are down are not replaced during a *mass outage*. A cluster-wide mass outage requires that at
+/// least this many owners are down at once, and that they exceed the fraction set by [`MASS_OUTAGE_DIVISOR`].
 const MASS_OUTAGE_OWNERS_MIN: usize = 3;
-/// The second condition for a mass outage: more than `1 / MASS_OUTAGE_DIVISOR` of all owners are down.
+/// In a cluster-wide mass outage, more than `1 / MASS_OUTAGE_DIVISOR` of all owners are down.
 const MASS_OUTAGE_DIVISOR: usize = 20;
 
 /// The reason that a ring transition is waiting or cannot start.
@@ -63,9 +62,9 @@ pub(super) fn next_plan(
     }
     let Some(transition) = &plan.transition else { return start_transition(context, desired) };
     if must_roll_back(context, transition, desired) {
-        // After a rollback, the owners need not reject requests that were routed by the previous plan. A
-        // coordinator that has not learned of the rollback still uses a joint quorum, which includes a quorum
-        // of the old owners. Its quorums therefore overlap those of all other coordinators.
+        // After a rollback, the owners need not reject requests that were routed according to the previous
+        // plan. A coordinator that has not learned of the rollback still uses a joint quorum, which includes
+        // a quorum of the old owners. Its quorums therefore overlap those of all other coordinators.
         return Ok(Some(Plan { epoch: plan.epoch + 1, transition: None, ..plan.clone() }));
     }
     let is_done = |id: &NodeId| {
@@ -73,8 +72,8 @@ pub(super) fn next_plan(
         let member = if *id == context.node { Some(&own_view) } else { context.other_members.get(id) };
         member.is_some_and(|member| member.progress.epoch == plan.epoch && member.progress.is_complete())
     };
-    // Wait only for the nodes that have data to stream or hand off. Any other node may be down without
-    // blocking the transition.
+    // Wait only for the nodes that must copy data from others, and for departing owners that must hand off
+    // theirs. Any other node may be down without blocking the transition.
     let leaving = plan.layout.owners.keys().copied().filter(|&id| is_leaving(plan, id));
     let involved_nodes: BTreeSet<NodeId> =
         streaming::nodes_that_stream(context.joint_ring).into_iter().chain(leaving).collect();
@@ -128,7 +127,7 @@ fn start_transition(
 ) -> Result<Option<Plan>, BlockedReason> {
     let plan = &context.topology.plan;
     let mut target = desired.clone();
-    // A joining node that is down cannot stream data.
+    // A joining node that is down cannot copy the data of its slots.
     let is_joining_and_down = |id: &NodeId| {
         let is_up = *id == context.node || context.other_members.get(id).is_some_and(|other| other.is_up);
         !is_up && !plan.layout.owners.contains_key(id)

@@ -1,4 +1,4 @@
-//! The streaming that a node must complete before a ring transition can advance.
+//! Streaming: the data that a node must copy, by anti-entropy, before a ring transition can advance.
 //!
 //! When a slot moves, each new owner of the slot must run anti-entropy with several old owners, which are
 //! called its *sources*. There must be enough sources that every majority of the old owners includes at least
@@ -21,8 +21,8 @@ use crate::topology::{Directive, Directives, RingTransition, TransitionPhase};
 ///
 /// In the streaming phase, an anti-entropy session counts if it started after this node learned of the
 /// transition (`learned_at`). In the joint phase, a session with a peer counts only if it started after that
-/// peer set its fence, that is, began to reject requests routed by an earlier ring. `own_fenced_at` is the
-/// time at which this node set its own fence.
+/// peer set its fence, that is, began to reject requests that were routed according to an earlier ring.
+/// `own_fenced_at` is the time at which this node set its own fence.
 pub(super) fn streaming_progress(
     context: &TransitionContext<'_>,
     learned_at: Hlc,
@@ -67,7 +67,7 @@ pub(super) fn nodes_that_stream(joint_ring: &Ring) -> BTreeSet<NodeId> {
     nodes_where(joint_ring, must_stream)
 }
 
-/// The nodes, up or down, that must hand off some slot.
+/// The nodes, up or down, that give up some slot, and must therefore hand off its data to the new owners.
 pub(super) fn nodes_that_hand_off(joint_ring: &Ring) -> BTreeSet<NodeId> {
     nodes_where(joint_ring, |replica_index, OwnerMasks { old, new }| old & !new & bit(replica_index) != 0)
 }

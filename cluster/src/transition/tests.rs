@@ -1,4 +1,5 @@
-//! Tests of the ring transition state machine: which node proposes which plan, and when it does so.
+//! Tests of the ring transition state machine: which node proposes which plan, and when it does so. A *plan*
+//! states which nodes own the ring, and the phase of any transition in progress (*streaming*, then *joint*).
 
 use gyre_storage::{SLOTS, SlotRun, Version};
 
@@ -231,7 +232,7 @@ fn an_owner_that_lost_its_disk_regains_its_vote_in_a_new_plan() {
 }
 
 #[test]
-fn a_joining_node_that_stays_down_is_left_out_after_a_timeout() {
+fn a_join_is_rolled_back_if_the_joining_node_stays_down() {
     let mut cluster = Cluster::new(3);
     cluster.join(4);
     cluster.run_until_next_plan();

@@ -57,8 +57,8 @@ fn competing_recoveries_reach_the_same_decision() {
     verify(three_nodes(2));
 }
 
-/// Shows that the model can detect faults: each [`Bug`] is a deliberate deviation from the protocol, and must
-/// violate one of the model's two safety properties, "atomic" and "recoverable" (see `model.rs`).
+/// Shows that the model can detect protocol bugs: each [`Bug`] is a deliberate deviation from the protocol,
+/// and must violate one of the model's two safety properties, "atomic" and "recoverable" (see `model.rs`).
 #[test]
 fn every_planted_bug_is_found() {
     let bugs = [

@@ -53,7 +53,8 @@ pub(crate) struct CommitModel {
     pub(crate) bug: Option<Bug>,
 }
 
-/// What a node knows about the transaction: whether it holds the intent, and its Paxos state.
+/// What a node knows about the transaction: whether it holds the intent, and its Paxos state (the
+/// *transaction record*).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Entry {
     is_prepared: bool,
@@ -189,8 +190,9 @@ impl CommitModel {
                     if is_reply_lost || state.phase == CoordinatorPhase::Ended { 0 } else { bit(to) };
             }
             NetworkMessage::Prepare => {}
-            // A deletion reaches the disk only later, so a crash may undo it. These two messages have no
-            // reply, so `is_reply_lost` is reused to mean that the deletion does not reach the disk.
+            // The deletion of an intent or entry reaches the disk only later, so a crash may undo it. These
+            // two messages have no reply, so `is_reply_lost` is reused to mean that the deletion does not
+            // reach the disk.
             NetworkMessage::Cancel | NetworkMessage::Forget => {
                 let remaining = node
                     .memory_entry
@@ -363,8 +365,8 @@ impl CommitModel {
     }
 
     /// The property "atomic": if any write of the transaction is visible, two conditions hold. First, the
-    /// coordinator has not reported an abort. Second, for each key, a majority of the replicas have either
-    /// applied the transaction or hold its intent, which makes reads of the key wait.
+    /// coordinator has not reported an abort. Second, for each key, a majority of the replicas either have
+    /// applied the transaction or hold its intent. (An intent makes reads of the key wait.)
     fn is_atomic(&self, state: &State) -> bool {
         let has_rows_or_intent = |node: &usize| {
             let Node { has_applied, memory_entry, disk_entry, .. } = state.nodes[*node];

@@ -91,7 +91,7 @@ fn a_crashed_node_is_marked_up_again_within_seconds_of_its_restart() {
 }
 
 #[test]
-fn a_restarted_node_does_not_mark_a_peer_up_that_crashed_before_the_restart() {
+fn a_restarted_node_does_not_consider_an_already_crashed_peer_to_be_up() {
     for_each_cluster(60_000, |world| {
         let (crashed, restarted) = (0, 1);
         world.crash(crashed);

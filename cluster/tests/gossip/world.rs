@@ -358,10 +358,10 @@ impl World {
                 GossipEffect::Up { peer } => self.record_verdict(node_index, peer, true),
                 GossipEffect::Down { peer, .. } => self.record_verdict(node_index, peer, false),
                 GossipEffect::DiskSpaceChanged { peer, .. } => {
-                    panic!("unexpected `DiskSpace` effect: {peer}")
+                    panic!("unexpected `DiskSpaceChanged` effect: {peer}")
                 }
                 GossipEffect::HintTargetsChanged { peer, .. } => {
-                    panic!("unexpected `HintTargets` effect: {peer}")
+                    panic!("unexpected `HintTargetsChanged` effect: {peer}")
                 }
             }
         }

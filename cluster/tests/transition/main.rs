@@ -6,7 +6,7 @@
 //! the write is acknowledged. The second read starts after the write was acknowledged or the first read
 //! returned its value, and must find that value. A transition advances in *steps* (`Step` in `state.rs`):
 //! `Streaming`, `Joint`, and finally `Completed` or `Canceled`. Each coordinator may be partitioned or
-//! frozen, so its latest known step may be any earlier step. The following events can happen in any order:
+//! frozen, so it may still act according to any earlier step. The following events can happen in any order:
 //! old owners are fenced, owners run anti-entropy, former owners delete the key, and the transition is
 //! canceled. A *fenced* node no longer replies to coordinators that have not learned of the step `Joint`.
 //! Quorums are evaluated by the same `Quorum` type that the server uses.
@@ -16,8 +16,8 @@
 //! how a node sets its fence. In the model, setting a fence is a single event.
 //!
 //! **Result**: for the transitions below, the rules (`rules.rs`) are safe in every reachable state. To show
-//! that the model can detect faults, each safety rule is removed in turn (`PlantedBug` in `state.rs`), and
-//! each time the search finds a read that misses the write.
+//! that the model can detect protocol bugs, each safety rule is removed in turn (`PlantedBug` in `state.rs`),
+//! and each time the search finds a read that misses the write.
 
 #![allow(clippy::indexing_slicing, reason = "test code, where a panic is a test failure")]
 

@@ -28,7 +28,7 @@ impl Model {
         let majority = |owners: NodeSet| Consistency::Quorum.needed(owners.count());
         // Any set of `sources_needed` old owners intersects every majority of the old owners.
         let sources_needed = old.count() - majority(old) + 1;
-        // The sources must also include every old owner that loses the key, unless it was declared dead.
+        // The sources must also include every old owner that is not a new owner, unless it was declared dead.
         let leaving_owners = old.without(new | dead_owners);
         let source_quorum = if bug == Some(PlantedBug::OneSourceFewer) {
             Quorum::of(old.0, sources_needed - 1)

@@ -1,6 +1,6 @@
-//! The types of the model of a ring transition: sets of nodes, the steps of the transition, events, and the
-//! state between two events. The model has one key and one write to it, whose result is called *the row* (see
-//! `main.rs`).
+//! The data types for model checking a ring transition: sets of nodes, the steps of the transition, events,
+//! and the state between two events. The model has one key and one write to it, whose result is called *the
+//! row* (see `main.rs`).
 
 use std::fmt;
 use std::ops::BitOr;
@@ -133,8 +133,8 @@ pub(crate) const INITIAL_STATE: State = State {
 };
 
 impl State {
-    /// Packs the state into 16 bytes, because the search keeps millions of states in memory. No two states
-    /// have the same packed form.
+    /// Packs the state into 16 bytes, because the model checker keeps millions of states in memory. No two
+    /// states have the same packed form.
     pub(crate) fn packed(&self) -> u128 {
         let [a, b, c, d, e] = self.synced_with.map(|nodes| nodes.0);
         let [write, acked] = match self.write {
@@ -203,7 +203,7 @@ pub(crate) enum Event {
     ReturnNothing,
 }
 
-/// A deliberate bug, which the search must find. Each variant removes one rule of the protocol.
+/// A deliberate bug, which the model checker must find. Each variant removes one rule of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlantedBug {
     /// The old owners are never fenced, and the new owners run anti-entropy with them anyway.

@@ -31,9 +31,10 @@ pub(super) struct Overlay {
     /// `original` with the changes applied. It is built on first use, and kept up to date afterward.
     merged: OnceCell<Elements>,
     /// One entry for each side of a list: the left side is below [`LIST_MIDDLE`], and the right side is above
-    /// it. An entry holds the positions that limit how far a trim watermark can advance on that side. Each
-    /// entry is computed once and never updated, so the overlay must not be changed after the first call to
-    /// [`Overlay::trim_watermark_for`].
+    /// it. An entry holds the positions that limit how far a *trim watermark* can advance on that side. (A
+    /// trim watermark records that elements up to a position were removed, so that they need no tombstones.)
+    /// Each entry is computed once and never updated, so the overlay must not be changed after the first call
+    /// to [`Overlay::trim_watermark_for`].
     list_sides: [OnceCell<ListSide>; 2],
 }
 
@@ -153,9 +154,9 @@ impl Overlay {
         outermost_position
     }
 
-    /// The element of `kind` at `index` in `original`. Returns `None` if that element has been removed. Also
-    /// returns `None` if any elements have been added or replaced, or if the `merged` copy already exists. In
-    /// those two cases, the caller should use [`Overlay::with_changes`] instead.
+    /// The element of `kind` at `index` in `original`. Returns `None` if that element has been removed. If
+    /// any elements have been added or replaced, or if the `merged` copy already exists, the result is always
+    /// `None`, and the caller should use [`Overlay::with_changes`] instead.
     pub(super) fn unchanged_original_element(&self, kind: ElementKind, index: usize) -> Option<&Element> {
         let element = self.original.nth(kind, index).filter(|_| self.has_only_unmerged_removals())?;
         (!self.changed.contains_key(&element.id)).then_some(element)

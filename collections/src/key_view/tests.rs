@@ -31,13 +31,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 0..400)
 }
 
-/// A view on `elements` for `actor` at time `now`.
+/// A view of `elements` for `actor` at time `now`.
 fn key_view(elements: Elements, now: u64, actor: u64) -> KeyView {
     let env = CommandEnv { now: UnixMillis(now), actor, random_seed: 0 };
     KeyView::new(elements, None, env)
 }
 
-/// Applies the view to `elements` with the timestamp `clock`, and returns the number of rows written.
+/// Applies the view's buffered changes to `elements` with the timestamp `clock`, and returns the number of
+/// rows written.
 fn commit(key_view: KeyView, elements: &mut Elements, clock: u64) -> usize {
     let patch = key_view.into_patch().into_bytes();
     let rows = Patch::decode(&patch, Version::ZERO).unwrap();
@@ -184,8 +185,8 @@ fn a_queue_that_has_run_for_a_year_does_not_accumulate_tombstones() {
     }
 }
 
-/// When there is no room for a new ID between two neighbors, an insert *relabels* the nearby elements: it
-/// rewrites them with new IDs.
+/// List elements are ordered by ID. When there is no room for a new ID between two neighbors, an insert
+/// *relabels* the nearby elements: it rewrites them with new IDs.
 #[test]
 fn repeated_inserts_at_one_position_relabel_few_elements() {
     for (name, actor, pattern) in [("after", 1, 1), ("before", u64::MAX, 0), ("alternating", 1 << 40, 2)] {

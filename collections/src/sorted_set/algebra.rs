@@ -1,5 +1,5 @@
-//! Union, intersection and difference of sorted sets. A source key may also hold an unsorted set, which is
-//! treated as a sorted set in which every score is 1. This module also implements `ZRANGESTORE`.
+//! Union, intersection and difference of sorted sets. A source key may also hold a plain (unsorted) set,
+//! which is treated as a sorted set in which every score is 1. This module also implements `ZRANGESTORE`.
 
 use gyre_storage::{Element, ElementKind, encode_score};
 

@@ -171,8 +171,8 @@ pub(super) fn select_range<'a>(
     key.check_kind(KIND)?;
 
     let Range { start, end } = bounds.ranks(key, is_reversed);
-    // With `LIMIT`, a negative offset selects no members, and a negative count selects all members after the
-    // offset. Ranges by rank ignore the offset.
+    // With `LIMIT`, a negative offset selects no members, and a negative count selects all members from the
+    // offset on. Ranges by rank ignore the offset.
     let offset = if by == RangeBy::Rank { 0 } else { offset };
     let skipped_count = usize::try_from(offset).unwrap_or(usize::MAX).min(end - start);
     let taken_count = usize::try_from(count).unwrap_or(usize::MAX).min(end - start - skipped_count);
@@ -194,7 +194,7 @@ pub(super) fn zrange(
     Ok(members_reply(members.into_iter().map(name_and_score), with_scores))
 }
 
-/// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`: returns the number of members
+/// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`. Returns the number of members
 /// removed.
 pub(super) fn remove(
     key: &mut KeyView,

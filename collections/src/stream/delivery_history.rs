@@ -6,7 +6,7 @@
 
 use super::id::Id;
 
-/// The number of changes of primary that a history covers.
+/// The maximum number of ranges that a history keeps. Each change of primary starts a new range.
 const RANGES_MAX: usize = 16;
 
 /// Consecutive ranges of entry IDs, each of which was delivered by a single primary. A primary is identified
@@ -15,7 +15,7 @@ const RANGES_MAX: usize = 16;
 pub(super) struct DeliveryHistory {
     /// The exclusive lower bound of the first range.
     pub(super) start_id: Id,
-    /// The primary's rank and the inclusive upper bound of each range, in ascending order of ID.
+    /// For each range, the primary's rank and the range's inclusive upper bound, in ascending order of ID.
     pub(super) ranges: Vec<(u8, Id)>,
 }
 

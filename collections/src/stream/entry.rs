@@ -1,10 +1,11 @@
 //! Stream entries, stored as elements. An element's value holds the entry's fields and values, each prefixed
 //! with its length as a varint.
 //!
-//! Every element has a name, which a stream entry does not need. The name therefore stores the *primary rank*
-//! of the node that added the entry, which is that node's position in the key's preference list. Rank 0 is
-//! stored as an empty name, and any other rank as a single byte. The rank is stored because a consumer group
-//! tracks its progress separately for each rank ([`super::state::Group::cursors`]).
+//! Every element has a name, such as a hash's field name. A stream entry needs none, so its name is used
+//! instead to store the *primary rank* of the node that added the entry as the key's primary. The rank is
+//! that node's position in the key's preference list. Rank 0 is stored as an empty name, and any other rank
+//! as a single byte. The rank is stored because a consumer group tracks its progress separately for each rank
+//! ([`super::state::Group::cursors`]).
 
 use gyre_storage::{Element, ElementId, ElementKind, varint};
 

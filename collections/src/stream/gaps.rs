@@ -4,12 +4,12 @@
 //! replica at first. The other replicas may then receive it later than entries with higher IDs. Such an entry
 //! is a *late entry*. A consumer group remembers the last ID that it has read for each *primary rank* (the
 //! position in the key's preference list of the node that added the entry). If the group has already read a
-//! higher ID of the same rank, it would skip the late entry forever.
+//! higher ID of the same rank, the group would skip the late entry forever.
 //!
-//! Gaps let the group find such entries. A primary identifies its writes by an [actor ID](crate::actor),
+//! Gaps let the group find late entries. A primary identifies its writes by an [actor ID](crate::actor),
 //! which it changes after every `XADD` with an unknown outcome and on every restart. The first `XADD` under a
-//! new actor ID records a gap: the range between the last entry ID that was added under the same primary rank
-//! and the new entry's ID. Consumer groups search the gaps for entries that they have not delivered.
+//! new actor ID records a gap: the range of IDs between the last entry that was added under the same primary
+//! rank and the new entry. Consumer groups search the gaps for entries that they have not delivered.
 
 use gyre_storage::{Element, ElementKind, varint};
 
@@ -20,8 +20,8 @@ use crate::KeyView;
 
 /// Maximum number of gaps that are kept for each primary rank. The oldest gaps are dropped first.
 const GAPS_MAX: usize = 16;
-/// Maximum number of entries that are examined in each gap, beginning at the start of the gap. The `XADD` of
-/// a late entry ran soon after that of the entry at which the gap starts, so the late entry's ID is near the
+/// Maximum number of entries that are examined in each gap, beginning at the start of the gap. A late entry
+/// was originally added soon after the entry at which the gap starts, so the late entry's ID is near the
 /// start of the gap.
 const SEARCHED_ENTRIES_MAX: usize = 16;
 
@@ -57,8 +57,8 @@ pub(super) fn record_gap(key: &mut KeyView, previous_id: Id, new_id: Id) {
     key.put_by_id(element_id, b"", &value);
 }
 
-/// Removes the gaps of `rank`. `XSETID` calls this because it can lower the stream's last ID. New entries
-/// could then get IDs within the old gaps, and be mistaken for late entries.
+/// Removes the gaps of `rank`. `XSETID` calls this function because that command can lower the stream's last
+/// ID. New entries could then get IDs within the old gaps, and be mistaken for late entries.
 pub(super) fn clear(key: &mut KeyView, rank: u8) {
     key.remove_by_id(gaps_element_id(rank));
 }

@@ -148,8 +148,8 @@ pub(super) fn stream(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionRepl
     Ok(CollectionReply::Map(fields.into_iter().flat_map(|(key, value)| [name_reply(key), value]).collect()))
 }
 
-/// Describes a group for `XINFO STREAM … FULL`, with up to `count` pending entries for the group and for each
-/// consumer.
+/// Describes a group for `XINFO STREAM … FULL`, listing up to `count` of the group's pending entries, and up
+/// to `count` of each consumer's.
 fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usize) -> CollectionReply {
     let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
     let by_consumer = by_consumer(&pending);

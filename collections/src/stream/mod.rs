@@ -94,9 +94,8 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
     if !check_stream(key)? && !may_create {
         return Ok(CollectionReply::Nil);
     }
-    // Read the stream's last ID and entry count before the first write. Reading them requires iterating over
-    // the key's elements, and once `key` has uncommitted changes, iterating requires an expensive copy of
-    // those elements.
+    // Read the stream's header before the first write. Reading it requires iterating over the key's elements,
+    // and once `key` has uncommitted changes, iterating requires an expensive copy of those elements.
     let (StreamHeader { last_id, entries_added, .. }, rank) =
         (StreamHeader::aggregate(key), key.primary_rank());
     if last_id == Id::MAX {
@@ -170,9 +169,9 @@ fn range(
     if limit == Some(0) {
         return Ok(CollectionReply::NilArray);
     }
-    let (first_index, end) = (entry::count_before(key, start), entry::count_through(key, end));
-    let count = end.saturating_sub(first_index).min(limit.unwrap_or(usize::MAX));
-    let start_index = if is_reversed { end - count } else { first_index };
+    let (first_index, end_index) = (entry::count_before(key, start), entry::count_through(key, end));
+    let count = end_index.saturating_sub(first_index).min(limit.unwrap_or(usize::MAX));
+    let start_index = if is_reversed { end_index - count } else { first_index };
     let mut entries: Vec<CollectionReply> =
         key.iter(ElementKind::StreamEntry, start_index).take(count).map(entry::to_reply).collect();
     if is_reversed {

@@ -17,7 +17,7 @@ use crate::{CollectionError, CollectionReply, KeyView};
 /// `XAUTOCLAIM` examines up to this many pending entries for each entry that its `COUNT` requests.
 const CANDIDATES_PER_ENTRY: usize = 10;
 
-/// `XACK key group id …`: returns the number of entries that were pending.
+/// `XACK key group id …`: returns how many of the given entries were pending.
 pub(super) fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [group, ids @ ..] = args else { return Err(CollectionError::SYNTAX) };
     check_stream(key)?;

@@ -1,13 +1,14 @@
 //! The pending entries list of a consumer group. [`super::state`] defines the element IDs, their sections,
-//! and the *primary rank*.
+//! and the *primary rank* (the position of the key's primary in the preference list).
 //!
-//! The element ID of a pending entry normally contains the rank of the primary that delivered the entry. A
-//! primary therefore knows all pending entries of its own rank, and can replace their tombstones with a trim
-//! watermark (see [`gyre_storage::StreamTrim`]).
+//! Each pending entry is stored as an element, whose ID normally contains the rank of the primary that
+//! delivered the entry. A primary therefore knows all pending entries of its own rank, and can replace their
+//! tombstones with a trim watermark (see [`gyre_storage::StreamTrim`]).
 //!
 //! Two primaries can deliver the same entry, for example if the first one fails while only one replica has
-//! stored its `XREADGROUP`. `XACK` removes only the elements that it sees, so the first primary's element may
-//! arrive after the entry has been acknowledged. Two rules keep the entry from becoming pending again:
+//! stored the changes made by its `XREADGROUP`. `XACK` removes only the elements that it sees, and the first
+//! primary's element may arrive after the entry has been acknowledged. Two rules keep the entry from becoming
+//! pending again:
 //!
 //! - The group's [delivery history](super::delivery_history) names the primary that delivered each range of
 //!   IDs. An element with the rank of another primary is *stale*, and is ignored.
@@ -111,8 +112,9 @@ impl Group {
     ) {
         for id in ids {
             let mut pending = self.new_pending(key, id, consumer);
-            // Overwrite the elements of earlier deliveries instead of deleting them. After a partition, the
-            // other side's history may win, and one of them may then be the only element that is not stale.
+            // Overwrite the elements of earlier deliveries instead of deleting them. After a network
+            // partition, the other side's delivery history may win the merge, and one of those elements may
+            // then be the only one that is not stale.
             for earlier in Vec::from_iter(self.stored_for(key, id)) {
                 PendingEntry { element_id: earlier.element_id, ..pending.clone() }.write(key);
             }
@@ -123,7 +125,8 @@ impl Group {
             pending.write(key);
         }
         if let Some(end_id) = self.delivery_history.excess_end_id() {
-            // Delete the stale elements of acknowledged entries while they can still be recognized.
+            // The history is too long, so its oldest range is discarded. First delete the stale elements of
+            // acknowledged entries in that range, while the history still shows that they are stale.
             let stale_ids: Vec<ElementId> = self
                 .stored_from(key, self.delivery_history.start_id)
                 .take_while(|pending| pending.id <= end_id)
@@ -135,14 +138,16 @@ impl Group {
         }
     }
 
-    /// Whether another primary than the writer of `pending` has delivered its entry to the group.
+    /// Whether the stream entry was delivered to the group by a primary other than the one that wrote
+    /// `pending`.
     fn is_stale(&self, key: &KeyView, pending: &PendingEntry) -> bool {
         let ranks = pending.element_id.primary_rank().zip(self.delivery_history.rank_of(pending.id));
         if ranks.is_none_or(|(writer_rank, recorded_rank)| writer_rank == recorded_rank) {
             return false;
         }
-        // The recorded primary cannot have delivered an entry that was added on the other side of a network
-        // partition. The group's cursor is still before such an entry.
+        // The primary that the delivery history names cannot have delivered an entry that was added on the
+        // other side of a network partition. Such an entry is recognizable because the group's cursor has not
+        // reached it yet.
         key.get_by_id(entry::element_id(pending.id)).is_none_or(|entry| {
             self.cursors(key)
                 .iter()

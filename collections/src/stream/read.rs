@@ -207,9 +207,10 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<Collection
 /// Returns up to `count` entries that are new to the group, and advances the group past them. If there are
 /// any, the caller must store the group.
 ///
-/// The group has one *cursor* for each primary rank (the position in the key's preference list of the node
-/// that added an entry). An entry is new if its ID is above the cursor of its rank (see [`Group::cursors`]),
-/// or if it reached this node only after the cursor had passed its ID (see [`gaps`]).
+/// Each entry was added by the node that was the key's primary at the time. That node's position in the key's
+/// preference list is the entry's *rank*, and the group has one *cursor* for each rank. An entry is new if
+/// its ID is above the cursor of its rank (see [`Group::cursors`]), or if it reached this node only after the
+/// cursor had passed its ID (see [`gaps`]).
 fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
     let cursors = group.cursors(key);
     let cursor_of = |rank: u8| {

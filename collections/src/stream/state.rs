@@ -6,8 +6,8 @@
 //!
 //! In the rank column of the table below, "writer's" means that the ID contains the rank of the node that
 //! wrote the element, so primaries of different ranks write different elements. "Shared" means that all
-//! primaries write the same element, whose ID contains [`SHARED_RANK`]. The last two columns show the
-//! element's content: a name, which may be empty, and a value.
+//! primaries write the same element, whose ID contains [`SHARED_RANK`]. "Either" means that both forms occur.
+//! The last two columns show the element's content: a name, which may be empty, and a value.
 //!
 //! | element | group | section | item | rank | name | value |
 //! |---|---|---|---|---|---|---|

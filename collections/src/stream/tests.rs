@@ -301,11 +301,12 @@ fn consume(side: &mut Side, clock: u64, count: usize) {
 }
 
 proptest! {
-    /// An `XREADGROUP` is stored only on an unreachable replica. Primaries with any ranks then deliver and
-    /// acknowledge the same entries. Afterward the replica returns, and the primary keeps changing.
+    /// An `XREADGROUP` is stored only on an unreachable replica. Randomly chosen primaries then deliver and
+    /// acknowledge the same entries. Afterward the replica returns, and the three nodes take turns as the
+    /// primary.
     #[test]
     fn a_delivery_that_arrives_late_does_not_make_an_acknowledged_entry_pending(
-        failed_rank in 0usize..3, is_replay in any::<bool>(), is_trimmed in any::<bool>(),
+        unreachable_rank in 0usize..3, is_replay in any::<bool>(), is_trimmed in any::<bool>(),
         reads in prop::collection::vec((0usize..3, 1usize..20), 5..12),
     ) {
         let mut side = Side::new(0);
@@ -315,7 +316,7 @@ proptest! {
             consume(&mut side, 300, 3);
             side.run(302, "xgroup|setid s g 0");
         }
-        let mut replica = Side { elements: side.elements.clone(), ..Side::new(failed_rank) };
+        let mut replica = Side { elements: side.elements.clone(), ..Side::new(unreachable_rank) };
         replica.run(303, "xreadgroup s g lost 5 ack >");
         for (clock, (rank, count)) in (400..).step_by(2).zip(reads) {
             side.rank = rank;
@@ -359,13 +360,13 @@ fn a_deleted_entry_stays_pending_when_another_primary_replays_the_stream() {
 }
 
 /// Sorts entry IDs, given as text, in numeric order.
-fn sorted_by_id<'a>(sorted_ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
+fn sorted_by_id<'a>(ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
     let numeric_id = |id: &Vec<u8>| {
         let text = String::from_utf8(id.clone()).unwrap();
         let (ms, sequence) = text.split_once('-').unwrap();
         (ms.parse::<u64>().unwrap(), sequence.parse::<u64>().unwrap())
     };
-    let mut sorted_ids: Vec<Vec<u8>> = sorted_ids.cloned().collect();
+    let mut sorted_ids: Vec<Vec<u8>> = ids.cloned().collect();
     sorted_ids.sort_by_key(numeric_id);
     sorted_ids
 }

@@ -18,12 +18,13 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Implements the `Adapter` methods that are the same for all four clients.
 ///
-/// `$collections` names the function in `crate::collections` that runs the `collections` case. `$wait` is
-/// `.await` for an async connection, and empty for a blocking one.
+/// `$collections` names the function in `crate::collections` that runs the `collections` test case. `$wait`
+/// is `.await` for an async connection, and empty for a blocking one.
 macro_rules! shared_commands {
     ($collections:ident; $($wait:tt)*) => {
         async fn set(&mut self, key: &[u8], value: &[u8], options: SetOptions) -> ReplyResult {
-            let reply: RedisResult<Value> = self.connection.set_options(key, value, native(options)) $($wait)*;
+            let reply: RedisResult<Value> =
+                self.connection.set_options(key, value, to_native(options)) $($wait)*;
             convert_result(reply)
         }
 
@@ -318,7 +319,7 @@ fn to_byte_slices<'a>(args: &[&'a str]) -> Vec<&'a [u8]> {
 }
 
 /// Converts `options` to the type that redis-rs uses for the options of SET.
-fn native(options: SetOptions) -> redis::SetOptions {
+fn to_native(options: SetOptions) -> redis::SetOptions {
     let mut native = redis::SetOptions::default().get(options.return_previous);
     if let Some(condition) = options.condition {
         native = native.conditional_set(match condition {

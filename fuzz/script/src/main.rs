@@ -39,7 +39,7 @@ const STEP_TIME_MAX: Duration = Duration::from_millis(250);
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((mode, input)) = input.split_first() else { return };
     // The lowest two bits of `mode` select how the program is generated. The next three bits select whether
-    // the program runs as with `FCALL`, `FUNCTION LOAD` or `EVAL`.
+    // the program runs as a function (`FCALL`), a library (`FUNCTION LOAD`) or a script (`EVAL`).
     let text = if mode & 3 == 0 { program::from_tokens(input) } else { program::from_grammar(input) };
     let code = match mode >> 2 & 7 {
         0 => ScriptCode::Function {

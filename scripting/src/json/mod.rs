@@ -31,7 +31,8 @@ pub(crate) struct Settings {
     decodes_invalid_numbers: bool,
     /// The number of significant digits of an encoded number.
     precision: i64,
-    /// The value of `cjson.encode_keep_buffer`. Scripts can set it for compatibility, but it has no effect.
+    /// The value of `cjson.encode_keep_buffer`. This setting exists only for compatibility, and has no
+    /// effect.
     keeps_buffer: bool,
 }
 

@@ -102,8 +102,8 @@ fn concurrent_scripts_share_the_budget_and_a_small_script_runs_even_if_the_budge
     let budget = MemoryBudget::new(16 * MIB);
     let large_script =
         "local t = {} for i = 1, 20 do t[i] = ('x'):rep(2^19) .. i end redis.call('wait') return #t";
-    // A script's first 512 KiB do not count against the budget. The script on the next line leaves more
-    // garbage than that in `used_interpreter`. Despite the garbage, that interpreter must be able to run
+    // A script's first 512 KiB do not count against the budget. The script that runs next leaves more garbage
+    // than that in `used_interpreter`. Despite the garbage, that interpreter must be able to run
     // `small_script` below, while the budget is exhausted.
     let used_interpreter = run_with_budget(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
     let suspended_script = run_until_command(interpreter_with(&budget).begin(script(large_script)));
@@ -164,7 +164,7 @@ fn logs_error_messages_status_replies_and_shebangs_are_limited_in_size() {
 }
 
 #[test]
-fn the_total_size_of_function_descriptions_is_limited() {
+fn the_total_size_of_the_function_descriptions_in_a_library_is_limited() {
     let text = "#!lua name=lib
         local s = ('x'):rep(2^19)
         for i = 1, 1000 do redis.register_function{function_name = 'f' .. i, callback = function() end, description = s} end";
@@ -185,8 +185,9 @@ fn a_script_continues_after_a_call_whose_arguments_nearly_fill_the_lua_stack() {
     }
 }
 
-/// `mlua` addresses arguments and results by negative stack indexes, and Lua interprets the index -10000 as
-/// its registry, a table that scripts must not reach. So no call may pass or return 10,000 values.
+/// `mlua`, the Rust binding for Lua, addresses arguments and results by negative stack indexes, and Lua
+/// interprets the index -10000 as its registry, a table that scripts must not reach. So no call may pass or
+/// return 10,000 values.
 #[test]
 fn a_call_with_ten_thousand_arguments_or_results_is_an_error() {
     let define_spread = format!(

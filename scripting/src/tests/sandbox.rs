@@ -106,7 +106,7 @@ fn bytecode_is_rejected() {
 fn a_chunk_name_is_not_freed_during_parsing() {
     // CVE-2025-49844: in unpatched Lua, the garbage collector can free the chunk name (the source name in
     // error messages) while the parser still uses it. Besides patching that bug, Gyre ignores the name that a
-    // script passes to `loadstring`, and uses a fixed one.
+    // script passes to `loadstring`, and uses a fixed name instead.
     assert_eq!(
         eval_string("return select(2, loadstring('error', 'a name'))"),
         "user_script:1: '=' expected near '<eof>'"

@@ -1,5 +1,5 @@
-//! Tests that a script pauses, and can be stopped, during every operation that can take a long time. The
-//! tests count pauses, and never read a clock.
+//! Tests that a script pauses (yields to its caller), and can be stopped, during every operation that can
+//! take a long time. The tests count pauses, and never read a clock.
 
 use gyre_protocol::Reply;
 

@@ -48,8 +48,9 @@ impl Backup {
                 .reduce(|merged_record, record| merged_record.merge(&record))
                 .unwrap_or_default();
             let (prefix, db, key) = sort_key;
-            // Use the highest flush version of all nodes: a `FLUSHDB` may have reached only a node that has
-            // no rows of this key.
+            // A `FLUSHDB` deletes all rows up to its version, the *flush version*. Use the highest flush
+            // version in any checkpoint, because the `FLUSHDB` may have reached only a node that has no rows
+            // of this key.
             let flush_version = cursors
                 .iter()
                 .map(|cursor| cursor.checkpoint.flush_version(db))
@@ -66,8 +67,8 @@ impl Backup {
     }
 
     /// Checks that, for each slot, the backup has complete data from at least half of the replicas. Any
-    /// majority of the slot's replicas then includes one of those replicas, so the backup contains every
-    /// write that a majority has acknowledged.
+    /// majority of the slot's replicas then includes a backed-up replica, so the backup contains every write
+    /// that a majority has acknowledged.
     fn check_replicas(&self, cursors: &[CheckpointCursor]) -> Result<(), BackupError> {
         let mut ranges = list_field(&self.manifest, "ranges").iter().peekable();
         for slot in 0..SLOTS {

@@ -106,8 +106,8 @@ impl Backup {
         Ok(self.dir.join(file_name_field(node, "id")?).join(STORE_DIR))
     }
 
-    /// SHA-256 of `node`'s non-SST files. SST files have reliable checksums of their own. The other files
-    /// need this checksum, because RocksDB treats some kinds of corruption in them as the end of the file,
+    /// SHA-256 of `node`'s non-SST files. SST files have reliable checksums of their own. Non-SST files need
+    /// this checksum, because RocksDB treats some kinds of corruption in such a file as the end of the file,
     /// and would silently return older data.
     fn checksum(&self, node: &Json) -> Result<Json, BackupError> {
         let mut checksum = Sha256::new();

@@ -94,10 +94,10 @@ fn is_cluster_empty(connection: &mut Connection) -> Result<bool, RedisError> {
     Ok(pipeline.query::<Vec<u64>>(connection)?.iter().all(|key_count| *key_count == 0))
 }
 
-/// Checks that the restore cannot bring back a deleted key: each tombstone must be in the backup or still in
-/// the cluster. The backup includes all deletes up to the time `deletions-until-ms` in its manifest.
-/// `GYRE TOMBSTONE-CUTOFF` returns the time up to which a node may have purged tombstones. On every node,
-/// that cutoff must be earlier than `deletions-until-ms`.
+/// Checks that the backup is recent enough that it cannot bring back a deleted key: each tombstone must be in
+/// the backup or still in the cluster. The backup includes all deletes up to the time `deletions-until-ms` in
+/// its manifest. `GYRE TOMBSTONE-CUTOFF` returns the time up to which a node may have purged tombstones. On
+/// every node, that cutoff must be earlier than `deletions-until-ms`.
 fn check_age(target: &NodeClient, backup: &Backup) -> Result<(), BackupError> {
     let deletes_until_ms = number_field(&backup.manifest, "deletions-until-ms")?;
     for node in target.live_nodes()? {

@@ -43,8 +43,8 @@ fn take_under_lock(client: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     if partial_dir.exists() {
         fs::remove_dir_all(&partial_dir).map_err(file_error(&partial_dir))?;
     }
-    // Only the directory's owner may access it, because the backup contains all keys, and ACLs do not protect
-    // files.
+    // Make the directory accessible only to its owner, because the backup contains all keys, and Gyre's ACLs
+    // do not apply to files.
     DirBuilder::new().mode(0o700).create(&partial_dir).map_err(file_error(&partial_dir))?;
     let (mut sources, manifest) = create_checkpoints(client)?;
     let (previous, mut backup) = (Backup::newest(dir)?, Backup { dir: partial_dir, manifest });

@@ -37,7 +37,7 @@ pub(super) fn add(out: &mut MetricFamilies, clock: &ClockMetrics) {
     out.counter("gyre_clock_rejections_total", help, clock.rejections);
 }
 
-/// Adds the metrics of the clock skew between this node and each peer whose clock it has measured.
+/// Adds the metrics of the clock skew between this node and each peer whose clock has been measured.
 pub(super) fn add_peers(out: &mut MetricFamilies, peers: &[PeerMetrics]) {
     let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node_id.as_str())], peer)).collect();
     let skew = |select: fn((i64, u64)) -> i64| {

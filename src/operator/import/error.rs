@@ -95,7 +95,8 @@ impl ImportError {
         ImportError::File { file: file.to_path_buf(), error: error.into() }
     }
 
-    /// Returns a function, for use with `map_err`, that converts an I/O error on `file`.
+    /// Returns a function, for use with `map_err`, that converts an I/O error on `file` to an
+    /// [`ImportError::File`].
     pub(super) fn io(file: &Path) -> impl Fn(io::Error) -> ImportError {
         move |error| ImportError::file(file, error)
     }

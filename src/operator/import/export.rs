@@ -12,8 +12,8 @@ use super::server::{ExpirySource, PROGRESS_TEMPLATE, databases, for_each_key, li
 use super::{ImportError, TransferSummary, progress_bar, sink};
 use crate::operator::status::NodeClient;
 
-/// Writes all keys and functions to an RDB file, reading them through `client`. The file appears at `path`
-/// only once it is complete.
+/// Writes all keys and function libraries to an RDB file, reading them through `client`. The file appears at
+/// `path` only once it is complete.
 pub fn export(client: &NodeClient, path: &Path) -> Result<(), ImportError> {
     let started = Instant::now();
     let mut partial_path = path.as_os_str().to_owned();

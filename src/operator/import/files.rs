@@ -1,6 +1,6 @@
 //! Imports RDB files and append-only files. An append-only file may start with a snapshot in the RDB format
-//! (the RDB preamble). In Redis 7, an append-only file is a directory that holds several files, and a
-//! manifest that lists them.
+//! (the RDB preamble). Redis 7 splits the append-only file into several files, and keeps them in a directory
+//! with a manifest that lists them.
 //!
 //! Keys from an RDB file are written directly to the cluster. If there are commands to replay, everything is
 //! first loaded into a temporary [staging node](super::staging), and the resulting keys are copied from
@@ -114,8 +114,8 @@ fn validate_file(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, 
                 return Err(ImportError::UnsupportedSwapDb { file: file.to_path_buf() });
             }
             Ok(_) => has_commands = true,
-            // Count the truncated command as a command, so that the file is replayed. The replay then prints
-            // a warning about the truncation.
+            // Replay the file even if its only command is the truncated one, so that the replay prints a
+            // warning about the truncation.
             Err(gyre_rdb::Error::Truncated) if is_last => has_commands = true,
             Err(error) => return Err(to_error(error)),
         }
@@ -151,8 +151,8 @@ fn parse_manifest(manifest: &str) -> Option<Vec<&str>> {
     Some(names).filter(|names| !names.is_empty())
 }
 
-/// Writes the keys and functions of an RDB file or RDB preamble to `target`. Each key's expiry time is first
-/// passed through `map_expiry`. Returns the rest of the input, which follows the RDB data.
+/// Writes the keys and function libraries of an RDB file or RDB preamble to `target`. Each key's expiry time
+/// is first passed through `map_expiry`. Returns the rest of the input, which follows the RDB data.
 fn import_rdb<R: BufRead>(
     target: &NodeClient,
     (path, input): (&Path, R),

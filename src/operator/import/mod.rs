@@ -47,7 +47,7 @@ pub struct TransferSummary {
     /// Keys that were written.
     keys_written: u64,
     /// Keys that the cluster did not write. In an import, these keys already existed. In a restore, their
-    /// database was flushed after the backup.
+    /// database was emptied by `FLUSHDB` or `FLUSHALL` after the backup was taken.
     pub keys_skipped: u64,
     /// Commands of an append-only file that were replayed successfully.
     commands_replayed: u64,
@@ -60,8 +60,8 @@ pub struct TransferSummary {
     incomplete_keys: HashSet<(u64, Vec<u8>)>,
 }
 
-/// One line that reports a failure. The name comes from the imported data, and the reason may quote that
-/// data, so control characters in both are escaped.
+/// One line that reports a failure. `name`, which identifies the failed item, comes from the imported data,
+/// and `reason` may quote that data, so control characters in both are escaped.
 fn failure_line(name: &[u8], reason: &str) -> String {
     let escape = |character: char| {
         if character.is_control() { character.escape_default().to_string() } else { character.to_string() }

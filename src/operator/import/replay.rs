@@ -1,5 +1,5 @@
-//! Replays an append-only file on a [staging node](super::staging), then copies the resulting keys to the
-//! cluster.
+//! Replays an append-only file on a temporary [staging node](super::staging), then copies the resulting keys
+//! to the cluster.
 //!
 //! The commands of an append-only file are not idempotent, and clients must not see the intermediate values
 //! that they produce. The commands therefore run on the staging node, and the cluster receives only final
@@ -39,7 +39,8 @@ const BATCH_BYTES: usize = 1 << 20;
 /// How error messages refer to the staging node.
 const STAGING_NAME: &str = "the temporary node that replays the file";
 
-/// Scripts see the postponed expiry times, and the times that they set are not postponed.
+/// Printed if the file contains scripts. The expiry times that a script reads have been postponed, but those
+/// that it sets are not.
 const SCRIPTS_WARNING: &str = "warning: the file contains scripts, and a script that reads or compares expiry \
     times may write wrong values during the replay. For an exact copy, import an RDB file or the running server";
 
@@ -152,8 +153,8 @@ impl AofReplay {
         {
             let args = command.args();
             let label = || args.iter().take(2).collect::<Vec<_>>().join(&b' ');
-            // `has_diverged` means that the keys which the command writes may now have other values on the
-            // staging node than they had in Redis. Such keys are not copied to the cluster.
+            // `has_diverged` means that the keys which the command writes may now have different values on
+            // the staging node than they had in Redis. Such keys are not copied to the cluster.
             let (mut reason, has_diverged) = match reply {
                 // A transient error aborts the replay. So does a rejected `SELECT`, because the following
                 // commands would change the wrong database.
@@ -185,8 +186,8 @@ impl AofReplay {
         Ok(())
     }
 
-    /// Copies all functions and keys to `target`, except for `incomplete_keys`, which could not be imported
-    /// completely. With `keep_existing`, existing keys are not replaced.
+    /// Copies all function libraries and keys to `target`, except for `incomplete_keys`, which could not be
+    /// imported completely. With `keep_existing`, existing keys are not replaced.
     pub(super) fn copy_to(
         mut self,
         target: &NodeClient,

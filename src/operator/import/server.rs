@@ -48,7 +48,7 @@ pub(super) struct DumpedKey {
 }
 
 impl DumpedKey {
-    /// Queues the write of this key to database `db`.
+    /// Queues a command that writes this key to database `db`.
     pub(super) fn queue_write(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
         // A payload whose first byte is 0 holds a string. Decode it, because `SET` is faster than `RESTORE`.
         let string = self.payload.starts_with(&[0]).then(|| restore(&self.payload, STRING_BYTES_MAX));
@@ -214,7 +214,8 @@ fn key_counts(connection: &mut Connection) -> Result<BTreeMap<u64, u64>, RedisEr
     Ok(info.lines().filter_map(parse_line).collect())
 }
 
-/// The masters of the Redis Cluster that the server at `address` belongs to. Empty for a standalone server.
+/// The masters of the Redis Cluster that the server at `address` belongs to. Empty if the server is not in
+/// cluster mode.
 fn masters(
     connection: &mut Connection,
     address: &ConnectionAddr,
@@ -274,7 +275,7 @@ pub(super) fn for_each_key(
         for name in &key_names {
             pipe.cmd(expiry_command).arg(name).cmd("DUMP").arg(name).cmd(expiry_command).arg(name);
         }
-        // Pipeline the next `SCAN` with the last keys of the current page.
+        // Send the next `SCAN` in the same pipeline as the reads of the last keys of the current page.
         let includes_scan = remaining_names.is_empty() && cursor != 0;
         if includes_scan {
             pipe.cmd("SCAN").arg(cursor).arg("COUNT").arg(SCAN_COUNT);
@@ -333,10 +334,10 @@ mod tests {
 
     use super::*;
 
-    /// A server that answers each command with the next of these replies.
-    struct ScriptedServer(VecDeque<Value>);
+    /// A mock server that answers each command with the next reply from its queue.
+    struct MockServer(VecDeque<Value>);
 
-    impl ConnectionLike for ScriptedServer {
+    impl ConnectionLike for MockServer {
         fn req_packed_command(&mut self, _: &[u8]) -> RedisResult<Value> {
             Ok(self.0.pop_front().unwrap())
         }
@@ -362,14 +363,15 @@ mod tests {
         Value::BulkString(text.into())
     }
 
-    /// Reads the only key of a server that reports `ttls` before and after the `DUMP`. A transaction would
-    /// find a new value without an expiry. Returns the payload and the expiry time that are imported.
+    /// Reads the only key of a server that reports `ttls` before and after the `DUMP`. If the key is read
+    /// again in a transaction, the server returns a new value without an expiry. Returns the payload and the
+    /// expiry time that are imported.
     fn read_key(ttls: [i64; 2]) -> (Vec<u8>, Option<u64>) {
         let scan = [Value::Okay, Value::Array(vec![bulk("0"), Value::Array(vec![bulk("key")])])];
         let reads = [Value::Int(ttls[0]), bulk("old"), Value::Int(ttls[1])];
         let transaction =
             [Value::Okay, Value::Okay, Value::Okay, Value::Array(vec![bulk("new"), Value::Int(-1)])];
-        let mut server = ScriptedServer(scan.into_iter().chain(reads).chain(transaction).collect());
+        let mut server = MockServer(scan.into_iter().chain(reads).chain(transaction).collect());
         let (source, mut keys) = ((0, ExpirySource::Relative { skew_ms: 0 }), Vec::new());
         let collect = |key: DumpedKey| {
             keys.push((key.payload, key.expiry_ms));

@@ -15,7 +15,7 @@ use crate::operator::status::{CliError, NodeClient};
 
 /// Number of writer threads, each of which has its own connection.
 const CONNECTIONS: usize = 8;
-/// Limits of one batch.
+/// A batch is full once it has this many keys, or [`BATCH_BYTES`] bytes of commands.
 const BATCH_KEYS: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
 /// Maximum number of attempts to write a batch. The pause between attempts grows by [`BACKOFF_STEP`] each

@@ -1,10 +1,11 @@
 //! The staging node: a private, temporary single-node server on which `gyre import` replays an append-only
 //! file.
 //!
-//! The importer does not start the server itself. It starts a [supervisor](supervise) process, whose standard
-//! input is a pipe from the importer. The supervisor starts the server. When the pipe is closed, the
-//! supervisor stops the server and removes the server's directory. The kernel closes the pipe no matter how
-//! the importer ends, so no process and no files are left behind even if the importer is killed with SIGKILL.
+//! The importer does not start the server directly. Instead, it starts a [supervisor](supervise) process,
+//! whose standard input is a pipe from the importer. The supervisor starts the server. When the pipe is
+//! closed, the supervisor stops the server and removes the server's directory. The kernel closes the pipe no
+//! matter how the importer ends, so no process and no files are left behind even if the importer is killed
+//! with SIGKILL.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -27,8 +28,9 @@ pub const SUPERVISOR_COMMAND: &str = "import-staging";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The staging node's settings. The node needs no durability, because its data is temporary. Its limits are
-/// as high as possible, so that only the limits of the target cluster determine which keys can be imported.
+/// The staging node's settings. The node needs no durability, because its data is temporary. Its limits on
+/// the number of databases and on the size of a value are as high as possible, so that only the limits of the
+/// target cluster determine which keys can be imported.
 const SETTINGS: [(&str, &str); 12] = [
     ("GYRE_BIND", "127.0.0.1"),
     ("GYRE_HTTP_PORT", "0"),
@@ -84,7 +86,7 @@ impl StagingNode {
         command.env_remove("NOTIFY_SOCKET").envs(SETTINGS);
         command.env("GYRE_PORT", port.to_string()).env("GYRE_PEER_PORT", peer_port.to_string());
         command.env("GYRE_PROTO_MAX_BULK_LEN", STRING_BYTES_MAX.to_string());
-        // Pass secrets in the environment, because other users can read a command line.
+        // Pass secrets in the environment, because other users of this machine can read a command line.
         command.env("GYRE_REQUIREPASS", &password).env("GYRE_CLUSTER_SECRET", random_hex());
         // Use a separate process group, so that Ctrl-C does not end the supervisor before it has cleaned up.
         command.arg(SUPERVISOR_COMMAND).stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);

@@ -14,7 +14,7 @@ use super::{CliError, NodeClient, field, json, print, table};
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The repair counts as done once this many consecutive polls have found no running or waiting session. (In a
 /// *session*, two nodes compare the slots that they share.) One poll is not enough: when one node asks
-/// another to start a session, the session may not appear in either status until the next poll.
+/// another to start a session, the session may not appear in either node's status until the next poll.
 const IDLE_POLLS_UNTIL_DONE: u32 = 3;
 
 /// The data to repair.

@@ -150,9 +150,9 @@ fn headline(
     text
 }
 
-/// The cells of one node's row in the table of nodes. `HINTS` is the number of keys that the node has yet to
-/// deliver by hinted handoff. `REPAIR AGE` is the longest time that any of the node's slots has gone without
-/// a repair.
+/// The column values of one node's row in the table of nodes. `HINTS` is the number of keys that the node has
+/// yet to deliver by hinted handoff. `REPAIR AGE` is the longest time that any of the node's slots has gone
+/// without being checked by anti-entropy.
 fn node_row(
     NodeOverview { address, state, streamed_percent, traffic, load, .. }: &NodeOverview,
 ) -> Vec<String> {

@@ -60,7 +60,7 @@ fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The streaming progress of the node that is furthest behind, in percent.
+/// The progress of the data transfer, in percent, on the node that is furthest behind.
 fn lowest_progress_percent(status: &Json) -> u64 {
     nodes(status).iter().filter_map(|node| node.get("percent")?.as_u64()).min().unwrap_or(100)
 }

@@ -1,6 +1,6 @@
-//! Maintains this worker's outbound link to every member. Seeds are dialed until the cluster has
-//! bootstrapped. After that, they are dialed again whenever a member is unreachable, because the member may
-//! have a new address that a seed knows.
+//! Maintains this worker's outbound link to every other member. To *dial* a node is to open a connection to
+//! it. Seed nodes are dialed until the cluster has bootstrapped. After that, they are dialed again whenever a
+//! member is unreachable, because the member may have a new address that a seed knows.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -37,7 +37,7 @@ pub enum DialTarget {
     Discovered(NodeId, String),
 }
 
-/// Spawns a dial task for each member that `worker` does not dial yet.
+/// Spawns a dial task for each peer for which `worker` has no dial task yet.
 pub(super) fn spawn_member_dial_tasks(worker: &Rc<Worker>) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };
@@ -180,7 +180,8 @@ async fn connect_and_serve(
     let link = Link::to_peer(&peer, writer, &worker.node().peers);
     let link_id = worker.step(|tick| {
         if tick.shell.outboxes.register_outbound(Rc::clone(&link)) {
-            // Replies outstanding on the replaced link are lost.
+            // The new link has replaced an older link to the same peer, so the replies that were outstanding
+            // on the older link are lost.
             tick.core.peer_down(tick.shell, tick.now, id);
         }
         // The first message must be a `Ping`. If this node's clock is too far ahead, the peer still answers a

@@ -54,8 +54,8 @@ pub(super) async fn is_duplicate(
     Ok(false)
 }
 
-/// Sends a `Ping` to the process of `peer` to which this worker is connected. Unlike a TCP acknowledgment, an
-/// answer proves that the process is alive.
+/// Sends a `Ping` over this worker's existing link to `peer`. Unlike a TCP acknowledgment, an answer proves
+/// that the process is alive.
 fn send_ping(worker: &Rc<Worker>, peer: NodeId) {
     worker.step(|tick| {
         let ping = Message::Ping { nonce: tick.now.mono.0 };
@@ -77,9 +77,9 @@ pub(super) fn latest_incarnation(node: &Node, id: NodeId) -> u64 {
 /// incarnations, or if the cluster has not bootstrapped yet.
 ///
 /// If the number is not in the history, the directory is a stale copy: another process has run as this node
-/// since the copy was made. This process then stops serving replica reads until anti-entropy has completed,
-/// and switches to a higher incarnation number. If the copy is older than `tombstone-grace`, the process
-/// shuts down instead.
+/// since the copy was made. This process then stops serving reads from its own store (*replica reads*) until
+/// anti-entropy has completed, and switches to a higher incarnation number. If the copy is older than
+/// `tombstone-grace`, the process shuts down instead.
 pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) -> bool {
     if !node.is_bootstrapped() || node.identity.is_known_incarnation(incarnation) {
         return true;

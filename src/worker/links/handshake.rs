@@ -28,8 +28,8 @@ pub(super) enum ConnectError {
     /// The handshake protocol rejected the other side.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    /// The peer is an expired member that has not yet discarded its data, so none of its data may be
-    /// accepted.
+    /// The peer is an *expired member*: it was down for so long that tombstone GC stopped waiting for it. It
+    /// has not yet discarded its stale data, which this node must not accept.
     #[error("the peer was down for longer than tombstone-grace and must rejoin empty: its data is rejected")]
     ExpiredMember,
     /// Another process with the peer's node ID is connected but unresponsive. It is not yet known whether

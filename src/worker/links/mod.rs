@@ -5,8 +5,9 @@
 //!
 //! Requests are sent by the side that opened the link. Two nodes with two workers each therefore have
 //! four links between them. Because each worker has its own links, it never has to pass a request to another
-//! worker of its node. A worker replies on its own outbound link to the requesting worker if it has one, or
-//! else on the link on which the request arrived. The links of worker 0 carry only control plane traffic.
+//! worker of its node. If a worker has an outbound link to the worker that sent a request, it replies on that
+//! link. Otherwise it replies on the link on which the request arrived. The links of worker 0 carry only
+//! control plane traffic.
 
 pub mod dial;
 mod fencing;
@@ -23,7 +24,8 @@ pub use dial::{DialTarget, maintain_link};
 pub use receive::accept;
 
 /// Handles a topology change: dials new members, and closes links to processes that are obsolete because
-/// their node has restarted or expired.
+/// their node has restarted or has become an expired member (one that was down for longer than
+/// `tombstone-grace`).
 pub fn topology_changed(worker: &Rc<Worker>) {
     let topology = worker.node().topology.load_full();
     let Some(topology) = (*topology).as_ref() else { return };

@@ -1,4 +1,4 @@
-//! Finds the Unix user that owns the other end of a loopback connection.
+//! Checks whether the other end of a loopback connection belongs to the same Unix user as this process.
 //!
 //! If the nodes share no secret with which to authenticate each other, the peer port is bound to loopback,
 //! but any local process can still connect to it. A process that runs as the same Unix user as the node gains

@@ -1,4 +1,4 @@
-//! The receive side of inbound and outbound peer connections: reads frames and dispatches messages.
+//! The receive side of inbound and outbound peer connections (*links*): reads frames and dispatches messages.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -30,8 +30,8 @@ use crate::worker::{Tick, Worker};
 
 /// Minimum free buffer space for each read.
 const READ_BYTES_MIN: usize = 64 << 10;
-/// How long a connection from an expired member is kept open, so that the member can report that it has
-/// rejoined empty, that is, with an empty store.
+/// How long a connection from an expired member (a node that was down for longer than `tombstone-grace`) is
+/// kept open, so that the member can report that it has rejoined empty, that is, with an empty store.
 const EXPIRED_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -43,12 +43,12 @@ thread_local! {
 /// The direction in which a link was established.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkDirection {
-    /// This node has dialed the link, and sends its requests and replies on it. The peer replies on this link
+    /// This node has opened the link, and sends its requests and replies on it. The peer replies on this link
     /// only while it has no outbound link of its own to this worker.
     Outbound(LinkId),
-    /// The peer has dialed the link, and sends its requests and replies on it.
+    /// The peer has opened the link, and sends its requests and replies on it.
     Inbound(LinkId),
-    /// An expired member has dialed the link. All messages from that member are ignored, except those that
+    /// An expired member has opened the link. All messages from that member are ignored, except those that
     /// carry its copy of the topology.
     ExpiredMember,
 }
@@ -109,8 +109,9 @@ async fn serve(
     let link_id = worker.step(|tick| tick.shell.outboxes.assign_id(Rc::clone(&link)));
     let reason = read_frames(&worker, reader, leftover_bytes, &peer, LinkDirection::Inbound(link_id)).await;
     tracing::debug!(peer = %peer.identity.node, reason, "an inbound peer connection has closed");
-    // Flush before closing, so that a peer whose messages were rejected for clock skew still receives the
-    // reply to its `Ping`. The peer needs this node's time, which is in that reply, to correct its clock.
+    // Send the queued messages before closing, so that a peer whose messages were rejected for clock skew
+    // still receives the reply to its `Ping`. The peer needs this node's time, which is in that reply, to
+    // correct its clock.
     link.flush();
     link.close();
     worker.clients().link_closed(&worker, link_id);
@@ -154,7 +155,7 @@ async fn notify_expired_member(
     link.close();
 }
 
-/// Dispatches each message on the link until it closes. Returns the reason why it closed.
+/// Dispatches each message on the link until the link closes. Returns the reason why it closed.
 pub async fn read_frames(
     worker: &Rc<Worker>,
     mut reader: StreamReader,

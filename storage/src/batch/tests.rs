@@ -53,7 +53,7 @@ fn a_superseded_register_row_is_removed_from_the_batch_unless_it_has_an_expiry_o
     let counter_body = Body::Counter { base: Version::ZERO, sum: 1 };
     // Each of these rows must stay in the batch. The first is newer than `newer_row`, the second belongs to a
     // different key, and the third belongs to a different cell. The fourth has a value so long that it is
-    // split into several entries, and the fifth has an entry in the expiry index.
+    // stored in several parts, and the fifth has an entry in the expiry index.
     for retained_row in [
         Row { version: Version { hlc: Hlc(11), node: 1 }, ..row(None) },
         Row { key: KeyRef::at_position(3, b"bar", newer_row.key.position), ..row(None) },

@@ -20,8 +20,8 @@ pub(super) fn merge(entry: &mut Entry, row: &Row<'_>, visibility: &Visibility) -
     let base = entry.record_base().max(visibility.flush_version(row.key.db));
     let new_collection = || Arc::new(Collection::from(Elements::default().newer_than(base)));
     let elements = Arc::make_mut(entry.collection.get_or_insert_with(new_collection)).elements_mut();
-    // Drop the elements that the key's register row or a `FLUSHDB` supersedes. If they were kept, every read
-    // would have to filter them out.
+    // Drop the elements that are superseded by the key's register row (from a `SET` or `DEL`) or by a
+    // `FLUSHDB`. If they were kept, every read would have to filter them out.
     elements.raise_base(base);
     elements.put_row(row);
     if elements.is_empty() {

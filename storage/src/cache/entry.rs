@@ -77,10 +77,11 @@ pub(super) fn merge_into(
     }
     let effective_expiry = |record| visibility.effective_expiry(row.key.slot(), row.key.db, record);
     let expiry_before = effective_expiry(record.clone());
-    // An increment of an existing key leaves the effective expiry unchanged, but only if the base of the
-    // counter row is the key's current register row. If the base is a register row that this node has not
-    // received yet, the counter row is invisible to reads. The new counter row nevertheless replaces the
-    // actor's previous one, which was visible, so the key may cease to exist for reads.
+    // An increment of an existing key leaves the effective expiry unchanged, but only if the counter row's
+    // base (the register row that it adds to) is the key's current register row. If the base is a register
+    // row that this node has not received yet, the counter row is invisible to reads. The new counter row
+    // nevertheless replaces the actor's previous one, which was visible, so the key may cease to exist for
+    // reads.
     let is_increment_of_live_key = expiry_before != EffectiveExpiry::ABSENT
         && matches!(row.body, Body::Counter { base, .. } if base == record.base());
     let expiry_after = if is_increment_of_live_key && !record.has_sibling_cells() {

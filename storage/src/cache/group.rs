@@ -10,7 +10,7 @@ use crate::version::{Hlc, Version};
 pub(super) const STRIPES: usize = 256;
 pub(super) const GROUPS_PER_STRIPE: usize = 256;
 
-/// The state of a group. The fields are adjacent so that an access costs a single CPU cache miss.
+/// The state of a group of keys. The fields are adjacent so that an access costs a single CPU cache miss.
 pub(super) struct Group {
     /// The number of rows whose commit has begun.
     pub(super) rows_started: AtomicU64,

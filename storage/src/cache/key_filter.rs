@@ -73,8 +73,8 @@ impl KeyFilter {
     /// Returns the word for `hash` (`None` if the filter is disabled), and the mask of the hash's bits in
     /// that word.
     fn locate(&self, hash: u64) -> (Option<&AtomicU64>, u64) {
-        // Mix the hash again, so that all its bits contribute to both the index and the mask. The cache
-        // already uses some of the original bits to select a stripe.
+        // Mix the hash again, so that all its bits contribute to both the index and the mask. The row cache
+        // already uses some of the original bits to select one of its lock stripes.
         let mixed_hash =
             hash.wrapping_mul(0xd6e8_feb8_6659_fd93).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
         let mask = (0..BITS_SET_PER_KEY).fold(0, |mask, bit| mask | 1 << (mixed_hash >> (6 * bit) & 63));

@@ -2,12 +2,13 @@
 //! meantime.
 //!
 //! After an ordinary cache miss, [`RowCache::fill`] does not cache the record if any key of the same *group*
-//! (see the [parent module](super)) was written during the read. So a large collection that is written
-//! continuously would never be cached. The thread that loads the collection therefore registers the key
-//! before it reads. From then on, each row of the key is buffered when its commit finishes. The buffered rows
-//! are later merged into the record that was read. As after an ordinary miss, the entry is created only at a
-//! moment when no row of the group is *in flight* (being committed). The entry is created either by the
-//! loading thread, or by the thread that finishes committing the last in-flight row.
+//! (keys are grouped by hash; see the [parent module](super)) was written during the read. So a large
+//! collection that is written continuously would never be cached. The thread that loads the collection
+//! therefore registers the key before it reads. From then on, each row of the key is buffered when its commit
+//! finishes. The buffered rows are later merged into the record that was read. As after an ordinary miss, the
+//! cache entry is created only at a moment when no row of the group is *in flight* (being committed). The
+//! entry is created either by the loading thread, or by the thread that finishes committing the last
+//! in-flight row.
 
 use std::sync::atomic::Ordering;
 
@@ -25,7 +26,7 @@ pub(super) struct CurrentLoad(Mutex<Option<PendingLoad>>);
 #[derive(Debug)]
 struct PendingLoad {
     hash: u64,
-    /// Database number and key, encoded as in an entry.
+    /// Database number and key, encoded as in a cache entry.
     entry_key: Vec<u8>,
     /// The rows whose commits have finished since the load began.
     buffered_rows: Record,
@@ -74,8 +75,8 @@ impl RowCache {
         record
     }
 
-    /// Creates the entry for the key being loaded if the key belongs to the group at `location`, the read is
-    /// complete, and no row of the group is in flight.
+    /// Creates the cache entry for the key being loaded if the key belongs to the group at `location`, the
+    /// read is complete, and no row of the group is in flight.
     pub(super) fn try_insert_loaded(&self, stripe: &mut Stripe, location: &GroupLocation) {
         let group = &self.groups[location.group];
         let mut current_load = self.current_load.0.lock();

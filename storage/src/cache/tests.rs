@@ -1,6 +1,6 @@
 //! Tests of the row cache, including a model-based test that interleaves writes, repairs (writes of old
-//! rows), reads and evictions. The [parent module](super) explains *stripes*, *groups*, and when a row is *in
-//! flight* or *finished*.
+//! rows), reads and evictions. The [parent module](super) explains *stripes* and *groups*. A row is *in
+//! flight* if its commit has begun but not finished.
 //!
 //! A cache lookup must either return the newest record or report a miss.
 
@@ -18,7 +18,7 @@ use crate::version::{Hlc, UnixMillis};
 struct Model {
     /// All rows that have been written to the engine, merged into one record per key.
     written: HashMap<usize, Record>,
-    /// The written rows for which `RowCache::finish` has been called.
+    /// The written rows whose commit has finished, that is, for which `RowCache::finish` has been called.
     finished: HashMap<usize, Record>,
     /// Deleted rows that readers may still see until their deletion ends.
     being_deleted: HashMap<usize, Record>,
@@ -32,13 +32,14 @@ enum Operation {
         rows: Vec<(usize, Row<'static>)>,
         leases: Vec<WriteLease>,
         is_engine_updated: bool,
-        finished_rows: usize,
+        next_row: usize,
     },
     Read {
         key: usize,
         lease: FillLease,
-        /// Two records that the result of the read must cover. The first has the rows whose commit had
-        /// finished when the read began. The second has the rows that had been returned to a client by then.
+        /// Two records whose rows the result of the read must contain or supersede. The first has the rows
+        /// whose commit had finished when the read began. The second has the rows that had been returned to a
+        /// client by then.
         required_records: [Record; 2],
         record: Option<Record>,
         deletions_at_start: u64,
@@ -123,7 +124,7 @@ impl World {
         let may_exist: Vec<bool> = rows.iter().map(|(key, _)| self.cache.may_contain(hash(*key))).collect();
         let begin = |((key, _), may_exist): (&(usize, _), _)| self.cache.begin(hash(*key), may_exist);
         let leases = rows.iter().zip(may_exist).map(begin).collect();
-        self.operations.push(Operation::Write { rows, leases, is_engine_updated: false, finished_rows: 0 });
+        self.operations.push(Operation::Write { rows, leases, is_engine_updated: false, next_row: 0 });
     }
 
     fn start_read(&mut self, key: usize) {
@@ -181,15 +182,15 @@ impl World {
             if let Operation::Read { key, required_records, .. } = operation
                 && *key == deleted_key
             {
-                required_records.iter_mut().for_each(|required_records| {
-                    *required_records = uncovered_rows(required_records, record);
+                required_records.iter_mut().for_each(|required_record| {
+                    *required_record = uncovered_rows(required_record, record);
                 });
             }
         }
     }
 
     /// Checks a `record` returned to a client. It must contain only rows that have been written. It must also
-    /// cover every row that had finished, or had been returned to a client, before the read began.
+    /// cover every row that had been committed or returned to a client before the read began.
     fn check_read(&mut self, key: usize, record: &Record, required_records: &[Record; 2]) {
         let written = self.model.written.entry(key).or_default().clone();
         let written = written.merge(self.model.being_deleted.entry(key).or_default());
@@ -216,13 +217,13 @@ impl World {
                     let merged = self.model.written.entry(*key).or_default().merge(&Record::from_row(row));
                     self.model.written.insert(*key, merged);
                 }
-                Some(Operation::Write { rows, leases, is_engine_updated: true, finished_rows: 0 })
+                Some(Operation::Write { rows, leases, is_engine_updated: true, next_row: 0 })
             }
-            Operation::Write { rows, leases, finished_rows, .. } => {
-                let (key, row) = rows[finished_rows];
+            Operation::Write { rows, leases, next_row, .. } => {
+                let (key, row) = rows[next_row];
                 self.cache.finish(
                     hash(key),
-                    leases[finished_rows],
+                    leases[next_row],
                     &row,
                     &Visibility::default(),
                     &mut self.scratch,
@@ -233,11 +234,11 @@ impl World {
                     let merged = self.model.finished.entry(key).or_default().merge(&record);
                     self.model.finished.insert(key, merged);
                 }
-                (finished_rows + 1 < rows.len()).then_some(Operation::Write {
+                (next_row + 1 < rows.len()).then_some(Operation::Write {
                     rows,
                     leases,
                     is_engine_updated: true,
-                    finished_rows: finished_rows + 1,
+                    next_row: next_row + 1,
                 })
             }
             Operation::Read { key, lease, required_records, record: None, deletions_at_start } => {
@@ -393,7 +394,8 @@ fn the_first_row_of_a_key_is_cached_unless_another_row_is_committed_concurrently
     world.step(0);
     world.step(0);
     assert!(is_cached(&world, 0));
-    // The commits of keys 1 and 2 overlap: key 2 begins while key 1 is in flight. So neither key is cached.
+    // The commits of keys 1 and 2 overlap: the second begins before the first has finished. So neither key is
+    // cached.
     world.start_write(vec![(1, counter(1, 9))]);
     world.start_write(vec![(2, counter(2, 9))]);
     while !world.operations.is_empty() {

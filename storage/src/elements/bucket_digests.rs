@@ -12,7 +12,7 @@ use crate::version::Version;
 /// the smaller buckets would save.
 pub const DIGEST_BUCKETS_MAX: usize = 1 << 14;
 /// Approximate size of a row, as a multiple of the size of a digest.
-const DIGESTS_PER_ROW: usize = 8;
+const ROW_SIZE_IN_DIGESTS: usize = 8;
 
 /// One digest per bucket. The number of buckets is a power of two, so that two replicas can compare their
 /// digests even if they use different numbers of buckets. The longer list is then reduced to the length of
@@ -78,7 +78,7 @@ impl BucketDigestsBuilder {
             self.add_to_bucket(id, version);
         }
         let bucket_count =
-            (self.row_count * DIGESTS_PER_ROW).isqrt().next_power_of_two().min(DIGEST_BUCKETS_MAX);
+            (self.row_count * ROW_SIZE_IN_DIGESTS).isqrt().next_power_of_two().min(DIGEST_BUCKETS_MAX);
         BucketDigests(fold_digests(&self.digests, bucket_count).collect())
     }
 

@@ -2,11 +2,11 @@
 //!
 //! The bytes are divided into *chunks*. Each chunk is stored as one element of the key, so that an update
 //! writes only the chunks that it touches. The first update of a long string copies all of it into chunks and
-//! writes a [marker](ElementId::REWRITTEN), after which the register's value is ignored. The chunks that this
-//! update copies without changing them get a version just above the register's. That version is lower than
-//! the version of any real change. This matters if both sides of a network partition perform the first update
-//! of the same string: the unchanged copies from one side then cannot overwrite the chunks that the other
-//! side has changed.
+//! writes a [marker](ElementId::REWRITTEN), after which the value in the key's *register* (the cell that
+//! holds a plain string) is ignored. The chunks that this update copies without changing them get a version
+//! just above the register's. That version is lower than the version of any real change. This matters if both
+//! sides of a network partition perform the first update of the same string: the unchanged copies from one
+//! side then cannot overwrite the chunks that the other side has changed.
 //!
 //! If a `SET` replaces the string concurrently with an update, the chunks that are newer than the `SET` are
 //! applied on top of the new string.

@@ -12,8 +12,8 @@ pub enum ElementKind {
     Set = 2,
     SortedSet = 3,
     List = 4,
-    /// A piece of a long string that is modified in place. It is stored as an element, although the key is
-    /// not a collection.
+    /// A piece of a long string. A string is split into such pieces when it is modified in place. Each piece
+    /// is stored as an element, although the key is not a collection.
     Chunk = 5,
     /// One actor's contribution to a [HyperLogLog](crate::hyperloglog), which clients see as a string.
     Sketch = 6,
@@ -73,8 +73,8 @@ impl ElementId {
     /// The smallest ID.
     pub const FIRST: ElementId = ElementId::EXPIRY;
 
-    /// The ID of the element called `name`. The hash is cryptographic, so a client cannot construct two names
-    /// that have the same ID.
+    /// The ID of the element called `name`. The ID is a cryptographic hash of the name, so a client cannot
+    /// construct two names that have the same ID.
     pub fn from_name(kind: ElementKind, name: &[u8]) -> ElementId {
         let hash = blake3::hash(name);
         let (first_bytes, _) = hash.as_bytes().split_first_chunk::<16>().unwrap_or((&[0; 16], &[]));

@@ -65,7 +65,7 @@ impl Patch {
         Patch::decode(&self.0, Version::ZERO).unwrap_or_default().iter().map(|element| element.id).collect()
     }
 
-    /// Sets the element at `id`.
+    /// Adds an entry that writes the element `id`.
     pub fn put(&mut self, id: ElementId, name: &[u8], value: &[u8]) {
         self.0.reserve(2 * size_of::<ElementId>() + name.len() + value.len());
         self.put_id(id);
@@ -84,9 +84,9 @@ impl Patch {
     }
 
     /// Advances the list's trim watermark `watermark_id` to the position `up_to`. Each such watermark belongs
-    /// to one actor and one side of the list. The watermark deletes the elements that its actor has pushed at
-    /// positions from [`LIST_MIDDLE`](super::LIST_MIDDLE) outward to `up_to`. See
-    /// [`Elements::list_watermark_after_pop`](super::Elements::list_watermark_after_pop).
+    /// to one actor (one run of a node's process) and one end of the list. The watermark deletes the elements
+    /// that its actor has pushed at positions from [`LIST_MIDDLE`](super::LIST_MIDDLE) outward to `up_to`.
+    /// See [`Elements::list_watermark_after_pop`](super::Elements::list_watermark_after_pop).
     pub fn trim_list(&mut self, watermark_id: ElementId, up_to: u64) {
         self.put_id(watermark_id);
         varint::put(&mut self.0, 9);
@@ -110,7 +110,7 @@ impl Patch {
         self.0.extend_from_slice(&version.node.to_be_bytes());
     }
 
-    /// Deletes the element at `id`.
+    /// Adds an entry that deletes the element `id`.
     pub fn delete(&mut self, id: ElementId) {
         self.put_id(id);
         self.0.push(0);

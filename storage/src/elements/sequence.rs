@@ -2,7 +2,7 @@
 //! access by *rank*, which is an item's zero-based index in the sort order.
 //!
 //! In this file, a *node* is a node of the tree. Clones share all nodes. An update copies only the shared
-//! nodes on the path from the root to the affected leaf. Every operation takes logarithmic time.
+//! nodes on the path from the root to the affected leaf. Each lookup or update takes logarithmic time.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// two.
 const NODE_ENTRIES_MAX: usize = 63;
 /// The number of low bits that a search drops from the result of [`Key::interpolation_key`], so that
-/// multiplying that result by a node's length cannot overflow.
+/// multiplying that result by the number of entries in a node cannot overflow.
 const DROPPED_BITS: u32 = 8;
 /// Adjacent nodes are merged if they have at most this many entries together.
 const MERGED_ENTRIES_MAX: usize = NODE_ENTRIES_MAX / 2;
@@ -28,9 +28,9 @@ pub(crate) trait Item: Clone {
 
 /// The sort key of an [`Item`].
 pub(crate) trait Key: Ord + Clone + Debug {
-    /// Maps the key to an integer, such that a greater key never gets a smaller integer. A search uses it to
-    /// guess the key's index in a node. The more uniformly the integers are distributed, the fewer probes a
-    /// search needs.
+    /// Maps the key to an integer, such that a greater key never gets a smaller integer. A search uses the
+    /// integer to guess the key's index in a node. The more uniformly the integers are distributed, the fewer
+    /// probes a search needs.
     fn interpolation_key(&self) -> u64;
 }
 

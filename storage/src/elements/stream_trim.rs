@@ -1,4 +1,5 @@
-//! Trim watermarks for streams, which periodically replace the tombstones of deleted elements.
+//! Trim watermarks for streams. From time to time, the tombstones of a stream's deleted elements are replaced
+//! by a single watermark row. In this module, a *trim* means that replacement, not the `XTRIM` command.
 //!
 //! During a network partition, a stream may have several primaries. A primary's
 //! [rank](ElementId::primary_rank) is its position in the key's preference list. (This is unrelated to the
@@ -9,11 +10,12 @@
 //! tombstones for each element that it must list as retained. So a stream's size stays proportional to the
 //! number of its live elements, even if an old element is never deleted.
 //!
-//! Stream entries whose IDs were chosen by the client are the one exception. A primary of any rank may have
-//! added such an entry, possibly on the other side of a network partition, so the primary whose rank the ID
-//! contains may not know the entry. A watermark for stream entries therefore carries a version vector
-//! ([`ObservedWrites`]). The primary that writes a watermark is its *author*. The watermark removes an entry
-//! or tombstone that another primary wrote only if the author had seen that row.
+//! There is one exception to the rule that a primary knows all elements of its rank: stream entries whose IDs
+//! were chosen by the client. A primary of any rank may have added such an entry, possibly on the other side
+//! of a network partition, so the primary whose rank the ID contains may not know the entry. A watermark for
+//! stream entries therefore carries a version vector ([`ObservedWrites`]). The primary that writes a
+//! watermark is its *author*. The watermark removes an entry or tombstone that another primary wrote only if
+//! the author had seen that row.
 
 use std::collections::BTreeMap;
 
@@ -163,8 +165,8 @@ impl TrimWatermark {
         version: Version,
         content: Option<&[u8]>,
     ) -> bool {
-        // A stream entry's name stores the rank of the primary that added the entry. An empty name means rank
-        // 0.
+        // In a stream entry, the element's name field stores the rank of the primary that added the entry. An
+        // empty name means rank 0.
         let writer_rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
         let is_row_writer = |origin| {
             origin == WriteOrigin::Node(version.node) || Some(origin) == writer_rank.map(WriteOrigin::Rank)

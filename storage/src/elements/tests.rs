@@ -1,5 +1,5 @@
-//! Tests that merging elements obeys the CRDT laws, and that a store returns the same records as a simple
-//! model, whether the store reads from memory or from disk.
+//! Checks that the merge of collection elements obeys the CRDT laws, and that a store returns the same
+//! records as a simple model, whether the store reads from memory or from disk.
 
 use std::collections::BTreeMap;
 
@@ -154,11 +154,11 @@ proptest! {
 
     #[test]
     fn a_key_has_the_same_state_whether_or_not_it_is_read_as_a_large_collection(
-        steps in steps(), flush_hlc in 0u64..40
+        steps in steps(), flushdb_hlc in 0u64..40
     ) {
         let [state_as_large, state_as_small] = [0, usize::MAX].map(|large_collection_threshold| {
             let store = store_of(&steps, large_collection_threshold);
-            store.set_flush_versions(&[version(flush_hlc)]).unwrap();
+            store.set_flush_versions(&[version(flushdb_hlc)]).unwrap();
             let states = store.key_states(PrefixRange::of_slot(key().slot()), 9).unwrap().states;
             let live = store.live_keys(0, 0, PREFIX_END, 9, 999, UnixMillis(0)).unwrap().keys;
             let states = Vec::from_iter(states.iter().map(|state| (state.digest, state.newest_version, state.has_value)));
@@ -182,12 +182,12 @@ proptest! {
 
     #[test]
     fn a_read_returns_the_merge_of_all_written_rows_even_after_restarts_and_flushdb(
-        steps in steps(), restart_mask in any::<u16>(), flush_mask in any::<u16>()
+        steps in steps(), restart_mask in any::<u16>(), flushdb_mask in any::<u16>()
     ) {
         let disk = MemoryDisk::new();
         let options = StoreOptions { row_cache_bytes: 1 << 20, ..StoreOptions::new("") };
         let mut store = Store::open_memory(&disk, &options).unwrap();
-        let mut flush_version = Version::ZERO;
+        let mut flushdb_version = Version::ZERO;
         for (number, (hlc, step)) in steps.iter().enumerate() {
             let mut batch = store.batch();
             with_row(*hlc, step, |row| batch.push(row));
@@ -196,11 +196,11 @@ proptest! {
                 drop(store);
                 store = Store::open_memory(&disk, &options).unwrap();
             }
-            if flush_mask >> (number % 16) & 3 == 3 {
-                flush_version = version(*hlc);
-                store.set_flush_versions(&[flush_version]).unwrap();
+            if flushdb_mask >> (number % 16) & 3 == 3 {
+                flushdb_version = version(*hlc);
+                store.set_flush_versions(&[flushdb_version]).unwrap();
             }
-            let expected = record_of(&steps[..=number]).apply_flush_version(flush_version);
+            let expected = record_of(&steps[..=number]).apply_flush_version(flushdb_version);
             let actual = store.read(key()).unwrap();
             assert_eq!(visible_state(&actual), visible_state(&expected), "{steps:?}");
             let keys = store.live_keys(0, 0, PREFIX_END, 9, usize::MAX, UnixMillis(0)).unwrap().keys;

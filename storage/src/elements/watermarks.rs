@@ -1,13 +1,14 @@
 //! Trim watermarks: list elements that are popped in the order in which they were pushed need no tombstones.
 //!
-//! A list element's ID consists of a *position* (the upper 64 bits) and the actor that pushed it. Positions
-//! are assigned outward from [`LIST_MIDDLE`], the *middle* of the list: they decrease on the left side and
-//! increase on the right side. Once all elements that an actor pushed between the middle and some position
-//! have been popped, the actor records that position in a single row, its *trim watermark*. A replica that
-//! receives the row drops those elements. Only the actor that pushed the elements may write the watermark,
-//! because no other actor is guaranteed to know all of them. A position is *covered* by a watermark, or
-//! *below* it, if it lies between the middle of the list and the watermark's position. A watermark never
-//! supersedes a row whose version is newer than the watermark's, even if it covers the row's position.
+//! A list element's ID consists of a *position* (the upper 64 bits) and the ID of the *actor* (one run of a
+//! node's process) that pushed the element. Positions are assigned outward from [`LIST_MIDDLE`], the *middle*
+//! of the list: they decrease on the left side and increase on the right side. Once all elements that an
+//! actor pushed between the middle and some position have been popped, the actor records that position in a
+//! single row, its *trim watermark*. A replica that receives the row drops those elements. Only the actor
+//! that pushed the elements may write the watermark, because no other actor is guaranteed to know all of
+//! them. A position is *covered* by a watermark, or *below* it, if it lies between the middle of the list and
+//! the watermark's position. A watermark never supersedes a row whose version is newer than the watermark's,
+//! even if it covers the row's position.
 //!
 //! Streams also have trim watermarks: see [`StreamTrim`](super::StreamTrim).
 
@@ -67,7 +68,8 @@ impl ElementId {
 }
 
 impl Elements {
-    /// The watermark that can cover the list or stream element `element_id`, if one exists.
+    /// The watermark that applies to the list or stream element `element_id`, if one exists. It may not have
+    /// advanced far enough to cover the element.
     fn watermark_for(&self, element_id: ElementId) -> Option<&TrimWatermark> {
         if self.watermarks.len() == 0 {
             return None;

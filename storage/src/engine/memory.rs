@@ -44,7 +44,7 @@ struct DiskState {
     undo_log: Vec<Vec<ReplacedEntry>>,
     write_count: u64,
     sync_count: u64,
-    /// Number of rows that walks have visited or stepped over.
+    /// Number of rows that walks (iterator scans) have visited or stepped over.
     rows_read: AtomicU64,
     has_write_fault: bool,
     has_sync_fault: bool,
@@ -88,7 +88,7 @@ impl MemoryDisk {
         self.state.read().undo_log.len()
     }
 
-    /// Total number of rows that walks have visited or stepped over.
+    /// Total number of rows that walks (iterator scans) have visited or stepped over.
     pub fn rows_read(&self) -> u64 {
         self.state.read().rows_read.load(Ordering::Relaxed)
     }

@@ -41,8 +41,8 @@ const LARGE_BATCH_BYTES: usize = 1 << 20;
 /// [`StoreOptions::memtable_bytes`]. RocksDB itself limits only the number of memtables. That limit does not
 /// bound their total size, because a memtable grows to hold a batch of any size.
 const MEMTABLE_LIMIT_FACTOR: usize = 4;
-/// How long reopening the database waits for a manual compaction or a copy to end. If that operation has
-/// filled the disk, it is about to fail.
+/// How long to wait for a manual compaction, a checkpoint or a salvage to end before reopening the database.
+/// A short wait is enough, because an operation that has filled the disk is about to fail.
 const MAINTENANCE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The RocksDB error messages that are taken to mean that the disk is full. The second message says only that
@@ -61,8 +61,9 @@ pub(crate) struct RocksEngine {
     /// Set after a write has failed, or if the database could not be opened for writing. Writes are rejected
     /// until the database is reopened.
     is_read_only: AtomicBool,
-    /// Whether the last attempt to open the database for writing has failed. Reopening is expensive, so
-    /// failed writes then leave further attempts to the periodic call of `make_writable`.
+    /// Whether the last attempt to open the database for writing has failed. Reopening is expensive, so while
+    /// this flag is set, a failed write does not trigger another attempt. The periodic call of
+    /// `make_writable` retries instead.
     has_reopen_failed: AtomicBool,
     /// Whether the database became read-only while it may have had unsynced writes. `sync` then fails until
     /// the database is reopened.
@@ -70,8 +71,8 @@ pub(crate) struct RocksEngine {
     dir: PathBuf,
     tuning: tuning::Tuning,
     corruption_stats: Mutex<CorruptionStats>,
-    /// Held during long operations (copying, compaction) to prevent the database from being reopened. This
-    /// lock does not block reads.
+    /// Held during long operations (manual compaction, checkpoint, salvage) to prevent the database from
+    /// being reopened. This lock does not block reads.
     maintenance_lock: Mutex<()>,
     unsynced_write_options: WriteOptions,
     synced_write_options: WriteOptions,
@@ -247,7 +248,8 @@ impl RocksEngine {
     }
 
     /// Walks the entries whose keys begin with `key_prefix`. `iterator` returns only keys whose first four
-    /// bytes (the ring position) equal those of `key_prefix`, so it can reach all of these entries.
+    /// bytes (the ring position) equal those of `key_prefix`, which is true of every key that begins with
+    /// `key_prefix`.
     fn walk_prefix(
         &self,
         iterator: &mut DBRawIterator<'_>,

@@ -35,10 +35,10 @@ pub(crate) struct LargeKeyReader<'a> {
     engine: &'a dyn Engine,
     /// The common prefix of the key's row keys.
     key_prefix: Vec<u8>,
-    /// Elements at or below this version are superseded. This version is the greater of the register's
-    /// version and the *flush version*, up to which `FLUSHDB` or `FLUSHALL` has deleted all rows of the
-    /// database. On disk the register sorts after the elements, so [`LargeKeyReader::open`] looks it up in
-    /// advance.
+    /// Elements at or below this version are superseded. This version is the greater of two versions: that of
+    /// the key's *register* (the cell that `SET` and `DEL` write), and the *flush version*, up to which
+    /// `FLUSHDB` or `FLUSHALL` has deleted all rows of the database. On disk the register sorts after the
+    /// elements, so [`LargeKeyReader::open`] looks it up in advance.
     base: Version,
 }
 
@@ -105,8 +105,8 @@ impl<'a> LargeKeyReader<'a> {
     }
 
     /// Reads a summary: a record whose digest and element counts cover all elements, but which holds only the
-    /// first element that satisfies `is_wanted`, if any. Strings are left empty. Takes linear time and
-    /// constant memory.
+    /// first element that satisfies `is_wanted`, if any. String values are left empty in the record. Takes
+    /// linear time and constant memory.
     pub(crate) fn read_summary(
         mut self,
         is_wanted: impl Fn(Version, Option<&[u8]>) -> bool,
@@ -134,7 +134,8 @@ impl<'a> LargeKeyReader<'a> {
     }
 
     /// Reads a projection: a record with only the elements whose encoded IDs are in `ids`. For each kind of
-    /// element, the record also says whether the key has further elements. Long strings are left empty.
+    /// element, the record also says whether the key has elements besides the requested ones. Long string
+    /// values are left empty in the record.
     pub(crate) fn read_projection(&self, ids: &[u8]) -> Result<RecordAssembler, StorageError> {
         let requested_ids: BTreeSet<ElementId> =
             ElementId::decode_all(ids).chain([ElementId::REWRITTEN]).collect();
@@ -155,8 +156,8 @@ impl<'a> LargeKeyReader<'a> {
             if !elements.omits_kind(id.kind) {
                 return Ok(Advance::NextCell);
             }
-            // The key is now known to have further elements of this kind. Skip ahead to the next requested
-            // element or to the next kind, whichever comes first.
+            // The key is now known to have unrequested elements of this kind. Skip ahead to the next
+            // requested element or to the next kind, whichever comes first.
             let next_kind = ElementKind::from_code(id.kind as u8 + 1).map(|kind| ElementId { kind, raw: 0 });
             let next_id = requested_ids.range(id..).next().copied().into_iter().chain(next_kind).min();
             Ok(next_id.map_or(Advance::Register, Advance::Element))

@@ -12,7 +12,7 @@ use crate::elements::{ElementId, Elements};
 use crate::row::{Body, Cell, Row, StringEncoding};
 use crate::version::Version;
 
-/// Collects rows of one key, in any order, keeping the newest of each cell.
+/// Collects rows of one key, in any order, keeping the newest row of each cell.
 #[derive(Default)]
 pub struct RecordBuilder<'a> {
     pub(super) register: Option<Register<'a>>,

@@ -1,6 +1,6 @@
 //! A key's *effective expiry*: the time at which the key as a whole ceases to exist. It is derived from all
-//! the key's rows, because a key can have several expiries: one for its register, one for each sibling, and
-//! one for its collection.
+//! the key's rows, because a key can have several expiries: one for its register (the cell that holds its
+//! string value), one for each sibling, and one for its collection.
 //!
 //! Several functions here take a `flush_version` argument. They ignore the rows at or below that version,
 //! which `FLUSHDB` has deleted.
@@ -40,8 +40,8 @@ impl EffectiveExpiry {
         match (Register::from_row(row), row.body) {
             (Some(register), _) if register.version > flush_version => register.effective_expiry(),
             (Some(_), _) => EffectiveExpiry::ABSENT,
-            // Without a register row, a counter cell contributes to the value only if its base is the flush
-            // version.
+            // Without a register row, a counter cell contributes to the value only if its base (the version
+            // that its increments build on) is `flush_version`.
             (None, Body::Counter { base, .. }) if base == flush_version && row.version > flush_version => {
                 EffectiveExpiry::NEVER
             }

@@ -1,4 +1,4 @@
-//! The encoded form of a record with elements:
+//! The encoded form of a record that contains collection elements:
 //!
 //! ```text
 //! marker u8 = 64 | omitted kinds u8 | head length u32 | head (a record without elements) | elements
@@ -7,8 +7,9 @@
 //!
 //! An element's `length` is 0 for a tombstone, and otherwise the length of the content plus 1.
 //!
-//! A read may request only some of a key's elements. The field `omitted kinds` is then a bit mask with one
-//! bit per [`ElementKind`]. A bit is set if the key has elements of that kind that the record leaves out.
+//! A record can be partial, because a read can request a subset of a key's elements. The field
+//! `omitted kinds` is a bit mask with one bit per [`ElementKind`]. A bit is set if the key has elements of
+//! that kind that the record leaves out.
 
 use super::{ELEMENTS_MARKER, Record, put_version, version_at};
 use crate::elements::{ElementId, ElementKind, Elements, take_content};

@@ -55,8 +55,8 @@ impl Record {
     }
 
     /// The rows that a repair must send: those that `other` lacks or has an older version of. Omits counter
-    /// and sibling cells whose base has been superseded, because such cells can never contribute to the key's
-    /// value again.
+    /// and sibling cells whose *base* (the write, normally a `SET` or `DEL`, on top of which they were
+    /// applied) has been superseded, because such cells can never contribute to the key's value again.
     pub fn rows_missing_in<'a>(
         &'a self,
         other: &'a Record,
@@ -78,8 +78,8 @@ impl Record {
     /// another cell that supersedes `row`.
     pub fn covers(&self, row: &Row<'_>) -> bool {
         match (row.cell, row.body) {
-            // The record has this row. It still needs the row's value if the expiry sweeper has freed that
-            // value too early.
+            // The record has this row. It still needs the row's value if the expiry sweeper freed that value
+            // before this replica learned that the key's expiry had been extended.
             (Cell::Register, _) if row.version == self.base() => {
                 row.body == Body::Tombstone || !self.is_swept_too_early()
             }

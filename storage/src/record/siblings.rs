@@ -1,22 +1,23 @@
-//! The sibling cells of a record.
+//! The sibling cells of a record. Within the record, they are encoded as one block:
 //!
 //! ```text
 //! length of the rest of this block: u32 | cells: u16
 //! cells × { actor u64, version (hlc, node), base (hlc, node), length u32, encoded set }  by ascending actor
 //! ```
 //!
-//! Each actor has its own cell. In that cell it stores a [`SiblingSet`] with all the siblings of the key that
-//! it knows of, and the newest register version that it has seen (the *base*). The key's siblings are the
-//! merge (*join*) of the sets of the cells that have the greatest base. The register's value counts as one
-//! more sibling, provided that the register's version equals that greatest base, and that no write in those
-//! cells has replaced the value. `SET` and `DEL` give the key a newer base, so they replace all siblings.
+//! Each actor (one run of a node's process) has its own cell. The cell holds a [`SiblingSet`] with all of the
+//! key's siblings that the actor knows of, and a *base*: the newest version of the key's register that the
+//! actor has seen. The key's siblings are the merge (*join*) of the sets of the cells that have the greatest
+//! base. The register's value counts as one more sibling, provided that the register's version equals that
+//! greatest base, and that no write in those cells has replaced the value. `SET` and `DEL` give the key a
+//! newer base, so they replace all siblings.
 //!
 //! A cell *descends* from another if its set already reflects every write in the other's set.
 //!
 //! A record drops a cell as redundant in two cases:
 //!
 //! 1. A newer cell with the same base descends from the cell. So once a write has seen all other writes, the
-//!    cell of that write is the only one left.
+//!    cell that holds that write is the only one left.
 //!
 //! 2. The cell's base is older than the greatest base, and the cell's version is not newer than that greatest
 //!    base.
@@ -28,8 +29,8 @@
 //! In both cases, the row that makes the cell redundant must be newer than the cell. If that row has an
 //! *older* version, the cell is kept although it is redundant. The reason is that the cell's actor must give
 //! its next row a higher version than the cell has now, and only the cell itself records that version. If the
-//! kept cell has an outdated base, reads ignore the cell. A cell is kept with an outdated base when a `SET`
-//! on a node with a lagging clock is concurrent with a write that has a causal context.
+//! kept cell has an outdated base, reads ignore the cell. Such a cell arises when a `SET` on a node with a
+//! lagging clock is concurrent with a write that has a causal context.
 
 use std::borrow::Cow;
 
@@ -314,7 +315,7 @@ impl<'a> super::RecordBuilder<'a> {
     }
 }
 
-/// The cells of `staged` that are not dropped as redundant, given that the record's register is `register`.
+/// The cells in `staged` that are not dropped as redundant, given that the record's register is `register`.
 pub(super) fn retained_cells<'b>(
     register: Option<Register<'_>>,
     staged: &'b [StagedSiblingCell<'_>],

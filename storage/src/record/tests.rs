@@ -1,4 +1,4 @@
-//! Tests of record views, merges and decoding.
+//! Tests of how records are merged and decoded, and of a record's *view*: the value that clients see.
 
 use super::*;
 use crate::elements::{ElementId, Patch};
@@ -108,7 +108,7 @@ fn a_counter_without_a_register_exists_until_a_tombstone_deletes_it() {
 }
 
 #[test]
-fn a_flush_version_hides_older_rows_and_keeps_newer_ones() {
+fn flushdb_hides_the_rows_up_to_its_version_and_keeps_newer_ones() {
     let old = Record::from_register(version(5), None, Some(b"v"));
     assert_eq!(old.apply_flush_version(version(5)).view(NOW), None);
     assert_eq!(old.apply_flush_version(version(4)).view(NOW), Some(ValueView::Bytes(b"v")));
@@ -142,7 +142,7 @@ fn superseded_counters_affect_neither_digests_nor_repairs() {
     assert_ne!(
         with_newer_base.digest(),
         register.digest(),
-        "a counter cell with a newer base is not superseded, because that register row may still arrive"
+        "a counter cell with a newer base is not superseded, because the row of that base may still arrive"
     );
     assert_eq!(with_newer_base.rows_missing_in(&register, key).count(), 1);
 }
@@ -159,14 +159,14 @@ fn decoding_rejects_corrupt_records_without_panicking() {
             "truncated to {length} bytes"
         );
     }
-    let [text_encoding, invalid_encoding] = [1 << ENCODING_SHIFT, 3 << ENCODING_SHIFT];
+    let [valid_encoding, invalid_encoding] = [1 << ENCODING_SHIFT, 3 << ENCODING_SHIFT];
     for flags in [
         0xff,
         TOMBSTONE_FLAG,
         EXPIRY_FLAG,
         REGISTER_FLAG | TOMBSTONE_FLAG | EXPIRY_FLAG,
         REGISTER_FLAG | invalid_encoding,
-        text_encoding,
+        valid_encoding,
     ] {
         let mut corrupted_bytes = valid_bytes.to_vec();
         corrupted_bytes[0] = flags;
@@ -238,7 +238,7 @@ fn a_record_drops_redundant_sibling_cells() {
     assert_eq!(
         merged.apply_flush_version(version(6)).view(NOW),
         None,
-        "siblings based on a flushed register are superseded"
+        "siblings are superseded if FLUSHDB has deleted the register that they are based on"
     );
 }
 
@@ -366,8 +366,8 @@ fn a_chunk_beyond_the_maximum_string_length_is_rejected() {
     assert!(!is_accepted(ElementId::chunk(1 << 20)) && !is_accepted(ElementId::chunk(usize::MAX)));
 }
 
-/// A *purge marker* is the placeholder record of a key that tombstone GC hides. The base for new siblings is
-/// computed from its expiry.
+/// A *purge marker* is the placeholder record of a deleted key whose rows tombstone GC may remove. The
+/// version on which new siblings are based is computed from the marker's expiry.
 #[test]
 fn the_sibling_base_of_a_purge_marker_does_not_overflow_at_the_maximum_expiry() {
     let purge_marker = Record::from_register(Version::ZERO, Some(UnixMillis(u64::MAX)), None);

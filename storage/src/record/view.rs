@@ -62,7 +62,7 @@ impl Record {
     /// The key's string at `now`. After an in-place update such as `SETRANGE`, a long string is stored in
     /// several elements, called *chunks*. This method gives access to such a string without copying the
     /// chunks into one buffer. Returns `None` if the key has no live string, or has siblings, counters or
-    /// HyperLogLog additions.
+    /// HyperLogLog updates (the elements that `PFADD` writes).
     pub fn text(&self, now: UnixMillis) -> Option<ChunkedString<'_>> {
         let has_counters_or_sketches = self.has_counters()
             || self.elements().is_some_and(|elements| elements.len(ElementKind::Sketch) > 0);
@@ -141,7 +141,7 @@ impl Record {
             && self.register().is_some_and(|register| register.is_swept())
     }
 
-    /// The register's value, combined with any chunks or HyperLogLog additions.
+    /// The register's value, combined with any chunks or HyperLogLog updates.
     fn string(&self) -> Option<&[u8]> {
         let value = self.register().and_then(|register| register.value);
         let Some(Collection { elements, string, .. }) = self.collection().map(Arc::as_ref) else {
@@ -169,7 +169,8 @@ impl Record {
         self.active_counters_above(Version::ZERO)
     }
 
-    /// Like [`Record::active_counters`], but ignores the rows at or below `flush_version`.
+    /// Like [`Record::active_counters`], but ignores the rows that `FLUSHDB` or `FLUSHALL` has deleted: those
+    /// at or below `flush_version`.
     pub(super) fn active_counters_above(
         &self,
         flush_version: Version,
@@ -207,8 +208,8 @@ impl Record {
         }
     }
 
-    /// The string encoding of the value that [`Record::view`] returns, if it cannot be inferred from the
-    /// value.
+    /// The Redis encoding (`OBJECT ENCODING`) of the value that [`Record::view`] returns, if it cannot be
+    /// inferred from the value.
     pub fn encoding(&self, now: UnixMillis) -> Option<StringEncoding> {
         let encoding = self.register()?.encoding?;
         let is_visible = !self.has_sibling_cells() && matches!(self.view(now), Some(ValueView::Bytes(_)));

@@ -6,9 +6,9 @@ use crate::elements::Elements;
 use crate::version::{Hlc, UnixMillis, Version};
 
 impl Record {
-    /// Applies `flush_version`: drops every row at or below it. Unless the register is newer than
-    /// `flush_version`, the result has a tombstone with that version as its register. A `flush_version` of
-    /// [`Version::ZERO`] means that the database was never flushed.
+    /// Applies `flush_version`, the version of the latest `FLUSHDB`: drops every row at or below it. Unless
+    /// the register is newer than `flush_version`, the result has a tombstone with that version as its
+    /// register. A `flush_version` of [`Version::ZERO`] means that the database was never flushed.
     pub fn apply_flush_version(&self, flush_version: Version) -> Record {
         let mut cell_versions =
             self.counters().map(|c| c.version).chain(self.all_sibling_cells().map(|c| c.version));

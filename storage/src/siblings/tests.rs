@@ -239,9 +239,9 @@ proptest! {
     }
 
     #[test]
-    fn decoding_never_panics_and_the_encoding_is_canonical(bytes in prop::collection::vec(any::<u8>(), 0..80), has_small_bytes: bool) {
+    fn decoding_never_panics_and_the_encoding_is_canonical(bytes in prop::collection::vec(any::<u8>(), 0..80), use_small_bytes: bool) {
         let mut bytes = bytes;
-        if has_small_bytes {
+        if use_small_bytes {
             // The decoder almost always rejects random counts and lengths at once. Small byte values,
             // preceded by a valid format number, exercise more of its code.
             bytes.iter_mut().for_each(|byte| *byte %= 4);
@@ -293,8 +293,8 @@ fn the_encoding_matches_the_documented_layout() {
     expected.extend_from_slice(&[2, 0, 2, 0, 3, 0, 0, 0xc8, 0x01, 0]);
     expected.extend_from_slice(b"ab");
     assert_eq!(swept_bytes, expected);
-    // These encodings are invalid: a swept value must have an expiry, and a set without swept values must use
-    // format 1.
+    // The following encodings are invalid, because a swept value must have an expiry, and a set without swept
+    // values must use format 1.
     let encoded_set =
         |format: u8, sibling_headers: &[u8]| [&[format][..], &swept_bytes[1..18], sibling_headers].concat();
     for bytes in

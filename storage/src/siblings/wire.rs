@@ -60,7 +60,7 @@ impl VersionVector {
 
 impl<'a> SiblingSet<'a> {
     /// Appends the encoded form. The set must have at most [`ACTORS_MAX`] actors and [`ENCODED_SIBLINGS_MAX`]
-    /// values.
+    /// siblings.
     pub fn encode(&self, out: &mut Vec<u8>) {
         debug_assert!(self.version_vector.len() <= ACTORS_MAX, "the writer must limit the number of actors");
         debug_assert!(

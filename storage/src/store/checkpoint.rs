@@ -1,4 +1,5 @@
-//! Checkpoints: point-in-time snapshots of a running store, which are opened separately for reading.
+//! Checkpoints: point-in-time snapshots of a running store. A checkpoint can be opened as a separate,
+//! read-only store.
 
 use std::path::Path;
 

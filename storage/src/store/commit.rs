@@ -64,9 +64,9 @@ impl Store {
         Ok(())
     }
 
-    /// Called when a full disk has rejected `batch`. Keeps in memory the rows of the batch that belong to
-    /// this node's *own cells*: the counter and sibling cells that only this node writes. The store writes
-    /// these rows before any others once space is available.
+    /// Called when `batch` was rejected because the disk is full. Keeps in memory the rows of the batch that
+    /// belong to this node's *own cells*: the counter and sibling cells that only this node writes. The store
+    /// writes these rows before any others once space is available.
     ///
     /// Other replicas may have stored such a row. This node derives a cell's next row from its local state,
     /// so if the rejected row were discarded, the next row would undo that write on the other replicas. A
@@ -86,10 +86,10 @@ impl Store {
     }
 
     /// Whether this node may write its own counter or sibling cells. Returns `false` after an I/O error has
-    /// *poisoned* the store, which then rejects all writes. Also returns `false` if a full disk has rejected
-    /// a row of such a cell and that row is still unwritten. Other replicas may have the rejected row, so the
-    /// cell's next row must be derived from it. That is not possible until local reads return the rejected
-    /// row.
+    /// *poisoned* the store, which then rejects all writes. Also returns `false` if a row of such a cell was
+    /// rejected because the disk was full, and is still unwritten. Other replicas may have the rejected row,
+    /// so the cell's next row must be derived from it. That is not possible until local reads return the
+    /// rejected row.
     pub fn can_store_own_cells(&self) -> bool {
         self.poison_reason.get().is_none() && !self.has_rejected_rows()
     }
@@ -98,7 +98,7 @@ impl Store {
         !self.rejected_rows.lock().is_empty()
     }
 
-    /// Writes the rows that were rejected by a full disk.
+    /// Writes the rows that were rejected because the disk was full.
     pub(super) fn write_rejected_rows(&self) -> Result<(), StorageError> {
         let mut rejected_rows = self.rejected_rows.lock();
         self.write(&mut rejected_rows)?;
@@ -122,8 +122,8 @@ impl Store {
         Ok(())
     }
 
-    /// Writes `batch`. If it has a row above the clock ceiling (the persisted upper bound on all row
-    /// timestamps), raises the ceiling first.
+    /// Writes `batch`. If the timestamp of one of its rows exceeds the clock ceiling (the persisted upper
+    /// bound on all row timestamps), raises the ceiling first.
     fn write_with_clock_ceiling(&self, batch: &mut Batch) -> Result<(), StorageError> {
         if batch.newest_timestamp() > self.clock_ceiling() {
             self.raise_clock_ceiling(batch.newest_timestamp())?;

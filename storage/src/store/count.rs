@@ -2,8 +2,8 @@
 //!
 //! Commits keep a key count for each slot up to date. The count becomes *inexact* if a commit cannot tell
 //! whether a key existed before, or if some keys may have expired. After a restart, every slot is
-//! *uncounted*. A recount makes the count exact again. It scans every key of the slot, so after a restart it
-//! also fills the *key filter*: the row cache's Bloom filter of all keys.
+//! *uncounted*: it has no count at all. A recount makes the count exact again. It scans every key of the
+//! slot, so after a restart it also fills the *key filter*: the row cache's Bloom filter of all keys.
 
 use std::sync::atomic::Ordering;
 
@@ -56,7 +56,7 @@ impl Store {
     }
 
     /// The slots to recount in the background: the uncounted ones while the Bloom filter is being filled, and
-    /// the inexact ones afterwards.
+    /// the inexact ones afterward.
     fn pending_recounts(&self, now: UnixMillis) -> SlotSet {
         let (uncounted_slots, inexact_slots) = self.key_counts.slots_to_recount(&SlotSet::all(), now);
         if self.is_filling_filter() { uncounted_slots } else { inexact_slots }
@@ -82,8 +82,9 @@ impl Store {
         Ok(is_empty)
     }
 
-    /// Invalidates the key counts and the Bloom filter. A salvage needs this, because if it loses a row, an
-    /// older row can become visible again without a commit. Must not be called while a recount is running.
+    /// Invalidates the key counts and the Bloom filter. This is necessary when corrupt files are salvaged: if
+    /// a row is lost in the process, an older row can become visible again without a commit. Must not be
+    /// called while a recount is running.
     pub(super) fn invalidate_key_counts(&self) {
         self.cache.set_filter_complete(false);
         self.keys_in_filter.store(0, Ordering::Relaxed);
@@ -96,8 +97,9 @@ impl Store {
     }
 
     /// Recounts `slots` in order until about `keys_max` keys have been scanned. The result can be applied
-    /// only after the commits in flight have finished, and waiting for them requires the hashing lock of the
-    /// Merkle trees. If another thread holds that lock and `wait_for_lock` is false, the result is discarded.
+    /// only after the commits in flight have finished, and waiting for them requires the lock that is held
+    /// while the Merkle trees are rehashed. If another thread holds that lock and `wait_for_lock` is false,
+    /// the result is discarded.
     fn recount(
         &self,
         slots: &SlotSet,

@@ -11,8 +11,8 @@ pub const FORMAT: u32 = 6;
 
 const META_FORMAT: &str = "storage.format";
 
-/// Fails if the data in `engine` has a format other than [`FORMAT`]. If the database is new, initializes it
-/// and records the format in it.
+/// Fails if the data in `engine` has a format other than [`FORMAT`]. If the store is new, initializes it and
+/// records the format.
 pub(super) fn check_or_initialize(engine: &dyn Engine) -> Result<(), StorageError> {
     let stored_format = engine.get(Family::Meta, META_FORMAT.as_bytes())?;
     let mut batch = Batch::default();

@@ -22,8 +22,8 @@ use crate::version::{Hlc, Version};
 /// is in flight. [`Store::delete_fallback_rows`] gives up if it still finds a commit in flight after this
 /// many checks.
 pub(super) const HANDOFF_ATTEMPTS_MAX: usize = 10_000;
-/// Like [`HANDOFF_ATTEMPTS_MAX`], for tombstone GC and the expiry sweeper. It is lower because they can retry
-/// the key in their next pass.
+/// Like [`HANDOFF_ATTEMPTS_MAX`], for tombstone GC and the expiry sweeper. This limit is lower because both
+/// tasks can retry the key in their next pass.
 pub(super) const PASS_ATTEMPTS_MAX: usize = 200;
 
 impl Store {
@@ -193,8 +193,8 @@ impl Store {
         })
     }
 
-    /// Deletes fallback rows after handoff: removes the rows of `key` that `record` covers (its rows, and
-    /// older rows of the same cells), with their expiry index entries. Newer rows stay.
+    /// Deletes fallback rows after handoff: removes the rows of `key` that `record` contains or supersedes,
+    /// along with their expiry index entries. Newer rows stay.
     ///
     /// Does nothing while the key still has a hint, or in the rare case that concurrent commits block all
     /// [`HANDOFF_ATTEMPTS_MAX`] attempts. Returns whether rows were removed. May block on disk I/O.
@@ -246,9 +246,9 @@ impl Store {
         result
     }
 
-    /// Registers a deletion or sweep of the key with `hash` in the row cache. This is possible only while no
-    /// commit to the key's cache group is in flight, so it is tried up to `attempts_max` times in a spin
-    /// loop. Returns whether the registration succeeded.
+    /// Tells the row cache that a deletion or an expiry sweep of the key with `hash` is beginning. This is
+    /// possible only while no commit to the key's cache group is in flight, so it is tried up to
+    /// `attempts_max` times in a spin loop. Returns whether an attempt succeeded.
     pub(super) fn begin_exclusive(&self, hash: u64, attempts_max: usize) -> bool {
         (0..attempts_max).any(|_| {
             let has_begun = self.cache.begin_exclusive(hash);

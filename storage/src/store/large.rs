@@ -175,8 +175,8 @@ impl Store {
             bytes += row_bytes(content);
             ElementAction::Keep
         })?;
-        // Omit a key that is dead (deleted or expired as of the GC watermark). One page does not show whether
-        // the whole key is dead, so if the page looks dead, check all elements of the key.
+        // Omit a key that is dead (deleted or expired as of the tombstone GC watermark). One page does not
+        // show whether the whole key is dead, so if the page looks dead, check all elements of the key.
         let (record, hidden) = (assembler.into_record(), self.gc_watermarks.for_slot(key.slot()).hidden);
         if record.is_dead_at(hidden) && reader.read_summary(|_, _| false)?.into_record().is_dead_at(hidden) {
             return Ok(ElementsPage { record: record.apply_gc_watermark(hidden), next: None });

@@ -1,4 +1,4 @@
-//! The store's part of eviction: it measures the size of the live data, and samples keys, with their access
+//! The store's role in eviction: it measures the size of the live data, and samples keys, with their access
 //! statistics, as candidates for eviction.
 //!
 //! Measuring requires a scan. File sizes do not show the amount of live data, because files retain

@@ -15,15 +15,15 @@ use crate::version::{Hlc, UnixMillis};
 
 pub(super) const META_CLOCK_CEILING: &str = "storage.clock_mark";
 /// Prefix of the callers' record names, so that they cannot collide with the store's own.
-const META_USER_PREFIX: &str = "user.";
-/// The end of the range of the callers' record names: it sorts after all names with [`META_USER_PREFIX`].
-const META_USER_END: &str = "user/";
+const META_CALLER_PREFIX: &str = "user.";
+/// The end of the range of the callers' record names: it sorts after all names with [`META_CALLER_PREFIX`].
+const META_CALLER_END: &str = "user/";
 
 /// The name of a dummy record that is written to test whether a full disk accepts writes again.
 const PROBE_NAME: &str = "room";
 
-/// When a timestamp exceeds the clock ceiling, the ceiling is set this far ahead of that timestamp. Because
-/// of this lead, commits need to write the ceiling only once per interval of this length.
+/// When a timestamp exceeds the clock ceiling, the ceiling is set this far ahead of that timestamp. Commits
+/// therefore need to write the ceiling only once per `CLOCK_CEILING_LEAD_MS`.
 const CLOCK_CEILING_LEAD_MS: u64 = 400;
 
 impl Store {
@@ -32,18 +32,18 @@ impl Store {
         if let Some(bytes) = self.pending_meta.lock().get(name) {
             return Ok(Some(bytes.clone()));
         }
-        self.engine.get(Family::Meta, [META_USER_PREFIX, name].concat().as_bytes())
+        self.engine.get(Family::Meta, [META_CALLER_PREFIX, name].concat().as_bytes())
     }
 
-    /// Writes the metadata record `name` and syncs it. For small data, such as the node's identity, topology
-    /// and clock.
+    /// Writes the metadata record `name` and syncs it to disk. Intended for small data, such as the node's
+    /// identity, topology and clock.
     ///
     /// If the disk has no space even for this record, the record is kept in memory until space is available,
     /// so that the node can start and serve reads.
     pub fn meta_put(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
         let mut pending_records = self.pending_meta.lock();
         pending_records.insert(name.into(), bytes.into());
-        match self.write_user_meta(&pending_records) {
+        match self.write_caller_meta(&pending_records) {
             Ok(()) => pending_records.clear(),
             Err(StorageError::Full { .. }) => {}
             Err(error) => {
@@ -59,36 +59,36 @@ impl Store {
     /// # Errors
     /// [`StorageError::Full`] if the disk is full.
     pub fn meta_put_or_fail(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
-        self.write_user_meta(&BTreeMap::from([(name.to_string(), bytes.to_vec())]))
+        self.write_caller_meta(&BTreeMap::from([(name.to_string(), bytes.to_vec())]))
     }
 
     /// Atomically replaces all the callers' metadata records with `records`, and syncs.
     pub fn meta_replace_all(&self, records: &[(&str, &[u8])]) -> Result<(), StorageError> {
         let mut batch = Batch::default();
-        let (start, end) = (META_USER_PREFIX.as_bytes(), Some(META_USER_END.as_bytes()));
+        let (start, end) = (META_CALLER_PREFIX.as_bytes(), Some(META_CALLER_END.as_bytes()));
         self.engine.walk_range(Family::Meta, start, end, &mut |name, _| {
             batch.delete(Family::Meta, name);
             Ok(Advance::Next)
         })?;
         for (name, bytes) in records {
-            batch.put_meta(&[META_USER_PREFIX, name].concat(), bytes);
+            batch.put_meta(&[META_CALLER_PREFIX, name].concat(), bytes);
         }
         self.write_meta(&mut batch)?;
         self.sync()
     }
 
-    fn write_user_meta(&self, records: &BTreeMap<String, Vec<u8>>) -> Result<(), StorageError> {
+    fn write_caller_meta(&self, records: &BTreeMap<String, Vec<u8>>) -> Result<(), StorageError> {
         let mut batch = Batch::default();
         for (name, bytes) in records {
-            batch.put_meta(&[META_USER_PREFIX, name].concat(), bytes);
+            batch.put_meta(&[META_CALLER_PREFIX, name].concat(), bytes);
         }
         self.write_meta(&mut batch)?;
         self.sync()
     }
 
-    /// Writes metadata records without syncing. The caller makes them durable afterwards with
-    /// [`Store::sync`]. If the write itself synced, concurrent commits would have to wait for the disk,
-    /// either on a lock that the caller holds or inside the engine.
+    /// Writes metadata records without syncing. The caller makes them durable afterward with [`Store::sync`].
+    /// If the write itself synced, concurrent commits would have to wait for the disk, either on a lock that
+    /// the caller holds or inside the engine.
     pub(super) fn write_meta(&self, batch: &mut Batch) -> Result<(), StorageError> {
         self.check_poison()?;
         self.engine.write(batch.encoded(), false).map_err(|error| self.handle_write_error(&error))
@@ -102,14 +102,15 @@ impl Store {
         let mut pending_records = self.pending_meta.lock();
         // Write at least one record, to find out whether the disk accepts writes again.
         pending_records.entry(PROBE_NAME.into()).or_default();
-        self.write_user_meta(&pending_records)?;
+        self.write_caller_meta(&pending_records)?;
         pending_records.clear();
         Ok(())
     }
 
     /// Raises the clock ceiling to at least `hlc`, with the same durability as a commit. A coordinator needs
     /// this when it assigns a timestamp to a row that only other nodes store, because no local commit raises
-    /// the ceiling then. Writes only if the ceiling is behind, which happens at most a few times per second.
+    /// the ceiling then. Writes to disk only if the ceiling is below `hlc`, which happens at most a few times
+    /// per second.
     pub fn persist_clock(&self, hlc: Hlc) -> Result<(), StorageError> {
         if hlc <= self.clock_ceiling() {
             return Ok(());
@@ -137,7 +138,7 @@ impl Store {
     }
 
     /// If the clock ceiling is behind `hlc`, moves it ahead of `hlc`. The ceiling enters the write-ahead log
-    /// before the rows that are written afterwards, so a crash cannot preserve such a row but lose the
+    /// before the rows that are written afterward, so a crash cannot preserve such a row but lose the
     /// ceiling.
     pub(super) fn raise_clock_ceiling(&self, hlc: Hlc) -> Result<(), StorageError> {
         let _meta_guard = self.meta_lock.lock();

@@ -1,8 +1,8 @@
 //! The store's part of tombstone GC: GC watermarks, hiding dead keys, and removing (*purging*) their rows.
 //!
 //! A key is *dead* at a watermark if it was deleted or had expired by then. A slot's watermark advances in
-//! three phases, each with its own timestamp: `hidden`, `confirmed` and `purged`. [`crate::purge`] explains
-//! them.
+//! three phases, each with its own timestamp: `hidden` (this node hides the dead keys), `confirmed` (all
+//! replicas hide them) and `purged` (their rows may be removed). See [`crate::purge`].
 
 use super::Store;
 use super::hints::{PASS_ATTEMPTS_MAX, delete_rows};
@@ -124,8 +124,8 @@ impl Store {
     }
 
     /// Runs tombstone GC on `slots` in order, until about `keys_max` keys have been scanned. Each slot is
-    /// paired with the prefix at which to start. Returns one result for each slot that was processed. May
-    /// block; calls must not overlap.
+    /// paired with the position prefix at which to start. Returns one result for each slot that was
+    /// processed. May block; calls must not overlap.
     ///
     /// # Errors
     /// The same as [`Store::purge`], if the first slot fails. If a later slot fails, the results of the
@@ -248,12 +248,12 @@ struct PurgeableRows {
 /// are the numbers of such cells on disk, including superseded ones that `record` omits.
 fn has_purgeable_rows(
     record: &Record,
-    (sibling_cell_count, elements): (usize, usize),
+    (sibling_cell_count, element_count): (usize, usize),
     watermark: Hlc,
 ) -> bool {
     let base = record.base();
     let retained_count = record.elements().map_or(0, |elements| elements.rows().count());
-    if elements > retained_count
+    if element_count > retained_count
         || record.elements().is_some_and(|elements| elements.has_tombstones_up_to(watermark))
     {
         return true;

@@ -1,5 +1,6 @@
-//! The store's part of salvage, and the tracking of *incomplete* slots, which may have lost rows. Reads and
-//! key counts of an incomplete slot fail until anti-entropy has restored its rows.
+//! The store's part of *salvage*, which recovers the readable data from corrupted files. This module also
+//! tracks *incomplete* slots, which may have lost rows. Reads and key counts of an incomplete slot fail until
+//! anti-entropy has restored its rows.
 
 use super::Store;
 use crate::batch::Batch;
@@ -40,7 +41,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::Full`] if there is no space for a second copy of all rows, [`StorageError::Corrupt`]
-    /// if metadata records or hints are unreadable, and any I/O error. The store is then unchanged.
+    /// if metadata records or hints are unreadable, and any I/O error. After an error, the store is
+    /// unchanged.
     pub fn salvage(&self, has_other_replicas: bool) -> Result<SlotSet, StorageError> {
         self.check_poison()?;
         let mut lost_slots = SlotSet::default();
@@ -50,7 +52,7 @@ impl Store {
                 .for_each(|run| lost_slots.union_with(&SlotSet::from_runs(&[run])));
             let incomplete_slots = if has_other_replicas { lost_slots.clone() } else { SlotSet::default() };
             let _salvage_guard = self.salvage_lock.write();
-            // Where the copy lacks a lost row, an older row may become visible again, which changes the key
+            // If a row was lost, an older version of it may become visible again, which changes the key
             // counts.
             self.invalidate_key_counts();
             self.write_incomplete(&incomplete_slots, &SlotSet::all(), replace_database)
@@ -58,9 +60,10 @@ impl Store {
         Ok(lost_slots)
     }
 
-    /// Durably declares `slots` incomplete: they may lack rows, so their reads fail until anti-entropy has
-    /// restored them from the other replicas. The slots are [marked for repair](Store::repair_marks), and
-    /// become complete when the marks are [cleared](Store::clear_repair_marks).
+    /// Durably declares `slots` incomplete: they may lack rows, so reads of these slots fail until
+    /// anti-entropy has restored the rows from the other replicas. The slots are [marked for
+    /// repair](Store::repair_marks), and become complete when the marks are
+    /// [cleared](Store::clear_repair_marks).
     pub fn mark_incomplete(&self, slots: &SlotSet) -> Result<(), StorageError> {
         self.write_incomplete(slots, slots, |batch| self.write_meta(batch))?;
         self.sync()
@@ -92,7 +95,7 @@ impl Store {
         }
         self.tree.make_stale(&stale_slots.iter().collect::<Vec<_>>(), batch, |batch| {
             // Make reads of the slots fail before calling `write`, because in a salvage that call switches to
-            // the copy that lacks the lost rows.
+            // the salvaged copy, in which rows are missing.
             self.incomplete_slots.install(incomplete_slots);
             write(batch).inspect_err(|_| self.incomplete_slots.install(SlotSet::clone(&current)))
         })

@@ -6,8 +6,8 @@
 //!
 //! - If the row is the newest of its cell, a tombstone with the same version and expiry overwrites it, under
 //!   the same row key. Each replica does this independently and produces the same bytes.
-//! - If the row holds siblings, the expired ones lose their values, and the row is otherwise unchanged. The
-//!   row gets a new index entry for the sibling that expires next.
+//! - If the row holds siblings, the values of the expired siblings are removed, and the row is otherwise
+//!   unchanged. The row gets a new index entry for the sibling that expires next.
 //! - If the row is superseded or no longer exists, the batch does nothing else.
 //! - If the row is already swept, the batch does nothing else. This can happen if another replica has sent
 //!   its swept copy of the row.
@@ -54,7 +54,7 @@ pub struct SweepPass {
 pub struct SweepStep {
     /// Number of index entries that were due.
     pub due_entries: usize,
-    /// Number of rows that became tombstones, or whose expired siblings lost their values.
+    /// Number of rows that became tombstones, or from which the values of expired siblings were removed.
     pub rows_swept: usize,
     /// Total size of the freed values.
     pub bytes_freed: u64,
@@ -119,7 +119,8 @@ impl Store {
     }
 
     /// Processes the due index entries of collections. Returns the database and name of each collection that
-    /// still exists and still has the expiry of its entry. Deletes the remaining entries from the index.
+    /// still exists and whose expiry has not changed since its index entry was written. Deletes the remaining
+    /// entries from the index.
     fn find_expired_collections(
         &self,
         collection_entries: Vec<DueEntry>,
@@ -190,7 +191,7 @@ impl Store {
     ) -> Result<Vec<Option<SweptRow>>, StorageError> {
         let (mut batch, mut swept_rows) = (Batch::default(), Vec::with_capacity(entries.len()));
         for entry in entries {
-            // Delete the entry first, because sweeping the row may add its next entry.
+            // Delete the entry first, because sweeping the row may add a new index entry for that row.
             let mut index_key = Vec::new();
             expiry::put_index_key(&mut index_key, entry);
             batch.delete(Family::Expiry, &index_key);

@@ -1,6 +1,6 @@
 //! Tests of the store on a simulated disk. They cover poisoning (after an I/O error, the store rejects all
-//! writes), durability, flush versions, and the clock ceiling (the persisted upper bound on all row
-//! timestamps).
+//! writes), durability, flush versions (the versions up to which `FLUSHDB` has deleted all rows), and the
+//! clock ceiling (the persisted upper bound on all row timestamps).
 
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -68,7 +68,7 @@ fn a_failed_fsync_of_a_commit_poisons_the_store() {
 /// A regression test for a bug that the simulation found (seed 2489, three nodes). A node's *own cells* are
 /// the counter and sibling cells that only it writes.
 #[test]
-fn a_node_cannot_write_its_own_cells_while_a_row_that_a_full_disk_rejected_awaits_a_retry() {
+fn after_a_full_disk_a_node_cannot_write_its_own_cells_until_its_rejected_row_is_stored() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let body = Body::Counter { base: Version::ZERO, sum: 5 };
@@ -121,9 +121,9 @@ fn a_full_disk_rejects_writes_until_space_is_free() {
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(3));
     assert_eq!(store.meta_get("start").unwrap().as_deref(), Some(&b"2"[..]));
-    // The rejected counter row of this node's actor (timestamp 2) was written later. Other replicas may have
-    // that row, so the node must not derive the cell's next row from an older one. The other actor's row
-    // (timestamp 3) was reported as not stored, and was never written.
+    // The rejected counter row of this node's actor (timestamp 2) was written once space was free. Other
+    // replicas may have that row, so the node must not derive the cell's next row from an older one. The
+    // other actor's row (timestamp 3) was reported as not stored, and was never written.
     assert_eq!(store.read(KeyRef::new(0, b"c")).unwrap().newest_version().hlc, Hlc(2));
 }
 
@@ -225,13 +225,13 @@ fn the_clock_ceiling_covers_timestamps_of_rows_stored_on_other_nodes() {
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let timestamp = Hlc::from_millis(7_000);
     store.persist_clock(timestamp).unwrap();
-    let mark = store.clock_ceiling();
-    assert!(mark >= timestamp);
-    store.persist_clock(mark).unwrap();
-    assert_eq!(store.clock_ceiling(), mark, "a timestamp at the mark does not raise it");
+    let ceiling = store.clock_ceiling();
+    assert!(ceiling >= timestamp);
+    store.persist_clock(ceiling).unwrap();
+    assert_eq!(store.clock_ceiling(), ceiling, "a timestamp equal to the ceiling does not raise it");
     drop(store);
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
-    assert_eq!(store.clock_ceiling(), mark);
+    assert_eq!(store.clock_ceiling(), ceiling);
 }
 
 #[test]
@@ -321,9 +321,10 @@ fn the_startup_delay_lasts_until_the_wall_clock_reaches_the_clock_ceiling() {
     assert_eq!(delay_ms(5), 400, "a wall clock that was set back does not prolong the wait");
 }
 
-/// A node with a full disk compacts again only after the number of commits has changed.
+/// A node with a full disk runs a compaction to free space, and runs another only after the number of commits
+/// has changed. `FLUSHDB` must change that number, so that the space of the deleted rows is freed.
 #[test]
-fn a_flush_counts_as_a_commit() {
+fn a_flushdb_counts_as_a_commit() {
     let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
     store.set_flush_versions(&[Version { hlc: Hlc(1), node: 1 }]).unwrap();
     assert_eq!(store.commits(), 1);

@@ -1,9 +1,9 @@
 //! The store's part of the Merkle trees: range digests, rehashing dirty segments, and paginated scans for
 //! anti-entropy.
 //!
-//! A *segment* is a sixteenth of a slot. It is *dirty* if it has changed since it was last hashed. A *stale*
-//! slot must be rehashed entirely. A key's *prefix* is the top 32 bits of its ring position. [`crate::tree`]
-//! describes the design.
+//! A *segment* is a sixteenth of a slot. It is *dirty* if it has changed since it was last hashed. A slot is
+//! *stale* if all of its segments must be rehashed, for example after a `FLUSHDB`. A key's *prefix* is the
+//! top 32 bits of its ring position. [`crate::tree`] describes the design.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -26,16 +26,18 @@ use crate::visibility::Visibility;
 const STEP_SEGMENTS_MAX: usize = 1_024;
 /// Approximate number of keys hashed per step, so that other digest requests do not wait long.
 const STEP_KEYS_MAX: u64 = 100_000;
-/// Maximum number of times that one digest request rehashes the dirty segments. It may need several attempts,
-/// because the result of a step is discarded if a `FLUSHDB` runs or the GC watermark advances during that
-/// step.
+/// Maximum number of times that one digest request rehashes the dirty segments. A request may need several
+/// attempts, because the result of a step is discarded if a `FLUSHDB` runs or the GC watermark advances
+/// during that step.
 const STEP_ATTEMPTS_MAX: usize = 3;
 
 /// The result of one hashing step, before it is stored.
 struct HashedSegments {
-    /// The flush versions and GC watermarks used for hashing.
+    /// The flush versions (those of each database's latest `FLUSHDB` or `FLUSHALL`) and the GC watermarks
+    /// that determined which rows were hashed.
     visibility: Visibility,
-    /// The new digests, and the deletion of the dirty marks.
+    /// The batch that writes the new digests and deletes the *dirty marks*, which record on disk that the
+    /// segments are dirty.
     batch: Batch,
     roots: Vec<(Slot, Root)>,
     /// Number of keys scanned.
@@ -43,9 +45,9 @@ struct HashedSegments {
 }
 
 impl Store {
-    /// The Merkle digest of each of `ranges`, after rehashing their dirty segments. May block on disk I/O.
-    /// The call scans the keys of the dirty segments, and the keys of any leaf that lies only partly in a
-    /// range.
+    /// Rehashes the dirty segments of `ranges`, and returns the Merkle digest of each range. May block on
+    /// disk I/O. The call scans the keys of the dirty segments, and the keys of any leaf that lies only
+    /// partly in a range.
     pub fn range_digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
         let _salvage_guard = self.salvage_lock.read();
         let _hashing_guard = self.tree.hashing_lock.lock();
@@ -82,8 +84,8 @@ impl Store {
         hashing::records(self.engine.as_ref(), &self.visibility(), range, hashes, bytes_max)
     }
 
-    /// Rehashes about `segments_max` dirty segments. It always finishes a slot that it has begun, and the
-    /// next call continues with the following slot on the ring. Returns the number of segments that are still
+    /// Rehashes about `segments_max` dirty segments. A call never stops in the middle of a slot, and the next
+    /// call continues with the following slot on the ring. Returns the number of segments that are still
     /// dirty. May block on disk I/O. This method is meant for tests, benchmarks and maintenance. Normally, a
     /// node hashes only when [`Store::range_digests`] is called.
     pub fn refresh_tree(&self, segments_max: usize) -> Result<usize, StorageError> {
@@ -155,7 +157,7 @@ impl Store {
         steps
     }
 
-    /// Estimated number of keys in the segments `mask` of `slot`.
+    /// Estimated number of keys in the segments of `slot` that `mask` selects.
     fn estimated_keys_in(&self, slot: Slot, mask: SegmentMask) -> u64 {
         self.tree.root(slot).digest.keys * u64::from(mask.count_ones()) / u64::from(SEGMENTS_PER_SLOT)
     }
@@ -255,7 +257,8 @@ impl Store {
         {
             return Ok(leaves);
         }
-        // One digest for each prefix that has keys. A slot has 2^18 prefixes, which bounds this vector.
+        // One digest for each prefix that has keys. A slot has 2^18 prefixes, which bounds the length of this
+        // vector.
         let mut prefix_digests: Vec<(u32, RangeDigest)> = Vec::new();
         let slot_range = PrefixRange::of_slot(slot);
         hashing::for_each_hash(self.engine.as_ref(), visibility, slot_range, |prefix, hash| {

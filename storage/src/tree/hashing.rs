@@ -1,5 +1,6 @@
 //! Computes Merkle digests and [key states](KeyState) from the rows of a range. A key has no state, and is
-//! omitted from digests, if a flush version or GC watermark hides all of its rows.
+//! omitted from digests, if all of its rows are hidden by the GC watermark or by the *flush version*, the
+//! version up to which `FLUSHDB` or `FLUSHALL` has deleted the database's rows.
 
 use crate::engine::Engine;
 use crate::error::StorageError;
@@ -121,8 +122,8 @@ fn for_each_key(
     is_wanted: &dyn Fn(u8, &[u8]) -> bool,
     visit: &mut impl FnMut(KeyRef<'_>, Record, (usize, bool)) -> bool,
 ) -> Result<Option<u64>, StorageError> {
-    let range = ScanSpec { db: None, from: range.from, end: range.end, detail };
-    scan::for_each_key(engine, range, is_wanted, &mut |scanned_key| {
+    let spec = ScanSpec { db: None, from: range.from, end: range.end, detail };
+    scan::for_each_key(engine, spec, is_wanted, &mut |scanned_key| {
         let Some((db, key, record)) = scanned_key.entry else { return true };
         visit(KeyRef::new(db, key), record, (scanned_key.keys_scanned, scanned_key.is_large))
     })

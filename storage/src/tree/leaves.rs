@@ -5,10 +5,11 @@
 //! leaves   1 | slot u16 BE  =  2^depth × { keys varint | [sum u64 LE, if there are keys] }      unless depth is 0
 //! ```
 //! These entries are stored in the column family `tree`. In each line, the key is to the left of `=` and the
-//! value to the right. The *prefix* of a Redis key is the top 32 bits of its ring position, and the 2^depth
-//! leaves divide the slot's range of prefixes evenly. The depth adapts to the number of keys, so that a leaf
-//! averages at most [`LEAF_KEYS_MAX`] keys. A slot with few keys has a single leaf, which is stored in its
-//! root. The root and the leaves are written together and must agree; if they do not, the slot is rehashed.
+//! value to the right. `keys` is the number of Redis keys in the slot or leaf, and `sum` is the sum of their
+//! hashes. The *prefix* of a Redis key is the top 32 bits of its ring position, and the 2^depth leaves divide
+//! the slot's range of prefixes evenly. The depth adapts to the number of keys, so that a leaf averages at
+//! most [`LEAF_KEYS_MAX`] keys. A slot with few keys has a single leaf, which is stored in its root. The root
+//! and the leaves are written together and must agree; if they do not, the slot is rehashed.
 
 use crate::encode::{put_varint, take_varint};
 use crate::error::StorageError;
@@ -192,7 +193,7 @@ impl Leaves {
         self.digests.iter().copied().sum()
     }
 
-    /// Returns the root for these leaves, and their encoding, which is empty if the root holds the only leaf.
+    /// Returns the root and the encoded leaves. The encoding is empty if the root holds the only leaf.
     pub(crate) fn encode(&self) -> (Root, Vec<u8>) {
         let mut out = Vec::new();
         for leaf in self.digests.iter().filter(|_| self.depth > 0) {

@@ -1,5 +1,5 @@
-//! Dirty marks: durable notes that identify the segments of the ring whose changes the Merkle trees do not
-//! reflect yet.
+//! Dirty marks: durable notes that identify the segments of the ring in which data has changed since the
+//! Merkle trees were last updated.
 //!
 //! ```text
 //! mark   segment u32 BE | generation u64 BE      in the dirty family; empty value; written without a read
@@ -10,13 +10,14 @@
 //! the mark has been written. So if a commit skips a mark because the bit is set, its rows come after that
 //! mark in the write-ahead log, and no crash can preserve the rows but lose the mark.
 //!
-//! Rehashing must not delete the mark for a row that it has not hashed. Commits therefore belong to numbered
-//! *generations*. At most two generations are active at a time, so their state is kept in pairs: one entry
-//! for the even number and one for the odd number. [`DirtyMarks::advance_generation`] starts a new
-//! generation, whose bitmap omits the segments to be rehashed, and waits for the commits of the previous
-//! generation. The rows of those commits are then readable, and later commits mark those segments again under
-//! the new generation number. The batch that stores the new digests also deletes the marks of those segments,
-//! but only the marks from the ended generation or an earlier one.
+//! *Rehashing*, which recomputes the digests of dirty segments, must not delete the mark for a row that it
+//! has not hashed. Commits therefore belong to numbered *generations*. At most two generations are active at
+//! a time, so their state is kept in pairs: one entry for the even number and one for the odd number.
+//! [`DirtyMarks::advance_generation`] starts a new generation, whose bitmap omits the segments to be
+//! rehashed, and waits for the commits of the previous generation. The rows of those commits are then
+//! readable, and later commits mark those segments again under the new generation number. The batch that
+//! stores the new digests also deletes the marks of those segments, but only the marks from the ended
+//! generation or an earlier one.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -230,7 +231,7 @@ impl CommitGuard<'_> {
         mask_of(self.bitmap(), slot) & bit != 0
     }
 
-    /// Records that the segments `mask` of `slot` have durable marks.
+    /// Records that the segments of `slot` that are in `mask` have durable marks.
     pub(crate) fn set_dirty(&self, slot: Slot, mask: SegmentMask) {
         let (index, shift) = word_of(slot);
         if let Some(word) = self.bitmap().get(index) {

@@ -1,4 +1,4 @@
-//! The conformance suite that every engine must pass.
+//! The conformance suite that every storage engine must pass.
 
 use crate::common::{
     self, Disk, commit, contract, counter, delete, expiring, in_db, live_key_count, read, set, version,
@@ -26,9 +26,9 @@ contract!(
     a_scan_without_values_still_returns_versions_and_counters,
     a_scan_of_a_slot_returns_only_its_keys,
     key_counts_exclude_deleted_and_expired_keys,
-    flushed_rows_are_hidden_and_then_dropped_by_compaction,
+    rows_deleted_by_flushdb_are_hidden_and_then_dropped_by_compaction,
     compaction_changes_no_record,
-    the_expiry_index_returns_due_rows_in_order,
+    the_expiry_index_returns_expired_rows_in_order,
     metadata_records_are_separate_from_rows,
     empty_and_large_values_round_trip,
     empty_and_binary_keys_round_trip,
@@ -157,7 +157,7 @@ fn sibling_cells_merge_and_are_superseded_by_a_newer_register(disk: &Disk) {
         assert_eq!(
             sibling_values(&read(&store, key)),
             ["newer"],
-            "a sibling cell is visible even before its base register arrives"
+            "a sibling cell is visible even before the register row that it is based on arrives"
         );
         commit(&store, &[delete(key, 9)]);
         assert_eq!(sibling_values(&read(&store, key)), ["newer"]);
@@ -215,7 +215,7 @@ fn a_paged_scan_returns_every_key_once(disk: &Disk) {
 fn scan_pages_end_at_prefix_boundaries_and_make_progress(disk: &Disk) {
     let store = disk.open();
     // The same key name has the same position prefix (the top 32 bits of the ring position) in all 16
-    // databases, and a page never ends within a prefix.
+    // databases, and a page never ends between two keys that have the same prefix.
     for db in 0..16 {
         commit(&store, &[in_db(db, set(b"k", 1, b"v"))]);
     }
@@ -278,17 +278,18 @@ fn key_counts_exclude_deleted_and_expired_keys(disk: &Disk) {
     assert_eq!(scan_all_pages(&store, 10).len(), 5, "a scan also returns deleted and expired keys");
 }
 
-fn flushed_rows_are_hidden_and_then_dropped_by_compaction(disk: &Disk) {
+fn rows_deleted_by_flushdb_are_hidden_and_then_dropped_by_compaction(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"old", 5, b"v"), set(b"new", 9, b"v"), counter(b"new", 1, 5, Version::ZERO, 1)]);
     commit(&store, &[in_db(1, set(b"old", 5, b"v"))]);
+    // Simulate a `FLUSHDB`, which deletes all rows of database 0 up to this version.
     store.set_flush_versions(&[version(7, 0)]).unwrap();
     let check = |store: &Store| {
         assert_eq!(value(store, b"old"), None);
         assert_eq!(read(store, b"old").base(), version(7, 0));
         assert_eq!(value(store, b"new").as_deref(), Some(&b"v"[..]));
         assert!(!read(store, b"new").has_counters());
-        assert_eq!(scan_all_pages(store, 10).len(), 2, "a scan returns only the keys that survive the flush");
+        assert_eq!(scan_all_pages(store, 10).len(), 2, "a scan returns only the keys that survive FLUSHDB");
     };
     check(&store);
     drop(store);
@@ -296,7 +297,7 @@ fn flushed_rows_are_hidden_and_then_dropped_by_compaction(disk: &Disk) {
     check(&store);
     store.compact().unwrap();
     check(&store);
-    assert_eq!(store.stats().engine.rows_estimated, 2, "compaction dropped the two flushed rows");
+    assert_eq!(store.stats().engine.rows_estimated, 2, "compaction dropped the two deleted rows");
     commit(&store, &[set(b"old", 6, b"late")]);
     check(&store);
 }
@@ -318,7 +319,7 @@ fn compaction_changes_no_record(disk: &Disk) {
     assert_eq!(store.stats().engine.rows_estimated, 5, "one row per cell");
 }
 
-fn the_expiry_index_returns_due_rows_in_order(disk: &Disk) {
+fn the_expiry_index_returns_expired_rows_in_order(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[expiring(b"late", 1, b"v", 3_000), expiring(b"first", 2, b"v", 500)]);
     commit(&store, &[expiring(b"second", 3, b"v", 1_000), set(b"never", 4, b"v")]);

@@ -118,8 +118,9 @@ fn check_trees(dir: &Path, expected_stale_slots: u64) {
 fn a_directory_in_the_current_format_is_readable() {
     let dir = copy_of_fixture();
     check_contents(dir.path());
-    // Six slots had keys when the flush version was raised, so their Merkle trees are stale (they need a full
-    // rehash). The first call of `check_trees` rehashes them, so the second call finds no stale slots.
+    // Six slots had keys when `write_fixture` called `set_flush_versions` (as `FLUSHDB` does), so their
+    // Merkle trees are stale (they need a full rehash). The first call of `check_trees` rehashes them, so the
+    // second call finds no stale slots.
     check_trees(dir.path(), 6);
     check_trees(dir.path(), 0);
 }

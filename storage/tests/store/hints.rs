@@ -16,7 +16,7 @@ use gyre_storage::{
 use proptest::prelude::*;
 
 contract!(
-    each_key_has_one_hint_with_the_last_missed_timestamp,
+    each_key_has_one_hint_with_the_timestamp_of_the_last_missed_write,
     hint_pages_list_the_hints_of_one_target_in_ring_order,
     a_hint_is_removed_only_if_unchanged_since_it_was_listed,
     a_batch_with_only_a_hint_is_committed,
@@ -27,7 +27,7 @@ contract!(
     old_hints_expire_in_bounded_steps_and_leave_repair_marks,
     deleting_fallback_rows_removes_the_delivered_and_older_rows_but_no_newer_ones,
     fallback_rows_are_not_deleted_while_the_key_has_a_hint,
-    deleted_fallback_rows_disappear_from_the_cache_scans_and_the_expiry_index,
+    deleted_fallback_rows_disappear_from_reads_and_scans_and_from_the_expiry_index,
     hints_with_edge_case_keys_and_targets_round_trip,
 );
 
@@ -48,7 +48,7 @@ fn names(hints: &[Hint]) -> BTreeSet<String> {
     hints.iter().map(|hint| String::from_utf8(hint.key.clone()).unwrap()).collect()
 }
 
-/// The number of hints for `target`, their size in bytes, and the oldest missed timestamp.
+/// The number of hints for `target`, their size in bytes, and the oldest of their timestamps.
 fn stats(store: &Store, target: u64) -> (u64, u64, Hlc) {
     let stat = store.hint_stats().into_iter().find(|stat: &HintStats| stat.target == target);
     stat.map_or((0, 0, Hlc::ZERO), |stat| (stat.keys, stat.bytes, stat.oldest_missed_hlc))
@@ -58,7 +58,7 @@ fn key(name: &[u8]) -> KeyRef<'_> {
     KeyRef::new(0, name)
 }
 
-fn each_key_has_one_hint_with_the_last_missed_timestamp(disk: &Disk) {
+fn each_key_has_one_hint_with_the_timestamp_of_the_last_missed_write(disk: &Disk) {
     let store = disk.open();
     for hlc in 5..1_000 {
         write_with_hints(&store, &set(b"a", hlc, b"v"), &[7]);
@@ -258,7 +258,7 @@ fn fallback_rows_are_not_deleted_while_the_key_has_a_hint(disk: &Disk) {
     assert_eq!(store.hint_counts().handed_off, 1);
 }
 
-fn deleted_fallback_rows_disappear_from_the_cache_scans_and_the_expiry_index(disk: &Disk) {
+fn deleted_fallback_rows_disappear_from_reads_and_scans_and_from_the_expiry_index(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[expiring(b"k", 1, b"v", 50), expiring(b"k", 2, b"w", 60), expiring(b"l", 1, b"v", 70)]);
     let scan = |store: &Store| store.scan(Some(0), 0, gyre_storage::PREFIX_END, 10, 1_000, true).unwrap();
@@ -406,8 +406,8 @@ fn check_against_model(disk: &Disk, script: &[Action]) {
     let mut hints: BTreeMap<(u64, Vec<u8>), Hlc> = BTreeMap::new();
     let mut rows: BTreeMap<Vec<u8>, Version> = BTreeMap::new();
     let mut listed: (u64, Vec<Hint>) = (0, Vec::new());
-    for (at, action) in script.iter().enumerate() {
-        let hlc = at as u64 + 1;
+    for (index, action) in script.iter().enumerate() {
+        let hlc = index as u64 + 1;
         match *action {
             Action::Write { key, target } => {
                 write_with_hints(&store, &set(&name(key), hlc, b"v"), &[target]);
@@ -450,8 +450,8 @@ fn check_against_model(disk: &Disk, script: &[Action]) {
             }
             Action::Expire { cutoff } => {
                 let mut pass = Some(HintExpiryPass::default());
-                while let Some(at) = pass {
-                    pass = store.expire_hints(at, Hlc(cutoff), 2).unwrap();
+                while let Some(current_pass) = pass {
+                    pass = store.expire_hints(current_pass, Hlc(cutoff), 2).unwrap();
                 }
                 hints.retain(|_, missed| *missed >= Hlc(cutoff));
                 for stat in store.hint_stats() {

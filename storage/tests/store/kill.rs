@@ -3,7 +3,7 @@
 //! The test binary re-executes itself as a child process, the *victim*. The victim makes numbered commits,
 //! and prints the number of each commit after that commit has returned. When the parent reopens the store, it
 //! must find every commit whose number was printed, including numbers that it reads from the pipe only after
-//! the kill. The victim also hashes its Merkle trees continuously; after the kill, the trees must be correct
+//! the kill. The victim also updates its Merkle trees continuously; after the kill, the trees must be correct
 //! once the ranges that are marked dirty have been rehashed.
 
 use std::io::{BufRead, BufReader, Write};
@@ -77,7 +77,7 @@ fn kill_after(dir: &Path, policy: &str, commit_count: u64) -> u64 {
         last_acknowledged = parse_ack(line).unwrap_or(last_acknowledged);
     }
     child.kill().unwrap();
-    // Lines printed before the kill also count as acknowledged; an incomplete last line does not.
+    // Lines that are still in the pipe also count as acknowledgments; an incomplete last line does not.
     for line in lines.map_while(Result::ok) {
         last_acknowledged =
             parse_ack(line).filter(|number| *number == last_acknowledged + 1).unwrap_or(last_acknowledged);

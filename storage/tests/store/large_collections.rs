@@ -18,7 +18,7 @@ const LARGE_THRESHOLD: usize = 3;
 contract! {
     an_uncached_large_collection_is_readable_only_by_a_projection_or_a_blocking_read,
     a_projection_is_the_same_whether_it_is_read_from_the_cache_or_from_disk,
-    a_continuously_written_collection_can_be_cached,
+    a_collection_can_be_cached_while_writes_keep_arriving,
     a_projection_includes_a_long_string_that_hides_the_collection,
     a_size_measurement_counts_elements_and_removes_the_elements_of_deleted_collections,
 }
@@ -136,7 +136,7 @@ fn a_projection_includes_a_long_string_that_hides_the_collection(disk: &Disk) {
     assert_eq!(projection.elements().map(|elements| elements.len(ElementKind::Set)), Some(1));
 }
 
-fn a_continuously_written_collection_can_be_cached(disk: &Disk) {
+fn a_collection_can_be_cached_while_writes_keep_arriving(disk: &Disk) {
     let (store, key) = (open(disk), KeyRef::new(0, KEY));
     let all_elements: Vec<(ElementId, bool)> =
         (0..200).map(|number| (element_id(ElementKind::Set, number), true)).collect();

@@ -1,6 +1,7 @@
 //! Applying (committing) rows to a store is commutative, associative and idempotent. These tests check those
-//! laws on whole stores, with random sequences of rows. Every engine must end up with the same records,
-//! regardless of the order of the rows, how often they arrive, and how they are split into batches.
+//! laws on whole stores, with random sequences of rows. With every storage engine, a store must end up with
+//! the same records, regardless of the order of the rows, how often they arrive, and how they are split into
+//! batches.
 
 use crate::common::{self, Disk, commit, live_key_count, scan_all_records, set, version};
 use gyre_storage::siblings::{Sibling, SiblingSet};
@@ -188,7 +189,7 @@ proptest! {
         prop_assert_eq!(
             a.merge(&b).apply_flush_version(flush_version),
             a.apply_flush_version(flush_version).merge(&b.apply_flush_version(flush_version)),
-            "a flush version has the same effect before and after a merge"
+            "a FLUSHDB has the same effect before and after a merge"
         );
     }
 }

@@ -30,7 +30,7 @@ fn has_value(store: &Store, key: &[u8], value: &[u8]) -> bool {
     read(store, key).view(NOW) == Some(ValueView::Bytes(value))
 }
 
-/// The number of engine entries after a compaction, including parts.
+/// The number of entries (rows and parts) in the storage engine after a compaction.
 fn entry_count(store: &Store) -> u64 {
     store.compact().unwrap();
     store.stats().engine.rows_estimated
@@ -45,7 +45,7 @@ fn long_strings_are_read_like_short_ones(disk: &Disk) {
         assert!(has_value(&store, &key, &value), "{bytes} bytes");
         let record_without_value = store.read_versions(KeyRef::new(0, &key)).unwrap();
         assert_eq!(record_without_value.digest(), read(&store, &key).digest());
-        assert!(has_value(&store, &key, &value), "a record read without its string is not cached");
+        assert!(has_value(&store, &key, &value), "a record that lacks its value must not be cached");
     }
     let page = store.scan(None, 0, PREFIX_END, 100, usize::MAX, true).unwrap();
     assert_eq!(page.entries.len(), 8);

@@ -44,7 +44,7 @@ contract! {
     all_rows_of_a_dead_key_are_purged_together,
     a_new_counter_on_a_dead_key_survives_the_purge,
     a_new_counter_on_a_dead_key_appears_in_scans_and_in_the_key_count,
-    a_counter_based_on_a_flush_version_survives_the_purge_of_older_rows,
+    a_counter_created_after_flushdb_survives_the_purge_of_older_rows,
     superseded_counter_cells_of_live_keys_are_purged,
     a_key_is_dead_once_all_its_siblings_are_deleted_or_expired,
     only_superseded_sibling_cells_are_purged,
@@ -226,7 +226,7 @@ fn a_new_counter_on_a_dead_key_appears_in_scans_and_in_the_key_count(disk: &Disk
     }
 }
 
-fn a_counter_based_on_a_flush_version_survives_the_purge_of_older_rows(disk: &Disk) {
+fn a_counter_created_after_flushdb_survives_the_purge_of_older_rows(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[delete(b"deleted", ms(1)), expiring(b"expired", ms(1), b"v", 2)]);
     store.set_flush_versions(&[version(ms(3), 1)]).unwrap();
@@ -304,8 +304,9 @@ fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
     }
     raise_watermarks(&hiding_store, &[b"k"], watermark(5, 0, 0));
     // `hiding_store` already hides the tombstone, while `lagging_store` still returns it. A sibling that
-    // `hiding_store` writes must have a base that is newer than the tombstone. With the base `Version::ZERO`,
-    // `lagging_store` would treat the sibling as deleted by the tombstone.
+    // `hiding_store` writes must have a *base* (the version of the `SET` or `DEL` that the sibling builds on)
+    // that is newer than the tombstone. With the base `Version::ZERO`, `lagging_store` would treat the
+    // sibling as deleted by the tombstone.
     let purge_marker = read(&hiding_store, b"k");
     let base = purge_marker.sibling_state().base;
     assert!(purge_marker.is_purge_marker() && base > read(&lagging_store, b"k").base());
@@ -410,10 +411,10 @@ fn a_crash_undoes_the_purge_of_a_key_either_completely_or_not_at_all(disk: &Disk
     purge(&store, b"a");
     purge(&store, b"b");
     drop(store);
-    // Simulate a power failure that only the first unsynced batch survives. That batch is the purge of `a`.
+    // Simulate a power failure that loses all unsynced batches except the first, which is the purge of `a`.
     memory.crash(1);
     let store = disk.open();
-    assert_eq!(store.gc_watermark(slot(b"a")), watermark(5, 5, 5), "GC watermarks are synced");
+    assert_eq!(store.gc_watermark(slot(b"a")), watermark(5, 5, 5), "GC watermarks survive a crash");
     assert_eq!(keys_on_disk(&store), 1);
     // If the crash had restored the value of a key without its tombstone, the deleted value would be visible
     // again.
@@ -440,9 +441,9 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
             1 => Row { body: Body::Value(b"7"), ..template },
             actor => {
                 // In a real cluster, a newer row of an actor never has an older base. These rows follow that
-                // rule: actor 2 always uses the base `Version::ZERO`, as if the key had no register, and the
-                // base of actor 3 grows with `time`. The test discards a counter row if no register row has
-                // the version of its base.
+                // rule: actor 2 always uses the base `Version::ZERO`, as if the key had no *register* (string
+                // value or tombstone), and the base of actor 3 grows with `time`. The test discards a counter
+                // row if no register row has the version of its base.
                 let base = if actor == 2 { Version::ZERO } else { common::version(ms(time / 2), 4) };
                 Row {
                     cell: Cell::Counter { actor },

@@ -192,8 +192,8 @@ fn counter_cells_based_on_a_swept_register_stay_invisible(disk: &Disk) {
     assert_eq!(read(&store, b"n").view(NOW), Some(ValueView::Bytes(b"1")));
 }
 
-/// The row of `actor`'s sibling cell of the key `k`. The cell has one 100-byte sibling for each (event,
-/// expiry time) pair in `values`. An *event* is the number that identifies one write of an actor.
+/// A row for `actor`'s sibling cell in the key `k`. The cell has one 100-byte sibling for each (event, expiry
+/// time) pair in `values`. An *event* is the number that identifies one write of an actor.
 fn siblings(actor: u64, hlc: u64, values: &[(u64, Option<u64>)]) -> Row<'static> {
     let values: Vec<_> = values.iter().map(|&(event, expiry)| (event, expiry, LONG_VALUE)).collect();
     common::siblings(b"k", actor, hlc, Version::ZERO, &[], &values)

@@ -4,7 +4,8 @@
 //! Each slot has its own tree, and is divided into sixteen key ranges, called *segments*. A commit computes
 //! no hashes: it only marks the segments that it changes as *dirty*. Dirty segments are rehashed when a
 //! digest is requested, or by a *refresh* (`Store::refresh_tree`). A slot is *stale* if all of its segments
-//! must be rehashed, for example after a database was flushed.
+//! must be rehashed, for example after a `FLUSHDB`. In this file, a *flush* is always a `FLUSHDB`, not a
+//! memtable flush. It sets the database's *flush version*, which deletes all rows up to that version.
 //!
 //! *Fallback rows* are rows that a node stores on behalf of a replica that is down, and deletes after hinted
 //! handoff. Several tests call `Store::delete_fallback_rows` simply to remove a key without leaving a
@@ -23,8 +24,8 @@ contract!(
     digests_reflect_every_kind_of_write,
     digests_of_subranges_add_up_to_the_whole,
     replicas_agree_regardless_of_the_order_in_which_rows_arrive,
-    superseded_counters_and_flushed_rows_do_not_affect_digests,
-    digests_reflect_a_flush_after_reopening,
+    superseded_counters_and_rows_deleted_by_flushdb_do_not_affect_digests,
+    digests_still_reflect_a_flushdb_after_the_store_is_reopened,
     digests_exclude_deleted_fallback_rows,
     tree_leaves_are_split_as_keys_are_added_and_are_merged_as_keys_are_removed,
     after_one_write_to_a_large_slot_only_one_segment_is_rehashed,
@@ -144,7 +145,7 @@ fn replicas_agree_regardless_of_the_order_in_which_rows_arrive(disk: &Disk) {
     }
 }
 
-fn superseded_counters_and_flushed_rows_do_not_affect_digests(disk: &Disk) {
+fn superseded_counters_and_rows_deleted_by_flushdb_do_not_affect_digests(disk: &Disk) {
     let (store, other_store) = (disk.open(), Store::in_memory());
     for replica in [&store, &other_store] {
         commit(replica, &[set(b"n", 9, b"1"), set(b"flushed", 5, b"1"), set(b"kept", 25, b"1")]);
@@ -154,7 +155,7 @@ fn superseded_counters_and_flushed_rows_do_not_affect_digests(disk: &Disk) {
     assert_eq!(
         total_digest(&store),
         before,
-        "a counter cell that is based on an older register is superseded"
+        "a counter cell that is based on an older register row is superseded"
     );
     // This counter cell is newer than the flush version that is set below, but its base is older.
     commit(&store, &[counter(b"alone", 3, 21, version(4, 1), 7)]);
@@ -169,7 +170,7 @@ fn superseded_counters_and_flushed_rows_do_not_affect_digests(disk: &Disk) {
     assert_eq!(total_digest(&store), total_digest(&other_store));
 }
 
-fn digests_reflect_a_flush_after_reopening(disk: &Disk) {
+fn digests_still_reflect_a_flushdb_after_the_store_is_reopened(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"a", 5, b"1"), in_db(1, set(b"a", 5, b"1")), set(b"b", 25, b"1")]);
     assert_eq!(total_digest(&store).keys, 3);
@@ -278,7 +279,7 @@ fn key_states_and_records_of_a_range_are_returned_in_pages(disk: &Disk) {
         from = page.next;
         pages += 1;
     }
-    assert_eq!(states.len(), 300, "flushed keys are omitted");
+    assert_eq!(states.len(), 300, "keys that FLUSHDB has deleted are omitted");
     assert!(pages >= 12, "only {pages} pages, although each page should scan about 50 of the 600 keys");
     assert_eq!(states.iter().filter(|state| state.has_value).count(), 200);
     let mut wanted_hashes: Vec<u64> = states
@@ -336,8 +337,8 @@ enum Event {
     /// Checks the digest of the given range.
     CheckDigest(PrefixRange),
     Compact,
-    /// Reopens the store as if its process had been killed. An in-memory disk also simulates a power failure,
-    /// which only the given number of unsynced batches survive.
+    /// Reopens the store as if its process had been killed. An in-memory disk also simulates a power failure:
+    /// it keeps only the given number of unsynced batches.
     Crash(usize),
     Sync,
 }

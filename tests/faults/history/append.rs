@@ -2,7 +2,7 @@
 //!
 //! The method is that of the Elle checker (Kingsbury and Alvaro, 2020). Every appended element is unique, so
 //! a list reveals the order in which its versions were written, and which transaction wrote each version.
-//! Unlike Elle, this checker takes the version order only from the final read of the history. It reports at
+//! Unlike Elle, this checker takes the version order only from the last read in the history. It reports at
 //! most one dependency cycle per key group (the keys that share a prefix; see [`Workload`]), and does not
 //! determine which kind of anomaly the cycle represents.
 

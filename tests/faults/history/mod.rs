@@ -162,8 +162,8 @@ impl Scenario {
     }
 }
 
-/// Injects `fault`. `shuffled_nodes` lists all nodes in random order. A process fault hits the first node,
-/// and a partition separates the first two nodes from the rest.
+/// Injects `fault`. `shuffled_nodes` lists all nodes in random order. A partition separates the first two
+/// nodes from the rest. Every other fault leaves the first node down or frozen.
 fn inject(fault: Fault, shuffled_nodes: &[usize], cluster: &mut Cluster, network: Option<&Network>) {
     let victim = shuffled_nodes[0];
     match fault {

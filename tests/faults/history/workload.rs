@@ -66,7 +66,8 @@ pub(super) enum Anomaly {
     PartialTransaction,
     /// A list, or the length that RPUSH returned, contradicts the final order of the list.
     IncompatibleOrder,
-    /// A key changed between two steps of a transaction, although the transaction had not changed it.
+    /// A key's value differs between two steps of a transaction, although the transaction did not write the
+    /// key in between.
     InternalInconsistency,
     /// The dependency graph has a cycle, so the history is not strictly serializable.
     Cycle,

@@ -43,7 +43,7 @@ impl Client {
         self.worker = random.index(WORKERS);
     }
 
-    /// Handles the end of operation `tag`, or the loss of the connection on which it was sent. After a
+    /// Handles the outcome of operation `tag`, or the loss of the connection on which it was sent. After a
     /// success, queues any follow-up operations. After a failure, retries the operation if that is safe,
     /// usually on another node.
     pub(crate) fn handle_outcome(

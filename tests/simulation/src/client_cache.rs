@@ -24,7 +24,7 @@ pub(crate) type CacheEntries = BTreeMap<(usize, usize), CacheEntry>;
 pub(crate) struct CacheEntry {
     version: Version,
     /// When the entry was first found to be stale, or `None` while it is fresh. An entry is stale if every
-    /// read at STRICT QUORUM would return a newer version.
+    /// read at QUORUM STRICT would return a newer version.
     stale_since: Option<Micros>,
 }
 

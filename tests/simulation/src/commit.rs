@@ -16,8 +16,8 @@ use crate::queue::Micros;
 pub(crate) struct PendingCommit {
     pub(crate) batch: Batch,
     pub(crate) waiters: Vec<CommitWaiter>,
-    /// A copy of the rows, by key name. It is made only if the enabled planted bug (a deliberate defect that
-    /// tests the checkers) needs it.
+    /// A copy of the rows, by key name. The copy is made only if a planted bug (a deliberate defect that
+    /// tests the checkers) is enabled and needs it.
     pub(crate) rows: Vec<(Vec<u8>, Record)>,
     /// The key hash and the version of each row in the batch.
     pub(crate) row_ids: Vec<RowId>,

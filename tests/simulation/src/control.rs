@@ -1,5 +1,5 @@
-//! The control plane of a simulated process: the production core, connected to the simulated network and
-//! disk, and to the process's coordinators.
+//! The control plane of a simulated process: the production *core* (the sans-I/O state machine), connected to
+//! the simulated network and disk, and to the process's coordinators.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -205,8 +205,8 @@ impl Node {
         }
     }
 
-    /// Makes every worker reject requests that were routed by the ring of an epoch before `epoch`, and
-    /// notifies the control plane once all previously accepted rows are on disk. With `is_forced`, the
+    /// Makes every worker reject requests that were routed according to the ring of an epoch before `epoch`,
+    /// and notifies the control plane once all previously accepted rows are on disk. With `is_forced`, the
     /// workers do not wait for peers that still use an older ring.
     fn fence(&mut self, env: &mut Env, epoch: u64, is_forced: bool) {
         let mut is_fenced = true;
@@ -222,8 +222,8 @@ impl Node {
         }
     }
 
-    /// Installs a ring plan (the layout of the ring and the state of any transition) that the ring's owners
-    /// have decided by Paxos.
+    /// Installs a ring plan (the layout of the ring and the state of any transition) that the nodes on the
+    /// ring have decided by Paxos.
     fn install_plan(&mut self, env: &mut Env, plan: Plan) {
         let Some(process) = &self.process else { return };
         if plan > process.topology.plan {

@@ -1,4 +1,4 @@
-//! The `--crash` scenario: two processes at a time are repeatedly killed and restarted a second later, with
+//! The `--crash` scenario: repeatedly kills two processes, and restarts them about a second later. There are
 //! no other faults. The scenario counts the reads that miss an acknowledged write. There should be none, even
 //! though the restarted nodes have missed some writes.
 
@@ -18,8 +18,8 @@ use crate::world::World;
 const FIRST_CRASH_AT: Micros = 10 * SECOND;
 /// How long a killed process stays down: long enough for fallbacks to replace both killed nodes.
 const DOWNTIME: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
-/// The time between two crashes. It is so short that the hints from one crash are often still undelivered
-/// when the next crash occurs.
+/// The time from the restart of both processes until the next crash. It is so short that the hints from one
+/// crash are often still undelivered when the next crash occurs.
 const TIME_BETWEEN_CRASHES: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
 /// The maximum number of stale reads (reads that miss an acknowledged write) listed in the report.
 const EXAMPLES_MAX: usize = 20;

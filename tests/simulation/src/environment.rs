@@ -39,7 +39,8 @@ pub(crate) struct Env {
     pub(crate) handoff: HandoffChecker,
     /// Checks that `WAIT` never counts more nodes than have stored a write.
     pub(crate) receipts: ReceiptChecker,
-    /// The enabled planted bug: a deliberate defect that tests the checkers.
+    /// The *planted bug* that is enabled in this run, if any: a deliberate defect that the checkers must
+    /// detect.
     pub(crate) mutation: Option<Mutation>,
     /// See [`SimulationOptions::trace`](crate::SimulationOptions::trace).
     pub(crate) trace: Option<crate::Trace>,
@@ -80,8 +81,8 @@ pub(crate) struct Env {
     pub(crate) tombstone_grace: Option<Micros>,
     /// The slots that contain at least one of the run's keys.
     pub(crate) slots: Vec<Slot>,
-    /// For each slot, the highest GC watermark that any of its replicas has used to hide deleted and expired
-    /// keys from reads.
+    /// For each slot, the highest GC watermark that any of its replicas has used to hide tombstones and
+    /// expired rows from reads.
     gc_watermark: BTreeMap<Slot, Hlc>,
     /// The number of keys whose rows tombstone GC has removed.
     pub(crate) keys_purged: u64,
@@ -104,7 +105,7 @@ pub(crate) struct Env {
     /// The ring plan (the layout of the ring and the state of any transition) that was decided for each
     /// epoch.
     ring_plans: BTreeMap<u64, RingPlan>,
-    /// Whether two nodes have adopted different ring plans for the same epoch, which is a violation.
+    /// Whether two nodes have adopted different ring plans for the same epoch, which Paxos must prevent.
     pub(crate) has_conflicting_plans: bool,
 }
 
@@ -163,14 +164,14 @@ impl Env {
         self.has_conflicting_plans |= first_plan != plan;
     }
 
-    /// Records that a replica of `slot` now hides the keys that had been deleted or had expired by
-    /// `timestamp`.
+    /// Records that a replica of `slot` now hides the rows of all keys that had been deleted or had expired
+    /// by `timestamp`. This is the first phase of tombstone GC.
     pub(crate) fn raise_gc_watermark(&mut self, slot: Slot, timestamp: Hlc) {
         let gc_watermark = self.gc_watermark.entry(slot).or_default();
         *gc_watermark = timestamp.max(*gc_watermark);
     }
 
-    /// The highest GC watermark that any replica of `slot` has used to hide deleted and expired keys from
+    /// The highest GC watermark that any replica of `slot` has used to hide tombstones and expired rows from
     /// reads.
     pub(crate) fn gc_watermark(&self, slot: Slot) -> Hlc {
         self.gc_watermark.get(&slot).copied().unwrap_or_default()

@@ -38,7 +38,7 @@ pub(crate) enum Event {
     ClientTimeout { tag: Tag },
     /// A fault starts or ends.
     Fault(FaultEvent),
-    /// A database is flushed.
+    /// A `FLUSHDB` starts.
     Flush,
 }
 
@@ -58,7 +58,7 @@ pub(crate) enum WorkerEvent {
     PageScanned { completion: CompletionTag, range: ScanRange },
     /// The keys of some slots were counted.
     KeysCounted { completion: CompletionTag, slots: SlotSet },
-    /// A flush version was persisted.
+    /// A flush version (the version up to which `FLUSHDB` deletes all rows) was persisted.
     FlushVersionStored { completion: CompletionTag, databases: DatabaseRange, version: Version },
     /// An operation has acquired the lock that it waited for.
     Locked { op: OpId, key_hash: u64 },
@@ -73,8 +73,8 @@ pub(crate) enum NodeEvent {
     Compact,
     /// A timer of the control plane fires. It was set for the time `at`.
     Control { at: u64 },
-    /// The fence for `epoch` has taken effect: the workers reject requests that were routed by the ring of an
-    /// earlier epoch, and all rows that they accepted before the fence are on disk.
+    /// The fence for `epoch` has taken effect: the workers reject requests that were routed according to the
+    /// ring of an earlier epoch, and all rows that they accepted before the fence are on disk.
     Fenced { epoch: u64 },
     /// A background job of the control plane has completed, after the given duration.
     Job { job: Box<StorageJob>, duration: Micros },

@@ -379,7 +379,7 @@ impl World {
     fn may_lose_unsynced_data(&self, node: usize) -> bool {
         if self.plan.tombstone_grace.is_some() && !self.is_fully_replicated() {
             // A node that is down may become an expired member, and then discards its data. If another node
-            // lost rows too, no copy of an acknowledged row might remain.
+            // lost rows too, all copies of an acknowledged row could be gone.
             return false;
         }
         match self.plan.fsync {
@@ -410,9 +410,8 @@ impl World {
     /// so within a run, only one node ever loses its disk. Each key must also have at least three replicas,
     /// so that the other replicas still form a majority.
     fn may_lose_disk(&self, node: usize) -> bool {
-        let has_no_other_node_lost_disk =
-            self.nodes_with_lost_disk.iter().all(|other_node| *other_node == node);
-        has_no_other_node_lost_disk
+        let are_other_disks_intact = self.nodes_with_lost_disk.iter().all(|other_node| *other_node == node);
+        are_other_disks_intact
             && self.plan.node_count.min(self.plan.replication_factor) >= 3
             && self.may_lose_unsynced_data(node)
     }

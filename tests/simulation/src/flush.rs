@@ -1,4 +1,5 @@
-//! Flushes (`FLUSHDB`): from time to time, a random node deletes all keys of a database.
+//! Simulated `FLUSHDB` commands, called *flushes* in this file: from time to time, a random node deletes all
+//! keys of a database.
 
 use gyre_cluster::coordinator::Tag;
 use gyre_cluster::level::Level;
@@ -42,7 +43,7 @@ impl World {
         });
     }
 
-    /// Handles the end of a flush.
+    /// Handles the outcome of a flush.
     pub(crate) fn finish_flush(&mut self, tag: Tag, outcome: &Outcome) {
         let known_versions = self.pending_flushes.remove(&tag.0).unwrap_or_default();
         match outcome {
@@ -57,8 +58,8 @@ impl World {
 }
 
 impl Node {
-    /// Raises the flush version of `databases` in the node's topology. Returns whether the changed topology
-    /// was persisted.
+    /// Records in the node's topology that `FLUSHDB` has deleted all rows of `databases` up to `version`.
+    /// Returns whether the changed topology was persisted.
     pub(crate) fn raise_flush_versions(
         &mut self,
         env: &mut Env,

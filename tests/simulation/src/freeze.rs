@@ -46,7 +46,8 @@ pub struct FreezeReport {
     pub freezes: u64,
     /// The number of successful operations.
     pub succeeded: u64,
-    /// The number of failed operations that started before a freeze or during its first second.
+    /// The number of failed operations that were running when a freeze began, or started during its first
+    /// second.
     pub failed_at_freeze_start: u64,
     /// The number of operations that failed within `RECONNECT_TIME_MAX` after a freeze had ended.
     pub failed_after_thaw: u64,

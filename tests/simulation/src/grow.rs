@@ -19,8 +19,8 @@ const JOIN_AT: Micros = 20 * SECOND;
 /// The duration of the partition.
 const PARTITION_DURATION: Micros = 60 * SECOND;
 /// The time limit for each of the scenario's two waits. The scenario first waits for the ring transition to
-/// reach its last step, `joint`, in which requests need a joint quorum. It then waits for the transition to
-/// complete.
+/// reach its last phase, `joint`, in which requests need a quorum of both the old and the new owners. It then
+/// waits for the transition to complete.
 const WAIT_TIME_MAX: Micros = 15 * MINUTE;
 
 /// The result of the scenario.
@@ -58,7 +58,8 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
         });
     }
     // The transition does not wait for the nodes that have no data to move, so it may complete before those
-    // nodes have learned of the `joint` phase. The partition therefore starts when the first node enters it.
+    // nodes have learned of the `joint` phase. The partition therefore starts as soon as any node enters that
+    // phase.
     let is_joint = |plan: &Plan| plan.phase() == Some(TransitionPhase::Joint);
     world
         .run_until_ring_state("reach the joint phase", |world| world.ring_plans().any(is_joint))
@@ -70,7 +71,7 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
     let traffic_after = world.env.network.control_traffic;
     let run = world.run().map_err(failure)?;
     let mean_per_node =
-        |traffic_before: u64, total_after: u64| (total_after - traffic_before) as f64 / nodes as f64;
+        |total_before: u64, total_after: u64| (total_after - total_before) as f64 / nodes as f64;
     Ok(GrowReport {
         run,
         node_counts: (owners, nodes - owners),
@@ -86,12 +87,13 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
 }
 
 impl World {
-    /// The ring plan of each running node.
+    /// The ring plan (the ring's layout and any transition in progress) of each running node.
     fn ring_plans(&self) -> impl Iterator<Item = &Plan> {
         self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.topology.plan))
     }
 
-    /// Runs the simulation until `is_reached` returns `true`. `goal` describes that state in the error message.
+    /// Runs the simulation until `is_reached` returns `true`. `goal` describes the awaited state in the error
+    /// message.
     fn run_until_ring_state(
         &mut self,
         goal: &str,

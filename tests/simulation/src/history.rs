@@ -75,7 +75,7 @@ impl Key {
     }
 }
 
-/// The command of an operation.
+/// The command that an operation runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Get,
@@ -189,7 +189,7 @@ pub(crate) struct Operation {
     /// The version of a write that was acknowledged before the operation started. If the operation is a blind
     /// write, it must get a greater version than this one.
     pub(crate) version_to_supersede: Version,
-    /// The greatest version that a flush had deleted before the operation started. The operation must not
+    /// The greatest version that a `FLUSHDB` had deleted before the operation started. The operation must not
     /// observe that version or an older one.
     pub(crate) flush_version: Version,
     /// The sibling writes and deletions that the operation must observe.

@@ -18,8 +18,8 @@ use crate::mutation::{Distortion, Mutation};
 use crate::node::{Node, Process, node_id};
 use crate::queue::Micros;
 
-/// Under `Mutation::TreeMissesLeaf`, one in this many slots has a Merkle tree that omits all of the slot's
-/// keys.
+/// With the planted bug `Mutation::TreeMissesLeaf`, one in this many slots has a Merkle tree that omits all
+/// of the slot's keys.
 const OMITTED_SLOT_STRIDE: Slot = 4;
 
 impl Node {

@@ -1,13 +1,14 @@
 //! Deterministic simulation of a whole Gyre cluster, in one thread under virtual time. The unmodified
 //! production cores (the protocols, as state machines without I/O) run against a simulated network, disks,
-//! clocks and clients, into which faults are injected. One seed determines all random choices. Checkers
-//! validate what the clients observe. `docs/simulation.md` describes what is simulated and what is asserted.
+//! clocks and clients, into which faults are injected. One random seed determines all random choices.
+//! Checkers validate what the clients observe. `docs/simulation.md` describes what is simulated and what is
+//! asserted.
 //!
-//! [`run_seed`] runs one seed. It derives the run's parameters, called the *plan*, from the seed, and builds
-//! a *world* from that plan: the clients, the network and the nodes. Each node has a disk, a clock and
-//! possibly a running process. All events go through one queue, and the same seed produces the same events.
-//! Each operation has a unique number, its *tag*, and every value that an operation writes contains its tag.
-//! A *planted bug* ([`Mutation`]) is a deliberate defect that tests the checkers.
+//! [`run_seed`] runs the simulation for one seed. It derives the run's parameters, called the *plan*, from
+//! the seed, and builds a *world* from that plan: the clients, the network and the nodes. Each node has a
+//! disk, a clock and possibly a running process. All events go through one queue, and the same seed produces
+//! the same events. Each operation has a unique number, its *tag*, and every value that an operation writes
+//! contains its tag. A *planted bug* ([`Mutation`]) is a deliberate defect that tests the checkers.
 
 #![expect(
     clippy::indexing_slicing,

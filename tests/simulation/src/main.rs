@@ -1,4 +1,5 @@
-//! `simulate`: runs a range of seeds, reports progress, and prints the command that reproduces a failure.
+//! `simulate`: runs one simulation for each random seed in a range, reports progress, and prints the command
+//! that reproduces a failure.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -98,7 +99,7 @@ fn run_each(
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs one seed of a scenario and returns its report as text.
+/// Runs a scenario with one seed and returns its report as text.
 fn run_scenario(scenario: Scenario, seed: u64, nodes: Option<usize>) -> Result<String, SeedFailure> {
     match scenario {
         Scenario::Split => split(seed, nodes.unwrap_or(50)).map(|report| report.to_string()),

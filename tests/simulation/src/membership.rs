@@ -1,5 +1,6 @@
-//! How a process stores its topology and exchanges it with other nodes, and how members expire. When an
-//! expired member tries to connect to another node, that node rejects the connection. The member thereby
+//! How a process stores its topology and exchanges it with other nodes, and how members expire. A member
+//! *expires* if it is down for longer than `tombstone-grace`, so that tombstone GC stops waiting for it. When
+//! an expired member tries to connect to another node, that node rejects the connection. The member thereby
 //! learns that it has expired, and rejoins with an empty store.
 
 use std::sync::Arc;
@@ -27,7 +28,8 @@ const META_TOPOLOGY: &str = "topology";
 /// they have not noticed its return yet.
 const RETURN_DETECTION_TIME_MAX: Micros = 60 * SECOND;
 
-/// The initial topology, which lists all nodes as members. Only the first `plan.owners` nodes are owners.
+/// The initial topology, which lists all nodes as members. Only the first `plan.initial_owner_count` nodes
+/// own a share of the ring.
 pub(crate) fn initial_topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
     let endpoint = |node| Endpoint::new(format!("node-{node}"), 6379);
     let member = |node| Member {

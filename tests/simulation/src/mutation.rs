@@ -97,7 +97,8 @@ pub enum Mutation {
     ValidationSkipped,
     /// The coordinator of a transaction applies it before any participant has prepared.
     CoordinatorFirst,
-    /// Replicas serve reads without waiting for intents.
+    /// A replica that holds an intent for a key serves reads of it without waiting for the transaction's
+    /// outcome.
     ReadsDoNotWait,
     /// Intents and votes do not survive a restart.
     IntentLostInCrash,

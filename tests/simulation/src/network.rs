@@ -1,4 +1,4 @@
-//! The simulated network: links that deliver messages in order, late, or never.
+//! The simulated network: links that deliver messages in order, but may delay or lose them.
 //!
 //! As in the server, each worker opens one link to every other node, and is called the *owner* of that link.
 //! The owner sends requests on the link, and the peer replies on it. A link models a TCP connection: messages
@@ -165,8 +165,8 @@ pub(crate) struct Network {
     pub(crate) conditions: NetworkConditions,
     links: Vec<Link>,
     connections_opened: u32,
-    /// For each direction between two nodes, the number of faults that currently block it. Indexed by
-    /// `from * nodes + to`.
+    /// For each direction between two nodes, the number of faults that currently block that direction.
+    /// Indexed by `from * nodes + to`.
     block_counts: Vec<u16>,
     /// The factor by which the latency is multiplied in each direction between two nodes. Indexed like
     /// `block_counts`.

@@ -43,7 +43,7 @@ pub(crate) const META_INCARNATION: &str = "incarnation";
 /// Coordinators treat a record as large if it has more bytes than this. The value is low, so that some
 /// simulated sets and queues exercise the code for large records.
 const LARGE_RECORD_THRESHOLD_BYTES: usize = 1_000;
-/// How often a node compacts superseded rows.
+/// How often a node runs a compaction, which drops superseded rows.
 const COMPACTION_INTERVAL: Range<Micros> = 20 * SECOND..90 * SECOND;
 
 /// A machine with a disk, a clock and possibly a running process.
@@ -75,7 +75,7 @@ pub(crate) struct Node {
 
 /// The volatile state of a process, which is lost when it stops.
 pub(crate) struct Process {
-    /// The actor that this process uses as the author of its counter and sibling cells.
+    /// The actor that identifies this process as the author of its counter and sibling cells.
     pub(crate) actor: gyre_cluster::actor::Actor,
     pub(crate) store: Arc<Store>,
     pub(crate) hlc: Arc<HybridClock>,
@@ -169,8 +169,8 @@ impl Node {
         self.process.is_some() && !self.is_paused
     }
 
-    /// Reschedules the start if the [startup delay](Store::startup_delay) has not elapsed. Returns whether
-    /// the start was rescheduled.
+    /// Reschedules the start of the process if the [startup delay](Store::startup_delay) has not elapsed.
+    /// Returns whether the start was rescheduled.
     fn postpone_start(&mut self, env: &mut Env, store: &Store) -> bool {
         let now = env.queue.now();
         if self.starts_at.is_none() && env.mutation != Some(Mutation::ClockCeilingForgotten) {
@@ -217,8 +217,8 @@ impl Node {
         let transactions = Arc::new(TransactionTable::load(log).expect("the transaction log is well-formed"));
         let defaults = CoordinatorConfig::new(id, actor);
         let config = CoordinatorConfig {
-            // Latency is checked with the server's timeout. A shorter one would end stalls early and hide
-            // them.
+            // A run that checks latency uses the real server's request timeout. A shorter timeout would end
+            // stalled requests early, and so hide the stalls.
             request_timeout: if env.has_latency_bound { REQUEST_TIMEOUT } else { defaults.request_timeout },
             large_record_bytes: LARGE_RECORD_THRESHOLD_BYTES,
             process_id: self.generation.into(),
@@ -352,7 +352,7 @@ impl Node {
         env.link_stalls += core.statistics().times_marked_unresponsive - stalls_before;
         let idle_tick_at = env.has_idle_ticks.then(|| now.mono + IDLE_TICK);
         if let Some(deadline) = core.next_deadline().or(idle_tick_at)
-            && wakeup_at.is_none_or(|address| address > deadline.0)
+            && wakeup_at.is_none_or(|scheduled_at| scheduled_at > deadline.0)
         {
             *wakeup_at = Some(deadline.0);
             let payload = WorkerEvent::Tick { at: deadline.0 };

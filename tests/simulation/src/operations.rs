@@ -25,16 +25,16 @@ use crate::transactions::is_transaction_tag;
 use crate::workload::{self, PlannedOperation};
 use crate::world::World;
 
-/// The maximum duration of an operation on a node that is not paused. It is the timeout of a
-/// read-modify-write that is forwarded to its primary, plus a margin. A read-modify-write may take twice as
-/// long, because a second node may take it over after a failover, or after the primary has rejected it.
+/// The maximum duration of an operation on a node that is not paused. The value is the timeout of one request
+/// that is forwarded to a primary, plus a margin. A read-modify-write is allowed twice this duration, because
+/// it may be forwarded to a second node after a failover, or after the primary has rejected it.
 pub(crate) const OPERATION_TIME_MAX: Micros = 2_600 * MS;
 /// The timeout for the reads, scans and key counts that the simulation itself runs in its final checks. It
 /// is long because a scan visits the ranges of the ring one after another.
 const FINAL_CHECK_TIMEOUT: Micros = 60 * SECOND;
 
 impl World {
-    /// Submits a client's next operation, or several at once, unless the client is still waiting for an
+    /// Submits a client's next operation or batch of operations, unless the client is still waiting for an
     /// outcome.
     pub(crate) fn run_client_step(&mut self, client: usize) {
         if self.plan.transactions.is_some() {
@@ -231,8 +231,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks invariant 12 in `docs/simulation.md`: a sloppy read or blind write is rejected only if its
-    /// coordinator knows of fewer live nodes than the consistency level requires.
+    /// Checks invariant 12 in `docs/simulation.md`: a read or blind write with a sloppy quorum is rejected
+    /// only if its coordinator knows of fewer live nodes than the consistency level requires.
     fn check_availability(&self, operation: &Operation) -> Result<(), String> {
         let is_sloppy_read_or_blind_write =
             operation.levels.quorum_mode == QuorumMode::Sloppy && !operation.action.is_rmw();

@@ -36,7 +36,7 @@ const HINT_REPLAY_TIME_MAX: Micros = 5 * 60 * SECOND;
 /// The anti-entropy interval during the final checks, for runs in which anti-entropy was disabled until then.
 const REPAIR_INTERVAL: Micros = 10 * SECOND;
 /// How long anti-entropy may take to compare all slots, in addition to the wait for its next scheduled
-/// sessions. A message that was lost during the faults blocks a session for one minute.
+/// sessions. A message that was lost during the faults blocks an anti-entropy session for one minute.
 const REPAIR_TIME_MAX: Micros = 10 * 60 * SECOND;
 /// How long clients keep running after the cluster has recovered.
 const RUN_TIME_AFTER_RECOVERY: Micros = 3 * SECOND;
@@ -450,9 +450,9 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the key count that a node's store maintains matches a full scan, whose result is
-    /// `entries`. If the store has marked the counts of some slots as out of date, those slots are recounted
-    /// first.
+    /// Compares the key count that a node's store maintains with the number of live keys in `entries`, the
+    /// result of a full scan. If the store has marked the counts of some slots as out of date, those slots
+    /// are recounted first.
     fn check_key_count(&self, node: &Node, entries: &[(u8, Vec<u8>, Record)]) -> Result<(), String> {
         let now = UnixMillis(true_time_ms(self.env.queue.now()));
         let (live_count, counts) = node
@@ -483,10 +483,10 @@ impl World {
         let page = node.with_store(|store| store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true));
         let page = page.map_err(|error| error.to_string())?;
         self.check_key_count(node, &page.entries)?;
-        let mut scan_result: BTreeMap<&[u8], &Record> =
+        let mut scanned_records: BTreeMap<&[u8], &Record> =
             page.entries.iter().map(|(_, name, record)| (&name[..], record)).collect();
         for key in &self.plan.keys {
-            let scan_result = scan_result.remove(&key.name[..]).cloned().unwrap_or_default();
+            let scan_result = scanned_records.remove(&key.name[..]).cloned().unwrap_or_default();
             let scan_result =
                 scan_result.apply_flush_version(node.with_store(|store| store.flush_version(key.db)));
             let read_result = node.stored_record(key.key_ref());
@@ -502,7 +502,7 @@ impl World {
                 ));
             }
         }
-        if let Some((name, record)) = scan_result.first_key_value() {
+        if let Some((name, record)) = scanned_records.first_key_value() {
             return Err(format!(
                 "node {}: found a key that no operation wrote: {} {record:?}",
                 node.index,

@@ -66,7 +66,7 @@ pub(crate) struct RunPlan {
     pub(crate) repair_interval: Option<Micros>,
     /// The tombstone grace period. `None` disables tombstone GC.
     pub(crate) tombstone_grace: Option<Micros>,
-    /// The range of times between two `FLUSHDB` commands, or `None` if the run has no such flushes.
+    /// The range of times between two `FLUSHDB` commands, or `None` if the run has no `FLUSHDB`.
     pub(crate) flushdb_interval: Option<std::ops::Range<Micros>>,
     /// The possible durations of long node outages. Empty if there are none.
     pub(crate) outage_durations: Vec<Micros>,
@@ -88,7 +88,7 @@ pub(crate) struct RunPlan {
     pub(crate) client_timeout: Micros,
     /// Whether all operations are at QUORUM.
     pub(crate) is_quorum_only: bool,
-    /// The start time and duration of a partition into two halves.
+    /// The start time and duration of a network partition that splits the cluster in half.
     pub(crate) partition_in_half: Option<(Micros, Micros)>,
     /// The number of operations per thousand that use sloppy quorums.
     pub(crate) sloppy_per_mille: u64,
@@ -144,9 +144,9 @@ const RING_CHANGE_FAULTS: [FaultKind; 12] = [
     FaultKind::ClockDrifts,
     FaultKind::SlowDisks,
 ];
-/// The number of keys in a tombstone GC plan. With this many, few deleted keys are rewritten before GC.
+/// The number of keys in a tombstone GC plan. It is high, so that most deleted keys stay deleted until GC.
 const TOMBSTONE_GC_KEYS: usize = 960;
-/// The database that is flushed periodically, in plans with flushes.
+/// The database that `FLUSHDB` empties periodically, in plans that have a `flushdb_interval`.
 pub(crate) const FLUSHED_DATABASE: u8 = 1;
 /// The number of keys in a client-side caching plan.
 const CLIENT_CACHING_KEYS: usize = 12;
@@ -198,10 +198,10 @@ impl RunPlan {
         let ends_with_repair = repair_interval.is_some() || repair_random.chance(500);
         let hint_bytes_max = repair_random.pick(&[None, Some(0), Some(500)]).filter(|_| ends_with_repair);
         let flushdb_interval = flushdb_interval(seed, duration, options);
-        let has_flushes = flushdb_interval.is_some();
+        let has_flushdb = flushdb_interval.is_some();
         let assign_database = |key: Key| match key.kind {
-            // Only these kinds of key are flushed, because for them a flush is equivalent to a deletion.
-            KeyKind::Register | KeyKind::Expiring if has_flushes => Key { db: FLUSHED_DATABASE, ..key },
+            // Expose only these kinds of key to `FLUSHDB`, because for them it is equivalent to a deletion.
+            KeyKind::Register | KeyKind::Expiring if has_flushdb => Key { db: FLUSHED_DATABASE, ..key },
             _ => key,
         };
         RunPlan {
@@ -251,8 +251,8 @@ impl RunPlan {
                 (true, _) => Vec::new(),
                 (false, true) => faults(&mut random, &SPARSE_FAULTS),
                 (false, false) if is_long || random.chance(100) => faults(&mut random, &FaultKind::ALL),
-                // Most short runs omit clock storms. If most clocks jump, nodes reject each other's messages
-                // for up to an hour, and a short run would test nothing else.
+                // Most short runs omit clock storms, in which a majority of the clocks may jump. Nodes then
+                // reject each other's messages for up to an hour, so a short run would test nothing else.
                 (false, false) => {
                     let kinds = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClockStorms);
                     faults(&mut random, &kinds.collect::<Vec<FaultKind>>())
@@ -296,7 +296,8 @@ impl RunPlan {
         }
     }
 
-    /// The plan of a run with ring transitions. No node loses data: the data loss checks need a fixed ring.
+    /// The plan of a run with ring transitions. It omits the faults that destroy data, because the checks
+    /// that account for lost data need a fixed ring.
     pub(crate) fn for_ring_changes(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7269_6e67));
         let node_count = options.nodes.unwrap_or_else(|| random.pick(&[4, 5, 5, 6, 8]));
@@ -530,17 +531,17 @@ impl RunPlan {
     }
 }
 
-/// Chooses the range of times between flushes, with a separate random generator. Runs with a planted bug get
-/// no flushes, because flushes would alter the runs of the seeds that are known to catch each bug.
+/// Chooses the range of times between `FLUSHDB` commands, with a separate random generator. Runs with a
+/// planted bug have no `FLUSHDB`, because it would alter the runs of the seeds known to catch each bug.
 fn flushdb_interval(
     seed: u64,
     duration: Micros,
     options: SimulationOptions,
 ) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
-    let has_flushes = options.mutation.is_none() && random.chance(250);
+    let has_flushdb = options.mutation.is_none() && random.chance(250);
     let gap_max = (duration / random.within(2..20)).max(2 * SECOND);
-    has_flushes.then_some(SECOND..gap_max)
+    has_flushdb.then_some(SECOND..gap_max)
 }
 
 fn good_network() -> NetworkConditions {

@@ -1,5 +1,5 @@
 //! The event queue, which drives virtual time. It also keeps a hash of the *event trace* (the sequence of all
-//! events so far), which is used to check that two runs of one seed are identical.
+//! events so far), which is used to check that two runs with the same seed are identical.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -79,7 +79,7 @@ impl<E> Queue<E> {
         self.hash_word(bytes.len() as u64);
     }
 
-    /// The hash of the event trace, which is equal for two runs of the same seed.
+    /// The hash of the event trace, which is identical for two runs with the same seed.
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }

@@ -17,9 +17,10 @@ pub struct RejectionCounts {
     pub clock_unverified: u64,
     /// The node's store had failed.
     pub store_failed: u64,
-    /// Under STRICT, too few replicas were known to be alive.
+    /// With a strict quorum, too few replicas were known to be alive.
     pub strict_unavailable: u64,
-    /// Under SLOPPY, too few nodes were known to be alive, or a read-modify-write had no available primary.
+    /// With a sloppy quorum, too few nodes were known to be alive, or a read-modify-write had no available
+    /// primary.
     pub sloppy_unavailable: u64,
     /// The node was overloaded.
     pub overloaded: u64,

@@ -1,4 +1,4 @@
-//! The statistics of a run, and their text form.
+//! The statistics of a simulation run, and how they are printed.
 
 use std::fmt;
 
@@ -16,7 +16,7 @@ pub struct SimulationReport {
     pub runs: u64,
     /// The number of nodes, summed over all runs.
     pub nodes: u64,
-    /// The hash of all events of the run, which is equal for two runs of the same seed.
+    /// The hash of all events of the run. Two runs with the same seed have the same hash.
     pub hash: u64,
     /// Simulated time, in hours.
     pub hours: f64,
@@ -32,7 +32,7 @@ pub struct SimulationReport {
     pub rejections_by_cause: RejectionCounts,
     /// Operations that timed out.
     pub timed_out: u64,
-    /// Operations whose node stopped before they ended.
+    /// Operations that were still in progress when their node stopped.
     pub lost_in_crashes: u64,
     /// Operations whose clients stopped waiting for the reply.
     pub abandoned: u64,
@@ -51,7 +51,7 @@ pub struct SimulationReport {
     /// Stores that stopped accepting writes because their disk failed.
     pub stores_failed: u64,
     /// Messages that were rejected because their sender's clock was too far ahead, or because their sender
-    /// was an expired member.
+    /// was an expired member (a node that had been down for longer than `tombstone-grace`).
     pub messages_rejected: u64,
     /// Acknowledged writes that lost to an earlier write. The earlier write had the greater version, because
     /// some clock was further ahead than allowed.
@@ -72,11 +72,11 @@ pub struct SimulationReport {
     pub rows_swept: u64,
     /// Keys whose rows tombstone GC has removed.
     pub keys_purged: u64,
-    /// Expired members that rejoined empty.
+    /// Expired members that discarded their data and rejoined the cluster.
     pub members_rejoined: u64,
     /// Steps of ring transitions that were decided by Paxos.
     pub ring_decisions: u64,
-    /// Database flushes that were started.
+    /// Database flushes (as by `FLUSHDB`) that were started.
     pub flushes_started: u64,
     /// Database flushes that were acknowledged.
     pub flushes_acknowledged: u64,
@@ -99,7 +99,7 @@ pub struct SimulationReport {
     /// Operations on strings that passed the linearizability check.
     pub linearizable_operations: u64,
     /// The numbers of keys whose replicas agreed and disagreed after all faults had ended and all hints were
-    /// delivered, before the final reads at ALL.
+    /// delivered, but before the final reads at consistency level ALL.
     pub convergence_after_healing: ConvergenceCounts,
 }
 

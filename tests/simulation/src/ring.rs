@@ -14,8 +14,8 @@ use crate::node::{Process, node_id};
 use crate::queue::{MINUTE, Micros, SECOND};
 use crate::world::World;
 
-/// How long a ring transition may take after all faults have ended. It is long because each step of the
-/// transition may wait for unresponsive nodes for a while before it proceeds without them.
+/// How long a ring transition may take after all faults have ended. The limit is generous because each step
+/// of the transition may wait for unresponsive nodes for a while before it proceeds without them.
 const TRANSITION_TIME_MAX: Micros = 10 * MINUTE;
 /// The range of times between two requests for a ring change.
 const REQUEST_GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
@@ -42,8 +42,8 @@ impl World {
         self.schedule_fault(gap, FaultEvent::RingChange);
     }
 
-    /// Applies `change` to the topology of `node`, if that node's process is up. `change` also receives a new
-    /// version from the node's clock.
+    /// Applies `change` to the topology of `node`, if that node's process is up. `change` also receives a
+    /// version that has the latest timestamp of the node's clock.
     pub(crate) fn request_ring_change(&mut self, node: usize, change: impl FnOnce(&mut Topology, Version)) {
         let Some(Process { topology, hlc, .. }) = &self.nodes[node].process else { return };
         let mut topology = topology.clone();

@@ -1,4 +1,4 @@
-//! Runs one seed, or a range of seeds on several threads.
+//! Runs the simulation for one random seed, or for a range of seeds on several threads.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -17,7 +17,7 @@ pub struct SeedFailure {
     pub message: String,
 }
 
-/// Runs one seed.
+/// Runs the simulation for one seed.
 ///
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation, or the run panics.
@@ -40,7 +40,8 @@ pub fn run_seed(seed: u64, options: SimulationOptions) -> Result<SimulationRepor
     }
 }
 
-/// Runs `seeds` on `threads` threads until one fails. Calls `on_success` for each seed that passes.
+/// Runs the simulation for each of `seeds`, on `threads` threads, and stops early if a seed fails. Calls
+/// `on_success` for each seed that passes.
 ///
 /// # Errors
 ///

@@ -1,5 +1,5 @@
-//! The simulated shell around a coordinator: the production store, the simulated network, and a disk with
-//! latency.
+//! The simulated *shell*, which performs a coordinator's I/O. It uses the production store, the simulated
+//! network, and a disk with latency.
 
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::coordinator::{CompletionTag, LinkId, LockRequest, LockResult, OpId, Shell, Tag};
@@ -39,7 +39,8 @@ pub(crate) struct SimShell<'a> {
     pub(crate) store: &'a Store,
     pub(crate) hlc: &'a HybridClock,
     pub(crate) locks: &'a mut Locks,
-    /// How the enabled planted bug (a deliberate defect that tests the checkers) distorts the store.
+    /// How the enabled planted bug (a deliberate defect that tests the checkers) changes the store's
+    /// behavior.
     pub(crate) distortion: &'a mut Distortion,
     /// The batch that this worker will commit next, and the operations that wait for that commit.
     pub(crate) pending: &'a mut PendingCommit,
@@ -216,7 +217,7 @@ impl Shell for SimShell<'_> {
         };
         if matches!(message, Message::Prepare { .. }) {
             // A transaction's ID is a version. Like the server, persist an upper bound of the clock before
-            // the ID leaves the node, so that a restarted process cannot use it again.
+            // the ID leaves the node, so that a restarted process cannot use the same ID again.
             let _ = self.store.persist_clock(self.hlc.latest());
         }
         let Env { queue, random, network, node_indices, mutation, .. } = &mut *self.env;

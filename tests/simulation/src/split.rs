@@ -28,9 +28,9 @@ pub struct PartitionHalfStats {
     pub requested: u64,
     /// Operations that completed.
     pub done: u64,
-    /// Operations that failed in the first 30 seconds of the partition.
+    /// Failed operations that started in the first 30 seconds of the partition.
     pub failed_initially: u64,
-    /// Operations that failed later.
+    /// Failed operations that started later.
     pub failed_later: u64,
 }
 
@@ -41,14 +41,15 @@ pub struct SplitReport {
     pub run: SimulationReport,
     /// The statistics of each half.
     pub halves: [PartitionHalfStats; 2],
-    /// The number of plain string keys that both halves have set or deleted.
+    /// The number of plain string keys (neither counters nor keys with siblings) that both halves have set or
+    /// deleted.
     pub contended_strings: u64,
     /// The number of acknowledged writes to those keys that last-write-wins discarded. For each key, these
     /// are all writes of the half that did not write last.
     pub discarded_writes: u64,
-    /// All acknowledged writes to plain strings during the partition.
+    /// The total number of acknowledged writes to plain strings during the partition.
     pub acknowledged_writes: u64,
-    /// Counters that both halves incremented. None of their increments is lost.
+    /// The number of counters that both halves incremented. None of their increments is lost.
     pub contended_counters: u64,
     /// The number of keys that both halves wrote with causal contexts, and the number of acknowledged writes
     /// to those keys. Each such write either survived or was superseded by a write whose context covered it.

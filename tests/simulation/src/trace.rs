@@ -1,5 +1,5 @@
-//! `--trace`: prints the messages, faults and outcomes of a period of a run, to help find out why a seed
-//! fails.
+//! `--trace`: prints the messages, faults and operation outcomes that occur during a given period of a
+//! simulation run, to help find out why the run fails.
 
 use std::fmt::Arguments;
 
@@ -9,7 +9,7 @@ use crate::environment::Env;
 use crate::event::Event;
 use crate::queue::SECOND;
 
-/// A period of a run, and the function that receives one line for each of its events.
+/// The period to trace, and the function that prints one line for each event in that period.
 #[derive(Clone, Copy, Debug)]
 pub struct Trace {
     /// The start and the end of the period, in simulated seconds.

@@ -33,9 +33,9 @@ use crate::world::World;
 /// Every operation has a unique number, its *tag*. This bit is set in the tags of the transaction workload,
 /// to distinguish its operations from those of the other workloads.
 const TRANSACTION_TAG_BIT: u64 = 1 << 60;
-/// The key index in the tag of a commit or of a single-key command. A tag encodes a transaction ID, a retry
-/// count and a key index, but only a transaction's reads need the key index, to identify the key that was
-/// read.
+/// The placeholder for the key index in the tag of a commit or of a single-key command. A tag encodes a
+/// transaction ID, a retry count and a key index, but only a transaction's reads need the key index, to
+/// identify the key that was read.
 const NO_KEY_INDEX: u64 = 0xff;
 /// The transaction ID in the tag of an operation that only releases locks, after a transaction has been
 /// abandoned.
@@ -82,8 +82,8 @@ struct ActiveTransaction {
     has_read_failed: bool,
     /// The number of retries so far.
     retries: u64,
-    /// Whether the attempt reads at QUORUM, because the previous attempt read stale data from the local store
-    /// or at ONE.
+    /// Whether the attempt reads at QUORUM. It does if the previous attempt read stale data from the local
+    /// store or at ONE.
     reads_at_quorum: bool,
     started_at: Micros,
     /// When the most recent attempt to commit started. For a single-key command, when the command started.

@@ -50,7 +50,7 @@ pub(crate) struct World {
     /// The index of the key that was checked last. A failure report shows the history of this key.
     pub(crate) last_checked_key: usize,
     /// The outcomes of operations that no client requested, such as the final reads that check every key. The
-    /// map's key is the operation's tag (its unique ID).
+    /// map is keyed by the operation's tag (its unique ID).
     pub(crate) internal_outcomes: BTreeMap<u64, Outcome>,
     /// Whether fault injection has stopped.
     pub(crate) are_faults_stopped: bool,
@@ -73,7 +73,7 @@ pub(crate) struct World {
     /// Nodes that have lost their disk.
     pub(crate) nodes_with_lost_disk: BTreeSet<usize>,
     /// For each `FLUSHDB` in progress, keyed by its tag: the versions of the rows that were known to have
-    /// been written when the flush started. The flush must delete those rows.
+    /// been written when the command started. The command must delete those rows.
     pub(crate) pending_flushes: BTreeMap<u64, KnownVersions>,
     /// When each node's clock was last corrected.
     pub(crate) clock_corrected_at: Vec<Option<Micros>>,
@@ -195,8 +195,8 @@ impl World {
         Ok(())
     }
 
-    /// Detects a livelock, in which a protocol core produces events endlessly, so that simulated time stops
-    /// advancing.
+    /// Detects a livelock, in which a protocol's state machine produces events endlessly, so that simulated
+    /// time stops advancing.
     fn check_livelock(&mut self) -> Result<(), String> {
         let second = self.env.queue.now() / SECOND;
         if self.event_rate_window.0 != second {
@@ -409,8 +409,9 @@ impl World {
     pub(crate) fn handle_data_loss(&mut self, node: usize, loss: DataLoss) {
         self.env.handoff.record_hint_loss(self.env.queue.now());
         if loss == DataLoss::Disk {
-            // The node may have acknowledged a `FLUSHDB` that is still in progress, and has now lost the
-            // flush version. Such a flush is therefore no longer required to delete anything.
+            // The node may have acknowledged a `FLUSHDB` that is still in progress, and has now lost its
+            // record of that command. The checkers therefore no longer require any `FLUSHDB` in progress to
+            // delete anything.
             self.pending_flushes.values_mut().for_each(Vec::clear);
         }
         let records_by_node: Vec<Vec<Record>> =

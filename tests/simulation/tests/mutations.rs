@@ -1,6 +1,6 @@
-//! Tests the simulation's checkers, which verify its invariants. A [`Mutation`] is a bug that is planted on
-//! purpose, and the checkers must catch each one within a stated number of simulation runs. Each run uses a
-//! different random seed.
+//! Tests the simulation's checkers, which verify the cluster's invariants. A [`Mutation`] is a bug that is
+//! planted on purpose, and the checkers must catch each one within a stated number of simulation runs. Each
+//! run uses a different random seed.
 
 use gyre_simulation::{Mutation, SeedFailure, SimulationOptions, run_seeds};
 

@@ -1,5 +1,5 @@
 //! Runs the simulation with a fixed set of random seeds, all of which must pass. Also checks that the same
-//! seed always produces the same run. The tests that take long run only in `make nightly`.
+//! seed always produces the same run. The slow tests run only in `make nightly`.
 
 use std::ops::Range;
 
@@ -75,7 +75,8 @@ fn run_tombstone_gc(seeds: Range<u64>) {
     let options = SimulationOptions { has_tombstone_gc: true, ..SimulationOptions::default() };
     let report = expect_pass(run_seeds(seeds, options, THREADS, |_, _| ()), options);
     println!("{report}");
-    // A node does not always become an expired member during a long outage, so some runs have none.
+    // A node that tombstone GC has stopped waiting for (an expired member) must rejoin without its data. Not
+    // every long outage leads to that, so in some runs no member rejoins.
     assert!(
         report.keys_purged > 500 * seed_count
             && (seed_count < 10 || report.members_rejoined * 2 > seed_count),

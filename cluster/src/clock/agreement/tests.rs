@@ -170,8 +170,8 @@ fn two_wrong_clocks_in_a_minority_partition_do_not_move_the_cluster_time() {
     harness.receive_reading(2, HOUR, Some(0));
     assert_eq!(harness.run_round(HOUR), (0, ClockState::Unconfirmed));
     assert_eq!(harness.run_round(-MS), (-MS, ClockState::Agreed));
-    // Nodes 2 and 3 are now both wrong. They are two of the three members that have voted, but only two of
-    // all five, so they still do not move the cluster time.
+    // Nodes 2 and 3 now both have wrong clocks. These nodes are two of the three members that have voted, but
+    // only two of all five, so they still do not move the cluster time.
     harness.receive_reading(3, HOUR, Some(0));
     assert_eq!(harness.run_round(-MS), (-MS, ClockState::Agreed));
     let (cluster_time_offset, state) = harness.run_round(-HOUR);
@@ -204,7 +204,7 @@ fn a_clock_that_jumps_is_outvoted_even_in_a_two_node_cluster() {
 }
 
 #[test]
-fn two_new_nodes_with_different_clocks_choose_the_earlier_one() {
+fn two_new_nodes_with_different_clocks_choose_the_earlier_clock() {
     let mut node_with_earlier_clock = Harness::new(2);
     node_with_earlier_clock.receive_reading(2, HOUR, None);
     assert_eq!(node_with_earlier_clock.run_round(0), (0, ClockState::Agreed));

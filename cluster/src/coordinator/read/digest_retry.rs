@@ -82,8 +82,9 @@ impl ReadRound {
         records.any(|record| record.elements().is_some() && record.bytes() > cx.env.config.large_record_bytes)
     }
 
-    /// Whether the quorum needs a fallback that has rows of the key. A fallback stores only the rows that
-    /// were written during an outage, so its digest cannot be expected to match, however long the read waits.
+    /// Whether the quorum can be met only by counting a fallback that has rows of the key. A fallback stores
+    /// only the rows that were written during an outage, so its digest cannot be expected to match, however
+    /// long the read waits.
     fn depends_on_fallback_rows(&self) -> bool {
         let with_rows = self.mask(|reply| reply.has_arrived() && !reply.has_no_rows());
         let owners = self.replicas.live_owners();

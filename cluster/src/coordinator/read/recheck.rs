@@ -1,12 +1,12 @@
-//! Second reads of replicas. Without them, merging the records of a counter or a collection could produce a
-//! state that the key never had.
+//! Rereading replicas during a quorum read. Without this second read, merging the records of a counter or a
+//! collection could produce a state that the key never had.
 //!
 //! Replicas are not read at the same instant. Suppose that write W1 is followed by write W2. If one replica
 //! is read before it receives W1, and another has missed W1 but has received W2, their merged record contains
 //! W2 without W1: a list with a gap, or an increment without the value to which it was added.
 //!
 //! However, a majority of the replicas had W1 before W2 was computed. So once the coordinator has seen W2, it
-//! reads each replica that lacked W2 again, and adds the rows that are older than W2 to the merged record.
+//! rereads each replica that lacked W2, and extends the merged record with the rows that are older than W2.
 //! The coordinator ignores newer rows, which could introduce new gaps. One limitation remains: if a newer row
 //! has already overwritten the element that W1 wrote, the result still lacks W1.
 
@@ -36,8 +36,8 @@ impl ReadRound {
         let replicas_lacking_rows = replicas_lacking_rows.fold(0, |mask, (index, _)| mask | bit(index));
         let needs_second_read_mask =
             replicas_lacking_rows & self.replicas.live_owners() & !self.last_read_mask;
-        // If each replica of a quorum has all rows of `merged`, no second read is needed: when those replicas
-        // were read, at least one of them also had each earlier write.
+        // If each replica of a quorum has all rows of `merged`, no second read is needed: every earlier write
+        // had reached at least one of those replicas by the time they were read.
         let is_held_by_quorum =
             self.is_quorum_met_by(|reply| reply.record().is_some_and(|record| !lacks_rows(record)));
         if needs_second_read_mask == 0 || is_held_by_quorum {

@@ -117,7 +117,8 @@ const PATCH_THRESHOLD_BYTES: usize = 1 << 20;
 /// Stores all of `rows` locally. The rows of one event-loop iteration are committed together or in order, so
 /// only the last row carries the tag `completion`: if it was committed, all of them were.
 pub(crate) fn apply_rows(shell: &mut dyn Shell, completion: CompletionTag, key: KeyRef<'_>, rows: &Record) {
-    // The first condition is false for short key names, so their rows need not be counted.
+    // The first condition is a shortcut: `repeated_name_bytes` is always 0 for a short key name, so there is
+    // no need to count the rows.
     if repeated_name_bytes(key.key, 1) > 0
         && rows.elements().is_some_and(|elements| {
             repeated_name_bytes(key.key, elements.rows().count()) > PATCH_THRESHOLD_BYTES

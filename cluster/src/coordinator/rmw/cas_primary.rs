@@ -11,8 +11,8 @@
 //!   CAS takes a single round trip.
 //! - **If several acceptors are needed**, with more replicas or during a ring transition, the CAS is a
 //!   two-phase commit. The acceptors prepare the row, and store it in a second round trip once a majority has
-//!   prepared. If an acceptor has stopped waiting for the decision and has dropped the row by then, the
-//!   client learns that the outcome is unknown.
+//!   prepared. If an acceptor stops waiting and drops the row before the decision arrives, the client learns
+//!   that the outcome is unknown.
 //!
 //! If so many acceptors reject the row that no majority is possible, no replica stores it. The primary then
 //! unlocks the key, performs a normal read, whose read repair makes the replicas converge, and retries.
@@ -107,7 +107,7 @@ pub(super) struct CasRound {
     asked_mask: u8,
     /// The mask of the replicas that reported a conflict.
     conflict_mask: u8,
-    /// The mask of the replicas on which a transaction on the key is in doubt.
+    /// The mask of the replicas that rejected the row because a transaction on the key is in doubt.
     blocked_mask: u8,
     /// The primary's bit in these masks; 0 if the primary does not count toward the majority.
     primary_bit: u8,
@@ -204,8 +204,7 @@ impl CasRound {
         !self.is_decided && !self.is_two_phase && self.conflict_mask != 0
     }
 
-    /// Whether `record` is the one from which the row was computed, or already contains the row and no newer
-    /// one.
+    /// Whether the proposed row was computed from `record`, or is already the newest row of `record`.
     pub(super) fn is_applicable_to(&self, record: &Record) -> bool {
         record.digest() == self.expected_digest || record.newest_version() == self.version
     }

@@ -31,7 +31,7 @@ impl Operation for RmwOp {
             && response.round != self.round
         {
             // The reply carries an earlier round number, so the replica has prepared the row of an attempt
-            // that has already ended. Tell the replica to abort that row.
+            // that has already ended. Tell the replica to discard that row.
             cx.send(
                 response.from,
                 &Message::CasDecision { request: RequestId::NONE, prepared_id, is_commit: false },

@@ -1,4 +1,4 @@
-//! Primary failover of a read-modify-write (RMW), as seen by the new and by the old primary. See
+//! Primary failover of a read-modify-write (RMW), as seen by the new and by the former primary. See
 //! [`crate::coordinator::primary`] for the protocol.
 
 use gyre_storage::{Cell, Hlc, Record};
@@ -68,8 +68,8 @@ impl RmwOp {
         self.forwarder.into_iter().chain(self.group.forwarders())
     }
 
-    /// The earliest request time among the forwarded RMWs of the group that may still fail over, if there are
-    /// any.
+    /// The earliest request time among those RMWs in the group commit that were forwarded and may still fail
+    /// over; `None` if there are no such RMWs.
     pub(super) fn earliest_requested_at(&self) -> Option<Hlc> {
         let forwarders = self.forwarders().filter(|forwarder| forwarder.may_fail_over);
         forwarders.map(|forwarder| forwarder.requested_at).min()

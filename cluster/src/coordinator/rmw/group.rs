@@ -1,9 +1,9 @@
 //! Group commit of the read-modify-writes (RMWs) that wait for the same key.
 //!
-//! While an operation waits for the lock, compatible RMWs on the same key *join* it. Once the operation holds
-//! the lock, it applies all RMWs of the group in order and commits the result as one row in one round trip. A
-//! hot key therefore costs one commit and one message per event-loop iteration instead of one per command,
-//! and the waiting RMWs need not acquire the lock one by one.
+//! While an operation waits for a key's lock, compatible RMWs on the same key *join* it. Once the operation
+//! holds the lock, it applies all RMWs of the group in order and commits the result as one row in one round
+//! trip. A hot key therefore costs one commit and one message per event-loop iteration instead of one per
+//! command, and the waiting RMWs need not acquire the lock one by one.
 
 use gyre_storage::{KeyRef, Projection, Record, UnixMillis};
 
@@ -23,14 +23,14 @@ use crate::time::Now;
 
 /// The maximum number of RMWs in a group, excluding the first.
 const JOINED_RMWS_MAX: usize = 1_023;
-/// No more RMWs may join a group once the values of those that have joined total this many bytes.
+/// No more RMWs may join a group once the payloads of its joined RMWs total this many bytes.
 const JOINED_BYTES_MAX: usize = 1 << 20;
 
 /// The RMWs that have joined an operation. That operation's own RMW is called the *first* RMW of the group.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     joined: Vec<JoinedRmw>,
-    /// The total size of the values of the joined RMWs.
+    /// The total size of the payloads of the joined RMWs.
     joined_bytes: usize,
     /// The reply that each RMW of the group gets if the commit succeeds. The reply of the first RMW is
     /// followed by those of the joined RMWs, in order.
@@ -120,7 +120,7 @@ impl Group {
         self.joined.iter().filter_map(|joined| joined.forwarder)
     }
 
-    /// The IDs of all elements that `first` and the joined RMWs access; `None` if they need the whole key.
+    /// The IDs of all elements that `first` and the joined RMWs access; `None` if they need the whole record.
     pub(super) fn element_ids(&self, first: &RmwBuf) -> Option<Vec<u8>> {
         let rmws = std::iter::once(first).chain(self.joined.iter().map(|joined| &joined.rmw));
         let mut element_ids = Vec::new();
@@ -131,7 +131,7 @@ impl Group {
     }
 
     /// Applies `first` and then the joined RMWs to `record`. Returns the combined row and the reply of the
-    /// last RMW that succeeded, which for increments is the final sum.
+    /// last RMW that succeeded, which for increments is the counter's final value.
     pub(super) fn apply(
         &mut self,
         first: &RmwBuf,
@@ -150,9 +150,9 @@ impl Group {
     /// Derives the outcome of each RMW from the `outcome` of the whole group. Queues the outcomes of the
     /// joined RMWs to be reported, and returns the outcome of the first RMW.
     pub(super) fn distribute_outcome(&mut self, cx: &mut Context<'_>, outcome: &Outcome) -> Outcome {
-        // For increments: if the sum in `outcome` differs from the last sum that was computed here, because
-        // other nodes incremented the counter concurrently, add the difference to the reply of every RMW in
-        // the group.
+        // For increments: if the counter value in `outcome` differs from the last value that was computed
+        // here, because other nodes incremented the counter concurrently, add the difference to the reply of
+        // every RMW in the group.
         let last_computed = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
         let offset = match (outcome, last_computed) {
             (Outcome::RmwDone(RmwReply::Integer(sum)), Some(RmwReply::Integer(last_computed))) => {

@@ -1,9 +1,10 @@
-//! How a read-modify-write takes and releases the lock of its key.
+//! How a read-modify-write (RMW) takes and releases the lock of its key.
 //!
 //! A client may have several increments of one key in flight, and they must take effect in order. An
 //! operation releases the key's lock before it retries, so that lock alone would let a later increment
 //! overtake an earlier one. Increments therefore first wait in a queue. The queue is implemented as a second
-//! lock: the increment that holds this lock is at the front of the queue, and stays there until it ends.
+//! lock: the increment that holds this lock is at the front of the queue, and stays there until it has
+//! finished, including any retries.
 
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ use crate::coordinator::locks::{LockRequest, LockResult, WaitPolicy};
 use crate::coordinator::operation::Action;
 use crate::coordinator::rmw_buf::RmwBuf;
 
-/// An RMW yields to priority claims only for this long after it has started.
+/// An RMW waits for operations that have claimed priority on its key only until the RMW is this old.
 const YIELD_TIME_MAX: Duration = Duration::from_millis(200);
-/// The claim of an RMW is backdated by this much, so that it outranks all transactions in progress. An RMW
-/// needs few round trips, and could otherwise time out behind a series of older transactions.
+/// Older priority claims take precedence, so an RMW's claim is backdated by this much to outrank all
+/// transactions in progress. The RMW could otherwise time out behind a series of older transactions. It
+/// delays them only briefly, because it needs few round trips.
 const CLAIM_BACKDATING_MS: u64 = 3_600_000;
 
 /// The ID of the second lock, which serves as the queue of increments for the keys that hash to `key_hash`.
@@ -32,10 +34,10 @@ impl RmwOp {
         LockRequest::for_rmw(cx.env.config.node, index, WaitPolicy::BehindAny)
     }
 
-    /// Acquires the key's lock, then continues with the read-modify-write (RMW). Other RMWs may
-    /// [join](super::group) this one in a group commit while it waits. An increment opens its group only when
-    /// it enters the queue of increments. It does not open the group again once it is at the front, because
-    /// an increment that joined then would overtake the increments that are still queued.
+    /// Acquires the key's lock, then continues with the RMW. Other RMWs may
+    /// [join](super::group) this one in a group commit while it waits. An increment opens its group to new
+    /// members only when it enters the queue of increments. It does not reopen the group when it reaches the
+    /// front, because an increment that joined then would overtake the increments that are still queued.
     pub(super) fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         assert!(!self.is_locked, "the operation already holds the key's lock");
         let (key_hash, lock_request) = (cx.key.hash64(), self.lock_request(cx));
@@ -71,8 +73,9 @@ impl RmwOp {
         }
     }
 
-    /// Whether the RMW must wait for an operation that has claimed priority. It does not once it has lost a
-    /// conflict itself. Nor does it after a failover, when any newer write would make its outcome unknown.
+    /// Whether the RMW must wait for an operation that has claimed priority. The RMW does not wait if it has
+    /// already lost a conflict itself. Nor does it wait after a failover, because any newer write would then
+    /// make its outcome unknown.
     pub(super) fn must_yield(&self, cx: &Context<'_>) -> bool {
         cx.env.must_yield(cx.now.mono, cx.key.hash64(), self.version)
             && self.priority.failure_count == 0

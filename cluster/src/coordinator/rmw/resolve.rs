@@ -8,7 +8,7 @@
 //!
 //! 1. The primary *reserves* the key and releases the key's lock. A reservation makes this node reject all
 //!    other writers of the key, whereas the lock makes them wait. Keeping the lock instead could deadlock
-//!    with a transaction that has locked the key on the acceptor.
+//!    with a transaction that has locked the key on an acceptor.
 //! 2. It reads the key at QUORUM, which waits for prepared transactions on the key and repairs an acceptor
 //!    that is behind.
 //! 3. If the key is unchanged, it proposes the same row again. If the key has been written since, there are
@@ -57,7 +57,7 @@ impl RmwOp {
     pub(super) fn propose_again(&mut self, cx: &mut Context<'_>, record: Option<&Record>) -> Action {
         let (quorum, is_abandoned) =
             (self.write_quorum(), self.has_forwarder_timed_out(cx) || self.is_fenced_by_failover(cx));
-        let cas = self.cas.as_mut().expect("an RMW that is resolving a CAS must have a CAS");
+        let cas = self.cas.as_mut().expect("`cas` must be set while the RMW is resolving its CAS");
         if is_abandoned || !record.is_some_and(|record| cas.is_applicable_to(record)) {
             return Action::time_out(quorum.needed(), 0);
         }

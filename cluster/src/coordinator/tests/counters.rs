@@ -1,4 +1,5 @@
-//! Tests of `INCR`, which writes this node's counter cell and commits it by compare-and-set.
+//! Tests of `INCR`, which updates this node's *counter cell* (the sum of the increments that this node has
+//! made to the key) and commits the new row by compare-and-set.
 
 use super::{Harness, ONE, QUORUM, WALL_CLOCK, counter, timeout, unavailable, value, version};
 use crate::coordinator::Tag;
@@ -9,7 +10,8 @@ use crate::rmw::{Rmw, RmwError, RmwReply};
 
 use gyre_storage::{Record, UnixMillis, ValueView, Version};
 
-/// The actor ID of the node under test, from which the ID of this node's counter cell is derived.
+/// The actor ID of the node under test. An *actor* is one run of a node's process. The ID of the node's
+/// counter cell is derived from the actor ID.
 const ACTOR: u64 = 11;
 
 fn add_at_level(harness: &mut Harness, delta: i64, level: Consistency) -> Tag {
@@ -59,7 +61,7 @@ fn an_increment_is_stored_locally_only_after_another_replica_has_accepted_it() {
     assert!(harness.is_pending(tag));
     harness.commit_batch();
     assert_eq!(harness.outcome(tag), integer(42));
-    assert_eq!(harness.shell.sent.len(), 2, "one message to each replica");
+    assert_eq!(harness.shell.sent.len(), 2, "one message to each peer");
     assert!(harness.shell.locks.is_empty());
 }
 
@@ -140,7 +142,7 @@ fn an_increment_that_would_overflow_is_rejected_and_changes_nothing() {
 }
 
 #[test]
-fn an_increment_of_an_expired_key_writes_a_new_register() {
+fn an_increment_of_an_expired_key_writes_a_new_string_value_without_an_expiry() {
     let mut harness = Harness::new();
     let expired = Record::from_register(version(5), Some(UnixMillis(WALL_CLOCK.0 - 1)), Some(b"40"));
     harness.shell.record = Some(expired.clone());
@@ -166,7 +168,7 @@ fn an_increment_keeps_the_expiry_of_its_key() {
 }
 
 #[test]
-fn a_restarted_node_does_not_modify_the_counter_cell_of_its_previous_actor() {
+fn a_restarted_node_does_not_modify_the_counter_cell_that_it_wrote_before_the_restart() {
     let mut harness = Harness::new();
     let record_before_restart = counter(ACTOR - 1, 7, Version::ZERO, 30);
     harness.shell.record = Some(record_before_restart.clone());
@@ -227,7 +229,7 @@ fn at_level_one_a_node_with_a_failed_store_rejects_increments() {
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
     assert!(
         harness.shell.sent.is_empty(),
-        "no row may be sent: it would lack the first increment, and overwrite it on the other replicas"
+        "no row may be sent: it would lack the first increment, which the other replicas would then lose"
     );
     assert!(harness.shell.locks.is_empty());
 }
@@ -265,7 +267,7 @@ fn a_node_that_cannot_read_its_own_cell_reads_it_from_a_quorum_of_other_replicas
 }
 
 #[test]
-fn an_increment_at_all_sends_the_whole_counter_to_a_replica_that_missed_another_increment() {
+fn at_level_all_an_increment_sends_the_whole_counter_to_a_replica_that_missed_an_earlier_increment() {
     let (mut harness, record) = (Harness::new(), counter(99, 5, Version::ZERO, 7));
     harness.shell.record = Some(record.clone());
     let tag = harness.rmw(&Rmw::Add { delta: 5 }, (QUORUM, Consistency::All));

@@ -1,4 +1,5 @@
-//! Tests of counting the keys in the cluster. The keys of each slot must be counted by exactly one replica.
+//! Tests of counting the keys in the cluster, as `DBSIZE` does. The keys of each slot must be counted by
+//! exactly one replica.
 
 use gyre_storage::{KeyCount, SLOTS, SlotSet};
 
@@ -13,7 +14,8 @@ fn start_count(harness: &mut Harness) -> Tag {
     tag
 }
 
-/// The counts of two databases: database 0 is empty, and database 1 has `keys` keys, all with an expiry.
+/// The key counts of two databases. Database 0 is empty. `keys` is the number of keys in database 1, all of
+/// which have an expiry.
 fn keys(keys: u64) -> Vec<KeyCount> {
     vec![KeyCount::default(), KeyCount { keys, expiring: keys, ttl_sum_ms: 10 * keys }]
 }

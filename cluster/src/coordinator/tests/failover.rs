@@ -1,5 +1,5 @@
 //! Tests of failover: what happens to a read-modify-write (RMW) if the primary to which it was first
-//! forwarded declines to execute it, stops, or becomes unresponsive.
+//! forwarded declines to execute it, shuts down, crashes, or becomes unresponsive.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::rmw::{Rmw, RmwReply, put_command};
 const ADD: Rmw<'static> = Rmw::Add { delta: 1 };
 const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
 
-/// Returns a harness with four nodes. Node 1 is not a replica of the key. Node 2 is the key's primary, and
-/// node 3 is the next replica in the preference list.
+/// Returns a harness with four nodes. Node 1, which runs the coordinator under test, is not a replica of the
+/// key. Node 2 is the key's primary, and node 3 is the next replica in the preference list.
 fn harness() -> Harness {
     Harness::with_nodes(4, |replicas| {
         replicas[..2] == [NodeId(2), NodeId(3)] && !replicas.contains(&NodeId(1))
@@ -133,10 +133,10 @@ fn an_rmw_that_may_have_been_applied_is_not_applied_again() {
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 }
 
-/// An `RPUSH` has failed over from node 3 to this node. Node 2 may have accepted the compare-and-set of node
-/// 3, although node 3 never received the acknowledgment. If node 3 were then allowed to accept this node's
-/// compare-and-set, the element would be pushed twice. This node therefore sends its compare-and-set only to
-/// node 2. The simulation found this bug with seeds 3005 and 3060 on five nodes.
+/// An `RPUSH` has failed over from node 3 to node 1. Node 2 may have accepted node 3's compare-and-set,
+/// although node 3 never received the acknowledgment and so did not store the row. If node 3 were then
+/// allowed to accept node 1's compare-and-set, the element would be pushed twice. Node 1 therefore sends its
+/// compare-and-set only to node 2. The simulation found this bug with seeds 3005 and 3060 on five nodes.
 #[test]
 fn the_former_primary_is_not_asked_to_accept_an_rpush_that_has_failed_over() {
     let mut commands = Vec::new();

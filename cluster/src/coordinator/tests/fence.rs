@@ -4,8 +4,8 @@
 
 use super::*;
 
-/// Returns a harness whose ring has epoch 1, and in which node 1 is the first of the key's three replicas.
-/// Also returns the ring of the next epoch, in which node 4 has replaced node 1 for every key.
+/// Returns a harness whose ring has epoch 1, and in which node 1 is the first of the test key's three
+/// replicas. Also returns the ring of the next epoch, in which node 4 has replaced node 1 for every key.
 fn harness() -> (Harness, Arc<Ring>) {
     let mut harness = Harness::new();
     harness.core.resume_at_epoch(1);

@@ -11,8 +11,8 @@ use crate::message::Message;
 use crate::outcome::Outcome;
 use crate::rmw::{Rmw, RmwError, RmwReply, put_command};
 
-/// Starts a command on the collection at the harness's key. `args` holds the command's name and its arguments
-/// after the key.
+/// Starts a command on the collection at the harness's key. `args` holds the command's name and arguments,
+/// without the key.
 fn start_command(harness: &mut Harness, args: &[&[u8]]) -> Tag {
     let mut commands = Vec::new();
     put_command(&mut commands, args[0], args[1..].iter().copied());
@@ -116,7 +116,7 @@ fn all_commands_of_a_group_time_out_when_the_first_command_of_the_group_does() {
     harness.advance_ms(1_000);
     assert!(
         !harness.is_pending(second) && !harness.is_pending(third),
-        "the third increment has joined the group of the second, and ends together with it"
+        "the third increment has joined the group of the second, so both time out together"
     );
     assert_eq!(harness.core.unfinished_operations(), 0);
 }

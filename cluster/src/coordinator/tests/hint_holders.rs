@@ -114,7 +114,7 @@ fn an_increment_reads_from_the_hint_holder_if_the_replicas_are_stale() {
 }
 
 #[test]
-fn a_transaction_that_must_read_again_because_a_replica_is_stale_has_not_conflicted() {
+fn a_transaction_retry_caused_by_stale_replicas_does_not_count_as_a_conflict() {
     let (mut harness, stale, [hint_holder, _]) = harness();
     harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&stale));
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
@@ -125,7 +125,7 @@ fn a_transaction_that_must_read_again_because_a_replica_is_stale_has_not_conflic
 }
 
 #[test]
-fn a_read_of_a_large_record_does_not_wait_for_the_digest_of_a_hint_holder_to_match() {
+fn a_read_of_a_large_value_fetches_the_record_of_a_hint_holder_at_once_if_its_digest_differs() {
     let (mut harness, stale, [hint_holder, _]) = harness();
     harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&stale));
     let large = value(7, &[0; 99_999]);

@@ -78,23 +78,23 @@ struct MockShell {
     responses: Vec<Vec<u8>>,
     /// The rows in the current batch, which is not committed yet.
     row_batch: Vec<(CompletionTag, Record)>,
-    /// The updates of the transaction log in the current batch.
+    /// The current batch's updates to the transaction log, which holds intents and Paxos votes.
     log_batch: Vec<(CompletionTag, Vec<u8>, Option<Vec<u8>>)>,
     /// The transaction log on disk.
     log: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Whether all slots are incomplete, as after the loss of a disk.
+    /// Whether this node may be missing rows in every slot, as after the loss of a disk.
     has_lost_rows: bool,
     /// The hints stored on this node, each as the replica that has missed a write and the version of that
     /// write.
     hints: Vec<(NodeId, Version)>,
     dropped_hints: usize,
-    /// This field and the next two record the calls of `set_flush_version`, `scan` and `count`. The test must
-    /// deliver their results.
+    /// This field and the next two record the calls of `set_flush_version` (for `FLUSHDB` and `FLUSHALL`),
+    /// `scan` and `count`. The test must deliver their results.
     flushes: Vec<(CompletionTag, DatabaseRange, Version)>,
     scans: Vec<(CompletionTag, ScanRange)>,
     counts: Vec<(CompletionTag, SlotSet)>,
-    /// The local record, which is returned for every key. If it is `None`, reads are added to `disk_reads`,
-    /// and the test must deliver their results.
+    /// The local record, which is returned for every key. If this field is `None`, reads are added to
+    /// `disk_reads`, and the test must deliver their results.
     record: Option<Record>,
     /// An upper bound on the timestamp of any local string value.
     newest_value_hlc: Hlc,
@@ -111,7 +111,7 @@ struct MockShell {
     disk_reads: Vec<CompletionTag>,
     /// Peers to which no message can be sent, because their send queues are full.
     full_queues: HashSet<NodeId>,
-    /// Peers whose links have stalled, and since when.
+    /// Peers whose links have stalled, each with the time at which the stall began.
     stalled: HashMap<NodeId, MonoMicros>,
     has_store_failed: bool,
     locks: HashMap<u64, LockedKey<OpId>>,
@@ -130,7 +130,7 @@ impl Shell for MockShell {
         }
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        // A request for priority expects no reply.
+        // A `Priority` message needs no reply, so it counts as answered from the start.
         self.sent.push(SentMessage { to, bytes, is_answered: matches!(message, Message::Priority { .. }) });
         true
     }
@@ -278,9 +278,9 @@ impl Harness {
         let mut shell = MockShell { record: Some(Record::ABSENT), ..MockShell::default() };
         let now = Now { mono: MonoMicros(1_000_000), wall: WALL_CLOCK };
         (2..=node_count).for_each(|peer| core.peer_up(&mut shell, NodeId(peer)));
-        // Pretend that the peers connected long ago, so that none of them is assumed to be waiting for hinted
-        // handoff. Also pretend that this node started long ago, so that it treats a peer as down as soon as
-        // the peer disconnects.
+        // Pretend that the peers connected long ago, so that none of them is assumed to still lack writes
+        // that hinted handoff must deliver. Also pretend that this node started long ago, so that it treats a
+        // peer as down as soon as the peer disconnects.
         core.env.peers.hint_holders = HintHolders::default();
         core.env.peers.liveness_known_at = Some(MonoMicros(0));
         Harness { core, shell, now, clock, key, replicas, last_tag: 0 }

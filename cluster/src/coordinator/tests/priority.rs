@@ -1,4 +1,6 @@
-//! Tests of the priority that a transaction or a read-modify-write (RMW) claims after a conflict.
+//! Tests of the priority that a transaction or a read-modify-write (RMW) claims on its keys after a conflict.
+//! Until the claim is released, younger operations on those keys are rejected or delayed, which prevents
+//! starvation.
 
 use gyre_storage::{Hlc, KeyRef, Record};
 
@@ -8,24 +10,26 @@ use super::{Harness, QUORUM, value};
 use crate::message::{Message, Reason, RequestId};
 use crate::outcome::Outcome;
 
-/// The recipient of each priority message that this node has sent, and whether the message claims any keys.
+/// The recipient of each priority message that this node has sent, and whether the message claims priority
+/// (`true`) or releases it (`false`).
 fn priority_messages(harness: &Harness) -> Vec<(u64, bool)> {
     let messages = harness.shell.sent.iter().filter_map(|sent| match Message::decode(&sent.bytes).unwrap() {
         Message::Priority { key_hashes, .. } => Some((sent.to.0, !key_hashes.is_empty())),
         _ => None,
     });
     let mut messages: Vec<_> = messages.collect();
-    messages.sort_by_key(|&(node, is_requested)| (!is_requested, node));
+    messages.sort_by_key(|&(node, is_claim)| (!is_claim, node));
     messages
 }
 
-fn receive_priority(harness: &mut Harness, from: u64, is_requested: bool) {
+fn receive_priority_message(harness: &mut Harness, from: u64, is_claim: bool) {
     let key_hash = KeyRef::new(0, harness.key.as_bytes()).hash64();
-    let key_hashes = Vec::from_iter(is_requested.then_some(key_hash));
+    let key_hashes = Vec::from_iter(is_claim.then_some(key_hash));
     harness.receive_from(from, Message::Priority { started_at: Hlc(4), key_hashes });
 }
 
-/// Asks this node to prepare a transaction that writes the harness's key. Returns whether it refuses.
+/// Asks this node to prepare a transaction that writes the harness's key. Returns whether the node rejects
+/// the request.
 fn rejects_transaction(harness: &mut Harness) -> bool {
     harness.shell.responses.clear();
     harness.receive_prepare(5, vec![part(&harness.key, &Record::ABSENT, true)]);
@@ -38,7 +42,7 @@ fn rejects_transaction(harness: &mut Harness) -> bool {
 }
 
 #[test]
-fn a_rejected_rmw_asks_for_priority_and_releases_it_even_if_it_writes_nothing() {
+fn a_rejected_rmw_claims_priority_and_releases_the_claim_even_if_its_retry_writes_nothing() {
     let mut harness = Harness::new();
     let (tag, other) = (harness.rmw(&SET_NX, (QUORUM, QUORUM)), value(1, b"other"));
     harness.reply_as_replica(2, &other);
@@ -53,21 +57,21 @@ fn a_rejected_rmw_asks_for_priority_and_releases_it_even_if_it_writes_nothing() 
 }
 
 #[test]
-fn a_replica_rejects_transactions_until_the_primary_that_has_priority_releases_it() {
+fn a_replica_rejects_transactions_until_the_node_that_claimed_priority_releases_its_claim() {
     let mut harness = Harness::new();
-    receive_priority(&mut harness, 3, true);
+    receive_priority_message(&mut harness, 3, true);
     assert!(rejects_transaction(&mut harness));
-    receive_priority(&mut harness, 2, false);
-    assert!(rejects_transaction(&mut harness), "another node cannot release the priority");
-    receive_priority(&mut harness, 3, false);
+    receive_priority_message(&mut harness, 2, false);
+    assert!(rejects_transaction(&mut harness), "node 2 cannot release the claim of node 3");
+    receive_priority_message(&mut harness, 3, false);
     assert!(!rejects_transaction(&mut harness));
 }
 
 #[test]
-fn priority_ends_when_it_expires_or_its_primary_is_down() {
+fn a_claim_ends_when_it_expires_or_the_claiming_node_is_down() {
     for is_down in [false, true] {
         let mut harness = Harness::new();
-        receive_priority(&mut harness, 3, true);
+        receive_priority_message(&mut harness, 3, true);
         if is_down {
             harness.disconnect(3);
         } else {
@@ -78,7 +82,7 @@ fn priority_ends_when_it_expires_or_its_primary_is_down() {
 }
 
 /// Makes a commit attempt that both peers reject because a key has changed. Returns the ID for the retry.
-fn lose_conflict(harness: &mut Harness, retry_id: Option<RequestId>) -> RequestId {
+fn attempt_conflicting_commit(harness: &mut Harness, retry_id: Option<RequestId>) -> RequestId {
     harness.shell.sent.clear();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), retry_id);
     for node in [2, 3] {
@@ -88,11 +92,11 @@ fn lose_conflict(harness: &mut Harness, retry_id: Option<RequestId>) -> RequestI
 }
 
 #[test]
-fn a_transaction_claims_priority_from_its_second_conflict_until_it_ends() {
+fn a_transaction_claims_priority_after_its_second_conflict_and_releases_the_claim_on_completion() {
     let mut harness = Harness::new();
-    let retry_id = lose_conflict(&mut harness, None);
+    let retry_id = attempt_conflicting_commit(&mut harness, None);
     assert_eq!(priority_messages(&harness), []);
-    let retry_id = lose_conflict(&mut harness, Some(retry_id));
+    let retry_id = attempt_conflicting_commit(&mut harness, Some(retry_id));
     assert_eq!(priority_messages(&harness), [(2, true), (3, true)]);
     let younger = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.expect_aborted(younger);
@@ -102,11 +106,11 @@ fn a_transaction_claims_priority_from_its_second_conflict_until_it_ends() {
 }
 
 #[test]
-fn a_transaction_that_keeps_conflicting_despite_its_priority_releases_it() {
+fn a_transaction_releases_its_claim_if_the_conflicts_continue() {
     let mut harness = Harness::new();
     let mut retry_id = None;
     for _ in 0..10 {
-        retry_id = Some(lose_conflict(&mut harness, retry_id));
+        retry_id = Some(attempt_conflicting_commit(&mut harness, retry_id));
     }
     assert_eq!(priority_messages(&harness), [(2, false), (3, false)]);
 }
@@ -114,11 +118,11 @@ fn a_transaction_that_keeps_conflicting_despite_its_priority_releases_it() {
 #[test]
 fn an_rmw_yields_to_an_older_claim_without_holding_the_lock() {
     let mut harness = Harness::new();
-    receive_priority(&mut harness, 3, true);
+    receive_priority_message(&mut harness, 3, true);
     harness.rmw(&SET_NX, (QUORUM, QUORUM));
     harness.advance_ms(11);
     assert!(harness.pending_requests(2).is_empty() && harness.shell.locks.is_empty());
-    receive_priority(&mut harness, 3, false);
+    receive_priority_message(&mut harness, 3, false);
     harness.advance_ms(11);
     assert!(matches!(harness.pending_requests(2)[..], [(_, Message::Cas { .. })]));
 }
@@ -132,10 +136,10 @@ fn a_transaction_does_not_yield_to_a_younger_claim() {
 }
 
 #[test]
-fn a_transaction_that_keeps_failing_briefly_delays_the_replies_to_blind_writes() {
+fn replies_to_blind_writes_are_briefly_delayed_if_a_transaction_on_the_key_keeps_conflicting() {
     for (conflicts, is_delayed) in [(3, false), (4, true)] {
         let mut harness = Harness::new();
-        (0..conflicts).fold(None, |retry_id, _| Some(lose_conflict(&mut harness, retry_id)));
+        (0..conflicts).fold(None, |retry_id, _| Some(attempt_conflicting_commit(&mut harness, retry_id)));
         harness.shell.sent.clear();
         let tag = harness.set(b"v", QUORUM);
         [2, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &Record::ABSENT));
@@ -153,14 +157,14 @@ fn a_transaction_that_releases_its_locks_between_attempts_keeps_its_conflict_cou
     assert!(!harness.shell.locks.is_empty());
     harness.core.release_retry_locks(&mut harness.shell, retry_id);
     assert!(harness.shell.locks.is_empty());
-    lose_conflict(&mut harness, Some(retry_id));
+    attempt_conflicting_commit(&mut harness, Some(retry_id));
     assert_eq!(priority_messages(&harness), [(2, true), (3, true)]);
 }
 
 #[test]
-fn an_rmw_yields_only_briefly() {
+fn an_rmw_yields_to_a_claim_only_briefly() {
     let mut harness = Harness::new();
-    receive_priority(&mut harness, 3, true);
+    receive_priority_message(&mut harness, 3, true);
     harness.rmw(&SET_NX, (QUORUM, QUORUM));
     harness.advance_ms(200);
     assert!(matches!(harness.pending_requests(2)[..], [(_, Message::Cas { .. })]));

@@ -91,14 +91,14 @@ fn large_records_are_compared_by_digest_several_times_before_they_are_fetched() 
 }
 
 #[test]
-fn a_large_collection_is_sent_only_if_the_reader_requests_it_regardless_of_its_size() {
+fn a_large_collection_is_sent_only_if_the_reader_requests_it_unconditionally() {
     let mut patch = Patch::default();
     patch.put(ElementId { kind: ElementKind::Hash, raw: 7 }, b"field", &[0; 99_999]);
     let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
     let row = Row { key, cell: Cell::Patch, version: version(1), expiry: None, body: Body::Value(&patch) };
     let large = Record::from_row(&row);
-    // Node 2 reads from this node. With `Projection::Whole`, it requests the whole record in any case. With
-    // `Projection::WholeIfReady`, it lets this node refuse if the key holds a large collection.
+    // Node 2 reads from this node. With `Projection::Whole`, it requests the whole record unconditionally.
+    // With `Projection::WholeIfReady`, it lets this node refuse if the key holds a large collection.
     let (whole, whole_if_ready) = (Projection::Whole, Projection::WholeIfReady);
     for (stored, projection, is_sent) in [
         (large.clone(), whole, true),
@@ -221,7 +221,7 @@ fn the_hedge_delay_adapts_to_the_latency_of_peers() {
 }
 
 #[test]
-fn a_read_immediately_replaces_a_failed_replica_and_fails_if_no_replica_is_left() {
+fn a_read_immediately_asks_another_replica_if_one_fails_and_gives_up_if_none_is_left() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
     let tag = harness.read(QUORUM);

@@ -39,7 +39,7 @@ impl Harness {
         self.rmw(&Rmw::Collection { commands: &commands }, (QUORUM, QUORUM))
     }
 
-    /// Answers all requests of a transaction to `node` as a healthy participant would.
+    /// Answers all transaction requests that were sent to `node`, as a healthy participant would.
     fn reply_as_participant(&mut self, node: u64) {
         let is_request =
             |message: &Message<'_>| matches!(message, Message::Prepare { .. } | Message::Paxos { .. });
@@ -148,10 +148,10 @@ fn the_receipt_of_a_transaction_counts_the_replicas_that_have_applied_its_rows()
     assert_eq!(harness.ack_state(tag), (3, true));
 }
 
-/// A flush affects every slot, and its receipt reports a single count of replicas. That count assumes the
-/// worst case, in which all members that lack the flush version are replicas of the same slot.
+/// `FLUSHDB` affects every slot, but its receipt reports a single count of replicas. That count assumes the
+/// worst case, in which all members that have not acknowledged the `FLUSHDB` are replicas of the same slot.
 #[test]
-fn the_receipt_of_a_flush_counts_one_replica_fewer_for_each_member_that_lacks_the_flush_version() {
+fn the_receipt_of_flushdb_counts_one_replica_fewer_for_each_member_that_has_not_acknowledged_it() {
     let mut harness = Harness::with_nodes(5, |_| true);
     let tag = harness.tag();
     harness.core.flush(&mut harness.shell, harness.now, tag, DatabaseRange::single(0), QUORUM);

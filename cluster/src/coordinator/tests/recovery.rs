@@ -1,5 +1,5 @@
 //! Tests of transactions whose coordinator or participants fail during the commit. A node *recovers* such a
-//! transaction by running Paxos to decide whether it commits or aborts.
+//! transaction by running Paxos to decide whether the transaction commits or aborts.
 
 use std::sync::Arc;
 
@@ -161,7 +161,7 @@ fn a_coordinator_that_was_paused_beyond_its_timeout_does_not_propose_to_commit()
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.now.mono = harness.now.mono + std::time::Duration::from_secs(60);
     harness.reply_prepared(2);
-    // `Aborted` means that the transaction was aborted without effect.
+    // `Aborted` guarantees that the transaction has had no effect.
     assert!(matches!(harness.outcome(tag), Outcome::Aborted { .. }));
 }
 
@@ -381,7 +381,7 @@ fn a_node_that_leaves_its_cluster_applies_committed_intents_and_discards_undecid
 fn tombstone_gc_keeps_tombstones_that_are_newer_than_the_rows_of_an_intent() {
     let (harness, store) = (prepared_harness(), Store::in_memory());
     let local_node = NodeAndActor { node: NodeId(1), actor: Actor::new(11) };
-    let oldest_retained = || {
+    let retention_floor = || {
         let (ring, hlc) = (harness.core.env.ring.clone(), Hlc(u64::MAX));
         match (StorageJob::ComputeRetentionFloor {
             ring,
@@ -391,23 +391,24 @@ fn tombstone_gc_keeps_tombstones_that_are_newer_than_the_rows_of_an_intent() {
         })
         .run(&store)
         {
-            JobResult::RetentionFloor(oldest_retained) => oldest_retained.unwrap(),
+            JobResult::RetentionFloor(retention_floor) => retention_floor.unwrap(),
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(oldest_retained(), Hlc(u64::MAX));
+    assert_eq!(retention_floor(), Hlc(u64::MAX));
     let mut batch = store.batch();
     harness.shell.log.iter().for_each(|(key, value)| batch.put_transaction_entry(key, Some(value)));
     store.commit(&mut batch).unwrap();
-    assert_eq!(oldest_retained(), super::REQUESTED_AT);
+    assert_eq!(retention_floor(), super::REQUESTED_AT);
 }
 
 #[test]
-fn the_fence_for_a_new_ring_is_not_set_while_an_intent_prepared_under_an_earlier_ring_remains() {
+fn a_ring_transition_waits_for_an_intent_that_was_prepared_under_an_earlier_ring() {
     let mut harness = prepared_harness();
     harness.core.set_ring(Arc::clone(&harness.core.env.ring), 2);
     harness.advance_ms(1);
-    // `fence` tries to set the fence for epoch 2, and returns whether it is set.
+    // `fence` makes this node reject requests that were routed according to a ring from before epoch 2. It
+    // returns whether the ring transition may proceed.
     assert!(!harness.core.fence(2, true));
     harness.receive_from(2, Message::Cancel { request: RequestId(5), transaction: id(5) });
     assert!(harness.core.fence(2, true));
@@ -449,7 +450,7 @@ fn a_participant_that_was_too_busy_to_store_the_decision_soon_recovers_the_trans
 }
 
 #[test]
-fn a_prepare_request_to_a_paused_node_is_canceled_after_the_commit() {
+fn a_prepare_request_to_an_unresponsive_node_is_canceled_after_the_commit() {
     let mut harness = Harness::new();
     harness.stall_links([3]);
     harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);

@@ -1,6 +1,6 @@
-//! Tests of a compare-and-set (CAS) whose outcome is unknown: the primary has proposed a row to two replicas.
-//! One of them has rejected the row. The other has not replied, but may have stored the row. The primary
-//! resolves such a CAS by reading the key and proposing the same row again.
+//! Tests of a compare-and-set (CAS) whose outcome is unknown: the primary (the node under test) has proposed
+//! a row to two replicas. Node 2 has rejected the row. Node 3 has not replied, but may have stored the row.
+//! The primary resolves such a CAS by reading the key and proposing the same row again.
 
 use gyre_storage::{KeyRef, Record, Version};
 

@@ -272,7 +272,7 @@ fn the_primary_reports_why_it_rejects_a_forwarded_rmw() {
 }
 
 #[test]
-fn an_rmw_reads_only_its_own_elements_as_soon_as_the_copies_of_a_large_collection_differ() {
+fn an_rmw_narrows_its_read_to_the_elements_that_it_names_if_replicas_of_a_large_collection_differ() {
     let mut patch = Patch::default();
     patch.put(ElementId::from_name(ElementKind::Hash, b"other"), b"other", &[0; 99_999]);
     let (key, patch, version) = (KeyRef::new(0, b"k"), patch.into_bytes(), super::version(1));

@@ -1,5 +1,6 @@
 //! Tests of key scans and of flushes (`FLUSHDB`, `FLUSHALL`). A scan lists keys in the order of their ring
-//! positions, one page at a time, and merges the pages that the replicas return.
+//! positions, one page at a time, and merges the pages that the replicas return. A flush stores a *flush
+//! version* on the cluster's members: all rows up to that version count as deleted.
 
 use super::{Harness, ONE, QUORUM, timeout, unavailable};
 use crate::coordinator::PREFIX_END;
@@ -26,7 +27,7 @@ fn prefix(key: &LiveKey) -> u64 {
     u64::from(KeyRef::new(0, &key.name).prefix())
 }
 
-/// The outcome of a scan. `unresolved` names the keys on which the replicas disagree, and `next` is the
+/// The outcome of a scan. `unresolved_keys` names the keys on which the replicas disagree, and `next` is the
 /// cursor at which the scan continues.
 fn scan_outcome(keys: &[LiveKey], unresolved_keys: &[&str], next: Option<u64>) -> Outcome {
     let mut unresolved_keys: Vec<Vec<u8>> =

@@ -83,7 +83,7 @@ fn a_repair_stores_every_row_and_is_acknowledged_at_most_once() {
 }
 
 #[test]
-fn a_flush_stores_its_version_and_advances_the_clock() {
+fn a_flushdb_request_stores_its_version_and_advances_the_clock() {
     let mut harness = Harness::new();
     let version = Version { hlc: Hlc::from_millis(WALL_CLOCK.0 + 300), node: 2 };
     let databases = DatabaseRange::single(4);
@@ -232,10 +232,10 @@ fn competing_primaries_do_not_deadlock() {
 }
 
 /// A primary repeats a CAS with `CasMode::Repeat` if the outcome of the first attempt is unknown. An
-/// ordinary CAS would be rejected rather than wait for this lock, as `competing_primaries_do_not_deadlock`
-/// shows.
+/// ordinary CAS would be rejected rather than wait for the key's lock in this situation, as
+/// `competing_primaries_do_not_deadlock` shows.
 #[test]
-fn a_repeated_cas_waits_for_the_lock_even_if_the_lock_holder_has_a_higher_priority() {
+fn a_repeated_cas_waits_for_the_lock_even_if_the_lock_holder_is_first_in_the_preference_list() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
     harness.receive_forwarded_rmw(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
     receive_cas(&mut harness, &Record::ABSENT, CasMode::Repeat);

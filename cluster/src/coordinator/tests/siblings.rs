@@ -1,5 +1,5 @@
-//! Tests of how a key's primary executes `VC.SET`: which records it reads and merges, and which rows it
-//! writes.
+//! Tests of how a key's primary executes `VC.SET`, the write that keeps concurrent values as siblings: which
+//! records the primary reads and merges, and which rows it writes.
 
 use super::{Harness, QUORUM, WALL_CLOCK, unavailable, value, version};
 use crate::coordinator::Tag;
@@ -144,7 +144,7 @@ fn the_written_row_is_newer_than_every_version_in_the_causal_context() {
     assert_eq!(
         sibling_values(&harness.shell.record.clone().unwrap()),
         [b"new"],
-        "the new base supersedes the older value"
+        "the stored value is superseded, because it is older than the version in the context"
     );
 }
 

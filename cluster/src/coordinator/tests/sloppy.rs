@@ -90,18 +90,19 @@ fn the_next_node_clockwise_is_the_fallback_and_counts_toward_the_quorum() {
     );
 }
 
-/// Found by the simulation (`--transactions`, seed 5716): the returning replica and the slow one formed a
-/// majority that had not seen an acknowledged write.
+/// Found by the simulation (`--transactions`, seed 5716): a write was acknowledged by one replica and a
+/// fallback, while the second replica was down and the third was slow. When the second replica returned, it
+/// formed a majority with the third, and neither of them had the write.
 #[test]
 fn a_fallback_completes_a_quorum_only_if_the_replicas_cannot() {
-    for is_third_replica_lost in [false, true] {
+    for third_replica_disconnects in [false, true] {
         let (mut harness, ring_order) = harness();
         harness.disconnect(ring_order[1].0);
         let tag = harness.set(b"v", QUORUM);
         harness.commit_batch();
         harness.reply_as_replica(ring_order[3].0, &Record::ABSENT);
         assert!(harness.is_pending(tag));
-        if is_third_replica_lost {
+        if third_replica_disconnects {
             harness.disconnect(ring_order[2].0);
         } else {
             harness.reply_as_replica(ring_order[2].0, &Record::ABSENT);
@@ -275,8 +276,8 @@ fn no_hint_is_stored_for_a_write_that_no_node_has_acknowledged() {
     assert!(harness.shell.hints.is_empty() && harness.hints_requested().is_empty());
 }
 
-/// After its reply to the client, a write normally continues in the background and waits for the remaining
-/// acknowledgments. `background_writes_max` limits the number of such writes.
+/// After the client has received its reply, a write normally continues in the background and waits for the
+/// remaining acknowledgments. `background_writes_max` limits the number of such writes.
 #[test]
 fn hints_are_stored_immediately_if_too_many_writes_are_waiting_for_acks_in_the_background() {
     let mut harness = Harness::new();
@@ -328,7 +329,7 @@ fn a_read_at_level_one_is_not_hedged_to_a_fallback() {
     harness.advance_ms(100);
     assert!(
         !harness.has_no_requests(ring_order[1]) && !harness.has_no_requests(ring_order[2]),
-        "the other replica is contacted"
+        "both live replicas are contacted"
     );
     assert!(
         harness.has_no_requests(ring_order[3]) && harness.is_pending(tag),
@@ -358,7 +359,7 @@ fn a_fallback_is_the_primary_only_when_no_replica_is_alive() {
 }
 
 /// A node that has just started, or whose process was just paused, does not know yet which peers are really
-/// down. Replicas that seem to be down may still be serving other primaries.
+/// down. Replicas that seem to be down may be up, and accepting writes from another primary.
 #[test]
 fn just_after_a_start_or_a_long_pause_an_rmw_fails_if_its_quorum_needs_fallbacks() {
     for was_paused in [false, true] {

@@ -41,7 +41,7 @@ fn a_replica_with_a_full_disk_is_sent_no_new_values_and_a_fallback_stores_a_hint
     let key = KeyRef::new(0, key_name.as_bytes());
     harness.core.write(&mut harness.shell, harness.now, tag, key, None, None, QUORUM);
     harness.reply_as_replica(full_replica.0, &Record::ABSENT);
-    assert!(harness.is_pending(tag), "the acknowledgment of a node with a full disk does not count");
+    assert!(harness.is_pending(tag), "an acknowledgment from a node with a full disk does not count");
     harness.core.set_disk_full(full_replica, false);
     harness.set(b"w", QUORUM);
     assert_eq!(harness.pending_requests(full_replica.0).len(), 1);

@@ -209,9 +209,9 @@ fn if_a_key_has_changed_locally_the_attempt_is_aborted_and_its_locks_are_kept_fo
     harness.assert_no_transaction_state();
 }
 
-/// Found by the simulation (`--transactions`, seed 9440), in which a replica was waiting for hints. In that
-/// state, the retry must read from the replicas instead of the local store. This test uses the read level
-/// ALL, which has the same effect.
+/// Found by the simulation (`--transactions`, seed 9440), in which a replica was waiting for hinted handoff
+/// to deliver the writes that it had missed. On such a replica, the retry must read from the replicas instead
+/// of the local store. This test uses the read level ALL, which has the same effect.
 #[test]
 fn locks_are_not_kept_for_a_retry_that_needs_fresh_reads() {
     let mut harness = Harness::new();

@@ -19,7 +19,8 @@ const TICK_MS: u64 = 10;
 const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
 
 impl Harness {
-    /// Makes `nodes` unresponsive by stalling the links between them and this node.
+    /// Makes `nodes` unresponsive by stalling this node's links to them. A *stalled* link is a connection
+    /// that makes no progress although a response is due.
     pub(super) fn stall_links(&mut self, nodes: impl IntoIterator<Item = u64>) {
         let now = self.now.mono;
         self.shell.stalled.extend(nodes.into_iter().map(|node| (NodeId(node), now)));
@@ -49,7 +50,7 @@ impl Harness {
 const STALL_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long a link may be stalled before new operations skip the peer, provided that other peers respond.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(300);
-/// The longest time that passes until the coordinator next checks its links for stalls.
+/// An upper bound on the time between two of the coordinator's checks for stalled links.
 const CHECK_DELAY_MAX: Duration = Duration::from_millis(60);
 
 #[test]
@@ -90,8 +91,8 @@ fn a_worker_detects_an_unresponsive_peer_even_if_no_operation_is_in_flight() {
     assert!(!harness.is_live(2) && harness.is_live(3));
 }
 
-/// If no peer responds, the peers need not be at fault: this node may be cut off from the network, or the
-/// peers may share a disk that is briefly slow.
+/// If no peer responds, the peers have not necessarily failed: this node may be cut off from the network, or
+/// the peers may share a disk that is briefly slow.
 #[test]
 fn if_all_peers_stall_they_are_skipped_only_after_the_full_stall_timeout() {
     let mut harness = Harness::new();
@@ -218,7 +219,7 @@ fn a_forwarded_rmw_past_its_deadline_is_not_started() {
     let mut harness = Harness::new();
     let now = harness.now.wall;
     receive_increment(&mut harness, 5, UnixMillis(now.0 - 1));
-    // `Reason::Declined` is also used to reject a request that is outdated.
+    // A request whose deadline has passed is rejected with `Reason::Declined`.
     assert_eq!(harness.responses(), [Message::Failed { request: RequestId(5), reason: Reason::Declined }]);
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
     receive_increment(&mut harness, 6, now);
@@ -255,8 +256,10 @@ fn an_rmw_that_gets_its_lock_after_the_stall_timeout_does_not_wait_for_the_stall
     assert!(!harness.is_pending(tags[1]));
 }
 
+/// The link may seem stalled only because a ping was dropped, and this node did not repeat the ping during
+/// the gap.
 #[test]
-fn a_ping_that_was_dropped_before_a_long_gap_between_checks_does_not_time_out_the_peer() {
+fn a_long_gap_between_two_stall_checks_does_not_count_toward_the_duration_of_a_stall() {
     let mut harness = Harness::new();
     harness.advance_ms(1);
     harness.stall_links([2]);

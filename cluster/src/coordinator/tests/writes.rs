@@ -1,4 +1,5 @@
-//! Tests of blind writes: when they succeed, are rejected or time out at each consistency level.
+//! Tests of blind writes: the conditions under which they succeed, are rejected or time out, at each
+//! consistency level.
 
 use super::{ALL, Harness, LINK, ONE, QUORUM, timeout, unavailable};
 use crate::coordinator::OperationClass;

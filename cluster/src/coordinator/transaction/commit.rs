@@ -14,8 +14,8 @@
 //!    an intent.
 //! 3. **Propose.** Once a majority of each key's replicas has prepared, the coordinator persists its own
 //!    intent and vote, and asks the other acceptors to vote for *commit*. With three replicas, one more vote
-//!    completes the majority. An acceptor that votes then already knows that the transaction has committed,
-//!    so it persists its vote and applies the rows in a single batch.
+//!    completes the majority. In that case, an acceptor that votes already knows that the transaction has
+//!    committed, so it persists its vote and applies the rows in a single batch.
 //! 4. **[Apply](apply).** The coordinator sends the decision to the remaining participants, and the rows to
 //!    replicas that did not prepare.
 //!
@@ -288,7 +288,7 @@ impl CommitOp {
     ///
     /// While all replicas of a key are down, a fallback validates the key too, because it may be executing the
     /// key's read-modify-writes. Two writes that one node computes from the same record would assign the same
-    /// ID to different list elements or stream entries, and one of those would be lost.
+    /// ID to different list elements or stream entries, and one of those elements or entries would be lost.
     fn validate_from(&mut self, cx: &mut Context<'_>, first_index: usize) -> Action {
         let local_node = cx.env.config.node;
         let parts = self.parts.iter().zip(&self.key_progress).enumerate().skip(first_index);
@@ -317,7 +317,8 @@ impl CommitOp {
                 self.is_abstaining = true;
                 self.prepare(cx)
             }
-            // An attempt with local reads could not commit, so keeping the locks would only delay others.
+            // The key has changed, and a retry that reads only this node's records would not be allowed to
+            // commit. Keeping the locks for such a retry would only delay other operations.
             _ if self.may_have_missed_rows(cx) => self.retry_with_fresh_reads(cx),
             // The key has changed. Keep the locks, so that the keys cannot change between the next attempt's
             // local reads and its validation.

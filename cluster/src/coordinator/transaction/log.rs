@@ -1,9 +1,10 @@
 //! The layout of the [transaction log](gyre_storage::Store::transaction_log), which is the on-disk form of a
 //! node's [`TransactionTable`].
 //!
-//! The key of a log entry consists of the transaction ID and an index. The entry at index 0 holds this node's
-//! Paxos record (its promise, its vote and the decision), and the transaction's `members`, the nodes that
-//! take part in it. The entries from index 1 on hold the intent, which is split into chunks.
+//! The log is a set of key-value entries rather than an append-only file. The key of an entry consists of the
+//! transaction ID and an index. The entry at index 0 holds this node's Paxos record (its promise, its vote
+//! and the decision), and the transaction's `members`, the nodes that take part in it. The entries from index
+//! 1 on hold the intent, which is split into chunks.
 //!
 //! ```text
 //! key   = hlc u64 | coordinator u64 | index u32        big-endian
@@ -77,9 +78,9 @@ struct LoggedTransaction {
 }
 
 impl TransactionTable {
-    /// Rebuilds the table from `log` after a restart. The loaded intents block their keys immediately, and
-    /// [`Coordinator::recover_transactions`](crate::coordinator::Coordinator::recover_transactions) later
-    /// finishes their transactions.
+    /// Rebuilds the table from `log` after a restart. The loaded intents immediately block access to their
+    /// keys, and [`Coordinator::recover_transactions`](crate::coordinator::Coordinator::recover_transactions)
+    /// later finishes their transactions.
     ///
     /// # Errors
     /// [`Malformed`] if `log` has a malformed entry.

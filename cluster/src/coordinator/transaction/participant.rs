@@ -71,8 +71,9 @@ impl Environment {
     }
 
     /// The initial recovery state of an entry that is created at `now` for a transaction that writes `bytes`
-    /// bytes. Recovery starts shortly before the decision is overdue. From then on, the transaction is
-    /// reported as in doubt, and operations on its keys stop waiting for it and fail.
+    /// bytes. Recovery starts at `recover_at`. If there is still no decision at `in_doubt_at`, a little
+    /// later, the transaction is reported as in doubt, and operations on its keys stop waiting for it and
+    /// fail.
     pub(super) fn new_recovery_state(&self, now: MonoMicros, bytes: usize) -> RecoveryState {
         let recover_at = now + self.config.request_timeout / 2 + self.time_to_write(bytes);
         RecoveryState {

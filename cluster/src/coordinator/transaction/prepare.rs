@@ -36,8 +36,9 @@ pub(super) enum Validation {
     Failed(Reason),
 }
 
-/// Validates the key of `part`, which must be locked, for the transaction with `rank`. Returns `None` if the
-/// record must first be read from disk. The caller then passes that record to [`validate_response`].
+/// Validates the key of `part`, which must be locked, for the transaction whose priority is `rank`. Returns
+/// `None` if the record must first be read from disk. The caller then passes that record to
+/// [`validate_response`].
 ///
 /// If the transaction writes the key, this call also protects concurrent blind writes from being lost. If a
 /// blind write arrives after this call and has an older version than the transaction's rows, this node
@@ -130,8 +131,8 @@ impl Coordinator {
 }
 
 /// The operation that serves a prepare request. It ends when the intent is added to the [transaction
-/// table](super::table), or when the request is answered without an intent, because it was rejected or the
-/// transaction only reads.
+/// table](super::table), or when the request is answered without storing an intent, because the request was
+/// rejected or the transaction only reads.
 #[derive(Debug)]
 pub(crate) struct PrepareOp {
     link: LinkId,
@@ -150,7 +151,7 @@ impl PrepareOp {
     }
 
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
-        // The coordinator has locked all keys on its own node before it sent this request. Any earlier
+        // The coordinator locked all keys on its own node before it sent this request. Any earlier
         // transaction of that coordinator on the same keys is therefore already decided, and is about to
         // release its locks on this node too. Waiting for such a transaction cannot deadlock, as long as the
         // waiting transaction holds no other lock on this node.
@@ -187,8 +188,8 @@ impl PrepareOp {
             cx.shell.respond(link, &Message::Prepared { request });
             return Action::Remove;
         };
-        // Reject the request if it was routed by a former ring, or if this node does not take part in the
-        // transaction.
+        // Reject the request if it was routed according to an outdated ring, or if this node does not take
+        // part in the transaction.
         if members.epoch < cx.env.fence_epoch || !members.nodes.contains(&cx.env.config.node) {
             return self.reject(cx, Validation::Failed(Reason::Declined));
         }

@@ -1,11 +1,10 @@
 //! How reads wait for transactions. A read at QUORUM or ALL waits until the intents on its key have been
 //! applied or discarded.
 //!
-//! Once any row of a transaction is visible, every key that the transaction writes has a majority of
-//! replicas, each of which has either applied the transaction or stored its intent. A later quorum read
-//! overlaps that majority, so once one read has seen a write of the transaction, later reads see all of its
-//! writes. A read waits only for intents that existed when it arrived, so a steady flow of new transactions
-//! cannot delay it forever.
+//! Once any row of a transaction is visible, a majority of the replicas of each key that it writes have
+//! either applied the transaction or stored its intent. A later quorum read overlaps that majority, so once
+//! one read has seen a write of the transaction, later reads see all of its writes. A read waits only for
+//! intents that existed when it arrived, so a steady flow of new transactions cannot delay it forever.
 
 use std::time::Duration;
 

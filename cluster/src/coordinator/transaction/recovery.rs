@@ -37,7 +37,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const STAGGER_INTERVAL: Duration = Duration::from_millis(40);
 /// The longest delay before a node starts recovery, as a multiple of [`STAGGER_INTERVAL`].
 const STAGGER_STEPS_MAX: usize = 6;
-/// How long a node waits for another node to finish a transaction, if there is reason to doubt that it will.
+/// How long a node postpones its own recovery of a transaction if another node may still be finishing that
+/// transaction.
 pub(super) const OTHER_PROPOSER_GRACE: Duration = Duration::from_millis(200);
 /// The pause after the first failed attempt. The pause doubles with each further attempt, at most
 /// [`BACKOFF_DOUBLINGS_MAX`] times.
@@ -73,7 +74,8 @@ impl Environment {
         self.transaction_state.check_table_at.get_or_insert(now + CHECK_INTERVAL);
     }
 
-    /// Schedules the recovery of transaction `id` within `delay`, unless recovery has already started.
+    /// Schedules the recovery of transaction `id` to start after at most `delay`, unless recovery has already
+    /// started.
     pub(super) fn expedite_recovery(&mut self, now: MonoMicros, id: TransactionId, delay: Duration) {
         if let Some(entry) = self.config.transactions.lock().entries.get_mut(&id)
             && entry.recovery.attempts == 0
@@ -97,9 +99,9 @@ impl Environment {
     ///
     /// That is allowed if `node` has left the cluster. However, an unreachable coordinator that is not in the
     /// ring has not necessarily left, because a new node serves clients before it joins the ring. If such a
-    /// coordinator missed an abort and the records were deleted, a delayed prepare request could let it
-    /// commit the transaction after all. The records are therefore kept until the coordinator has timed out
-    /// and can no longer propose *commit*.
+    /// coordinator missed an abort and the records were deleted, a delayed prepare request could let that
+    /// coordinator commit the transaction after all. The records are therefore kept until the coordinator has
+    /// timed out and can no longer propose *commit*.
     fn is_ack_optional(&self, node: NodeId, (id, entry): (TransactionId, &Entry), now: MonoMicros) -> bool {
         let has_timed_out =
             now >= entry.recovery.in_doubt_at + self.config.request_timeout + DEPARTURE_TIMEOUT;
@@ -141,7 +143,8 @@ impl Environment {
         entry: &mut Entry,
     ) -> Option<RecoveryOp> {
         if entry.recovery.attempts == 0 && !self.is_reachable(id.coordinator()) {
-            // Another node may have begun the recovery, but this node can miss its decision.
+            // A nonzero ballot means that another node has begun the recovery. Wait for that node, but only
+            // briefly, because its decision may never reach this node.
             let grace =
                 if entry.recovery.ballot == Ballot::ZERO { Duration::ZERO } else { OTHER_PROPOSER_GRACE };
             entry.recovery.recover_at =
@@ -285,8 +288,8 @@ impl RecoveryOp {
         state.entries.get_mut(&self.id).filter(|entry| entry.sequence == self.sequence).map(access)
     }
 
-    /// Starts the next phase of the recovery by sending the request `step`, with the number `round`, to
-    /// `nodes`.
+    /// Starts the next phase of the recovery by sending the Paxos request `step` to `nodes`. `round` is the
+    /// request's round number.
     fn send_round(
         &mut self,
         cx: &mut Context<'_>,

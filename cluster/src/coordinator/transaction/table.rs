@@ -1,10 +1,10 @@
 //! The unfinished transactions of a node, shared by its workers.
 //!
-//! An intent protects its keys in two ways. First, it holds their locks, so that other writers wait in the
-//! lock queues. Second, its keys are listed in an index, which is checked by every quorum read and by every
-//! transaction that validates a key. The locks are released once the transaction is [in
-//! doubt](RecoveryState::in_doubt_at), and do not survive a restart. A key stays in the index until the
-//! intent is applied or discarded.
+//! An *intent* (the writes of a prepared transaction, which are not yet visible) protects its keys in two
+//! ways. First, it holds their locks, so that other writers wait in the lock queues. Second, its keys are
+//! listed in an index, which is checked by every quorum read and by every transaction that validates a key.
+//! The locks are released once the transaction is [in doubt](RecoveryState::in_doubt_at), and do not survive
+//! a restart. A key stays in the index until the intent is applied or discarded.
 //!
 //! The table also lists the *reserved* keys. A primary reserves a key while the outcome of its
 //! compare-and-set on that key is unknown, so that no other write of the key is accepted in the meantime.
@@ -48,7 +48,8 @@ pub(super) struct TableState {
     blocked_keys: BTreeMap<(u64, TransactionId), bool>,
     /// The hashes of the reserved keys.
     reserved_keys: BTreeSet<u64>,
-    /// The priority claims, by the rank of their operations: the hashes of the keys, and the expiry time.
+    /// The priority claims, indexed by the *rank* (the original timestamp) of the claiming operation. Each
+    /// value holds the hashes of the claimed keys, and the time at which the claim expires.
     claims: BTreeMap<Version, (Vec<u64>, MonoMicros)>,
     /// The index of `claims`: the expiry time for each combination of a key's hash and a rank.
     claimed_keys: BTreeMap<(u64, Version), MonoMicros>,
@@ -82,8 +83,8 @@ pub(super) struct Entry {
 /// An intent that has not been applied or discarded yet.
 #[derive(Debug)]
 pub(super) struct HeldIntent {
-    /// One `TransactionPart` for each key, which holds the digest of the record that the transaction read,
-    /// and the rows that it writes.
+    /// One `TransactionPart` for each key. A part holds the digest of the record that the transaction read,
+    /// and the rows that the transaction writes.
     pub(super) parts: Vec<TransactionPart>,
     pub(super) locks: KeyLocks,
     /// The encoded intent, until it has been written to the log.
@@ -205,7 +206,7 @@ impl TransactionTable {
 
     /// Ends the [reservation](Self::reserve) of `key_hash`.
     pub(crate) fn release_reservation(&self, key_hash: u64) {
-        assert!(self.lock().reserved_keys.remove(&key_hash), "only a reserved key is released");
+        assert!(self.lock().reserved_keys.remove(&key_hash), "only a reserved key may be released");
         self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
     }
 
@@ -241,8 +242,8 @@ impl TransactionTable {
         }
     }
 
-    /// Whether `key_hash` has an unexpired claim by an operation that is older than `rank`, and whose node
-    /// satisfies `is_alive`.
+    /// Whether `key_hash` has an unexpired claim by an operation whose rank is lower (older) than `rank`, and
+    /// whose node satisfies `is_alive`.
     pub(crate) fn has_older_claim(
         &self,
         key_hash: u64,

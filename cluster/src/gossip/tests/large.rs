@@ -20,8 +20,8 @@ fn large_cluster() -> (Topology, Vec<NodeId>) {
     (topology(ids.iter().copied()), ids.into_iter().map(NodeId).collect())
 }
 
-/// Creates the node `ids[index]`, which already has every member's entries, and has recorded `counter` as the
-/// heartbeat counter of every member.
+/// Creates the node `ids[index]`, which already has every member's gossip entries, and has recorded `counter`
+/// as the heartbeat counter of every member.
 fn node_with_full_state(index: usize, ids: &[NodeId], topology: &Topology, counter: u64) -> Gossip {
     let mut gossip = node(ids[index].0, 1, topology, START);
     let values = node_state(1).encode_values();
@@ -91,7 +91,8 @@ fn urgent_updates_are_piggybacked_on_every_page() {
         after_version: 1,
         entries: [GossipEntry { kind: 5, version: 2, value: [9, 0, 0, 0].into() }].into(),
     };
-    // An entry of kind 5 is the node's weight, and a change of the weight is urgent.
+    // An entry of kind 5 is the node's weight (its number of virtual nodes), and a change of the weight is
+    // urgent.
     nodes[0].apply_delta(&delta, &mut Vec::new());
     // Start each page just after the updated member, so that its digest is in the SYN only if it is
     // piggybacked.

@@ -1,6 +1,6 @@
-//! Property tests of gossip: messages round-trip, and hostile bytes are rejected. Merging a node's *entries*
-//! (the versioned items of its state) gives the same result in any order. All nodes converge on the same
-//! state even if messages are lost, duplicated or reordered.
+//! Property tests of gossip: messages round-trip, and malformed messages are rejected. Merging a node's
+//! *entries* (the versioned items of its state) gives the same result in any order. All nodes converge on the
+//! same state even if messages are lost, duplicated or reordered.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,5 @@
-//! Tests that neither a lost message nor a stalled clock holds up anti-entropy.
+//! Tests that neither a lost message nor a hybrid logical clock that is ahead of real time holds up
+//! anti-entropy.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use crate::time::UnixMillis;
 
 #[test]
 fn a_session_survives_the_loss_of_a_request_or_a_reply() {
-    let lost_messages: [fn(u64) -> bool; 2] = [|number| number == 3, |number| number == 4];
-    for should_drop in lost_messages {
+    let drop_rules: [fn(u64) -> bool; 2] = [|number| number == 3, |number| number == 4];
+    for should_drop in drop_rules {
         let mut world = two_nodes_in_sync(100);
         world.put(&[1], "missing", b"v", version(2_000, 1));
         world.should_drop = should_drop;
@@ -40,7 +41,7 @@ fn a_handoff_of_orphaned_rows_survives_the_loss_of_a_request() {
 #[test]
 fn a_retransmitted_request_is_ignored_while_the_original_is_running() {
     let mut world = two_nodes_in_sync(0);
-    // Let the rate limiter fill up.
+    // Let time pass, so that the rate limiter allows the request to run immediately.
     world.run_for(Duration::from_secs(1));
     let (now, responder) = (world.now, responder(&world));
     let (mut request, mut effects) = (Vec::new(), Vec::new());

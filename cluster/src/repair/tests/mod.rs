@@ -2,8 +2,8 @@
 //! sends few rows and messages to do so.
 //!
 //! In each pair of nodes, one node initiates the sessions and the other responds. A session compares the
-//! slots in groups called *portions*, and records each completed slot as *verified* as of the time at which
-//! its portion started.
+//! slots in groups called *portions*, and records each completed slot as *verified* (known to be in sync) as
+//! of the time at which the comparison of its portion started.
 //!
 //! The simulated wall clock starts at 1,000,000 ms, so a time such as 1,060,000 is one minute into a test.
 
@@ -63,7 +63,7 @@ fn equal_replicas_exchange_few_messages_and_no_rows() {
     let verified_times: Vec<Hlc> =
         [1, 2].iter().flat_map(|&id| [0, SLOTS - 1].map(|slot| world.verified_time(id, slot))).collect();
     assert!(
-        verified_times.iter().all(|&clock| clock.millis() >= 1_005_000),
+        verified_times.iter().all(|&time| time.millis() >= 1_005_000),
         "both nodes persisted the verified time: {verified_times:?}"
     );
 }
@@ -111,7 +111,7 @@ fn an_empty_node_receives_all_rows_after_few_range_comparisons() {
     let ranges_compared = world.stats().ranges_compared;
     assert!(
         ranges_compared < 64,
-        "{ranges_compared} ranges were compared, but ranges that one node lacks need no split"
+        "{ranges_compared} ranges were compared, but a range that is empty on one node need not be split"
     );
 }
 
@@ -214,7 +214,8 @@ fn counter_cells_are_sent_in_both_directions() {
     world.node(1).put_counter("n", 71, version(1, 1), 5, version(2, 1));
     world.node(2).put_counter("n", 72, version(1, 1), 6, version(3, 2));
     // For the key `m`, node 1 has the newer row, a counter cell. Node 2 has a string value that node 1 lacks,
-    // and that value supersedes the counter cell, because the cell builds on an older base.
+    // and that value supersedes the counter cell, because the increment was applied to an earlier state of
+    // the key (an older *base*).
     world.node(1).put_counter("m", 71, version(0, 0), 5, version(2, 1));
     world.node(2).put("m", b"1", version(1, 2));
     world.run_for(Duration::from_secs(15));

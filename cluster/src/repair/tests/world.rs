@@ -127,7 +127,7 @@ impl World {
         self.ring.replicas(slot).iter().map(|id| id.0).collect()
     }
 
-    /// Restarts a node's core from its persisted state.
+    /// Restarts a node's anti-entropy state machine from its persisted state.
     pub(super) fn restart(&mut self, id: u64) {
         let (ring, now) = (Arc::clone(&self.ring), self.now);
         let node = self.node(id);
@@ -221,7 +221,8 @@ impl World {
                 }
                 let sender_clock = self.nodes[&from].clock.latest();
                 let node = self.nodes.get_mut(&to).unwrap();
-                // A test may set all hybrid clocks ahead of the wall clock.
+                // A test may set all hybrid clocks ahead of the wall clock. Use the later of the two times,
+                // so that the sender's clock is not rejected as too far ahead.
                 let own_time = wall_time.max(UnixMillis(node.clock.latest().millis()));
                 node.clock.observe(sender_clock, own_time).unwrap();
                 let clock = node.clock.stamp(wall_time);

@@ -1,4 +1,5 @@
-//! Tests of member expiry: the conditions under which a member expires, and those under which it must not.
+//! Tests of the conditions under which a cluster member that is down *expires*, which means that tombstone GC
+//! stops waiting for it.
 
 use super::*;
 use crate::ring::RingMember;
@@ -52,7 +53,7 @@ impl World {
         other_members.map(|id| (id, observed(id))).collect()
     }
 
-    /// Advances by `duration`, in steps of `STEP`.
+    /// Advances the time by `duration`, in steps of `STEP`.
     fn run_for(&mut self, duration: Duration) {
         for _ in 0..duration.as_secs() / STEP.as_secs() {
             self.now = self.now + STEP;
@@ -84,7 +85,7 @@ impl World {
         self.down_nodes.insert(NodeId(id));
     }
 
-    /// Restarts a node from its persisted downtimes.
+    /// Restarts a node, which reloads the downtimes that it has persisted for the other members.
     fn start(&mut self, id: u64) {
         let id = NodeId(id);
         self.down_nodes.remove(&id);
@@ -178,7 +179,7 @@ fn no_member_expires_while_another_is_also_down() {
     world.run_for(GRACE / 2);
     world.stop(5);
     world.run_for(3 * GRACE);
-    assert!(world.expired_members().is_empty(), "a slot on nodes 4 and 5 must not lose both replicas");
+    assert!(world.expired_members().is_empty(), "a slot on nodes 4 and 5 must not lose two replicas");
     world.start(5);
     world.run_for(STEP);
     assert!(world.expired_members().is_empty(), "node 5 has not seen node 4 down for long enough");

@@ -38,7 +38,7 @@ pub(super) async fn expiry<A: Adapter>(client: &mut A, job: &Job) -> CaseResult 
 }
 
 /// Builds a key name. For a cluster client, all keys of a case are in the same slot, so that one command may
-/// use several of them. For a standalone client, they are spread over many slots.
+/// use several of them. For a standalone (non-cluster) client, the keys are spread over many slots.
 fn key_name<A: Adapter>(job: &Job, case: &str, suffix: impl std::fmt::Display) -> String {
     if A::IS_CLUSTER_CLIENT { job.key(case, suffix) } else { job.untagged_key(case, suffix) }
 }
@@ -99,7 +99,7 @@ pub(super) async fn scan<A: Adapter>(client: &mut A, job: &Job) -> CaseResult {
     ensure(distinct_keys == expected, format!("{} of {} keys found", distinct_keys.len(), expected.len()))?;
     ensure(
         A::IS_CLUSTER_CLIENT || found_keys.len() == expected.len(),
-        format!("duplicates in {} keys", found_keys.len()),
+        format!("duplicates among the {} keys found", found_keys.len()),
     )?;
     for reply in client.pipeline(expected.iter().map(|key| command("UNLINK", key)).collect()).await? {
         expect_eq(reply, 1, "UNLINK")?;

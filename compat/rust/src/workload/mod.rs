@@ -90,7 +90,7 @@ fn expect_error(reply: ReplyResult, substring: &str) -> CaseResult {
     }
 }
 
-/// Fails with the message `label` unless `condition` is true.
+/// Fails with `message` unless `condition` is true.
 fn ensure(condition: bool, message: impl Into<String>) -> CaseResult {
     if condition { Ok(()) } else { Err(message.into()) }
 }

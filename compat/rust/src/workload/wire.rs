@@ -1,5 +1,5 @@
 //! Test cases about connections: connecting, pipelines, error replies, reconnecting, selecting a database,
-//! and reading a write through every node.
+//! and reading a written value through every node.
 
 use std::time::{Duration, Instant};
 
@@ -118,8 +118,8 @@ pub(super) async fn reconnect<A: Adapter>(client: &mut A, job: &Job) -> CaseResu
     expect_eq(client.del(&[key]).await, 1, "DEL")
 }
 
-/// Each database has its own keys, and FLUSHDB empties only one database. FLUSHDB is tested only if the job
-/// allows flushing.
+/// Each database has its own keys, and FLUSHDB empties only one database. FLUSHDB is tested only if
+/// `job.may_flush` is set.
 pub(super) async fn databases<A: Adapter>(db0: &mut A, job: &Job) -> CaseResult {
     let key = job.key("databases", "");
     let mut db9 = A::open(job, &job.entry, 9).await?;

@@ -1,4 +1,4 @@
-//! Workaround for flush requests that RocksDB loses.
+//! Workaround for memtable flush requests that RocksDB loses.
 //!
 //! With `min_write_buffer_number_to_merge` above one, RocksDB loses a flush request that arrives while a
 //! flush of earlier memtables is syncing the write-ahead log files that are no longer being written. The
@@ -17,7 +17,7 @@ use super::int_property;
 /// Delay before the first check for a lost flush request. The delay doubles after each check, because
 /// frequent checks during a long operation, such as a compaction, would create many small files. During such
 /// an operation, concurrent writes fill new memtables. The check cannot tell those from memtables whose flush
-/// request was lost, so it flushes them early.
+/// request was lost, so it flushes the new memtables prematurely.
 const FIRST_CHECK_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs `work`, a function that waits for a flush of the memtables that hold rows. Meanwhile, a watchdog

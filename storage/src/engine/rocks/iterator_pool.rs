@@ -1,8 +1,8 @@
 //! A pool of iterators that are reused across reads.
 //!
 //! Creating an iterator allocates a child iterator for each memtable and file, which takes 2 to 3 µs.
-//! Refreshing an existing iterator, so that it sees the latest writes, takes a tenth of that time if no flush
-//! or compaction has happened since its last use. So each reading thread keeps an iterator.
+//! Refreshing an existing iterator, so that it sees the latest writes, takes a tenth of that time if no
+//! memtable flush or compaction has happened since its last use. So each reading thread keeps an iterator.
 //!
 //! As long as a pooled iterator exists, RocksDB cannot free the memtables and files that existed when the
 //! iterator was last used. So [`IteratorPool::release_idle`] is called periodically and drops the iterators

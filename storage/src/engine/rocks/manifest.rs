@@ -5,8 +5,8 @@
 //! record is in fact complete and only its length field is corrupt, RocksDB silently drops all later records
 //! and deletes the SST files that those records list. The checksum tells the two cases apart: if the record
 //! is complete, some prefix of the bytes after its length field matches the checksum. The layout is defined
-//! in RocksDB's `db/log_format.h`: the file consists of 32 KiB blocks, which hold records of the form `{
-//! checksum u32, length u16, type u8, payload }`.
+//! in RocksDB's `db/log_format.h`: the file consists of 32 KiB blocks, which hold records of the form
+//! `{ checksum u32, length u16, type u8, payload }`.
 
 use std::fs;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Salvage: replaces a database that has a block checksum mismatch with a copy of all readable data.
 //!
-//! RocksDB returns an error for every read of such a block. It cannot delete the block's file either, because
-//! only a compaction deletes files, and a compaction must read them first. So a new database is built next to
-//! the corrupt one, which continues to serve reads and writes:
+//! RocksDB returns an error for every read of the corrupt block. It cannot delete the block's file either,
+//! because only a compaction deletes files, and a compaction must read them first. So a new database is built
+//! next to the corrupt one, which continues to serve reads and writes:
 //!
 //! 1. Metadata records, hints and the records of unfinished transactions are copied. If any of them is
 //!    unreadable, the salvage fails. All readable rows are copied; the ranges of ring positions that contain
@@ -69,7 +69,7 @@ impl RocksEngine {
         }
         // A compaction that reads a corrupt block would stop all writes.
         source.set_options(&[("disable_auto_compactions", "true")]).map_err(storage_error)?;
-        // Retain the log files until they have been replayed.
+        // Retain the write-ahead log files until they have been replayed.
         source.disable_file_deletions().map_err(storage_error)?;
         let weak_source = Arc::downgrade(&source);
         let result = self.copy(source, has_other_replicas).and_then(|(copy, gaps)| {
@@ -114,7 +114,8 @@ impl RocksEngine {
         Ok((copy, gaps))
     }
 
-    /// Writes `final_batch` to `copy`, and replaces the database with the copy. Blocks reads and writes.
+    /// Writes `final_batch` to `copy`, and replaces the database with the copy. Reads and writes are blocked
+    /// in the meantime.
     fn install_copy(&self, mut copy: SalvageCopy, final_batch: &mut Batch) -> Result<(), StorageError> {
         let mut locked_db = self.open.write();
         copy.replay_log()?;
@@ -205,7 +206,7 @@ impl SalvageCopy {
         Ok(())
     }
 
-    /// Writes `batch` to the copy and clears it, if it has at least `bytes_min` bytes.
+    /// If `batch` has at least `bytes_min` bytes, writes it to the copy and then clears the batch.
     fn write_if_large_enough(&self, batch: &mut Batch, bytes_min: usize) -> Result<(), StorageError> {
         if batch.is_empty() || batch.bytes() < bytes_min {
             return Ok(());
@@ -311,7 +312,7 @@ fn prefix_of(row_key: &[u8]) -> u64 {
     row_key.first_chunk::<PREFIX_BYTES>().map_or(0, |prefix| u64::from(u32::from_be_bytes(*prefix)))
 }
 
-/// The engine key at which `prefix` begins: rows with `prefix` or a greater one sort at or after this key,
+/// The RocksDB key at which `prefix` begins: rows with `prefix` or a greater one sort at or after this key,
 /// and all other rows sort before it.
 fn first_key_of_prefix(prefix: u64) -> Vec<u8> {
     // `PREFIX_END` does not fit in four bytes. It maps to 16 bytes of `0xff`, which sort after every row key.

@@ -36,8 +36,8 @@ pub(super) fn begin(dir: &Path, copy: &Path) -> Result<(), StorageError> {
     fs::rename(copy, dir.join(COMPLETE_DIR)).map_err(|error| path_error(copy, &error))
 }
 
-/// Completes the pending replacement, if there is one. It may have been begun by this process, or by an
-/// earlier process that was killed. Must be called before `dir` is opened.
+/// Completes the pending replacement, if there is one. It may have been started by this process, or by an
+/// earlier process that was killed. This function must be called before `dir` is opened.
 pub(super) fn complete_pending(dir: &Path) -> Result<(), StorageError> {
     run_remaining_steps(dir).map_err(|error| path_error(dir, &error))
 }

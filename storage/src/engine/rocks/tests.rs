@@ -31,10 +31,11 @@ fn writes_and_syncs_succeed_immediately_after_the_disk_was_briefly_full() {
 }
 
 #[test]
-fn writes_do_not_repeat_a_failed_attempt_to_reopen_the_database() {
+fn writes_do_not_try_to_reopen_the_database_again_after_a_failed_attempt() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     engine.stop_writes();
+    // Holding this lock makes the next attempt to reopen the database fail.
     let maintenance_guard = engine.maintenance_lock.lock();
     assert!(matches!(put(&engine, "a"), Err(StorageError::Full { .. })));
     drop(maintenance_guard);

@@ -40,15 +40,15 @@ pub(super) const PENDING_FLUSHES_MAX: usize = 3;
 const LEVEL0_FILE_LIMITS: [i32; 3] = [8, 24, 48];
 /// The fraction of a memtable used for its Bloom filter: about 20 bits per 100-byte row.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
-/// An expiry index file is compacted if `DELETIONS_WINDOW` consecutive entries include `DELETIONS_TRIGGER`
-/// deletions.
+/// An SST file of the expiry index is compacted if any `DELETIONS_WINDOW` consecutive entries include at
+/// least `DELETIONS_TRIGGER` deletions.
 const DELETIONS_WINDOW: usize = 4_096;
 const DELETIONS_TRIGGER: usize = 2_048;
 const BLOCK_BYTES: usize = 8 << 10;
 /// The compression algorithm of each level. Level 0 and the base level (the level into which level 0 is
 /// compacted) use LZ4. If the data set is small, these two levels hold all of it, and every compaction of
-/// level 0 rewrites them, so compression must be fast. The last entry applies to all larger levels. They use
-/// Zstd, because data stays there longer and space matters more than CPU time.
+/// level 0 rewrites them, so compression must be fast. The array's last entry applies to all deeper levels,
+/// which use Zstd, because data stays there longer and space matters more than CPU time.
 const COMPRESSION: [DBCompressionType; 3] =
     [DBCompressionType::Lz4, DBCompressionType::Lz4, DBCompressionType::Zstd];
 /// Each time RocksDB has written this many bytes to a file, it asks the OS to start writing them to disk, so
@@ -175,8 +175,9 @@ fn saturating_i32(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
-/// Creates a filter for each compaction. The filter drops superseded rows, and rows that `FLUSHDB` has
-/// deleted according to the flush versions at the start of the compaction.
+/// Creates a filter for each compaction. The filter drops superseded rows, and rows that `FLUSHDB` or
+/// `FLUSHALL` had deleted when the compaction started. [`FlushVersions`] holds the versions of those
+/// commands, and is unrelated to memtable flushes.
 struct FilterFactory(FlushVersions);
 
 impl CompactionFilterFactory for FilterFactory {

@@ -1,4 +1,5 @@
-//! Tests of incremental key counts and of recounts.
+//! Tests of the key counts, which the store updates on each write, and of recounts, which scan the slots
+//! whose counts are inexact. The tests also cover the *key filter*, the Bloom filter of all keys.
 
 use proptest::prelude::*;
 
@@ -84,7 +85,7 @@ fn a_slot_counted_while_the_clock_was_ahead_is_recounted_after_the_clock_is_corr
 /// Rows may arrive in any order: here the key is deleted twice, and a counter cell that is based on the
 /// second tombstone arrives before that tombstone.
 #[test]
-fn a_counter_key_is_left_out_of_the_key_count_until_its_base_register_arrives() {
+fn a_counter_is_left_out_of_the_key_count_until_the_tombstone_that_it_is_based_on_arrives() {
     let store = open(&MemoryDisk::new(), 8 << 20);
     let increment_and_count_keys = |base, hlc| {
         let counter = Body::Counter { base: version(base), sum: 1 };
@@ -98,10 +99,10 @@ fn a_counter_key_is_left_out_of_the_key_count_until_its_base_register_arrives() 
 }
 
 #[test]
-fn a_flush_resets_the_key_count_without_a_scan() {
+fn flushdb_resets_the_key_count_without_a_scan() {
     let disk = MemoryDisk::new();
     let store = open(&disk, 0);
-    // Without a cache, every count is inexact.
+    // Without a row cache, these writes make the key counts inexact.
     set(&store, 0..3_000, 1);
     set(&store, 0..3_000, 2);
     let rows_read_before = disk.rows_read();
@@ -113,12 +114,13 @@ fn a_flush_resets_the_key_count_without_a_scan() {
 }
 
 #[test]
-fn keys_newer_than_a_flush_are_still_counted() {
+fn keys_newer_than_a_flushdb_are_still_counted() {
     let store = Store::in_memory();
     set(&store, 0..100, 1);
     set(&store, 0..10, 9);
     store.set_flush_versions(&[version(5)]).unwrap();
-    // Flush database 1 at a version above all rows. This must not reset the counts of database 0.
+    // Apply a `FLUSHDB` to database 1, with a version that is newer than all rows. This must not reset the
+    // counts of database 0.
     store.set_flush_versions(&[Version::ZERO, version(20)]).unwrap();
     while store.recount_step(NOW, 10).unwrap() {}
     assert_eq!(key_count(&store), 10);
@@ -200,7 +202,7 @@ fn the_key_filter_stays_incomplete_if_there_are_too_many_keys() {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     /// Writes a row of the given `kind`: 0 is a tombstone, 1 is a counter row, 2 is a value, and anything
-    /// higher is a value that expires after `ttl_sum_ms` milliseconds.
+    /// higher is a value that expires after `ttl_ms` milliseconds.
     Write {
         db: u8,
         key: u8,
@@ -211,7 +213,8 @@ enum Event {
     DeleteFallbackRows {
         key: u8,
     },
-    /// Flushes `db` at the version that was current `events_ago` events earlier.
+    /// Applies a `FLUSHDB` to `db`, which deletes its rows up to the version that was current `events_ago`
+    /// events earlier.
     Flush {
         db: u8,
         events_ago: u64,
@@ -288,10 +291,10 @@ impl World {
         }
     }
 
-    fn write(&self, db: u8, name: &[u8], kind: u8, expiry: u64) {
+    fn write(&self, db: u8, name: &[u8], kind: u8, ttl_ms: u64) {
         let key = KeyRef::new(db, name);
         let record = self.store.read(key).unwrap();
-        let expires_at = (kind > 2).then_some(UnixMillis(self.now.0 + expiry));
+        let expires_at = (kind > 2).then_some(UnixMillis(self.now.0 + ttl_ms));
         let (cell, expiry, body) = match kind {
             0 => (Cell::Register, None, Body::Tombstone),
             1 => (Cell::Counter { actor: 3 }, None, Body::Counter { base: record.base(), sum: 1 }),

@@ -1,5 +1,6 @@
-//! Interleaves commits and hashing step by step, with a crash after every write. The Merkle tree must never
-//! miss a row. [`crate::tree::marks`] explains segments, dirty marks and generations.
+//! Tests that interleave the steps of commits with the steps of updating the Merkle tree (*hashing*), and
+//! simulate a crash after every write. The Merkle tree must never miss a row. [`crate::tree::marks`] explains
+//! segments, dirty marks and generations.
 
 use super::*;
 use crate::engine::memory::MemoryDisk;
@@ -55,7 +56,7 @@ enum Step {
     CarryOver,
     Hash,
     DeleteMarks,
-    Store,
+    StoreDigests,
 }
 
 /// The state of two commits and of the thread that rehashes the dirty segments. Each commit writes one row to
@@ -102,7 +103,7 @@ impl<'a> World<'a> {
                 let batch = &mut self.hashed.as_mut().unwrap().batch;
                 self.store.delete_marks(&self.segments, self.ended_generation, batch).unwrap();
             }
-            Step::Store => {
+            Step::StoreDigests => {
                 assert!(self.store.store_digests(&self.segments, self.hashed.take().unwrap()).unwrap());
             }
         }
@@ -173,7 +174,7 @@ fn run(steps: &[Step], surviving_batches: Option<usize>) -> Option<usize> {
 #[test]
 fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
     let commit = |commit| [Step::Begin(commit), Step::Write(commit), Step::Done(commit)];
-    let hash = [Step::EndGeneration, Step::CarryOver, Step::Hash, Step::DeleteMarks, Step::Store];
+    let hash = [Step::EndGeneration, Step::CarryOver, Step::Hash, Step::DeleteMarks, Step::StoreDigests];
     let (first, second) = (commit(0), commit(1));
     let (mut orders_run, mut crashes) = (0, 0);
     let mut prefixes_seen = std::collections::HashSet::new();
@@ -188,7 +189,7 @@ fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
         }
         orders_run += 1;
         for end in 1..=order.len() {
-            let is_write = matches!(order[end - 1], Step::Write(_) | Step::Store);
+            let is_write = matches!(order[end - 1], Step::Write(_) | Step::StoreDigests);
             if !is_write || !prefixes_seen.insert(format!("{:?}", &order[..end])) {
                 continue;
             }
@@ -203,7 +204,7 @@ fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
 }
 
 #[test]
-fn ending_a_generation_waits_for_its_commits_to_finish() {
+fn advancing_the_generation_waits_for_the_commits_of_the_old_generation() {
     let store = Store::in_memory();
     let mut batch = store.batch();
     batch.push(&row(KEYS[0], 1));
@@ -228,7 +229,7 @@ fn ending_a_generation_waits_for_its_commits_to_finish() {
 }
 
 #[test]
-fn digests_are_discarded_if_a_flush_version_advances_during_hashing() {
+fn digests_are_discarded_if_flushdb_runs_during_hashing() {
     let store = Store::in_memory();
     for key in KEYS {
         let mut batch = store.batch();
@@ -239,6 +240,7 @@ fn digests_are_discarded_if_a_flush_version_advances_during_hashing() {
     let ended_generation = store.tree.marks.advance_generation(&segments);
     let mut hashed = store.hash_segments(&segments).unwrap();
     store.delete_marks(&segments, ended_generation, &mut hashed.batch).unwrap();
+    // Simulate a `FLUSHDB`, which deletes all rows of database 0 up to this version.
     store.set_flush_versions(&[Version { hlc: Hlc(7), node: 1 }]).unwrap();
     assert!(!store.store_digests(&segments, hashed).unwrap());
     store.tree.marks.set_dirty(segments);

@@ -1,5 +1,6 @@
 //! Convergence checks, run after faults have stopped and the cluster is quiescent (invariant 6 of
-//! `docs/simulation.md`, and the final checks of invariants 1 and 7).
+//! `docs/simulation.md`). Also the end-of-run checks of acknowledged writes and counter values (invariants 1
+//! and 7).
 
 use gyre_storage::{Body, Cell, ElementId, KeyRef, Record, UnixMillis};
 
@@ -95,7 +96,7 @@ pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
         record.counters().filter(|cell| cell.base < base).map(|cell| cell.actor).collect();
     // Replicas may also legitimately differ in the tombstones of elements, in a collection's metadata row,
     // and in the expiry of a collection that has no live elements, so those rows are dropped too.
-    let live_collection = record.elements().filter(|live_collection| live_collection.kind().is_some());
+    let live_collection = record.elements().filter(|elements| elements.kind().is_some());
     let mut builder = gyre_storage::RecordBuilder::default();
     for row in record.rows(key) {
         let is_redundant = match row.cell {

@@ -19,7 +19,7 @@ use super::journal::last_marker_tag;
 use super::{SurvivalGuarantee, Verdict, ensure};
 use crate::history::{Action, Operation, OperationStatus};
 
-/// The maximum number of members added to one key.
+/// The maximum number of members that clients may add to one key.
 const MEMBERS_MAX: usize = 300;
 
 /// The element ID of each member, by the tag of the operation that added it.
@@ -154,7 +154,7 @@ impl ElementChecker {
         };
         ensure!(
             self.addition_requested.contains(&member),
-            "a member that was never added was removed\n{operation}"
+            "the operation removed a member that was never added\n{operation}"
         );
         if operation.is_affected_by_data_loss {
             return Ok(());

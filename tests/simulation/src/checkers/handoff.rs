@@ -106,10 +106,10 @@ impl HandoffChecker {
     }
 
     /// Checks that every fallback, when it deleted a hint, also deleted the rows that it held for that hint.
-    /// A fallback may keep a record that contains a counter or sibling cell that the fallback itself has
-    /// written, because the fallback computes its next write to the key from that cell. The check is skipped
-    /// once a process has stopped, a hint has expired or a disk has rejected a write: in those cases, a
-    /// fallback may be left with orphaned rows, which tombstone GC finds later.
+    /// A fallback may keep a record in which it has written a counter or sibling cell of its own, because it
+    /// computes its next write to the key from that cell. The check is skipped once a process has stopped, a
+    /// hint has expired or a disk has rejected a write: in those cases, a fallback may be left with orphaned
+    /// rows, which tombstone GC finds later.
     pub(crate) fn check_fallback_rows_deleted(&self, nodes: &[Node], ring: &Ring) -> Verdict {
         if !self.process_stops.is_empty() || self.last_loss_at.is_some() || self.has_orphaned_rows {
             return Ok(());

@@ -70,8 +70,7 @@ pub(crate) struct Journal {
     reserved_versions: BTreeSet<(usize, Version)>,
     violation: Option<String>,
     rows_created: u64,
-    /// The versions of all flushes (`FLUSHDB`). Each acts as a tombstone for all keys of the flushed
-    /// database.
+    /// The versions of all `FLUSHDB` commands. Each acts as a tombstone for all keys of the flushed database.
     flush_versions: BTreeSet<Version>,
     /// The end time of each operation that has timed out, by tag.
     timed_out_at: BTreeMap<u64, Micros>,
@@ -186,12 +185,12 @@ impl Journal {
         }
     }
 
-    /// Records the version of a flush.
+    /// Records the version of a `FLUSHDB`.
     pub(crate) fn record_flush(&mut self, flush_version: Version) {
         self.flush_versions.insert(flush_version);
     }
 
-    /// Whether `row` is a tombstone that results from a flush.
+    /// Whether `row` is a tombstone that results from a `FLUSHDB`.
     fn is_flush_tombstone(&self, row: &Row<'_>) -> bool {
         row.cell == Cell::Register
             && row.body == Body::Tombstone
@@ -276,8 +275,8 @@ impl Journal {
     }
 
     /// Records that a node has stopped. After a restart, its new versions must still exceed those that it has
-    /// assigned and acknowledged. They need not exceed the versions that it only returned to clients, because
-    /// those rows may not be in its own store.
+    /// assigned to acknowledged writes. They need not exceed the versions that it only returned to clients,
+    /// because those rows may not be in its own store.
     pub(crate) fn record_stop(&mut self, node: usize) {
         self.known_versions.retain(|(entry_node, _), _| *entry_node != node);
         self.known_versions
@@ -301,15 +300,15 @@ impl Journal {
         self.keys[key].versions_by_tag.get(&tag).copied()
     }
 
-    /// The expiry time of the key's register row of `version`, in Unix milliseconds.
+    /// The expiry time of the key's register row with the given `version`, in Unix milliseconds.
     pub(crate) fn expiry_ms(&self, key: usize, version: Version) -> Option<u64> {
         self.keys[key].rows.get(&(Cell::Register, version))?.expiry_ms
     }
 
-    /// Whether tombstone GC may have removed the key's row of `version`. That is the case if this row or a
-    /// later one counts as a deletion of the key, and has a timestamp at or below `gc_watermark`. Three kinds
-    /// of rows count as deletions: tombstones, values that expired at or before the watermark, and sibling
-    /// rows (because a sibling row may record a deletion).
+    /// Whether tombstone GC may have removed the key's row with the given `version`. That is the case if this
+    /// row or a later one counts as a deletion of the key, and has a timestamp at or below `gc_watermark`.
+    /// Three kinds of rows count as deletions: tombstones, values that expired at or before the watermark,
+    /// and sibling rows (because a sibling row may record a deletion).
     pub(crate) fn is_purgeable(&self, key: usize, version: Version, gc_watermark: Hlc) -> bool {
         let is_deletion = |entry: &JournalEntry| {
             entry.is_tombstone

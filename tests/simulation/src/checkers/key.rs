@@ -35,8 +35,8 @@ pub(crate) struct KeyChecker {
     /// The greatest acknowledged version and the sum of the acknowledged increments, at any consistency
     /// level. The key's final version and counter value must be at least as high.
     pub(super) acknowledged: LowerBound,
-    /// The greatest version that an acknowledged flush is known to have deleted. The flush has also deleted
-    /// all older versions.
+    /// The greatest version that an acknowledged `FLUSHDB` is known to have deleted. That command has also
+    /// deleted all older versions.
     pub(super) flush_version: Version,
     /// The greatest version among the writes that at least two nodes had stored at the time of their
     /// acknowledgment.
@@ -99,14 +99,15 @@ impl KeyChecker {
         );
         ensure!(
             operation.flush_version == Version::ZERO || record.base() > operation.flush_version,
-            "a read saw {:?}, but everything up to {:?} was flushed before it began\n{operation}",
+            "a read saw {:?}, but an earlier FLUSHDB had deleted everything up to {:?}\n{operation}",
             record.base(),
             operation.flush_version
         );
         self.check_not_resurrected(record, env, operation)?;
         if record.view(wall).is_some() && !record.has_siblings() {
-            // A long string is stored in chunks, which are elements like those of a collection. The string's
-            // expiry is then a separate element, which can change independently of the register row.
+            // A string that is modified in place is stored in chunks, which are elements like those of a
+            // collection. The string's expiry is then a separate element, which can change independently of
+            // the register row.
             let elements_with_expiry =
                 record.elements().filter(|collection| collection.version_of(ElementId::EXPIRY).is_some());
             let expiry_ms = match elements_with_expiry {
@@ -219,7 +220,8 @@ impl KeyChecker {
         Ok(())
     }
 
-    /// Records that as many replicas as the operation's write level requires hold the row of `version`.
+    /// Records that the row of `version` is stored on as many replicas as the operation's write level
+    /// requires.
     fn record_acknowledgment(&mut self, operation: &Operation, version: Version) {
         if operation.is_affected_by_data_loss {
             return;

@@ -116,7 +116,7 @@ impl LinearizabilityChecker {
         let calls = self
             .calls
             .iter()
-            .filter(|(_, call)| !self.reads_pending_write(call) && !self.reads_replaced_deletion(call));
+            .filter(|(_, call)| !self.reads_pending_write(call) && !self.reads_superseded_deletion(call));
         // Each event is the start or the end of an operation: (time, whether it is the end, tag).
         let mut events: Vec<(Micros, bool, u64)> = Vec::new();
         for (&tag, call) in calls {
@@ -216,10 +216,10 @@ impl LinearizabilityChecker {
     }
 
     /// Whether `read` is a GET that may have found the key absent because of a deletion with an unknown
-    /// outcome, which a concurrent write has then replaced without having seen it. Such reads are left out of
-    /// the check too. An absent key does not show which operation deleted it, so this function relies on
-    /// timing.
-    fn reads_replaced_deletion(&self, read: &Call) -> bool {
+    /// outcome, after which a concurrent APPEND that had not seen the deletion extended the old value. Such
+    /// reads are left out of the check too. An absent key does not show which operation deleted it, so this
+    /// function relies on timing.
+    fn reads_superseded_deletion(&self, read: &Call) -> bool {
         let (Action::Get, Some((ended_at, CallResult::Value(None)))) = (read.action, &read.end) else {
             return false;
         };
@@ -227,8 +227,8 @@ impl LinearizabilityChecker {
             call.end.is_none()
                 && matches!(call.action, Action::Delete | Action::GetDelete | Action::Release { .. })
         };
-        // An APPEND with an unknown outcome never ends, so it counts only with evidence: it was first
-        // returned after the read, and had extended an existing value.
+        // An APPEND with an unknown outcome has no completion time. It counts as concurrent only if some
+        // reply shows that it extended an existing value, and no such reply arrived before `read` started.
         let is_concurrent_append = |(tag, call): (&u64, &Call)| {
             let known_at = call.end.as_ref().map(|(at, _)| *at);
             call.action == Action::Append
@@ -241,7 +241,7 @@ impl LinearizabilityChecker {
             && earlier_calls.any(is_concurrent_append)
     }
 
-    /// When an operation first returned a value in which the write `tag` follows another write.
+    /// The time at which an operation first returned a value in which the write `tag` follows another write.
     fn first_returned_as_suffix(&self, tag: u64) -> Option<Micros> {
         let returned_at = |call: &Call| match &call.end {
             Some((at, CallResult::Value(Some(tags)))) if tags.iter().skip(1).any(|other| *other == tag) => {
@@ -343,9 +343,9 @@ mod tests {
         };
         assert_eq!(check_write_lost_after_read(9), Ok(2));
         assert!(check_write_lost_after_read(1).is_err());
-        // A read returns a deletion with an unknown outcome, which an APPEND has not seen. That is allowed
-        // only if the APPEND is concurrent with the read.
-        let check_replaced_deletion = |append_started_at| {
+        // A read observes a deletion with an unknown outcome, but an APPEND does not. That is allowed only if
+        // the APPEND is concurrent with the read.
+        let check_superseded_deletion = |append_started_at| {
             check_history(&[
                 (SET, 0, Some((1, CallResult::Done))),
                 (Action::GetDelete, 2, None),
@@ -354,8 +354,9 @@ mod tests {
                 (Action::Get, 8, Some((9, value(&[1, 4])))),
             ])
         };
-        assert!(check_replaced_deletion(4).is_ok() && check_replaced_deletion(6).is_err());
-        // If the outcome of the APPEND is unknown too, the same is allowed only until a read has returned it.
+        assert!(check_superseded_deletion(4).is_ok() && check_superseded_deletion(6).is_err());
+        // If the outcome of the APPEND is unknown too, a read may observe the deletion only if no earlier
+        // read has returned the appended value.
         let check_unknown_append = |earlier_value| {
             check_history(&[
                 (SET, 0, Some((1, CallResult::Done))),

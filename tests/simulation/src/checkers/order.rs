@@ -1,5 +1,5 @@
 //! Checks that the versions of two writes follow their real-time order, provided that the writes are far
-//! enough apart in time. While most wall clocks are within the allowed skew (`max-clock-skew`) of each
+//! enough apart in time. As long as most wall clocks are within the allowed skew (`max-clock-skew`) of each
 //! other, a write that ended at least [`SEPARATION`] before another one started must have the lower version.
 //! An overwritten or deleted value is therefore never resurrected (invariant 4 of `docs/simulation.md`),
 //! whatever faults occur between the two writes.
@@ -15,7 +15,7 @@ use crate::queue::{Micros, SECOND};
 const SEPARATION: Micros = 2 * SECOND;
 /// Replaces [`SEPARATION`] if some clocks are wrong. It is longer for two reasons. The time that a node uses
 /// may then be further from the true time, and nodes may accept timestamps from their peers that are further
-/// in the future. Each of these two errors can grow by up to the allowed skew.
+/// in the future. Each of these two effects can add an error as large as the allowed skew.
 const SEPARATION_WITH_WRONG_CLOCKS: Micros = 4 * SECOND;
 
 /// The end times of the writes to a key, each with the greatest version among the writes that had ended by

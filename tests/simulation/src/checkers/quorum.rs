@@ -2,11 +2,11 @@
 //! hold, and derives from that what a read must observe.
 //!
 //! A write or read that succeeds at some consistency level proves that as many replicas as the level requires
-//! hold its row or a newer one. (This is true for a read because read repair completes before the reply.) If
-//! a read queries `r` of the `n` replicas, those replicas overlap with every set of `n - r + 1` replicas. The
-//! read must therefore observe any state that at least `n - r + 1` replicas hold. This one rule covers every
-//! combination of write level and read level: QUORUM with QUORUM, ALL with ONE, and ONE with ALL. For ONE
-//! with ONE, it guarantees nothing.
+//! hold the row that was written or returned, or a newer one. (This is true for a read because read repair
+//! completes before the reply.) If a read queries `r` of the `n` replicas, those replicas overlap with every
+//! set of `n - r + 1` replicas. The read must therefore observe any state that at least `n - r + 1` replicas
+//! hold. This one rule covers every combination of write level and read level, such as QUORUM with QUORUM,
+//! ALL with ONE, and ONE with ALL. For ONE with ONE, it guarantees nothing.
 
 use gyre_storage::{Record, UnixMillis, ValueView, Version, parse_integer};
 

@@ -1,6 +1,6 @@
 //! Checks read-modify-writes (RMWs). No RMW may ever execute twice. The RMWs of a key must also be *serial*,
-//! that is, take effect one at a time. With strict quorums, serial execution is required until a replica
-//! loses rows. With sloppy quorums, it is required only until the first fault.
+//! that is, take effect one at a time. With strict quorums, the checker requires serial execution as long as
+//! no replica has lost rows. With sloppy quorums, it does so only until the first fault is injected.
 
 use std::collections::BTreeMap;
 

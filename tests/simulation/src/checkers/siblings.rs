@@ -59,9 +59,9 @@ pub(crate) struct SiblingChecker {
     /// The operations of `acked_on_two_nodes` that at least two nodes still hold, despite any data loss since
     /// then.
     still_on_two_nodes: BTreeSet<u64>,
-    /// Whether a write has exceeded the limit on the number of siblings, so that some siblings were merged.
-    /// Such a merge may lose values.
-    has_merged_siblings: bool,
+    /// Whether a write has exceeded the limit on the number of siblings, so that Gyre kept only the newest
+    /// value. Reads may then lack values that no write has superseded.
+    has_dropped_siblings: bool,
 }
 
 impl SiblingChecker {
@@ -75,7 +75,7 @@ impl SiblingChecker {
             acknowledged: BTreeSet::new(),
             acked_on_two_nodes: BTreeSet::new(),
             still_on_two_nodes: BTreeSet::new(),
-            has_merged_siblings: false,
+            has_dropped_siblings: false,
         }
     }
 
@@ -163,10 +163,10 @@ impl SiblingChecker {
         }
     }
 
-    /// Records that a write has exceeded the limit on the number of siblings, so that some siblings were
-    /// merged.
+    /// Records that a write has exceeded the limit on the number of siblings, so that Gyre merged them by
+    /// keeping only the newest value.
     pub(crate) fn record_merge(&mut self) {
-        self.has_merged_siblings = true;
+        self.has_dropped_siblings = true;
     }
 
     /// Checks the final state. `record` is the result of a read at ALL.
@@ -266,7 +266,7 @@ impl SiblingChecker {
             ensure!(
                 self.possibly_superseded.contains(write)
                     || self.may_be_absent(write)
-                    || self.has_merged_siblings,
+                    || self.has_dropped_siblings,
                 "write #{write} is lost: no write superseded it, and the read returned {returned_writes:?}"
             );
         }

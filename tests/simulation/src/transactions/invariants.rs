@@ -345,7 +345,7 @@ impl TransactionChecker {
                         [from, to].into_iter().filter(|account| super::program::is_ledger_a_set(*account))
                     {
                         let is_present = observed.accounts[account].1.contains(id);
-                        ensure!(is_present, "transfer {id} is lost from ledger {account}: {entry:?}");
+                        ensure!(is_present, "transfer {id} is missing from ledger {account}: {entry:?}");
                     }
                 }
                 _ => {}

@@ -61,7 +61,7 @@ pub(super) enum Program {
 }
 
 /// The inputs that a [`Program`] receives from its node. The fields are those of [`WriteSetEnv`], except that
-/// `writer_id` is a function of the key, as in the server.
+/// `writer_id` is a function of the key, as in the server, and `version_after` is named `stamp`.
 pub(super) struct ProgramEnv<'a> {
     pub(super) now: UnixMillis,
     pub(super) actor: u64,

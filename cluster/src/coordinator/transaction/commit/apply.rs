@@ -216,8 +216,9 @@ impl CommitOp {
         }
     }
 
-    /// Reports the outcome once this node has applied its own rows and every written key has reached the
-    /// write level. After that, ends the operation once all other nodes have replied.
+    /// Reports the outcome once this node has applied its own rows and every written key is stored on as many
+    /// replicas as the consistency level requires. After that, ends the operation once all other nodes have
+    /// replied.
     pub(super) fn advance_applying(&mut self, cx: &mut Context<'_>) -> Action {
         let local_node = cx.env.config.node;
         let is_awaited = |state: &ParticipantState| {
@@ -261,8 +262,9 @@ impl CommitOp {
         }
     }
 
-    /// Tells the participants that have stopped replying what to do with their intents. Such a node may only be
-    /// paused. Without this message, it would keep the keys locked after it resumes, until its recovery is due.
+    /// Tells each participant that has stopped replying whether to apply or discard its intent. Such a node
+    /// may be paused rather than dead. Without this message, it would keep the keys locked after it resumes,
+    /// until it times out and recovers the transaction itself.
     fn notify_unreachable(&self, cx: &mut Context<'_>) {
         let unreachable =
             self.participants.iter().filter(|(_, state)| **state == ParticipantState::Unreachable);

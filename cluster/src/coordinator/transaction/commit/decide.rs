@@ -70,10 +70,10 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Whether the transaction may have missed rows because it has read its keys from a single replica,
-    /// rather than at the client's read level. Validation normally detects missed rows, but cannot be relied
-    /// on in three cases: the read level is ALL; the read level is QUORUM and some key is not validated; or a
-    /// replica of some key is still waiting for hinted handoff.
+    /// Whether the transaction may have missed newer rows because it has read its keys from a single replica,
+    /// rather than at the client's consistency level for reads. Validation normally detects such stale reads,
+    /// but cannot be relied on in three cases: the read level is ALL; the read level is QUORUM and some key
+    /// is not validated; or a replica of some key is still waiting for hinted handoff.
     pub(super) fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
         let read = self.levels.read;
         self.parts.iter().zip(&self.key_progress).any(|(part, progress)| {
@@ -144,8 +144,8 @@ impl CommitOp {
     }
 
     /// Records a node's reply to one of three requests: the prepare request, the request for its vote, or the
-    /// announcement of the decision. Also handles `ResponseBody::PeerLost`, which means that the node will send no
-    /// more replies.
+    /// announcement of the decision. Also handles `ResponseBody::PeerLost`, which means that the node will
+    /// send no more replies.
     pub(super) fn record_reply(&mut self, cx: &mut Context<'_>, response: &Response) {
         let (node, body) = (response.from, &response.body);
         if matches!(body, ResponseBody::PeerLost) {

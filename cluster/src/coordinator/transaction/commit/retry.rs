@@ -11,7 +11,8 @@ use crate::message::RequestId;
 use crate::outcome::Outcome;
 
 /// A transaction releases its priority claim after it has failed this many times despite the claim. The cause
-/// is then probably not contention but, for example, a failing replica, so the claim only delays others.
+/// is then probably not contention but, for example, a failing replica, so the claim only delays other
+/// writers.
 const FAILURES_WITH_PRIORITY_MAX: u32 = 8;
 
 /// The state of a transaction that is preserved across its attempts.
@@ -47,15 +48,17 @@ impl Coordinator {
 }
 
 impl CommitOp {
-    /// Cancels the attempt after a conflict. The next attempt must read at the client's read level. All locks
-    /// are released, because such reads wait for the intents of other transactions, which may need the locks.
+    /// Cancels the attempt after a conflict. The next attempt must read its keys at the client's read
+    /// consistency level. All locks are released, because such a read waits for any other transaction that
+    /// has an intent on the key, and that transaction may need the locks.
     pub(super) fn retry_with_fresh_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
         self.report_conflict(cx, true)
     }
 
     /// Aborts the attempt after a conflict. From its second conflict on, the transaction [claims
-    /// priority](crate::coordinator::priority). Most transactions succeed on their first retry without it.
+    /// priority](crate::coordinator::priority). It does not do so earlier, because most transactions succeed
+    /// on their first retry anyway.
     pub(super) fn report_conflict(&mut self, cx: &mut Context<'_>, needs_fresh_reads: bool) -> Action {
         cx.env.statistics.conflict_retries += 1;
         if std::mem::replace(&mut self.retry.has_conflicted, true) {
@@ -69,12 +72,13 @@ impl CommitOp {
         self.abort(Outcome::Aborted { retry_id: cx.op.request(0), needs_fresh_reads, is_conflict: true })
     }
 
-    /// Aborts an attempt that has not conflicted, but whose reads from a single replica [may have missed
-    /// rows](CommitOp::may_have_missed_rows).
+    /// Aborts an attempt for which no conflict was detected, but whose reads from a single replica [may have
+    /// missed rows](CommitOp::may_have_missed_rows).
     ///
-    /// A conflict on a key that no replica validates cannot be detected, so it is assumed. The caller then runs
-    /// such transactions one after the other. If two of them ran concurrently on this node, they could assign
-    /// the same ID to different list elements, and one element would be lost.
+    /// If the attempt writes a key that no replica validates, a conflict on that key cannot be detected, so
+    /// the abort is reported as a conflict. This makes the caller run such transactions one after the other.
+    /// If two of them ran concurrently on this node, they could assign the same ID to different list
+    /// elements, and one element would be lost.
     pub(super) fn report_insufficient_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
         let is_conflict = self.written_parts().any(|(part, _)| !part.needs_validation);
