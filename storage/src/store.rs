@@ -220,11 +220,12 @@ impl Store {
         self.read_tier(key, Tier::Memory, IncludeStrings::Short)
     }
 
-    /// Whether `key` may have a string or a tombstone at least as new as `version`. Uses only in-memory
+    /// Whether `key` may have a row or a `FLUSHDB` at least as new as `version`. Uses only in-memory
     /// bounds, and may miss a row whose commit is in progress. After a restart, this is true for every
     /// version up to the [clock ceiling](Store::clock_ceiling) at startup.
     pub fn may_have_newer_row(&self, key: KeyRef<'_>, version: Version) -> bool {
         self.timestamp_bounds.latest_write(key.hash64()) >= version.hlc
+            || self.flush_version(key.db) >= version
     }
 
     /// Registers a read-modify-write (RMW) of `key` with `version`. Call it before the RMW reads the key.

@@ -5,7 +5,7 @@
 
 use crate::common::{self, Disk, commit, live_key_count, scan_all_records, set, version};
 use gyre_storage::siblings::{Sibling, SiblingSet};
-use gyre_storage::{Body, Cell, KeyRef, Record, Row, Store, SweepPass, UnixMillis, ValueView, Version};
+use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, Row, Store, SweepPass, UnixMillis, ValueView, Version};
 use proptest::prelude::*;
 
 const KEYS: [&[u8]; 5] = [b"", b"a", b"aa", b"{a}b", b"\xff"];
@@ -227,4 +227,12 @@ proptest! {
         drop(stores);
         prop_assert_eq!(scan_all_records(&memory.open()), scan_all_records(&rocks.open()));
     }
+}
+
+#[test]
+fn a_row_that_is_older_than_a_flush_of_its_database_is_reported_as_superseded() {
+    let (store, version) = (Store::in_memory(), |hlc| Version { hlc: Hlc(hlc), node: 1 });
+    store.set_flush_versions(&[Version::ZERO, version(100)]).unwrap();
+    let is_superseded = |db, hlc| store.may_have_newer_row(KeyRef::new(db, b"k"), version(hlc));
+    assert_eq!([is_superseded(1, 99), is_superseded(1, 101), is_superseded(0, 99)], [true, false, false]);
 }
