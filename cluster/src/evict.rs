@@ -13,7 +13,7 @@
 //! Unlike in Redis, writes never wait for eviction.
 //!
 //! This is a state machine. The I/O shell calls [`step`](Evictor::step), reads the requested page from the
-//! store, passes the result to [`on_size_measured`](Evictor::on_size_measured), and reports the deleted
+//! store, passes the result to [`on_page_read`](Evictor::on_page_read), and reports the deleted
 //! victims to [`on_evicted`](Evictor::on_evicted).
 
 use std::time::Duration;
@@ -231,7 +231,7 @@ impl Evictor {
     /// Handles the `page` that a step has read (`None` if the read failed) and returns the keys to evict. If
     /// there are any, the evictor waits for [`on_evicted`](Evictor::on_evicted). `limit` is the current
     /// limit: if it changed during the round, nothing is evicted.
-    pub fn on_size_measured(
+    pub fn on_page_read(
         &mut self,
         now: MonoMicros,
         limit: DataLimit,

@@ -43,7 +43,7 @@ pub const MATCHING_COST_MAX: usize = 1 << 24;
 /// all patterns together need for each byte of the channel name. `PUBLISH` already rejects a message whose
 /// cost is too high. The cost is checked again here for keyspace notifications, and for patterns that the
 /// publisher's node did not know of yet.
-fn uses_patterns(kind: SubscriptionKind, channel: &[u8], pattern_cost: usize) -> bool {
+fn should_match_patterns(kind: SubscriptionKind, channel: &[u8], pattern_cost: usize) -> bool {
     kind == SubscriptionKind::Channel && pattern_cost.saturating_mul(channel.len()) <= MATCHING_COST_MAX
 }
 

@@ -61,7 +61,7 @@ fuzz_target!(|input: &[u8]| {
             Ok(Message::TombstoneGc { bytes }) => {
                 assert_reencodes!(bytes, GcMessage::decode, GcMessage::encode)
             }
-            Ok(Message::PubSub { bytes, .. }) => {
+            Ok(Message::Rpc { bytes, .. }) => {
                 assert_reencodes!(bytes, PubSubMessage::decode, PubSubMessage::encode)
             }
             Ok(Message::RpcReply { bytes, .. }) => {

@@ -20,7 +20,7 @@ fuzz_target!(|input: &[u8]| {
             }
             Ok(Message::Found { record, .. } | Message::MergeRows { record, .. }) => {
                 black_box(record.rows_missing_in(&key.0, key_ref).count());
-                record.each_row(key_ref, |row| drop(black_box(Record::from_row(row))));
+                record.for_each_row(key_ref, |row| drop(black_box(Record::from_row(row))));
                 key.0 = key.0.merge(&record);
             }
             Ok(Message::Rmw { rmw, .. }) => drop(key.apply_rmw(&rmw)),

@@ -216,7 +216,7 @@ pub fn try_publish(
     message: &[u8],
 ) -> Option<u64> {
     let has_capacity =
-        !shared.delivery_queues.is_congested() && tick.shell.outboxes.have_capacity(tick.now.mono, true);
+        !shared.delivery_queues.is_congested() && tick.shell.outboxes.has_capacity(tick.now.mono, true);
     if is_chunked(channel, message) || !has_capacity {
         return None;
     }
@@ -272,7 +272,7 @@ fn send_one_way(tick: &mut Tick<'_>, shared: &SharedState, nodes: &[NodeId], req
     }
     let bytes = request.encode();
     for node in nodes {
-        if !tick.shell.send(*node, &Message::PubSub { request: RequestId::NONE, bytes: &bytes }) {
+        if !tick.shell.send(*node, &Message::Rpc { request: RequestId::NONE, bytes: &bytes }) {
             shared.delivery_queues.record_dropped_message();
         }
     }
@@ -403,7 +403,7 @@ pub fn announce_subscription_change(
     let targets = shared.pubsub.lock().announcement_targets(kind, name);
     let bytes = PubSubMessage::SubscriberDelta { topic: Topic::new(kind, name), delta: change }.encode();
     for node in &targets {
-        let message = Message::PubSub { request: RequestId::NONE, bytes: &bytes };
+        let message = Message::Rpc { request: RequestId::NONE, bytes: &bytes };
         if !tick.shell.send(*node, &message) {
             // The peer must not miss a change. Sending fails if there is no link to the peer, or if the
             // link's queue is full. In the second case, close the link. In both cases, all subscriptions are
@@ -458,7 +458,7 @@ impl Connections {
             (u16::try_from(worker_index).unwrap_or(u16::MAX), tick.node.client_worker_count());
         let is_on_this_worker = |handle| unpack_handle(handle).0 == worker_index;
         self.shared.pubsub.lock().resync(peer, worker_index_and_count, is_on_this_worker, |request| {
-            let message = Message::PubSub { request: RequestId::NONE, bytes: &request.encode() };
+            let message = Message::Rpc { request: RequestId::NONE, bytes: &request.encode() };
             tick.shell.send(peer, &message)
         });
     }

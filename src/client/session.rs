@@ -209,7 +209,7 @@ impl Session {
 
     /// Starts requests from the read buffer until no complete request is left, or the next one must wait.
     pub fn process_requests(&mut self, tick: &mut Tick<'_>) {
-        let peers_have_capacity = tick.shell.outboxes.have_capacity(tick.now.mono, false);
+        let peers_have_capacity = tick.shell.outboxes.has_capacity(tick.now.mono, false);
         self.waiting_for = (!peers_have_capacity).then_some(WaitingFor::PeerCapacity);
         self.missing_bytes = 0;
         let mut parser = std::mem::take(&mut self.parser);
@@ -282,7 +282,7 @@ impl Session {
 
     /// Dispatches the large `request`, which `parser` has just parsed, unless the queues to peers are full.
     fn dispatch_large(&mut self, request: Bytes, parser: &Parser, tick: &mut Tick<'_>) {
-        if !tick.shell.outboxes.have_capacity(tick.now.mono, true) {
+        if !tick.shell.outboxes.has_capacity(tick.now.mono, true) {
             self.waiting_for = Some(WaitingFor::PeerCapacity);
         } else {
             tick.shell.outboxes.shared_buffers.register(request.clone());

@@ -95,7 +95,7 @@ pub struct Config {
     pub cluster_secret_secondary: SecretString,
     /// The clients' password; empty when unset.
     pub requirepass: SecretString,
-    /// Whether only loopback clients are accepted while no password is set.
+    /// Whether only loopback clients are accepted while requirepass is not set.
     pub protected_mode: bool,
     /// This node's PEM certificate chain, leaf first. Empty when unset, like `tls_key_file` and
     /// `tls_ca_cert_file`.

@@ -51,8 +51,8 @@ pub static SETTINGS: &[Setting] = &[
     setting!("dir" "DIR" "a directory" Startup, "Data directory; created if missing",
         |config| config.dir.display().to_string(),
         |config, text| { config.dir = not_empty(text)?.into(); Some(()) }),
-    plain!("bind" "ADDR …" "one or more IP addresses, *, ::* or localhost; prefix optional ones with -"
-        Startup, "Addresses to listen on for clients; without a password, only loopback clients are served (see protected-mode)",
+    plain!("bind" "ADDR …" "one or more IP addresses, *, ::* or localhost; prefix an address with - if it is optional"
+        Startup, "Addresses to listen on for clients; without requirepass, only loopback clients are served (see protected-mode)",
         bind, show, Addresses::parse),
     setting!("port" "PORT" "a port, 0 to 65535" Startup, "Plaintext client port; 0 disables it, so that clients must use tls-port",
     |config| config.port.to_string(),
@@ -109,7 +109,7 @@ pub static SETTINGS: &[Setting] = &[
         "Additional secret that is accepted from other nodes while cluster-secret is being rotated", cluster_secret_secondary,
         show_secret, secret),
     plain!("requirepass" "PASSWORD" "a string" Node, "Password for clients", requirepass, show_secret, secret),
-    plain!("protected-mode" "yes|no" "'yes' or 'no'" Node, "Accept only loopback clients while no password is set",
+    plain!("protected-mode" "yes|no" "'yes' or 'no'" Node, "Accept only loopback clients while requirepass is not set",
         protected_mode, show_yes_no, yes_no),
     plain!("tls-cert-file" "FILE" "a file" Node, "This node's certificate, followed by any intermediate certificates (PEM)",
         tls_cert_file, show_path, path),
@@ -129,7 +129,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("maxclients" "N" "between 1 and 1000000 inclusive" Node, "Maximum number of client connections", maxclients, show,
         |text| integer_in_range(text, 1, 1_000_000)),
     plain!("workers" "N" "a number from 0 (automatic) to 1024" Startup,
-        "Number of worker threads; 0 selects the default", workers, show, |text| integer_in_range(text, 0, 1024)),
+        "Number of worker threads; 0 chooses the number automatically", workers, show, |text| integer_in_range(text, 0, 1024)),
     plain!("databases" "N" "a number from 1 to 254" Startup, "Number of logical databases for SELECT", databases, show,
         |text| integer_in_range(text, 1, 254)),
     plain!("appendfsync" "POLICY" "always, everysec or no" Startup,
@@ -244,7 +244,7 @@ pub static SETTINGS: &[Setting] = &[
         client_mode, |mode: &ClientMode| mode.name().to_string(), ClientMode::parse),
     setting!("http-port" "PORT" "a port, 0 to 65535" Startup,
         "HTTP port for /kv, /metrics and /healthz; 0 disables HTTP. A configured port is opened on the \
-         addresses in bind, the default port only on loopback",
+         addresses in bind, whereas the default port is opened only on loopback",
         |config| config.http_port().unwrap_or(0).to_string(),
     |config, text| { config.http_port = Some(text.parse().ok()?); Some(()) }),
     plain!("tls-http-port" "PORT" "a port, 0 to 65535" Startup,

@@ -176,7 +176,7 @@ fn control_context(worker: &Worker) -> ControlContext {
         incarnation: node.incarnation(),
         client_count: node.client_count.load(Ordering::Relaxed) as u64,
         are_keys_tracked: node.are_keys_tracked(),
-        are_worker_links_uniform: node.peers.all_workers_have_same_peers(),
+        do_workers_have_same_peers: node.peers.all_workers_have_same_peers(),
         is_stopping: node.is_stopping.load(Ordering::Acquire),
     }
 }

@@ -406,7 +406,7 @@ fn add_hint_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
     };
     out.gauges(
         "gyre_hint_keys",
-        "Keys for which this node holds a hint that the peer has missed a write.",
+        "Keys for which this node holds a hint because the peer has missed a write.",
         series_of(|target| target.keys),
     );
     out.gauges(

@@ -212,7 +212,7 @@ impl Outboxes {
     /// Whether the send queues have capacity for a new request: a large request if `for_large_request` is
     /// set, or else a small one. Ignores links that have been stalled for [`BACKPRESSURE_STALL_MAX`] or
     /// longer.
-    pub fn have_capacity(&self, now: MonoMicros, for_large_request: bool) -> bool {
+    pub fn has_capacity(&self, now: MonoMicros, for_large_request: bool) -> bool {
         let causes_backpressure =
             |link: &Link| link.stalled_since().is_none_or(|since| now.since(since) < BACKPRESSURE_STALL_MAX);
         !self
@@ -350,9 +350,9 @@ mod tests {
         let value = vec![7; 100 << 20];
         assert!(outboxes.send(PEER.node, &apply_message(&value), hlc));
         outboxes.flush();
-        assert!(outboxes.have_capacity(now, true), "one large message of any size does not fill the queue");
+        assert!(outboxes.has_capacity(now, true), "one large message of any size does not fill the queue");
         assert!(outboxes.send(PEER.node, &apply_message(&value), hlc));
-        assert!(!outboxes.have_capacity(now, true) && outboxes.have_capacity(now, false));
+        assert!(!outboxes.has_capacity(now, true) && outboxes.has_capacity(now, false));
         assert!(outboxes.send(
             PEER.node,
             &Message::Digest {
@@ -381,7 +381,7 @@ mod tests {
             "the small message arrives first: {received:?}"
         );
         assert!(received[1].0 > value.len() && received[2].0 > value.len());
-        assert!(outboxes.have_capacity(now, true));
+        assert!(outboxes.has_capacity(now, true));
     }
 
     #[tokio::test]

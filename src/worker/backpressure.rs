@@ -78,6 +78,6 @@ impl Worker {
     }
 
     fn has_send_capacity(&self) -> bool {
-        self.state.borrow().shell.outboxes.have_capacity(self.now().mono, true)
+        self.state.borrow().shell.outboxes.has_capacity(self.now().mono, true)
     }
 }

@@ -264,7 +264,7 @@ impl coordinator::Shell for WorkerShell {
         self.node.store.begin_rmw(key, version)
     }
 
-    fn mark_in_doubt(&mut self, key: KeyRef<'_>, version: Version) {
+    fn record_unknown_outcome(&mut self, key: KeyRef<'_>, version: Version) {
         self.node.store.record_unknown_outcome(key, version);
     }
 
@@ -293,7 +293,7 @@ impl coordinator::Shell for WorkerShell {
         self.batch_entries.push(BatchEntry::UNTRACKED);
     }
 
-    fn drop_hint(&mut self, key: KeyRef<'_>, missed_version: Version) {
+    fn record_dropped_hint(&mut self, key: KeyRef<'_>, missed_version: Version) {
         self.batch.record_dropped_hint(key, missed_version);
         self.batch_entries.push(BatchEntry::UNTRACKED);
     }

@@ -26,7 +26,7 @@ pub enum StorageError {
     /// The data directory uses a version of the on-disk format that this program does not support. The failed
     /// attempt to open the directory has not modified any data.
     #[error(
-        "the data directory has on-disk format {found}, this program supports format {supported}: run `gyre export` with the version that wrote it, and `gyre import` into a new cluster"
+        "the data directory has on-disk format {found}, but this program supports format {supported}: run `gyre export` with the version that wrote it, and `gyre import` into a new cluster"
     )]
     UnknownFormat {
         /// The directory's format version.

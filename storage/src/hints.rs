@@ -257,7 +257,7 @@ pub(crate) struct HintIndex {
     /// The hints and repair marks committed since the current removal began.
     concurrent_commits: Mutex<Option<ConcurrentCommits>>,
     targets: Mutex<BTreeMap<u64, TargetIndex>>,
-    /// Targets for which no new hints are stored; see [`crate::Store::set_closed_to_hints`].
+    /// Targets for which no new hints are stored; see [`crate::Store::set_hints_disabled`].
     closed_targets: RwLock<BTreeSet<u64>>,
     /// The sequence number of the next hint.
     next_sequence: AtomicU64,

@@ -24,7 +24,7 @@
 //! - Siblings may expire. The expiry sweeper frees the value of an expired sibling. Such a *swept* sibling
 //!   keeps its dot and its expiry.
 //! - A value written without a context (by `SET`) is not in the set. It is an event of the reserved actor
-//!   [`PLAIN`], so that a context can cover it.
+//!   [`NO_CONTEXT_ACTOR`], so that a context can cover it.
 
 use crate::version::UnixMillis;
 
@@ -33,7 +33,7 @@ mod tests;
 mod wire;
 
 /// The reserved actor ID to which all writes without a context are attributed. No node uses this actor ID.
-pub const PLAIN: u64 = 0;
+pub const NO_CONTEXT_ACTOR: u64 = 0;
 
 /// Maximum number of actors in an encoded vector.
 pub const ACTORS_MAX: usize = 1_024;

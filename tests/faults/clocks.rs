@@ -77,7 +77,7 @@ impl FakeClock {
 
 /// Starts three nodes, one of which uses `clock`.
 fn cluster(clock: &FakeClock) -> Cluster {
-    Cluster::start_with_builder(3, PRODUCTION_TIMEOUTS, |index, dir, name| {
+    Cluster::start_with_node_factory(3, PRODUCTION_TIMEOUTS, |index, dir, name| {
         let mut node = Node::new(dir, name);
         if index == SKEWED_NODE {
             clock.install_in(&mut node);

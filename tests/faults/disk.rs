@@ -201,7 +201,7 @@ fn writes_succeed_on_the_other_replicas_while_one_node_has_a_full_disk() {
     // A node may keep a hint for twice the request timeout, so that all requests that were in flight when the
     // hint was created have time to end. A short request timeout therefore keeps the test fast.
     let flags = [&FLAGS[..], &["--request-timeout-ms", "5000"]].concat();
-    let mut cluster = Cluster::start_with_builder(3, &flags, |index, dir, name| {
+    let mut cluster = Cluster::start_with_node_factory(3, &flags, |index, dir, name| {
         let node = Node::new(dir, name);
         if index == 2 {
             *disk.borrow_mut() = SmallDisk::mount(node.store_dir(), 100);

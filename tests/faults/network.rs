@@ -88,7 +88,7 @@ impl Network {
     /// Starts a cluster with one node in each namespace, all with `flags`, and waits for it to bootstrap.
     pub(crate) fn cluster(&self, flags: &[&str]) -> Cluster {
         let required_flags = ["--cluster-secret", "between namespaces", "--protected-mode", "no"];
-        Cluster::start_with_builder(
+        Cluster::start_with_node_factory(
             self.namespaces.len(),
             &[&required_flags, flags].concat(),
             |index, dir: &Path, name: &str| {

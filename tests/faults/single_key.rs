@@ -28,7 +28,7 @@ fn count_lost_writes(node_count: usize, attempt_count: usize) -> usize {
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return 0 };
     clock.set_offset_ms(SKEW_MS);
-    let cluster = Cluster::start_with_builder(node_count, PRODUCTION_TIMEOUTS, |index, dir, name| {
+    let cluster = Cluster::start_with_node_factory(node_count, PRODUCTION_TIMEOUTS, |index, dir, name| {
         let mut node = Node::new(dir, name);
         if index % 2 == 1 {
             clock.install_in(&mut node);

@@ -243,7 +243,7 @@ fn a_rack_outage_does_not_trigger_rebalancing() {
         node.set_environment("GYRE_RACK", ["a", "b", "c"][index % 3]);
         node
     };
-    let mut cluster = Cluster::start_with_builder(6, &flags, node_in_rack);
+    let mut cluster = Cluster::start_with_node_factory(6, &flags, node_in_rack);
     let groups = load::run(&groups_connected_to(&cluster, 0), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         let epoch_before = cluster.client(0).run("GYRE TOPOLOGY").field("epoch").cloned();

@@ -23,12 +23,12 @@ impl Cluster {
 
     /// Starts a cluster of `count` nodes, and passes the command-line `flags` to each of them.
     pub(crate) fn start_with(count: usize, flags: &[&str]) -> Cluster {
-        Cluster::start_with_builder(count, flags, |_, dir, name| Node::new(dir, name))
+        Cluster::start_with_node_factory(count, flags, |_, dir, name| Node::new(dir, name))
     }
 
     /// Like [`Cluster::start_with`], but calls the closure `node` to create each node. The closure's
     /// arguments are the node's index, the cluster's directory and the node's name.
-    pub(crate) fn start_with_builder(
+    pub(crate) fn start_with_node_factory(
         count: usize,
         flags: &[&str],
         node: impl Fn(usize, &Path, &str) -> Node,

@@ -110,7 +110,7 @@ pub struct ControlContext {
     /// Whether any client uses client-side caching.
     pub are_keys_tracked: bool,
     /// Whether all of this node's workers have links to the same set of peers.
-    pub are_worker_links_uniform: bool,
+    pub do_workers_have_same_peers: bool,
     /// Whether the process is shutting down.
     pub is_stopping: bool,
 }

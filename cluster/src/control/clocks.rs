@@ -127,7 +127,7 @@ impl Control {
         // would fail without those connections. So wait for the workers to connect, but no longer than
         // `CONNECT_WAIT_MAX`.
         let has_wait_expired = now.since(self.started_at) >= CONNECT_WAIT_MAX;
-        if agreement.has_cluster_time() && (context.are_worker_links_uniform || has_wait_expired) {
+        if agreement.has_cluster_time() && (context.do_workers_have_same_peers || has_wait_expired) {
             self.clock.set_trusted(true);
         }
         effects.extend(self.clock_comparison.events_to_log(now).into_iter().map(ControlEffect::Log));

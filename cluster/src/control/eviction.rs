@@ -51,15 +51,14 @@ impl Control {
 
     /// Handles a page (one batch) of keys whose sizes the store has measured, and evicts the keys that the
     /// evictor selects.
-    pub(super) fn on_size_measured(
+    pub(super) fn on_page_read(
         &mut self,
         context: &ControlContext,
         page: Result<MeasuredPage, StorageError>,
         effects: &mut Vec<ControlEffect>,
     ) {
         let page = ok_or_log(page, "measure key sizes for max-data", effects);
-        let keys_to_evict =
-            self.evictor.on_size_measured(context.now.mono, context.settings.data_limit, page);
+        let keys_to_evict = self.evictor.on_page_read(context.now.mono, context.settings.data_limit, page);
         effects.extend((!keys_to_evict.is_empty()).then_some(ControlEffect::Evict(keys_to_evict)));
         self.timers.schedule(Task::Evict, context.now.mono);
     }

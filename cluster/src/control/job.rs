@@ -41,7 +41,7 @@ pub enum StorageJob {
     },
     /// Delete hints after the node `target` has acknowledged the records of their keys. If this node stored
     /// such a record only because it was a fallback, delete the record's rows as well.
-    DropHints {
+    DeleteHints {
         target: NodeId,
         /// The hints whose records have been delivered.
         replayed: Vec<DeliveredHint>,
@@ -122,8 +122,8 @@ pub enum JobResult {
     DataSizeMeasured(Result<MeasuredPage, StorageError>),
     /// Result of [`StorageJob::ReadHints`].
     HintsRead(NodeId, Result<Vec<Hint>, StorageError>),
-    /// Result of [`StorageJob::DropHints`].
-    HintsDropped(NodeId, Result<(), StorageError>),
+    /// Result of [`StorageJob::DeleteHints`].
+    HintsDeleted(NodeId, Result<(), StorageError>),
     /// Result of [`StorageJob::ExpireHints`]: where the pass resumes, or `None` if it is complete.
     HintsExpired(Result<Option<HintExpiryPass>, StorageError>),
     /// Result of [`StorageJob::Repair`].
@@ -163,8 +163,8 @@ impl StorageJob {
             StorageJob::ReadHints { target, after, limit: entries_max } => {
                 JobResult::HintsRead(target, store.hints_page(target.0, after.as_ref(), entries_max))
             }
-            StorageJob::DropHints { target, replayed } => {
-                JobResult::HintsDropped(target, drop_hints(store, target, &replayed))
+            StorageJob::DeleteHints { target, replayed } => {
+                JobResult::HintsDeleted(target, drop_hints(store, target, &replayed))
             }
             StorageJob::ExpireHints { pass, older_than, limit: entries_max } => {
                 JobResult::HintsExpired(store.expire_hints(pass, older_than, entries_max))

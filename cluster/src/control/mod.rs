@@ -157,7 +157,7 @@ impl Control {
         // A fallback delivers (*replays*) a row to the replica that missed it, and then deletes its own copy.
         // But if a second replica times out, the coordinator of the write may ask the fallback to store a
         // hint for that replica too, and the fallback must still have the row at that time. The fallback
-        // therefore waits for twice the request timeout before it replays the row.
+        // therefore waits for twice the request timeout before it deletes the row.
         let replay_config =
             ReplayConfig { fallback_delay: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
@@ -395,7 +395,7 @@ impl Control {
                 self.sweeper.on_step_done(context.now.mono, elapsed, step);
                 self.timers.schedule(Task::Sweep, context.now.mono);
             }
-            JobResult::HintsRead(..) | JobResult::HintsDropped(..) | JobResult::HintsExpired(..) => {
+            JobResult::HintsRead(..) | JobResult::HintsDeleted(..) | JobResult::HintsExpired(..) => {
                 self.on_hint_job_done(context, job_result, effects);
             }
             JobResult::RepairStepDone(..) | JobResult::MarksRead(..) | JobResult::VerifiedTimesSaved(..) => {
@@ -404,7 +404,7 @@ impl Control {
             JobResult::WatermarksRaised(..) | JobResult::Purged(..) | JobResult::RetentionFloor(..) => {
                 self.on_gc_job_done(context, job_result, elapsed, effects);
             }
-            JobResult::DataSizeMeasured(page) => self.on_size_measured(context, page, effects),
+            JobResult::DataSizeMeasured(page) => self.on_page_read(context, page, effects),
             JobResult::KeysCounted(has_more) => self.on_keys_counted(context, has_more, elapsed, effects),
             JobResult::Salvaged(affected_slots) => self.on_salvaged(context, affected_slots, effects),
             JobResult::VoteSaved(result) => {

@@ -49,17 +49,17 @@ impl Control {
                 }
                 hints::ReplayEffect::Replay { target, hint } => ControlEffect::ReplayHint { target, hint },
                 hints::ReplayEffect::DeleteHints { target, delivered } => {
-                    ControlEffect::Job(StorageJob::DropHints { target, replayed: delivered })
+                    ControlEffect::Job(StorageJob::DeleteHints { target, replayed: delivered })
                 }
                 hints::ReplayEffect::ExpireHints { pass, cutoff: older_than, limit } => {
                     ControlEffect::Job(StorageJob::ExpireHints { pass, older_than, limit })
                 }
                 hints::ReplayEffect::ResumeStoringHints { target } => {
-                    self.store.set_closed_to_hints(target.0, false);
+                    self.store.set_hints_disabled(target.0, false);
                     continue;
                 }
                 hints::ReplayEffect::StopStoringHints { target } => {
-                    self.store.set_closed_to_hints(target.0, true);
+                    self.store.set_hints_disabled(target.0, true);
                     ControlEffect::Log(ControlEvent::HintWindowExceeded(target))
                 }
             });
@@ -96,7 +96,7 @@ impl Control {
             JobResult::HintsRead(target, hints) => {
                 self.hints.on_page(now, target, ok_or_log(hints, "read hints", effects));
             }
-            JobResult::HintsDropped(target, result) => {
+            JobResult::HintsDeleted(target, result) => {
                 ok_or_log(result, "remove hints", effects);
                 self.hints.on_hints_deleted(target);
             }

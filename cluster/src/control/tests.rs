@@ -45,7 +45,7 @@ fn context(now_ms: u64, settings: ControlSettings) -> ControlContext {
         incarnation: 1,
         client_count: 0,
         are_keys_tracked: false,
-        are_worker_links_uniform: true,
+        do_workers_have_same_peers: true,
         is_stopping: false,
     }
 }

@@ -164,7 +164,7 @@ pub(super) struct CasCondition {
     expected_digest: u64,
     quorum_mode: QuorumMode,
     /// Whether the row is newer than every RMW of the key that this node has abandoned without knowing its
-    /// outcome (an [in-doubt](Shell::mark_in_doubt) RMW). If the row is not newer, the CAS fails and the
+    /// outcome (an [in-doubt](Shell::record_unknown_outcome) RMW). If the row is not newer, the CAS fails and the
     /// primary retries with a later version.
     is_newer_than_in_doubt_rmws: bool,
 }
@@ -308,7 +308,7 @@ impl CasReplicaOp {
             // The primary may still be waiting for a reply.
             Phase::Comparing => self.reply_and_remove(cx, &Message::Conflict { request: self.request }),
             Phase::Prepared => {
-                cx.shell.mark_in_doubt(cx.key, self.condition.version);
+                cx.shell.record_unknown_outcome(cx.key, self.condition.version);
                 Action::Remove
             }
             // The lock must be held until the row is committed.

@@ -41,7 +41,7 @@ pub struct CoordinatorConfig {
     /// loss of a disk). Otherwise the node would compute the next row of its cell from incomplete data. On
     /// the other replicas, the new row would replace the row that this node has lost, and increments or
     /// siblings would disappear. The ID must not be 0, which is reserved for writes without a causal context
-    /// ([`gyre_storage::siblings::PLAIN`]).
+    /// ([`gyre_storage::siblings::NO_CONTEXT_ACTOR`]).
     pub actor: Actor,
     /// The *writer ID*, shared by all workers of the node. It identifies this node as the author of the list
     /// elements that it pushes, and of the increments that it commits by compare-and-set or in a transaction.

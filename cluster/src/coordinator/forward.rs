@@ -130,7 +130,7 @@ impl Operation for ForwardOp {
             }
             ResponseBody::RmwResult(Err(error), _) => Action::Finish(Outcome::Rejected(error)),
             ResponseBody::Failed(Reason::Declined) if self.retained_rmw.is_some() => {
-                Action::Reroute(PreviousAttempt::Rejected(self.primary))
+                Action::Reroute(PreviousAttempt::Declined(self.primary))
             }
             ResponseBody::Failed(reason) => self.fail(reason),
             ResponseBody::PeerLost if self.can_retry_elsewhere() => {

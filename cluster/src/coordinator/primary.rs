@@ -38,7 +38,7 @@ use crate::time::Now;
 pub(crate) enum PreviousAttempt {
     None,
     /// The given node declined to act as primary, and has applied nothing.
-    Rejected(NodeId),
+    Declined(NodeId),
     /// The previous primary became unresponsive, and may have applied the RMW.
     Unresponsive(Failover),
 }
@@ -121,7 +121,7 @@ impl Coordinator {
         }
         for primary in replicas
             .primary_candidates()
-            .filter(|&primary| previous_attempt != PreviousAttempt::Rejected(primary))
+            .filter(|&primary| previous_attempt != PreviousAttempt::Declined(primary))
         {
             if primary == self.env.config.node {
                 return self.execute_rmw(shell, now, (origin, None, failover), key, (rmw, levels, replicas));
@@ -212,7 +212,7 @@ impl Environment {
         if self.has_full_disk(local) {
             // The peer did not know yet that this node's disk is full. The RMW can run anyway, because the
             // store reserves space for this case.
-            replicas = replicas.with_full_owners();
+            replicas = replicas.with_disk_full_owners();
         }
         if replicas.index_of(local).is_none() {
             let is_strict = levels.quorum_mode == QuorumMode::Strict;

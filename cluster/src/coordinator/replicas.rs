@@ -36,7 +36,7 @@ pub(crate) struct Replicas {
     /// Positions whose contact is a fallback.
     fallbacks: u8,
     /// Positions whose owner is absent only because its disk is full.
-    full_owners: u8,
+    disk_full_owners: u8,
     /// For a read: positions whose owner is *stale*, which means that it is back after being down and may
     /// still lack rows ([`super::hint_holders`]).
     stale: u8,
@@ -60,14 +60,14 @@ impl Replicas {
             *contact = *node;
             len += 1;
         }
-        let (absent, fallbacks, full_owners, stale, hint_holders) = (0, 0, 0, 0, 0);
+        let (absent, fallbacks, disk_full_owners, stale, hint_holders) = (0, 0, 0, 0, 0);
         Replicas {
             contacts,
             owners: contacts,
             len,
             absent,
             fallbacks,
-            full_owners,
+            disk_full_owners,
             stale,
             hint_holders,
             quorum_masks,
@@ -240,7 +240,7 @@ impl Replicas {
     /// alive, and a reader could not know whether to contact the fallbacks, which have the new rows, or the
     /// owners, which have the older ones.
     fn countable_contacts(&self) -> u8 {
-        self.all_positions() & !(self.absent & !(self.fallbacks & !self.full_owners))
+        self.all_positions() & !(self.absent & !(self.fallbacks & !self.disk_full_owners))
     }
 
     /// The mask of the positions whose owner is alive and is the position's contact.
@@ -268,9 +268,9 @@ impl Replicas {
     }
 
     /// The owners that are absent only because their disks are full.
-    pub(crate) fn full_owners(self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn disk_full_owners(self) -> impl Iterator<Item = NodeId> {
         (0..self.len())
-            .filter(move |&index| self.full_owners & bit(index) != 0)
+            .filter(move |&index| self.disk_full_owners & bit(index) != 0)
             .map(move |index| self.owner(index))
     }
 
@@ -298,7 +298,7 @@ impl Replicas {
         let (needed, alive) = (quorum.needed(), self.countable_contacts().count_ones() as usize);
         if quorum.is_met_with(self.countable_contacts()) {
             None
-        } else if quorum.is_met_with(self.countable_contacts() | self.full_owners) {
+        } else if quorum.is_met_with(self.countable_contacts() | self.disk_full_owners) {
             Some(Failure::DiskFull { needed, with_space: alive })
         } else {
             Some(Failure::Unavailable { needed, alive })
@@ -308,27 +308,27 @@ impl Replicas {
     /// The replica set for an operation that needs no disk space. Includes the owners with full disks if
     /// `quorum` cannot be met without them.
     pub(crate) fn for_read_or_delete(self, quorum: Quorum) -> Replicas {
-        if quorum.is_met_with(self.countable_contacts()) { self } else { self.with_full_owners() }
+        if quorum.is_met_with(self.countable_contacts()) { self } else { self.with_disk_full_owners() }
     }
 
     /// A copy of this replica set in which the owners with full disks are the contacts of their positions
     /// again.
-    pub(crate) fn with_full_owners(mut self) -> Replicas {
+    pub(crate) fn with_disk_full_owners(mut self) -> Replicas {
         for (index, (contact, owner)) in self.contacts.iter_mut().zip(self.owners).enumerate() {
-            if self.full_owners & bit(index) != 0 {
+            if self.disk_full_owners & bit(index) != 0 {
                 *contact = owner;
             }
         }
-        self.absent &= !self.full_owners;
-        self.fallbacks &= !self.full_owners;
-        self.full_owners = 0;
+        self.absent &= !self.disk_full_owners;
+        self.fallbacks &= !self.disk_full_owners;
+        self.disk_full_owners = 0;
         self
     }
 
     /// Records that the owner of position `index` is down or has a full disk.
     pub(crate) fn mark_absent(&mut self, index: usize, is_disk_full: bool) {
         self.absent |= bit(index);
-        self.full_owners |= if is_disk_full { bit(index) } else { 0 };
+        self.disk_full_owners |= if is_disk_full { bit(index) } else { 0 };
         if let Some(contact) = self.contacts.get_mut(index) {
             *contact = NO_NODE;
         }
@@ -389,7 +389,7 @@ impl Environment {
         let replicas = self.replicas(key, levels.quorum_mode);
         let quorum = replicas.quorum(levels.read.max(levels.write));
         // `needs_space` inspects every command, so call it only if an owner's disk is full.
-        let may_use_full_owners = replicas.full_owners != 0 && !rmw.needs_space();
+        let may_use_full_owners = replicas.disk_full_owners != 0 && !rmw.needs_space();
         (if may_use_full_owners { replicas.for_read_or_delete(quorum) } else { replicas }, quorum)
     }
 
@@ -410,7 +410,7 @@ impl Environment {
     /// still serve reads.
     fn add_fallbacks(&self, replicas: &mut Replicas, slot: Slot) {
         let mut fallbacks = self.ring.fallbacks(slot).filter(|&node| self.accepts_writes(node));
-        for mask in [replicas.absent & !replicas.full_owners, replicas.full_owners] {
+        for mask in [replicas.absent & !replicas.disk_full_owners, replicas.disk_full_owners] {
             for index in (0..replicas.len()).filter(|&index| mask & bit(index) != 0) {
                 let Some(node) = fallbacks.next() else { return };
                 replicas.set_fallback(index, node);
@@ -471,7 +471,7 @@ mod tests {
         replicas.mark_absent(0, true);
         replicas.set_fallback(0, NodeId(9));
         assert_eq!(
-            (replicas.countable_contacts().count_ones(), replicas.full_owners().collect::<Vec<_>>()),
+            (replicas.countable_contacts().count_ones(), replicas.disk_full_owners().collect::<Vec<_>>()),
             (2, vec![NodeId(1)])
         );
         assert_eq!(replicas.for_read_or_delete(majority), replicas, "the two other replicas form a majority");
@@ -485,7 +485,7 @@ mod tests {
         let for_level_all = replicas.for_read_or_delete(replicas.quorum(Consistency::All));
         assert_eq!(for_level_all.primary_candidates().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(8)]);
         assert_eq!(
-            (for_level_all.countable_contacts().count_ones(), for_level_all.full_owners().count()),
+            (for_level_all.countable_contacts().count_ones(), for_level_all.disk_full_owners().count()),
             (3, 0)
         );
     }

@@ -532,7 +532,7 @@ impl RmwOp {
             outcome = Outcome::Failed(Failure::Timeout { needed: self.write_quorum().needed(), acked: 0 });
         }
         if let (Outcome::Failed(_), Some(_)) = (&outcome, &self.cas) {
-            cx.shell.mark_in_doubt(cx.key, self.version);
+            cx.shell.record_unknown_outcome(cx.key, self.version);
             if self.rmw.may_write_own_cell() {
                 cx.env.rotate_writer_id();
             }

@@ -95,7 +95,7 @@ impl Operation for RpcOp {
         let message = if self.is_transaction {
             Message::RunTransaction { request, bytes }
         } else {
-            Message::PubSub { request, bytes }
+            Message::Rpc { request, bytes }
         };
         self.awaited_nodes.retain(|node| cx.send(*node, &message));
         self.advance()

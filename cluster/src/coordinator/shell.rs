@@ -163,7 +163,7 @@ pub trait Shell {
     /// Reports that a read-modify-write (RMW) is about to read `key`, and will write a row with `version`.
     /// From now on, when the shell commits a value of this key with an older version, it calls
     /// [`on_applied_superseded`], because the RMW may not have seen that value. Returns whether `version` is
-    /// newer than every [in-doubt](Shell::mark_in_doubt) RMW of the key.
+    /// newer than every [in-doubt](Shell::record_unknown_outcome) RMW of the key.
     ///
     /// [`on_applied_superseded`]: super::Coordinator::on_applied_superseded
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool;
@@ -171,7 +171,7 @@ pub trait Shell {
     /// Marks the RMW of `key` with `version` as in doubt: this node has abandoned it, but other replicas may
     /// have its row or still receive it. The shell may keep a single mark for several keys, so RMWs of other
     /// keys may appear to be in doubt too.
-    fn mark_in_doubt(&mut self, key: KeyRef<'_>, version: Version);
+    fn record_unknown_outcome(&mut self, key: KeyRef<'_>, version: Version);
 
     /// Records that another replica has taken over as primary. This sets a *fence* on the keys that hash to
     /// `key_hash`: from now on, this node rejects the former primary's RMWs of those keys if they were
@@ -190,13 +190,13 @@ pub trait Shell {
 
     /// Adds a hint that `target` lacks the row of `key` with the version `missed`. The hint is added to the
     /// current batch, so it is stored together with the rows added before it. If the store has no room for
-    /// the hint, the effect is that of [`drop_hint`](Shell::drop_hint), and no operation fails.
+    /// the hint, the effect is that of [`record_dropped_hint`](Shell::record_dropped_hint), and no operation fails.
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version);
 
     /// Reports that a node lacks the row of `key` with the version `missed`, and that no hint can be stored.
     /// The shell counts the dropped hint, and marks the key's slot for repair. The mark is persisted with the
     /// current batch.
-    fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version);
+    fn record_dropped_hint(&mut self, key: KeyRef<'_>, missed: Version);
 
     /// Sets the entry `key` of the [transaction log](gyre_storage::Store::transaction_log) to `value`, or
     /// deletes the entry if `value` is `None`. The change is added to the current batch, and the shell

@@ -294,7 +294,7 @@ impl WriteRound {
         if row.body == Body::Tombstone {
             // Deletions free space, so replicas with full disks receive them too. The replies of these
             // replicas do not count toward the quorum, and hints are still stored for them.
-            for owner in replicas.full_owners() {
+            for owner in replicas.disk_full_owners() {
                 cx.store_row_on(owner, round_number, row, HintTargets::NONE);
             }
         }
@@ -373,7 +373,7 @@ impl WriteRound {
             if holders.any(|holder| cx.store_hint_on(holder, replicas.owner(index), self.version)) {
                 cx.env.statistics.hints_for_missing_acks += 1;
             } else {
-                cx.shell.drop_hint(cx.key, self.version);
+                cx.shell.record_dropped_hint(cx.key, self.version);
             }
         }
     }

@@ -59,9 +59,7 @@ impl Node {
             let request =
                 self.evictor.step(now, self.limit, self.store.bytes_written(), || self.primary_slots.clone());
             let Some(request) = request else { return self.evictor.status() };
-            for victim in
-                self.evictor.on_size_measured(now.mono, self.limit, self.store.measure(&request).ok())
-            {
+            for victim in self.evictor.on_page_read(now.mono, self.limit, self.store.measure(&request).ok()) {
                 self.put(KeyRef::new(victim.db, &victim.key), None, Body::Tombstone);
                 self.evictor.on_evicted(1);
             }

@@ -144,7 +144,7 @@ pub enum ReplayEffect {
         delivered: Vec<DeliveredHint>,
     },
     /// Stop storing hints for a node that has been down for longer than the hint window
-    /// ([`Store::set_closed_to_hints`](gyre_storage::Store::set_closed_to_hints)).
+    /// ([`Store::set_hints_disabled`](gyre_storage::Store::set_hints_disabled)).
     StopStoringHints {
         /// The node.
         target: NodeId,

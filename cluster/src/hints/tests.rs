@@ -119,11 +119,11 @@ impl World {
                 self.handoff.on_expiry_step(self.now.mono, pass);
             }
             ReplayEffect::StopStoringHints { target } => {
-                self.store.set_closed_to_hints(target.0, true);
+                self.store.set_hints_disabled(target.0, true);
                 self.other_effects.push(effect);
             }
             ReplayEffect::ResumeStoringHints { target } => {
-                self.store.set_closed_to_hints(target.0, false);
+                self.store.set_hints_disabled(target.0, false);
                 self.other_effects.push(effect);
             }
         }

@@ -41,7 +41,7 @@ impl<'a> Message<'a> {
                 kind::RMW,
                 kind::CAS,
                 kind::PREPARE,
-                kind::PUB_SUB,
+                kind::RPC,
                 kind::RUN_TRANSACTION,
             ],
         )
@@ -186,7 +186,7 @@ impl<'a> Reader<'a> {
             kind::RING_PAXOS => Message::RingPaxos { bytes: self.take_remaining() },
             kind::KEY_USAGE => Message::KeyUsage { bytes: self.take_remaining() },
             kind::ANTI_ENTROPY => Message::AntiEntropy { bytes: self.take_remaining() },
-            kind::PUB_SUB => Message::PubSub { request: self.request()?, bytes: self.take_remaining() },
+            kind::RPC => Message::Rpc { request: self.request()?, bytes: self.take_remaining() },
             kind::RUN_TRANSACTION => {
                 Message::RunTransaction { request: self.request()?, bytes: self.take_remaining() }
             }

@@ -158,7 +158,7 @@ impl Message<'_> {
             Message::RingPaxos { .. } => out.push(kind::RING_PAXOS),
             Message::KeyUsage { .. } => out.push(kind::KEY_USAGE),
             Message::AntiEntropy { .. } => out.push(kind::ANTI_ENTROPY),
-            Message::PubSub { request, .. } => put_header(out, kind::PUB_SUB, *request),
+            Message::Rpc { request, .. } => put_header(out, kind::RPC, *request),
             Message::RpcReply { request, .. } => put_header(out, kind::RPC_REPLY, *request),
             Message::RunTransaction { request, .. } => put_header(out, kind::RUN_TRANSACTION, *request),
             Message::ChangesRequest { requested_at, run_id, from_sequence } => {
@@ -212,7 +212,7 @@ impl Message<'_> {
             | Message::TombstoneGc { bytes }
             | Message::RingPaxos { bytes }
             | Message::KeyUsage { bytes }
-            | Message::PubSub { bytes, .. }
+            | Message::Rpc { bytes, .. }
             | Message::Prepare { bytes, .. }
             | Message::RunTransaction { bytes, .. }
             | Message::RpcReply { bytes, .. } => bytes,

@@ -53,7 +53,7 @@
 //! | 46 | Paxos | request, transaction, Paxos request, [members] |
 //! | 47 | Voted | request, Paxos reply |
 //! | 48 | Forget | transaction |
-//! | 50 | PubSub | request, payload |
+//! | 50 | Rpc | request, payload |
 //! | 51 | RpcReply | request, reply |
 //! | 52 | RunTransaction | request, commands |
 //!
@@ -427,11 +427,11 @@ pub enum Message<'a> {
     },
     /// A pub/sub message ([`crate::pubsub`]). Handled by the shell. Answered by [`Message::RpcReply`], unless
     /// the request is [`RequestId::NONE`].
-    PubSub { request: RequestId, bytes: &'a [u8] },
+    Rpc { request: RequestId, bytes: &'a [u8] },
     /// Run these commands as one transaction, for a client of the sender. Handled by the shell. Answered by
     /// [`Message::RpcReply`].
     RunTransaction { request: RequestId, bytes: &'a [u8] },
-    /// The reply to a [`Message::PubSub`] or a [`Message::RunTransaction`].
+    /// The reply to a [`Message::Rpc`] or a [`Message::RunTransaction`].
     RpcReply { request: RequestId, bytes: &'a [u8] },
     /// A liveness probe. Handled by the shell.
     Ping {
@@ -560,7 +560,7 @@ pub(crate) mod kind {
     pub(crate) const PAXOS: u8 = 46;
     pub(crate) const VOTED: u8 = 47;
     pub(crate) const FORGET: u8 = 48;
-    pub(crate) const PUB_SUB: u8 = 50;
+    pub(crate) const RPC: u8 = 50;
     pub(crate) const RPC_REPLY: u8 = 51;
     pub(crate) const RUN_TRANSACTION: u8 = 52;
 }

@@ -218,7 +218,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
             Message::Flush { request, databases, version }
         }
         24 => Message::Flushed { request },
-        25 if *flag => Message::PubSub { request, bytes: value },
+        25 if *flag => Message::Rpc { request, bytes: value },
         26 if *flag => Message::RpcReply { request, bytes: value },
         25 => Message::Topology { bytes: value },
         26 => Message::Bootstrap { bytes: value },

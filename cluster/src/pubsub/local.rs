@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_collections::glob;
 
-use super::{ByKind, ChannelName, SubscriberGroup, SubscriptionKind, SubscriptionLimitError, uses_patterns};
+use super::{
+    ByKind, ChannelName, SubscriberGroup, SubscriptionKind, SubscriptionLimitError, should_match_patterns,
+};
 use crate::tracking::ClientId;
 
 /// Limit on the estimated memory use of all subscriptions of a node, in bytes.
@@ -111,8 +113,8 @@ impl LocalSubscriptions {
         };
         let channel_group =
             self.subscribers.get(kind).get(channel).map(|subscribers| group(None, subscribers));
-        let uses_patterns = uses_patterns(kind, channel, self.pattern_cost);
-        let patterns = self.subscribers.patterns.iter().take_while(|_| uses_patterns);
+        let should_match_patterns = should_match_patterns(kind, channel, self.pattern_cost);
+        let patterns = self.subscribers.patterns.iter().take_while(|_| should_match_patterns);
         let matching_patterns = patterns.filter(|(pattern, _)| glob::matches(pattern, channel));
         channel_group
             .into_iter()

@@ -9,7 +9,9 @@ use std::ops::Bound::{Included, Unbounded};
 
 use gyre_collections::glob;
 
-use super::{ChannelName, PubSubMessage, Recipients, RoutingView, SubscriptionKind, Topic, uses_patterns};
+use super::{
+    ChannelName, PubSubMessage, Recipients, RoutingView, SubscriptionKind, Topic, should_match_patterns,
+};
 use crate::coordinator::LinkId;
 use crate::node::NodeId;
 
@@ -177,8 +179,8 @@ impl RemoteSubscriptions {
         // `subscriber_counts`, so remembering the last result is enough to match each pattern against the
         // channel only once.
         let mut last_result: Option<(&ChannelName, bool)> = None;
-        let uses_patterns = uses_patterns(kind, channel, self.pattern_cost);
-        for (pattern, source, count) in self.all_patterns().take_while(|_| uses_patterns) {
+        let should_match_patterns = should_match_patterns(kind, channel, self.pattern_cost);
+        for (pattern, source, count) in self.all_patterns().take_while(|_| should_match_patterns) {
             let cached = last_result.filter(|(cached, _)| *cached == pattern);
             let (_, is_match) =
                 *last_result.insert(cached.unwrap_or_else(|| (pattern, glob::matches(pattern, channel))));

@@ -7,7 +7,7 @@
 //! supersedes the actor's earlier rows. The `record` that the caller passes in must therefore contain the
 //! newest of those rows, or the siblings in that row would be lost.
 
-use gyre_storage::siblings::{Dot, PLAIN, Sibling, SiblingSet};
+use gyre_storage::siblings::{Dot, NO_CONTEXT_ACTOR, Sibling, SiblingSet};
 use gyre_storage::{Cell, Hlc, Record, UnixMillis, Version};
 
 use super::context::CausalContext;
@@ -108,7 +108,7 @@ impl<'a> SiblingMerge<'a> {
             // context's version vector therefore refers to an older plain value, and must not cover the
             // current one. The context's other entries remain valid, because the dots of siblings are never
             // reused, even after the base has changed.
-            context.seen_writes.retain(|actor| actor != PLAIN);
+            context.seen_writes.retain(|actor| actor != NO_CONTEXT_ACTOR);
         }
         // If the client has seen a SET or DEL that has not reached this node, all local siblings are
         // superseded.

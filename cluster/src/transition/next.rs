@@ -76,7 +76,7 @@ pub(super) fn next_plan(
     // theirs. Any other node may be down without blocking the transition.
     let leaving = plan.layout.owners.keys().copied().filter(|&id| is_leaving(plan, id));
     let involved_nodes: BTreeSet<NodeId> =
-        streaming::nodes_that_stream(context.joint_ring).into_iter().chain(leaving).collect();
+        streaming::nodes_that_copy_data(context.joint_ring).into_iter().chain(leaving).collect();
     let unfinished_nodes: Vec<NodeId> = involved_nodes.into_iter().filter(|id| !is_done(id)).collect();
     if !unfinished_nodes.is_empty() {
         let is_down = |id: &NodeId| context.other_members.get(id).is_some_and(|member| !member.is_up);

@@ -38,7 +38,7 @@ impl DeliveryHistory {
     }
 
     /// The upper bound of the oldest range, if the history has too many ranges.
-    pub(super) fn excess_end_id(&self) -> Option<Id> {
+    pub(super) fn end_id_of_range_to_discard(&self) -> Option<Id> {
         self.ranges.first().filter(|_| self.ranges.len() > RANGES_MAX).map(|(_, end_id)| *end_id)
     }
 

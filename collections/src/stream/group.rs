@@ -2,7 +2,7 @@
 
 use super::display_name;
 use super::id::Id;
-use super::state::{Consumer, Group, StreamHeader, check_stream};
+use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use crate::args::{is_keyword, parse_i64};
 use crate::limits::check_stream_name;
 use crate::{CollectionError, CollectionReply, KeyView};
@@ -52,7 +52,7 @@ pub(super) fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionRepl
     let [_, name, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     check_stream_name(name)?;
     let (option_arg_count, options) = (options.len(), Options::parse(options, true)?);
-    let stream_exists = check_stream(key)?;
+    let stream_exists = stream_exists(key)?;
     if !stream_exists && !options.may_create {
         return Err(KEY_REQUIRED);
     }
@@ -96,7 +96,7 @@ pub(super) fn set_id(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionRepl
 /// `XGROUP DESTROY key group`: returns whether the group existed.
 pub(super) fn destroy(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[_, group] = args else { return Err(CollectionError::INVALID_OPTIONS) };
-    if !check_stream(key)? {
+    if !stream_exists(key)? {
         return Err(KEY_REQUIRED);
     }
     let group = Group::find(key, group);
@@ -138,7 +138,7 @@ pub(super) fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<Colle
 
 /// Looks up a group. Fails if the stream or the group does not exist.
 fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
-    if !check_stream(key)? {
+    if !stream_exists(key)? {
         return Err(KEY_REQUIRED);
     }
     Group::find(key, group).ok_or_else(|| no_group_error(key_name, group))

@@ -9,7 +9,7 @@ use super::group::no_group_error;
 use super::id::Id;
 use super::pending::integer_reply;
 use super::pending_list::PendingEntry;
-use super::state::{Consumer, Group, StreamHeader, check_stream};
+use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use super::{NO_SUCH_KEY, trim};
 use crate::args::{is_keyword, parse_i64};
 use crate::{CollectionError, CollectionReply, KeyView};
@@ -101,7 +101,7 @@ fn map_reply<const N: usize>(pairs: [(&str, CollectionReply); N]) -> CollectionR
 /// `XINFO STREAM key [FULL [COUNT count]]`.
 pub(super) fn stream(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let options = args.get(1..).unwrap_or_default();
-    if !check_stream(key)? {
+    if !stream_exists(key)? {
         return Err(NO_SUCH_KEY);
     }
     // For the `FULL` form, this is the maximum number of entries to list. Otherwise it is `None`.
@@ -199,7 +199,7 @@ fn by_consumer(pending: &[PendingEntry]) -> BTreeMap<&[u8], Vec<&PendingEntry>> 
 
 /// `XINFO GROUPS key`.
 pub(super) fn groups(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    if !check_stream(key)? {
+    if !stream_exists(key)? {
         return Err(NO_SUCH_KEY);
     }
     let stats = StreamStats::of(key);
@@ -219,7 +219,7 @@ pub(super) fn groups(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, 
 /// `XINFO CONSUMERS key group`.
 pub(super) fn consumers(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[key_name, group] = args else { return Err(CollectionError::SYNTAX) };
-    if !check_stream(key)? {
+    if !stream_exists(key)? {
         return Err(NO_SUCH_KEY);
     }
     let group = Group::find(key, group).ok_or_else(|| no_group_error(key_name, group))?;

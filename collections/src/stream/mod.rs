@@ -32,7 +32,7 @@ use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
 use crate::args::parse_i64;
 use crate::{CollectionError, CollectionReply, KeyView, SingleKeyCommand};
 use id::{Id, RequestedId};
-use state::{StreamHeader, check_stream};
+use state::{StreamHeader, stream_exists};
 
 pub(crate) use dump::{from_rdb, to_rdb};
 pub use read::{ReadStart, StreamReadRequest, check_group_read};
@@ -91,7 +91,7 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
     if requested_id == RequestedId::Explicit(Id::ZERO) {
         return Err(CollectionError::text("ERR The ID specified in XADD must be greater than 0-0"));
     }
-    if !check_stream(key)? && !may_create {
+    if !stream_exists(key)? && !may_create {
         return Ok(CollectionReply::Nil);
     }
     // Read the stream's header before the first write. Reading it requires iterating over the key's elements,
@@ -130,7 +130,7 @@ const XADD_ARITY_ERROR: CollectionError =
 
 /// `XLEN key`.
 fn xlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    check_stream(key)?;
+    stream_exists(key)?;
     Ok(CollectionReply::count(key.len(ElementKind::StreamEntry)))
 }
 
@@ -163,7 +163,7 @@ fn range(
             _ => return Err(CollectionError::SYNTAX),
         }
     }
-    if !check_stream(key)? {
+    if !stream_exists(key)? {
         return Ok(CollectionReply::Array(Vec::new()));
     }
     if limit == Some(0) {
@@ -182,7 +182,7 @@ fn range(
 
 /// `XDEL key id …`: returns the number of entries deleted.
 fn xdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    if !check_stream(key)? {
+    if !stream_exists(key)? {
         return Ok(CollectionReply::Integer(0));
     }
     let ids: Vec<Id> = args.iter().map(|arg| Id::parse(arg, 0)).collect::<Result<_, _>>()?;
@@ -205,7 +205,7 @@ fn xtrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collectio
         unparsed_args = options.parse_option(unparsed_args)?.ok_or(CollectionError::SYNTAX)?;
     }
     let trim = options.finish(true)?;
-    if !check_stream(key)? {
+    if !stream_exists(key)? {
         return Ok(CollectionReply::Integer(0));
     }
     Ok(CollectionReply::count(
@@ -235,7 +235,7 @@ fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
             _ => return Err(CollectionError::SYNTAX),
         }
     }
-    if !check_stream(key)? {
+    if !stream_exists(key)? {
         return Err(NO_SUCH_KEY);
     }
     let stream_header = StreamHeader::aggregate(key);

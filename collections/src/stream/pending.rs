@@ -9,7 +9,7 @@ use super::display_name;
 use super::entry::{element_id, fields_and_values, to_reply};
 use super::id::Id;
 use super::pending_list::PendingEntry;
-use super::state::{Consumer, Group, check_stream};
+use super::state::{Consumer, Group, stream_exists};
 use crate::args::{is_keyword, parse_i64};
 use crate::limits::{check_pending_name_bytes, check_repetitions, check_stream_name, pending_entries_max};
 use crate::{CollectionError, CollectionReply, KeyView};
@@ -20,7 +20,7 @@ const CANDIDATES_PER_ENTRY: usize = 10;
 /// `XACK key group id …`: returns how many of the given entries were pending.
 pub(super) fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [group, ids @ ..] = args else { return Err(CollectionError::SYNTAX) };
-    check_stream(key)?;
+    stream_exists(key)?;
     let Some(group) = Group::find(key, group) else { return Ok(CollectionReply::Integer(0)) };
     let ids: Vec<Id> = ids.iter().map(|id| Id::parse(id, 0)).collect::<Result<_, _>>()?;
     Ok(CollectionReply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
@@ -28,7 +28,7 @@ pub(super) fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply,
 
 /// Looks up the consumer group named `group`. `key_name` is used only in the error message.
 fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
-    check_stream(key)?;
+    stream_exists(key)?;
     Group::find(key, group).ok_or_else(|| {
         CollectionError(
             format!(

@@ -124,7 +124,7 @@ impl Group {
             }
             pending.write(key);
         }
-        if let Some(end_id) = self.delivery_history.excess_end_id() {
+        if let Some(end_id) = self.delivery_history.end_id_of_range_to_discard() {
             // The history is too long, so its oldest range is discarded. First delete the stale elements of
             // acknowledged entries in that range, while the history still shows that they are stale.
             let stale_ids: Vec<ElementId> = self

@@ -8,7 +8,7 @@ use super::entry::{count_through, fields_reply, id_of, to_reply, writer_rank};
 use super::id::Id;
 use super::info::StreamStats;
 use super::pending_list::PendingEntry;
-use super::state::{Consumer, Group, StreamHeader, check_stream};
+use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use super::{display_name, entry, gaps};
 use crate::args::{is_keyword, parse_i64};
 use crate::limits::{check_stream_name, pending_entries_max};
@@ -103,7 +103,7 @@ pub struct ReadStart(Id);
 impl ReadStart {
     /// Parses the start argument of `XREAD`: an ID, or `$` for the stream's current last ID.
     pub fn parse(key: &KeyView, arg: &[u8]) -> Result<ReadStart, CollectionError> {
-        check_stream(key)?;
+        stream_exists(key)?;
         match arg {
             b"$" => Ok(ReadStart(StreamHeader::aggregate(key).last_id)),
             b">" => Err(CollectionError::text(
@@ -146,7 +146,7 @@ fn find_group(
     group: &[u8],
     start: &[u8],
 ) -> Result<(Group, Option<Id>), CollectionError> {
-    check_stream(key)?;
+    stream_exists(key)?;
     let consumer_group = Group::find(key, group).ok_or_else(|| {
         let (key_name, group) = (display_name(key_name), display_name(group));
         let text = format!(

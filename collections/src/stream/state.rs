@@ -382,7 +382,7 @@ pub(super) fn consumer_count(elements: &Elements) -> usize {
 }
 
 /// Returns whether the stream exists. Fails if the key has another type.
-pub(super) fn check_stream(key: &KeyView) -> Result<bool, CollectionError> {
+pub(super) fn stream_exists(key: &KeyView) -> Result<bool, CollectionError> {
     key.check_kind(KIND)?;
     Ok(key.len(KIND) > 0)
 }

@@ -153,7 +153,7 @@ fn add_corruption(out: &mut MetricFamilies, corruption: &CorruptionStats) {
     let slots = corruption.incomplete_slots;
     out.gauge(
         "gyre_incomplete_slots",
-        "Slots for which this node serves no replica reads until anti-entropy has restored their data.",
+        "Slots for which this node serves no reads from its own store until anti-entropy has restored their data.",
         slots,
     );
 }

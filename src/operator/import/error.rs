@@ -52,7 +52,7 @@ pub enum ImportError {
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),
     /// `count` keys, commands or function libraries could not be imported. Everything else was imported.
-    #[error("of the keys, commands and function libraries, {count} could not be imported:\n  {examples}")]
+    #[error("{count} of the keys, commands and function libraries could not be imported:\n  {examples}")]
     SomeItemsFailed { count: u64, examples: String },
 }
 

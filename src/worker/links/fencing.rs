@@ -77,7 +77,7 @@ pub(super) fn latest_incarnation(node: &Node, id: NodeId) -> u64 {
 /// incarnations, or if the cluster has not bootstrapped yet.
 ///
 /// If the number is not in the history, the directory is a stale copy: another process has run as this node
-/// since the copy was made. This process then stops serving reads from its own store (*replica reads*) until
+/// since the copy was made. This process then stops serving reads from its own store until
 /// anti-entropy has completed, and switches to a higher incarnation number. If the copy is older than
 /// `tombstone-grace`, the process shuts down instead.
 pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) -> bool {
@@ -100,7 +100,7 @@ pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) ->
     }
     tracing::warn!(
         incarnation,
-        "the data directory is a stale copy: another process has run as this node since the copy was made. This node serves no replica reads \
+        "the data directory is a stale copy: another process has run as this node since the copy was made. This node serves no reads from its own store \
          until anti-entropy has completed"
     );
     let shared_node = Arc::clone(node);

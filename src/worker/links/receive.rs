@@ -284,7 +284,7 @@ fn process_message(
                 tick.core.peer_closing(tick.shell, tick.now, from);
             }
         }
-        Ok(Message::PubSub { request, bytes }) => {
+        Ok(Message::Rpc { request, bytes }) => {
             if let LinkDirection::Outbound(link) | LinkDirection::Inbound(link) = direction {
                 let clients = tick.worker.clients();
                 clients

@@ -121,7 +121,7 @@ proptest! {
         assert_eq!(visible_state(&shuffled), visible_state(&in_order_record));
         assert_eq!(Record::decode(in_order_record.encoded()).unwrap(), in_order_record);
         let mut rebuilt_record = Record::ABSENT;
-        in_order_record.each_row(key(), |row| rebuilt_record = rebuilt_record.merge(&Record::from_row(row)));
+        in_order_record.for_each_row(key(), |row| rebuilt_record = rebuilt_record.merge(&Record::from_row(row)));
         assert_eq!(rebuilt_record, in_order_record);
         assert_eq!(visible_state(&shuffled.merge(&in_order_record)), visible_state(&in_order_record));
         assert!(in_order_record.rows(key()).all(|row| shuffled.covers(&row)));

@@ -44,7 +44,7 @@ impl Record {
 
     /// Visits the same rows as [`Record::rows`], but combines all elements into a single [`Cell::Patch`] row,
     /// so that a store applies them atomically.
-    pub fn each_row(&self, key: KeyRef<'_>, mut visit: impl FnMut(&Row<'_>)) {
+    pub fn for_each_row(&self, key: KeyRef<'_>, mut visit: impl FnMut(&Row<'_>)) {
         self.rows(key)
             .take_while(|row| !matches!(row.cell, Cell::Element { .. }))
             .for_each(|row| visit(&row));

@@ -35,7 +35,7 @@
 use std::borrow::Cow;
 
 use super::{MalformedRecord, Record, Register, SIBLINGS_FLAG, ValueView, put_version, u64_at, version_at};
-use crate::siblings::{Dot, PLAIN, SiblingSet};
+use crate::siblings::{Dot, NO_CONTEXT_ACTOR, SiblingSet};
 use crate::version::{Hlc, UnixMillis, Version};
 
 /// Maximum number of sibling cells in a record. A record needs several cells only for actors whose writes are
@@ -64,19 +64,19 @@ pub struct SiblingState<'a> {
     /// The version that the set is based on: the register's version, or the base of a sibling cell if that
     /// base is newer.
     pub base: Version,
-    /// The values written with a causal context. In the set's version vector, the reserved actor [`PLAIN`]
+    /// The values written with a causal context. In the set's version vector, the reserved actor [`NO_CONTEXT_ACTOR`]
     /// stands for the writes without a context.
     pub set: SiblingSet<'a>,
     /// The dot of the *plain* value, which is the value that was written without a context; `None` if there
     /// is no such value. A *dot* is the pair of actor and timestamp that identifies a write. The actor of
-    /// this dot is [`PLAIN`]. A write replaces the plain value only if its context covers this dot.
+    /// this dot is [`NO_CONTEXT_ACTOR`]. A write replaces the plain value only if its context covers this dot.
     pub plain_dot: Option<Dot>,
 }
 
 /// One of the values that a client sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiveSibling<'a> {
-    /// The dot of the write that created the value. The dot's actor is [`PLAIN`] if the write had no context.
+    /// The dot of the write that created the value. The dot's actor is [`NO_CONTEXT_ACTOR`] if the write had no context.
     pub dot: Dot,
     pub expiry: Option<UnixMillis>,
     pub value: ValueView<'a>,
@@ -211,7 +211,7 @@ impl Record {
             .filter(|elements| elements.has_string())
             .map(|elements| elements.newest_version().hlc.0);
         let event = counter_events.chain(register_event).chain(string_element_event).max()?;
-        Some(Dot { event, actor: PLAIN })
+        Some(Dot { event, actor: NO_CONTEXT_ACTOR })
     }
 
     /// Returns the base for new siblings if the record is a [purge marker](Record::apply_gc_watermark), the

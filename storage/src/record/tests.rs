@@ -4,7 +4,7 @@ use super::*;
 use crate::elements::{ElementId, Patch};
 use crate::hyperloglog::HyperLogLog;
 use crate::key::KeyRef;
-use crate::siblings::{Dot, PLAIN, Sibling, SiblingSet, VersionVector};
+use crate::siblings::{Dot, NO_CONTEXT_ACTOR, Sibling, SiblingSet, VersionVector};
 
 const NOW: UnixMillis = UnixMillis(1_000);
 
@@ -224,7 +224,7 @@ fn a_record_drops_redundant_sibling_cells() {
     let concurrent = register.merge(&from_rows(&[first, second]));
     assert_eq!(concurrent.sibling_cells().count(), 2);
     assert_eq!(concurrent.siblings(NOW).len(), 3);
-    let resolving_write = sibling_row(2, 8, base, &[(PLAIN, 5), (1, 6), (2, 7)], b"both");
+    let resolving_write = sibling_row(2, 8, base, &[(NO_CONTEXT_ACTOR, 5), (1, 6), (2, 7)], b"both");
     let merged = concurrent.merge(&Record::from_row(&resolving_write));
     assert_eq!(merged.sibling_cells().count(), 1);
     assert_eq!(merged.view(NOW), Some(ValueView::Bytes(b"both")));
@@ -294,8 +294,8 @@ fn a_counter_is_a_sibling_of_values_that_were_written_with_a_causal_context() {
     let record = incremented.merge(&Record::from_row(&sibling_write));
     let values: Vec<ValueView<'_>> = record.siblings(NOW).iter().map(|sibling| sibling.value).collect();
     assert_eq!(values, [ValueView::Bytes(b"text"), ValueView::Integer(3)]);
-    assert_eq!(record.sibling_state().causal_context().last_event_of(PLAIN), 6);
-    let replacing_write = sibling_row(2, 8, Version::ZERO, &[(PLAIN, 6), (2, 7)], b"new");
+    assert_eq!(record.sibling_state().causal_context().last_event_of(NO_CONTEXT_ACTOR), 6);
+    let replacing_write = sibling_row(2, 8, Version::ZERO, &[(NO_CONTEXT_ACTOR, 6), (2, 7)], b"new");
     let record = record.merge(&Record::from_row(&replacing_write));
     assert_eq!(record.siblings(NOW).len(), 1);
     let incremented_again = record.merge(&Record::from_row(&counter_row(1, 9, Version::ZERO, 4)));

@@ -24,7 +24,8 @@ use crate::varint;
 use crate::version::UnixMillis;
 
 use super::{
-    ACTORS_MAX, Dot, ENCODED_SIBLINGS_MAX, MalformedSiblings, PLAIN, Sibling, SiblingSet, VersionVector,
+    ACTORS_MAX, Dot, ENCODED_SIBLINGS_MAX, MalformedSiblings, NO_CONTEXT_ACTOR, Sibling, SiblingSet,
+    VersionVector,
 };
 
 const FORMAT: u8 = 1;
@@ -124,8 +125,11 @@ fn take_header<'a>(
     let (expiry, rest) = take_varint(rest)?;
     let (length, rest) = take_varint(rest)?;
     let actor_index = usize::try_from(actor_index).map_err(|_| MalformedSiblings)?;
-    let &(actor, last_event) =
-        version_vector.0.get(actor_index).filter(|entry| entry.0 != PLAIN).ok_or(MalformedSiblings)?;
+    let &(actor, last_event) = version_vector
+        .0
+        .get(actor_index)
+        .filter(|entry| entry.0 != NO_CONTEXT_ACTOR)
+        .ok_or(MalformedSiblings)?;
     let event = last_event.checked_sub(event_offset).filter(|&event| event > 0).ok_or(MalformedSiblings)?;
     let expiry = (expiry > 0).then_some(UnixMillis(expiry));
     let is_swept = may_be_swept && length == 0;

@@ -29,7 +29,7 @@ pub(super) const PASS_ATTEMPTS_MAX: usize = 200;
 impl Store {
     /// Adds a hint to `batch`: node `target` missed the row of `key` with version `missed_version`. If the
     /// stored hints have reached their size limit, or the store has [stopped storing
-    /// hints](Store::set_closed_to_hints) for `target`, the hint is counted as dropped and the key's slot is
+    /// hints](Store::set_hints_disabled) for `target`, the hint is counted as dropped and the key's slot is
     /// marked for repair instead. Returns whether the hint was added. Does not read from the engine.
     pub fn add_hint(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed_version: Version) -> bool {
         self.hints.stage(batch, target, key, missed_version)
@@ -118,7 +118,7 @@ impl Store {
 
     /// Stops storing hints for `target` if `is_closed` is true, and resumes otherwise. The caller *closes* a
     /// target once that node has been down for longer than the maximum age of a hint.
-    pub fn set_closed_to_hints(&self, target: u64, is_closed: bool) {
+    pub fn set_hints_disabled(&self, target: u64, is_closed: bool) {
         self.hints.set_closed(target, is_closed);
     }
 

@@ -3,7 +3,7 @@
 use crate::common::{
     self, Disk, commit, contract, counter, delete, expiring, in_db, live_key_count, read, set, version,
 };
-use gyre_storage::siblings::PLAIN;
+use gyre_storage::siblings::NO_CONTEXT_ACTOR;
 use gyre_storage::tree::PrefixRange;
 use gyre_storage::{
     KeyRef, PREFIX_END, Record, Row, SlotRun, SlotSet, Store, UnixMillis, ValueView, Version,
@@ -145,11 +145,14 @@ fn sibling_cells_merge_and_are_superseded_by_a_newer_register(disk: &Disk) {
         commit(&store, &[set(key, 5, b"plain")]);
         commit(&store, &[siblings(key, 1, 6, base, &[], &[(6, b"one")])]);
         assert_eq!(sibling_values(&read(&store, key)), ["one", "plain"], "the plain value is not superseded");
-        commit(&store, &[siblings(key, 2, 7, base, &[(PLAIN, 5)], &[(7, b"two")])]);
+        commit(&store, &[siblings(key, 2, 7, base, &[(NO_CONTEXT_ACTOR, 5)], &[(7, b"two")])]);
         assert_eq!(sibling_values(&read(&store, key)), ["two", "one"]);
         assert_eq!(value(&store, key).as_deref(), Some(&b"two"[..]), "`GET` sees the newest sibling");
         assert_eq!(read(&store, key).sibling_cells().count(), 2);
-        commit(&store, &[siblings(key, 1, 8, base, &[(PLAIN, 5), (1, 6), (2, 7)], &[(8, b"both")])]);
+        commit(
+            &store,
+            &[siblings(key, 1, 8, base, &[(NO_CONTEXT_ACTOR, 5), (1, 6), (2, 7)], &[(8, b"both")])],
+        );
         assert_eq!(sibling_values(&read(&store, key)), ["both"]);
         assert_eq!(read(&store, key).sibling_cells().count(), 1, "a redundant cell is dropped");
         let newer_row = siblings(key, 3, 11, version(10, 1), &[], &[(11, b"newer")]);

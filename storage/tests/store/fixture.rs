@@ -153,7 +153,10 @@ fn a_directory_in_another_format_is_rejected_with_migration_instructions() {
         let error = Store::open(&options(dir.path())).unwrap_err();
         assert_eq!(error, StorageError::UnknownFormat { found: format_version.into(), supported: 6 });
         let text = error.to_string();
-        assert!(text.contains(&format!("format {format_version}, this program supports format 6")), "{text}");
+        assert!(
+            text.contains(&format!("format {format_version}, but this program supports format 6")),
+            "{text}"
+        );
         assert!(text.contains("gyre export") && text.contains("gyre import"), "{text}");
     }
 }

@@ -163,11 +163,11 @@ fn a_hint_that_exceeds_the_size_limit_becomes_a_repair_mark_and_its_row_is_store
 /// A target is *closed* once it has been down for so long that no more hints are stored for it.
 fn a_closed_target_gets_repair_marks_instead_of_hints(disk: &Disk) {
     let store = disk.open();
-    store.set_closed_to_hints(7, true);
+    store.set_hints_disabled(7, true);
     write_with_hints(&store, &set(b"a", 1, b"v"), &[7, 8]);
     assert_eq!((all_hints(&store, 7).len(), all_hints(&store, 8).len()), (0, 1));
     assert_eq!(store.repair_marks().unwrap().len(), 1);
-    store.set_closed_to_hints(7, false);
+    store.set_hints_disabled(7, false);
     write_with_hints(&store, &set(b"a", 2, b"v"), &[7]);
     assert_eq!(all_hints(&store, 7).len(), 1);
 }

@@ -14,7 +14,7 @@
 use crate::common::{
     self, Disk, commit, contract, counter, delete, expiring, read, scan_all_records, set, version,
 };
-use gyre_storage::siblings::PLAIN;
+use gyre_storage::siblings::NO_CONTEXT_ACTOR;
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
     Body, Cell, GcWatermark, Hlc, KeyRef, PREFIX_END, PurgeStep, Record, Row, Slot, SlotSet, Store,
@@ -270,10 +270,10 @@ fn a_key_is_dead_once_all_its_siblings_are_deleted_or_expired(disk: &Disk) {
     raise_watermarks(&store, &[b"k"], watermark(9, 9, 9));
     assert_eq!(purge(&store, b"k").keys_purged, 0, "no sibling has replaced the value written by `set`");
     assert_eq!(read(&store, b"k").view(UnixMillis(99)), Some(ValueView::Bytes(b"v")));
-    // `PLAIN` is the actor of writes that have no causal context, such as the `set` above. The causal context
+    // `NO_CONTEXT_ACTOR` is the actor of writes that have no causal context, such as the `set` above. The causal context
     // of the next sibling includes that write, so the sibling replaces the written value. The sibling then
     // expires.
-    commit(&store, &[siblings(1, ms(5), base, &[(PLAIN, ms(1))], &[(ms(5), Some(7))])]);
+    commit(&store, &[siblings(1, ms(5), base, &[(NO_CONTEXT_ACTOR, ms(1))], &[(ms(5), Some(7))])]);
     assert!(read(&store, b"k").is_absent());
     let step = purge(&store, b"k");
     assert_eq!((step.keys_purged, step.rows_purged, keys_on_disk(&store)), (1, 3, 0));

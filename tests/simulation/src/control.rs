@@ -107,7 +107,7 @@ impl Node {
             incarnation: self.incarnation,
             client_count: 0,
             are_keys_tracked: env.are_keys_tracked,
-            are_worker_links_uniform: (0..env.network.nodes)
+            do_workers_have_same_peers: (0..env.network.nodes)
                 .all(|peer| env.network.are_worker_links_consistent(self.index, peer)),
             is_stopping: false,
         }

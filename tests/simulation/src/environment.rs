@@ -46,7 +46,7 @@ pub(crate) struct Env {
     pub(crate) trace: Option<crate::Trace>,
     /// The indices of the keys on which a write has exceeded the limit on siblings, so that only the newest
     /// sibling was kept. `World` passes the indices on to the checkers after each event.
-    pub(crate) keys_with_merged_siblings: Vec<usize>,
+    pub(crate) keys_with_dropped_siblings: Vec<usize>,
     /// Whether clients use client-side caching, so that nodes track the keys that clients have read.
     pub(crate) are_keys_tracked: bool,
     /// Invalidations of client-side cache entries that are not yet delivered, each with the index of the node
@@ -120,7 +120,7 @@ impl Env {
             receipts: ReceiptChecker::default(),
             mutation: plan.mutation,
             trace: plan.trace,
-            keys_with_merged_siblings: Vec::new(),
+            keys_with_dropped_siblings: Vec::new(),
             are_keys_tracked: plan.has_client_caching,
             invalidations: Vec::new(),
             finished_operations: Vec::new(),

@@ -39,7 +39,7 @@ pub(crate) enum Event {
     /// A fault starts or ends.
     Fault(FaultEvent),
     /// A `FLUSHDB` starts.
-    Flush,
+    FlushDb,
 }
 
 /// An event that a worker waits for.
@@ -91,7 +91,7 @@ impl Event {
             }
             Event::Worker { address, .. } => Some(address.node),
             Event::Node { node, .. } | Event::Invoke { node, .. } => Some(*node),
-            Event::ClientStep { .. } | Event::ClientTimeout { .. } | Event::Fault(_) | Event::Flush => None,
+            Event::ClientStep { .. } | Event::ClientTimeout { .. } | Event::Fault(_) | Event::FlushDb => None,
         }
     }
 
@@ -115,7 +115,7 @@ impl Event {
             Event::ClientStep { client } => (8, *client as u64),
             Event::ClientTimeout { tag } => (9, tag.0),
             Event::Fault(_) => (10, 0),
-            Event::Flush => (11, 0),
+            Event::FlushDb => (11, 0),
         };
         queue.hash_word(kind << 56 | detail);
     }

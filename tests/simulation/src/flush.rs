@@ -28,7 +28,7 @@ impl World {
     pub(crate) fn start_flush(&mut self) {
         let Some(interval) = self.plan.flushdb_interval.clone() else { return };
         let delay = self.env.random.within(interval);
-        self.env.queue.after(delay, Event::Flush);
+        self.env.queue.after(delay, Event::FlushDb);
         let node = self.env.random.index(self.plan.node_count);
         let worker = self.env.random.index(WORKERS);
         if self.are_clients_stopped || !self.nodes[node].is_running() {
@@ -49,7 +49,7 @@ impl World {
         match outcome {
             Outcome::Written(_) => {
                 self.report.flushes_acknowledged += 1;
-                self.checkers.record_flush(known_versions);
+                self.checkers.record_flushdb(known_versions);
             }
             Outcome::Failed(_) => {}
             other => self.record_if_violation(Err(format!("a flush has the unexpected outcome {other:?}"))),

@@ -54,9 +54,9 @@ impl Process {
                 }
                 result
             }
-            job @ StorageJob::DropHints { .. } => {
+            job @ StorageJob::DeleteHints { .. } => {
                 let result = job.run(store);
-                if matches!(result, JobResult::HintsDropped(_, Err(_))) {
+                if matches!(result, JobResult::HintsDeleted(_, Err(_))) {
                     env.handoff.record_failed_hint_deletion();
                 }
                 result

@@ -144,7 +144,7 @@ impl World {
 
     /// Passes the outcome of each finished operation to the part of the simulation that started it.
     pub(crate) fn deliver_outcomes(&mut self) {
-        for key in std::mem::take(&mut self.env.keys_with_merged_siblings) {
+        for key in std::mem::take(&mut self.env.keys_with_dropped_siblings) {
             self.checkers.record_sibling_merge(key);
         }
         while let Some((tag, outcome)) = self.env.finished_operations.pop() {

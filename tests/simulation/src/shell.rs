@@ -264,7 +264,7 @@ impl Shell for SimShell<'_> {
         self.env.mutation == Some(Mutation::RmwUnmarked) || self.store.begin_rmw(key, version)
     }
 
-    fn mark_in_doubt(&mut self, key: KeyRef<'_>, version: Version) {
+    fn record_unknown_outcome(&mut self, key: KeyRef<'_>, version: Version) {
         self.store.record_unknown_outcome(key, version);
     }
 
@@ -308,7 +308,7 @@ impl Shell for SimShell<'_> {
         }
     }
 
-    fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version) {
+    fn record_dropped_hint(&mut self, key: KeyRef<'_>, missed: Version) {
         self.schedule_commit();
         self.pending.batch.record_dropped_hint(key, missed);
         if let Some(key) = Key::index_of(key.key) {
@@ -354,7 +354,7 @@ impl Shell for SimShell<'_> {
 
     fn set_flush_version(&mut self, completion: CompletionTag, databases: DatabaseRange, version: Version) {
         let delay = self.disk_delay(2 * MS);
-        self.env.journal.record_flush(version);
+        self.env.journal.record_flushdb(version);
         self.schedule(delay, WorkerEvent::FlushVersionStored { completion, databases, version });
     }
 
@@ -379,7 +379,7 @@ impl Shell for SimShell<'_> {
 
     fn report_siblings(&mut self, key: KeyRef<'_>, alert: SiblingAlert) {
         if let (SiblingAlert::OnlyNewestKept { .. }, Some(key)) = (alert, Key::index_of(key.key)) {
-            self.env.keys_with_merged_siblings.push(key);
+            self.env.keys_with_dropped_siblings.push(key);
         }
     }
 

@@ -163,7 +163,7 @@ impl World {
             self.env.queue.after(5 * SECOND, Event::Fault(FaultEvent::RingChange));
         }
         if self.plan.flushdb_interval.is_some() {
-            self.env.queue.after(SECOND, Event::Flush);
+            self.env.queue.after(SECOND, Event::FlushDb);
         }
         if !self.plan.faults.is_empty() {
             self.env.queue.after(2 * SECOND, Event::Fault(FaultEvent::Inject));
@@ -249,7 +249,7 @@ impl World {
             Event::ClientStep { client } => self.run_client_step(client),
             Event::ClientTimeout { tag } => self.handle_client_timeout(tag),
             Event::Fault(fault) => self.handle_fault_event(fault),
-            Event::Flush => self.start_flush(),
+            Event::FlushDb => self.start_flush(),
         }
     }
 

@@ -59,7 +59,7 @@ impl ReadRound {
         if self.replicas.is_fallback(index)
             && !cx.store_hint_on(node, self.replicas.owner(index), newest_version)
         {
-            cx.shell.drop_hint(cx.key, newest_version);
+            cx.shell.record_dropped_hint(cx.key, newest_version);
         }
     }
 
@@ -124,7 +124,7 @@ pub(crate) fn apply_rows(shell: &mut dyn Shell, completion: CompletionTag, key: 
             repeated_name_bytes(key.key, elements.rows().count()) > PATCH_THRESHOLD_BYTES
         })
     {
-        return rows.each_row(key, |row| {
+        return rows.for_each_row(key, |row| {
             shell.apply(if row.cell == Cell::Patch { completion } else { CompletionTag::Ignored }, row);
         });
     }

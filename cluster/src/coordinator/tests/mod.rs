@@ -155,7 +155,7 @@ impl Shell for MockShell {
         self.newest_in_doubt_hlc < version.hlc
     }
 
-    fn mark_in_doubt(&mut self, _: KeyRef<'_>, version: Version) {
+    fn record_unknown_outcome(&mut self, _: KeyRef<'_>, version: Version) {
         self.newest_in_doubt_hlc = self.newest_in_doubt_hlc.max(version.hlc);
     }
 
@@ -183,7 +183,7 @@ impl Shell for MockShell {
         self.hints.push((target, missed));
     }
 
-    fn drop_hint(&mut self, _key: KeyRef<'_>, _missed: Version) {
+    fn record_dropped_hint(&mut self, _key: KeyRef<'_>, _missed: Version) {
         self.dropped_hints += 1;
     }
 
@@ -355,7 +355,7 @@ impl Harness {
             | Message::Scan { request, .. }
             | Message::Count { request, .. }
             | Message::ClockRead { request }
-            | Message::PubSub { request, .. }
+            | Message::Rpc { request, .. }
             | Message::Cas { request, .. }
             | Message::Prepare { request, .. }
             | Message::Paxos { request, .. }

@@ -1,6 +1,5 @@
 //! Tests of RPCs: requests that the coordinator sends to other nodes without interpreting their payload. The
-//! I/O shell of the receiving node handles the payload. The message that carries an RPC is called
-//! `Message::PubSub`, because pub/sub is built on RPCs.
+//! I/O shell of the receiving node handles the payload.
 
 use super::{Harness, Tag};
 use crate::message::{Message, Reason};
@@ -24,7 +23,7 @@ fn an_rpc_collects_the_replies_of_all_live_nodes() {
     harness.disconnect(5);
     let tag = send_rpc(&mut harness, &[2, 3, 4, 5]);
     harness.reply(3, |message, request| {
-        assert_eq!(*message, Message::PubSub { request, bytes: b"request" });
+        assert_eq!(*message, Message::Rpc { request, bytes: b"request" });
         Message::RpcReply { request, bytes: b"three" }
     });
     harness.reply(4, |_, request| Message::Failed { request, reason: Reason::Overloaded });

@@ -122,7 +122,7 @@ impl TransactionTable {
             table.lock().entries.values().filter(|entry| entry.record.decision == Some(Decision::Commit))
         {
             for part in entry.intent.iter().flat_map(|intent| &intent.parts).filter(|part| part.is_write()) {
-                part.rows.each_row(part.key(), |row| batch.push(row));
+                part.rows.for_each_row(part.key(), |row| batch.push(row));
             }
         }
         store.commit(&mut batch).map(drop)

@@ -303,7 +303,7 @@ impl Environment {
         }
         let parts = entry.intent.iter().filter(|_| steps.applies_rows).flat_map(|intent| &intent.parts);
         for part in parts.filter(|part| part.is_write()) {
-            part.rows.each_row(part.key(), |row| {
+            part.rows.for_each_row(part.key(), |row| {
                 shell.apply(completion, row);
                 result_count += 1;
             });

@@ -32,7 +32,7 @@ fn a_handoff_of_orphaned_rows_survives_the_loss_of_a_request() {
     world.run_for(MINUTE);
     let key = (0..100).map(|n| format!("key-{n}")).find(|key| !world.replicas(key).contains(&1)).unwrap();
     world.node(1).put(&key, b"v", version(1_060_000, 1));
-    world.node(1).drop_hint(&key, version(1_060_000, 1));
+    world.node(1).record_dropped_hint(&key, version(1_060_000, 1));
     (world.messages_sent, world.should_drop) = (0, |number| number == 1);
     world.run_for(Duration::from_secs(15));
     assert_eq!(world.node(1).deleted_records, 1);

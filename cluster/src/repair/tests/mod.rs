@@ -430,7 +430,7 @@ fn marked_slots_are_repaired_promptly_and_their_marks_are_cleared() {
     let sessions_before = session_count(&world);
     for node in [1, 2] {
         world.node(node).put("missed", b"v", version(1_030_000, 1));
-        world.node(node).drop_hint("missed", version(1_030_000, 1));
+        world.node(node).record_dropped_hint("missed", version(1_030_000, 1));
     }
     world.run_for(Duration::from_secs(20));
     assert!(!world.node(3).read("missed").is_absent(), "repair must not wait for the periodic session");
@@ -449,7 +449,7 @@ fn marked_slots_are_not_repaired_until_all_replicas_are_up() {
     for n in 0..50u64 {
         for node in [1, 2] {
             world.node(node).put("missed", b"v", version(1_060_000 + n, 1));
-            world.node(node).drop_hint("missed", version(1_060_000 + n, 1));
+            world.node(node).record_dropped_hint("missed", version(1_060_000 + n, 1));
         }
         world.run_for(Duration::from_secs(5));
     }
@@ -480,7 +480,7 @@ fn orphaned_rows_are_handed_off_to_their_replicas_and_then_deleted() {
             world.node(1).put_counter(&key, 1_000, version(1_060_000, 1), 1, version(1_060_001, 1));
             counter_key_count += 1;
         }
-        world.node(1).drop_hint(&key, version(1_060_000, 1));
+        world.node(1).record_dropped_hint(&key, version(1_060_000, 1));
         orphaned_keys.push(key);
     }
     assert!(orphaned_keys.len() > 100 && counter_key_count > 5);
@@ -507,7 +507,7 @@ fn a_fallback_keeps_its_own_sibling_cell_after_the_handoff() {
     siblings.encode(&mut set);
     let (key, body) = (KeyRef::new(0, name.as_bytes()), Body::Siblings { base: Version::ZERO, set: &set });
     world.node(1).put_row(&Row { key, cell: Cell::Siblings { actor }, version, expiry: None, body });
-    world.node(1).drop_hint(&name, version);
+    world.node(1).record_dropped_hint(&name, version);
     world.run_for(MINUTE);
     for node in world.replicas(&name).into_iter().chain([1]) {
         assert!(world.node(node).read(&name).has_siblings(), "node {node}");
@@ -525,7 +525,7 @@ fn orphan_handoff_does_not_wait_for_an_expired_member() {
     assert!(orphaned_keys.len() > 50);
     for key in &orphaned_keys {
         world.node(1).put(key, b"v", version(1_060_000, 1));
-        world.node(1).drop_hint(key, version(1_060_000, 1));
+        world.node(1).record_dropped_hint(key, version(1_060_000, 1));
     }
     world.disconnected_nodes.push(NodeId(2));
     world.run_for(10 * MINUTE);

@@ -401,7 +401,7 @@ impl Node {
 
     /// Simulates a dropped hint: a replica has missed a write to `key`, and this node has no space for the
     /// hint. The store then marks the key's slot for repair.
-    pub(super) fn drop_hint(&self, key: &str, version: Version) {
+    pub(super) fn record_dropped_hint(&self, key: &str, version: Version) {
         let mut batch = self.store.batch();
         batch.record_dropped_hint(KeyRef::new(0, key.as_bytes()), version);
         self.store.commit(&mut batch).unwrap();

@@ -160,7 +160,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.2.0",
-        summary: "Read the members between two ranks, scores or member names, in either direction",
+        summary: "Read a range of members by rank, score or name, in either direction",
         complexity: "O(log N + M) for M members returned and a sorted set of N members",
         arguments: "key start stop [sortby:<BYSCORE|BYLEX>] [REV] [LIMIT offset-count:(offset:integer count:integer)] [WITHSCORES]",
         ..DEFAULTS

@@ -186,7 +186,7 @@ impl Journal {
     }
 
     /// Records the version of a `FLUSHDB`.
-    pub(crate) fn record_flush(&mut self, flush_version: Version) {
+    pub(crate) fn record_flushdb(&mut self, flush_version: Version) {
         self.flush_versions.insert(flush_version);
     }
 

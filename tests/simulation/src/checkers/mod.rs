@@ -182,7 +182,7 @@ impl Checkers {
 
     /// Records that a flush was acknowledged. It has deleted `known_versions`, the versions that a quorum was
     /// known to hold when the flush started.
-    pub(crate) fn record_flush(&mut self, known_versions: Vec<(usize, Version)>) {
+    pub(crate) fn record_flushdb(&mut self, known_versions: Vec<(usize, Version)>) {
         for (key, version) in known_versions {
             let flush_version = &mut self.keys[key].flush_version;
             *flush_version = version.max(*flush_version);
@@ -192,7 +192,7 @@ impl Checkers {
     /// Records that a write to `key` exceeded the limit on the number of siblings, so that some siblings were
     /// merged.
     pub(crate) fn record_sibling_merge(&mut self, key: usize) {
-        self.keys[key].siblings.record_merge();
+        self.keys[key].siblings.record_dropped_siblings();
     }
 
     /// Records that some node considers another node unresponsive. From now on, nodes may disagree about

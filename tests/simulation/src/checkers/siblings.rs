@@ -165,7 +165,7 @@ impl SiblingChecker {
 
     /// Records that a write has exceeded the limit on the number of siblings, so that Gyre merged them by
     /// keeping only the newest value.
-    pub(crate) fn record_merge(&mut self) {
+    pub(crate) fn record_dropped_siblings(&mut self) {
         self.has_dropped_siblings = true;
     }
 

@@ -150,7 +150,7 @@ impl CommitOp {
             let key = part.key();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, key);
             if cx.is_self(node) {
-                part.rows.each_row(key, |row| {
+                part.rows.for_each_row(key, |row| {
                     cx.shell.apply(CompletionTag::Op(cx.op.request(requests.register_request())), row);
                 });
             } else {
@@ -299,7 +299,7 @@ impl CommitOp {
                 if !has_rows_or_hint
                     && !holders.any(|holder| cx.store_hint_on(holder, replicas.owner(index), missed_version))
                 {
-                    cx.shell.drop_hint(part.key(), missed_version);
+                    cx.shell.record_dropped_hint(part.key(), missed_version);
                 }
             }
         }
