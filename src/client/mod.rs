@@ -35,6 +35,7 @@ mod acknowledgments;
 mod connection_table;
 mod events;
 mod footprint;
+mod forwarding;
 pub mod health;
 pub mod metrics;
 pub mod monitoring;

@@ -58,6 +58,8 @@ const HAS_COPY_PREFIX: &[u8] = b"+";
 const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 /// The name of the RPC that makes a node merge a topology. The arguments are the topology and the sender's ID.
 const MERGE_TOPOLOGY: &[u8] = b"merge-topology";
+/// The name of the RPC that asks whether a node is still waiting for a transaction. An empty reply means no.
+const IS_AWAITED: &[u8] = b"is-awaited";
 
 /// A client's place in a wait queue on this node or another one. Dropping the guard removes the client from
 /// the queue.
@@ -151,6 +153,14 @@ pub async fn send_topology_to_all_peers(worker: &Rc<Worker>) {
         .await;
 }
 
+/// Whether `node` confirms that it is still waiting for the transaction `id`, which it has forwarded.
+pub async fn is_awaited(cx: &CommandContext, node: NodeId, id: u64) -> bool {
+    if node == cx.node().id {
+        return cx.shared().awaited_transactions.contains(id);
+    }
+    call(cx.worker(), node, &[IS_AWAITED], [id]).await.is_some_and(|reply| !reply.is_empty())
+}
+
 /// Asks every other member for its copy of the ACL users.
 pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
     let decode =
@@ -236,6 +246,7 @@ pub(super) enum RpcRequest {
     Script(ScriptRequest),
     RefreshUsers,
     GetUsers,
+    IsAwaited { id: u64 },
     MergeTopology { topology: Vec<u8>, from: NodeId },
     RefreshReceipts { ledger_worker: u16, receipts: Acknowledgments },
     Monitoring(Arguments),
@@ -260,6 +271,7 @@ impl RpcRequest {
             ScriptRequest::RPC_NAME => ScriptRequest::decode(args).map(RpcRequest::Script),
             GET_USERS => Some(RpcRequest::GetUsers),
             REFRESH_USERS => Some(RpcRequest::RefreshUsers),
+            IS_AWAITED => Some(RpcRequest::IsAwaited { id: number(1)? }),
             MERGE_TOPOLOGY => {
                 Some(RpcRequest::MergeTopology { topology: args.arg(1).to_vec(), from: NodeId(number(2)?) })
             }
@@ -291,6 +303,9 @@ impl RpcRequest {
             RpcRequest::Script(request) => return request.serve(worker.node(), &shared.scripts),
             RpcRequest::RefreshUsers => _ = refresh(worker, &shared.users).await,
             RpcRequest::MergeTopology { topology, from } => worker.node().merge_topology(from, &topology),
+            RpcRequest::IsAwaited { id } => {
+                return Vec::from_iter(shared.awaited_transactions.contains(id).then_some(1));
+            }
             RpcRequest::GetUsers => {
                 return shared
                     .users

@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 use crate::client::acl::Users;
 use crate::client::channels::DeliveryQueues;
 use crate::client::commands::read_ahead::ReadAheadCache;
+use crate::client::forwarding::AwaitedTransactions;
 use crate::client::metrics::Metrics;
 use crate::client::monitoring::monitor::Monitors;
 use crate::client::monitoring::report::RateMeter;
@@ -61,6 +62,8 @@ pub struct SharedState {
     /// Maps each active transaction group to the index of the worker that runs it. A group consists of
     /// transactions that commit together, usually because they have the same first key.
     pub group_workers: Mutex<HashMap<GroupKey, usize>>,
+    /// The transactions that this node has forwarded, and is waiting for.
+    pub awaited_transactions: AwaitedTransactions,
 }
 
 /// Counts one client as blocked for as long as this guard exists. The guard is dropped when the blocking
@@ -95,6 +98,7 @@ impl SharedState {
             delivery_queues: DeliveryQueues::new(worker_count),
             scripts: Scripts::default(),
             group_workers: Mutex::default(),
+            awaited_transactions: AwaitedTransactions::default(),
         }
     }
 

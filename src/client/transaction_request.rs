@@ -15,7 +15,7 @@ use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::UNKNOWN_VERSION;
 use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, parse_i64};
-use gyre_storage::{Hlc, KeyRef};
+use gyre_storage::{Hlc, KeyRef, UnixMillis};
 use tokio::sync::oneshot;
 
 use crate::client::access::{acl_changed_error, may_select, users_not_loaded_reason};
@@ -25,6 +25,7 @@ use crate::client::acl::{CommandOrigin, UserId};
 use crate::client::commands::{Arguments, CommandContext, CommandError};
 use crate::client::connections::Connections;
 use crate::client::footprint::Footprint;
+use crate::client::forwarding::ForwardedBy;
 use crate::client::notifications;
 use crate::client::rpc::RpcRequest;
 use crate::client::scripts;
@@ -50,6 +51,8 @@ const ARGUMENT_OVERHEAD_BYTES: usize = 64;
 pub struct TransactionRequest {
     /// A random ID that identifies the transaction on whichever node it runs.
     pub id: u64,
+    /// `None` as long as the request has not left the client's node.
+    pub forwarded_by: Option<ForwardedBy>,
     pub db: u8,
     pub levels: Levels,
     /// The RESP version in which the reply is encoded.
@@ -114,6 +117,7 @@ impl TransactionRequest {
         let changed_keys = cx.node().are_keys_tracked().then(ChangedKeys::default);
         TransactionRequest {
             id: rand::random(),
+            forwarded_by: None,
             db,
             levels,
             resp,
@@ -199,7 +203,9 @@ impl TransactionRequest {
         if node == cx.node().id || !self.is_forwardable(cx) {
             return transaction::run(cx, self).await;
         }
-        let encoded = self.encode();
+        let _awaited = self.forwarded_by.is_none().then(|| cx.shared().awaited_transactions.insert(self.id));
+        let encoded =
+            self.encode(self.forwarded_by.or(Some(ForwardedBy { node: cx.node().id, at: cx.now() })));
         cx.worker().wait_for_send_capacity(encoded.len()).await;
         let outcome = cx
             .worker()
@@ -220,7 +226,7 @@ impl TransactionRequest {
         if !self.is_forwardable(cx) {
             return None;
         }
-        let (encoded, (sender, reply)) = (self.encode(), oneshot::channel());
+        let (encoded, (sender, reply)) = (self.encode(self.forwarded_by), oneshot::channel());
         cx.node().on_worker(worker, move |worker| {
             worker.clients().run_transaction(worker, RequestOrigin::Worker(sender), &encoded);
         });
@@ -268,7 +274,7 @@ impl TransactionRequest {
 
     /// Encodes the request as RESP arrays: a header with the settings and watched keys, followed by the
     /// commands.
-    fn encode(&self) -> Vec<u8> {
+    fn encode(&self, forwarded_by: Option<ForwardedBy>) -> Vec<u8> {
         let mut header = vec![
             self.db.to_string().into_bytes(),
             self.levels.read_level().to_byte().to_string().into_bytes(),
@@ -280,6 +286,8 @@ impl TransactionRequest {
             u8::from(self.changed_keys.is_some()).to_string().into_bytes(),
             self.id.cast_signed().to_string().into_bytes(),
             u8::from(self.needs_select_permission).to_string().into_bytes(),
+            forwarded_by.map_or_else(Vec::new, |by| by.node.0.cast_signed().to_string().into_bytes()),
+            forwarded_by.map_or_else(Vec::new, |by| by.at.0.cast_signed().to_string().into_bytes()),
         ];
         for WatchedKey { db, key, digest, change_threshold, existed } in &self.watched {
             let numbers = [u64::from(*db), *digest, u64::from(*existed), change_threshold.0];
@@ -310,7 +318,7 @@ impl TransactionRequest {
         let mut watched = Vec::new();
         let number = |index| parse_i64(header.get(index)).map(i64::cast_unsigned);
         let user = if header.get(6).is_empty() { None } else { Some(UserId(number(6)?)) };
-        for offset in (10..header.len()).step_by(5) {
+        for offset in (12..header.len()).step_by(5) {
             watched.push(WatchedKey {
                 db: byte(offset + 1)?,
                 key: header.get(offset).to_vec(),
@@ -324,6 +332,9 @@ impl TransactionRequest {
         let (id, db) = (number(8)?, byte(0)?);
         Some(TransactionRequest {
             id,
+            forwarded_by: number(10)
+                .zip(number(11))
+                .map(|(node, at)| ForwardedBy { node: NodeId(node), at: UnixMillis(at) }),
             db,
             levels,
             resp,
@@ -494,7 +505,7 @@ async fn with_keepalives(
 mod tests {
     use super::*;
     use gyre_cluster::level::{Consistency, QuorumMode};
-    use gyre_storage::{Record, UnixMillis, Version};
+    use gyre_storage::{Record, Version};
 
     #[test]
     fn a_transaction_request_round_trips_through_encoding() {
@@ -505,6 +516,7 @@ mod tests {
             Levels { read: Consistency::One, write: Consistency::All, quorum_mode: QuorumMode::Strict };
         let mut txn = TransactionRequest {
             id: u64::MAX,
+            forwarded_by: Some(ForwardedBy { node: NodeId(u64::MAX), at: now }),
             db: 255,
             levels,
             resp: Resp::Three,
@@ -519,10 +531,10 @@ mod tests {
             ],
             commands: vec![["SET", "k", ""].into_iter().collect(), ["GET", "k"].into_iter().collect()],
         };
-        assert_eq!(TransactionRequest::decode(&txn.encode()), Some(txn.clone()));
+        assert_eq!(TransactionRequest::decode(&txn.encode(txn.forwarded_by)), Some(txn.clone()));
         (txn.watched, txn.commands, txn.is_exec, txn.user) = (Vec::new(), Vec::new(), false, None);
-        assert_eq!(TransactionRequest::decode(&txn.encode()), Some(txn.clone()));
-        let bytes = txn.encode();
+        assert_eq!(TransactionRequest::decode(&txn.encode(txn.forwarded_by)), Some(txn.clone()));
+        let bytes = txn.encode(txn.forwarded_by);
         for length in 0..bytes.len() {
             assert_eq!(TransactionRequest::decode(&bytes[..length]), None, "{length}");
         }

@@ -113,3 +113,24 @@ fn pushes_in_and_outside_transactions_are_all_kept_while_every_replica_is_down()
     let length = usize::try_from(client.run(&format!("LLEN {key}")).integer()).unwrap();
     assert!(length >= pushes, "{pushes} pushes were acknowledged, but the list has {length} elements");
 }
+
+#[test]
+fn a_transaction_that_timed_out_does_not_run_when_its_frozen_primary_resumes() {
+    let cluster = Cluster::start(3);
+    let mut clients = Vec::from_iter((0..40).map(|_| cluster.client(0)));
+    cluster.nodes[2].freeze_and_wait();
+    for (key, client) in clients.iter_mut().enumerate() {
+        client.send_raw(format!("MSET a{key} old b{key} old\r\n").as_bytes()).unwrap();
+    }
+    let timed_out_keys =
+        Vec::from_iter((0..40).filter(|&key| clients[key].receive().unwrap() != Reply::ok()));
+    assert!(!timed_out_keys.is_empty(), "the frozen node is the primary of some keys");
+    for key in &timed_out_keys {
+        assert_eq!(clients[0].run(&format!("SET a{key} new")), Reply::ok());
+    }
+    cluster.nodes[2].thaw();
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    for key in &timed_out_keys {
+        assert_eq!(clients[0].run(&format!("GET a{key}")), Reply::bulk("new"));
+    }
+}

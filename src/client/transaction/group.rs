@@ -241,6 +241,9 @@ async fn run_in_one_transaction(
             reads_at_client_level = true;
             continue;
         }
+        if stop_abandoned_members(&cx, members).await {
+            continue;
+        }
         let write_set = transaction.write_set.take();
         written_keys = write_set.written_keys().map(|(key, ..)| key.clone()).collect();
         let flushes = write_set.flushes().to_vec();
@@ -281,6 +284,21 @@ async fn run_in_one_transaction(
     }
     release_locks(&cx, retry_id).await;
     vec![TOO_MANY_CONFLICTS.into(); members.len()]
+}
+
+/// Stops the delayed members for which the client's node is [no longer waiting](crate::client::forwarding), or
+/// cannot be asked. Returns whether there were any, in which case the attempt must be discarded.
+async fn stop_abandoned_members(cx: &CommandContext, members: &mut [GroupMember]) -> bool {
+    let checks = members.iter_mut().filter(|member| member.stop_reply.is_none()).filter_map(|member| {
+        let forwarded_by = member.request.forwarded_by.filter(|by| by.needs_confirmation(cx.now()))?;
+        Some(async move {
+            let is_abandoned = !rpc::is_awaited(cx, forwarded_by.node, member.request.id).await;
+            member.stop_reply =
+                is_abandoned.then(|| CommandError::Cluster(Failure::TransactionAborted).into());
+            is_abandoned
+        })
+    });
+    join_all(Vec::from_iter(checks)).await.contains(&true)
 }
 
 /// Runs each of `members` in a transaction of its own, after their shared transaction has failed without
