@@ -3,7 +3,7 @@
 //! The algorithm is that of Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks and
 //! Consistent Snapshots in Globally Distributed Databases" (2014), section 3.3. Timestamps have the compact
 //! form of section 6: 48 bits of physical time and a 16-bit counter are packed into one integer, and are
-//! compared as that integer. This implementation differs from the paper in three ways:
+//! compared as that integer. This implementation differs from the paper's basic algorithm in three ways:
 //!
 //! - The counter does not start at zero, but at a value proportional to the elapsed fraction of the current
 //!   millisecond, so two nodes rarely produce equal timestamps.

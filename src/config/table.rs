@@ -198,7 +198,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnKE" Cluster,
         "Keyspace notifications to publish, given as Redis's flag letters", notify_keyspace_events, show, KeyEvents::parse),
     plain!("hint-window" "SECONDS" "a number of seconds" Node,
-        "How long a node may be down before other nodes stop storing hints (notes of the writes that it \
+        "How long a node may be down before other nodes stop storing hints (markers for writes that it \
          missed) for it; capped at half of tombstone-grace",
         hint_window_seconds, show, seconds),
     plain!("max-hint-bytes" "SIZE" "a size such as 256mb; 0 disables hints" Node,

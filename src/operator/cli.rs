@@ -162,7 +162,7 @@ fn command() -> Command {
         )
         .subcommand(query_command(
             "hints",
-            "Show the hints (notes of missed writes) that a node holds for other nodes",
+            "Show the hints (markers for missed writes) that a node holds for other nodes",
         ))
         .subcommand(query_command("hot", "Show the most frequently accessed keys in the cluster"))
         .subcommand(query_command("top", "Show a live view of nodes, commands, hot keys and slow commands"))

@@ -384,7 +384,7 @@ fn add_coordinator_metrics(out: &mut MetricFamilies, workers: &[Statistics]) {
 
 /// Adds the metrics of hinted handoff.
 fn add_hint_metrics(out: &mut MetricFamilies, snapshot: &MetricsSnapshot) {
-    let HintCounts { bytes, stored, replayed, dropped, expired, handed_off: fallback_keys_deleted } =
+    let HintCounts { bytes, stored, replayed, dropped, expired, fallback_keys_deleted } =
         snapshot.hint_counts;
     out.gauge("gyre_hint_bytes", "Approximate size of the stored hints.", bytes);
     let events = [("stored", stored), ("replayed", replayed), ("dropped", dropped), ("expired", expired)];

@@ -108,7 +108,7 @@ pub struct HintCounts {
     /// Hints removed because of their age. Their slots are marked for repair.
     pub expired: u64,
     /// Keys whose fallback rows this node has delivered to the replicas and then deleted.
-    pub handed_off: u64,
+    pub fallback_keys_deleted: u64,
 }
 
 /// The progress of one pass over all hints, which takes several calls of [`crate::Store::expire_hints`].
@@ -267,7 +267,7 @@ pub(crate) struct HintIndex {
     replayed: AtomicU64,
     dropped: AtomicU64,
     expired: AtomicU64,
-    handed_off: AtomicU64,
+    fallback_keys_deleted: AtomicU64,
 }
 
 impl HintIndex {
@@ -392,7 +392,7 @@ impl HintIndex {
 
     /// Counts a key whose fallback rows were deleted.
     pub(crate) fn record_handed_off(&self) {
-        self.handed_off.fetch_add(1, Ordering::Relaxed);
+        self.fallback_keys_deleted.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records, for each target, the oldest missed timestamp that an expiry pass over all hints has found.
@@ -427,7 +427,7 @@ impl HintIndex {
             replayed: load(&self.replayed),
             dropped: load(&self.dropped),
             expired: load(&self.expired),
-            handed_off: load(&self.handed_off),
+            fallback_keys_deleted: load(&self.fallback_keys_deleted),
         }
     }
 

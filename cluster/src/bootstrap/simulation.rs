@@ -291,9 +291,9 @@ impl World {
         self.schedule(self.now_ms % 7, SimEvent::Tick { process: index, incarnation });
         let process = &mut self.processes[index];
         if let Some(topology) = &mut process.topology {
-            let mut renewed = Topology::decode(topology).unwrap();
-            renewed.update_member(&member).unwrap();
-            *topology = renewed.encode();
+            let mut updated_topology = Topology::decode(topology).unwrap();
+            updated_topology.update_member(&member).unwrap();
+            *topology = updated_topology.encode();
             process.role = Role::Member;
             return;
         }

@@ -304,7 +304,7 @@ fn a_fallback_deletes_its_rows_after_delivery_but_a_replica_keeps_them() {
     assert_eq!(world.pending_hints(), 0);
     assert!(read(&world, &fallback_key).is_absent());
     assert!(!read(&world, &owned_key).is_absent());
-    assert_eq!(world.store.hint_counts().handed_off, 1);
+    assert_eq!(world.store.hint_counts().fallback_keys_deleted, 1);
 }
 
 /// For some time after a write, its coordinator may still ask a fallback to store a hint for another replica
@@ -321,7 +321,7 @@ fn fallback_rows_are_delivered_at_once_but_deleted_only_after_the_fallback_delay
     world.handoff.peer_up(NodeId(2));
     world.run(600);
     assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1));
-    assert_eq!(world.store.hint_counts().handed_off, 0);
+    assert_eq!(world.store.hint_counts().fallback_keys_deleted, 0);
     world.received.clear();
     world.run(100);
     assert!(world.received.is_empty(), "a retained hint is not replayed again during the delay");
@@ -333,7 +333,7 @@ fn fallback_rows_are_delivered_at_once_but_deleted_only_after_the_fallback_delay
     world.run(800);
     assert_eq!(world.pending_hints(), 1);
     world.run(500);
-    assert_eq!((world.pending_hints(), world.store.hint_counts().handed_off), (0, 2));
+    assert_eq!((world.pending_hints(), world.store.hint_counts().fallback_keys_deleted), (0, 2));
 }
 
 #[test]
@@ -364,7 +364,7 @@ fn no_rows_are_deleted_while_the_ring_is_empty() {
     world.write("a", 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(10);
-    assert_eq!((world.pending_hints(), world.store.hint_counts().handed_off), (0, 0));
+    assert_eq!((world.pending_hints(), world.store.hint_counts().fallback_keys_deleted), (0, 0));
 }
 
 #[test]

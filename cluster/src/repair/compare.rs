@@ -49,12 +49,12 @@ pub(super) fn task_for(range: PrefixRange, ours: RangeDigest, theirs: RangeDiges
     {
         return Some(RangeTask::List(range, more_keys));
     }
-    let part_count =
+    let subrange_count =
         (more_keys / KEYS_PER_SUBRANGE).clamp(2, u64::from(SPLIT_SUBRANGES_MAX)).min(prefix_count);
-    // `part_count` is at most `SPLIT_SUBRANGES_MAX`, so the conversion cannot fail.
+    // `subrange_count` is at most `SPLIT_SUBRANGES_MAX`, so the conversion cannot fail.
     Some(RangeTask::Split(Split {
         range,
-        subrange_count: u8::try_from(part_count).unwrap_or(SPLIT_SUBRANGES_MAX),
+        subrange_count: u8::try_from(subrange_count).unwrap_or(SPLIT_SUBRANGES_MAX),
     }))
 }
 
@@ -102,11 +102,11 @@ fn split_oversized_list_task(task: RangeTask) -> Vec<RangeTask> {
         RangeTask::List(range, key_count) if key_count > LISTED_KEYS_MAX as u64 => {
             // Keys are distributed about evenly, so most subranges fit in one step. `key_count` may come from
             // the peer, which could report any number, so cap the number of subranges.
-            let part_count = (key_count / KEYS_PER_LISTED_SUBRANGE)
+            let subrange_count = (key_count / KEYS_PER_LISTED_SUBRANGE)
                 .min(LISTED_RANGES_MAX as u64)
                 .min(range.end - range.from);
-            divide_range(range, part_count)
-                .map(|part| RangeTask::List(part, key_count / part_count))
+            divide_range(range, subrange_count)
+                .map(|part| RangeTask::List(part, key_count / subrange_count))
                 .collect()
         }
         task => vec![task],

@@ -467,7 +467,7 @@ fn a_multipart_report_round_trips_and_is_ignored_if_a_part_is_missing() {
 }
 
 #[test]
-fn a_non_replica_deletes_only_old_rows_that_have_no_hint_and_no_cell_of_its_current_actor() {
+fn a_non_replica_deletes_an_old_record_unless_a_hint_refers_to_it_or_the_current_actor_wrote_to_it() {
     let ring = ring(5, 3);
     let name = |number: usize| format!("k{number}").into_bytes();
     let is_non_replica_key = |key: &[u8]| !ring.is_replica(NodeId(1), KeyRef::new(0, key).slot());

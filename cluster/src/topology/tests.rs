@@ -1,5 +1,9 @@
 //! Topology tests: merging is commutative, associative and idempotent, the encoding round-trips, and the
 //! rules for admitting, restarting, expiring and removing members hold.
+//!
+//! A *layout* lists the owners, their shares and the replication factor. The *plan* is the current layout and
+//! any transition in progress, as decided by Paxos. A *directive* is a requested change, such as removing a
+//! member. The *desired layout* includes all requested changes.
 
 use std::collections::BTreeSet;
 

@@ -255,7 +255,7 @@ fn fallback_rows_are_not_deleted_while_the_key_has_a_hint(disk: &Disk) {
         store.remove_delivered_hints(target, &all_hints(&store, target)).unwrap();
     }
     assert!(store.delete_fallback_rows(key(b"k"), &record).unwrap());
-    assert_eq!(store.hint_counts().handed_off, 1);
+    assert_eq!(store.hint_counts().fallback_keys_deleted, 1);
 }
 
 fn deleted_fallback_rows_disappear_from_reads_and_scans_and_from_the_expiry_index(disk: &Disk) {

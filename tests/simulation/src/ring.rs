@@ -17,8 +17,8 @@ use crate::world::World;
 /// How long a ring transition may take after all faults have ended. The limit is generous because each step
 /// of the transition may wait for unresponsive nodes for a while before it proceeds without them.
 const TRANSITION_TIME_MAX: Micros = 10 * MINUTE;
-/// The range of times between two requests for a ring change.
-const REQUEST_GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
+/// The minimum and maximum interval between requests for a ring change.
+const REQUEST_INTERVAL: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
 
 impl World {
     /// Requests a random ring change through a random node, and schedules the next one.
@@ -38,7 +38,7 @@ impl World {
             }
             _ => topology.cancel_pending_changes(version),
         });
-        let gap = self.env.random.within(REQUEST_GAP);
+        let gap = self.env.random.within(REQUEST_INTERVAL);
         self.schedule_fault(gap, FaultEvent::RingChange);
     }
 

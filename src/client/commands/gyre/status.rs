@@ -139,7 +139,7 @@ pub fn hints(node: &Node) -> Reply {
         ("replayed", number(counts.replayed)),
         ("dropped", number(counts.dropped)),
         ("expired", number(counts.expired)),
-        ("fallback-keys-deleted", number(counts.handed_off)),
+        ("fallback-keys-deleted", number(counts.fallback_keys_deleted)),
         ("targets", Reply::Array(node.store.hint_stats().iter().map(describe_target).collect())),
     ])
 }

@@ -215,10 +215,10 @@ impl LinearizabilityChecker {
         writer.is_some_and(|writer| writer.end.as_ref().is_none_or(|(at, _)| *at >= read.started_at))
     }
 
-    /// Whether `read` is a GET that may have found the key absent because of a deletion with an unknown
-    /// outcome, after which a concurrent APPEND that had not seen the deletion extended the old value. Such
-    /// reads are left out of the check too. An absent key does not show which operation deleted it, so this
-    /// function relies on timing.
+    /// Whether `read` is a GET that may have seen a deletion that was later superseded. This happens if the
+    /// deletion has an unknown outcome, and an APPEND that is concurrent with the GET misses the deletion and
+    /// extends the old value. Such reads are left out of the check too. An absent key does not show which
+    /// operation deleted it, so this function relies on timing.
     fn reads_superseded_deletion(&self, read: &Call) -> bool {
         let (Action::Get, Some((ended_at, CallResult::Value(None)))) = (read.action, &read.end) else {
             return false;
