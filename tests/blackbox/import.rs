@@ -146,7 +146,11 @@ fn a_key_is_reported_and_skipped_if_one_of_its_commands_cannot_be_replayed() {
     let cluster = Cluster::start(1);
     let lines = ["HSET h f v", "NO.SUCH h f", "MULTI", "SET s v", "SET t 1", "SET t v NOSUCH", "EXEC"];
     let text = expect_failure(&import_content(&cluster, &encode_commands(&lines), &[]));
-    assert!(text.contains("2 could not") && text.contains("NO.SUCH h: unknown command"), "{text}");
+    assert!(
+        text.contains("2 of the keys, commands and function libraries could not")
+            && text.contains("NO.SUCH h: unknown command"),
+        "{text}"
+    );
     assert!(text.contains("SET t: syntax error; the key (in database 0) is not imported"), "{text}");
     assert_eq!(cluster.client(0).run("KEYS *").array(), [Reply::bulk("s")]);
 }
@@ -225,7 +229,11 @@ fn a_key_that_the_user_may_not_write_is_reported_and_the_other_keys_are_imported
     let log = encode_commands(&["SET allowed 1", "SET forbidden 2"]);
     let text =
         expect_failure(&import_content(&cluster, &log, &["--user", "limited", "--password", "secret"]));
-    assert!(text.contains("1 could not") && text.contains("forbidden"), "{text}");
+    assert!(
+        text.contains("1 of the keys, commands and function libraries could not")
+            && text.contains("forbidden"),
+        "{text}"
+    );
     assert_eq!(cluster.client(0).run("GET allowed").text(), "1");
 }
 
@@ -245,7 +253,11 @@ fn missing_permissions_on_the_source_server_are_reported() {
     let text = import_as("one-database", "-select +select|0");
     assert!(text.contains("permissions") && text.contains("The import is unfinished"), "{text}");
     let text = import_as("no-functions", "-function");
-    assert!(text.contains("1 could not") && text.contains("FUNCTION LIST"), "{text}");
+    assert!(
+        text.contains("1 of the keys, commands and function libraries could not")
+            && text.contains("FUNCTION LIST"),
+        "{text}"
+    );
     assert!((1..=1_000).contains(&cluster.client(0).run("TTL k").integer()));
 }
 
@@ -270,7 +282,8 @@ fn the_commands_of_an_append_only_file_are_run_in_order() {
     fs::write(path_of("a.manifest"), manifest).unwrap();
     let text = expect_failure(&node.run_cli(&["import", dir.path().to_str().unwrap()]));
     assert!(
-        text.contains("1 could not") && text.contains("INCR elsewhere: value is not an integer"),
+        text.contains("1 of the keys, commands and function libraries could not")
+            && text.contains("INCR elsewhere: value is not an integer"),
         "{text}"
     );
     assert_dump_contents(&mut client);
