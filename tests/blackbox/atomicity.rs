@@ -97,19 +97,21 @@ fn pushes_in_and_outside_transactions_are_all_kept_while_every_replica_is_down()
     let is_unavailable = |reply| matches!(reply, Reply::Error(error) if error.starts_with("UNAVAILABLE"));
     let key = &keys.find(|key| is_unavailable(strict_client.run(&format!("LLEN {key}")))).unwrap();
     let commands = [format!("RPUSH {key} x"), format!("EVAL return(redis.call('RPUSH',KEYS[1],1)) 1 {key}")];
-    for node in 0..3 {
-        eventually_equals("fallbacks are in use", &Reply::Integer(0), || {
-            cluster.client(node).run(&format!("DEL {key}"))
-        });
+    // Each worker relies on fallbacks only once it has run for a few seconds, so wait on every connection.
+    let mut clients = Vec::from_iter((0..6).map(|index| (cluster.client(index % 3), &commands[index % 2])));
+    for (client, command) in &mut clients {
+        eventually_equals("fallbacks are in use", &false, || is_unavailable(client.run(command)));
     }
-    let pushes: usize = thread::scope(|scope| {
-        let threads = Vec::from_iter((0..6).map(|index| {
-            let (mut client, command) = (cluster.client(index % 3), &commands[index % 2]);
-            scope.spawn(move || (0..100).filter(|_| matches!(client.run(command), Reply::Integer(_))).count())
+    eventually_equals("the list is empty again", &Reply::Integer(0), || client.run(&format!("DEL {key}")));
+    let replies: Vec<Reply> = thread::scope(|scope| {
+        let threads = Vec::from_iter(clients.into_iter().map(|(mut client, command)| {
+            scope.spawn(move || Vec::from_iter((0..100).map(|_| client.run(command))))
         }));
-        threads.into_iter().map(|thread| thread.join().unwrap()).sum()
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    assert!(pushes > 550, "only {pushes} of 600 pushes succeeded");
+    let errors = Vec::from_iter(replies.iter().filter(|reply| !matches!(reply, Reply::Integer(_))));
+    let pushes = replies.len() - errors.len();
+    assert!(pushes > 550, "only {pushes} of 600 pushes succeeded: {errors:?}");
     let length = usize::try_from(client.run(&format!("LLEN {key}")).integer()).unwrap();
     assert!(length >= pushes, "{pushes} pushes were acknowledged, but the list has {length} elements");
 }
