@@ -32,8 +32,8 @@ BUGS = {
         ("the trim watermark of a stream is too high", "storage/src/elements/stream_trim.rs", "|id| id.raw <= up_to).collect", "|_| false).collect"),
     ],
     ("collections", "key_view::tests::a_pushed_element stream::tests::each"): [
-        ("a trim watermark covers another actor's elements", "collections/src/key_view.rs", " && id.halves().1 == self.env.actor", ""),
-        ("a consumer group does not track its last-delivered ID separately for each primary that added entries", "collections/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
+        ("a trim watermark covers another actor's elements", "commands/src/key_view.rs", " && id.halves().1 == self.env.actor", ""),
+        ("a consumer group does not track its last-delivered ID separately for each primary that added entries", "commands/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
     ],
     ("cluster", "coordinator::tests::transactions coordinator::tests::recovery coordinator::locks"): [
         ("an intent is not persisted", "cluster/src/coordinator/transaction/participant.rs", "_ => Steps { logs_intent, logs_record, applies_rows },", "_ => Steps { logs_intent: false, logs_record, applies_rows },"),

@@ -4,7 +4,7 @@
 //!   and all other inputs from their caller. They use no async task, socket, thread, clock, file,
 //!   environment variable or randomness, and print nothing. Their tests are exempt.
 //! - No crate has one of the dependencies that [`FORBIDDEN_DEPENDENCIES`] lists for it.
-//! - There are no dependency cycles between the modules within `src/`, `cluster/` and `protocol/`.
+//! - There are no dependency cycles between the modules within `src/`, `cluster/`, `commands/` and `protocol/`.
 //! - Every Rust file starts with a module doc comment, has at most 600 lines, and contains no marker of
 //!   unfinished work, such as a to-do comment.
 #![allow(
@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 /// The source directories of the pure cores. The simulation follows the same rules, because a run must depend
 /// only on its random seed.
 const CORES: &[&str] =
-    &["protocol/src", "storage/src", "rdb/src", "collections/src", "cluster/src", "tests/simulation/src"];
+    &["protocol/src", "storage/src", "rdb/src", "commands/src", "cluster/src", "tests/simulation/src"];
 /// The files and directories within [`CORES`] that may perform I/O: the RocksDB engine, which accesses the
 /// disk, and the code that runs simulations on threads and prints the results.
 const SHELLS_IN_CORES: &[&str] = &[
@@ -36,7 +36,7 @@ const SOURCES: &[&str] = &[
     "storage",
     "rdb",
     "cluster",
-    "collections",
+    "commands",
     "scripting",
     "src",
     "tests",
@@ -80,9 +80,9 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("protocol", &["gyre-storage", "gyre-cluster", "tokio", "rand ="]),
     ("storage", &["gyre-protocol", "gyre-cluster", "tokio"]),
     ("rdb", &["gyre-", "tokio", "rand ="]),
-    ("collections", &["gyre-protocol", "gyre-cluster", "tokio", "rand ="]),
+    ("commands", &["gyre-cluster", "tokio", "rand ="]),
     ("cluster", &["gyre-protocol", "tokio", "rand ="]),
-    ("scripting", &["gyre-storage", "gyre-collections", "gyre-cluster", "tokio", "rand ="]),
+    ("scripting", &["gyre-storage", "gyre-commands", "gyre-cluster", "tokio", "rand ="]),
     ("tests/simulation", &["gyre-protocol", "tokio", "rand ="]),
 ];
 
@@ -100,7 +100,7 @@ const ORDER: &[&[&str]] = &[
 ];
 /// The source directories of the crates whose modules must have no dependency cycles. Unlike [`ORDER`], this
 /// list prescribes no particular order.
-const ACYCLIC_CRATES: &[&str] = &["cluster/src", "protocol/src", "src"];
+const ACYCLIC_CRATES: &[&str] = &["cluster/src", "commands/src", "protocol/src", "src"];
 
 #[test]
 fn server_modules_follow_the_dependency_order() {

@@ -23,7 +23,6 @@ pub mod pubsub;
 pub mod receipt;
 pub mod repair;
 pub mod ring;
-pub mod rmw;
 pub mod stall;
 pub mod sweep;
 pub mod time;
@@ -33,3 +32,5 @@ pub mod tracking;
 pub mod transaction;
 pub mod transition;
 pub mod wire;
+
+pub use gyre_commands::rmw;

@@ -1,5 +1,6 @@
 //! The results of coordinator operations, as reported to the caller.
 
+pub use gyre_commands::Failure;
 use gyre_storage::{KeyCount, LiveKey, Record, Version};
 
 use crate::message::RequestId;
@@ -70,61 +71,4 @@ pub enum ReplicaState {
     Record(Record),
     /// The replica is down or did not reply in time.
     Unresponsive,
-}
-
-/// Why an operation failed. The variants differ in what the caller may do next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
-    /// Too few replicas are alive. Nothing was sent, so it is safe to retry, later or on another node.
-    #[error("UNAVAILABLE needed {needed} alive {alive}")]
-    Unavailable {
-        /// Number of replies required.
-        needed: usize,
-        /// Number of replicas that this node considers alive.
-        alive: usize,
-    },
-    /// Too many replicas have full disks. Nothing was written. Reads and deletions still work.
-    #[error(
-        "MISCONF the disk is full: needed {needed} replicas with free space, found {with_space}. Reads and deletions still work. \
-         Writes resume when space is freed (see disk-reserve)"
-    )]
-    DiskFull {
-        /// Number of replicas that must accept the write.
-        needed: usize,
-        /// Number of replicas that have free disk space.
-        with_space: usize,
-    },
-    /// Too few replicas replied in time, or too many failed after the request was sent. If the operation was
-    /// a write, it may nevertheless have been applied.
-    #[error("TIMEOUT needed {needed} acknowledged {acked}")]
-    Timeout {
-        /// Number of replies required.
-        needed: usize,
-        /// Number of replies received.
-        acked: usize,
-    },
-    /// The node has just started and has not yet compared its clock with its peers' clocks. Nothing was sent.
-    #[error("UNAVAILABLE this node has not yet checked its clock against its peers, try again")]
-    ClockUnverified,
-    /// The key holds a large collection that is not in memory, and the caller has asked not to wait for such
-    /// a collection to be loaded from disk ([`WholeIfReady`](gyre_storage::Projection::WholeIfReady)).
-    #[error("ERR the collection is large and not in memory")]
-    LargeCollection,
-    /// No replica was ready to act as primary for a read-modify-write, because a node has just started or
-    /// failed, or the ring is changing. Nothing was done.
-    #[error("UNAVAILABLE no replica is ready to act as primary for this key, try again")]
-    NoPrimary,
-    /// A transaction reached its deadline before its commit was proposed, and was aborted. It had no effect.
-    #[error("UNAVAILABLE the transaction could not be prepared in time and was aborted, try again")]
-    TransactionAborted,
-    /// Another transaction has an intent (a prepared write) on the key, and is in doubt: too few of the
-    /// replicas that vote on its outcome (its Paxos acceptors) are reachable. The blocked operation had no
-    /// effect.
-    #[error(
-        "UNAVAILABLE a transaction on this key is in doubt until more of its nodes are reachable, try again"
-    )]
-    BlockedByIntent,
-    /// The node has reached its limit of operations in flight. Nothing was sent.
-    #[error("ERR too many operations in flight, try again")]
-    Overloaded,
 }

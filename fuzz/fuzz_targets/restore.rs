@@ -8,7 +8,7 @@
 use std::hint::black_box;
 
 use crc::{CRC_64_REDIS, Crc};
-use gyre_collections::{from_rdb, replace_args};
+use gyre_commands::{from_rdb, replace_args};
 use gyre_fuzz::{Key, NOW, parts, split_args};
 use gyre_rdb::{AofReader, RdbReader};
 use libfuzzer_sys::fuzz_target;

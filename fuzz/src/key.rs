@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use gyre_cluster::rmw::context::CausalContext;
 use gyre_cluster::rmw::{
-    Rmw, RmwReply, apply, apply_in_context, newest_version_in_context, put_command, write_set,
+    Rmw, RmwReply, apply, apply_in_context, newest_version_in_context, put_command, key_view,
 };
 use gyre_storage::siblings::Dot;
 use gyre_storage::{
@@ -80,7 +80,7 @@ impl Key {
                 record.siblings(NOW),
                 CausalContext::of(record),
             ));
-            black_box(gyre_collections::to_rdb(&write_set(record, NOW, ACTOR)).as_ref().map(gyre_rdb::dump));
+            black_box(gyre_commands::to_rdb(&key_view(record, NOW, ACTOR)).as_ref().map(gyre_rdb::dump));
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_cluster::tracking::Invalidation;
+use gyre_commands::{Flags, ServerCommand};
 use gyre_protocol::{Args, Reply};
 
 use crate::client::acl::{CommandOrigin, DeniedPart, User, Users, authorize};
@@ -12,7 +13,7 @@ use crate::client::commands::Arguments;
 use crate::client::commands::client::line;
 use crate::client::session::Session;
 use crate::client::settings::SessionSettings;
-use crate::client::table::{self, Command};
+use crate::client::table::{self, CommandSpec};
 use crate::config::Config;
 use crate::worker::Tick;
 use crate::worker::node::Node;
@@ -23,8 +24,8 @@ pub const MAX_DATA_EXCEEDED: &str = "OOM command not allowed when used data > 'm
 
 /// Whether `command` must be rejected because it may add data and the node's data exceeds `max-data`.
 #[inline]
-pub fn is_rejected_by_max_data(node: &Node, command: &Command) -> bool {
-    node.is_over_max_data.load(Ordering::Relaxed) && command.flags.contains("denyoom")
+pub fn is_rejected_by_max_data(node: &Node, command: &CommandSpec) -> bool {
+    node.is_over_max_data.load(Ordering::Relaxed) && command.flags.contains(Flags::DENYOOM)
 }
 
 /// The reason why this node has not loaded the ACL users yet. Until it has, it rejects requests with this
@@ -116,7 +117,7 @@ impl Session {
     #[inline]
     pub(super) fn admission_error(
         &self,
-        command: &Command,
+        command: &CommandSpec,
         args: Args<'_>,
         tick: &Tick<'_>,
     ) -> Option<Reply> {
@@ -129,13 +130,13 @@ impl Session {
     }
 
     #[cold]
-    fn access_error(&self, command: &Command, args: Args<'_>, tick: &Tick<'_>) -> Option<Reply> {
+    fn access_error(&self, command: &CommandSpec, args: Args<'_>, tick: &Tick<'_>) -> Option<Reply> {
         let (users, settings) = (&self.connections.shared.users, &self.settings);
         if settings.auth_state == AuthState::Unauthenticated {
-            if !users.are_loaded() && command.name != "quit" {
+            if !users.are_loaded() && !command.is(ServerCommand::Quit) {
                 return Some(Reply::error(format!("UNAVAILABLE {}", users_not_loaded_reason(tick.node))));
             }
-            return (!command.flags.contains("no_auth"))
+            return (!command.flags.contains(Flags::NO_AUTH))
                 .then(|| Reply::error("NOAUTH Authentication required."));
         }
         let origin = if settings.multi.is_some() { CommandOrigin::Multi } else { CommandOrigin::TopLevel };

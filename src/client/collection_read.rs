@@ -1,4 +1,4 @@
-//! The fast path for read-only commands on a single collection. Like [`GET`](super::fast_path::get), such a
+//! The fast path for read-only commands on a single collection. Such a
 //! command calls the coordinator directly instead of running in its own async task, and computes its reply
 //! from the record that the coordinator returns. A task is spawned only for a large collection that is not in
 //! memory.
@@ -8,11 +8,12 @@ use std::rc::Rc;
 use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::message::Levels;
 use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_commands::{CommandSpec, execute, rmw};
 use gyre_protocol::{Reply, Writer};
 use gyre_storage::{KeyRef, Projection};
 
 use crate::client::commands::context::outcome_error;
-use crate::client::commands::{Arguments, CommandContext, collections};
+use crate::client::commands::{Arguments, CommandContext, CommandError};
 use crate::client::fast_path::FastPathRequest;
 use crate::client::pipeline::Access;
 use crate::client::render::{ReplyShape, write_collection_reply};
@@ -24,6 +25,7 @@ use crate::worker::Tick;
 pub struct CollectionRead {
     /// The command's position in the connection's pipeline.
     sequence: u32,
+    command: &'static CommandSpec,
     db: u8,
     levels: Levels,
     arguments: Arguments,
@@ -38,7 +40,13 @@ pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
         return Some(Dispatch::MustWait);
     }
     let sequence = session.begin(command, args, key.hash64(), Access::Read, ReplyShape::Custom, tick);
-    session.collection_reads.push_back(CollectionRead { sequence, db, levels, arguments: args.to_owned() });
+    session.collection_reads.push_back(CollectionRead {
+        sequence,
+        command,
+        db,
+        levels,
+        arguments: args.to_owned(),
+    });
     tick.core.read(tick.shell, tick.now, session.tag(sequence), key, ReadMode::Record, levels.read_level());
     Some(Dispatch::Handled)
 }
@@ -61,12 +69,10 @@ impl Session {
         let result = match outcome {
             Outcome::Record(record) => {
                 self.connections.metrics.count_lookup(record.is_live(now));
-                collections::read_from_record(
-                    record,
-                    now,
-                    arguments.get(0),
-                    &Vec::from_iter(arguments.from(2)),
-                )
+                let command =
+                    read.command.collection_command().expect("only collection commands are started");
+                let key = &mut rmw::key_view(record, now, rand::random());
+                (command.run)(key, &Vec::from_iter(arguments.from(2))).map_err(CommandError::from)
             }
             Outcome::Failed(Failure::LargeCollection) => return self.run_as_task(read, tick),
             other => Err(outcome_error(other.clone())),
@@ -84,7 +90,7 @@ impl Session {
     /// to be loaded from disk.
     fn run_as_task(
         &self,
-        CollectionRead { sequence, db, levels, arguments }: CollectionRead,
+        CollectionRead { sequence, command, db, levels, arguments }: CollectionRead,
         tick: &Tick<'_>,
     ) {
         let cx = CommandContext::without_connection(
@@ -95,7 +101,7 @@ impl Session {
         );
         let target = (self.index, sequence);
         tokio::task::spawn_local(async move {
-            let reply = collections::run(&cx, &arguments).await.unwrap_or_else(Reply::from);
+            let reply = execute(&cx, command, &arguments).await.unwrap_or_else(Reply::from);
             cx.connections().complete_reply(cx.worker(), target, &reply, &[]);
         });
     }

@@ -1,11 +1,11 @@
 //! Serves client connections: parses requests, executes their commands and sends the replies.
 //!
 //! A [`connection`] reads its socket and drives its [`session`], which parses requests and looks up each
-//! command in the command [`table`]. The table names the handler, which is either a function in [`commands`]
-//! or a *fast path* that starts the command without spawning a task. There are fast paths for strings
-//! ([`fast_path`]), for writes to a collection ([`batch`], which combines pipelined writes to the same key)
-//! and for reads of a collection ([`collection_read`]). The [`pipeline`] keeps the replies in order until the
-//! connection sends them at the end of the event-loop iteration. [`http`] serves HTTP clients.
+//! command in the command [`table`]. [`handlers`] runs the command, unless a [`fast_path`] starts it without
+//! spawning a task. There are fast paths for writes to a collection ([`batch`], which combines pipelined
+//! writes to the same key) and for reads of a collection ([`collection_read`]). The [`pipeline`] keeps the
+//! replies in order until the connection sends them at the end of the event-loop iteration. [`http`] serves
+//! HTTP clients.
 
 pub mod channels;
 pub mod connection;
@@ -15,7 +15,7 @@ pub mod session;
 mod access;
 pub mod acl;
 
-pub mod table;
+pub mod handlers;
 pub mod tracking;
 
 pub mod batch;
@@ -28,13 +28,13 @@ mod watch;
 
 pub mod commands;
 
+#[expect(dead_code, reason = "the dispatcher for `Handler::Key` will use the support for string commands")]
 pub mod pipeline;
+#[expect(dead_code, reason = "the dispatcher for `Handler::Key` will use the support for string commands")]
 pub mod render;
 
 mod acknowledgments;
 mod connection_table;
-mod events;
-mod footprint;
 mod forwarding;
 pub mod health;
 pub mod metrics;
@@ -49,3 +49,5 @@ pub mod shared;
 pub mod slowlog;
 mod timeouts;
 mod transaction;
+
+pub use gyre_commands::{footprint, table};

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gyre_cluster::pubsub::SubscriptionKind;
+use gyre_commands::spec::events::{EventSpec, KeyChange};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{
     Cell, ElementId, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
@@ -20,9 +21,8 @@ use tokio::sync::Notify;
 use crate::client::channels;
 use crate::client::commands::CommandContext;
 use crate::client::commands::options::parse_database;
-use crate::client::events::{EventSpec, KeyChange};
 use crate::client::shared::SharedState;
-use crate::client::table::Command;
+use crate::client::table::CommandSpec;
 use crate::config::KeyEvents;
 use crate::worker::Worker;
 use crate::worker::tick::blocking;
@@ -40,7 +40,7 @@ const EXPIRED_BATCH_MAX: usize = 1_000;
 /// Awaits `execution`, which runs `command` with `args`, and publishes the enabled events that it causes.
 pub async fn run_and_notify(
     cx: &CommandContext,
-    command: &Command,
+    command: &CommandSpec,
     args: Args<'_>,
     execution: impl Future<Output = Reply>,
 ) -> Reply {
@@ -58,7 +58,7 @@ pub async fn run_and_notify(
 /// The database and name of each key that `command` accesses.
 fn keys_of<'a>(
     cx: &CommandContext,
-    command: &Command,
+    command: &CommandSpec,
     spec: &EventSpec,
     args: Args<'a>,
 ) -> Vec<(u8, &'a [u8])> {

@@ -11,12 +11,13 @@ use bytes::Bytes;
 use gyre_cluster::coordinator::OpId;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
+use gyre_commands::Flags;
 use gyre_protocol::{Args, Reservation, Resp, Writer};
 use gyre_storage::KeyRef;
 
 use crate::client::footprint::resize_reservation;
 use crate::client::render::{ReplyShape, long_string, render};
-use crate::client::table::{Command, Traits};
+use crate::client::table::{CommandSpec, Traits};
 
 /// The maximum number of commands in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 256;
@@ -85,12 +86,12 @@ pub enum Access {
 
 impl Access {
     /// The hash of the key that `command` accesses (0 for a barrier), and the kind of access.
-    pub fn of(command: &Command, args: Args<'_>, db: u8) -> (u64, Access) {
+    pub fn of(command: &CommandSpec, args: Args<'_>, db: u8) -> (u64, Access) {
         let mut keys = command.keys(args);
         match (keys.next(), keys.next()) {
             (Some((key_index, _)), None) if !command.has(Traits::BARRIER) => {
                 let hash = KeyRef::new(db, args.arg(key_index)).hash64();
-                (hash, if command.flags.contains("write") { Access::Rmw } else { Access::Read })
+                (hash, if command.flags.contains(Flags::WRITE) { Access::Rmw } else { Access::Read })
             }
             _ => (0, Access::Barrier),
         }
@@ -125,7 +126,7 @@ pub struct PendingCommand {
     pub resp: Resp,
     pub shape: ReplyShape,
     /// The command, for the metrics.
-    pub command: &'static Command,
+    pub command: &'static CommandSpec,
     /// The command's start time, in monotonic microseconds.
     pub started_us: u64,
     /// Whether the reply is not to be sent, because of `CLIENT REPLY OFF` or `CLIENT REPLY SKIP`.
@@ -296,7 +297,7 @@ impl Pipeline {
 
     /// Whether `command`, which can [wake another client](Traits::SIGNALS), may write its key now: no other
     /// kind of command is still writing another key. Writes of the same key keep their order anyway.
-    pub fn may_signal(&self, command: &Command, key_hash: u64) -> bool {
+    pub fn may_signal(&self, command: &CommandSpec, key_hash: u64) -> bool {
         let is_same_command = |earlier: &PendingCommand| earlier.command.index() == command.index();
         let in_flight = self.reply_slots.iter().rev().filter_map(|slot| slot.pending.as_ref());
         // The same command on the same key has already passed this check for all commands before it.
@@ -356,7 +357,7 @@ impl Pipeline {
         sequence: u32,
         outcome: &Outcome,
         now_wall_ms: u64,
-    ) -> Option<(&'static Command, u64)> {
+    ) -> Option<(&'static CommandSpec, u64)> {
         let oldest_command = self.reply_slots.front().and_then(|slot| slot.pending.as_ref());
         if sequence == self.head_sequence
             && oldest_command.is_some_and(|oldest_command| !oldest_command.is_suppressed)
@@ -382,7 +383,7 @@ impl Pipeline {
         &mut self,
         sequence: u32,
         write: impl FnOnce(&mut Vec<u8>, Resp, ReplyShape),
-    ) -> Option<(&'static Command, u64)> {
+    ) -> Option<(&'static CommandSpec, u64)> {
         let index = sequence.wrapping_sub(self.head_sequence) as usize;
         let slot = self.reply_slots.get_mut(index)?;
         let PendingCommand { resp, shape, command, started_us, is_suppressed, .. } = slot.pending.take()?;
@@ -399,7 +400,7 @@ impl Pipeline {
         if reply_bytes >= REJECTABLE_REPLY_BYTES_MIN && !self.reserve(out.len()) {
             out.truncate(reply_start);
             out.shrink_to_fit();
-            let error = if command.flags.contains("readonly") { REPLY_TOO_LARGE } else { REPLY_DROPPED };
+            let error = if command.flags.contains(Flags::READONLY) { REPLY_TOO_LARGE } else { REPLY_DROPPED };
             Writer::new(&mut out, resp).error(error);
         }
         if index == 0 {

@@ -4,11 +4,11 @@
 use bytes::Bytes;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::rmw::{RmwError, RmwReply};
-use gyre_collections::{CollectionError, CollectionReply};
-use gyre_protocol::{Resp, Writer};
+use gyre_commands::CollectionReply;
+use gyre_protocol::{Reply, Resp, Writer};
 use gyre_storage::{PART_BYTES, Record, UnixMillis, ValueView};
 
-use crate::client::commands::{CommandError, collections};
+use crate::client::commands::CommandError;
 
 /// The kind of reply that a command returns, which determines how the command's outcome is converted to RESP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub fn render(outcome: &Outcome, shape: ReplyShape, resp: Resp, now_wall_ms: u64
         (ReplyShape::BatchReply(index), Outcome::RmwDone(RmwReply::Replies(replies))) => {
             match replies.get(usize::from(index)) {
                 Some(Ok(reply)) => write_collection_reply(reply, &mut writer),
-                Some(Err(CollectionError(text))) => writer.error(text),
+                Some(Err(error)) => writer.error(error.message()),
                 None => {
                     writer.error("ERR internal error: the key's primary returned no reply for this command");
                 }
@@ -89,7 +89,7 @@ pub fn render(outcome: &Outcome, shape: ReplyShape, resp: Resp, now_wall_ms: u64
     }
 }
 
-/// Writes `reply` in RESP. This produces the same bytes as converting `reply` with [`collections::reply`] and
+/// Writes `reply` in RESP. This produces the same bytes as converting `reply` with [`Reply::from`] and
 /// writing the result, but avoids building the intermediate `Reply`.
 pub fn write_collection_reply(reply: &CollectionReply, writer: &mut Writer<'_>) {
     let items = match reply {
@@ -107,7 +107,7 @@ pub fn write_collection_reply(reply: &CollectionReply, writer: &mut Writer<'_>) 
             items
         }
         // The other replies are short or rare, so the conversion costs little.
-        other => return collections::reply(other.clone()).write(writer),
+        other => return Reply::from(other.clone()).write(writer),
     };
     items.iter().for_each(|item| write_collection_reply(item, writer));
 }
@@ -131,7 +131,7 @@ mod tests {
         for resp in [Resp::Two, Resp::Three] {
             let (mut written, mut expected) = (Vec::new(), Vec::new());
             write_collection_reply(&reply, &mut Writer::new(&mut written, resp));
-            collections::reply(reply.clone()).write(&mut Writer::new(&mut expected, resp));
+            Reply::from(reply.clone()).write(&mut Writer::new(&mut expected, resp));
             assert_eq!(written.escape_ascii().to_string(), expected.escape_ascii().to_string());
         }
     }

@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::{Buf, Bytes, BytesMut};
 use gyre_cluster::coordinator::Tag;
+use gyre_commands::{Flags, ServerCommand};
 use gyre_protocol::{
     Args, Limits, Parsed, Parser, ProtocolError, Reply, Reservation, Resp, Writer, is_http_keyword,
 };
@@ -27,12 +28,13 @@ use crate::client::collection_read::CollectionRead;
 use crate::client::commands::{CommandResult, ImmediateContext};
 use crate::client::connections::Connections;
 use crate::client::fast_path::FastPathRequest;
+use crate::client::handlers::{self, ServerHandler};
 use crate::client::pipeline::{Access, PendingCommand, Pipeline};
 use crate::client::registry::{ClientEntry, UnblockReason};
 use crate::client::render::ReplyShape;
 use crate::client::settings::{MultiState, ReplyMode, SessionSettings};
 use crate::client::slowlog::ArgumentQueue;
-use crate::client::table::{self, Command, Handler, Traits};
+use crate::client::table::{self, CommandSpec, Handler, Traits};
 use crate::client::tracking;
 use crate::client::transaction_request::MultiQueue;
 use crate::worker::backpressure::LARGE_REQUEST_BYTES;
@@ -338,7 +340,13 @@ impl Session {
                 self.close_with_error(&ProtocolError::Http);
                 return Dispatch::Handled;
             }
-            Err(error) => return self.reject_request(&error),
+            Err(error) => {
+                if table::lookup(args.arg(0)).is_some_and(|command| command.is(ServerCommand::Exec)) {
+                    // A malformed EXEC still ends the MULTI block.
+                    (self.settings.multi, self.settings.watched_count) = (None, 0);
+                }
+                return self.reject_request(&error);
+            }
         };
         if let Some(error) = self.admission_error(command, args, tick) {
             return self.reject_command(command, &error);
@@ -353,9 +361,7 @@ impl Session {
             let text = format!("ERR Can't execute '{}': {SUBSCRIBER_MODE_ERROR}", command.name);
             return self.reject_command(command, &Reply::error(text));
         }
-        if !tick.core.has_ring()
-            && matches!(command.handler, Handler::Task(_))
-            && !command.flags.contains("loading")
+        if !tick.core.has_ring() && handlers::runs_as_task(command) && !command.flags.contains(Flags::LOADING)
         {
             let text = format!(
                 "UNAVAILABLE the cluster has not formed yet: {}",
@@ -372,42 +378,44 @@ impl Session {
             return Dispatch::MustWait;
         }
         if !self.must_bypass_fast_path(command, tick)
-            && let Some(fast_path) = command.fast_path
-            && let Some(dispatch) = fast_path(FastPathRequest { session: self, command, args, tick })
+            && let Some(dispatch) = (FastPathRequest { session: self, command, args, tick }).start()
         {
             return dispatch;
         }
-        match command.handler {
-            Handler::Immediate(_) if !self.may_run_immediately(command) => Dispatch::MustWait,
-            Handler::Immediate(run) => self.run_immediately(command, run, args, tick),
-            Handler::Task(run) => self.start_task(command, run, args, tick),
-            Handler::Subcommands => self.reject_request(&table::wrong_arity(command)),
+        match command.server_command().map(handlers::server_handler) {
+            Some(ServerHandler::Immediate(_)) if !self.may_run_immediately(command) => Dispatch::MustWait,
+            Some(ServerHandler::Immediate(run)) => self.run_immediately(command, run, args, tick),
+            None if matches!(command.handler, Handler::Subcommands) => {
+                self.reject_request(&table::wrong_arity(command))
+            }
+            _ => self.start_task(command, args, tick),
         }
     }
 
-    /// Whether `command`, which has a [`Handler::Immediate`], may run now. It normally waits for all earlier
+    /// Whether `command`, which has an immediate handler, may run now. It normally waits for all earlier
     /// commands, because it might change settings that they use, or read the slow log before they are logged.
     /// A command that affects only its connection need not wait for single-key commands, which use a copy of
     /// the settings. But it waits for a transaction, which reads and may change the settings as it runs.
-    fn may_run_immediately(&self, command: &Command) -> bool {
+    fn may_run_immediately(&self, command: &CommandSpec) -> bool {
         self.pipeline.may_start(0, if command.is_connection_local() { Access::Read } else { Access::Barrier })
     }
 
     /// Whether `command` must bypass the [fast path](super::fast_path): either this client uses client-side
     /// caching, or the command is a write that may cause cache invalidations or keyspace notifications.
-    fn must_bypass_fast_path(&self, command: &Command, tick: &Tick<'_>) -> bool {
-        tick.node.are_keys_tracked() && (self.settings.tracking.is_some() || command.flags.contains("write"))
+    fn must_bypass_fast_path(&self, command: &CommandSpec, tick: &Tick<'_>) -> bool {
+        tick.node.are_keys_tracked()
+            && (self.settings.tracking.is_some() || command.flags.contains(Flags::WRITE))
             || command.enabled_events(tick.config.notify_keyspace_events).is_some()
     }
 
     /// Rejects a known command that this client may not run now.
-    fn reject_command(&mut self, command: &Command, error: &Reply) -> Dispatch {
+    fn reject_command(&mut self, command: &CommandSpec, error: &Reply) -> Dispatch {
         self.connections.metrics.count_rejected(command);
         self.reject_request(error)
     }
 
     /// Queues a command for EXEC.
-    fn queue(&mut self, command: &'static Command, args: Args<'_>, tick: &Tick<'_>) -> Dispatch {
+    fn queue(&mut self, command: &'static CommandSpec, args: Args<'_>, tick: &Tick<'_>) -> Dispatch {
         let Some(multi) = &mut self.settings.multi else { return Dispatch::Handled };
         if let Err(text) = multi.add(command, args, tick.config.client_query_buffer_limit) {
             return self.reject_command(command, &Reply::error(text));
@@ -422,7 +430,7 @@ impl Session {
 
     fn reject_request(&mut self, error: &Reply) -> Dispatch {
         if let Reply::Error(text) = error {
-            self.settings.abort_multi(text);
+            self.settings.abort_multi();
             self.connections.shared.metrics.count_error(text);
         }
         let resp = self.settings.resp;
@@ -434,7 +442,7 @@ impl Session {
 
     fn run_immediately(
         &mut self,
-        command: &'static Command,
+        command: &'static CommandSpec,
         run: fn(&mut ImmediateContext<'_>, Args<'_>) -> CommandResult,
         args: Args<'_>,
         tick: &mut Tick<'_>,
@@ -443,7 +451,7 @@ impl Session {
             self.settings.reply_mode = ReplyMode::SkipCurrent;
         }
         if let Some(tracking) = &mut self.settings.tracking
-            && !(command.name.starts_with("client") || command.name == "multi")
+            && !command.has(Traits::KEEPS_CACHING_OVERRIDE)
         {
             // An earlier `CLIENT CACHING` applies only to this command, so clear it for later commands.
             tracking.caching_override = None;
@@ -493,7 +501,7 @@ impl Session {
     /// Replies to a command that has completed without waiting.
     pub(super) fn reply_now(
         &mut self,
-        command: &'static Command,
+        command: &'static CommandSpec,
         reply: &Reply,
         tick: &Tick<'_>,
     ) -> Dispatch {
@@ -509,7 +517,7 @@ impl Session {
     /// Adds a command to the pipeline and the client's statistics, and returns its sequence number.
     pub(super) fn begin(
         &mut self,
-        command: &'static Command,
+        command: &'static CommandSpec,
         args: Args<'_>,
         key_hash: u64,
         access: Access,
@@ -537,7 +545,7 @@ impl Session {
         }
     }
 
-    fn mark_command_started(&self, command: &'static Command, tick: &Tick<'_>) {
+    fn mark_command_started(&self, command: &'static CommandSpec, tick: &Tick<'_>) {
         self.mark_active(tick);
         self.entry.last_command_index.store(command.index(), Ordering::Relaxed);
         // Only this worker writes the counter, so it needs no atomic increment.

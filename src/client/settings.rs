@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 pub use gyre_cluster::message::Levels;
 use gyre_cluster::pubsub::ByKind;
+use gyre_commands::Flags;
 use gyre_protocol::{Args, Resp};
 
 use crate::client::access::AuthState;
 use crate::client::acl::{User, UserId};
 use crate::client::commands::Arguments;
-use crate::client::table::{Command, EXEC_ABORT_PREFIX};
+use crate::client::table::CommandSpec;
 use crate::client::tracking::ClientTracking;
 use crate::config::Config;
 
@@ -39,9 +40,14 @@ pub struct MultiState {
 impl MultiState {
     /// Counts one more queued command. Returns an error reply if the command is not allowed in a transaction,
     /// or if the size of the queue exceeds `bytes_max` (`client-query-buffer-limit`).
-    pub fn add(&mut self, command: &Command, args: Args<'_>, bytes_max: usize) -> Result<(), &'static str> {
+    pub fn add(
+        &mut self,
+        command: &CommandSpec,
+        args: Args<'_>,
+        bytes_max: usize,
+    ) -> Result<(), &'static str> {
         self.bytes += args.bytes() + size_of::<Arguments>();
-        if command.flags.contains("no_multi") {
+        if command.flags.contains(Flags::NO_MULTI) {
             return Err("ERR Command not allowed inside a transaction");
         }
         if self.bytes > bytes_max {
@@ -139,13 +145,10 @@ impl SessionSettings {
         }
     }
 
-    /// Aborts the open MULTI block, if any, because a command was rejected with the error `text`. If the
-    /// rejected command is EXEC, the block ends now. Otherwise the block is marked as aborted, so that the
-    /// next EXEC fails.
-    pub fn abort_multi(&mut self, text: &str) {
-        if text.starts_with(EXEC_ABORT_PREFIX) {
-            (self.multi, self.watched_count) = (None, 0);
-        } else if let Some(multi) = &mut self.multi {
+    /// Marks the open MULTI block, if any, as aborted because a command was rejected. The next EXEC then
+    /// fails.
+    pub fn abort_multi(&mut self) {
+        if let Some(multi) = &mut self.multi {
             multi.is_aborted = true;
         }
     }

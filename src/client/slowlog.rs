@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use gyre_commands::ServerCommand;
 use gyre_protocol::Args;
 use parking_lot::Mutex;
 
@@ -188,16 +189,17 @@ fn is_credential(arguments: &[&[u8]], index: usize) -> bool {
     let argument_is =
         |index: usize, name: &str| arguments.get(index).is_some_and(|argument| is(argument, name));
     let follows = |names: &[&str]| index > 0 && names.iter().any(|name| argument_is(index - 1, name));
-    if argument_is(0, "hello") {
-        return follows(&["auth"]) || index > 1 && argument_is(index - 2, "auth");
+    let names: gyre_protocol::OwnedArgs = arguments.iter().take(2).map(|name| prefix_of(name)).collect();
+    match gyre_commands::table::find_by_args(names.args()).and_then(|command| command.server_command()) {
+        Some(ServerCommand::Auth) => index > 0,
+        Some(ServerCommand::Hello) => follows(&["auth"]) || index > 1 && argument_is(index - 2, "auth"),
+        Some(ServerCommand::AclSetuser) => index > 1,
+        Some(ServerCommand::ConfigSet) => {
+            index % 2 == 1
+                && follows(&["requirepass", "cluster-secret", "cluster-secret-secondary", "masterauth"])
+        }
+        _ => false,
     }
-    if argument_is(0, "acl") {
-        return argument_is(1, "setuser") && index > 1;
-    }
-    let is_config_value = argument_is(0, "config") && argument_is(1, "set") && index % 2 == 1;
-    argument_is(0, "auth") && index > 0
-        || is_config_value
-            && follows(&["requirepass", "cluster-secret", "cluster-secret-secondary", "masterauth"])
 }
 
 /// Truncates a long argument as Redis does.

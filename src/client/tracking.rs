@@ -8,13 +8,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use gyre_cluster::tracking::{ClientId, Invalidation, TrackingTable};
+use gyre_commands::{Flags, ServerCommand};
 use gyre_protocol::{Reply, Resp, Writer};
 use tokio::sync::{mpsc, watch};
 
 use crate::client::commands::args::number;
 use crate::client::session::Session;
 use crate::client::shared::SharedState;
-use crate::client::table::Command;
+use crate::client::table::CommandSpec;
 use crate::worker::Worker;
 
 /// The pub/sub channel on which RESP2 clients receive invalidations.
@@ -75,9 +76,14 @@ impl ClientTracking {
 
     /// Whether the client caches what `command` reads. This includes the reads of the commands that an `EXEC`
     /// or a script runs. If the result is true, also records `sequence` as `last_cached_sequence`.
-    pub fn record_if_reply_is_cached(&mut self, command: &Command, sequence: u32) -> bool {
-        let may_read_keys = command.flags.contains("readonly")
-            || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
+    pub fn record_if_reply_is_cached(&mut self, command: &CommandSpec, sequence: u32) -> bool {
+        let may_read_keys = command.flags.contains(Flags::READONLY)
+            || matches!(
+                command.server_command(),
+                Some(
+                    ServerCommand::Exec | ServerCommand::Eval | ServerCommand::Evalsha | ServerCommand::Fcall
+                )
+            );
         let is_cached = self.take_caching_decision() && may_read_keys;
         if is_cached {
             self.last_cached_sequence = Some(sequence);

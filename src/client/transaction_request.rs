@@ -14,6 +14,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::UNKNOWN_VERSION;
+use gyre_commands::Flags;
 use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, parse_i64};
 use gyre_storage::{Hlc, KeyRef, UnixMillis};
 use tokio::sync::oneshot;
@@ -26,10 +27,11 @@ use crate::client::commands::{Arguments, CommandContext, CommandError};
 use crate::client::connections::Connections;
 use crate::client::footprint::Footprint;
 use crate::client::forwarding::ForwardedBy;
+use crate::client::handlers;
 use crate::client::notifications;
 use crate::client::rpc::RpcRequest;
 use crate::client::scripts;
-use crate::client::table::{self, Command, Handler, Traits};
+use crate::client::table::{self, CommandSpec, Traits};
 use crate::client::transaction;
 use crate::client::watch::WatchedKey;
 use crate::config::KeyEvents;
@@ -91,22 +93,15 @@ pub struct MultiQueue {
     pub watched_names: BTreeSet<(u8, Vec<u8>)>,
 }
 
-/// The keys among the `arguments` of a command.
-pub fn keys_of(arguments: &Arguments) -> Vec<&[u8]> {
-    let args = arguments.args();
-    let keys = table::resolve(args).into_iter().flat_map(|command| command.keys(args));
-    keys.map(|(index, _)| arguments.get(index)).collect()
-}
-
 /// Whether `command` with `args` must be wrapped in a transaction: it writes several keys, consists of several
 /// steps, or can cause one of the `enabled` [keyspace events](notifications). For a blocking command, the
 /// result applies to each attempt, which writes one key at a time however many keys the command names.
-pub fn needs_transaction(command: &Command, args: Args<'_>, enabled: KeyEvents) -> bool {
+pub fn needs_transaction(command: &CommandSpec, args: Args<'_>, enabled: KeyEvents) -> bool {
     command.has(Traits::MULTI_STEP)
-        || command.flags.contains("write")
-            && !command.flags.contains("blocking")
+        || command.flags.contains(Flags::WRITE)
+            && !command.flags.contains(Flags::BLOCKING)
             && command.keys(args).nth(1).is_some()
-        || command.enabled_events(enabled).is_some() && !command.flags.contains("no_multi")
+        || command.enabled_events(enabled).is_some() && !command.flags.contains(Flags::NO_MULTI)
 }
 
 impl TransactionRequest {
@@ -153,7 +148,9 @@ impl TransactionRequest {
 
     /// Whether one of the request's commands runs a script or a function.
     pub fn runs_scripts(&self) -> bool {
-        self.commands.iter().any(|command| table::lookup(command.get(0)).is_some_and(Command::runs_script))
+        self.commands
+            .iter()
+            .any(|command| table::lookup(command.get(0)).is_some_and(CommandSpec::runs_script))
     }
 
     /// Whether the request can run on another node or worker. It cannot if a command needs the client's
@@ -162,9 +159,7 @@ impl TransactionRequest {
         !cx.is_result_cached()
             && self.commands.iter().all(|command| {
                 let command = table::resolve(command.args());
-                command.is_ok_and(|command| {
-                    matches!(command.handler, Handler::Task(_)) && command.is_data_command()
-                })
+                command.is_ok_and(|command| handlers::runs_as_task(command) && command.is_data_command())
             })
     }
 
@@ -413,25 +408,19 @@ fn wrap_encoded_reply(bytes: Vec<u8>) -> Reply {
 }
 
 /// Runs one command of a transaction.
-pub async fn run_command(cx: &CommandContext, command: &'static Command, arguments: &Arguments) -> Reply {
+pub async fn run_command(cx: &CommandContext, command: &'static CommandSpec, arguments: &Arguments) -> Reply {
     if let Some(error) = cx.transaction().and_then(|transaction| transaction.abort_error()) {
         return error.into();
     }
     let args = arguments.args();
     let reply_future = async {
-        match command.handler {
-            Handler::Task(run) => run(cx, arguments).await.unwrap_or_else(|error| {
-                // The client takes `UNAVAILABLE` to mean that nothing was written, so nothing may commit.
-                if let (CommandError::Cluster(_), Some(transaction)) = (&error, cx.transaction()) {
-                    transaction.abort(&error);
-                }
-                error.into()
-            }),
-            Handler::Immediate(run) => cx
-                .with_immediate_context(|cx| run(cx, args).unwrap_or_else(Reply::from))
-                .unwrap_or(Reply::Null),
-            Handler::Subcommands => table::wrong_arity(command),
-        }
+        handlers::run(cx, command, arguments).await.unwrap_or_else(|error| {
+            // The client takes `UNAVAILABLE` to mean that nothing was written, so nothing may commit.
+            if let (CommandError::Cluster(_), Some(transaction)) = (&error, cx.transaction()) {
+                transaction.abort(&error);
+            }
+            error.into()
+        })
     };
     notifications::run_and_notify(cx, command, args, std::pin::pin!(reply_future)).await
 }

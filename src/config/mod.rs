@@ -10,7 +10,6 @@
 
 pub mod addresses;
 pub mod error;
-mod events;
 pub mod load;
 pub mod memory;
 #[cfg(test)]
@@ -41,7 +40,7 @@ use gyre_storage::FsyncPolicy;
 
 pub use addresses::Addresses;
 pub use error::ConfigError;
-pub use events::KeyEvents;
+pub use gyre_commands::spec::KeyEvents;
 pub use rules::{peer_bind, protected_mode_denies};
 pub use value::{ClientMode, LogFormat, LogLevel, OutputLimit, OutputLimits, SecretString, TlsClientAuth};
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use gyre_cluster::topology::ClusterSettings;
-use gyre_collections::glob;
+use gyre_commands::glob;
 
 use super::Config;
 use super::error::{ConfigError, SettingSource};

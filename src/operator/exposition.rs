@@ -507,9 +507,9 @@ mod tests {
     use std::collections::HashMap;
 
     use super::*;
-    use crate::client::table::{Command, lookup};
+    use crate::client::table::{CommandSpec, lookup};
 
-    fn command(name: &str) -> &'static Command {
+    fn command(name: &str) -> &'static CommandSpec {
         lookup(name.as_bytes()).unwrap()
     }
 

@@ -175,7 +175,7 @@ impl Environment {
             || Some(replicas.len() + self.ring.fallbacks(slot).position(|node| node == this_node)?);
         let position = replicas.iter().position(|node| *node == this_node).or_else(fallback_position);
         let base_id = self.config.writer_id.load(Ordering::Relaxed) ^ self.outage_salt(slot);
-        gyre_collections::actor(base_id, position.unwrap_or(usize::MAX))
+        gyre_commands::actor(base_id, position.unwrap_or(usize::MAX))
     }
 
     /// A salt for the writer ID: zero while a majority of the replicas of `slot` is alive, and otherwise a

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gyre_collections::glob;
+use gyre_commands::glob;
 
 use super::{
     ByKind, ChannelName, SubscriberGroup, SubscriptionKind, SubscriptionLimitError, should_match_patterns,

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
 
-use gyre_collections::glob;
+use gyre_commands::glob;
 
 use super::{
     ChannelName, PubSubMessage, Recipients, RoutingView, SubscriptionKind, Topic, should_match_patterns,

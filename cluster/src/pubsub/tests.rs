@@ -155,7 +155,7 @@ impl Cluster {
             let is_match = match subscription_kind {
                 SubscriptionKind::Pattern => {
                     kind == SubscriptionKind::Channel
-                        && gyre_collections::glob::matches(name.as_bytes(), channel.as_bytes())
+                        && gyre_commands::glob::matches(name.as_bytes(), channel.as_bytes())
                 }
                 other_kind => *other_kind == kind && *name == channel,
             };

@@ -6,7 +6,7 @@ use gyre_protocol::Args;
 use super::log::{AclLog, AclViolation};
 use super::{DeniedPart, User};
 use crate::client::commands::CommandError;
-use crate::client::table::Command;
+use crate::client::table::CommandSpec;
 use crate::worker::node::Node;
 
 /// Where a command comes from: the `context` of an `ACL LOG` entry.
@@ -53,7 +53,7 @@ pub fn authorize(
     node: &Node,
     log: &AclLog,
     user: &User,
-    (command, args): (&Command, Args<'_>),
+    (command, args): (&CommandSpec, Args<'_>),
     origin: CommandOrigin,
     describe_client: impl FnOnce() -> Vec<u8>,
 ) -> Result<(), Denial> {

@@ -8,7 +8,7 @@ use gyre_storage::UnixMillis;
 use parking_lot::Mutex;
 
 use super::{CommandOrigin, DeniedPart, User};
-use crate::client::table::Command;
+use crate::client::table::CommandSpec;
 
 /// If an equal violation occurred at most this many milliseconds ago, a violation increments the count of the
 /// existing log entry instead of creating a new entry. Two violations are considered equal if all of their
@@ -39,7 +39,7 @@ impl AclViolation {
     pub fn denied_request(
         origin: CommandOrigin,
         user: &User,
-        (command, args, denied_part): (&Command, Args<'_>, DeniedPart),
+        (command, args, denied_part): (&CommandSpec, Args<'_>, DeniedPart),
         client: Vec<u8>,
     ) -> AclViolation {
         let (reason, object) = match denied_part {

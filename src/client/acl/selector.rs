@@ -1,12 +1,13 @@
 //! ACL selectors, which behave as in Redis 7.2. A *selector* is a set of permissions: the commands that a
 //! user may run, and the keys and channels on which it may run them.
 
-use gyre_collections::glob;
+use gyre_commands::glob;
+use gyre_commands::{Flags, KeyFlags, ServerCommand};
 use gyre_protocol::Args;
 
 use super::RuleError;
 use crate::client::commands::args::is;
-use crate::client::table::{self, Command};
+use crate::client::table::{self, CommandSpec};
 
 /// Redis commands that Gyre does not have. Rules may still name them, so that rules written for Redis can be
 /// reused.
@@ -50,7 +51,7 @@ pub(super) const UNSUPPORTED_COMMANDS: &[&str] = &[
 /// permits the request's command and all of the request's keys and channels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
-    /// Whether each command is permitted, by its [index](Command::index).
+    /// Whether each command is permitted, by its [index](CommandSpec::index).
     is_command_permitted: Vec<bool>,
     /// Whether commands are permitted unless a rule denies them, as after `+@all`.
     allows_by_default: bool,
@@ -201,7 +202,7 @@ impl Selector {
                 let command =
                     table::by_full_name(command.as_bytes()).ok_or(RuleError::UnknownCommandOrCategory)?;
                 match command {
-                    _ if command.name.contains('|') => return Err(RuleError::ArgumentOfSubcommand),
+                    _ if command.is_subcommand() => return Err(RuleError::ArgumentOfSubcommand),
                     _ if argument.is_empty() => return Err(RuleError::Syntax),
                     _ if command.has_subcommands() => return Err(RuleError::UnknownCommandOrCategory),
                     _ => self.first_arguments.push((command.index(), argument.to_owned())),
@@ -211,7 +212,7 @@ impl Selector {
         }
     }
 
-    fn set_command_permission(&mut self, command: &Command, is_permitted: bool) {
+    fn set_command_permission(&mut self, command: &CommandSpec, is_permitted: bool) {
         for command in command.with_subcommands() {
             self.first_arguments.retain(|(command_index, _)| *command_index != command.index());
             if let Some(existing) = self.is_command_permitted.get_mut(command.index()) {
@@ -294,16 +295,19 @@ impl Selector {
     }
 
     /// Checks whether the selector permits running `command` with `args`.
-    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), DeniedPart> {
+    pub fn check(&self, command: &CommandSpec, args: Args<'_>) -> Result<(), DeniedPart> {
         if !self.permits_command(command, args) {
             return Err(DeniedPart::Command);
         }
         if !self.allows_all_keys {
             for (index, flags) in command.keys_with_access(args) {
-                let needs_read = flags.contains("access");
-                let needs_write =
-                    flags.contains("insert") || flags.contains("delete") || flags.contains("update");
-                if !flags.contains("not_key") && !self.permits_key(args.arg(index), needs_read, needs_write) {
+                let needs_read = flags.contains(KeyFlags::ACCESS);
+                let needs_write = flags.contains(KeyFlags::INSERT)
+                    || flags.contains(KeyFlags::DELETE)
+                    || flags.contains(KeyFlags::UPDATE);
+                if !flags.contains(KeyFlags::NOT_KEY)
+                    && !self.permits_key(args.arg(index), needs_read, needs_write)
+                {
                     return Err(DeniedPart::Key(index));
                 }
             }
@@ -317,11 +321,11 @@ impl Selector {
         Ok(())
     }
 
-    fn permits_command(&self, command: &Command, args: Args<'_>) -> bool {
+    fn permits_command(&self, command: &CommandSpec, args: Args<'_>) -> bool {
         let matches_first_argument = |(command_index, argument): &(usize, String)| {
             *command_index == command.index() && args.len() > 1 && is(args.arg(1), argument)
         };
-        command.flags.contains("no_auth")
+        command.flags.contains(Flags::NO_AUTH)
             || self.is_command_permitted.get(command.index()) == Some(&true)
             || self.first_arguments.iter().any(matches_first_argument)
     }
@@ -385,11 +389,11 @@ impl KeyPattern {
 
 /// Returns the indexes of the arguments of `command` that name channels, and whether those arguments are
 /// patterns. The range is empty for the commands that unsubscribe, because unsubscribing needs no permission.
-fn channel_arguments(command: &Command, argument_count: usize) -> (std::ops::Range<usize>, bool) {
-    match command.name {
-        "publish" | "spublish" => (1..2, false),
-        "subscribe" | "ssubscribe" => (1..argument_count, false),
-        "psubscribe" => (1..argument_count, true),
+fn channel_arguments(command: &CommandSpec, argument_count: usize) -> (std::ops::Range<usize>, bool) {
+    match command.server_command() {
+        Some(ServerCommand::Publish | ServerCommand::Spublish) => (1..2, false),
+        Some(ServerCommand::Subscribe | ServerCommand::Ssubscribe) => (1..argument_count, false),
+        Some(ServerCommand::Psubscribe) => (1..argument_count, true),
         _ => (0..0, false),
     }
 }

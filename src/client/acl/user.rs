@@ -9,7 +9,7 @@ use subtle::ConstantTimeEq;
 use super::RuleError;
 use super::selector::{DeniedPart, Selector, join};
 use crate::client::commands::args::{is, printable};
-use crate::client::table::Command;
+use crate::client::table::CommandSpec;
 
 /// The name of the default user. A client that gives no user name is logged in as this user.
 pub const DEFAULT_USER_NAME: &[u8] = b"default";
@@ -180,7 +180,7 @@ impl User {
     }
 
     /// Checks whether the user may run `command` with `args`.
-    pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), DeniedPart> {
+    pub fn check(&self, command: &CommandSpec, args: Args<'_>) -> Result<(), DeniedPart> {
         let mut denied_part = DeniedPart::Command;
         for selector in self.all_selectors() {
             match selector.check(command, args) {
@@ -193,7 +193,7 @@ impl User {
 
     /// The error message that Redis uses when a request to run `command` is denied. The message does not name
     /// the key, because a script may have derived the key's name from data that the user may not read.
-    pub fn denial_message(&self, command: &Command, denied_part: DeniedPart) -> String {
+    pub fn denial_message(&self, command: &CommandSpec, denied_part: DeniedPart) -> String {
         match denied_part {
             DeniedPart::Command => {
                 format!(
@@ -209,7 +209,7 @@ impl User {
 
     /// Whether a single selector permits both running `command` with `args` and reading all keys. A command
     /// needs this permission if it reads keys that its arguments do not name, as `SORT` with `BY` does.
-    pub fn may_run_and_read_all_keys(&self, command: &Command, args: Args<'_>) -> bool {
+    pub fn may_run_and_read_all_keys(&self, command: &CommandSpec, args: Args<'_>) -> bool {
         self.all_selectors()
             .any(|selector| selector.may_read_all_keys() && selector.check(command, args).is_ok())
     }

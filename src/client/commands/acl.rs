@@ -4,6 +4,7 @@
 use std::rc::Rc;
 
 use gyre_cluster::level::{Consistency, QuorumMode};
+use gyre_commands::ServerCommand;
 use gyre_protocol::{Args, Reply, Resp, parse_i64};
 
 use crate::client::acl::log::AclLogEntry;
@@ -13,7 +14,7 @@ use crate::client::acl::users::{USERS_DB, USERS_KEY, encoded_users};
 use crate::client::acl::{DEFAULT_USER_NAME, DeniedPart, User};
 use crate::client::commands::args::{is, number, printable, text_error, too_many_arguments};
 use crate::client::commands::{
-    Arguments, CommandContext, CommandError, CommandResult, ImmediateContext, collections,
+    Arguments, CommandContext, CommandError, CommandResult, ImmediateContext, value,
 };
 use crate::client::settings::Levels;
 use crate::client::table;
@@ -29,7 +30,8 @@ const INVALID_BITS: CommandError = CommandError::text(
 
 /// Whether the request `args` changes the ACL users.
 pub fn changes_users(args: &Arguments) -> bool {
-    is(args.get(0), "acl") && (is(args.get(1), "setuser") || is(args.get(1), "deluser"))
+    table::find_by_args(args.args())
+        .is_some_and(|command| command.is(ServerCommand::AclSetuser) || command.is(ServerCommand::AclDeluser))
 }
 
 /// The context for a transaction that changes the users. It uses strict quorums and at least the level
@@ -58,7 +60,7 @@ pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let stored = encoded_users(&merged_record).find(|(stored, _)| *stored == name);
     let mut user = stored.map_or_else(|| User::create(name), |(_, rules)| User::decode(name, rules));
     user.apply_all(args.from(3)).map_err(text_error)?;
-    collections::write_in_db(cx, USERS_DB, USERS_KEY, b"hset", &[name, &user.encode()]).await?;
+    value::write_in_db(cx, USERS_DB, USERS_KEY, b"hset", &[name, &user.encode()]).await?;
     Ok(Reply::Ok)
 }
 
@@ -71,7 +73,7 @@ pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
         return Ok(as_transaction(cx, args).await);
     }
     let names: Vec<&[u8]> = args.from(2).collect();
-    collections::write_in_db(cx, USERS_DB, USERS_KEY, b"hdel", &names).await.map(collections::reply)
+    value::write_in_db(cx, USERS_DB, USERS_KEY, b"hdel", &names).await.map(Reply::from)
 }
 
 /// Submits the command `args` as a transaction. The transaction calls the command's handler ([`setuser`] or
@@ -139,13 +141,13 @@ pub fn whoami(cx: &ImmediateContext<'_>) -> Reply {
 
 /// `ACL CAT [category]`.
 pub fn cat(args: Args<'_>) -> CommandResult {
-    let names: Vec<&str> = match args.len() {
-        2 => table::category_names().to_vec(),
+    let names: Vec<String> = match args.len() {
+        2 => table::category_names(),
         3 => {
             let commands = table::in_category(args.arg(2));
             let unknown_category =
                 || text_error(format!("ERR Unknown category '{}'", printable(args.arg(2))));
-            commands.ok_or_else(unknown_category)?.map(|command| command.name).collect()
+            commands.ok_or_else(unknown_category)?.map(|command| command.name.to_owned()).collect()
         }
         _ => return Err(too_many_arguments(args.arg(0), args.arg(1))),
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use gyre_collections::glob;
+use gyre_commands::glob;
 use gyre_protocol::{Args, Reply};
 use gyre_storage::Hlc;
 

@@ -1,6 +1,7 @@
 //! Connection commands: `PING`, `ECHO`, `QUIT`, `HELLO`, `AUTH`, `RESET` and `SELECT`.
 
 use gyre_cluster::pubsub::ByKind;
+use gyre_commands::ServerCommand;
 use gyre_protocol::{Args, Reply, Resp, parse_i64};
 
 use crate::client::access::AuthState;
@@ -132,7 +133,11 @@ fn authenticate(
 /// The user name and password in an `AUTH` or `HELLO` request.
 fn credentials(args: Args<'_>) -> Option<(&[u8], &[u8])> {
     match args.len() {
-        _ if is(args.arg(0), "hello") => Hello::parse(args).ok()?.auth,
+        _ if gyre_commands::table::find_by_args(args)
+            .is_some_and(|command| command.is(ServerCommand::Hello)) =>
+        {
+            Hello::parse(args).ok()?.auth
+        }
         2 => Some((DEFAULT_USER_NAME, args.arg(1))),
         _ => Some((args.arg(1), args.arg(2))),
     }

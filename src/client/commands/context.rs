@@ -262,11 +262,6 @@ impl CommandContext {
         self.transaction.as_ref().map_or_else(|| self.worker.now().wall, |transaction| transaction.now.get())
     }
 
-    /// The maximum length of a string, in bytes.
-    pub fn string_bytes_max(&self) -> u64 {
-        self.node().config.load().proto_max_bulk_len as u64
-    }
-
     /// Reads the record of `key` in database `db`, at the connection's read level.
     pub async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         self.read_at_level(KeyRef::new(db, key), ReadMode::Record, self.levels.read_level()).await

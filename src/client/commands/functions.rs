@@ -4,17 +4,17 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use gyre_cluster::rmw::Rmw;
-use gyre_collections::glob;
+use gyre_commands::glob;
 use gyre_protocol::Reply;
 use gyre_scripting::{FunctionInfo, ScriptCode, shebang};
 
 use crate::client::commands::args::{is, number, printable, text_error, too_many_arguments};
 use crate::client::commands::scripting::{check_flush_mode, keys_and_arguments, run_as_transaction};
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, collections};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, value};
 use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES_KEY, LoadedLibrary, ScriptRequest};
 
 /// `FCALL function numkeys key … arg …`, `FCALL_RO`.
-pub async fn fcall(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn fcall(cx: &CommandContext, args: &Arguments, is_read_only: bool) -> CommandResult {
     let split_args = keys_and_arguments(args).map_err(|error| match error {
         error if error == CommandError::NOT_AN_INTEGER => {
             CommandError::text("ERR Bad number of keys provided")
@@ -39,7 +39,6 @@ pub async fn fcall(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (library, FunctionInfo { name, flags, .. }) =
         found_function.ok_or(CommandError::text("ERR Function not found"))?;
     let has_no_writes_flag = flags.contains(shebang::ScriptFlags::NO_WRITES);
-    let is_read_only = is(args.get(0), "fcall_ro");
     if is_read_only && !has_no_writes_flag {
         return Err(CommandError::text("ERR Can not execute a script with write flag using *_ro command."));
     }
@@ -83,17 +82,15 @@ async fn store_library(cx: &CommandContext, code: &[u8], may_replace: bool) -> R
     {
         return Err(text_error(format!("ERR Function {} already exists", duplicate.name)));
     }
-    collections::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hset", &[library.name.as_bytes(), code])
-        .await?;
+    value::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hset", &[library.name.as_bytes(), code]).await?;
     Ok(library.name)
 }
 
 /// `FUNCTION DELETE library`.
 pub async fn delete(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let deleted_count =
-        collections::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hdel", &[args.get(2)]).await?;
+    let deleted_count = value::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hdel", &[args.get(2)]).await?;
     match deleted_count {
-        gyre_collections::CollectionReply::Integer(1) => Ok(Reply::Ok),
+        gyre_commands::CollectionReply::Integer(1) => Ok(Reply::Ok),
         _ => Err(CommandError::text("ERR Library not found")),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use gyre_cluster::pubsub::{ByKind, MATCHING_COST_MAX, SubscriptionKind, SubscriptionLimitError};
-use gyre_collections::glob;
+use gyre_commands::glob;
 use gyre_protocol::Reply;
 
 use crate::client::channels::{self, subscription_reply};

@@ -6,7 +6,7 @@
 //! returned. A key's position never changes, so a key that exists during the whole scan is always returned,
 //! even if other keys are written meanwhile, or the client sends its SCAN calls to different nodes.
 
-use gyre_collections::glob;
+use gyre_commands::glob;
 use gyre_protocol::Reply;
 use gyre_storage::KeysPage;
 use gyre_storage::key::slot_of;

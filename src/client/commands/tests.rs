@@ -9,10 +9,11 @@ use gyre_storage::{Store, UnixMillis};
 
 use crate::client::commands::fixtures::{connect, settings};
 use crate::client::commands::{ImmediateContext, info};
+use crate::client::handlers::{self, ServerHandler, server_handler};
 use crate::client::registry::ClientEntry;
 use crate::client::settings::SessionSettings;
 use crate::client::shared::SharedState;
-use crate::client::table::{self, Handler, resolve};
+use crate::client::table::{self, resolve};
 use crate::config::Config;
 use crate::worker::mailbox::mailbox;
 use crate::worker::node::Node;
@@ -45,7 +46,9 @@ impl Client {
             Ok(command) => command,
             Err(error) => return error,
         };
-        let Handler::Immediate(run) = command.handler else { panic!("{line}") };
+        let Some(ServerHandler::Immediate(run)) = command.server_command().map(server_handler) else {
+            panic!("{line}")
+        };
         self.run_immediately(|cx| run(cx, args.args()).unwrap_or_else(Reply::from))
     }
 
@@ -196,12 +199,23 @@ fn client_list_shows_the_current_settings_of_the_calling_client() {
 
 #[test]
 fn every_immediate_command_succeeds_or_returns_an_error_code_when_given_its_minimum_number_of_arguments() {
-    for command in table::all().iter().filter(|command| matches!(command.handler, Handler::Immediate(_))) {
+    for command in table::all().iter().filter(|command| {
+        matches!(command.server_command().map(server_handler), Some(ServerHandler::Immediate(_)))
+    }) {
         let argument_count = command.arity.unsigned_abs() - command.name.split('|').count();
         let line = format!("{} {}", command.name.replace('|', " "), "x ".repeat(argument_count));
         if let Reply::Error(text) = Client::new().send(&line) {
             let code = text.split(' ').next().unwrap_or_default();
             assert!(!code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase()), "{line}: {text}");
         }
+    }
+}
+
+/// A command with keys may have to wait for replicas, which only a handler that runs as an async task
+/// (`ServerHandler::Task`) can do.
+#[test]
+fn a_command_with_keys_always_has_a_task_handler() {
+    for command in table::all() {
+        assert!(!command.has_keys() || handlers::runs_as_task(command), "{}", command.name);
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use gyre_cluster::rmw::context::CausalContext;
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
+use gyre_commands::Environment;
 use gyre_protocol::Reservation;
 use gyre_storage::{KeyRef, LiveSibling, Record, UnixMillis, Version};
 use http_body_util::{BodyExt, Full};
@@ -18,7 +19,7 @@ use super::request::{self, Precondition, QueryParams};
 use super::{Caller, HttpResponse, ok_response};
 use crate::client::access::MAX_DATA_EXCEEDED;
 use crate::client::commands::scan::{RING_END, next_position};
-use crate::client::commands::siblings::{cluster_id, parse_context};
+use crate::client::commands::siblings::parse_context;
 use crate::client::commands::{CommandContext, CommandError};
 use crate::client::footprint::OUT_OF_MEMORY;
 
@@ -122,7 +123,7 @@ async fn get<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result
             caller.authorize(&[b"vc.get", key]).and_then(|()| siblings_response(&cx, all_siblings))?
         }
     };
-    let context = CausalContext::of(&record).token(cluster_id(&cx), KeyRef::new(params.db, key));
+    let context = CausalContext::of(&record).token(cx.cluster_id(), KeyRef::new(params.db, key));
     response.headers_mut().insert(CONTEXT_HEADER, header_value(context)?);
     Ok(response)
 }

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use gyre_cluster::control::ControlStatus;
 use parking_lot::Mutex;
 
-use crate::client::table::{self, Command};
+use crate::client::table::{self, CommandSpec};
 
 pub use durations::DurationHistogram;
 use durations::DurationRecorder;
@@ -154,7 +154,7 @@ fn add_to_counter(counter: &AtomicU64, amount: u64) {
 impl WorkerMetrics {
     /// Records an executed command and its duration.
     #[inline]
-    pub fn record(&self, command: &Command, micros: u64) {
+    pub fn record(&self, command: &CommandSpec, micros: u64) {
         let Some(command_counters) = self.counters.commands.get(command.index()) else { return };
         add_to_counter(&command_counters.calls, 1);
         add_to_counter(&command_counters.micros, micros);
@@ -163,14 +163,14 @@ impl WorkerMetrics {
 
     /// Counts a command that was rejected before execution, for example because the client had not
     /// authenticated or the cluster had not bootstrapped yet.
-    pub fn count_rejected(&self, command: &Command) {
+    pub fn count_rejected(&self, command: &CommandSpec) {
         if let Some(command_counters) = self.counters.commands.get(command.index()) {
             add_to_counter(&command_counters.rejected, 1);
         }
     }
 
     /// Counts a command that returned an error. The call itself is counted by [`WorkerMetrics::record`].
-    pub fn count_failed(&self, command: &Command) {
+    pub fn count_failed(&self, command: &CommandSpec) {
         if let Some(command_counters) = self.counters.commands.get(command.index()) {
             add_to_counter(&command_counters.failed, 1);
         }
@@ -337,7 +337,7 @@ impl Metrics {
 
     /// The statistics of all commands since startup, in the order of the command table.
     pub fn commands_since_start(&self) -> Vec<CommandStats> {
-        let sum = |command: &Command| {
+        let sum = |command: &CommandSpec| {
             let mut sum = CommandStats { name: command.name, ..CommandStats::default() };
             let command_counters =
                 self.per_worker.iter().filter_map(|counters| counters.commands.get(command.index()));
@@ -393,7 +393,7 @@ impl CommandStats {
 mod tests {
     use super::*;
 
-    fn command(name: &str) -> &'static Command {
+    fn command(name: &str) -> &'static CommandSpec {
         table::lookup(name.as_bytes()).unwrap()
     }
 

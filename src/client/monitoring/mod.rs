@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use gyre_cluster::topology::Member;
+use gyre_commands::Traits;
 use gyre_protocol::{Args, Reply, Resp, Writer};
 
 use crate::client::acl::{CommandOrigin, Denial};
@@ -40,12 +41,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// `GYRE ALL command …`: runs the command on every node, and returns a map from node addresses to replies.
 pub async fn run_on_all_nodes(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let inner_args = args.args().from(2);
-    let name = match table::resolve(inner_args) {
-        Ok(command) => command.name,
+    let command = match table::resolve(inner_args) {
+        Ok(command) => command,
         Err(error) => return Ok(error),
     };
-    if !matches!(name.split_once('|'), Some(("slowlog" | "latency", _) | ("client", "list") | ("acl", "log")))
-    {
+    if !command.has(Traits::NODE_DIAGNOSTIC) {
         return Err(CommandError::text("ERR GYRE ALL takes only SLOWLOG, LATENCY, CLIENT LIST or ACL LOG"));
     }
     cx.authorize(CommandOrigin::TopLevel, inner_args).map_err(Denial::into_error)?;

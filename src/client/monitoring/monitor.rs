@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gyre_cluster::time::MonoMicros;
+use gyre_commands::Flags;
 use gyre_protocol::{Args, Reply};
 use parking_lot::Mutex;
 
@@ -161,7 +162,7 @@ impl Session {
         let settings = &self.settings;
         let is_allowed =
             settings.auth_state != AuthState::Unauthenticated && settings.user.check(command, args).is_ok();
-        if is_allowed && !command.flags.contains("admin") {
+        if is_allowed && !command.flags.contains(Flags::ADMIN) {
             let line = format_line(
                 wall_us(),
                 settings.db,

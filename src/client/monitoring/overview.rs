@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use gyre_cluster::topology::{Member, MemberState};
+use gyre_commands::Flags;
 use gyre_protocol::Reply;
 use serde::{Deserialize, Serialize};
 
@@ -150,7 +151,7 @@ impl TrafficStats {
             sum.per_second += traffic.per_second;
             sum.errors_per_second += traffic.errors_per_second;
             if table::by_full_name(traffic.name.as_bytes()).is_none_or(|command| {
-                !command.has(Traits::LATENCY_EXEMPT) && !command.flags.contains("blocking")
+                !command.has(Traits::LATENCY_EXEMPT) && !command.flags.contains(Flags::BLOCKING)
             }) {
                 durations = durations.merged(&traffic.durations);
             }

@@ -15,6 +15,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use gyre_commands::Flags;
 use gyre_protocol::Reply;
 use gyre_scripting::{ACL_CHECK_COMMAND, FunctionInfo, ScriptCall, ScriptCode, ScriptOutput, ScriptSource};
 use gyre_storage::KeyRef;
@@ -176,13 +177,13 @@ async fn call_command(
             });
         }
     };
-    if command.flags.contains("noscript") {
+    if command.flags.contains(Flags::NOSCRIPT) {
         return Reply::error(NOT_ALLOWED_ERROR);
     }
     if let Err(denial) = cx.authorize(CommandOrigin::Script, arguments.args()) {
         return Reply::Error(format!("ERR ACL failure in script: {}", denial.message).into());
     }
-    if is_read_only && (command.flags.contains("write") || command.has(Traits::PUBLISHES)) {
+    if is_read_only && (command.flags.contains(Flags::WRITE) || command.has(Traits::PUBLISHES)) {
         return Reply::error("ERR Write commands are not allowed from read-only scripts.");
     }
     // Once a script has written, its further commands are allowed even if the node exceeds `max-data`. Redis
@@ -190,8 +191,8 @@ async fn call_command(
     if !has_written.get() && is_rejected_by_max_data(cx.node(), command) {
         return Reply::error(MAX_DATA_EXCEEDED);
     }
-    has_written.set(has_written.get() || command.flags.contains("write"));
-    if !command.flags.contains("admin") {
+    has_written.set(has_written.get() || command.flags.contains(Flags::WRITE));
+    if !command.flags.contains(Flags::ADMIN) {
         cx.shared().monitors.report_script_call(cx.node(), cx.db(), arguments.args());
     }
     transaction_request::run_command(cx, command, &arguments).await

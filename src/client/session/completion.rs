@@ -7,7 +7,7 @@ use gyre_cluster::tracking::Invalidation;
 use gyre_protocol::{Reply, Resp, Writer};
 
 use super::Session;
-use crate::client::table::{Command, Traits};
+use crate::client::table::{CommandSpec, Traits};
 use crate::client::{slowlog, tracking};
 use crate::worker::Tick;
 
@@ -59,7 +59,7 @@ impl Session {
                 Outcome::Rejected(error) => self.count_failure(command, &error.to_string()),
                 Outcome::RmwDone(RmwReply::Replies(replies)) => {
                     if let Some(Err(error)) = replies.get(index_in_batch) {
-                        self.count_failure(command, &error.0);
+                        self.count_failure(command, error.message());
                     }
                 }
                 _ => {}
@@ -109,7 +109,7 @@ impl Session {
     }
 
     /// Records the command with the number `sequence` in the metrics and, if it was slow, in the slow log.
-    fn record_completion(&mut self, sequence: u32, command: &Command, started_us: u64, tick: &Tick<'_>) {
+    fn record_completion(&mut self, sequence: u32, command: &CommandSpec, started_us: u64, tick: &Tick<'_>) {
         let duration_us = self.record_metrics(command, started_us, tick);
         if slowlog::is_slow(tick.config, duration_us) && !command.has(Traits::LATENCY_EXEMPT) {
             self.add_to_slow_log(sequence, duration_us, tick);
@@ -118,7 +118,7 @@ impl Session {
     }
 
     /// Records a completed command in the metrics, and returns its duration in microseconds.
-    pub(super) fn record_metrics(&self, command: &Command, started_us: u64, tick: &Tick<'_>) -> u64 {
+    pub(super) fn record_metrics(&self, command: &CommandSpec, started_us: u64, tick: &Tick<'_>) -> u64 {
         let duration_us = tick.now.mono.0.saturating_sub(started_us);
         self.connections.metrics.record(command, duration_us);
         let threshold_ms = tick.config.latency_monitor_threshold_ms;
@@ -128,7 +128,7 @@ impl Session {
     }
 
     /// Counts a command that returned the error `text`.
-    pub(super) fn count_failure(&self, command: &Command, text: &str) {
+    pub(super) fn count_failure(&self, command: &CommandSpec, text: &str) {
         self.connections.metrics.count_failed(command);
         self.connections.shared.metrics.count_error(text);
     }

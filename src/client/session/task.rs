@@ -2,24 +2,25 @@
 
 use std::rc::Rc;
 
-use futures_util::future::LocalBoxFuture;
+use gyre_commands::{Flags, ServerCommand};
 use gyre_protocol::{Args, Reply};
 
 use super::{Dispatch, Session};
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
+use crate::client::commands::CommandContext;
+use crate::client::handlers;
 use crate::client::notifications;
 use crate::client::pipeline::Access;
 use crate::client::render::ReplyShape;
-use crate::client::table::{Command, Traits};
+use crate::client::table::{CommandSpec, Traits};
 use crate::client::transaction_request::{self, TransactionRequest};
 use crate::worker::Tick;
 
 impl Session {
-    /// Spawns a task that runs the handler `run`, unless `command` must wait for earlier commands.
+    /// Spawns a task that runs `command`, unless it must wait for earlier commands.
     pub(super) fn start_task(
         &mut self,
-        command: &'static Command,
-        run: for<'a> fn(&'a CommandContext, &'a Arguments) -> LocalBoxFuture<'a, CommandResult>,
+        command: &'static CommandSpec,
+
         args: Args<'_>,
         tick: &mut Tick<'_>,
     ) -> Dispatch {
@@ -29,19 +30,19 @@ impl Session {
         }
         let sequence = self.begin(command, args, key_hash, access, ReplyShape::Custom, tick);
         self.is_changing_subscriptions =
-            command.has(Traits::CHANGES_SUBSCRIPTIONS) || command.name == "client|tracking";
+            command.has(Traits::CHANGES_SUBSCRIPTIONS) || command.is(ServerCommand::ClientTracking);
         if command.has(Traits::CHANGES_SUBSCRIPTIONS) {
             self.pipeline.force_reply();
             self.connections.queued_subscription_changes.update(|count| count + 1);
         }
-        if command.name == "exec" {
+        if command.is(ServerCommand::Exec) {
             self.running_exec =
                 self.settings.multi.take().map(|multi| (multi, std::mem::take(&mut self.queue)));
         }
         let (arguments, resp) = (args.to_owned(), self.settings.resp);
         // A blocking command starts a transaction for each attempt that needs one.
-        let is_blocking = command.flags.contains("blocking");
-        let mut needs_transaction = !is_blocking
+        let is_blocking = command.flags.contains(Flags::BLOCKING);
+        let needs_transaction = !is_blocking
             && transaction_request::needs_transaction(command, args, tick.config.notify_keyspace_events);
         let is_reply_cached = self
             .settings
@@ -57,20 +58,15 @@ impl Session {
                 cx.connections().queued_subscription_changes.update(|count| count - 1);
             }
             if !needs_transaction {
-                let execution = async {
-                    let result = run(&cx, &arguments).await;
-                    needs_transaction = matches!(result, Err(CommandError::NeedsTransaction));
-                    result.unwrap_or_else(Reply::from)
-                };
+                let execution =
+                    async { handlers::run(&cx, command, &arguments).await.unwrap_or_else(Reply::from) };
                 let reply = if is_blocking {
                     execution.await
                 } else {
                     notifications::run_and_notify(&cx, command, arguments.args(), std::pin::pin!(execution))
                         .await
                 };
-                if !needs_transaction {
-                    return cx.complete(sequence, &reply);
-                }
+                return cx.complete(sequence, &reply);
             }
             let txn = Rc::new(TransactionRequest::for_command(&cx, resp, arguments));
             let reply = Box::pin(txn.submit(&cx)).await;

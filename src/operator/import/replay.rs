@@ -16,6 +16,7 @@ use std::collections::HashSet;
 use std::io::BufRead;
 use std::path::Path;
 
+use gyre_commands::{KeyFlags, Traits};
 use gyre_protocol::{Args, OwnedArgs};
 use gyre_rdb::{AofReader, Error};
 use redis::{Cmd, Connection, ConnectionLike, ServerError, Value};
@@ -24,7 +25,7 @@ use super::server::{self, ExpirySource};
 use super::sink::{self, Sink, is_permanent};
 use super::staging::StagingNode;
 use super::{ImportError, TransferSummary, progress_bar};
-use crate::client::table::{self, Command};
+use crate::client::table::{self, CommandSpec};
 use crate::operator::status::NodeClient;
 
 /// The amount added to every expiry time on the staging node: a thousand years.
@@ -104,7 +105,7 @@ impl AofReplay {
                 Err(error) => return Err(ImportError::file(file, error)),
             };
             let Some(name) = argv.first() else { continue };
-            if table::lookup(name).is_some_and(Command::runs_script)
+            if table::lookup(name).is_some_and(CommandSpec::runs_script)
                 && !std::mem::replace(&mut self.has_warned_about_scripts, true)
             {
                 eprintln!("{}: {SCRIPTS_WARNING}", file.display());
@@ -177,7 +178,7 @@ impl AofReplay {
                 };
                 summary.incomplete_keys.insert((db, key.to_vec()));
             }
-            if has_diverged && table::find_by_args(args).is_some_and(Command::runs_script) {
+            if has_diverged && table::find_by_args(args).is_some_and(CommandSpec::runs_script) {
                 reason += "; if the script writes keys that it does not declare, those keys are imported \
                            without the script's changes";
             }
@@ -234,16 +235,18 @@ fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
     let Some(command) = table::find_by_args(args) else {
         return Vec::from_iter(args.get(1).map(|key| (db, key)));
     };
-    let keys = command.keys(args).filter(|(_, flags)| !flags.contains("RO") || command.name == "xreadgroup");
-    let keys = keys.map(|(index, _)| args.arg(index));
-    match command.name {
-        "move" => vec![(db, args.arg(1)), (parse_number(args.arg(2)).unwrap_or(db), args.arg(1))],
-        "copy" => {
-            let destination_db = args.from(3).iter().skip_while(|arg| !is_keyword(arg, "db")).nth(1);
-            vec![(destination_db.and_then(parse_number).unwrap_or(db), args.arg(2))]
-        }
-        _ => keys.map(|key| (db, key)).collect(),
+    let keys = command
+        .keys(args)
+        .filter(|(_, flags)| !flags.contains(KeyFlags::RO) || command.has(Traits::WRITES_READ_ONLY_KEYS));
+    let mut keys = Vec::from_iter(keys.map(|(index, _)| (db, args.arg(index))));
+    if let Some(target_db) = command.target_db_argument(args).and_then(parse_number)
+        && let Some((_, key)) = keys.pop()
+    {
+        // The only key of a command such as MOVE is both its source and its destination.
+        keys.extend(command.keys(args).nth(1).is_none().then_some((db, key)));
+        keys.push((target_db, key));
     }
+    keys
 }
 
 /// Whether the command `args` reads one of `incomplete_keys` and writes a key that is not among them. The
@@ -253,7 +256,9 @@ fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete_keys: &HashSet<(u64,
     let Some(command) = table::find_by_args(args).filter(|_| !incomplete_keys.is_empty()) else {
         return false;
     };
-    command.keys(args).any(|(index, flags)| flags.contains("access") && is_incomplete(db, args.arg(index)))
+    command
+        .keys(args)
+        .any(|(index, flags)| flags.contains(KeyFlags::ACCESS) && is_incomplete(db, args.arg(index)))
         && written_keys(db, args).into_iter().any(|(db, key)| !is_incomplete(db, key))
 }
 

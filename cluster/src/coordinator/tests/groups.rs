@@ -1,7 +1,7 @@
 //! Tests of group commit: read-modify-writes (RMWs) that wait for the lock of the same key form a *group*,
 //! and are committed together as one row.
 
-use gyre_collections::{CollectionError, CollectionReply};
+use gyre_commands::{CollectionError, CollectionReply};
 use gyre_storage::Record;
 
 use super::{Harness, QUORUM, REQUESTED_AT, timeout, value};
@@ -54,7 +54,7 @@ fn commands_that_wait_for_the_same_lock_are_committed_as_one_row_but_get_separat
     assert!(waiting.iter().all(|&tag| harness.is_pending(tag)));
     assert_eq!(harness.shell.row_batch.len(), 1);
     harness.commit_batch();
-    let expected = [Ok(1), Ok(1), Err(CollectionError::WRONG_TYPE), Ok(3)];
+    let expected = [Ok(1), Ok(1), Err(CollectionError::WrongType), Ok(3)];
     for (tag, expected) in waiting.into_iter().zip(expected) {
         assert_eq!(harness.outcome(tag), collection_outcome(expected.map(CollectionReply::Integer)));
     }

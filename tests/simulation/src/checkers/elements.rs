@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_cluster::level::Consistency;
-use gyre_collections::CollectionReply;
+use gyre_commands::CollectionReply;
 use gyre_storage::{ElementId, ElementKind, Record};
 
 use super::journal::last_marker_tag;

@@ -3,7 +3,7 @@
 use gyre_cluster::level::Consistency;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::rmw::RmwReply;
-use gyre_collections::CollectionReply;
+use gyre_commands::CollectionReply;
 use gyre_storage::{ElementId, Record, Slot, UnixMillis, ValueView, Version};
 
 use super::elements::ElementChecker;

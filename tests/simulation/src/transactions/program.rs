@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, STRING_BYTES_MAX, SetCondition, put_command};
 use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
-use gyre_collections::CollectionReply;
+use gyre_commands::CollectionReply;
 use gyre_storage::{KeyRef, UnixMillis, ValueView, Version};
 
 use crate::checkers::journal::{marker, marker_tags};

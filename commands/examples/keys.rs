@@ -1,0 +1,53 @@
+//! Runs commands on in-memory keys, for differential testing against `redis-server`. Each input line is one
+//! command, whose name and arguments are hex-encoded and separated by spaces. An empty line deletes all keys.
+//! The reply to each input line is printed as one line of output.
+
+use std::io::{self, BufRead, Write};
+
+use gyre_commands::{CollectionError, CollectionReply, Combiner, CommandEnv, KeyView, table};
+
+#[path = "../src/testing/keys.rs"]
+mod keys;
+
+fn main() -> io::Result<()> {
+    let mut keys = keys::Keyspace::default();
+    for line in io::stdin().lock().lines() {
+        let args: Vec<Vec<u8>> = line?.split(' ').map(decode_hex).collect();
+        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+        let reply = match args.split_first() {
+            Some((name, args)) if !name.is_empty() => keys.run(name, args),
+            _ => {
+                keys = keys::Keyspace::default();
+                Ok(CollectionReply::Ok)
+            }
+        };
+        let text = reply.map_or_else(|error| format!("-{}", error.message()), |reply| format_reply(&reply));
+        writeln!(io::stdout(), "{text}")?;
+    }
+    Ok(())
+}
+
+/// Formats a reply as one line of space-separated values, each prefixed with a RESP type character.
+fn format_reply(reply: &CollectionReply) -> String {
+    match reply {
+        CollectionReply::Nil | CollectionReply::NilArray => "_".to_owned(),
+        CollectionReply::Ok => "+OK".to_owned(),
+        CollectionReply::Integer(number) => format!(":{number}"),
+        CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes) => {
+            bytes.iter().fold("$".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+        }
+        CollectionReply::Double(number) => format!(",{number:e}"),
+        CollectionReply::Array(items)
+        | CollectionReply::Map(items)
+        | CollectionReply::Set(items)
+        | CollectionReply::Pairs(items) => items
+            .iter()
+            .fold(format!("*{}", items.len()), |text, item| format!("{text} {}", format_reply(item))),
+    }
+}
+
+fn decode_hex(hex: &str) -> Vec<u8> {
+    let digits: Vec<u32> = hex.chars().filter_map(|digit| digit.to_digit(16)).collect();
+    let pairs = digits.chunks(2).map(|pair| pair.iter().fold(0, |byte, digit| byte * 16 + digit));
+    pairs.filter_map(|byte| u8::try_from(byte).ok()).collect()
+}

@@ -1,0 +1,274 @@
+//! Set algebra: commands that combine several sets, and may store the result at another key.
+//!
+//! The input keys of a command are its *sources*. The sorted set commands, such as `ZINTER`, share the
+//! helpers in this module and accept both sets and sorted sets, so the sources of one command may be of
+//! different kinds.
+
+use std::collections::BTreeSet;
+
+use gyre_storage::{Element, ElementId, ElementKind};
+
+use crate::args::{is_keyword, parse_at_least};
+use crate::key_view::KeyView;
+use crate::multi_key::{all_sources, destination_and_sources};
+use crate::reply::{CollectionError, CollectionReply};
+use crate::spec::key_spec::{counted_keys, key, keys};
+use crate::spec::{CommandSpec, Group, Handler};
+use crate::{KeyPositions, MultiKeyResult};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::Set.command("sinter", -2, Handler::combine(all_sources, sinter))
+        .flags("readonly").key_specs(&[keys(1, -1, 1, "RO access")]).tips(&["nondeterministic_output_order"])
+        .arguments("key...").since("1.0.0")
+        .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
+        .summary("List the members that all of the sets have in common"),
+    Group::Set.command("sinterstore", -3, Handler::combine(destination_and_sources, sinterstore))
+        .flags("write denyoom").key_specs(&[key("RW update"), keys(2, -1, 1, "RO access")])
+        .events('s', |log| log.replaced("sinterstore"))
+        .arguments("destination:key key...").since("1.0.0")
+        .complexity("O(N log N) for a total of N members across all keys, including the destination")
+        .summary("Run SINTER, and overwrite the destination key with the result"),
+    Group::Set.command("sintercard", -3, Handler::combine(key_positions_from_numkeys, sintercard))
+        .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
+        .arguments("numkeys:integer key... [LIMIT limit:integer]").since("7.0.0")
+        .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
+        .summary("Count the members that all of the sets have in common, and stop counting at LIMIT"),
+    Group::Set.command("sunion", -2, Handler::combine(all_sources, sunion))
+        .flags("readonly").key_specs(&[keys(1, -1, 1, "RO access")]).tips(&["nondeterministic_output_order"])
+        .arguments("key...").since("1.0.0").complexity("O(N log N) for a total of N members across all keys")
+        .summary("List the members that occur in at least one of the sets"),
+    Group::Set.command("sunionstore", -3, Handler::combine(destination_and_sources, sunionstore))
+        .flags("write denyoom").key_specs(&[key("OW update"), keys(2, -1, 1, "RO access")])
+        .events('s', |log| log.replaced("sunionstore"))
+        .arguments("destination:key key...").since("1.0.0")
+        .complexity("O(N log N) for a total of N members across all keys, including the destination")
+        .summary("Run SUNION, and overwrite the destination key with the result"),
+    Group::Set.command("sdiff", -2, Handler::combine(all_sources, sdiff))
+        .flags("readonly").key_specs(&[keys(1, -1, 1, "RO access")]).tips(&["nondeterministic_output_order"])
+        .arguments("key...").since("1.0.0").complexity("O(N log N) for a total of N members across all keys")
+        .summary("List the members of the first set that occur in none of the others"),
+    Group::Set.command("sdiffstore", -3, Handler::combine(destination_and_sources, sdiffstore))
+        .flags("write denyoom").key_specs(&[key("OW update"), keys(2, -1, 1, "RO access")])
+        .events('s', |log| log.replaced("sdiffstore"))
+        .arguments("destination:key key...").since("1.0.0")
+        .complexity("O(N log N) for a total of N members across all keys, including the destination")
+        .summary("Run SDIFF, and overwrite the destination key with the result"),
+];
+
+/// `SINTER key …`.
+fn sinter(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    Ok(reply_with(intersect(&set_sources(keys)?)))
+}
+
+/// `SINTERSTORE destination key …`.
+fn sinterstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    Ok(store_as_set(intersect(&set_sources(keys)?)))
+}
+
+/// `SINTERCARD numkeys key … [LIMIT limit]`: the size of the intersection.
+fn sintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
+    Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&set_sources(keys)?).take(limit).count())))
+}
+
+/// Parses `[LIMIT limit]` into the maximum number of members to count. As in Redis, 0 means no limit.
+pub(crate) fn parse_limit(options: &[&[u8]]) -> Result<usize, CollectionError> {
+    let mut limit = 0;
+    for option in options.chunks(2) {
+        match option {
+            [name, value] if is_keyword(name, "limit") => {
+                limit = parse_at_least(0, value, "ERR LIMIT can't be negative")?;
+            }
+            _ => return Err(CollectionError::SYNTAX),
+        }
+    }
+    Ok(if limit == 0 { usize::MAX } else { limit })
+}
+
+/// `SUNION key …`.
+fn sunion(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    Ok(reply_with(union(&set_sources(keys)?)))
+}
+
+/// `SUNIONSTORE destination key …`.
+fn sunionstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    Ok(store_as_set(union(&set_sources(keys)?)))
+}
+
+/// `SDIFF key …`: the members of the first set that are in no other set.
+fn sdiff(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    Ok(reply_with(diff(&set_sources(keys)?)))
+}
+
+/// `SDIFFSTORE destination key …`.
+fn sdiffstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    Ok(store_as_set(diff(&set_sources(keys)?)))
+}
+
+/// A result that replies with `members`, and stores nothing.
+fn reply_with<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
+    MultiKeyResult::reply_only(CollectionReply::Set(
+        members.map(|member| CollectionReply::bytes(member.name())).collect(),
+    ))
+}
+
+/// A result that stores `members` as a set at the destination key, and replies with the size of that set.
+fn store_as_set<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
+    MultiKeyResult::store_and_count(
+        ElementKind::Set,
+        members.map(|member| (member.name().to_vec(), Vec::new())),
+    )
+}
+
+/// Finds the positions of the keys in arguments of the form `numkeys key … [options]`.
+fn key_positions_from_numkeys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    let (numkeys, args_after_numkeys) = args.split_first().ok_or(CollectionError::SYNTAX)?;
+    let numkeys = parse_at_least(1, numkeys, "ERR numkeys should be greater than 0")?;
+    if numkeys > args_after_numkeys.len() {
+        return Err(CollectionError::text("ERR Number of keys can't be greater than number of args"));
+    }
+    Ok(KeyPositions { destination: None, sources: 1..1 + numkeys })
+}
+
+/// A source key, and the kind of collection that it holds.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Source<'a> {
+    key: &'a KeyView,
+    kind: ElementKind,
+}
+
+impl<'a> Source<'a> {
+    /// Interprets `key` as the first of `kinds` that matches its type. A missing key is an empty source.
+    pub(crate) fn new(key: &'a KeyView, kinds: &[ElementKind]) -> Result<Source<'a>, CollectionError> {
+        let kind = kinds.iter().copied().find(|kind| key.check_kind(*kind).is_ok());
+        kind.map(|kind| Source { key, kind }).ok_or(CollectionError::WrongType)
+    }
+
+    /// This source's element that has the same name as `element`, if any. `element` may come from another
+    /// kind of collection: the lookup uses `element.id.raw`, which is a hash of the element's name and does
+    /// not depend on the kind.
+    pub(crate) fn get(self, element: &Element) -> Option<&'a Element> {
+        self.key.get_by_id(ElementId { kind: self.kind, raw: element.id.raw })
+    }
+
+    pub(crate) fn len(self) -> usize {
+        self.key.len(self.kind)
+    }
+
+    pub(crate) fn iter(self) -> impl Iterator<Item = &'a Element> {
+        self.key.iter(self.kind, 0)
+    }
+}
+
+/// Interprets each of `keys` as a set. Fails if a key holds another type.
+fn set_sources(keys: &[KeyView]) -> Result<Vec<Source<'_>>, CollectionError> {
+    keys.iter().map(|key| Source::new(key, &[ElementKind::Set])).collect()
+}
+
+/// The intersection: elements whose names are in all sources.
+pub(crate) fn intersect<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
+    let smallest_source = sources.iter().min_by_key(|source| source.len()).copied();
+    let elements = smallest_source.into_iter().flat_map(Source::iter);
+    elements.filter(|element| sources.iter().all(|source| source.get(element).is_some()))
+}
+
+/// The union: one element for each name in any source.
+fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
+    let mut elements: Vec<&Element> = sources.iter().copied().flat_map(Source::iter).collect();
+    elements.sort_by_key(|element| element.id.raw);
+    elements.dedup_by_key(|element| element.id.raw);
+    elements.into_iter()
+}
+
+/// The difference: elements of the first source whose names are in no other source.
+pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
+    let first_source = sources.first().copied();
+    // Looking up every element of the first source in every other source would take O(elements × sources)
+    // time. The sources that are smaller than the first are therefore merged into one set, `excluded_ids`,
+    // which needs only one lookup per element.
+    let is_smaller =
+        |source: &Source<'_>| first_source.is_some_and(|first_source| source.len() < first_source.len());
+    let (smaller_sources, larger_sources): (Vec<Source<'a>>, Vec<Source<'a>>) =
+        sources.iter().skip(1).copied().partition(is_smaller);
+    let excluded_ids: BTreeSet<u128> =
+        smaller_sources.into_iter().flat_map(Source::iter).map(|element| element.id.raw).collect();
+    first_source.into_iter().flat_map(Source::iter).filter(move |element| {
+        !excluded_ids.contains(&{ element.id.raw })
+            && larger_sources.iter().all(|source| source.get(element).is_none())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::{Keyspace, empty_key_view};
+
+    fn set(members: &BTreeSet<u8>) -> KeyView {
+        let mut set = empty_key_view(1);
+        for member in members {
+            set.put(ElementKind::Set, &[*member], b"");
+        }
+        set
+    }
+
+    fn stored_members(result: MultiKeyResult) -> BTreeSet<u8> {
+        let stored = result.new_collection.unwrap().elements;
+        assert_eq!(result.reply, CollectionReply::count(stored.len()));
+        stored.into_iter().map(|(name, _)| name[0]).collect()
+    }
+
+    #[test]
+    fn replies_match_redis() {
+        let lines = "
+            sadd a 1 2 3                       = 3
+            sadd b 2 3 4                       = 3
+            sinter a b                         = {2 3}
+            sunion a b none                    = {1 2 3 4}
+            sdiff a b none                     = {1}
+            sinterstore a a b                  = 2
+            smembers a                         = {2 3}
+            sdiffstore b a b                   = 0
+            scard b                            = 0
+            sintercard 1 a                     = 2
+            sintercard 1 a limit               = ERR syntax error
+            sintercard 1 a limit -1            = ERR LIMIT can't be negative
+            sintercard 1 a limit x             = ERR LIMIT can't be negative
+            sintercard 1 a LIMIT 1             = 1
+            sintercard 1 a LIMIT 1 limit 0     = 2
+            sintercard x a                     = ERR numkeys should be greater than 0
+            sintercard 0 a                     = ERR numkeys should be greater than 0
+            sintercard 2 a                     = ERR Number of keys can't be greater than number of args";
+        Keyspace::default().check(lines);
+    }
+
+    #[test]
+    fn keys_of_other_types_are_rejected() {
+        let mut hash = empty_key_view(1);
+        hash.put(ElementKind::Hash, b"field", b"value");
+        for command in COMMANDS {
+            let result =
+                (command.combiner().unwrap().run)(&[empty_key_view(1), hash.clone()], &[b"2", b"a", b"b"]);
+            assert_eq!(result, Err(CollectionError::WrongType), "{}", command.name);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn set_operations_give_the_same_results_as_btreeset(
+            a: BTreeSet<u8>, b: BTreeSet<u8>, c: BTreeSet<u8>, limit in 1usize..9,
+        ) {
+            let keys = [set(&a), set(&b), set(&c)];
+            let common = &(&a & &b) & &c;
+            prop_assert_eq!(stored_members(sunionstore(&keys, &[]).unwrap()), &(&a | &b) | &c);
+            prop_assert_eq!(stored_members(sdiffstore(&keys, &[]).unwrap()), &(&a - &b) - &c);
+            let args = [&b"3"[..], b"a", b"b", b"c", b"limit", &limit.to_string().into_bytes()];
+            prop_assert_eq!(sintercard(&keys, &args).unwrap().reply, CollectionReply::count(common.len().min(limit)));
+            prop_assert_eq!(stored_members(sinterstore(&keys, &[]).unwrap()), common);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Bit commands: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS`, `BITOP`.
+
+pub(crate) mod bitfield;
+pub(crate) mod bits;
+
+use gyre_protocol::{Args, OwnedArgs, Reply};
+use gyre_storage::{Record, StringEncoding, UnixMillis};
+
+use crate::args::{is_keyword, number};
+use crate::error::{CommandError, CommandResult};
+use crate::footprint::Footprint;
+use crate::keyspace::DynKeyspace;
+use crate::operation::{ExpiryChange, Rmw, SetCondition};
+use crate::options::{self, integer};
+use crate::records::Records;
+use crate::spec::key_spec::{key, keys};
+use crate::spec::{CommandSpec, Group, Handler, KeyEnv, KeyOp, KeyResult};
+use crate::value::{string_len, string_of, with_string};
+use bits::{BitOperation, BitRange, BitopAccumulator, RangeUnit, is_backward};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::Bitmap.command("setbit", 4, Handler::Key(setbit))
+        .flags("write denyoom").key_specs(&[key("RW access update")])
+        .events('$', |log| log.updated("setbit"))
+        .arguments("key offset:integer value:integer").since("2.2.0")
+        .complexity("O(B) for a string of B bytes; a string longer than 64 KiB is split into 4 KiB chunks on its first update, after which an update rewrites only the affected chunks")
+        .summary("Write one bit, padding the string with zeros as needed, and reply with the old bit"),
+    Group::Bitmap.command("getbit", 3, Handler::Key(getbit))
+        .flags("readonly fast").key_specs(&[key("RO access")]).arguments("key offset:integer").since("2.2.0")
+        .summary("Read one bit; offsets beyond the end of the string read as 0"),
+    Group::Bitmap.command("bitcount", -2, Handler::Key(|_, _| Ok(KeyOp::read(bitcount))))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key [range:(start:integer end:integer [unit:<BYTE|BIT>])]").since("2.6.0")
+        .complexity("O(B) for B bytes in the range")
+        .summary("Report how many bits are 1 in a string or in a range of it"),
+    Group::Bitmap.command("bitpos", -3, Handler::Key(bitpos))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key bit:integer [range:(start:integer [end-unit-block:(end:integer [unit:<BYTE|BIT>])])]")
+        .since("2.8.7").complexity("O(B) for B bytes in the range")
+        .summary("Locate the lowest offset at which a string has the given bit value, 0 or 1"),
+    Group::Bitmap.command("bitop", -4, Handler::Keys(|cx, args| Box::pin(bitop(cx, args))))
+        .flags("write denyoom").key_specs(&[keys(2, 0, 1, "OW update"), keys(3, -1, 1, "RO access")])
+        .events('$', |log| log.replaced("set"))
+        .arguments("operation:<AND|OR|XOR|NOT> destkey:key key...").since("2.6.0")
+        .complexity("O(K * B) for K source keys, the longest of which has B bytes")
+        .summary("Compute AND, OR, XOR or NOT of strings, and write the result to the destination key"),
+];
+
+const BAD_BIT_ARGUMENT: CommandError = CommandError::text("ERR The bit argument must be 1 or 0.");
+const BITOP_NOT_NEEDS_SINGLE_SOURCE: CommandError =
+    CommandError::text("ERR BITOP NOT must be called with a single source key.");
+
+/// A `BITOP` whose result has at least this many bytes yields to the event loop after each source key, so
+/// that it does not hold up other clients.
+const YIELD_THRESHOLD_BYTES: usize = 1 << 20;
+
+/// `SETBIT key offset value`.
+fn setbit<'a>(args: Args<'a>, env: &KeyEnv) -> KeyResult<'a> {
+    let offset = options::parse_bit_offset(args.arg(2), env.string_bytes_max)?;
+    let bit = options::parse_bit(args.arg(3))?;
+    Ok(KeyOp::rmw(Rmw::SetBit { offset, bit }))
+}
+
+/// `GETBIT key offset`.
+fn getbit<'a>(args: Args<'a>, env: &KeyEnv) -> KeyResult<'a> {
+    // Reject invalid arguments before the key is read.
+    options::parse_bit_offset(args.arg(2), env.string_bytes_max)?;
+    Ok(KeyOp::read(|record, args, now| {
+        let offset = options::parse_bit_offset(args.arg(2), u64::MAX)?;
+        let byte_index = usize::try_from(offset / 8).unwrap_or(usize::MAX);
+        with_string(record, now, |text| {
+            let bytes = text.unwrap_or_default().get(byte_index..byte_index.saturating_add(1));
+            Reply::Integer(i64::from(bits::bit_at(&bytes, offset % 8)))
+        })
+    }))
+}
+
+/// `BITCOUNT key [start end [BYTE|BIT]]`. As in Redis, the range is not validated if the key does not exist.
+fn bitcount(record: &Record, args: Args<'_>, now: UnixMillis) -> CommandResult {
+    with_string(record, now, |text| {
+        let Some(text) = text else { return Ok(Reply::Integer(0)) };
+        let range = match args.len() {
+            2 => Some(BitRange::all(text.len())),
+            4 | 5 => match (integer(args.arg(2))?, integer(args.arg(3))?) {
+                (start, end) if is_backward(start, end) => None,
+                (start, end) => BitRange::resolve(text.len(), start, end, parse_unit(args, 4)?),
+            },
+            _ => return Err(CommandError::SYNTAX),
+        };
+        let count_ones = |(bytes, range)| bits::count_ones(&text.get(bytes), range);
+        Ok(number(range.map(BitRange::byte_indexes_and_bit_range).map_or(0, count_ones)))
+    })?
+}
+
+/// `BITPOS key bit [start [end [BYTE|BIT]]]`.
+///
+/// Unless `end` is given, the string is treated as padded with zeros, so a search for 0 in a string of ones
+/// returns the position of the first bit after the end of the string.
+fn bitpos<'a>(args: Args<'a>, _: &KeyEnv) -> KeyResult<'a> {
+    // Reject invalid arguments before the key is read.
+    parse_searched_bit(args.arg(2))?;
+    Ok(KeyOp::read(|record, args, now| {
+        let bit = parse_searched_bit(args.arg(2))?;
+        with_string(record, now, |text| {
+            let Some(text) = text else { return Ok(Reply::Integer(if bit { -1 } else { 0 })) };
+            if args.len() > 6 {
+                return Err(CommandError::SYNTAX);
+            }
+            let start = if args.len() > 3 { integer(args.arg(3))? } else { 0 };
+            let unit = parse_unit(args, 5)?;
+            let end = if args.len() > 4 { Some(integer(args.arg(4))?) } else { None };
+            let Some(range) = BitRange::resolve(text.len(), start, end.unwrap_or(-1), unit) else {
+                return Ok(Reply::Integer(-1));
+            };
+            let (bytes, range) = range.byte_indexes_and_bit_range();
+            let skipped_bits = bytes.start as u64 * 8;
+            Ok(match bits::find_bit(&text.get(bytes), range, bit) {
+                Some(position) => number(skipped_bits + position),
+                None if !bit && end.is_none() => Reply::count(text.len() * 8),
+                None => Reply::Integer(-1),
+            })
+        })?
+    }))
+}
+
+/// `BITOP AND|OR|XOR|NOT destination key …`.
+async fn bitop(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    let operation = BitOperation::from_name(args.get(1)).ok_or(CommandError::SYNTAX)?;
+    if operation == BitOperation::Not && args.len() != 4 {
+        return Err(BITOP_NOT_NEEDS_SINGLE_SOURCE);
+    }
+    let footprint = Footprint::default();
+    let sources = Records::read(cx, args.from(3), &footprint).await?;
+    let length =
+        sources.distinct_records().iter().map(|source| string_len(source, cx.now())).max().unwrap_or(0);
+    // A sparse string is stored without its runs of zeros, so the result can be much larger than the records
+    // of the sources. Count the difference against the memory budget.
+    let _expansion =
+        Footprint::for_expansion(cx, length, sources.distinct_records().iter().map(Record::bytes).sum())?;
+    let result = combine(cx, operation, sources, length).await?;
+    let rmw = match result.as_slice() {
+        [] => Rmw::Delete,
+        value => Rmw::Set {
+            value,
+            encoding: Some(StringEncoding::Raw),
+            condition: SetCondition::Always,
+            expiry: ExpiryChange::Clear,
+            get: false,
+        },
+    };
+    cx.rmw(cx.db(), args.get(2), &rmw).await?;
+    Ok(Reply::count(result.len()))
+}
+
+/// Computes the result of a `BITOP`, which is `length` bytes long. A source that is stored in chunks must be
+/// copied into one contiguous buffer. To save memory, only one source is copied at a time.
+async fn combine(
+    cx: &dyn DynKeyspace,
+    operation: BitOperation,
+    sources: Records,
+    length: usize,
+) -> Result<Vec<u8>, CommandError> {
+    let footprint = Footprint::default();
+    footprint.add_value(cx, length)?;
+    let mut result = BitopAccumulator::new(operation, length);
+    for (source, occurrences) in sources.into_records_with_counts() {
+        result.add(&string_of(&source, cx.now())?.unwrap_or_default(), occurrences);
+        if length >= YIELD_THRESHOLD_BYTES {
+            drop(source);
+            cx.yield_now().await;
+        }
+    }
+    Ok(result.into_bytes())
+}
+
+/// Parses the optional unit at argument `index`. The default is bytes.
+fn parse_unit(args: Args<'_>, index: usize) -> Result<RangeUnit, CommandError> {
+    match () {
+        () if args.len() <= index || is_keyword(args.arg(index), "byte") => Ok(RangeUnit::Byte),
+        () if is_keyword(args.arg(index), "bit") => Ok(RangeUnit::Bit),
+        () => Err(CommandError::SYNTAX),
+    }
+}
+
+fn parse_searched_bit(arg: &[u8]) -> Result<bool, CommandError> {
+    match integer(arg)? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(BAD_BIT_ARGUMENT),
+    }
+}

@@ -1,0 +1,144 @@
+//! Commands on a single collection, in the form in which a coordinator or a primary runs them.
+
+use gyre_protocol::Reply;
+use gyre_storage::{ElementId, ElementKind};
+
+use crate::args::is_keyword;
+use crate::error::CommandError;
+use crate::key_view::KeyView;
+use crate::operation::{RmwReply, put_command};
+use crate::reply::{CollectionError, CollectionReply};
+
+/// The handler of a command on a single collection. `args` are normally the arguments after the key.
+///
+/// All changes that the handler makes to the view are replicated as one row. If the compare-and-set of that
+/// row fails, the handler runs again, so it must depend only on its arguments and on the view.
+pub type CollectionHandler = fn(&mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError>;
+
+/// A command that an [`Rmw::Collection`](crate::rmw::Rmw::Collection) can name. It is derived from a command
+/// spec, unless it is an internal step of another command.
+#[derive(Clone, Copy, Debug)]
+pub struct CollectionCommand {
+    pub name: &'static str,
+    pub run: CollectionHandler,
+    pub(crate) elements: ElementAccess,
+    /// Whether the command is rejected when the disk is full.
+    pub may_add_data: bool,
+}
+
+impl CollectionCommand {
+    /// A step of another command. Clients cannot call it.
+    pub(crate) const fn internal(name: &'static str, run: CollectionHandler) -> Self {
+        Self { name, run, elements: ElementAccess::Any, may_add_data: false }
+    }
+
+    pub(crate) const fn adding_data(self) -> Self {
+        Self { may_add_data: true, ..self }
+    }
+}
+
+/// The elements that a command may access. This decides how it runs on a large collection that is on disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ElementAccess {
+    Any,
+    /// Elements that are picked at random.
+    Random,
+    /// Only the fields or members that the arguments name, so the rest of the collection need not be loaded.
+    Named(ElementKind, NameArgs),
+}
+
+/// Which of a command's arguments are element names. Only the arguments after the key are considered.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NameArgs {
+    /// The argument at this index.
+    One(usize),
+    /// All arguments.
+    All,
+    /// The arguments after any leading options ([`LEADING_OPTIONS`]) form groups of this size, and the last
+    /// argument of each group is a name. For example, `ZADD` takes groups of two: `score member`.
+    LastOfGroup(usize),
+    /// The arguments form pairs, such as `field value`, and the first argument of each pair is a name.
+    FirstOfPair,
+}
+
+/// The options of `ZADD` and `GEOADD`, which precede the members.
+const LEADING_OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
+
+impl ElementAccess {
+    /// A superset of the IDs of the elements that the command accesses, given its arguments after the key.
+    /// Returns `None` if the command may access elements that its arguments do not name.
+    pub(crate) fn named_ids(self, args: &[&[u8]]) -> Option<Vec<ElementId>> {
+        let ElementAccess::Named(kind, name_args) = self else { return None };
+        let is_option = |arg: &&&[u8]| LEADING_OPTIONS.iter().any(|option| is_keyword(arg, option));
+        let element_names: Vec<&[u8]> = match name_args {
+            NameArgs::One(index) => args.get(index).copied().into_iter().collect(),
+            NameArgs::All => args.to_vec(),
+            NameArgs::FirstOfPair => args.iter().step_by(2).copied().collect(),
+            NameArgs::LastOfGroup(group_len) => {
+                let option_count = args.iter().take_while(is_option).count();
+                args.iter().skip(option_count + group_len - 1).step_by(group_len).copied().collect()
+            }
+        };
+        Some(element_names.into_iter().map(|name| ElementId::from_name(kind, name)).collect())
+    }
+}
+
+/// Encodes a single command so that it can be sent to the key's primary.
+pub(crate) fn encode_command(name: &[u8], args: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    put_command(&mut bytes, name, args.iter().copied());
+    bytes
+}
+
+/// Extracts the result of a single command from the primary's reply.
+pub(crate) fn single_result(reply: RmwReply) -> Result<CollectionReply, CommandError> {
+    let RmwReply::Replies(results) = reply else { return Err(CommandError::SYNTAX) };
+    Ok(results.into_iter().next().ok_or(CommandError::SYNTAX)??)
+}
+
+impl From<RmwReply> for Reply {
+    fn from(reply: RmwReply) -> Reply {
+        match reply {
+            RmwReply::Done => Reply::Ok,
+            RmwReply::Nil => Reply::Null,
+            RmwReply::Integer(number) => Reply::Integer(number),
+            RmwReply::Bytes(bytes) => Reply::Bulk(bytes),
+            RmwReply::Replies(_) => single_result(reply).map_or_else(Reply::from, Reply::from),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::table::collection_commands;
+    use crate::testing::Keyspace;
+
+    proptest! {
+        /// A projection is a partial copy of a collection, which contains only the requested elements.
+        #[test]
+        fn commands_behave_the_same_on_a_projection_of_the_named_elements(
+            setup in prop_oneof![Just("hset"), Just("sadd"), Just("zadd")],
+            numbers in prop::collection::vec(0u8..9, 0..9),
+            args in prop::collection::vec("[0-9]|nx|xx|gt|ch|incr", 0..7),
+        ) {
+            let mut keys = Keyspace::default();
+            let numbers: Vec<String> = numbers.iter().map(u8::to_string).collect();
+            let numbers: Vec<&[u8]> = numbers.iter().map(String::as_bytes).collect();
+            let _ = keys.run(setup.as_bytes(), &[&[&b"key"[..]], &numbers[..]].concat());
+            let args: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
+            for CollectionCommand { name, run, elements, .. } in collection_commands() {
+                let run = |mut key: KeyView| {
+                    let reply = run(&mut key, &args);
+                    key.finish_command();
+                    (reply, key.into_patch())
+                };
+                let Some(ids) = elements.named_ids(&args) else { continue };
+                let projection = keys.elements(b"key").projection(ids.into_iter());
+                prop_assert_eq!(run(keys.key_view(b"key")), run(keys.key_view_with(projection)), "{} {:?}", name, args);
+            }
+        }
+    }
+}

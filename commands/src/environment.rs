@@ -1,0 +1,97 @@
+//! The services that a data command needs from its host, apart from access to keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use gyre_protocol::{Args, MemoryBudget, OwnedArgs, Reply};
+use gyre_storage::{ElementKind, KeyRef, UnixMillis};
+
+use crate::error::{CommandError, CommandResult};
+
+/// One attempt to serve a blocking command. Its result is `None` if there is nothing to read yet.
+pub type AttemptFuture<'a> = LocalBoxFuture<'a, Result<Option<Reply>, CommandError>>;
+
+/// Starts an attempt to serve a blocking command.
+pub type Attempt<'a> = &'a dyn Fn() -> AttemptFuture<'a>;
+
+/// What a blocking command waits for.
+#[derive(Clone, Copy, Debug)]
+pub struct Wait<'a> {
+    pub keys: &'a [&'a [u8]],
+    /// The kind of collection that the command reads.
+    pub kind: ElementKind,
+    /// `None` means no limit.
+    pub timeout: Option<Duration>,
+}
+
+/// The environment of one executing command. The default methods describe a host that has no ACLs, scripts or
+/// row cache, and that never blocks.
+pub trait Environment {
+    /// The selected database.
+    fn db(&self) -> u8;
+
+    /// The number of databases that clients can select.
+    fn database_count(&self) -> usize;
+
+    /// The wall clock time. It does not advance within a transaction.
+    fn now(&self) -> UnixMillis;
+
+    /// A new seed for a read-only command that picks random elements.
+    fn random_seed(&self) -> u64;
+
+    /// The ID of the cluster. A causal context is valid only in the cluster that issued it.
+    fn cluster_id(&self) -> u128;
+
+    /// The maximum length of a string, in bytes.
+    fn string_bytes_max(&self) -> u64;
+
+    /// The memory that all requests in progress share.
+    fn memory_budget(&self) -> &Arc<MemoryBudget>;
+
+    /// Whether the command is part of a transaction.
+    fn is_in_transaction(&self) -> bool;
+
+    /// Aborts the command's transaction, if there is one.
+    fn abort_transaction(&self, error: &CommandError);
+
+    /// Runs `request` as a new transaction, and returns its reply. Never called within a transaction.
+    fn run_as_transaction<'a>(&'a self, request: &'a OwnedArgs) -> LocalBoxFuture<'a, Reply>;
+
+    /// Whether this node is a replica of the key, and has a row cache of at least the given size.
+    fn may_cache(&self, _key: KeyRef<'_>, _bytes: usize) -> bool {
+        false
+    }
+
+    /// Whether a script called the command.
+    fn is_from_script(&self) -> bool {
+        false
+    }
+
+    /// Whether the user may run the request even if it reads keys that it does not name.
+    fn may_read_all_keys(&self, _request: Args<'_>) -> bool {
+        true
+    }
+
+    /// Serves a blocking request: runs `attempt` until it returns a reply, and waits for the keys between
+    /// attempts. Makes only one attempt without a [`Wait`] or within a transaction. Returns `None` on
+    /// timeout.
+    fn serve_blocking<'a>(
+        &'a self,
+        _request: &'a OwnedArgs,
+        _wait: Option<Wait<'a>>,
+        attempt: Attempt<'a>,
+    ) -> AttemptFuture<'a> {
+        attempt()
+    }
+
+    /// Lets other commands run.
+    fn yield_now(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    /// Runs a long computation, on another thread if possible.
+    fn offload(&self, compute: Box<dyn FnOnce() -> Reply + Send>) -> LocalBoxFuture<'_, CommandResult> {
+        Box::pin(async { Ok(compute()) })
+    }
+}

@@ -1,0 +1,133 @@
+//! Runs a data command on a keyspace.
+
+use gyre_protocol::{Args, ArgsIter, OwnedArgs, Reply};
+use gyre_storage::{ElementKind, Record};
+
+use crate::collection::single_result;
+use crate::error::{CommandError, CommandResult, too_many_arguments};
+use crate::footprint::Footprint;
+use crate::gather::sum;
+use crate::key_view::KeyView;
+use crate::keyspace::Keyspace;
+use crate::multi_key::Combiner;
+use crate::operation::{Rmw, put_command};
+use crate::records::Records;
+use crate::replace::replace;
+use crate::spec::{CommandSpec, Flags, Handler, KeyEnv, KeyOp};
+use crate::value::{collection_of, value_reply};
+
+/// A set operation such as `SUNION a a a` may name a key several times, and processes the key's members each
+/// time. The extra members that it processes because of such repetitions are limited to this constant or to
+/// the total number of members in the distinct keys, whichever is greater.
+const REPEATED_MEMBERS_MAX: usize = 4 << 20;
+
+/// Runs the data command `spec`. `args` must satisfy its arity. The caller provides a transaction if the
+/// command needs one.
+///
+/// # Panics
+/// If the handler is [`Handler::Server`] or [`Handler::Subcommands`].
+pub async fn execute(cx: &impl Keyspace, spec: &CommandSpec, args: &OwnedArgs) -> CommandResult {
+    match spec.handler {
+        Handler::Key(plan) => {
+            let env = KeyEnv { now: cx.now(), string_bytes_max: cx.string_bytes_max() };
+            run_key_op(cx, args.get(1), plan(args.args(), &env)?, args.args()).await
+        }
+        Handler::EachKey(plan) if args.len() == 2 => run_key_op(cx, args.get(1), plan(), args.args()).await,
+        Handler::EachKey(plan) => run_on_each_key(cx, plan(), args.args()).await,
+        Handler::Collection(_) => run_on_collection(cx, spec, args.get(1), args.from(2)).await,
+        Handler::NamedCollection(_) => {
+            let index = if spec.is_subcommand() { 2 } else { 1 };
+            match run_on_collection(cx, spec, args.get(index), args.from(index)).await {
+                Err(CommandError::InvalidOptions) => Err(too_many_arguments(args.get(0), args.get(1))),
+                result => result,
+            }
+        }
+        Handler::Combine(combiner) => Box::pin(combine(cx, combiner, args)).await,
+        Handler::Keys(run) => run(cx, args).await,
+        Handler::Server(_) | Handler::Subcommands => unreachable!("{} is not a data command", spec.name),
+    }
+}
+
+async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_>) -> CommandResult {
+    let db = cx.db();
+    match op {
+        KeyOp::Get => value_reply(&cx.read(db, key).await?, cx.now()),
+        KeyOp::Read { needs_value: true, reply } => reply(&cx.read(db, key).await?, args, cx.now()),
+        KeyOp::Read { needs_value: false, reply } => reply(&cx.read_metadata(db, key).await?, args, cx.now()),
+        KeyOp::Write { value, expiry } => {
+            // A transaction turns an expired value into a tombstone itself.
+            let is_deletion = expiry.is_some_and(|at| at <= cx.now()) && !cx.is_in_transaction();
+            cx.write(db, key, (!is_deletion).then_some(value), expiry).await.map(|()| Reply::Ok)
+        }
+        KeyOp::Rmw { rmw, reply } => cx.rmw(db, key, &rmw).await.map(reply),
+    }
+}
+
+async fn run_on_each_key(cx: &impl Keyspace, op: KeyOp<'_>, args: Args<'_>) -> CommandResult {
+    let mut names = Vec::from_iter(args.from(1));
+    if let KeyOp::Rmw { .. } = op {
+        names.sort_unstable();
+        names.dedup();
+    }
+    let total = sum(names, async |key| match run_key_op(cx, key, op, args).await? {
+        Reply::Integer(count) => Ok(count),
+        _ => Err(CommandError::text("ERR internal error: the key's primary did not return a count")),
+    });
+    total.await.map(Reply::Integer)
+}
+
+/// Runs a write on the key's primary, and a read-only command on this node.
+async fn run_on_collection(
+    cx: &impl Keyspace,
+    spec: &CommandSpec,
+    key: &[u8],
+    args: ArgsIter<'_>,
+) -> CommandResult {
+    if spec.flags.contains(Flags::WRITE) {
+        let mut commands = Vec::new();
+        put_command(&mut commands, spec.name.as_bytes(), args);
+        let reply = cx.rmw(cx.db(), key, &Rmw::Collection { commands: &commands }).await?;
+        return Ok(single_result(reply)?.into());
+    }
+    let command = spec.collection_command().expect("the caller has matched a collection handler");
+    cx.query(command, key, &Vec::from_iter(args)).await
+}
+
+/// Runs a command that reads several keys and may store its result in a destination key, such as
+/// `SUNIONSTORE`.
+async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedArgs) -> CommandResult {
+    let argv: Vec<&[u8]> = args.from(1).collect();
+    let keys = (command.key_positions)(&argv)?;
+    let sources = argv.get(keys.sources).unwrap_or_default();
+    let output = {
+        let footprint = Footprint::default();
+        footprint.add_values(cx, sources.len() * size_of::<KeyView>())?;
+        let records = Records::read(cx, sources.iter().copied(), &footprint).await?;
+        check_repeated_sources(&records)?;
+        let sources: Vec<KeyView> = records.iter().map(|record| collection_of(record, cx)).collect();
+        (command.run)(&sources, &argv)?
+    };
+    let destination = keys.destination.and_then(|index| argv.get(index).copied());
+    if let (Some(destination), Some(collection)) = (destination, output.new_collection) {
+        replace(cx, (cx.db(), destination), false, None, collection).await?;
+    }
+    Ok(Reply::from(output.reply))
+}
+
+/// Rejects a command that names the same source keys so often that most of its time and memory would be spent
+/// on the repetitions. See [`REPEATED_MEMBERS_MAX`].
+fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
+    let member_count = |record: &Record| {
+        record
+            .elements()
+            .map_or(0, |elements| elements.len(ElementKind::Set) + elements.len(ElementKind::SortedSet))
+    };
+    let distinct_members: usize = records.distinct_records().iter().map(member_count).sum();
+    let repeated_members = records.iter().map(member_count).sum::<usize>() - distinct_members;
+    if repeated_members > distinct_members.max(REPEATED_MEMBERS_MAX) {
+        return Err(CommandError::text(
+            "ERR repeated keys add more than 4194304 members to the input: name each key once",
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,202 @@
+//! `DUMP` and `RESTORE`. They use Redis's serialization format, so keys can be moved between Redis and Gyre
+//! in both directions.
+
+use gyre_protocol::{OwnedArgs, Reply};
+use gyre_rdb::{Error, Value};
+use gyre_storage::{UnixMillis, ValueView};
+
+use crate::args::is_keyword;
+use crate::dump::{check_restorable, from_rdb, to_rdb};
+use crate::error::{CommandError, CommandResult};
+use crate::footprint::Footprint;
+use crate::keyspace::DynKeyspace;
+use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
+use crate::options::integer;
+use crate::replace::replace;
+use crate::spec::key_spec::key;
+use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::value::{collection_of, exists};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::Generic.command("restore", -4, Handler::Keys(|cx, args| Box::pin(restore(cx, args))))
+        .flags("write denyoom").acl("keyspace dangerous").key_specs(&[key("OW update")])
+        .with(Traits::SIGNALS).events('g', |log| log.recreated("restore"))
+        .arguments("key ttl:integer serialized-value:string [REPLACE] [ABSTTL] [IDLETIME seconds:integer] [FREQ frequency:integer]")
+        .since("2.6.0").complexity("O(N log N) for a collection of N elements; O(B) for a string of B bytes")
+        .summary("Load a payload in Redis's DUMP format into a key"),
+    Group::Generic.command("dump", 2, Handler::Keys(|cx, args| Box::pin(dump(cx, args))))
+        .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output"])
+        .arguments("key").since("2.6.0")
+        .complexity("O(N) for a collection of N elements; O(B) for a string of B bytes")
+        .summary("Export a value in Redis's binary format, for RESTORE on Gyre or Redis"),
+    Group::Server.command("restore-asking", -4, Handler::Keys(|cx, args| Box::pin(restore(cx, args))))
+        .flags("write denyoom asking").acl("keyspace dangerous").key_specs(&[key("OW update")])
+        .with(Traits::SIGNALS).events('g', |log| log.recreated("restore"))
+        .arguments("key ttl:integer serialized-value:string [REPLACE] [ABSTTL] [IDLETIME seconds:integer] [FREQ frequency:integer]")
+        .since("3.0.0").complexity("O(N log N) for a collection of N elements; O(B) for a string of B bytes")
+        .summary("Same as RESTORE; Redis Cluster sends this form when it runs MIGRATE"),
+];
+
+const KEY_EXISTS: CommandError = CommandError::text("BUSYKEY Target key name already exists.");
+const BAD_TTL: CommandError = CommandError::text("ERR Invalid TTL value, must be >= 0");
+const BAD_IDLE_TIME: CommandError = CommandError::text("ERR Invalid IDLETIME value, must be >= 0");
+const BAD_FREQUENCY: CommandError = CommandError::text("ERR Invalid FREQ value, must be >= 0 and <= 255");
+const BAD_CHECKSUM: CommandError = CommandError::text("ERR DUMP payload version or checksum are wrong");
+const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
+
+/// The type byte with which a `DUMP` payload begins if it holds a string.
+const STRING_TYPE: u8 = 0;
+/// The memory that a decoded collection may occupy is limited to the size of its payload multiplied by this
+/// factor, plus [`EXPANDED_BYTES_BASE`].
+const EXPANSION_FACTOR_MAX: usize = 32;
+const EXPANDED_BYTES_BASE: usize = 32 << 20;
+
+/// `DUMP key`.
+async fn dump(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    let record = cx.read(cx.db(), args.get(1)).await?;
+    let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
+    let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
+    let string = ValueView::text(view).map(|text| Value::String(text.into_owned()));
+    let value = string.or_else(|| to_rdb(&collection_of(&record, cx)));
+    Ok(value.map_or(Reply::Null, |value| Reply::Bulk(gyre_rdb::dump(&value))))
+}
+
+/// The options of `RESTORE`. `IDLETIME` and `FREQ` are validated and then ignored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct RestoreOptions {
+    may_replace: bool,
+    is_ttl_absolute: bool,
+}
+
+impl RestoreOptions {
+    fn parse<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> Result<RestoreOptions, CommandError> {
+        let (mut options, mut has_idletime_or_freq) = (RestoreOptions::default(), false);
+        while let Some(arg) = args.next() {
+            let max_and_error = match () {
+                () if is_keyword(arg, "replace") => {
+                    options.may_replace = true;
+                    continue;
+                }
+                () if is_keyword(arg, "absttl") => {
+                    options.is_ttl_absolute = true;
+                    continue;
+                }
+                () if is_keyword(arg, "idletime") && !has_idletime_or_freq => (i64::MAX, BAD_IDLE_TIME),
+                () if is_keyword(arg, "freq") && !has_idletime_or_freq => (255, BAD_FREQUENCY),
+                () => return Err(CommandError::SYNTAX),
+            };
+            let (max, error) = max_and_error;
+            let number = integer(args.next().ok_or(CommandError::SYNTAX)?)?;
+            if !(0..=max).contains(&number) {
+                return Err(error);
+            }
+            has_idletime_or_freq = true;
+        }
+        Ok(options)
+    }
+}
+
+/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`.
+async fn restore(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    let options = RestoreOptions::parse(args.from(4))?;
+    let key = args.get(1);
+    let (expiry, value) = match parse(cx, args, options) {
+        Ok(parsed) => parsed,
+        // If the key exists and an argument is also invalid, Redis replies with `BUSYKEY`.
+        Err(_) if !options.may_replace && exists(cx, key).await? => return Err(KEY_EXISTS),
+        Err(error) => return Err(error),
+    };
+    let only_if_absent = !options.may_replace;
+    if expiry.is_some_and(|at| at <= cx.now()) {
+        if only_if_absent && exists(cx, key).await? {
+            return Err(KEY_EXISTS);
+        }
+        if options.may_replace {
+            cx.rmw(cx.db(), key, &Rmw::Delete).await?;
+        }
+        return Ok(Reply::Ok);
+    }
+    check_restorable(&value)?;
+    // Only a string is counted against the memory budget here, because a collection is counted inside
+    // `replace`.
+    let string_bytes = if let Value::String(string) = &value { string.len() } else { 0 };
+    let _expansion = Footprint::for_expansion(cx, string_bytes, args.get(3).len())?;
+    // `from_rdb` converts only collections. If the value is a string, `from_rdb` returns that string as its
+    // `Err`.
+    let is_written = match from_rdb(value, cx.now()) {
+        Ok(collection) => match replace(cx, (cx.db(), key), only_if_absent, expiry, collection).await {
+            // Only a transaction can replace a string with a collection.
+            Err(CommandError::WRONG_TYPE) if !cx.is_in_transaction() => {
+                return Ok(cx.run_as_transaction(args).await);
+            }
+            result => result?,
+        },
+        Err(string) if only_if_absent => {
+            let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
+            let condition = SetCondition::Nx;
+            let set = Rmw::Set { value: &string, encoding: None, condition, expiry, get: false };
+            cx.rmw(cx.db(), key, &set).await? == RmwReply::Done
+        }
+        Err(string) => {
+            cx.write(cx.db(), key, Some(&string), expiry).await?;
+            true
+        }
+    };
+    if is_written { Ok(Reply::Ok) } else { Err(KEY_EXISTS) }
+}
+
+/// Parses the TTL and the payload of `RESTORE` into the key's expiry time and value.
+fn parse(
+    cx: &dyn DynKeyspace,
+    args: &OwnedArgs,
+    options: RestoreOptions,
+) -> Result<(Option<UnixMillis>, Value), CommandError> {
+    let ttl = u64::try_from(integer(args.get(2))?).map_err(|_| BAD_TTL)?;
+    let base_ms = if options.is_ttl_absolute { 0 } else { cx.now().0 };
+    let expiry = (ttl > 0).then(|| UnixMillis(base_ms.saturating_add(ttl)));
+    match gyre_rdb::restore(args.get(3), decoded_bytes_max(cx, args.get(3))) {
+        Err(Error::TooLarge { bytes_max }) => Err(CommandError::Text(
+            format!(
+                "ERR the payload expands to more than {bytes_max} bytes: write the value in smaller parts"
+            )
+            .into(),
+        )),
+        Ok(value) if !value.is_empty_collection() => Ok((expiry, value)),
+        Err(Error::Checksum) => Err(BAD_CHECKSUM),
+        _ => Err(BAD_DATA),
+    }
+}
+
+/// The maximum memory that the decoded `payload` may take. The limit is lower for a collection than for a
+/// string, because a small compressed payload can expand to a large collection, and writing a collection
+/// takes several times as much memory as the collection itself.
+fn decoded_bytes_max(cx: &dyn DynKeyspace, payload: &[u8]) -> u64 {
+    if payload.first() == Some(&STRING_TYPE) {
+        return cx.string_bytes_max();
+    }
+    let expanded_bytes_max =
+        payload.len().saturating_mul(EXPANSION_FACTOR_MAX).saturating_add(EXPANDED_BYTES_BASE);
+    cx.string_bytes_max().min(expanded_bytes_max.min(cx.memory_budget().bytes_max() / 2) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<RestoreOptions, CommandError> {
+        RestoreOptions::parse(text.split_whitespace().map(str::as_bytes))
+    }
+
+    #[test]
+    fn options_are_parsed_as_in_redis() {
+        assert_eq!(parse("replace ABSTTL"), Ok(RestoreOptions { may_replace: true, is_ttl_absolute: true }));
+        assert_eq!(parse("IDLETIME 5"), Ok(RestoreOptions::default()));
+        assert_eq!(parse("FREQ 256"), Err(BAD_FREQUENCY));
+        assert_eq!(parse("IDLETIME -1"), Err(BAD_IDLE_TIME));
+        assert_eq!(parse("FREQ x"), Err(CommandError::NOT_AN_INTEGER));
+        for text in ["FOO", "FREQ", "FREQ 1 IDLETIME 1"] {
+            assert_eq!(parse(text), Err(CommandError::SYNTAX), "{text}");
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! `SORT` and `SORT_RO`.
+
+use std::borrow::Cow;
+
+use gyre_protocol::{OwnedArgs, Reply};
+use gyre_storage::{ElementKind, ValueView};
+
+use crate::args::is_keyword;
+use crate::error::{CommandError, CommandResult, text_error};
+use crate::footprint::Footprint;
+use crate::keyspace::DynKeyspace;
+use crate::multi_key::NewCollection;
+use crate::records::Records;
+use crate::replace::replace;
+use crate::sort::{SortLookup, SortOptions};
+use crate::spec::key_spec::{derived_keys, key, key_anywhere_after};
+use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::value::read_collection;
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::Generic.command("sort", -2, Handler::Keys(|cx, args| Box::pin(sort(cx, args, true))))
+        .flags("write denyoom movablekeys").acl("set sortedset list dangerous")
+        .key_specs(&[key("RO access"), derived_keys("RO access"), key_anywhere_after("STORE", "OW update")])
+        .with(Traits::BARRIER).events('l', |log| log.replaced("sortstore"))
+        .arguments("key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA] [STORE destination:key]")
+        .since("1.0.0")
+        .complexity("O(N log N) for N elements, plus one read per element for each BY or GET option")
+        .summary("Order a collection's elements numerically, alphabetically or by other keys' values, and optionally store them as a list"),
+    Group::Generic.command("sort_ro", -2, Handler::Keys(|cx, args| Box::pin(sort(cx, args, false))))
+        .flags("readonly movablekeys").acl("set sortedset list dangerous")
+        .key_specs(&[key("RO access"), derived_keys("RO access")]).with(Traits::BARRIER)
+        .arguments("key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA]")
+        .since("7.0.0")
+        .complexity("O(N log N) for N elements, plus one read per element for each BY or GET option")
+        .summary("Like SORT, but without STORE"),
+];
+
+/// The maximum number of lookups that are performed at a time, which limits the number of records in memory.
+/// A *lookup* reads a string or a hash field whose name is derived from the pattern of a `BY` or `GET`
+/// option.
+const LOOKUPS_PER_BATCH: usize = 512;
+
+/// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
+async fn sort(cx: &dyn DynKeyspace, args: &OwnedArgs, may_store: bool) -> CommandResult {
+    let argv: Vec<&[u8]> = args.from(2).collect();
+    let mut options = SortOptions::parse(&argv, may_store)?;
+    options.is_for_script = cx.is_from_script();
+    if let Some(option) = option_reading_other_keys(&argv)
+        && !cx.may_read_all_keys(args.args())
+    {
+        let text = format!("ERR {option} option of SORT denied due to insufficient ACL permissions.");
+        return Err(text_error(text));
+    }
+    let source = read_collection(cx, args.get(1)).await?;
+    let footprint = Footprint::default();
+    footprint.add_values(cx, options.lookups_bytes(&source))?;
+    let sort_result = options.run(&source, &look_up(cx, options.lookups(&source), &footprint).await?)?;
+    footprint.add_values(cx, sort_result.bytes_for_get_options())?;
+    let get_option_values = look_up(cx, sort_result.lookups(), &footprint).await?;
+    let Some(destination) = &options.destination else {
+        return Ok(Reply::from(sort_result.into_reply(get_option_values)));
+    };
+    let values = sort_result.values(get_option_values);
+    // `replace` counts the values against the memory budget itself, so release them from `footprint` to avoid
+    // counting them twice.
+    drop(footprint);
+    let count = Reply::count(values.len());
+    let elements = values.into_iter().map(|value| (Vec::new(), value.unwrap_or_default())).collect();
+    replace(cx, (cx.db(), destination), false, None, NewCollection { kind: ElementKind::List, elements })
+        .await?;
+    Ok(count)
+}
+
+/// The first option in `args` that makes SORT read keys other than the key that is being sorted: `GET`, or
+/// `BY` with a wildcard. The names of those keys are not known in advance, so ACL rules cannot be checked for
+/// each of them.
+fn option_reading_other_keys(args: &[&[u8]]) -> Option<&'static str> {
+    let mut remaining_args = args.iter();
+    while let Some(option) = remaining_args.next() {
+        match () {
+            () if is_keyword(option, "GET") => return Some("GET"),
+            () if is_keyword(option, "BY")
+                && remaining_args.next().is_some_and(|pattern| pattern.contains(&b'*')) =>
+            {
+                return Some("BY");
+            }
+            () if is_keyword(option, "STORE") => _ = remaining_args.next(),
+            () if is_keyword(option, "LIMIT") => _ = remaining_args.nth(1),
+            () => {}
+        }
+    }
+    None
+}
+
+/// Reads the values of `lookups`, and counts their memory in `footprint`.
+async fn look_up(
+    cx: &dyn DynKeyspace,
+    lookups: Vec<SortLookup>,
+    footprint: &Footprint,
+) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
+    let mut values = Vec::with_capacity(lookups.len());
+    for lookups in lookups.chunks(LOOKUPS_PER_BATCH) {
+        let records_footprint = Footprint::default();
+        let records =
+            Records::read(cx, lookups.iter().map(|lookup| &lookup.key[..]), &records_footprint).await?;
+        for (SortLookup { field, .. }, record) in lookups.iter().zip(records.iter()) {
+            let value = match field {
+                None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),
+                Some(field) => {
+                    let fields = crate::operation::key_view(record, cx.now(), 0);
+                    fields.get(ElementKind::Hash, field).map(|field| field.value().to_vec())
+                }
+            };
+            footprint.add_value(cx, value.as_ref().map_or(0, Vec::len))?;
+            values.push(value);
+        }
+    }
+    Ok(values)
+}

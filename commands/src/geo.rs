@@ -1,0 +1,574 @@
+//! Geospatial commands (`GEOADD` and others), which store positions as sorted set scores.
+//!
+//! A score is a 52-bit geohash, which interleaves 26 bits of longitude with 26 bits of latitude. The scores
+//! that share a prefix therefore form a rectangle on the map, called a *geohash cell*, and a search reads
+//! only the score ranges of a few such cells: see [`geohash`](crate::geohash).
+
+use gyre_storage::Element;
+
+use crate::args::{is_keyword, parse_at_least, parse_double, parse_i64};
+use crate::collection::NameArgs;
+use crate::geohash::{Point, Shape, encode_geohash, truncate_to_u64};
+use crate::key_view::KeyView;
+use crate::multi_key::destination_and_one_source;
+use crate::reply::{CollectionError, CollectionReply};
+use crate::sorted_set::{KIND, ZaddOptions, add_members, name_and_score, store_as_sorted_set};
+use crate::spec::key_spec::{key, key_after, keys};
+use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::{KeyPositions, MultiKeyResult};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::Geo.command("geoadd", -5, Handler::Collection(geoadd))
+        .flags("write denyoom").key_specs(&[key("RW update")]).with(Traits::SIGNALS)
+        .named_elements(KIND, NameArgs::LastOfGroup(3)).events('z', |log| log.updated("zadd"))
+        .arguments("key [condition:<NX|XX>] [CH] longitude-latitude-member:(longitude:double latitude:double member)...")
+        .since("3.2.0").complexity("O(M log N) for M members given and a sorted set of N members")
+        .summary("Store named locations in a sorted set, with their coordinates encoded as scores"),
+    Group::Geo.command("geodist", -4, Handler::Collection(geodist))
+        .flags("readonly").key_specs(&[key("RO access")]).named_elements(KIND, NameArgs::All)
+        .arguments("key member1 member2 [unit:<M|KM|FT|MI>]").since("3.2.0")
+        .complexity("O(log N) for N members")
+        .summary("Measure the great-circle distance from one stored location to another"),
+    Group::Geo.command("geohash", -2, Handler::Collection(geohash))
+        .flags("readonly").key_specs(&[key("RO access")]).named_elements(KIND, NameArgs::All)
+        .arguments("key [member...]").since("3.2.0")
+        .complexity("O(M log N) for M members given and a sorted set of N members")
+        .summary("Encode stored locations as 11-character geohashes"),
+    Group::Geo.command("geopos", -2, Handler::Collection(geopos))
+        .flags("readonly").key_specs(&[key("RO access")]).named_elements(KIND, NameArgs::All)
+        .arguments("key [member...]").since("3.2.0")
+        .complexity("O(M log N) for M members given and a sorted set of N members")
+        .summary("Look up the coordinates of stored locations"),
+    Group::Geo.command("geosearch", -7, Handler::Collection(geosearch))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [WITHCOORD] [WITHDIST] [WITHHASH]")
+        .since("6.2.0")
+        .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
+        .summary("Find the locations within a radius or rectangle around a point or a member"),
+    Group::Geo.command("geosearchstore", -8, Handler::combine(destination_and_one_source, geosearchstore))
+        .flags("write denyoom").key_specs(&[key("OW update"), keys(2, 0, 1, "RO access")])
+        .events('z', |log| log.replaced("geosearchstore"))
+        .arguments("destination:key source:key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [STOREDIST]")
+        .since("6.2.0")
+        .complexity("O(log N + M log M) for a source of N members; M is the number of members examined or stored, plus the previous size of the destination")
+        .summary("Run GEOSEARCH, and overwrite the destination key with the matches"),
+    Group::Geo.command("georadius", -6,
+        Handler::combine(georadius_key_positions, |keys, args| search_from_point(source_key(keys)?, args.get(1..).unwrap_or_default(), true)))
+        .flags("write denyoom movablekeys")
+        .key_specs(&[key("RO access"), key_after("STORE", 6, "OW update"), key_after("STOREDIST", 6, "OW update")])
+        .events('z', |log| log.replaced("georadiusstore"))
+        .arguments("key longitude:double latitude:double radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>] [store:<STORE key|STOREDIST key>]")
+        .since("3.2.0")
+        .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
+        .deprecated("6.2.0", "`GEOSEARCH ... BYRADIUS` or `GEOSEARCHSTORE ... BYRADIUS`")
+        .summary("Find the locations within a radius of given coordinates, and optionally store them"),
+    Group::Geo.command("georadius_ro", -6, Handler::Collection(georadius))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key longitude:double latitude:double radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>]")
+        .since("3.2.10")
+        .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
+        .deprecated("6.2.0", "`GEOSEARCH ... BYRADIUS`")
+        .summary("Like GEORADIUS, but without the STORE and STOREDIST options"),
+    Group::Geo.command("georadiusbymember", -5,
+        Handler::combine(georadius_key_positions, |keys, args| search_from_member(source_key(keys)?, args.get(1..).unwrap_or_default(), true)))
+        .flags("write denyoom movablekeys")
+        .key_specs(&[key("RO access"), key_after("STORE", 5, "OW update"), key_after("STOREDIST", 5, "OW update")])
+        .events('z', |log| log.replaced("georadiusstore"))
+        .arguments("key member radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>] [store:<STORE key|STOREDIST key>]")
+        .since("3.2.0")
+        .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
+        .deprecated("6.2.0", "`GEOSEARCH ... FROMMEMBER ... BYRADIUS`, or the same with `GEOSEARCHSTORE`")
+        .summary("Find the locations within a radius of a stored location, and optionally store them"),
+    Group::Geo.command("georadiusbymember_ro", -5, Handler::Collection(georadiusbymember))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key member radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>]")
+        .since("3.2.10")
+        .complexity("O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area")
+        .deprecated("6.2.0", "`GEOSEARCH ... FROMMEMBER ... BYRADIUS`")
+        .summary("Like GEORADIUSBYMEMBER, but without the STORE and STOREDIST options"),
+];
+
+/// The base-32 alphabet of geohashes.
+const BASE32_DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
+
+const MEMBER_NOT_FOUND: CollectionError = CollectionError::text("ERR could not decode requested zset member");
+
+/// `GEOADD key [NX | XX] [CH] longitude latitude member …`: the number of members added, or with `CH` the
+/// number changed.
+fn geoadd(key: &mut KeyView, mut args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let mut options = ZaddOptions::default();
+    while let Some((arg, leftover_args)) = args.split_first() {
+        match arg {
+            _ if is_keyword(arg, "NX") => options.nx = true,
+            _ if is_keyword(arg, "XX") => options.xx = true,
+            _ if is_keyword(arg, "CH") => options.ch = true,
+            _ => break,
+        }
+        args = leftover_args;
+    }
+    let (members, leftover_args) = args.as_chunks::<3>();
+    if members.is_empty() || !leftover_args.is_empty() || options.nx && options.xx {
+        return Err(CollectionError::SYNTAX);
+    }
+    let members: Result<Vec<(f64, &[u8])>, CollectionError> = members
+        .iter()
+        .map(|&[longitude, latitude, name]| Ok((parse_point(longitude, latitude)?.score(), name)))
+        .collect();
+    add_members(key, &members?, options)
+}
+
+/// `GEODIST key member1 member2 [unit]`.
+fn geodist(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[one, other, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let meters_per_unit = match options {
+        [] => 1.0,
+        [name] => parse_unit(name)?,
+        _ => return Err(CollectionError::SYNTAX),
+    };
+    key.check_kind(KIND)?;
+    let points = position(key, one).zip(position(key, other));
+    Ok(points
+        .map_or(CollectionReply::Nil, |(one, other)| distance_reply(one.distance(other) / meters_per_unit)))
+}
+
+/// `GEOHASH key member …`: an 11-character geohash for each member. As in Redis, the last character is always
+/// `0`, because a score has only enough bits for ten characters.
+fn geohash(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let text = |point: Point| {
+        // Scores cover latitudes only up to about ±85°, whereas standard geohashes cover ±90°, so the
+        // position must be encoded again.
+        let bits = encode_geohash(point, 90.0) << 3;
+        let digit =
+            |index: u32| BASE32_DIGITS.get(usize::try_from(bits >> (50 - 5 * index) & 31).ok()?).copied();
+        CollectionReply::Bytes((0..10).filter_map(digit).chain([b'0']).collect())
+    };
+    Ok(CollectionReply::Array(
+        args.iter().map(|name| position(key, name).map_or(CollectionReply::Nil, text)).collect(),
+    ))
+}
+
+/// `GEOPOS key member …`.
+fn geopos(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let pair = |name: &&[u8]| position(key, name).map_or(CollectionReply::NilArray, coordinates_reply);
+    Ok(CollectionReply::Array(args.iter().map(pair).collect()))
+}
+
+/// `GEOSEARCH key center shape [options]`, where `center` is `FROMMEMBER member` or `FROMLONLAT longitude
+/// latitude`, and `shape` is `BYRADIUS radius unit` or `BYBOX width height unit`.
+fn geosearch(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    Ok(run_geosearch(key, args, None)?.reply)
+}
+
+/// `GEOSEARCHSTORE destination source …`, with the options of `GEOSEARCH`: the number of members found. With
+/// `STOREDIST`, the stored scores are the distances from the center instead of the positions.
+fn geosearchstore(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    run_geosearch(source_key(keys)?, args.get(2..).unwrap_or_default(), Some(StoredScores::Positions))
+}
+
+/// Runs `GEOSEARCH`, or `GEOSEARCHSTORE` if `stored_scores` is `Some`. `args` are the arguments after the
+/// keys.
+fn run_geosearch(
+    key: &KeyView,
+    args: &[&[u8]],
+    stored_scores: Option<StoredScores>,
+) -> Result<MultiKeyResult, CollectionError> {
+    key.check_kind(KIND)?;
+    let mut search = Search { is_geosearch: true, stored_scores, ..Search::default() };
+    search.parse(key, args)?;
+    search.run(key)
+}
+
+/// `GEORADIUS key longitude latitude radius unit [options]`.
+fn georadius(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    Ok(search_from_point(key, args, false)?.reply)
+}
+
+/// Runs `GEORADIUS`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
+fn search_from_point(
+    key: &KeyView,
+    args: &[&[u8]],
+    may_store: bool,
+) -> Result<MultiKeyResult, CollectionError> {
+    key.check_kind(KIND)?;
+    let &[longitude, latitude, radius, unit, ref options @ ..] = args else {
+        return Err(CollectionError::SYNTAX);
+    };
+    let center = Some(Center::At(parse_point(longitude, latitude)?));
+    let mut search =
+        Search { center, shape: Some(parse_radius(radius, unit)?), may_store, ..Search::default() };
+    search.parse(key, options)?;
+    search.run(key)
+}
+
+/// `GEORADIUSBYMEMBER key member radius unit [options]`.
+fn georadiusbymember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    Ok(search_from_member(key, args, false)?.reply)
+}
+
+/// Runs `GEORADIUSBYMEMBER`. The options `STORE` and `STOREDIST` are accepted only if `may_store` is true.
+fn search_from_member(
+    key: &KeyView,
+    args: &[&[u8]],
+    may_store: bool,
+) -> Result<MultiKeyResult, CollectionError> {
+    key.check_kind(KIND)?;
+    let &[name, radius, unit, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let mut search = Search { center: Some(Center::of_member(key, name)?), may_store, ..Search::default() };
+    // Like Redis, do not validate the radius and its unit if the key does not exist.
+    if key.len(KIND) > 0 {
+        search.shape = Some(parse_radius(radius, unit)?);
+    }
+    search.parse(key, options)?;
+    search.run(key)
+}
+
+/// Finds the positions of the keys in the arguments of `GEORADIUS` or `GEORADIUSBYMEMBER`: `source … [STORE
+/// destination | STOREDIST destination]`. If several destinations are given, the last one is used.
+fn georadius_key_positions(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    // Options begin at index 4 at the earliest, after the `key member radius unit` of `GEORADIUSBYMEMBER`.
+    let (mut destination, mut options) = (None, args.iter().enumerate().skip(4));
+    while let Some((_, option)) = options.next() {
+        if is_keyword(option, "STORE") || is_keyword(option, "STOREDIST") {
+            destination = options.next().map(|(index, _)| index).or(destination);
+        }
+    }
+    if args.is_empty() {
+        Err(CollectionError::SYNTAX)
+    } else {
+        Ok(KeyPositions { destination, sources: 0..1 })
+    }
+}
+
+/// The key that the command searches, which is the only element of `keys`.
+fn source_key(keys: &[KeyView]) -> Result<&KeyView, CollectionError> {
+    keys.first().ok_or(CollectionError::SYNTAX)
+}
+
+/// The center of a search.
+#[derive(Clone, Copy, Debug)]
+enum Center {
+    At(Point),
+    /// The command names a member as the center, but the key does not exist. The search then finds nothing.
+    MissingKey,
+}
+
+impl Center {
+    fn of_member(key: &KeyView, name: &[u8]) -> Result<Center, CollectionError> {
+        match position(key, name) {
+            Some(point) => Ok(Center::At(point)),
+            None if key.len(KIND) == 0 => Ok(Center::MissingKey),
+            None => Err(MEMBER_NOT_FOUND),
+        }
+    }
+}
+
+/// The meaning of the scores in a stored result.
+#[derive(Clone, Copy, Debug)]
+enum StoredScores {
+    Positions,
+    Distances,
+}
+
+/// The parsed arguments of a search.
+#[derive(Debug, Default)]
+struct Search {
+    /// Whether the center and shape come from options, as in `GEOSEARCH`, and not from positional arguments.
+    is_geosearch: bool,
+    center: Option<Center>,
+    /// The search area, and the number of meters in the distance unit that the command uses.
+    shape: Option<(Shape, f64)>,
+    /// Whether the options `STORE destination` and `STOREDIST destination` are allowed.
+    may_store: bool,
+    /// The kind of scores to store at the destination key. `None` if the command only replies with the
+    /// matches.
+    stored_scores: Option<StoredScores>,
+    with_distance: bool,
+    with_hash: bool,
+    with_coordinates: bool,
+    /// Whether the order by distance is `DESC` rather than `ASC`. `None` if neither option was given.
+    is_descending: Option<bool>,
+    count: Option<usize>,
+    /// The `ANY` option: stop at the first `count` matches, instead of finding the nearest ones.
+    accepts_any_matches: bool,
+}
+
+impl Search {
+    fn parse(&mut self, key: &KeyView, mut args: &[&[u8]]) -> Result<(), CollectionError> {
+        // If an option for the center or the shape is repeated, the last one is used. Combining `FROMMEMBER`
+        // with `FROMLONLAT`, or `BYRADIUS` with `BYBOX`, is an error.
+        let (mut from_member, mut from_point, mut by_radius, mut by_box) = (false, false, false, false);
+        while let Some((option, remaining_args)) = args.split_first() {
+            args = remaining_args;
+            match (option, remaining_args) {
+                _ if is_keyword(option, "WITHDIST") => self.with_distance = true,
+                _ if is_keyword(option, "WITHHASH") => self.with_hash = true,
+                _ if is_keyword(option, "WITHCOORD") => self.with_coordinates = true,
+                _ if is_keyword(option, "ANY") => self.accepts_any_matches = true,
+                _ if is_keyword(option, "ASC") => self.is_descending = Some(false),
+                _ if is_keyword(option, "DESC") => self.is_descending = Some(true),
+                (_, [count, remaining_args @ ..]) if is_keyword(option, "COUNT") => {
+                    // Check first that `count` is an integer, because Redis has separate errors for a count
+                    // that is not an integer and for one that is not positive.
+                    parse_i64(count)?;
+                    self.count = Some(parse_at_least(1, count, "ERR COUNT must be > 0")?);
+                    args = remaining_args;
+                }
+                (_, [name, remaining_args @ ..])
+                    if self.is_geosearch && !from_point && is_keyword(option, "FROMMEMBER") =>
+                {
+                    (self.center, from_member, args) =
+                        (Some(Center::of_member(key, name)?), true, remaining_args);
+                }
+                (_, [longitude, latitude, remaining_args @ ..])
+                    if self.is_geosearch && !from_member && is_keyword(option, "FROMLONLAT") =>
+                {
+                    let center = Center::At(parse_point(longitude, latitude)?);
+                    (self.center, from_point, args) = (Some(center), true, remaining_args);
+                }
+                (_, [radius, unit, remaining_args @ ..])
+                    if self.is_geosearch && !by_box && is_keyword(option, "BYRADIUS") =>
+                {
+                    (self.shape, by_radius, args) = (Some(parse_radius(radius, unit)?), true, remaining_args);
+                }
+                (_, [width, height, unit, remaining_args @ ..])
+                    if self.is_geosearch && !by_radius && is_keyword(option, "BYBOX") =>
+                {
+                    (self.shape, by_box, args) =
+                        (Some(parse_rectangle(width, height, unit)?), true, remaining_args);
+                }
+                _ if self.is_geosearch && self.stored_scores.is_some() && is_keyword(option, "STOREDIST") => {
+                    self.stored_scores = Some(StoredScores::Distances);
+                }
+                (_, [_, remaining_args @ ..]) if self.may_store && is_keyword(option, "STORE") => {
+                    (self.stored_scores, args) = (Some(StoredScores::Positions), remaining_args);
+                }
+                (_, [_, remaining_args @ ..]) if self.may_store && is_keyword(option, "STOREDIST") => {
+                    (self.stored_scores, args) = (Some(StoredScores::Distances), remaining_args);
+                }
+                _ => return Err(CollectionError::SYNTAX),
+            }
+        }
+        Ok(())
+    }
+
+    fn run(&self, key: &KeyView) -> Result<MultiKeyResult, CollectionError> {
+        let reject = |text: String| Err(CollectionError::Text(text.into()));
+        let command_description = match self.stored_scores {
+            _ if !self.is_geosearch => "STORE option in GEORADIUS",
+            None => "GEOSEARCH",
+            Some(_) => "GEOSEARCHSTORE",
+        };
+        if self.stored_scores.is_some() && (self.with_distance || self.with_hash || self.with_coordinates) {
+            return reject(format!(
+                "ERR {command_description} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
+            ));
+        }
+        if self.is_geosearch && self.center.is_none() {
+            return reject(format!(
+                "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {command_description}"
+            ));
+        }
+        if self.is_geosearch && self.shape.is_none() {
+            return reject(format!(
+                "ERR exactly one of BYRADIUS and BYBOX can be specified for {command_description}"
+            ));
+        }
+        if self.accepts_any_matches && self.count.is_none() {
+            return Err(CollectionError::text("ERR the ANY argument requires COUNT argument"));
+        }
+        let found = self.find(key).into_iter();
+        Ok(match self.stored_scores {
+            None => MultiKeyResult::reply_only(CollectionReply::Array(
+                found.map(|found| self.format_match(found)).collect(),
+            )),
+            Some(StoredScores::Positions) => {
+                store_as_sorted_set(found.map(|(member, _, _)| name_and_score(member)))
+            }
+            Some(StoredScores::Distances) => {
+                store_as_sorted_set(found.map(|(member, _, distance)| (member.name(), distance)))
+            }
+        })
+    }
+
+    /// The matching members, with their positions and their distances in the search's unit.
+    fn find<'a>(&self, key: &'a KeyView) -> Vec<(&'a Element, Point, f64)> {
+        let (Some(Center::At(center)), Some((shape, meters_per_unit))) = (self.center, self.shape) else {
+            return Vec::new();
+        };
+        let count = self.count.unwrap_or(usize::MAX);
+        let scan_limit = if self.accepts_any_matches { count } else { usize::MAX };
+        let (mut cells, center_cell) = (shape.covering_cells(center), shape.center_cell(center));
+        // Like Redis, start with the geohash cell that contains the center. The order of the cells determines
+        // which members `ANY` returns, and the order of an unsorted reply.
+        cells.sort_by_key(|cell| cell.end <= center_cell.start || center_cell.end <= cell.start);
+        let mut matches: Vec<(&Element, Point, f64)> = cells
+            .into_iter()
+            .flat_map(|cell| {
+                let first = key.score_rank(|score, _| score < cell.start);
+                key.members_from_rank(first).take_while(move |member| member.score() < cell.end)
+            })
+            .filter_map(|member| {
+                let point = Point::from_score(member.score());
+                Some((member, point, shape.distance(center, point)?))
+            })
+            .take(scan_limit)
+            .collect();
+        // `COUNT` without `ANY` returns the nearest members, so it implies `ASC` unless `DESC` was given.
+        let implies_asc = self.count.is_some() && !self.accepts_any_matches;
+        if let Some(is_descending) = self.is_descending.or(implies_asc.then_some(false)) {
+            matches.sort_by(
+                |(_, _, one), (_, _, other)| {
+                    if is_descending { other.total_cmp(one) } else { one.total_cmp(other) }
+                },
+            );
+        }
+        matches.truncate(count);
+        matches.iter_mut().for_each(|(_, _, distance)| *distance /= meters_per_unit);
+        matches
+    }
+
+    fn format_match(&self, (member, point, distance): (&Element, Point, f64)) -> CollectionReply {
+        let name = CollectionReply::bytes(member.name());
+        let details = [
+            self.with_distance.then(|| distance_reply(distance)),
+            self.with_hash.then(|| CollectionReply::Integer(truncate_to_u64(member.score()).cast_signed())),
+            self.with_coordinates.then(|| coordinates_reply(point)),
+        ];
+        let details: Vec<CollectionReply> = details.into_iter().flatten().collect();
+        if details.is_empty() { name } else { CollectionReply::Array([vec![name], details].concat()) }
+    }
+}
+
+/// The position of a member.
+fn position(key: &KeyView, name: &[u8]) -> Option<Point> {
+    key.score(name).map(Point::from_score)
+}
+
+fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CollectionError> {
+    let (longitude, latitude) = (parse_double(longitude)?, parse_double(latitude)?);
+    Point::new(longitude, latitude).ok_or_else(|| {
+        CollectionError::Text(
+            format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into(),
+        )
+    })
+}
+
+/// Parses the name of a distance unit, and returns the length of that unit in meters.
+fn parse_unit(name: &[u8]) -> Result<f64, CollectionError> {
+    match name.to_ascii_lowercase().as_slice() {
+        b"m" => Ok(1.0),
+        b"km" => Ok(1000.0),
+        b"ft" => Ok(0.3048),
+        b"mi" => Ok(1609.34),
+        _ => Err(CollectionError::text("ERR unsupported unit provided. please use M, KM, FT, MI")),
+    }
+}
+
+/// Parses `radius unit`. Returns the circle, and the length of the unit in meters.
+fn parse_radius(radius: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
+    let radius = parse_double(radius).map_err(|_| CollectionError::text("ERR need numeric radius"))?;
+    if radius < 0.0 {
+        return Err(CollectionError::text("ERR radius cannot be negative"));
+    }
+    let meters_per_unit = parse_unit(unit_name)?;
+    Ok((Shape::Circle { radius: radius * meters_per_unit }, meters_per_unit))
+}
+
+/// Parses `width height unit`. Returns the rectangle, and the length of the unit in meters.
+fn parse_rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
+    let width = parse_double(width).map_err(|_| CollectionError::text("ERR need numeric width"))?;
+    let height = parse_double(height).map_err(|_| CollectionError::text("ERR need numeric height"))?;
+    if width < 0.0 || height < 0.0 {
+        return Err(CollectionError::text("ERR height or width cannot be negative"));
+    }
+    let meters_per_unit = parse_unit(unit_name)?;
+    Ok((
+        Shape::Rectangle { width: width * meters_per_unit, height: height * meters_per_unit },
+        meters_per_unit,
+    ))
+}
+
+fn distance_reply(distance: f64) -> CollectionReply {
+    CollectionReply::Bytes(format!("{distance:.4}").into_bytes())
+}
+
+fn coordinates_reply(point: Point) -> CollectionReply {
+    let text = |degrees: f64| {
+        let text = format!("{degrees:.17}");
+        CollectionReply::Decimal(text.trim_end_matches('0').trim_end_matches('.').as_bytes().to_vec())
+    };
+    CollectionReply::Array(vec![text(point.longitude), text(point.latitude)])
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::Keyspace;
+
+    #[test]
+    fn replies_match_redis() {
+        let lines = "
+            geosearch key FROMMEMBER x BYRADIUS 1 m  = []
+            geoadd key 13.361389 38.115556 Palermo 15.087269 37.502669 Catania = 2
+            zscore key Palermo                       = 3479099956230698
+            geodist key Palermo Catania              = 166274.1516
+            geodist key Palermo Catania MI           = 103.3182
+            geodist key Palermo x                    = nil
+            geohash key Palermo Catania x            = [sqc8b49rny0 sqdtr74hyu0 nil]
+            geopos key Palermo x                     = [[13.36138933897018433 38.11555639549629859] nil array]
+            georadius key 15 37 200 km WITHDIST DESC = [[Palermo 190.4424] [Catania 56.4413]]
+            georadiusbymember key Palermo 200 km ASC = [Palermo Catania]
+            geosearch key FROMLONLAT 15 37 BYBOX 400 400 km COUNT 1 WITHHASH = [[Catania 3479447370796909]]
+            geosearch key FROMMEMBER x BYRADIUS 1 m  = ERR could not decode requested zset member
+            geosearch key FROMMEMBER Palermo BYRADIUS 1 m ANY = ERR the ANY argument requires COUNT argument
+            geoadd key 181 0 x                       = ERR invalid longitude,latitude pair 181.000000,0.000000";
+        Keyspace::default().check(lines);
+    }
+
+    #[test]
+    fn search_results_can_be_stored() {
+        let lines = "
+            geoadd from 0 0 center 1 0 east 0 2 north   = 3
+            geosearchstore to from FROMLONLAT 0 0 BYRADIUS 200 km = 2
+            zrange to 0 -1 WITHSCORES                   = [center: 3377699720527872, east: 3377736806566050]
+            geosearchstore to from FROMMEMBER center BYBOX 100 900 km STOREDIST COUNT 5 DESC = 2
+            zrange to 0 -1                              = [center north]
+            georadius from 0 0 300 km STORE other STOREDIST to COUNT 1 DESC = 1
+            zrange to 0 -1 WITHSCORES                   = [north: 222.45262064898048]
+            zcard other                                 = 0
+            georadius from 0 0 200 km WITHDIST          = [[center 0.0003] [east 111.2263]]
+            georadiusbymember from east 1 m store from  = 1
+            zrange from 0 -1                            = [east]
+            georadiusbymember none east 1 m store from  = 0
+            zcard from                                  = 0
+            geosearchstore to to FROMLONLAT 0 0 BYRADIUS 1 m STORE a = ERR syntax error
+            geosearchstore to to FROMLONLAT 0 0 BYRADIUS 1 m WITHDIST = ERR GEOSEARCHSTORE is not compatible with \
+                WITHDIST, WITHHASH and WITHCOORD options
+            georadius to 0 0 1 m WITHHASH STORE a       = ERR STORE option in GEORADIUS is not compatible with \
+                WITHDIST, WITHHASH and WITHCOORD options
+            georadius_ro to 0 0 1 m STORE a             = ERR syntax error
+            georadius to 0 0 1 m STORE                  = ERR syntax error";
+        Keyspace::default().check(lines);
+    }
+
+    #[test]
+    fn searches_wrap_around_the_antimeridian() {
+        let lines = "
+            geoadd key 180 0 east -180 0 west 179.99 0 near 179 0 far = 4
+            geosearch key FROMLONLAT -179.99 0 BYRADIUS 3 km ASC = [west east near]";
+        Keyspace::default().check(lines);
+    }
+
+    #[test]
+    fn members_in_the_center_cell_are_found_first() {
+        let lines = "
+            geoadd key 45 65 middle -135 85.05 beyond-the-pole = 2
+            georadiusbymember key middle 5009431 m             = [middle beyond-the-pole]
+            georadiusbymember key middle 5009431 m COUNT 1 ANY = [middle]
+            geoadd city -73.9902 40.7362 north -74.0131 40.7126 south = 2
+            georadius city -73.9798 40.7598 10 km              = [south north]";
+        Keyspace::default().check(lines);
+    }
+}

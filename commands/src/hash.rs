@@ -1,0 +1,283 @@
+//! Hash commands.
+
+use gyre_storage::{Element, ElementKind};
+
+use crate::args::parse_i64;
+use crate::collection::NameArgs;
+use crate::extended::Extended;
+use crate::key_view::KeyView;
+use crate::limits::check_repetitions;
+use crate::random::sample_reply;
+use crate::reply::{CollectionError, CollectionReply};
+use crate::spec::key_spec::key;
+use crate::spec::{CommandSpec, Group, Handler};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::Hash.command("hset", -4, Handler::Collection(hset))
+        .flags("write denyoom fast").key_specs(&[key("RW update")])
+        .named_elements(KIND, NameArgs::FirstOfPair).events('h', |log| log.touched("hset"))
+        .arguments("key field-value:(field value)...").since("2.0.0")
+        .complexity("O(M log N) for M fields given and a hash of N fields")
+        .summary("Write fields of a hash, and report how many are new; each field is versioned separately"),
+    Group::Hash.command("hsetnx", 4, Handler::Collection(hsetnx))
+        .flags("write denyoom fast").key_specs(&[key("RW insert")]).named_elements(KIND, NameArgs::One(0))
+        .events('h', |log| log.updated("hset"))
+        .arguments("key field value").since("2.0.0").complexity("O(log N) for N fields")
+        .summary("Add a field to a hash, but never overwrite an existing one"),
+    Group::Hash.command("hmset", -4, Handler::Collection(hmset))
+        .flags("write denyoom fast").key_specs(&[key("RW update")])
+        .named_elements(KIND, NameArgs::FirstOfPair).events('h', |log| log.touched("hset"))
+        .arguments("key field-value:(field value)...").since("2.0.0")
+        .complexity("O(M log N) for M fields given and a hash of N fields").deprecated("4.0.0", "`HSET`")
+        .summary("Like HSET, but reply OK instead of a count"),
+    Group::Hash.command("hget", 3, Handler::Collection(hget))
+        .flags("readonly fast").key_specs(&[key("RO access")]).named_elements(KIND, NameArgs::One(0))
+        .arguments("key field").since("2.0.0").complexity("O(log N) for N fields")
+        .summary("Look up one field's value; the reply is nil if the field is missing"),
+    Group::Hash.command("hmget", -3, Handler::Collection(hmget))
+        .flags("readonly fast").key_specs(&[key("RO access")]).named_elements(KIND, NameArgs::All)
+        .arguments("key field...").since("2.0.0")
+        .complexity("O(M log N) for M fields given and a hash of N fields")
+        .summary("Look up several fields, with nil for each missing one"),
+    Group::Hash.command("hdel", -3, Handler::Collection(hdel))
+        .flags("write fast").key_specs(&[key("RW delete")]).named_elements(KIND, NameArgs::All)
+        .events('h', |log| log.updated("hdel"))
+        .arguments("key field...").since("2.0.0")
+        .complexity("O(M log N) for M fields given and a hash of N fields")
+        .summary("Drop the named fields, and report how many of them existed"),
+    Group::Hash.command("hexists", 3, Handler::Collection(hexists))
+        .flags("readonly fast").key_specs(&[key("RO")]).named_elements(KIND, NameArgs::One(0))
+        .arguments("key field").since("2.0.0").complexity("O(log N) for N fields")
+        .summary("Reply 1 if the hash has this field, and 0 otherwise"),
+    Group::Hash.command("hlen", 2, Handler::Collection(hlen))
+        .flags("readonly fast").key_specs(&[key("RO")]).arguments("key").since("2.0.0")
+        .summary("Report a hash's field count"),
+    Group::Hash.command("hstrlen", 3, Handler::Collection(hstrlen))
+        .flags("readonly fast").key_specs(&[key("RO")]).named_elements(KIND, NameArgs::One(0))
+        .arguments("key field").since("3.2.0").complexity("O(log N) for N fields")
+        .summary("Report the length of one field's value, in bytes"),
+    Group::Hash.command("hkeys", 2, Handler::Collection(hkeys))
+        .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output_order"])
+        .arguments("key").since("2.0.0").complexity("O(N) for N fields")
+        .summary("List a hash's field names, in unspecified order"),
+    Group::Hash.command("hvals", 2, Handler::Collection(hvals))
+        .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output_order"])
+        .arguments("key").since("2.0.0").complexity("O(N) for N fields")
+        .summary("List the values of a hash's fields, in unspecified order"),
+    Group::Hash.command("hgetall", 2, Handler::Collection(hgetall))
+        .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output_order"])
+        .arguments("key").since("2.0.0").complexity("O(N) for N fields")
+        .summary("Read an entire hash as name-value pairs, in unspecified order"),
+    Group::Hash.command("hincrby", 4, Handler::Collection(hincrby))
+        .flags("write denyoom fast").key_specs(&[key("RW access update")])
+        .named_elements(KIND, NameArgs::One(0)).events('h', |log| log.touched("hincrby"))
+        .arguments("key field increment:integer").since("2.0.0").complexity("O(log N) for N fields")
+        .summary("Add a signed integer to a field; if the field is changed on both sides of a network partition, only the later result is kept"),
+    Group::Hash.command("hincrbyfloat", 4, Handler::Collection(hincrbyfloat))
+        .flags("write denyoom fast").key_specs(&[key("RW access update")])
+        .named_elements(KIND, NameArgs::One(0)).events('h', |log| log.touched("hincrbyfloat"))
+        .arguments("key field increment:double").since("2.6.0").complexity("O(log N) for N fields")
+        .summary("Add a decimal number to a field; if the field is changed on both sides of a network partition, only the later result is kept"),
+    Group::Hash.command("hrandfield", -2, Handler::Collection(hrandfield))
+        .flags("readonly").key_specs(&[key("RO access")]).random_elements()
+        .tips(&["nondeterministic_output"])
+        .arguments("key [options:(count:integer [WITHVALUES])]").since("6.2.0")
+        .complexity("O(M log N) for M fields returned and a hash of N fields")
+        .summary("Pick fields of a hash uniformly at random; a negative count allows repeats"),
+];
+
+const KIND: ElementKind = ElementKind::Hash;
+
+/// `HSET key field value …`: returns the number of fields added.
+fn hset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    put_all(key, args, "ERR wrong number of arguments for 'hset' command").map(CollectionReply::count)
+}
+
+/// `HMSET key field value …`.
+fn hmset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    put_all(key, args, "ERR wrong number of arguments for 'hmset' command").map(|_| CollectionReply::Ok)
+}
+
+/// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error message to
+/// return if `args` is empty, or if the last field has no value.
+fn put_all(key: &mut KeyView, args: &[&[u8]], arity_error: &'static str) -> Result<usize, CollectionError> {
+    let (pairs, leftover_args) = args.as_chunks::<2>();
+    if pairs.is_empty() || !leftover_args.is_empty() {
+        return Err(CollectionError::text(arity_error));
+    }
+    key.check_kind(KIND)?;
+    Ok(pairs.iter().filter(|[field, value]| key.put(KIND, field, value)).count())
+}
+
+/// `HSETNX key field value`: returns whether the field was added. An existing field is left unchanged.
+fn hsetnx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let &[field, value] = args else { return Err(CollectionError::SYNTAX) };
+    Ok(CollectionReply::flag(key.get(KIND, field).is_none() && key.put(KIND, field, value)))
+}
+
+/// `HGET key field`.
+fn hget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(args.first().map_or(CollectionReply::Nil, |field| field_value_reply(key, field)))
+}
+
+/// `HMGET key field …`.
+fn hmget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let fields: Vec<Option<&Element>> = args.iter().map(|field| key.get(KIND, field)).collect();
+    check_repetitions(fields.iter().copied().flatten(), |field| field.value().len())?;
+    Ok(CollectionReply::Array(
+        fields.into_iter().map(|field| field.map_or(CollectionReply::Nil, value_reply)).collect(),
+    ))
+}
+
+fn field_value_reply(key: &KeyView, field: &[u8]) -> CollectionReply {
+    key.get(KIND, field).map_or(CollectionReply::Nil, value_reply)
+}
+
+/// `HDEL key field …`: returns the number of fields removed.
+fn hdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::count(args.iter().filter(|field| key.remove(KIND, field)).count()))
+}
+
+/// `HEXISTS key field`.
+fn hexists(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::flag(args.first().is_some_and(|field| key.get(KIND, field).is_some())))
+}
+
+/// `HLEN key`: returns the number of fields.
+fn hlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::count(key.len(KIND)))
+}
+
+/// `HSTRLEN key field`: returns the length of the value in bytes.
+fn hstrlen(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let field = args.first().and_then(|field| key.get(KIND, field));
+    Ok(CollectionReply::count(field.map_or(0, |field| field.value().len())))
+}
+
+/// `HKEYS key`.
+fn hkeys(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::Array(key.iter(KIND, 0).map(name_reply).collect()))
+}
+
+/// `HVALS key`.
+fn hvals(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::Array(key.iter(KIND, 0).map(value_reply).collect()))
+}
+
+/// `HGETALL key`.
+fn hgetall(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let mut items = Vec::with_capacity(2 * key.len(KIND));
+    key.iter(KIND, 0).for_each(|field| items.extend([name_reply(field), value_reply(field)]));
+    Ok(CollectionReply::Map(items))
+}
+
+fn name_reply(field: &Element) -> CollectionReply {
+    CollectionReply::bytes(field.name())
+}
+
+fn value_reply(field: &Element) -> CollectionReply {
+    CollectionReply::bytes(field.value())
+}
+
+/// `HINCRBY key field increment`.
+fn hincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
+    let increment = parse_i64(increment)?;
+    key.check_kind(KIND)?;
+    let current_value = key.get(KIND, field).map_or(Ok(0), |field| parse_i64(field.value()));
+    let current_value =
+        current_value.map_err(|_| CollectionError::text("ERR hash value is not an integer"))?;
+    let sum = current_value.checked_add(increment);
+    let sum = sum.ok_or(CollectionError::text("ERR increment or decrement would overflow"))?;
+    key.put(KIND, field, sum.to_string().as_bytes());
+    Ok(CollectionReply::Integer(sum))
+}
+
+/// `HINCRBYFLOAT key field increment`.
+fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
+    let increment = Extended::parse(increment).ok_or(CollectionError::NOT_A_FLOAT)?;
+    // Adding zero fails only if the increment is infinite, for which Redis has a separate error message.
+    let increment =
+        increment.checked_add(Extended::ZERO).ok_or(CollectionError::text("ERR value is NaN or Infinity"))?;
+    key.check_kind(KIND)?;
+    let current_value =
+        key.get(KIND, field).map_or(Some(Extended::ZERO), |field| Extended::parse(field.value()));
+    let current_value = current_value.ok_or(CollectionError::text("ERR hash value is not a float"))?;
+    let sum = current_value
+        .checked_add(increment)
+        .ok_or(CollectionError::text("ERR increment would produce NaN or Infinity"))?;
+    let sum = sum.to_text().into_bytes();
+    key.put(KIND, field, &sum);
+    Ok(CollectionReply::Bytes(sum))
+}
+
+/// `HRANDFIELD key [count [WITHVALUES]]`.
+fn hrandfield(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    sample_reply(key, KIND, args, "withvalues", value_reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::Keyspace;
+
+    #[test]
+    fn replies_match_redis() {
+        let lines = "
+            hget key a                   = nil
+            hgetall key                  = {}
+            hrandfield key               = nil
+            hrandfield key -5            = []
+            hset key a 1 b 2 a 3         = 2
+            hset key a                   = ERR wrong number of arguments for 'hset' command
+            hmset key a 1 b              = ERR wrong number of arguments for 'hmset' command
+            hmset key c '' a 4           = OK
+            hsetnx key a 5               = 0
+            hsetnx key d text            = 1
+            hmget key a x c              = [4 nil '']
+            hgetall key                  = {a: 4, b: 2, c: '', d: text}
+            hlen key                     = 4
+            hstrlen key d                = 4
+            hstrlen key x                = 0
+            hexists key d                = 1
+            hexists key x                = 0
+            hincrby key a -5             = -1
+            hincrby key new 5            = 5
+            hincrby key a x              = ERR value is not an integer or out of range
+            hincrby key d 1              = ERR hash value is not an integer
+            hincrby key a -9223372036854775808 = ERR increment or decrement would overflow
+            hincrbyfloat key a 1.1       = 0.1
+            hincrbyfloat key a 0.2       = 0.3
+            hincrbyfloat key a x         = ERR value is not a valid float
+            hincrbyfloat key a inf       = ERR value is NaN or Infinity
+            hincrbyfloat key d 1         = ERR hash value is not a float
+            hdel key a b c x a           = 3
+            hdel key new                 = 1
+            hkeys key                    = [d]
+            hvals key                    = [text]
+            hrandfield key               = d
+            hrandfield key 5             = [d]
+            hrandfield key -2            = [d d]
+            hrandfield key -1 withValues = [d: text]
+            hrandfield key 0 withvalues  = []
+            hrandfield key 1 x           = ERR syntax error
+            hrandfield key x x           = ERR value is not an integer or out of range
+            hrandfield key 4611686018427387904 withvalues = ERR value is out of range
+            sadd key a                   = WRONGTYPE Operation against a key holding the wrong kind of value
+            hdel key d                   = 1
+            sadd key a                   = 1
+            hlen key                     = WRONGTYPE Operation against a key holding the wrong kind of value";
+        Keyspace::default().check(lines);
+    }
+}

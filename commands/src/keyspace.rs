@@ -1,0 +1,172 @@
+//! The interface through which data commands read and write keys.
+
+use futures_util::future::LocalBoxFuture;
+use gyre_protocol::Reply;
+use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
+
+use crate::collection::{CollectionCommand, ElementAccess, encode_command, single_result};
+use crate::environment::Environment;
+use crate::error::{CommandError, CommandResult, Failure};
+use crate::footprint::Footprint;
+use crate::gather::gather;
+use crate::operation::{Rmw, RmwReply, key_view};
+
+/// A key and its value.
+pub type Pair<'a> = (&'a [u8], &'a [u8]);
+
+/// The keys of the cluster or of a transaction, at the client's consistency levels. Methods without a `db`
+/// parameter use the selected database.
+#[expect(async_fn_in_trait, reason = "a command stays on one thread, so its futures need not be `Send`")]
+pub trait Keyspace: Environment + Sized {
+    /// Reads the record of `key`.
+    async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError>;
+
+    /// Performs a blind write of a string, or of a tombstone if `value` is `None`.
+    async fn write(
+        &self,
+        db: u8,
+        key: &[u8],
+        value: Option<&[u8]>,
+        expiry: Option<UnixMillis>,
+    ) -> Result<(), CommandError>;
+
+    /// Runs a read-modify-write on the key's primary.
+    async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError>;
+
+    /// Like [`Keyspace::read`], but the result need only have the key's existence, type and expiry.
+    async fn read_metadata(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
+        Keyspace::read(self, db, key).await
+    }
+
+    /// Like [`Keyspace::read_metadata`], but does not count as an access by the client. `None` if the read
+    /// fails.
+    async fn peek(&self, db: u8, key: &[u8]) -> Option<Record> {
+        Keyspace::read(self, db, key).await.ok()
+    }
+
+    /// Like [`Keyspace::read`], but for a large collection on disk, may read only the elements with the given
+    /// IDs, or fail with [`Failure::LargeCollection`] if the IDs are `None`.
+    async fn read_elements(
+        &self,
+        key: &[u8],
+        _ids: impl FnOnce() -> Option<Vec<ElementId>>,
+    ) -> Result<Record, CommandError> {
+        Keyspace::read(self, self.db(), key).await
+    }
+
+    /// Like [`Keyspace::rmw`], for an `rmw` that only reads.
+    async fn read_on_primary(&self, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
+        Keyspace::rmw(self, self.db(), key, rmw).await
+    }
+
+    /// Reads the distinct `keys`, and returns their records in the same order. Adds the records to
+    /// `footprint`, except in a transaction, which counts its reads itself.
+    async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {
+        let records = gather(keys, async |key| {
+            let record = Keyspace::read(self, self.db(), key).await?;
+            if !self.is_in_transaction() {
+                footprint.add_read(self, KeyRef::new(self.db(), key), &record)?;
+            }
+            Ok(record)
+        });
+        records.await
+    }
+
+    /// Writes `pairs` in order, so the last value wins if a key occurs twice.
+    async fn write_many(&self, pairs: &[Pair<'_>]) -> Result<(), CommandError> {
+        for (key, value) in pairs {
+            Keyspace::write(self, self.db(), key, Some(value), None).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs the read-only `command` on the collection at `key`.
+    async fn query(&self, command: CollectionCommand, key: &[u8], args: &[&[u8]]) -> CommandResult {
+        let record =
+            match (self.read_elements(key, || command.elements.named_ids(args)).await, command.elements) {
+                // The primary's random seed changes only once per millisecond, so consecutive commands would
+                // pick the same elements there. Read the whole collection instead.
+                (Err(CommandError::Cluster(Failure::LargeCollection)), ElementAccess::Random) => {
+                    Keyspace::read(self, self.db(), key).await?
+                }
+                // The primary waits until the collection is loaded.
+                (Err(CommandError::Cluster(Failure::LargeCollection)), _) => {
+                    let commands = &encode_command(command.name.as_bytes(), args);
+                    let reply = self.read_on_primary(key, &Rmw::Collection { commands }).await?;
+                    return Ok(single_result(reply)?.into());
+                }
+                (result, _) => result?,
+            };
+        Ok((command.run)(&mut key_view(&record, self.now(), self.random_seed()), args)?.into())
+    }
+}
+
+type Boxed<'a, T> = LocalBoxFuture<'a, Result<T, CommandError>>;
+
+/// [`Keyspace`] with boxed futures, for the async handlers in the command table, which cannot be generic.
+pub trait DynKeyspace: Environment {
+    fn read<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
+    fn read_metadata<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
+    fn peek<'a>(&'a self, db: u8, key: &'a [u8]) -> LocalBoxFuture<'a, Option<Record>>;
+    fn write<'a>(
+        &'a self,
+        db: u8,
+        key: &'a [u8],
+        value: Option<&'a [u8]>,
+        expiry: Option<UnixMillis>,
+    ) -> Boxed<'a, ()>;
+    fn rmw<'a>(&'a self, db: u8, key: &'a [u8], rmw: &'a Rmw<'a>) -> Boxed<'a, RmwReply>;
+    fn read_many<'a>(&'a self, keys: &'a [&'a [u8]], footprint: &'a Footprint) -> Boxed<'a, Vec<Record>>;
+    fn write_many<'a>(&'a self, pairs: &'a [Pair<'a>]) -> Boxed<'a, ()>;
+    fn query<'a>(
+        &'a self,
+        command: CollectionCommand,
+        key: &'a [u8],
+        args: &'a [&'a [u8]],
+    ) -> Boxed<'a, Reply>;
+}
+
+impl<K: Keyspace> DynKeyspace for K {
+    fn read<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record> {
+        Box::pin(Keyspace::read(self, db, key))
+    }
+
+    fn read_metadata<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record> {
+        Box::pin(Keyspace::read_metadata(self, db, key))
+    }
+
+    fn peek<'a>(&'a self, db: u8, key: &'a [u8]) -> LocalBoxFuture<'a, Option<Record>> {
+        Box::pin(Keyspace::peek(self, db, key))
+    }
+
+    fn write<'a>(
+        &'a self,
+        db: u8,
+        key: &'a [u8],
+        value: Option<&'a [u8]>,
+        expiry: Option<UnixMillis>,
+    ) -> Boxed<'a, ()> {
+        Box::pin(Keyspace::write(self, db, key, value, expiry))
+    }
+
+    fn rmw<'a>(&'a self, db: u8, key: &'a [u8], rmw: &'a Rmw<'a>) -> Boxed<'a, RmwReply> {
+        Box::pin(Keyspace::rmw(self, db, key, rmw))
+    }
+
+    fn read_many<'a>(&'a self, keys: &'a [&'a [u8]], footprint: &'a Footprint) -> Boxed<'a, Vec<Record>> {
+        Box::pin(Keyspace::read_many(self, keys, footprint))
+    }
+
+    fn write_many<'a>(&'a self, pairs: &'a [Pair<'a>]) -> Boxed<'a, ()> {
+        Box::pin(Keyspace::write_many(self, pairs))
+    }
+
+    fn query<'a>(
+        &'a self,
+        command: CollectionCommand,
+        key: &'a [u8],
+        args: &'a [&'a [u8]],
+    ) -> Boxed<'a, Reply> {
+        Box::pin(Keyspace::query(self, command, key, args))
+    }
+}

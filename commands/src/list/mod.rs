@@ -1,0 +1,343 @@
+//! List commands.
+
+pub(crate) mod moves;
+
+use std::ops::Range;
+
+use gyre_storage::{Element, ElementId, ElementKind};
+
+use crate::args;
+use crate::args::{is_keyword, magnitude, parse_at_least, parse_i64, parse_negatable_i64};
+use crate::key_view::{End, KeyView};
+use crate::reply::{CollectionError, CollectionReply};
+use crate::spec::key_spec::key;
+use crate::spec::{CommandSpec, Group, Handler, Traits};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::List.command("lpush", -3, Handler::Collection(lpush))
+        .flags("write denyoom fast").key_specs(&[key("RW insert")]).with(Traits::SIGNALS)
+        .events('l', |log| log.updated("lpush"))
+        .arguments("key element...").since("1.0.0")
+        .complexity("O(M log N) for M elements given and a list of N elements")
+        .summary("Insert values at the head of a list, and report its new length"),
+    Group::List.command("rpush", -3, Handler::Collection(rpush))
+        .flags("write denyoom fast").key_specs(&[key("RW insert")]).with(Traits::SIGNALS)
+        .events('l', |log| log.updated("rpush"))
+        .arguments("key element...").since("1.0.0")
+        .complexity("O(M log N) for M elements given and a list of N elements")
+        .summary("Insert values at the tail of a list, and report its new length"),
+    Group::List.command("lpushx", -3, Handler::Collection(lpushx))
+        .flags("write denyoom fast").key_specs(&[key("RW insert")]).with(Traits::SIGNALS)
+        .events('l', |log| log.updated("lpush"))
+        .arguments("key element...").since("2.2.0")
+        .complexity("O(M log N) for M elements given and a list of N elements")
+        .summary("Like LPUSH, but never create the key"),
+    Group::List.command("rpushx", -3, Handler::Collection(rpushx))
+        .flags("write denyoom fast").key_specs(&[key("RW insert")]).with(Traits::SIGNALS)
+        .events('l', |log| log.updated("rpush"))
+        .arguments("key element...").since("2.2.0")
+        .complexity("O(M log N) for M elements given and a list of N elements")
+        .summary("Like RPUSH, but never create the key"),
+    Group::List.command("lpop", -2, Handler::Collection(lpop))
+        .flags("write fast").key_specs(&[key("RW access delete")]).events('l', |log| log.updated("lpop"))
+        .arguments("key [count:integer]").since("1.0.0")
+        .complexity("O(M log N) for M elements removed and a list of N elements")
+        .summary("Take one value, or up to a given number of values, off the head of a list"),
+    Group::List.command("rpop", -2, Handler::Collection(rpop))
+        .flags("write fast").key_specs(&[key("RW access delete")]).events('l', |log| log.updated("rpop"))
+        .arguments("key [count:integer]").since("1.0.0")
+        .complexity("O(M log N) for M elements removed and a list of N elements")
+        .summary("Take one value, or up to a given number of values, off the tail of a list"),
+    Group::List.command("llen", 2, Handler::Collection(llen))
+        .flags("readonly fast").key_specs(&[key("RO")]).arguments("key").since("1.0.0")
+        .summary("Report a list's element count"),
+    Group::List.command("lindex", 3, Handler::Collection(lindex))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key index:integer").since("1.0.0").complexity("O(log N) for N elements")
+        .summary("Read the value at one position; negative positions count from the tail"),
+    Group::List.command("lrange", 4, Handler::Collection(lrange))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key start:integer stop:integer").since("1.0.0")
+        .complexity("O(log N + M) for M elements returned and a list of N elements")
+        .summary("Read the values between two positions, inclusive; negative positions count from the tail"),
+    Group::List.command("lset", 4, Handler::Collection(lset))
+        .flags("write denyoom").key_specs(&[key("RW update")]).events('l', |log| log.touched("lset"))
+        .arguments("key index:integer element").since("1.0.0").complexity("O(log N) for N elements")
+        .summary("Overwrite the value at an existing position of a list"),
+    Group::List.command("linsert", 5, Handler::Collection(linsert))
+        .flags("write denyoom").key_specs(&[key("RW insert")]).with(Traits::SIGNALS)
+        .events('l', |log| log.updated("linsert"))
+        .arguments("key where:<BEFORE|AFTER> pivot element").since("2.2.0").complexity("O(N) for N elements")
+        .summary("Search a list for a pivot value, and add a new value next to the pivot's first occurrence"),
+    Group::List.command("lrem", 4, Handler::Collection(lrem))
+        .flags("write").key_specs(&[key("RW delete")]).events('l', |log| log.updated("lrem"))
+        .arguments("key count:integer element").since("1.0.0")
+        .complexity("O(N + M log N) for M elements removed and a list of N elements")
+        .summary("Delete all occurrences of a value, or up to a given number of them, starting at the head or the tail"),
+    Group::List.command("ltrim", 4, Handler::Collection(ltrim))
+        .flags("write").key_specs(&[key("RW delete")]).events('l', |log| log.touched("ltrim"))
+        .arguments("key start:integer stop:integer").since("1.0.0")
+        .complexity("O(M log N) for M elements removed and a list of N elements")
+        .summary("Keep only the values between two positions of a list, and discard the rest"),
+    Group::List.command("lpos", -3, Handler::Collection(lpos))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]")
+        .since("6.0.6")
+        .complexity("O(N) for N elements; with MAXLEN, at most that many elements are examined")
+        .summary("Search a list for a value, and report where it occurs"),
+];
+
+const KIND: ElementKind = ElementKind::List;
+
+impl End {
+    /// Parses `LEFT` or `RIGHT`.
+    pub fn parse(arg: &[u8]) -> Result<End, CollectionError> {
+        match arg {
+            _ if is_keyword(arg, "left") => Ok(End::Left),
+            _ if is_keyword(arg, "right") => Ok(End::Right),
+            _ => Err(CollectionError::SYNTAX),
+        }
+    }
+}
+
+/// `LPUSH key element …`: returns the new length.
+fn lpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    push(key, args, End::Left)
+}
+
+/// `RPUSH key element …`: returns the new length.
+fn rpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    push(key, args, End::Right)
+}
+
+/// `LPUSHX key element …`: `LPUSH`, but only if the list exists.
+fn lpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Left)
+}
+
+/// `RPUSHX key element …`: `RPUSH`, but only if the list exists.
+fn rpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Right)
+}
+
+/// Pushes each of `elements` onto the given `end` of the list, and returns the new length.
+fn push(key: &mut KeyView, elements: &[&[u8]], end: End) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    elements.iter().for_each(|element| key.push(end, element));
+    Ok(CollectionReply::count(key.len(KIND)))
+}
+
+/// `LPOP key [count]`: returns the removed elements.
+fn lpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    pop(key, args, End::Left, "ERR wrong number of arguments for 'lpop' command")
+}
+
+/// `RPOP key [count]`: returns the removed elements, starting with the last element of the list.
+fn rpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    pop(key, args, End::Right, "ERR wrong number of arguments for 'rpop' command")
+}
+
+/// Implements `LPOP` and `RPOP`. `arity_error` is the error text for a call with too many arguments.
+fn pop(
+    key: &mut KeyView,
+    args: &[&[u8]],
+    end: End,
+    arity_error: &'static str,
+) -> Result<CollectionReply, CollectionError> {
+    let count = match args {
+        [] => None,
+        [count] => Some(args::parse_element_count(count)?),
+        _ => return Err(CollectionError::text(arity_error)),
+    };
+    key.check_kind(KIND)?;
+    if key.len(KIND) == 0 {
+        return Ok(if count.is_some() { CollectionReply::NilArray } else { CollectionReply::Nil });
+    }
+    let popped = key.pop(KIND, end, count.unwrap_or(1));
+    let mut values = popped.iter().map(|element| CollectionReply::bytes(element.value()));
+    Ok(match count {
+        Some(_) => CollectionReply::Array(values.collect()),
+        None => values.next().unwrap_or(CollectionReply::Nil),
+    })
+}
+
+/// `LLEN key`.
+fn llen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::count(key.len(KIND)))
+}
+
+/// `LINDEX key index`.
+fn lindex(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    if key.len(KIND) == 0 {
+        return Ok(CollectionReply::Nil);
+    }
+    let &[index] = args else { return Err(CollectionError::SYNTAX) };
+    let resolved_index = args::index_to_rank(parse_i64(index)?, key.len(KIND));
+    let element = resolved_index.and_then(|resolved_index| key.iter(KIND, resolved_index).next());
+    Ok(element.map_or(CollectionReply::Nil, |element| CollectionReply::bytes(element.value())))
+}
+
+/// `LRANGE key start stop`.
+fn lrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let range = parse_index_range(key, args)?;
+    let elements = key.iter(KIND, range.start).take(range.len());
+    Ok(CollectionReply::Array(elements.map(|element| CollectionReply::bytes(element.value())).collect()))
+}
+
+/// `LTRIM key start stop`: keeps only the elements that `LRANGE key start stop` would return.
+fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let range = parse_index_range(key, args)?;
+    let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
+    let ids: Vec<ElementId> = left.chain(right).map(|element| element.id).collect();
+    key.remove_all(ids);
+    Ok(CollectionReply::Ok)
+}
+
+/// `LSET key index element`.
+fn lset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    if key.len(KIND) == 0 {
+        return Err(CollectionError::text("ERR no such key"));
+    }
+    let &[index, element] = args else { return Err(CollectionError::SYNTAX) };
+    let resolved_index = args::index_to_rank(parse_i64(index)?, key.len(KIND));
+    if resolved_index.is_some_and(|resolved_index| key.set_in_list(resolved_index, element)) {
+        Ok(CollectionReply::Ok)
+    } else {
+        Err(CollectionError::text("ERR index out of range"))
+    }
+}
+
+/// `LINSERT key BEFORE|AFTER pivot element`: returns the new length, or -1 if the pivot is not found.
+fn linsert(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[position_keyword, pivot, element] = args else { return Err(CollectionError::SYNTAX) };
+    let is_after = is_keyword(position_keyword, "after");
+    if !is_after && !is_keyword(position_keyword, "before") {
+        return Err(CollectionError::SYNTAX);
+    }
+    key.check_kind(KIND)?;
+    let pivot_index = key.iter(KIND, 0).position(|candidate| candidate.value() == pivot);
+    let Some(pivot_index) = pivot_index else {
+        return Ok(CollectionReply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
+    };
+    key.insert_in_list(pivot_index + usize::from(is_after), element);
+    Ok(CollectionReply::count(key.len(KIND)))
+}
+
+/// `LREM key count element`: removes the first `count` occurrences of `element`. If `count` is negative, it
+/// removes the last `-count` occurrences instead, and if `count` is 0, it removes all occurrences. Returns
+/// the number of elements removed.
+fn lrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[count, element] = args else { return Err(CollectionError::SYNTAX) };
+    let count = parse_i64(count)?;
+    key.check_kind(KIND)?;
+    let (end, limit) = (if count < 0 { End::Right } else { End::Left }, magnitude(count));
+    let limit = if limit == 0 { usize::MAX } else { limit };
+    let matching = enumerate_from(key, end).filter(|(_, candidate)| candidate.value() == element).take(limit);
+    let ids: Vec<ElementId> = matching.map(|(_, candidate)| candidate.id).collect();
+    let removed_count = ids.len();
+    key.remove_all(ids);
+    Ok(CollectionReply::count(removed_count))
+}
+
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the index of an occurrence of
+/// `element` or, with `COUNT`, the indexes of several occurrences.
+fn lpos(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let Some((element, options)) = args.split_first() else { return Err(CollectionError::SYNTAX) };
+    let (mut start_rank, mut count, mut max_len) = (1, None, 0);
+    for option in options.chunks(2) {
+        match option {
+            [name, value] if is_keyword(name, "rank") => start_rank = parse_match_rank(value)?,
+            [name, value] if is_keyword(name, "count") => {
+                count = Some(parse_at_least(0, value, "ERR COUNT can't be negative")?);
+            }
+            [name, value] if is_keyword(name, "maxlen") => {
+                max_len = parse_at_least(0, value, "ERR MAXLEN can't be negative")?;
+            }
+            _ => return Err(CollectionError::SYNTAX),
+        }
+    }
+    key.check_kind(KIND)?;
+    let max_len = if max_len == 0 { usize::MAX } else { max_len };
+    let matches = enumerate_from(key, if start_rank < 0 { End::Right } else { End::Left })
+        .take(max_len)
+        .filter(|(_, candidate)| candidate.value() == *element)
+        .skip(magnitude(start_rank) - 1);
+    let mut indexes = matches.map(|(index, _)| CollectionReply::count(index));
+    Ok(match count {
+        None => indexes.next().unwrap_or(CollectionReply::Nil),
+        Some(0) => CollectionReply::Array(indexes.collect()),
+        Some(count) => CollectionReply::Array(indexes.take(count).collect()),
+    })
+}
+
+/// Parses the `RANK` option of `LPOS`, which selects the first match to return: 1 is the match nearest to the
+/// head of the list, and -1 is the match nearest to the tail.
+fn parse_match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
+    match parse_negatable_i64(arg)? {
+        0 => Err(CollectionError::text(
+            "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start \
+             from the end of the list",
+        )),
+        rank => Ok(rank),
+    }
+}
+
+/// Parses the arguments `start stop`, and returns the list indexes that they select. `start` and `stop` are
+/// both inclusive.
+fn parse_index_range(key: &KeyView, args: &[&[u8]]) -> Result<Range<usize>, CollectionError> {
+    let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
+    let (start, stop) = (parse_i64(start)?, parse_i64(stop)?);
+    key.check_kind(KIND)?;
+    Ok(args::indexes_to_rank_range(start, stop, key.len(KIND)))
+}
+
+/// Iterates over all elements with their indexes, from the given `end` of the list to the opposite one.
+fn enumerate_from(key: &KeyView, end: End) -> Box<dyn Iterator<Item = (usize, &Element)> + '_> {
+    match end {
+        End::Left => Box::new(key.iter(KIND, 0).enumerate()),
+        End::Right => Box::new((0..key.len(KIND)).rev().zip(key.iter_back(KIND))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::Keyspace;
+
+    #[test]
+    fn replies_match_redis() {
+        let lines = "
+            lpushx l a                = 0
+            lset l 0 a                = ERR no such key
+            lpop l                    = nil
+            rpush l c d e             = 3
+            LPUSH l b a               = 5
+            lrange l 0 -1             = [a b c d e]
+            lrange l -3 3             = [c d]
+            lrange l 3 1              = []
+            lindex l -2               = d
+            lindex l 5                = nil
+            lset l -6 x               = ERR index out of range
+            linsert l before a x      = 6
+            linsert l AFTER e x       = 7
+            linsert l after y x       = -1
+            lpos l x                  = 0
+            lpos l x rank -1          = 6
+            lpos l x count 0 maxlen 6 = [0]
+            lpos l x rank -1 count 0  = [6 0]
+            lrem l -1 x               = 1
+            lpop l 2                  = [x a]
+            rpop l 0                  = []
+            rpop l -1                 = ERR value is out of range, must be positive
+            lrange l 0 -1             = [b c d e]
+            ltrim l 1 -2              = OK
+            rpop l 9                  = [d c]
+            rpop l 9                  = nil array
+            hset l a b                = 1
+            llen l                    = WRONGTYPE Operation against a key holding the wrong kind of value";
+        Keyspace::default().check(lines);
+    }
+}

@@ -1,0 +1,83 @@
+//! Multi-key commands: how to find their key arguments, and the types of their results.
+
+use std::ops::Range;
+
+use gyre_storage::ElementKind;
+
+use crate::key_view::KeyView;
+use crate::reply::{CollectionError, CollectionReply};
+
+/// The handler of a multi-key command. `sources` are the keys that it reads, and `args` are all of the
+/// command's arguments, including the key names.
+pub type MultiKeyHandler = fn(sources: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError>;
+
+/// A command that reads several keys, and may overwrite a destination key.
+#[derive(Clone, Copy, Debug)]
+pub struct Combiner {
+    /// Finds the positions of the key names in `args`.
+    pub key_positions: fn(args: &[&[u8]]) -> Result<KeyPositions, CollectionError>,
+    pub run: MultiKeyHandler,
+}
+
+/// The positions of the keys among a command's arguments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyPositions {
+    /// The position of the key that the result overwrites, if the command stores its result.
+    pub destination: Option<usize>,
+    /// The positions of the keys that the command reads.
+    pub sources: Range<usize>,
+}
+
+/// The result of a multi-key command.
+#[derive(Clone, Debug, PartialEq)]
+pub struct MultiKeyResult {
+    pub reply: CollectionReply,
+    /// The new value of the destination key, or `None` if the command stores nothing.
+    pub new_collection: Option<NewCollection>,
+}
+
+/// A collection to store at a destination key. If the collection has no elements, the key is deleted instead.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewCollection {
+    pub kind: ElementKind,
+    /// The name and value of each element.
+    pub elements: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl MultiKeyResult {
+    /// A result that consists only of `reply`. Nothing is stored.
+    pub(crate) fn reply_only(reply: CollectionReply) -> MultiKeyResult {
+        MultiKeyResult { reply, new_collection: None }
+    }
+
+    /// The result of a command that stores `elements` as a new collection, and replies with their number.
+    pub(crate) fn store_and_count(
+        kind: ElementKind,
+        elements: impl Iterator<Item = (Vec<u8>, Vec<u8>)>,
+    ) -> MultiKeyResult {
+        let elements: Vec<_> = elements.collect();
+        MultiKeyResult {
+            reply: CollectionReply::count(elements.len()),
+            new_collection: Some(NewCollection { kind, elements }),
+        }
+    }
+}
+
+/// Finds the keys of a command whose arguments are `key …`, that is, only source keys.
+pub(crate) fn all_sources(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    Ok(KeyPositions { destination: None, sources: 0..args.len() })
+}
+
+/// Finds the keys of a command whose arguments are `destination key …`.
+pub(crate) fn destination_and_sources(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    Ok(KeyPositions { destination: Some(0), sources: args.len().min(1)..args.len() })
+}
+
+/// Finds the keys of a command whose arguments begin with `destination source`, and contain no other keys.
+pub(crate) fn destination_and_one_source(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    if args.len() < 2 {
+        Err(CollectionError::SYNTAX)
+    } else {
+        Ok(KeyPositions { destination: Some(0), sources: 1..2 })
+    }
+}

@@ -1,0 +1,541 @@
+//! Read-modify-writes (RMWs): commands that must read a key before they write it.
+//!
+//! A key's primary runs the key's RMWs one at a time. For each RMW, it reads the key's record and calls
+//! `apply`, a pure function that returns the reply and the row to write, if any. The caller assigns the
+//! row's version, which must be greater than every version in the record.
+//!
+//! An increment writes the [`Cell::Counter`] of the actor that runs it. That cell holds the sum of the
+//! actor's increments. The key's value is the register's value plus the sums of all actors
+//! ([`Record::view`]). Other writes of a string value normally store a new register row, which supersedes the
+//! counter cells.
+//!
+//! An RMW with a causal context writes the [`Cell::Siblings`] of the actor that runs it. All other RMWs treat
+//! the newest sibling as the key's value and write a register row, which replaces all siblings.
+
+pub mod bitfield;
+pub mod context;
+pub(crate) mod counter;
+mod edit;
+pub(crate) mod elements;
+mod expiry;
+pub mod limits;
+mod set;
+mod siblings;
+#[cfg(test)]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_possible_wrap,
+    clippy::needless_pass_by_value,
+    reason = "the model uses small numbers"
+)]
+mod tests;
+mod wire;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use gyre_storage::siblings::Dot;
+use gyre_storage::{
+    Body, Cell, EMBSTR_BYTES_MAX, KeyRef, Patch, Record, Row, StringEncoding, UnixMillis, ValueView, Version,
+};
+
+use crate::reply::{CollectionError, CollectionReply};
+use edit::StringEditor;
+
+pub use elements::{key_view, put_command};
+pub use siblings::{
+    ACTORS_REBASE_THRESHOLD, SIBLING_BYTES_MAX, SIBLINGS_MAX, SIBLINGS_TOTAL_BYTES_MAX,
+    SIBLINGS_WARN_THRESHOLD,
+};
+pub use wire::MalformedRmw;
+
+/// The maximum length of a string that an RMW builds, regardless of `proto-max-bulk-len`.
+pub const STRING_BYTES_MAX: u64 = 2 << 30;
+
+/// The condition under which a SET writes the key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SetCondition {
+    /// Unconditionally.
+    #[default]
+    Always,
+    /// Only if the key does not exist.
+    Nx,
+    /// Only if the key exists.
+    Xx,
+}
+
+/// The effect of a write on the key's expiry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ExpiryChange {
+    /// The expiry is unchanged.
+    Keep,
+    /// The key no longer expires.
+    #[default]
+    Clear,
+    /// The key expires at this time. A time in the past deletes the key.
+    At(UnixMillis),
+}
+
+/// The condition under which an EXPIRE changes the key's expiry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ExpireCondition {
+    /// Unconditionally.
+    #[default]
+    Always,
+    /// Only if the key has no expiry.
+    Nx,
+    /// Only if the key has an expiry.
+    Xx,
+    /// Only if the new expiry is later than the current one. A key without an expiry counts as expiring
+    /// infinitely late, so it never meets this condition, and `XX GT` means the same as `GT`.
+    Gt,
+    /// Only if the new expiry is earlier. A key without an expiry always meets this condition.
+    Lt,
+    /// `XX LT`: only if there is an expiry and the new one is earlier.
+    XxLt,
+}
+
+/// A read-modify-write of one key. It borrows its arguments; [`Rmw::encode`] produces an owned copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rmw<'a> {
+    /// SETNX, GETSET, and SET with one of the options NX, XX, GET or KEEPTTL. COPY, BITOP and similar
+    /// commands also use this RMW to write their destination key. If `get` is set, replies with the old
+    /// value. Otherwise replies with `Done` if `condition` holds, and with `Nil` if it does not.
+    Set {
+        value: &'a [u8],
+        /// The encoding that `OBJECT ENCODING` reports, if it cannot be inferred from the value.
+        encoding: Option<StringEncoding>,
+        condition: SetCondition,
+        expiry: ExpiryChange,
+        get: bool,
+    },
+    /// Sets the key if it exists and none of its rows is newer than `version`. Replies with `Done` if it set
+    /// the key, and otherwise with `Nil`.
+    SetIfVersion {
+        /// The [`Record::newest_version`] of the record that the caller read.
+        version: Version,
+        value: &'a [u8],
+        expiry: Option<UnixMillis>,
+    },
+    /// GETDEL: deletes the key and replies with its value.
+    GetDelete,
+    /// GETEX: changes the expiry and replies with the value.
+    GetExpire { expiry: ExpiryChange },
+    /// APPEND: replies with the new length.
+    Append {
+        value: &'a [u8],
+        /// The maximum resulting length: `proto-max-bulk-len` on the node that received the command.
+        bytes_max: u64,
+    },
+    /// SETRANGE: overwrites from `offset`, padding with zero bytes. Replies with the new length.
+    SetRange {
+        /// The start position, in bytes.
+        offset: u64,
+        value: &'a [u8],
+        /// The maximum resulting length: `proto-max-bulk-len` on the node that received the command.
+        bytes_max: u64,
+    },
+    /// SETBIT: replies with the old bit.
+    SetBit {
+        /// The bit index, counted from the most significant bit of the first byte. The caller checks that the
+        /// index is in range.
+        offset: u64,
+        /// The bit's new value.
+        bit: bool,
+    },
+    /// BITFIELD with at least one write. Replies with an array of one value per subcommand.
+    BitField {
+        /// The subcommands, each encoded as a [`BitSubcommand`](bitfield::BitSubcommand), concatenated.
+        subcommands: &'a [u8],
+    },
+    /// INCR, DECR, INCRBY and DECRBY: replies with the new value.
+    Add { delta: i64 },
+    /// INCRBYFLOAT: replies with the new value as text.
+    AddFloat {
+        /// The increment, as decimal text.
+        delta: &'a [u8],
+    },
+    /// DEL and UNLINK: replies with 1 if the key existed, and otherwise with 0.
+    Delete,
+    /// Deletes the key if none of its rows is newer than `version`. For a large collection that is not
+    /// cached, the rows of the individual elements are not checked. Replies with 1 if it deleted the key, or
+    /// else 0.
+    DeleteIfVersion {
+        /// The [`Record::newest_version`] of the record that the caller read.
+        version: Version,
+    },
+    /// Deletes the key if its value equals `value`. Replies with 1 if it deleted the key, or else 0.
+    DeleteIfEqual { value: &'a [u8] },
+    /// EXPIRE and its variants: replies with 1 if it set the expiry, or else 0. A past time deletes the key.
+    Expire { at: UnixMillis, condition: ExpireCondition },
+    /// PERSIST: replies with 1 if it removed an expiry, or else 0.
+    Persist,
+    /// A sequence of commands on a collection. Replies with [`RmwReply::Replies`].
+    Collection {
+        /// The commands, each encoded by [`put_command`].
+        commands: &'a [u8],
+    },
+    /// VC.SET: writes a value that replaces the siblings that the context *covers*, that is, the siblings
+    /// that the client has seen. Replies with `Done`.
+    SetSibling {
+        /// An encoded [`CausalContext`](context::CausalContext).
+        context: &'a [u8],
+        value: &'a [u8],
+        /// The new value's expiry. If it is in the past, the covered siblings are deleted and no value is
+        /// added.
+        expiry: Option<UnixMillis>,
+    },
+    /// VC.DEL: deletes the siblings that the context covers, and replies with how many it deleted.
+    DeleteSiblings {
+        /// An encoded [`CausalContext`](context::CausalContext).
+        context: &'a [u8],
+    },
+}
+
+impl Rmw<'_> {
+    /// Whether `next` may follow this RMW in one group commit, that is, in one call to `apply_all`.
+    pub fn may_be_followed_by(&self, next: &Rmw<'_>) -> bool {
+        matches!(
+            (self, next),
+            (Rmw::Add { .. }, Rmw::Add { .. }) | (Rmw::Collection { .. }, Rmw::Collection { .. })
+        )
+    }
+
+    /// Whether the reply contains the key's previous value, if it had one.
+    pub fn returns_old_value(&self) -> bool {
+        matches!(self, Rmw::Set { get: true, .. } | Rmw::GetDelete | Rmw::GetExpire { .. })
+    }
+
+    /// Whether the RMW reads the key's value, and not only its existence and expiry.
+    pub fn needs_value(&self) -> bool {
+        !matches!(
+            self,
+            Rmw::Set { get: false, .. }
+                | Rmw::SetIfVersion { .. }
+                | Rmw::Delete
+                | Rmw::DeleteIfVersion { .. }
+        )
+    }
+
+    /// Whether the RMW has a causal context, and therefore writes the actor's sibling cell.
+    pub fn has_context(&self) -> bool {
+        matches!(self, Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. })
+    }
+
+    /// The length in bytes of the RMW's payload: the value that it writes, or its encoded commands or
+    /// subcommands. Returns 0 for an RMW without a payload.
+    pub fn payload_len(&self) -> usize {
+        match self {
+            Rmw::Set { value, .. }
+            | Rmw::SetIfVersion { value, .. }
+            | Rmw::Append { value, .. }
+            | Rmw::SetRange { value, .. }
+            | Rmw::SetSibling { value, .. } => value.len(),
+            Rmw::Collection { commands } => commands.len(),
+            Rmw::BitField { subcommands } => subcommands.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// The reply to a read-modify-write.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RmwReply {
+    /// The write succeeded.
+    Done,
+    /// The condition did not hold, or the key had no value.
+    Nil,
+    /// A count, a length, a bit, or a counter's value.
+    Integer(i64),
+    /// A string value.
+    Bytes(Vec<u8>),
+    /// The reply or error of each command on a collection. For BITFIELD, this holds a single array reply.
+    Replies(Vec<Result<CollectionReply, CollectionError>>),
+}
+
+/// The reason why a read-modify-write was rejected. Displays as the error reply that the client receives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RmwError {
+    /// The key's value is not a 64-bit integer. For a counter, this refers to the value in its register.
+    #[error("ERR value is not an integer or out of range")]
+    NotAnInteger,
+    /// The sum overflows 64 bits.
+    #[error("ERR increment or decrement would overflow")]
+    Overflow,
+    /// The value or the increment is not a number.
+    #[error("ERR value is not a valid float")]
+    NotAFloat,
+    /// The sum of floats is not a finite number.
+    #[error("ERR increment would produce NaN or Infinity")]
+    NotFinite,
+    /// The string would exceed its maximum length.
+    #[error("ERR string exceeds maximum allowed size (proto-max-bulk-len)")]
+    StringTooLong,
+    /// The value is longer than [`SIBLING_BYTES_MAX`].
+    #[error("ERR value exceeds the maximum size of a sibling (8 MiB)")]
+    SiblingTooLong,
+    /// The key's type does not match the command.
+    #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
+    WrongType,
+    /// The causal context cannot be decoded.
+    #[error("BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster")]
+    BadContext,
+    /// The causal context has a timestamp that is more than `max-clock-skew` ahead of the primary's clock.
+    #[error(
+        "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-skew allows"
+    )]
+    ContextAheadOfClock,
+    /// The key's name is longer than [`limits::KEY_BYTES_MAX`] for a string, or longer than
+    /// [`limits::COLLECTION_KEY_BYTES_MAX`] for a collection.
+    #[error(
+        "ERR key name is too long: the limit is 65536 bytes for a string and 1024 bytes for a collection"
+    )]
+    KeyTooLong,
+    /// The key's name is stored again with every element, and in this write those copies would exceed
+    /// [`gyre_storage::REPEATED_NAME_BYTES_MAX`].
+    #[error(
+        "ERR key name length times number of elements exceeds 64 MiB: use a shorter name, or write fewer elements at once"
+    )]
+    KeyNameCopiesTooLarge,
+}
+
+impl RmwError {
+    /// Whether the write exceeds one of Gyre's [`limits`] on key names. Redis has no such limits.
+    pub fn exceeds_key_name_limit(self) -> bool {
+        matches!(self, RmwError::KeyTooLong | RmwError::KeyNameCopiesTooLarge)
+    }
+}
+
+/// The body of a row to be written. Unlike [`Body`], it owns its bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NewBody {
+    /// See [`Body::Tombstone`].
+    Tombstone,
+    /// See [`Body::string`].
+    Value(Arc<Vec<u8>>, Option<StringEncoding>),
+    /// See [`Body::Counter`].
+    Counter {
+        /// The version of the register that the sum is added to.
+        base: Version,
+        /// The sum of all increments that the actor has made since that register was written.
+        sum: i64,
+    },
+    /// See [`Body::Siblings`].
+    Siblings {
+        /// The version of the register that the sibling set is based on.
+        base: Version,
+        /// The encoded sibling set.
+        set: Vec<u8>,
+    },
+}
+
+/// A row to be written. The caller supplies its key and version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewRow {
+    pub cell: Cell,
+    pub body: NewBody,
+    pub expiry: Option<UnixMillis>,
+}
+
+impl NewRow {
+    /// A register row that holds `value`, or a tombstone if `expiry` has passed at `now`.
+    fn register(
+        value: Vec<u8>,
+        encoding: Option<StringEncoding>,
+        expiry: Option<UnixMillis>,
+        now: UnixMillis,
+    ) -> NewRow {
+        if expiry.is_some_and(|at| at <= now) {
+            return NewRow::tombstone();
+        }
+        NewRow { cell: Cell::Register, body: NewBody::Value(Arc::new(value), encoding), expiry }
+    }
+
+    fn tombstone() -> NewRow {
+        NewRow { cell: Cell::Register, body: NewBody::Tombstone, expiry: None }
+    }
+
+    /// Builds the complete row for `key` and `version`.
+    pub fn to_row<'a>(&'a self, key: KeyRef<'a>, version: Version) -> Row<'a> {
+        let body = match &self.body {
+            NewBody::Tombstone => Body::Tombstone,
+            NewBody::Value(value, encoding) => Body::string(value, *encoding),
+            NewBody::Counter { base, sum } => Body::Counter { base: *base, sum: *sum },
+            NewBody::Siblings { base, set } => Body::Siblings { base: *base, set },
+        };
+        Row { key, cell: self.cell, version, expiry: self.expiry, body }
+    }
+}
+
+/// The result of applying a read-modify-write.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RmwEffect {
+    /// The row to write, or `None` when nothing changes.
+    pub row: Option<NewRow>,
+    /// The reply to send once the row is written.
+    pub reply: RmwReply,
+    /// A warning for the operator, if the key has many siblings.
+    pub sibling_alert: Option<SiblingAlert>,
+}
+
+/// An alert that a key has many siblings, because the clients that write it do not merge them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SiblingAlert {
+    /// The key has at least [`SIBLINGS_WARN_THRESHOLD`] siblings.
+    Many { sibling_count: usize },
+    /// The number of siblings reached [`SIBLINGS_MAX`], or their total size exceeded
+    /// [`SIBLINGS_TOTAL_BYTES_MAX`], so only the newest sibling was kept.
+    OnlyNewestKept {
+        /// The number of siblings dropped.
+        dropped_count: usize,
+    },
+}
+
+impl RmwEffect {
+    /// Returns the effect unchanged, or an error if writing its row to `key` would exceed the [`limits`].
+    pub fn check_limits(self, key: KeyRef<'_>) -> Result<RmwEffect, RmwError> {
+        self.row.as_ref().map_or(Ok(0), |row| limits::check_row(key, row))?;
+        Ok(self)
+    }
+
+    fn reply_only(reply: RmwReply) -> RmwEffect {
+        RmwEffect { row: None, reply, sibling_alert: None }
+    }
+
+    fn write(row: NewRow, reply: RmwReply) -> RmwEffect {
+        RmwEffect { row: Some(row), reply, sibling_alert: None }
+    }
+}
+
+/// Like `apply`, for an RMW that [has a causal context](Rmw::has_context).
+///
+/// `dot` identifies the write. It holds the ID of the actor that runs the RMW, and the timestamp of the new
+/// row's version. That version must be greater than [`newest_version_in_context`] and than every version that
+/// this node has assigned. `record` must contain the newest row of the actor's own cell.
+///
+/// # Panics
+/// If `rmw` has no context.
+pub fn apply_in_context(
+    rmw: &Rmw<'_>,
+    record: &Record,
+    now: UnixMillis,
+    dot: Dot,
+) -> Result<RmwEffect, RmwError> {
+    if record.collection_kind(now).is_some() {
+        return Err(RmwError::WrongType);
+    }
+    match *rmw {
+        Rmw::SetSibling { context, value, expiry } => siblings::set(record, now, dot, context, value, expiry),
+        Rmw::DeleteSiblings { context } => siblings::delete(record, now, dot, context),
+        _ => unreachable!("only RMWs with a context write a sibling cell"),
+    }
+}
+
+/// The greatest version in `record` or in the RMW's causal context. The new row's version must exceed it.
+///
+/// # Errors
+/// [`RmwError::BadContext`] if the context cannot be decoded.
+pub fn newest_version_in_context(rmw: &Rmw<'_>, record: &Record) -> Result<Version, RmwError> {
+    let (Rmw::SetSibling { context, .. } | Rmw::DeleteSiblings { context }) = rmw else {
+        return Ok(record.newest_version());
+    };
+    siblings::newest_version_in_record_or_context(record, context)
+}
+
+/// The string value of a live key, with its encoding and expiry. If the key is a counter, `value` is its
+/// total as decimal text.
+struct LiveValue<'a> {
+    value: Cow<'a, [u8]>,
+    encoding: Option<StringEncoding>,
+    expiry: Option<UnixMillis>,
+    /// Whether the key has siblings. If so, `value` is the newest of them.
+    has_siblings: bool,
+}
+
+impl<'a> LiveValue<'a> {
+    fn from_record(record: &'a Record, now: UnixMillis) -> Option<LiveValue<'a>> {
+        let value = match record.view(now)? {
+            ValueView::Bytes(bytes) => Cow::Borrowed(bytes),
+            ValueView::Integer(number) => Cow::Owned(number.to_string().into_bytes()),
+            // The `elements` module handles collections.
+            ValueView::Elements(_) => return None,
+        };
+        let (encoding, expiry) = (record.encoding(now), record.expiry(now));
+        Some(LiveValue { value, encoding, expiry, has_siblings: record.has_siblings() })
+    }
+
+    /// Whether Redis would store the value in the `raw` encoding, as it does after an in-place edit.
+    fn is_raw(&self) -> bool {
+        self.encoding == Some(StringEncoding::Raw) || self.value.len() > EMBSTR_BYTES_MAX
+    }
+
+    /// A register row that holds `value`. The row keeps the expiry of `live_value`, if the key exists.
+    fn row_with_value(
+        live_value: Option<&LiveValue<'_>>,
+        value: Vec<u8>,
+        encoding: Option<StringEncoding>,
+        now: UnixMillis,
+    ) -> NewRow {
+        NewRow::register(value, encoding, live_value.and_then(|live_value| live_value.expiry), now)
+    }
+}
+
+/// A string length as a reply. Strings have at most [`STRING_BYTES_MAX`] bytes, so the length always fits.
+fn length_reply(bytes: usize) -> RmwReply {
+    RmwReply::Integer(i64::try_from(bytes).unwrap_or(i64::MAX))
+}
+
+/// The part of [`apply`](crate::rmw::apply) for the RMWs that cannot be part of a group commit.
+pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
+    let changes_expiry = matches!(rmw, Rmw::Expire { .. } | Rmw::Persist);
+    let is_long = || record.text(now).is_some_and(|text| text.len() > expiry::EXPIRY_REWRITE_BYTES_MAX);
+    if record.collection_kind(now).is_some() || changes_expiry && is_long() {
+        return elements::apply(rmw, record, now);
+    }
+    let editor = || StringEditor::new(record, now);
+    let live_value = match *rmw {
+        Rmw::Append { value, bytes_max } => return edit::append(&editor(), value, bytes_max),
+        Rmw::SetRange { offset, value, bytes_max } => {
+            return edit::set_range(&editor(), offset, value, bytes_max);
+        }
+        Rmw::SetBit { offset, bit } => return edit::set_bit(&editor(), offset, bit),
+        Rmw::BitField { subcommands } => {
+            return bitfield::run(&editor(), &bitfield::decode_subcommands(subcommands).unwrap_or_default());
+        }
+        _ => LiveValue::from_record(record, now),
+    };
+    match *rmw {
+        Rmw::Set { value, encoding, condition, expiry, get } => {
+            Ok(set::set(live_value.as_ref(), now, (value, encoding), condition, expiry, get))
+        }
+        Rmw::SetIfVersion { version, value, expiry } => {
+            let is_unchanged = live_value.is_some() && record.newest_version() <= version;
+            Ok(set::set_if(is_unchanged, now, value, expiry))
+        }
+        Rmw::GetDelete => Ok(set::get_delete(live_value)),
+        Rmw::GetExpire { expiry } => Ok(expiry::get_expire(live_value, now, expiry)),
+        Rmw::Add { .. }
+        | Rmw::Append { .. }
+        | Rmw::SetRange { .. }
+        | Rmw::SetBit { .. }
+        | Rmw::BitField { .. }
+        | Rmw::Collection { .. } => unreachable!("handled by an earlier return, or by `rmw::apply`"),
+        Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. } => {
+            unreachable!("an RMW with a context must use apply_in_context")
+        }
+        Rmw::AddFloat { delta } => counter::add_float(live_value.as_ref(), now, delta),
+        Rmw::Delete => Ok(set::delete_if(live_value.is_some())),
+        Rmw::DeleteIfVersion { version } => {
+            Ok(set::delete_if(live_value.is_some() && record.newest_version() <= version))
+        }
+        Rmw::DeleteIfEqual { value } => {
+            Ok(set::delete_if(live_value.is_some_and(|live_value| live_value.value.as_ref() == value)))
+        }
+        Rmw::Expire { at, condition } => Ok(expiry::expire(live_value, now, at, condition)),
+        Rmw::Persist => Ok(expiry::persist(live_value, now)),
+    }
+}
+
+fn row_from_patch(patch: Patch) -> NewRow {
+    NewRow { cell: Cell::Patch, body: NewBody::Value(patch.into_bytes().into(), None), expiry: None }
+}

@@ -1,0 +1,363 @@
+//! The encoding of read-modify-writes and their replies in peer messages.
+//!
+//! An encoding starts with a tag byte that identifies the variant. The fixed-size fields follow in
+//! little-endian order, and then the value, which extends to the end of the encoding. Decoding validates all
+//! input. A decoded [`Rmw`] borrows from the input, whereas a decoded [`RmwReply`] owns a copy of its
+//! contents.
+
+use crate::{CollectionError, CollectionReply};
+use gyre_storage::{Hlc, StringEncoding, UnixMillis, Version, varint};
+
+use super::context::CausalContext;
+use super::{ExpireCondition, ExpiryChange, Rmw, RmwError, RmwReply, SetCondition, bitfield};
+
+/// The bytes are not a valid encoding of a read-modify-write or of its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed read-modify-write")]
+pub struct MalformedRmw;
+
+const SET: u8 = 1;
+const GET_DELETE: u8 = 2;
+const GET_EXPIRE: u8 = 3;
+const APPEND: u8 = 4;
+const SET_RANGE: u8 = 5;
+const SET_BIT: u8 = 6;
+const ADD: u8 = 7;
+const ADD_FLOAT: u8 = 8;
+const DELETE: u8 = 9;
+const DELETE_IF_VERSION: u8 = 10;
+const DELETE_IF_EQUAL: u8 = 11;
+const EXPIRE: u8 = 12;
+const PERSIST: u8 = 13;
+const SET_SIBLING: u8 = 14;
+const DELETE_SIBLINGS: u8 = 15;
+const SET_IF_VERSION: u8 = 16;
+const COLLECTION: u8 = 17;
+const BIT_FIELD: u8 = 18;
+
+impl<'a> Rmw<'a> {
+    /// Appends the encoding to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match *self {
+            Rmw::Set { value, encoding, condition, expiry, get } => {
+                out.extend_from_slice(&[SET, condition as u8, u8::from(get), StringEncoding::code(encoding)]);
+                put_expiry(out, expiry);
+                out.extend_from_slice(value);
+            }
+            Rmw::SetIfVersion { version, value, expiry } => {
+                put_tagged(out, SET_IF_VERSION, &version.hlc.0.to_le_bytes());
+                out.extend_from_slice(&version.node.to_le_bytes());
+                put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
+                out.extend_from_slice(value);
+            }
+            Rmw::GetDelete => out.push(GET_DELETE),
+            Rmw::GetExpire { expiry } => {
+                out.push(GET_EXPIRE);
+                put_expiry(out, expiry);
+            }
+            Rmw::Append { value, bytes_max } => {
+                put_tagged(out, APPEND, &bytes_max.to_le_bytes());
+                out.extend_from_slice(value);
+            }
+            Rmw::SetRange { offset, value, bytes_max } => {
+                put_tagged(out, SET_RANGE, &offset.to_le_bytes());
+                out.extend_from_slice(&bytes_max.to_le_bytes());
+                out.extend_from_slice(value);
+            }
+            Rmw::SetBit { offset, bit } => {
+                out.extend_from_slice(&[SET_BIT, u8::from(bit)]);
+                out.extend_from_slice(&offset.to_le_bytes());
+            }
+            Rmw::BitField { subcommands } => put_tagged(out, BIT_FIELD, subcommands),
+            Rmw::Add { delta } => put_tagged(out, ADD, &delta.to_le_bytes()),
+            Rmw::AddFloat { delta } => put_tagged(out, ADD_FLOAT, delta),
+            Rmw::Delete => out.push(DELETE),
+            Rmw::DeleteIfVersion { version } => {
+                put_tagged(out, DELETE_IF_VERSION, &version.hlc.0.to_le_bytes());
+                out.extend_from_slice(&version.node.to_le_bytes());
+            }
+            Rmw::DeleteIfEqual { value } => put_tagged(out, DELETE_IF_EQUAL, value),
+            Rmw::Expire { at, condition } => {
+                out.extend_from_slice(&[EXPIRE, condition as u8]);
+                out.extend_from_slice(&at.0.to_le_bytes());
+            }
+            Rmw::Persist => out.push(PERSIST),
+            Rmw::SetSibling { context, value, expiry } => {
+                out.push(SET_SIBLING);
+                // The length fits in a `u32`, because a client sends its context as a string of at most
+                // `context::TOKEN_BYTES_MAX` bytes.
+                out.extend_from_slice(&u32::try_from(context.len()).unwrap_or(u32::MAX).to_le_bytes());
+                out.extend_from_slice(context);
+                put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
+                out.extend_from_slice(value);
+            }
+            Rmw::DeleteSiblings { context } => put_tagged(out, DELETE_SIBLINGS, context),
+            Rmw::Collection { commands } => put_tagged(out, COLLECTION, commands),
+        }
+    }
+
+    /// Decodes the output of [`Rmw::encode`]. Trailing bytes are an error.
+    pub fn decode(bytes: &'a [u8]) -> Result<Rmw<'a>, MalformedRmw> {
+        let mut reader = Reader(bytes);
+        let rmw = match reader.u8()? {
+            SET => {
+                let condition = reader.set_condition()?;
+                let get = reader.bool()?;
+                let encoding = StringEncoding::from_code(reader.u8()?).ok_or(MalformedRmw)?;
+                let expiry = reader.expiry()?;
+                Rmw::Set { value: reader.take_remaining(), encoding, condition, expiry, get }
+            }
+            GET_DELETE => Rmw::GetDelete,
+            GET_EXPIRE => Rmw::GetExpire { expiry: reader.expiry()? },
+            APPEND => {
+                let bytes_max = reader.u64()?;
+                Rmw::Append { value: reader.take_remaining(), bytes_max }
+            }
+            SET_RANGE => {
+                let (offset, bytes_max) = (reader.u64()?, reader.u64()?);
+                Rmw::SetRange { offset, value: reader.take_remaining(), bytes_max }
+            }
+            SET_BIT => {
+                let bit = reader.bool()?;
+                Rmw::SetBit { offset: reader.u64()?, bit }
+            }
+            BIT_FIELD => {
+                let subcommands = reader.take_remaining();
+                bitfield::decode_subcommands(subcommands).ok_or(MalformedRmw)?;
+                Rmw::BitField { subcommands }
+            }
+            ADD => Rmw::Add { delta: reader.i64()? },
+            ADD_FLOAT => Rmw::AddFloat { delta: reader.take_remaining() },
+            DELETE => Rmw::Delete,
+            DELETE_IF_VERSION => Rmw::DeleteIfVersion { version: reader.version()? },
+            SET_IF_VERSION => {
+                let (version, expiry) = (reader.version()?, reader.new_expiry()?);
+                Rmw::SetIfVersion { version, value: reader.take_remaining(), expiry }
+            }
+            DELETE_IF_EQUAL => Rmw::DeleteIfEqual { value: reader.take_remaining() },
+            EXPIRE => {
+                let condition = reader.expire_condition()?;
+                Rmw::Expire { at: UnixMillis(reader.u64()?), condition }
+            }
+            PERSIST => Rmw::Persist,
+            SET_SIBLING => {
+                let (context, expiry) = (reader.context()?, reader.new_expiry()?);
+                Rmw::SetSibling { context, value: reader.take_remaining(), expiry }
+            }
+            DELETE_SIBLINGS => Rmw::DeleteSiblings { context: validate_context(reader.take_remaining())? },
+            COLLECTION => Rmw::Collection { commands: reader.take_remaining() },
+            _ => return Err(MalformedRmw),
+        };
+        reader.expect_end()?;
+        Ok(rmw)
+    }
+}
+
+const DONE: u8 = 1;
+const NIL: u8 = 2;
+const INTEGER: u8 = 3;
+const BYTES: u8 = 4;
+const REPLIES: u8 = 5;
+/// Marks an error in a list of replies. No encoded [`CollectionReply`] starts with this byte.
+const ERROR: u8 = 0xff;
+
+impl RmwReply {
+    /// Appends the encoding to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            RmwReply::Done => out.push(DONE),
+            RmwReply::Nil => out.push(NIL),
+            RmwReply::Integer(number) => put_tagged(out, INTEGER, &number.to_le_bytes()),
+            RmwReply::Bytes(bytes) => put_tagged(out, BYTES, bytes),
+            RmwReply::Replies(results) => {
+                out.push(REPLIES);
+                for result in results {
+                    let mut encoded = Vec::new();
+                    match result {
+                        Ok(result) => result.encode(&mut encoded),
+                        Err(error) => put_tagged(&mut encoded, ERROR, error.message().as_bytes()),
+                    }
+                    varint::put(out, encoded.len() as u64);
+                    out.extend_from_slice(&encoded);
+                }
+            }
+        }
+    }
+
+    /// Decodes the output of [`RmwReply::encode`]. Trailing bytes are an error.
+    pub fn decode(bytes: &[u8]) -> Result<RmwReply, MalformedRmw> {
+        let mut reader = Reader(bytes);
+        let reply = match reader.u8()? {
+            DONE => RmwReply::Done,
+            NIL => RmwReply::Nil,
+            INTEGER => RmwReply::Integer(reader.i64()?),
+            BYTES => RmwReply::Bytes(reader.take_remaining().to_vec()),
+            REPLIES => {
+                let (mut results, mut remaining) = (Vec::new(), reader.take_remaining());
+                while !remaining.is_empty() {
+                    let (length, after_field) = varint::take(remaining).ok_or(MalformedRmw)?;
+                    let length = usize::try_from(length).map_err(|_| MalformedRmw)?;
+                    let (encoded, after_field) = after_field.split_at_checked(length).ok_or(MalformedRmw)?;
+                    results.push(decode_collection_result(encoded)?);
+                    remaining = after_field;
+                }
+                RmwReply::Replies(results)
+            }
+            _ => return Err(MalformedRmw),
+        };
+        reader.expect_end()?;
+        Ok(reply)
+    }
+}
+
+fn decode_collection_result(bytes: &[u8]) -> Result<Result<CollectionReply, CollectionError>, MalformedRmw> {
+    if let Some((&ERROR, text)) = bytes.split_first() {
+        let text = String::from_utf8(text.to_vec()).map_err(|_| MalformedRmw)?;
+        return Ok(Err(CollectionError::decode(text)));
+    }
+    CollectionReply::decode(bytes).map(Ok).map_err(|_| MalformedRmw)
+}
+
+impl RmwError {
+    /// The error's code on the wire. Codes are never reused.
+    pub fn code(self) -> u8 {
+        match self {
+            RmwError::NotAnInteger => 1,
+            RmwError::Overflow => 2,
+            RmwError::NotAFloat => 3,
+            RmwError::NotFinite => 4,
+            RmwError::StringTooLong => 5,
+            RmwError::SiblingTooLong => 6,
+            RmwError::BadContext => 7,
+            RmwError::ContextAheadOfClock => 8,
+            RmwError::WrongType => 9,
+            RmwError::KeyTooLong => 10,
+            RmwError::KeyNameCopiesTooLarge => 11,
+        }
+    }
+
+    /// The inverse of [`RmwError::code`].
+    pub fn from_code(code: u8) -> Result<RmwError, MalformedRmw> {
+        Ok(match code {
+            1 => RmwError::NotAnInteger,
+            2 => RmwError::Overflow,
+            3 => RmwError::NotAFloat,
+            4 => RmwError::NotFinite,
+            5 => RmwError::StringTooLong,
+            6 => RmwError::SiblingTooLong,
+            7 => RmwError::BadContext,
+            8 => RmwError::ContextAheadOfClock,
+            9 => RmwError::WrongType,
+            10 => RmwError::KeyTooLong,
+            11 => RmwError::KeyNameCopiesTooLarge,
+            _ => return Err(MalformedRmw),
+        })
+    }
+}
+
+fn put_tagged(out: &mut Vec<u8>, tag: u8, payload: &[u8]) {
+    out.push(tag);
+    out.extend_from_slice(payload);
+}
+
+fn put_expiry(out: &mut Vec<u8>, expiry: ExpiryChange) {
+    match expiry {
+        ExpiryChange::Keep => out.push(0),
+        ExpiryChange::Clear => out.push(1),
+        ExpiryChange::At(at) => put_tagged(out, 2, &at.0.to_le_bytes()),
+    }
+}
+
+/// Returns `context` if it is a valid encoded [`CausalContext`].
+fn validate_context(context: &[u8]) -> Result<&[u8], MalformedRmw> {
+    CausalContext::decode(context).map(|_| context).map_err(|_| MalformedRmw)
+}
+
+/// Reads fields from the front of a message.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], MalformedRmw> {
+        let (head, remaining) = self.0.split_first_chunk::<N>().ok_or(MalformedRmw)?;
+        self.0 = remaining;
+        Ok(*head)
+    }
+
+    fn u8(&mut self) -> Result<u8, MalformedRmw> {
+        self.array::<1>().map(|[byte]| byte)
+    }
+
+    fn u64(&mut self) -> Result<u64, MalformedRmw> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    fn i64(&mut self) -> Result<i64, MalformedRmw> {
+        self.array().map(i64::from_le_bytes)
+    }
+
+    fn bool(&mut self) -> Result<bool, MalformedRmw> {
+        match self.u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(MalformedRmw),
+        }
+    }
+
+    fn version(&mut self) -> Result<Version, MalformedRmw> {
+        Ok(Version { hlc: Hlc(self.u64()?), node: self.u64()? })
+    }
+
+    /// Reads the expiry of a newly written value, for which [`ExpiryChange::Keep`] is invalid.
+    fn new_expiry(&mut self) -> Result<Option<UnixMillis>, MalformedRmw> {
+        match self.expiry()? {
+            ExpiryChange::Clear => Ok(None),
+            ExpiryChange::At(at) => Ok(Some(at)),
+            ExpiryChange::Keep => Err(MalformedRmw),
+        }
+    }
+
+    fn expiry(&mut self) -> Result<ExpiryChange, MalformedRmw> {
+        match self.u8()? {
+            0 => Ok(ExpiryChange::Keep),
+            1 => Ok(ExpiryChange::Clear),
+            2 => Ok(ExpiryChange::At(UnixMillis(self.u64()?))),
+            _ => Err(MalformedRmw),
+        }
+    }
+
+    fn set_condition(&mut self) -> Result<SetCondition, MalformedRmw> {
+        [SetCondition::Always, SetCondition::Nx, SetCondition::Xx]
+            .get(usize::from(self.u8()?))
+            .copied()
+            .ok_or(MalformedRmw)
+    }
+
+    fn expire_condition(&mut self) -> Result<ExpireCondition, MalformedRmw> {
+        [
+            ExpireCondition::Always,
+            ExpireCondition::Nx,
+            ExpireCondition::Xx,
+            ExpireCondition::Gt,
+            ExpireCondition::Lt,
+            ExpireCondition::XxLt,
+        ]
+        .get(usize::from(self.u8()?))
+        .copied()
+        .ok_or(MalformedRmw)
+    }
+
+    fn context(&mut self) -> Result<&'a [u8], MalformedRmw> {
+        let length = usize::try_from(u32::from_le_bytes(self.array()?)).map_err(|_| MalformedRmw)?;
+        let (context, remaining) = self.0.split_at_checked(length).ok_or(MalformedRmw)?;
+        self.0 = remaining;
+        validate_context(context)
+    }
+
+    fn take_remaining(&mut self) -> &'a [u8] {
+        std::mem::take(&mut self.0)
+    }
+
+    fn expect_end(&self) -> Result<(), MalformedRmw> {
+        if self.0.is_empty() { Ok(()) } else { Err(MalformedRmw) }
+    }
+}

@@ -1,0 +1,120 @@
+//! `gyre.replace`: an internal command that overwrites a key with a new collection, on behalf of `RENAME`,
+//! `COPY`, `SORT … STORE` and similar commands. Clients cannot call it directly.
+
+use gyre_storage::{ElementKind, Record, UnixMillis};
+
+use crate::args::{is_keyword, parse_i64};
+use crate::collection::CollectionCommand;
+use crate::error::CommandError;
+use crate::footprint::{Footprint, abort_with_limit_error};
+use crate::key_view::{End, KeyView};
+use crate::keyspace::DynKeyspace;
+use crate::multi_key::NewCollection;
+use crate::operation::{Rmw, limits};
+use crate::reply::{CollectionError, CollectionReply};
+use crate::stream;
+use crate::value::write_in_db;
+
+pub(crate) const REPLACE: CollectionCommand =
+    CollectionCommand::internal("gyre.replace", overwrite).adding_data();
+
+/// The overhead that [`replace`] counts against the memory budget for each element that it writes, in
+/// addition to the bytes of the element's name and value.
+const ELEMENT_OVERHEAD_BYTES: usize = 128;
+
+/// Builds the arguments for a `gyre.replace` command that stores `collection` at a key and sets the key's
+/// expiry to `expiry`. If `only_if_absent` is true, the command leaves an existing key unchanged.
+pub fn replace_args(
+    only_if_absent: bool,
+    expiry: Option<UnixMillis>,
+    collection: NewCollection,
+) -> Vec<Vec<u8>> {
+    let condition = if only_if_absent { "nx" } else { "" };
+    let expiry = expiry.map_or(String::new(), |expires_at| expires_at.0.to_string());
+    let leading_args = [condition.into(), expiry.into_bytes(), vec![collection.kind as u8]];
+    let elements = collection.elements.into_iter().flat_map(|(name, value)| [name, value]);
+    leading_args.into_iter().chain(elements).collect()
+}
+
+/// `gyre.replace key condition expiry kind [name value …]`, as built by [`replace_args`]. `condition` is `nx`
+/// or empty, `expiry` is a Unix time in milliseconds or empty, and `kind` is the one-byte code of an
+/// [`ElementKind`].
+///
+/// If `condition` is `nx` and the key exists, the reply is nil. Otherwise, if the key holds a string, the
+/// command fails with `WRONGTYPE`, and the caller must delete the key and retry. In all other cases the reply
+/// is OK.
+fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [condition, expiry, kind, elements @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CollectionError::SYNTAX)?;
+    if is_keyword(condition, "nx") && !key.is_absent() {
+        return Ok(CollectionReply::Nil);
+    }
+    if key.is_string() {
+        return Err(CollectionError::WrongType);
+    }
+    ElementKind::TYPES.into_iter().chain([ElementKind::StreamEntry]).for_each(|kind| key.clear(kind));
+    for pair in elements.chunks(2) {
+        if let &[name, value] = pair {
+            match kind {
+                ElementKind::List => key.push(End::Right, value),
+                ElementKind::Stream => stream::unpack_element(key, name, value),
+                _ => drop(key.put(kind, name, value)),
+            }
+        }
+    }
+    let expires_at =
+        if expiry.is_empty() { None } else { Some(UnixMillis(parse_i64(expiry)?.unsigned_abs())) };
+    key.expire(expires_at);
+    Ok(CollectionReply::Ok)
+}
+
+/// Replaces the value of a key with `collection`. `to` consists of the database number and the key. If
+/// `only_if_absent` is true and the key exists, leaves the key unchanged and returns `false`.
+///
+/// Replacing a string takes two writes. Outside a transaction, it fails with `WRONGTYPE` and has no effect.
+pub(crate) async fn replace(
+    cx: &dyn DynKeyspace,
+    to: (u8, &[u8]),
+    only_if_absent: bool,
+    expiry: Option<UnixMillis>,
+    collection: NewCollection,
+) -> Result<bool, CommandError> {
+    if collection.elements.is_empty() {
+        cx.rmw(to.0, to.1, &Rmw::Delete).await?;
+        return Ok(true);
+    }
+    // Check the collection's size limits first. The primary checks them too, but if the key holds a string,
+    // that string would already have been deleted (see below) when the primary rejects the collection.
+    limits::check_collection(to.1, collection.elements.len())
+        .map_err(|error| abort_with_limit_error(cx, error.into()))?;
+    let footprint = Footprint::default();
+    footprint
+        .add_value(cx, collection.elements.iter().map(|(name, value)| name.len() + value.len()).sum())?;
+    footprint.add_values(cx, collection.elements.len() * ELEMENT_OVERHEAD_BYTES)?;
+    let args = replace_args(only_if_absent, expiry, collection);
+    let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+    let result = write_in_db(cx, to.0, to.1, REPLACE.name.as_bytes(), &args).await;
+    let result = match result {
+        // The key holds a string, which must be deleted in the same transaction.
+        Err(CommandError::WRONG_TYPE) if cx.is_in_transaction() => {
+            cx.rmw(to.0, to.1, &Rmw::Delete).await?;
+            write_in_db(cx, to.0, to.1, REPLACE.name.as_bytes(), &args).await?
+        }
+        other => other?,
+    };
+    Ok(result == CollectionReply::Ok)
+}
+
+/// The elements of `record`, in the form that [`replace`] takes.
+pub(crate) fn contents(record: &Record, kind: ElementKind) -> NewCollection {
+    if kind == ElementKind::Stream {
+        let stream_kinds = [ElementKind::Stream, ElementKind::StreamEntry].into_iter();
+        let elements = stream_kinds.flat_map(|kind| {
+            record.elements().into_iter().flat_map(move |record_elements| record_elements.iter(kind, 0))
+        });
+        return NewCollection { kind, elements: elements.map(stream::pack_element).collect() };
+    }
+    let elements = record.elements().into_iter().flat_map(|elements| elements.iter(kind, 0));
+    let elements = elements.map(|element| (element.name().to_vec(), element.value().to_vec()));
+    NewCollection { kind, elements: elements.collect() }
+}

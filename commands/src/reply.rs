@@ -1,0 +1,263 @@
+//! Replies and errors of collection commands.
+
+use std::borrow::Cow;
+
+use gyre_protocol::Reply;
+use gyre_storage::varint;
+
+/// A reply, in RESP3's data model.
+#[derive(Clone, Debug, PartialEq)]
+pub enum CollectionReply {
+    /// A null value.
+    Nil,
+    /// A null array. RESP2 distinguishes it from a null value, but RESP3 does not.
+    NilArray,
+    Ok,
+    Integer(i64),
+    Bytes(Vec<u8>),
+    /// The score of a sorted set member.
+    Double(f64),
+    /// A longitude or latitude, as text with up to 17 decimal places: a double in RESP3, a bulk string in
+    /// RESP2.
+    Decimal(Vec<u8>),
+    Array(Vec<CollectionReply>),
+    /// A map, given as alternating names and values.
+    Map(Vec<CollectionReply>),
+    Set(Vec<CollectionReply>),
+    /// A list of pairs, given as alternating names and values. It is sent as an array of two-element arrays
+    /// in RESP3, and as a flat array in RESP2.
+    Pairs(Vec<CollectionReply>),
+}
+
+/// Why a collection command was rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CollectionError {
+    /// The key holds another type.
+    WrongType,
+    /// A subcommand received invalid options. Redis's message for this error includes the command's name, so
+    /// the caller, which knows that name, replaces the error.
+    InvalidOptions,
+    /// Any other error: Redis's message, including the leading error code, such as `ERR`.
+    Text(Cow<'static, str>),
+}
+
+impl CollectionError {
+    pub const SYNTAX: CollectionError = CollectionError::text("ERR syntax error");
+
+    pub const NOT_AN_INTEGER: CollectionError =
+        CollectionError::text("ERR value is not an integer or out of range");
+    pub const NOT_A_FLOAT: CollectionError = CollectionError::text("ERR value is not a valid float");
+
+    /// The message for the client. It is also the error's encoding in the peer protocol.
+    pub fn message(&self) -> &str {
+        match self {
+            Self::WrongType => "WRONGTYPE Operation against a key holding the wrong kind of value",
+            Self::InvalidOptions => "ERR unknown subcommand or wrong number of arguments",
+            Self::Text(text) => text,
+        }
+    }
+
+    /// The inverse of [`CollectionError::message`].
+    pub(crate) fn decode(message: String) -> CollectionError {
+        let typed =
+            [Self::WrongType, Self::InvalidOptions].into_iter().find(|error| error.message() == message);
+        typed.unwrap_or(Self::Text(message.into()))
+    }
+
+    /// An error with this static text.
+    pub const fn text(text: &'static str) -> CollectionError {
+        CollectionError::Text(Cow::Borrowed(text))
+    }
+}
+
+/// The error of [`CollectionReply::decode`]: its input is not a valid encoded reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MalformedReply;
+
+/// Maximum nesting depth of a reply that is being decoded. No valid reply is deeper, so the limit rejects
+/// only malicious input.
+const DEPTH_MAX: usize = 8;
+
+impl CollectionReply {
+    /// An integer reply whose value is `count`.
+    pub fn count(count: usize) -> CollectionReply {
+        CollectionReply::Integer(i64::try_from(count).unwrap_or(i64::MAX))
+    }
+
+    /// A bulk string reply with a copy of `bytes`.
+    pub fn bytes(bytes: &[u8]) -> CollectionReply {
+        CollectionReply::Bytes(bytes.to_vec())
+    }
+
+    /// An integer reply: 1 if `flag` is true, and 0 otherwise.
+    pub fn flag(flag: bool) -> CollectionReply {
+        CollectionReply::Integer(flag.into())
+    }
+
+    /// The amount of memory that the reply occupies, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<CollectionReply>()
+            + match self {
+                CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes) => bytes.len(),
+                CollectionReply::Array(items)
+                | CollectionReply::Map(items)
+                | CollectionReply::Set(items)
+                | CollectionReply::Pairs(items) => items.iter().map(CollectionReply::memory_bytes).sum(),
+                CollectionReply::Nil
+                | CollectionReply::NilArray
+                | CollectionReply::Ok
+                | CollectionReply::Integer(_)
+                | CollectionReply::Double(_) => 0,
+            }
+    }
+
+    /// Appends the reply to `out`, in the binary format in which nodes send replies to each other.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let (code, children) = match self {
+            CollectionReply::Nil => (0, None),
+            CollectionReply::NilArray => (1, None),
+            CollectionReply::Ok => (2, None),
+            CollectionReply::Integer(_) => (3, None),
+            CollectionReply::Bytes(_) => (4, None),
+            CollectionReply::Double(_) => (5, None),
+            CollectionReply::Array(items) => (6, Some(items)),
+            CollectionReply::Map(items) => (7, Some(items)),
+            CollectionReply::Set(items) => (8, Some(items)),
+            CollectionReply::Pairs(items) => (9, Some(items)),
+            CollectionReply::Decimal(_) => (10, None),
+        };
+        out.push(code);
+        match self {
+            CollectionReply::Integer(number) => out.extend_from_slice(&number.to_le_bytes()),
+            CollectionReply::Double(number) => out.extend_from_slice(&number.to_le_bytes()),
+            CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes) => {
+                varint::put(out, bytes.len() as u64);
+                out.extend_from_slice(bytes);
+            }
+            _ => {}
+        }
+        if let Some(items) = children {
+            varint::put(out, items.len() as u64);
+            items.iter().for_each(|item| item.encode(out));
+        }
+    }
+
+    /// Decodes the output of [`CollectionReply::encode`]. Trailing bytes are an error.
+    pub fn decode(bytes: &[u8]) -> Result<CollectionReply, MalformedReply> {
+        let mut input = bytes;
+        let reply = take_reply(&mut input, DEPTH_MAX).ok_or(MalformedReply)?;
+        if input.is_empty() { Ok(reply) } else { Err(MalformedReply) }
+    }
+}
+
+/// Decodes one reply from the start of `input`, and advances `input` past the reply. Returns `None` if the
+/// reply is malformed, or is nested more than `levels_left` levels deep.
+fn take_reply(input: &mut &[u8], levels_left: usize) -> Option<CollectionReply> {
+    let (&code, remaining_input) = input.split_first()?;
+    *input = remaining_input;
+    Some(match code {
+        0 => CollectionReply::Nil,
+        1 => CollectionReply::NilArray,
+        2 => CollectionReply::Ok,
+        3 => CollectionReply::Integer(i64::from_le_bytes(take_eight_bytes(input)?)),
+        4 | 10 => {
+            let length = take_length(input)?;
+            let (bytes, remaining_input) = input.split_at_checked(length)?;
+            *input = remaining_input;
+            if code == 4 { CollectionReply::bytes(bytes) } else { CollectionReply::Decimal(bytes.to_vec()) }
+        }
+        5 => CollectionReply::Double(f64::from_le_bytes(take_eight_bytes(input)?)),
+        6..=9 => {
+            let (length, levels_left) = (take_length(input)?, levels_left.checked_sub(1)?);
+            let mut items = Vec::new();
+            // Each item consumes at least one byte, so the input size bounds this loop.
+            for _ in 0..length {
+                items.push(take_reply(input, levels_left)?);
+            }
+            match code {
+                6 => CollectionReply::Array(items),
+                7 => CollectionReply::Map(items),
+                8 => CollectionReply::Set(items),
+                _ => CollectionReply::Pairs(items),
+            }
+        }
+        _ => return None,
+    })
+}
+
+fn take_eight_bytes(input: &mut &[u8]) -> Option<[u8; 8]> {
+    let (word, remaining_input) = input.split_first_chunk::<8>()?;
+    *input = remaining_input;
+    Some(*word)
+}
+
+fn take_length(input: &mut &[u8]) -> Option<usize> {
+    let (length, remaining_input) = varint::take(input)?;
+    *input = remaining_input;
+    usize::try_from(length).ok()
+}
+
+impl From<CollectionReply> for Reply {
+    fn from(result: CollectionReply) -> Reply {
+        let convert_all =
+            |items: Vec<CollectionReply>| items.into_iter().map(Reply::from).collect::<Vec<Reply>>();
+        match result {
+            CollectionReply::Nil => Reply::Null,
+            CollectionReply::NilArray => Reply::NullArray,
+            CollectionReply::Ok => Reply::Ok,
+            CollectionReply::Integer(number) => Reply::Integer(number),
+            CollectionReply::Bytes(bytes) => Reply::Bulk(bytes),
+            CollectionReply::Double(number) => Reply::Double(number),
+            CollectionReply::Decimal(digits) => Reply::Decimal(digits),
+            CollectionReply::Array(items) => Reply::Array(convert_all(items)),
+            CollectionReply::Set(items) => Reply::Set(convert_all(items)),
+            CollectionReply::Map(items) => Reply::Map(pairs(items)),
+            CollectionReply::Pairs(items) => Reply::Pairs(pairs(items)),
+        }
+    }
+}
+
+/// Converts `items` into RESP replies, and groups every two consecutive replies into a pair.
+fn pairs(items: Vec<CollectionReply>) -> Vec<(Reply, Reply)> {
+    let (mut pairs, mut items) = (Vec::with_capacity(items.len() / 2), items.into_iter().map(Reply::from));
+    pairs.extend(std::iter::from_fn(|| Some((items.next()?, items.next()?))));
+    pairs
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn replies() -> impl Strategy<Value = CollectionReply> {
+        let leaf = prop_oneof![
+            Just(CollectionReply::Nil),
+            Just(CollectionReply::NilArray),
+            Just(CollectionReply::Ok),
+            any::<i64>().prop_map(CollectionReply::Integer),
+            any::<Vec<u8>>().prop_map(CollectionReply::Bytes),
+            any::<Vec<u8>>().prop_map(CollectionReply::Decimal),
+            (-1e9..1e9).prop_map(CollectionReply::Double),
+        ];
+        leaf.prop_recursive(3, 30, 5, |inner| {
+            let children = prop::collection::vec(inner, 0..5);
+            (children, 0..4).prop_map(|(items, kind)| match kind {
+                0 => CollectionReply::Array(items),
+                1 => CollectionReply::Map(items),
+                2 => CollectionReply::Set(items),
+                _ => CollectionReply::Pairs(items),
+            })
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn replies_round_trip_and_decoding_never_panics(reply in replies(), bytes: Vec<u8>) {
+            let mut encoded = Vec::new();
+            reply.encode(&mut encoded);
+            assert_eq!(CollectionReply::decode(&encoded), Ok(reply));
+            let _ = CollectionReply::decode(&bytes);
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Applies read-modify-writes (RMWs) to a key's record, as the key's primary does.
+//!
+//! Command handlers build RMWs, and an [`Rmw::Collection`] in turn names commands. To avoid a dependency
+//! cycle, the `operation` module defines the RMWs, and this module adds the parts that need the command
+//! table.
+
+use gyre_storage::{ElementId, Record, UnixMillis, varint};
+
+use crate::key_view::KeyView;
+use crate::reply::{CollectionError, CollectionReply};
+use crate::table::find_collection_command;
+
+pub use crate::operation::*;
+
+/// An initial buffer capacity that is enough for most commands.
+const TYPICAL_ARG_COUNT: usize = 16;
+
+pub(crate) const UNKNOWN_COMMAND: CollectionError =
+    CollectionError::text("ERR the key's primary does not support this command");
+
+/// Limits the total size of the replies in one group commit. Once the replies exceed this size, the remaining
+/// commands of the group are rejected.
+const GROUP_REPLY_BYTES_MAX: usize = 256 << 20;
+
+const GROUP_REPLIES_TOO_LARGE: CollectionError = CollectionError::text(
+    "OOM replies to concurrent commands on this key exceed 256 MiB: the command was not executed, retry it",
+);
+
+impl Rmw<'_> {
+    /// The IDs of the elements that the RMW reads from a collection; `None` if it needs all elements.
+    pub fn element_ids(&self) -> Option<Vec<ElementId>> {
+        match self {
+            Rmw::Collection { commands } => element_ids(commands),
+            Rmw::Set { get: false, .. } | Rmw::Delete | Rmw::DeleteIfVersion { .. } => Some(Vec::new()),
+            _ => None,
+        }
+    }
+
+    /// Whether the RMW may add data, and must therefore be rejected when the disk is full. Deletions are
+    /// allowed even then.
+    pub fn needs_space(&self) -> bool {
+        if let Rmw::Collection { commands } = self {
+            return needs_space(commands);
+        }
+        !matches!(
+            self,
+            Rmw::GetDelete
+                | Rmw::Delete
+                | Rmw::DeleteIfVersion { .. }
+                | Rmw::DeleteIfEqual { .. }
+                | Rmw::DeleteSiblings { .. }
+        )
+    }
+}
+
+/// Computes the effect of `rmw` on a key whose newest record is `record`, at wall-clock time `now`.
+///
+/// `actor` is the ID of the actor that runs the RMW. An [`Rmw::Add`] updates that actor's counter cell.
+///
+/// # Panics
+/// If `rmw` has a causal context. Use [`apply_in_context`] for such RMWs.
+pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Result<RmwEffect, RmwError> {
+    if !matches!(rmw, Rmw::Add { .. } | Rmw::Collection { .. }) {
+        return apply_single(rmw, record, now);
+    }
+    let (row, mut replies) = apply_all(std::slice::from_ref(rmw), record, now, actor);
+    Ok(RmwEffect { row, reply: replies.pop().ok_or(RmwError::WrongType)??, sibling_alert: None })
+}
+
+/// Like [`apply`], but applies `rmws` in order, and returns one combined row and the reply to each RMW. Each
+/// RMW must be [allowed to follow](Rmw::may_be_followed_by) the previous one.
+pub fn apply_all(
+    rmws: &[Rmw<'_>],
+    record: &Record,
+    now: UnixMillis,
+    actor: u64,
+) -> (Option<NewRow>, Vec<Result<RmwReply, RmwError>>) {
+    if let Some(Rmw::Add { .. }) = rmws.first() {
+        let delta = |rmw: &Rmw<'_>| if let Rmw::Add { delta } = rmw { *delta } else { 0 };
+        return counter::add_all(rmws.iter().map(delta), record, now, actor);
+    }
+    let (mut key_view, mut reply_bytes) = (elements::key_view(record, now, actor), 0);
+    let replies = rmws.iter().map(|rmw| match rmw {
+        Rmw::Collection { commands } => Ok(run(commands, &mut key_view, &mut reply_bytes)),
+        _ => Err(RmwError::WrongType),
+    });
+    let replies = replies.collect();
+    (elements::row_from_key_view(record, key_view, now), replies)
+}
+
+/// Decodes a sequence of commands that [`put_command`] has encoded.
+struct CommandDecoder<'a> {
+    remaining: &'a [u8],
+    /// The name and arguments of the current command.
+    args: Vec<&'a [u8]>,
+}
+
+impl<'a> CommandDecoder<'a> {
+    fn new(bytes: &'a [u8]) -> CommandDecoder<'a> {
+        CommandDecoder { remaining: bytes, args: Vec::with_capacity(TYPICAL_ARG_COUNT) }
+    }
+
+    /// The name and arguments of the next command. If the remaining bytes are malformed, returns an empty
+    /// command, which the caller rejects as unknown. All later calls then return `None`.
+    fn next(&mut self) -> Option<&[&'a [u8]]> {
+        if self.remaining.is_empty() {
+            return None;
+        }
+        self.args.clear();
+        if self.decode_command().is_none() {
+            self.args.clear();
+            self.remaining = &[];
+        }
+        Some(&self.args)
+    }
+
+    fn decode_command(&mut self) -> Option<()> {
+        let (count, mut remaining) = varint::take(self.remaining)?;
+        for _ in 0..count {
+            let (length, after_field) = varint::take(remaining)?;
+            let (arg, after_field) = after_field.split_at_checked(usize::try_from(length).ok()?)?;
+            self.args.push(arg);
+            remaining = after_field;
+        }
+        self.remaining = remaining;
+        Some(())
+    }
+}
+
+/// Whether any of the commands encoded in `bytes` may add data.
+fn needs_space(bytes: &[u8]) -> bool {
+    let mut commands = CommandDecoder::new(bytes);
+    while let Some(args) = commands.next() {
+        if args
+            .first()
+            .and_then(|name| find_collection_command(name))
+            .is_some_and(|command| command.may_add_data)
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// The IDs of all elements that the commands access; `None` if any command needs the whole collection.
+fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
+    let (mut element_ids, mut commands) = (Vec::new(), CommandDecoder::new(bytes));
+    while let Some(args) = commands.next() {
+        let (name, arguments) = args.split_first()?;
+        element_ids.extend(find_collection_command(name)?.elements.named_ids(arguments)?);
+    }
+    Some(element_ids)
+}
+
+/// Runs the commands encoded in `bytes`, in order. A rejected command changes nothing. `reply_bytes`
+/// accumulates the reply sizes of all commands that run on `key_view`.
+fn run(bytes: &[u8], key_view: &mut KeyView, reply_bytes: &mut usize) -> RmwReply {
+    let (mut replies, mut commands) = (Vec::new(), CommandDecoder::new(bytes));
+    while let Some(args) = commands.next() {
+        let reply = if *reply_bytes > GROUP_REPLY_BYTES_MAX {
+            Err(GROUP_REPLIES_TOO_LARGE)
+        } else {
+            run_one(args, key_view)
+        };
+        *reply_bytes += reply.as_ref().map_or(0, CollectionReply::memory_bytes);
+        replies.push(reply);
+    }
+    RmwReply::Replies(replies)
+}
+
+fn run_one(args: &[&[u8]], key_view: &mut KeyView) -> Result<CollectionReply, CollectionError> {
+    let lookup =
+        args.split_first().and_then(|(name, arguments)| Some((find_collection_command(name)?, arguments)));
+    let (command, arguments) = lookup.ok_or(UNKNOWN_COMMAND)?;
+    let reply = (command.run)(key_view, arguments)?;
+    key_view.finish_command();
+    Ok(reply)
+}

@@ -1,0 +1,244 @@
+//! `HSCAN`, `SSCAN`, `ZSCAN`.
+//!
+//! Elements are returned in the order of their element IDs, which are hashes of their names, and the cursor
+//! consists of the upper bits of the next element's ID. The server therefore keeps no state between calls,
+//! and a full scan returns every element that exists for the whole duration of the scan.
+
+use gyre_storage::{Element, ElementId, ElementKind};
+
+use crate::args::{is_keyword, parse_i64};
+use crate::glob::Matcher;
+use crate::key_view::KeyView;
+use crate::reply::{CollectionError, CollectionReply};
+use crate::score;
+use crate::spec::key_spec::key;
+use crate::spec::{CommandSpec, Group, Handler};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::Hash.command("hscan", -3, Handler::Collection(hscan))
+        .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output"])
+        .arguments("key cursor:integer [MATCH pattern] [COUNT count:integer]").since("2.8.0")
+        .complexity("O(log N + M) per call, for M fields examined and a hash of N fields")
+        .summary("Page through a hash with a cursor; a field that exists during the whole scan appears exactly once"),
+    Group::Set.command("sscan", -3, Handler::Collection(sscan))
+        .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output"])
+        .arguments("key cursor:integer [MATCH pattern] [COUNT count:integer]").since("2.8.0")
+        .complexity("O(log N + M) per call, for M members examined and a set of N members")
+        .summary("Page through a set with a cursor; a member that exists during the whole scan appears exactly once"),
+    Group::SortedSet.command("zscan", -3, Handler::Collection(zscan))
+        .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output"])
+        .arguments("key cursor:integer [MATCH pattern] [COUNT count:integer]").since("2.8.0")
+        .complexity("O(log N + M) per call, for M members examined and a sorted set of N members")
+        .summary("Page through a sorted set with a cursor; a member that exists during the whole scan appears exactly once"),
+];
+
+/// Collections with at most this many elements are returned in one call, as in Redis.
+const SINGLE_CALL_LEN_MAX: usize = 128;
+/// Shifting a 128-bit element ID right by this many bits yields its cursor. A cursor has only 52 bits because
+/// clients may parse it as a 64-bit float, which cannot represent much larger integers exactly. Elements
+/// whose IDs yield the same cursor are returned by the same call.
+const CURSOR_SHIFT: u32 = 128 - 52;
+const INVALID_CURSOR: CollectionError = CollectionError::text("ERR invalid cursor");
+
+/// `HSCAN key cursor [MATCH pattern] [COUNT count]`: returns fields and their values.
+fn hscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    scan(key, ElementKind::Hash, args, |field| Some(field.value().to_vec()))
+}
+
+/// `SSCAN key cursor [MATCH pattern] [COUNT count]`.
+fn sscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    scan(key, ElementKind::Set, args, |_| None)
+}
+
+/// `ZSCAN key cursor [MATCH pattern] [COUNT count]`: returns members and their scores.
+fn zscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    scan(key, ElementKind::SortedSet, args, |member| Some(score::text(member.score())))
+}
+
+/// Implements `HSCAN`, `SSCAN` and `ZSCAN`. `value_of` returns the value that follows an element's name in
+/// the reply, or `None` if the reply contains only names.
+fn scan(
+    key: &KeyView,
+    kind: ElementKind,
+    args: &[&[u8]],
+    value_of: fn(&Element) -> Option<Vec<u8>>,
+) -> Result<CollectionReply, CollectionError> {
+    let (cursor, options) = args.split_first().ok_or(CollectionError::SYNTAX)?;
+    let cursor = parse_cursor(cursor)?;
+    key.check_kind(kind)?;
+    let length = key.len(kind);
+    // Redis does not parse the options if the key does not exist.
+    let options = if length == 0 { ElementScanOptions::DEFAULT } else { ElementScanOptions::parse(options)? };
+    let (start_index, count) = if length <= SINGLE_CALL_LEN_MAX {
+        (0, SINGLE_CALL_LEN_MAX)
+    } else {
+        let start_id = u128::from(cursor).checked_mul(1 << CURSOR_SHIFT);
+        (start_id.map_or(length, |start_id| key.index_of(ElementId { kind, raw: start_id })), options.count)
+    };
+    let (mut elements, mut reply_items) = (key.iter(kind, start_index).peekable(), Vec::new());
+    let (mut examined_count, mut last_cursor) = (0, 0);
+    while let Some(element) =
+        elements.next_if(|next| examined_count < count || cursor_of(next) == last_cursor)
+    {
+        (examined_count, last_cursor) = (examined_count + 1, cursor_of(element));
+        if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name())) {
+            reply_items.push(CollectionReply::bytes(element.name()));
+            reply_items.extend(value_of(element).map(CollectionReply::Bytes));
+        }
+    }
+    let next = elements.peek().map_or(0, |next| cursor_of(next));
+    Ok(CollectionReply::Array(vec![
+        CollectionReply::Bytes(next.to_string().into_bytes()),
+        CollectionReply::Array(reply_items),
+    ]))
+}
+
+fn cursor_of(element: &Element) -> u128 {
+    element.id.raw >> CURSOR_SHIFT
+}
+
+struct ElementScanOptions<'a> {
+    pattern: Option<Matcher<'a>>,
+    /// `COUNT`: the number of elements to examine, including those that do not match `pattern`.
+    count: usize,
+}
+
+impl<'a> ElementScanOptions<'a> {
+    const DEFAULT: ElementScanOptions<'static> = ElementScanOptions { pattern: None, count: 10 };
+
+    fn parse(args: &[&'a [u8]]) -> Result<ElementScanOptions<'a>, CollectionError> {
+        let (mut options, mut pattern_text) = (ElementScanOptions::DEFAULT, None);
+        for pair in args.chunks(2) {
+            match pair {
+                [name, pattern] if is_keyword(name, "match") => pattern_text = Some(*pattern),
+                [name, count] if is_keyword(name, "count") => {
+                    let count = usize::try_from(parse_i64(count)?).ok().filter(|count| *count > 0);
+                    options.count = count.ok_or(CollectionError::SYNTAX)?;
+                }
+                _ => return Err(CollectionError::SYNTAX),
+            }
+        }
+        options.pattern = pattern_text.map(Matcher::new).transpose()?;
+        Ok(options)
+    }
+}
+
+/// Parses a cursor in the same way as C's `strtoul`: an empty string is 0, and a negative number wraps
+/// around, so that -1 is `u64::MAX`.
+fn parse_cursor(arg: &[u8]) -> Result<u64, CollectionError> {
+    // Redis treats the argument as a C string, which ends at the first zero byte.
+    let (is_negative, digits) = match arg.split(|byte| *byte == 0).next().unwrap_or_default() {
+        [] => return Ok(0),
+        [b'-', digits @ ..] => (true, digits),
+        [b'+', digits @ ..] => (false, digits),
+        digits => (false, digits),
+    };
+    let is_number = digits.iter().all(u8::is_ascii_digit);
+    let text = std::str::from_utf8(digits).ok().filter(|_| is_number).ok_or(INVALID_CURSOR)?;
+    let cursor: u64 = text.parse().map_err(|_| INVALID_CURSOR)?;
+    Ok(if is_negative { cursor.wrapping_neg() } else { cursor })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::{Keyspace, empty_key_view, run};
+
+    #[test]
+    fn replies_match_redis() {
+        let lines = "
+            hscan key 0 x                  = [0 []]
+            hscan key x                    = ERR invalid cursor
+            hscan key -                    = ERR invalid cursor
+            hscan key 18446744073709551616 = ERR invalid cursor
+            zscan key '' count             = [0 []]
+            hset key abc 1                 = 1
+            hscan key 0                    = [0 [abc 1]]
+            hscan key -1 count 5 MATCH abc = [0 [abc 1]]
+            hscan key 7 match x            = [0 []]
+            hscan key 0 match              = ERR syntax error
+            hscan key 0 count 0            = ERR syntax error
+            hscan key 0 count x            = ERR value is not an integer or out of range
+            hscan key 0 type hash          = ERR syntax error
+            sscan key 0 x                  = WRONGTYPE Operation against a key holding the wrong kind of value
+            hdel key abc                   = 1
+            sadd key a                     = 1
+            sscan key 0                    = [0 [a]]
+            zadd sorted 1.5 a              = 1
+            zscan sorted 0                 = [0 [a 1.5]]";
+        Keyspace::default().check(lines);
+    }
+
+    /// Runs one `SSCAN` call, adds the members in its reply to `returned_members`, and returns the next
+    /// cursor.
+    fn scan_once(
+        set: &mut KeyView,
+        cursor: &str,
+        count: usize,
+        returned_members: &mut BTreeSet<Vec<u8>>,
+    ) -> String {
+        let reply = run(set, &format!("sscan {cursor} count {count}"));
+        let Ok(CollectionReply::Array(parts)) = reply else { panic!("{reply:?}") };
+        let [CollectionReply::Bytes(cursor), CollectionReply::Array(members)] = parts.as_slice() else {
+            panic!("{parts:?}")
+        };
+        assert!(members.len() <= count.max(SINGLE_CALL_LEN_MAX));
+        returned_members.extend(members.iter().map(|member| match member {
+            CollectionReply::Bytes(name) => name.clone(),
+            _ => panic!("{member:?}"),
+        }));
+        String::from_utf8(cursor.clone()).unwrap()
+    }
+
+    proptest! {
+        #[test]
+        fn a_scan_returns_every_member_that_exists_throughout_the_scan(
+            length in 0u32..600, count in 1usize..200, changes: Vec<(u32, bool)>
+        ) {
+            let mut set = empty_key_view(1);
+            for member in 0..length {
+                set.put(ElementKind::Set, &member.to_be_bytes(), b"");
+            }
+            let mut always_present: BTreeSet<Vec<u8>> =
+                set.iter(ElementKind::Set, 0).map(|member| member.name().to_vec()).collect();
+            let (mut cursor, mut returned_members) = ("0".to_owned(), BTreeSet::new());
+            let mut changes = changes.into_iter();
+            loop {
+                cursor = scan_once(&mut set, &cursor, count, &mut returned_members);
+                if cursor == "0" {
+                    break;
+                }
+                for (member, is_added) in changes.by_ref().take(3) {
+                    let name = (member % 1_000).to_be_bytes();
+                    if is_added {
+                        set.put(ElementKind::Set, &name, b"");
+                    } else {
+                        set.remove(ElementKind::Set, &name);
+                        always_present.remove(&name[..]);
+                    }
+                }
+            }
+            prop_assert!(always_present.is_subset(&returned_members));
+        }
+    }
+
+    #[test]
+    fn the_cursor_is_the_id_prefix_of_the_next_element() {
+        let mut set = empty_key_view(1);
+        for member in 0u32..200 {
+            set.put(ElementKind::Set, &member.to_be_bytes(), b"");
+        }
+        let cursors: Vec<u128> = set.iter(ElementKind::Set, 0).map(cursor_of).collect();
+        assert!(cursors.is_sorted() && cursors.iter().all(|cursor| *cursor < 1 << 52));
+        let mut returned_members = BTreeSet::new();
+        assert_eq!(scan_once(&mut set, "0", 10, &mut returned_members), cursors[10].to_string());
+        assert_eq!(returned_members.len(), 10);
+        assert_eq!(scan_once(&mut set, "18446744073709551615", 10, &mut returned_members), "0");
+        assert_eq!(returned_members.len(), 10);
+    }
+}

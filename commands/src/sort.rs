@@ -1,0 +1,394 @@
+//! `SORT` and `SORT_RO`. Their `BY` and `GET` options refer to other keys, which this crate cannot read. The
+//! commands therefore run in steps, and the caller reads those keys between the steps:
+//!
+//! 1. [`SortOptions::parse`] parses the arguments.
+//! 2. [`SortOptions::lookups`] lists the keys that hold the values to sort by (`BY`). The caller reads those
+//!    keys.
+//! 3. [`SortOptions::run`] sorts the elements and applies `LIMIT`. [`SortResult::lookups`] then lists the
+//!    keys that hold the values to return (`GET`), and the caller reads those keys too.
+//! 4. [`SortResult::values`] yields the values to reply with, or to store at [`SortOptions::destination`].
+
+use std::cmp::Ordering;
+
+use gyre_storage::ElementKind;
+
+use crate::args::{self, is_keyword, parse_i64};
+use crate::key_view::KeyView;
+use crate::reply::{CollectionError, CollectionReply};
+
+/// The parsed arguments of `SORT`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SortOptions {
+    by: SortBy,
+    is_descending: bool,
+    /// `ALPHA`: sort lexicographically instead of numerically.
+    is_alpha: bool,
+    /// The offset and count of `LIMIT`.
+    limit: Option<(i64, i64)>,
+    /// The `GET` options, in the order in which they were given.
+    get_options: Vec<GetOption>,
+    /// The destination key of `STORE`. The key is set to a list of the resulting values, or is deleted if the
+    /// result is empty. Missing values are stored as empty strings.
+    pub destination: Option<Vec<u8>>,
+    /// Whether the command was called by a script. If so, the members of a set are returned in lexicographic
+    /// order even if `BY` disables sorting, so that the script is deterministic.
+    pub is_for_script: bool,
+}
+
+/// What the elements are sorted by.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+enum SortBy {
+    /// The element itself. This applies if there is no `BY` option.
+    #[default]
+    Element,
+    /// The elements are not sorted, because the `BY` pattern has no `*`.
+    Unsorted,
+    /// The value that is looked up for the element with this pattern.
+    Lookup(Pattern),
+}
+
+/// What one `GET` option returns for each element.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum GetOption {
+    /// The element itself (`GET #`).
+    Element,
+    /// Always nil, because the pattern has no `*`.
+    Nil,
+    /// The value that is looked up for the element with this pattern.
+    Lookup(Pattern),
+}
+
+/// A key name in which `*` stands for the element, optionally followed by `->` and a hash field.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Pattern {
+    /// The part of the key name before the `*`.
+    key_prefix: Vec<u8>,
+    /// The part of the key name after the `*`.
+    key_suffix: Vec<u8>,
+    field: Option<Vec<u8>>,
+}
+
+/// A *lookup*, which identifies a value that the caller must read: the string at `key`, or `field` of the
+/// hash at `key`. A key of another type counts as missing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SortLookup {
+    pub key: Vec<u8>,
+    pub field: Option<Vec<u8>>,
+}
+
+/// The sorted elements that remain after `LIMIT` has been applied, and the `GET` options to apply to them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SortResult {
+    elements: Vec<Vec<u8>>,
+    get_options: Vec<GetOption>,
+}
+
+impl SortOptions {
+    /// Parses the arguments after the key. `may_store` is false for `SORT_RO`.
+    pub fn parse(args: &[&[u8]], may_store: bool) -> Result<SortOptions, CollectionError> {
+        let (mut options, mut unparsed_args) = (SortOptions::default(), args);
+        while let Some((option, operands)) = unparsed_args.split_first() {
+            unparsed_args = operands;
+            match (option, operands) {
+                _ if is_keyword(option, "asc") => options.is_descending = false,
+                _ if is_keyword(option, "desc") => options.is_descending = true,
+                _ if is_keyword(option, "alpha") => options.is_alpha = true,
+                (_, [offset, count, following_args @ ..]) if is_keyword(option, "limit") => {
+                    options.limit = Some((parse_i64(offset)?, parse_i64(count)?));
+                    unparsed_args = following_args;
+                }
+                (_, [key, following_args @ ..]) if may_store && is_keyword(option, "store") => {
+                    options.destination = Some(key.to_vec());
+                    unparsed_args = following_args;
+                }
+                (_, [pattern, following_args @ ..]) if is_keyword(option, "by") => {
+                    // Any `BY` pattern without `*` disables sorting.
+                    options.by = match Pattern::parse(pattern) {
+                        Some(pattern) if options.by != SortBy::Unsorted => SortBy::Lookup(pattern),
+                        _ => SortBy::Unsorted,
+                    };
+                    unparsed_args = following_args;
+                }
+                (_, [pattern, following_args @ ..]) if is_keyword(option, "get") => {
+                    options.get_options.push(match Pattern::parse(pattern) {
+                        _ if *pattern == b"#" => GetOption::Element,
+                        Some(pattern) => GetOption::Lookup(pattern),
+                        None => GetOption::Nil,
+                    });
+                    unparsed_args = following_args;
+                }
+                _ => return Err(CollectionError::SYNTAX),
+            }
+        }
+        Ok(options)
+    }
+
+    /// Returns one lookup for each element of `source`. The lookup identifies the value to sort that element
+    /// by. The result is empty unless the command has a `BY` pattern with `*`.
+    pub fn lookups(&self, source: &KeyView) -> Vec<SortLookup> {
+        match (&self.by, kind(source)) {
+            (SortBy::Lookup(pattern), Ok(kind)) => {
+                elements(source, kind, 0, usize::MAX).map(|element| pattern.substitute(element)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The memory that [`SortOptions::lookups`] allocates, in bytes, excluding the values that are looked up.
+    pub fn lookups_bytes(&self, source: &KeyView) -> usize {
+        match (&self.by, kind(source)) {
+            (SortBy::Lookup(pattern), Ok(kind)) => {
+                let element_bytes = elements(source, kind, 0, usize::MAX).map(<[u8]>::len).sum();
+                pattern.lookups_bytes(source.len(kind), element_bytes)
+            }
+            _ => 0,
+        }
+    }
+
+    /// Sorts `source`. The value by which an element is sorted is called its *weight*. `weights` are the
+    /// values that the caller has read for [`SortOptions::lookups`], in the order of those lookups.
+    pub fn run(&self, source: &KeyView, weights: &[Option<Vec<u8>>]) -> Result<SortResult, CollectionError> {
+        let kind = kind(source)?;
+        let length = source.len(kind);
+        let (offset, count) = self.limit.unwrap_or((0, -1));
+        let offset = usize::try_from(offset).unwrap_or(0).min(length);
+        let count = usize::try_from(count).unwrap_or(usize::MAX).min(length - offset);
+        let all_elements = || elements(source, kind, 0, usize::MAX);
+        // A set has no defined order, but a result that is stored or returned to a script must be
+        // deterministic.
+        let must_sort_set = kind == ElementKind::Set && (self.destination.is_some() || self.is_for_script);
+        let sorted: Vec<&[u8]> = match &self.by {
+            SortBy::Unsorted if must_sort_set => {
+                self.sort(all_elements().map(|element| (element, element)), Ord::cmp)
+            }
+            SortBy::Unsorted => {
+                let start_index = if self.is_descending { length - offset - count } else { offset };
+                let mut range: Vec<&[u8]> = elements(source, kind, start_index, count).collect();
+                if self.is_descending {
+                    range.reverse();
+                }
+                return Ok(self.to_result(range.into_iter()));
+            }
+            SortBy::Element if self.is_alpha => {
+                self.sort(all_elements().map(|element| (element, element)), Ord::cmp)
+            }
+            SortBy::Lookup(_) if self.is_alpha => self.sort(weights.iter().zip(all_elements()), Ord::cmp),
+            SortBy::Element => self.sort_by_number(all_elements().map(|element| (Some(element), element)))?,
+            SortBy::Lookup(_) => {
+                self.sort_by_number(weights.iter().map(Option::as_deref).zip(all_elements()))?
+            }
+        };
+        Ok(self.to_result(sorted.into_iter().skip(offset).take(count)))
+    }
+
+    fn to_result<'a>(&self, elements: impl Iterator<Item = &'a [u8]>) -> SortResult {
+        SortResult { elements: elements.map(<[u8]>::to_vec).collect(), get_options: self.get_options.clone() }
+    }
+
+    /// Sorts `(weight, element)` pairs by the numeric value of the weight, and returns the elements. Elements
+    /// with equal weights are ordered lexicographically. A missing weight counts as 0.
+    fn sort_by_number<'a>(
+        &self,
+        pairs: impl Iterator<Item = (Option<&'a [u8]>, &'a [u8])>,
+    ) -> Result<Vec<&'a [u8]>, CollectionError> {
+        let with_weight = |(weight, element): (Option<&[u8]>, &'a [u8])| {
+            Some(((weight.map_or(Some(0.0), args::parse_sort_weight)?, element), element))
+        };
+        let pairs: Option<Vec<_>> = pairs.map(with_weight).collect();
+        let pairs =
+            pairs.ok_or(CollectionError::text("ERR One or more scores can't be converted into double"))?;
+        Ok(self.sort(pairs.into_iter(), |one, other| {
+            one.0.partial_cmp(&other.0).unwrap_or(Ordering::Equal).then_with(|| one.1.cmp(other.1))
+        }))
+    }
+
+    /// Sorts `(weight, element)` pairs by weight, and returns the elements. The sort is stable.
+    fn sort<'a, W>(
+        &self,
+        pairs: impl Iterator<Item = (W, &'a [u8])>,
+        compare: impl Fn(&W, &W) -> Ordering,
+    ) -> Vec<&'a [u8]> {
+        let mut pairs: Vec<(W, &[u8])> = pairs.collect();
+        pairs.sort_by(|(one, _), (other, _)| {
+            let ordering = compare(one, other);
+            if self.is_descending { ordering.reverse() } else { ordering }
+        });
+        pairs.into_iter().map(|(_, element)| element).collect()
+    }
+}
+
+impl SortResult {
+    /// The additional memory that [`SortResult::lookups`] and [`SortResult::values`] allocate because of the
+    /// `GET` options, in bytes, excluding the values that are looked up.
+    pub fn bytes_for_get_options(&self) -> usize {
+        let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
+        let bytes = self.get_options.iter().map(|get_option| match get_option {
+            GetOption::Element => element_bytes,
+            GetOption::Nil => 0,
+            GetOption::Lookup(pattern) => pattern.lookups_bytes(count, element_bytes),
+        });
+        bytes.fold(0, |sum: usize, bytes| {
+            sum.saturating_add(bytes).saturating_add(count * size_of::<CollectionReply>())
+        })
+    }
+
+    /// The lookups that the caller must perform for the `GET` options.
+    pub fn lookups(&self) -> Vec<SortLookup> {
+        let lookups_for = |element| {
+            self.get_options.iter().filter_map(move |get_option| match get_option {
+                GetOption::Lookup(pattern) => Some(pattern.substitute(element)),
+                GetOption::Element | GetOption::Nil => None,
+            })
+        };
+        self.elements.iter().flat_map(|element| lookups_for(element)).collect()
+    }
+
+    /// The values to return or store. `looked_up_values` are the values that the caller has read for
+    /// [`SortResult::lookups`], in the order of those lookups.
+    pub fn values(self, looked_up_values: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
+        if self.get_options.is_empty() {
+            return self.elements.into_iter().map(Some).collect();
+        }
+        let mut looked_up_values = looked_up_values.into_iter();
+        let mut values = Vec::new();
+        for element in &self.elements {
+            values.extend(self.get_options.iter().map(|get_option| match get_option {
+                GetOption::Element => Some(element.clone()),
+                GetOption::Nil => None,
+                GetOption::Lookup(_) => looked_up_values.next().flatten(),
+            }));
+        }
+        values
+    }
+
+    /// [`SortResult::values`] as a reply.
+    pub fn into_reply(self, looked_up_values: Vec<Option<Vec<u8>>>) -> CollectionReply {
+        let values = self.values(looked_up_values).into_iter();
+        CollectionReply::Array(
+            values.map(|value| value.map_or(CollectionReply::Nil, CollectionReply::Bytes)).collect(),
+        )
+    }
+}
+
+impl Pattern {
+    /// Returns `None` if the pattern has no `*`.
+    fn parse(pattern: &[u8]) -> Option<Pattern> {
+        let star = pattern.iter().position(|&byte| byte == b'*')?;
+        let (key_prefix, remaining_pattern) = pattern.split_at_checked(star)?;
+        let remaining_pattern = remaining_pattern.get(1..)?;
+        let arrow = remaining_pattern.windows(2).position(|bytes| bytes == b"->");
+        let field =
+            arrow.and_then(|arrow| remaining_pattern.get(arrow + 2..)).filter(|field| !field.is_empty());
+        let key_suffix = if field.is_some() { remaining_pattern.get(..arrow?)? } else { remaining_pattern };
+        Some(Pattern {
+            key_prefix: key_prefix.to_vec(),
+            key_suffix: key_suffix.to_vec(),
+            field: field.map(<[u8]>::to_vec),
+        })
+    }
+
+    /// The number of bytes needed to hold the [`SortLookup`]s for `count` elements whose lengths add up to
+    /// `element_bytes`.
+    fn lookups_bytes(&self, count: usize, element_bytes: usize) -> usize {
+        let pattern_bytes =
+            self.key_prefix.len() + self.key_suffix.len() + self.field.as_ref().map_or(0, Vec::len);
+        count.saturating_mul(size_of::<SortLookup>() + pattern_bytes).saturating_add(element_bytes)
+    }
+
+    /// The lookup that results from replacing `*` with `element`.
+    fn substitute(&self, element: &[u8]) -> SortLookup {
+        SortLookup { key: [&self.key_prefix, element, &self.key_suffix].concat(), field: self.field.clone() }
+    }
+}
+
+/// The type of `source`. A missing key counts as an empty list.
+fn kind(source: &KeyView) -> Result<ElementKind, CollectionError> {
+    let kinds = [ElementKind::List, ElementKind::Set, ElementKind::SortedSet];
+    kinds.into_iter().find(|kind| source.check_kind(*kind).is_ok()).ok_or(CollectionError::WrongType)
+}
+
+/// Iterates over up to `count` elements, starting at `start_index`. A sorted set is traversed in score order.
+fn elements(
+    source: &KeyView,
+    kind: ElementKind,
+    start_index: usize,
+    count: usize,
+) -> impl Iterator<Item = &[u8]> {
+    let (by_id, by_score) = match kind {
+        ElementKind::SortedSet => (None, Some(source.members_from_rank(start_index))),
+        _ => (Some(source.iter(kind, start_index)), None),
+    };
+    let elements = by_id.into_iter().flatten().chain(by_score.into_iter().flatten());
+    elements
+        .take(count)
+        .map(move |element| if kind == ElementKind::List { element.value() } else { element.name() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Keyspace, format_reply, split_args};
+
+    /// The reply to `SORT` with the arguments in `line`. A lookup of the key `w_<name>` yields `<name>`,
+    /// followed by the hash field if the lookup has one. The exception is the key `w_c`, which does not
+    /// exist.
+    fn sort(keys: &Keyspace, line: &str) -> String {
+        let args = split_args(line);
+        let read = |lookups: Vec<SortLookup>| {
+            let value = |lookup: SortLookup| {
+                let name = [lookup.key, lookup.field.unwrap_or_default()].concat();
+                name.strip_prefix(b"w_").filter(|name| *name != b"c").map(<[u8]>::to_vec)
+            };
+            lookups.into_iter().map(value).collect::<Vec<_>>()
+        };
+        let source = keys.key_view(args[0]);
+        let sorted = SortOptions::parse(&args[1..], true)
+            .and_then(|options| options.run(&source, &read(options.lookups(&source))));
+        format_reply(sorted.map(|sorted| {
+            let values = read(sorted.lookups());
+            sorted.into_reply(values)
+        }))
+    }
+
+    #[test]
+    fn replies_match_redis() {
+        let mut keys = Keyspace::default();
+        keys.query("rpush numbers 10 9 -1 0x10 9.0 1e1");
+        keys.query("rpush texts b c a b");
+        keys.query("hset hash a b");
+        for (line, expected) in [
+            ("numbers", "[-1 9 9.0 10 1e1 0x10]"),
+            ("numbers desc limit 1 2", "[1e1 10]"),
+            ("numbers alpha", "[-1 0x10 10 1e1 9 9.0]"),
+            ("numbers by w_*", "[-1 9 9.0 10 1e1 0x10]"),
+            ("numbers by none desc limit 1 2", "[9.0 0x10]"),
+            ("numbers by none limit 5 9 get # get none get w_*->f", "[1e1 nil 1e1f]"),
+            ("texts", "ERR One or more scores can't be converted into double"),
+            ("texts by w_* alpha", "[c a b b]"),
+            ("texts alpha get w_* limit 2 -1", "[b nil]"),
+            ("none limit 0 1", "[]"),
+            ("hash", "WRONGTYPE Operation against a key holding the wrong kind of value"),
+            ("hash limit 1", "ERR syntax error"),
+            ("hash limit 1 a", "ERR value is not an integer or out of range"),
+        ] {
+            assert_eq!(sort(&keys, line), expected, "{line}");
+        }
+        assert_eq!(SortOptions::parse(&[b"store", b"key"], false), Err(CollectionError::SYNTAX));
+    }
+
+    #[test]
+    fn patterns_expand_to_a_key_and_an_optional_field() {
+        for (pattern, key, field) in [
+            ("w_*", "w_E", None),
+            ("w_*_x->f", "w_E_x", Some("f")),
+            ("*->", "E->", None),
+            ("x->*", "x->E", None),
+            ("*->f->*", "E", Some("f->*")),
+        ] {
+            let lookup = Pattern::parse(pattern.as_bytes()).unwrap().substitute(b"E");
+            let field = field.map(|field| field.as_bytes().to_vec());
+            assert_eq!(lookup, SortLookup { key: key.as_bytes().to_vec(), field }, "{pattern}");
+        }
+        assert_eq!(Pattern::parse(b"w_->f"), None);
+    }
+}

@@ -1,0 +1,51 @@
+//! `ZPOPMIN`, `ZPOPMAX` and `ZRANDMEMBER`.
+
+use super::{KIND, members_reply, name_and_score};
+use crate::args;
+use crate::key_view::{End, KeyView};
+use crate::random::sample_reply;
+use crate::reply::{CollectionError, CollectionReply};
+use crate::spec::key_spec::key;
+use crate::spec::{CommandSpec, Group, Handler};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::SortedSet.command("zpopmin", -2, Handler::Collection(|key, args| pop(key, args, false)))
+        .flags("write fast").key_specs(&[key("RW access delete")]).events('z', |log| log.updated("zpopmin"))
+        .arguments("key [count:integer]").since("5.0.0")
+        .complexity("O(M log N) for M members removed and a sorted set of N members")
+        .summary("Take one member, or up to a given number of members, off the low-score end of a sorted set"),
+    Group::SortedSet.command("zpopmax", -2, Handler::Collection(|key, args| pop(key, args, true)))
+        .flags("write fast").key_specs(&[key("RW access delete")]).events('z', |log| log.updated("zpopmax"))
+        .arguments("key [count:integer]").since("5.0.0")
+        .complexity("O(M log N) for M members removed and a sorted set of N members")
+        .summary("Take one member, or up to a given number of members, off the high-score end of a sorted set"),
+    Group::SortedSet.command("zrandmember", -2, Handler::Collection(zrandmember))
+        .flags("readonly").key_specs(&[key("RO access")]).random_elements()
+        .tips(&["nondeterministic_output"])
+        .arguments("key [options:(count:integer [WITHSCORES])]").since("6.2.0")
+        .complexity("O(M log N) for M members returned and a sorted set of N members")
+        .summary("Pick members of a sorted set uniformly at random, without removing them; a negative count allows repeats"),
+];
+
+/// `ZPOPMIN key [count]`: removes and returns the members with the lowest scores. If `is_zpopmax` is true,
+/// the command is `ZPOPMAX`, which takes the members with the highest scores instead.
+fn pop(key: &mut KeyView, args: &[&[u8]], is_zpopmax: bool) -> Result<CollectionReply, CollectionError> {
+    let count = match args {
+        [] => None,
+        [count] => Some(args::parse_element_count(count)?),
+        _ => return Err(CollectionError::SYNTAX),
+    };
+    key.check_kind(KIND)?;
+    let popped = key.pop(KIND, if is_zpopmax { End::Right } else { End::Left }, count.unwrap_or(1));
+    Ok(match (members_reply(popped.iter().map(name_and_score), true), count) {
+        // Without a count, the member and its score form a flat array.
+        (CollectionReply::Pairs(pair), None) => CollectionReply::Array(pair),
+        (pairs, _) => pairs,
+    })
+}
+
+/// `ZRANDMEMBER key [count [WITHSCORES]]`.
+fn zrandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    sample_reply(key, KIND, args, "withscores", |member| CollectionReply::Double(member.score()))
+}

@@ -1,0 +1,234 @@
+//! Derives the keyspace events of a command from its arguments and from its keys before and after it has run.
+//!
+//! Each entry of the command table declares its events as an [`EventSpec`], usually with one call of an
+//! [`EventLog`] method. Names, classes and order are those of Redis 7.2, which `compat/key_events.py` checks.
+//! A *class* is a letter of `notify-keyspace-events`, such as `l` for lists.
+
+use gyre_protocol::Args;
+use gyre_storage::{Elements, Record, UnixMillis};
+
+use super::event_classes::KeyEvents;
+
+/// The class of events that apply to any type, such as `del`.
+const GENERIC: char = 'g';
+/// The class of the event `new`.
+const NEW_KEY: char = 'n';
+
+/// The events that a command causes.
+#[derive(Clone, Copy)]
+pub struct EventSpec {
+    class: char,
+    describe: fn(&mut EventLog<'_>),
+    /// Returns the argument that names another database in which the command writes its last key, if any.
+    pub target_db: for<'a> fn(Args<'a>) -> Option<&'a [u8]>,
+}
+
+impl EventSpec {
+    /// `describe` adds the events of a successful command to the log. They have the given `class`, except for
+    /// `new` and the generic events.
+    pub const fn new(class: char, describe: fn(&mut EventLog<'_>)) -> EventSpec {
+        EventSpec { class, describe, target_db: |_| None }
+    }
+
+    /// Whether the command can cause an event that is `enabled`.
+    pub fn is_enabled(&self, enabled: KeyEvents) -> bool {
+        enabled.is_enabled()
+            && [self.class, GENERIC, NEW_KEY].into_iter().any(|class| enabled.contains(class))
+    }
+
+    /// The events of a successful command, in order. `keys` has one entry for each key argument.
+    pub fn events<'a>(
+        &self,
+        args: Args<'a>,
+        keys: &'a [KeyChange<'a>],
+        now: UnixMillis,
+    ) -> Vec<KeyEvent<'a>> {
+        let mut log = EventLog { args, keys, now, class: self.class, events: Vec::new() };
+        (self.describe)(&mut log);
+        log.events
+    }
+}
+
+/// A key of a command, before and after the command.
+pub struct KeyChange<'a> {
+    pub db: u8,
+    pub name: &'a [u8],
+    /// Whether an earlier argument names the same key.
+    pub is_repeated: bool,
+    pub before: Record,
+    pub after: Record,
+}
+
+impl KeyChange<'_> {
+    fn is_changed(&self, now: UnixMillis) -> bool {
+        self.before.digest() != self.after.digest() && (self.before.is_live(now) || self.after.is_live(now))
+    }
+
+    /// Whether `count` is higher after the command than before.
+    fn has_grown<T: Ord + Default>(&self, now: UnixMillis, count: fn(&Elements) -> T) -> bool {
+        let count = |record: &Record| {
+            record.elements().filter(|_| record.is_live(now)).map(count).unwrap_or_default()
+        };
+        count(&self.after) > count(&self.before)
+    }
+}
+
+/// One keyspace event.
+pub struct KeyEvent<'a> {
+    pub class: char,
+    pub name: &'static str,
+    pub key: &'a KeyChange<'a>,
+}
+
+/// Collects the events of one command. Unless a method says otherwise, it ignores unchanged keys.
+pub struct EventLog<'a> {
+    args: Args<'a>,
+    keys: &'a [KeyChange<'a>],
+    now: UnixMillis,
+    class: char,
+    events: Vec<KeyEvent<'a>>,
+}
+
+impl<'a> EventLog<'a> {
+    /// Whether the argument at `index` is `keyword`.
+    pub fn arg_is(&self, index: usize, keyword: &str) -> bool {
+        self.args.arg(index).eq_ignore_ascii_case(keyword.as_bytes())
+    }
+
+    /// Whether `keyword` follows the keys, which start at the argument `first_key`.
+    pub fn follows_keys(&self, first_key: usize, keyword: &str) -> bool {
+        self.arg_is(first_key + self.keys.len(), keyword)
+    }
+
+    /// Whether `keyword` occurs among the arguments from `index` on.
+    pub fn has_option(&self, index: usize, keyword: &str) -> bool {
+        (index..self.args.len()).any(|index| self.arg_is(index, keyword))
+    }
+
+    /// Whether `keyword` is the first argument from `index` on that is not one of `options`.
+    pub fn has_leading_option(&self, index: usize, keyword: &str, options: &[&str]) -> bool {
+        let is_option = |index| options.iter().any(|option| self.arg_is(index, option));
+        (index..self.args.len())
+            .find(|&index| !is_option(index))
+            .is_some_and(|index| self.arg_is(index, keyword))
+    }
+
+    /// The command has modified its keys in place. A collection that has become empty also causes `del`.
+    pub fn updated(&mut self, name: &'static str) {
+        self.changed_keys().for_each(|key| self.push_update(key, name));
+    }
+
+    /// Like [`EventLog::updated`] for the first key, but even if an existing key is unchanged.
+    pub fn touched(&mut self, name: &'static str) {
+        if let Some(key) =
+            self.keys.first().filter(|key| key.before.is_live(self.now) || key.after.is_live(self.now))
+        {
+            self.push_update(key, name);
+        }
+    }
+
+    /// The command has replaced the values of its keys. A key that no longer exists causes only `del`.
+    pub fn replaced(&mut self, name: &'static str) {
+        self.changed_keys().for_each(|key| self.push_replacement(key, name));
+    }
+
+    /// Like [`EventLog::replaced`], but even a key that existed counts as new.
+    pub fn recreated(&mut self, name: &'static str) {
+        for key in self.changed_keys() {
+            if key.before.is_live(self.now) && key.after.is_live(self.now) {
+                self.push(NEW_KEY, "new", key);
+            }
+            self.push_replacement(key, name);
+        }
+    }
+
+    /// The command has set strings, possibly with an expiry. A key that is named twice is set twice.
+    pub fn strings_set(&mut self, keeps_expiry: bool) {
+        let now = self.now;
+        for key in self.keys.iter().filter(|key| key.is_changed(now)) {
+            self.push_replacement(key, "set");
+            if key.after.expiry(now).is_some() && !keeps_expiry {
+                self.push(GENERIC, "expire", key);
+            }
+        }
+    }
+
+    /// The command has set or removed the expiry of its key.
+    pub fn expiry_changed(&mut self) {
+        for key in self.changed_keys() {
+            self.push_replacement(
+                key,
+                if key.after.expiry(self.now).is_some() { "expire" } else { "persist" },
+            );
+        }
+    }
+
+    /// The command has moved the value of its first key to its last key.
+    pub fn key_moved(&mut self, source_event: &'static str, destination_event: &'static str) {
+        let Some((source, destination)) = self.source_and_destination() else { return };
+        self.push(NEW_KEY, "new", destination);
+        self.push(self.class, source_event, source);
+        self.push(self.class, destination_event, destination);
+    }
+
+    /// The command has moved an element from one end of a list to one end of another.
+    pub fn element_moved(&mut self, is_from_left: bool, is_to_left: bool) {
+        let [source, destination] = self.keys else { return };
+        // Rotating a list may leave it as it was.
+        if source.before.is_live(self.now) {
+            self.push_update(destination, if is_to_left { "lpush" } else { "rpush" });
+            self.push_update(source, if is_from_left { "lpop" } else { "rpop" });
+        }
+    }
+
+    /// The command has moved a member from one set to another.
+    pub fn member_moved(&mut self) {
+        self.changed_keys().zip(["srem", "sadd"]).for_each(|(key, name)| self.push_update(key, name));
+    }
+
+    /// The command has added an entry to a stream, and may have trimmed the stream.
+    pub fn entry_added(&mut self, length: fn(&Elements) -> usize) {
+        for key in self.changed_keys() {
+            self.push_update(key, "xadd");
+            if !key.has_grown(self.now, length) {
+                self.push(self.class, "xtrim", key);
+            }
+        }
+    }
+
+    /// The command has read or claimed entries of streams, which causes an event only for a new consumer.
+    pub fn consumer_used(&mut self, consumer_count: fn(&Elements) -> usize) {
+        for key in self.changed_keys() {
+            if key.has_grown(self.now, consumer_count) {
+                self.push(self.class, "xgroup-createconsumer", key);
+            }
+        }
+    }
+
+    fn changed_keys(&self) -> impl Iterator<Item = &'a KeyChange<'a>> + use<'a> {
+        let now = self.now;
+        self.keys.iter().filter(move |key| !key.is_repeated && key.is_changed(now))
+    }
+
+    fn source_and_destination(&self) -> Option<(&'a KeyChange<'a>, &'a KeyChange<'a>)> {
+        self.keys.first().filter(|source| source.is_changed(self.now)).zip(self.keys.last())
+    }
+
+    fn push_update(&mut self, key: &'a KeyChange<'a>, name: &'static str) {
+        if !key.before.is_live(self.now) && !key.is_repeated {
+            self.push(NEW_KEY, "new", key);
+        }
+        self.push(self.class, name, key);
+        if !key.after.is_live(self.now) {
+            self.push(GENERIC, "del", key);
+        }
+    }
+
+    fn push_replacement(&mut self, key: &'a KeyChange<'a>, name: &'static str) {
+        if key.after.is_live(self.now) { self.push_update(key, name) } else { self.push(GENERIC, "del", key) }
+    }
+
+    fn push(&mut self, class: char, name: &'static str, key: &'a KeyChange<'a>) {
+        self.events.push(KeyEvent { class, name, key });
+    }
+}

@@ -1,0 +1,86 @@
+//! The kinds of command handlers.
+
+use futures_util::future::LocalBoxFuture;
+use gyre_protocol::{Args, OwnedArgs, Reply};
+use gyre_storage::{Record, UnixMillis};
+
+use super::server_command::ServerCommand;
+use crate::collection::CollectionHandler;
+use crate::error::{CommandError, CommandResult};
+use crate::keyspace::DynKeyspace;
+use crate::multi_key::{Combiner, KeyPositions, MultiKeyHandler};
+use crate::operation::{Rmw, RmwReply};
+use crate::reply::CollectionError;
+
+/// How a command is run, after its arity has been checked.
+#[derive(Clone, Copy)]
+pub enum Handler {
+    /// The command only groups subcommands, as `CONFIG` does. Each subcommand has its own handler.
+    Subcommands,
+    /// One operation on the key in argument 1. The function validates the arguments, and does not allocate.
+    Key(for<'a> fn(Args<'a>, &KeyEnv) -> KeyResult<'a>),
+    /// The same operation on every argument. The reply is the sum of the integer replies. A key that is named
+    /// twice is read twice, but modified only once.
+    EachKey(fn() -> KeyOp<'static>),
+    /// A function of the collection in argument 1. With the `write` flag, it runs on the key's primary.
+    Collection(CollectionHandler),
+    /// Like `Collection`, but the key may follow a subcommand, and the function receives the key's name as
+    /// its first argument, for use in error messages.
+    NamedCollection(CollectionHandler),
+    /// A function of several collections, whose result may be stored at a destination key.
+    Combine(Combiner),
+    /// Any other data command.
+    Keys(for<'a> fn(&'a dyn DynKeyspace, &'a OwnedArgs) -> LocalBoxFuture<'a, CommandResult>),
+    /// A command that needs the connection or the node.
+    Server(ServerCommand),
+}
+
+impl Handler {
+    pub(crate) const fn combine(
+        key_positions: fn(&[&[u8]]) -> Result<KeyPositions, CollectionError>,
+        run: MultiKeyHandler,
+    ) -> Handler {
+        Handler::Combine(Combiner { key_positions, run })
+    }
+}
+
+/// The inputs of a [`Handler::Key`], apart from the arguments.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyEnv {
+    pub now: UnixMillis,
+    /// The maximum length of a string, in bytes.
+    pub string_bytes_max: u64,
+}
+
+/// The operation that a request asks for, or the reason why its arguments are invalid.
+pub type KeyResult<'a> = Result<KeyOp<'a>, CommandError>;
+
+/// Computes a reply from a key's record, the whole request, and the current time.
+pub type ReadReply = fn(&Record, Args<'_>, UnixMillis) -> CommandResult;
+
+/// One operation on one key.
+#[derive(Clone, Copy, Debug)]
+pub enum KeyOp<'a> {
+    /// Replies with the key's string, which the server can send without copying it.
+    Get,
+    /// Reads the key. Unless `needs_value` is set, `reply` uses only the key's existence, type and expiry.
+    Read { needs_value: bool, reply: ReadReply },
+    /// A blind write, which replies `OK`. An expiry in the past deletes the key.
+    Write { value: &'a [u8], expiry: Option<UnixMillis> },
+    /// A read-modify-write.
+    Rmw { rmw: Rmw<'a>, reply: fn(RmwReply) -> Reply },
+}
+
+impl<'a> KeyOp<'a> {
+    pub(crate) fn read(reply: ReadReply) -> Self {
+        KeyOp::Read { needs_value: true, reply }
+    }
+
+    pub(crate) fn read_metadata(reply: ReadReply) -> Self {
+        KeyOp::Read { needs_value: false, reply }
+    }
+
+    pub(crate) fn rmw(rmw: Rmw<'a>) -> Self {
+        KeyOp::Rmw { rmw, reply: Reply::from }
+    }
+}

@@ -1,0 +1,265 @@
+//! `XINFO` subcommands. In each handler, `args` begins with the key's name.
+
+use std::collections::BTreeMap;
+
+use gyre_storage::ElementKind;
+
+use super::entry::{first_id, to_reply};
+use super::group::no_group_error;
+use super::id::Id;
+use super::pending::integer_reply;
+use super::pending_list::PendingEntry;
+use super::state::{Consumer, Group, StreamHeader, stream_exists};
+use super::{NO_SUCH_KEY, trim};
+use crate::args::{is_keyword, parse_i64};
+use crate::key_view::KeyView;
+use crate::reply::{CollectionError, CollectionReply};
+use crate::spec::key_spec::keys;
+use crate::spec::{self, CommandSpec, Handler};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    spec::Group::Stream.container("xinfo").since("5.0.0")
+        .summary("Inspect a stream, its groups and their consumers"),
+    spec::Group::Stream.command("xinfo|stream", -3, Handler::NamedCollection(stream))
+        .flags("readonly").key_specs(&[keys(2, 0, 1, "RO access")])
+        .arguments("key [FULL full:([COUNT count:integer])]").since("5.0.0")
+        .complexity("O(G log N) for G groups and N entries; FULL adds O(P + M) for P pending entries and M entries returned")
+        .summary("Show a stream's length, last generated ID, and first and last entries; FULL adds entries, groups and consumers"),
+    spec::Group::Stream.command("xinfo|groups", 3, Handler::NamedCollection(groups))
+        .flags("readonly").key_specs(&[keys(2, 0, 1, "RO access")])
+        .arguments("key").since("5.0.0")
+        .complexity("O(G log N + P) for G groups, N entries and P pending entries")
+        .summary("Show each group's position, lag, and numbers of consumers and pending entries"),
+    spec::Group::Stream.command("xinfo|consumers", 4, Handler::NamedCollection(consumers))
+        .flags("readonly").key_specs(&[keys(2, 0, 1, "RO access")]).tips(&["nondeterministic_output"])
+        .arguments("key group").since("5.0.0")
+        .complexity("O(log N + P) for N entries, where P is the number of the group's pending entries plus the number of its consumers")
+        .summary("For each consumer in a group, show its number of pending entries and its idle time"),
+    spec::Group::Stream.help("xinfo|help").since("5.0.0"),
+];
+
+/// Default `COUNT` of `XINFO STREAM … FULL`.
+const FULL_COUNT_DEFAULT: usize = 10;
+
+/// The statistics of a stream from which a consumer group's `entries-read` and `lag` are computed. As in
+/// Redis, these two values may be unknown if `XDEL` has deleted entries from the middle of the stream.
+pub(super) struct StreamStats {
+    /// The stream's last ID, highest deleted ID and number of entries added.
+    header: StreamHeader,
+    /// The number of entries that the stream currently has.
+    length: u64,
+    /// The ID of the first entry, or `0-0` if the stream is empty.
+    first_id: Id,
+}
+
+impl StreamStats {
+    pub(super) fn of(key: &KeyView) -> StreamStats {
+        let length = key.len(ElementKind::StreamEntry) as u64;
+        StreamStats {
+            header: StreamHeader::aggregate(key),
+            length,
+            first_id: first_id(key).unwrap_or_default(),
+        }
+    }
+
+    /// Whether `XDEL` may have deleted an entry whose ID is `start` or higher.
+    fn has_deletions_from(&self, start: Id) -> bool {
+        let max_deleted_id = self.header.max_deleted_id;
+        self.length > 0
+            && max_deleted_id != Id::ZERO
+            && self.first_id <= max_deleted_id
+            && start <= max_deleted_id
+    }
+
+    /// The number of entries with IDs up to and including `id` that have ever been added, or `None` if that
+    /// number cannot be determined.
+    fn added_up_to(&self, id: Id) -> Option<u64> {
+        let StreamHeader { last_id, max_deleted_id, entries_added } = self.header;
+        if entries_added == 0 || id == last_id || self.length == 0 && id < last_id {
+            return Some(entries_added);
+        }
+        let has_no_deletions = max_deleted_id == Id::ZERO || max_deleted_id < self.first_id;
+        match () {
+            () if id > last_id || !has_no_deletions || id > self.first_id => None,
+            () if id < self.first_id => Some(entries_added.wrapping_sub(self.length)),
+            () => Some(entries_added.wrapping_sub(self.length).wrapping_add(1)),
+        }
+    }
+
+    /// The value of a group's `entries-read` counter after the group has read the entry `id`. `entries_read`
+    /// is the counter's previous value.
+    pub(super) fn entries_read_after(&self, entries_read: Option<u64>, id: Id) -> Option<u64> {
+        match entries_read {
+            Some(entries_read) if !self.has_deletions_from(id) => Some(entries_read.saturating_add(1)),
+            entries_read if self.header.entries_added == 0 => entries_read,
+            _ => self.added_up_to(id),
+        }
+    }
+
+    /// The group's `lag`: the number of entries that the group has not read yet, or nil if that is unknown.
+    fn lag(&self, group: &Group) -> CollectionReply {
+        let entries_read = match group.entries_read {
+            _ if self.header.entries_added == 0 => Some(0),
+            Some(entries_read) if !self.has_deletions_from(group.last_delivered_id) => Some(entries_read),
+            _ => self.added_up_to(group.last_delivered_id),
+        };
+        let lag = entries_read.map(|entries_read| {
+            i64::from_ne_bytes(self.header.entries_added.wrapping_sub(entries_read).to_ne_bytes())
+        });
+        lag.map_or(CollectionReply::Nil, CollectionReply::Integer)
+    }
+}
+
+fn name_reply(name: &str) -> CollectionReply {
+    CollectionReply::bytes(name.as_bytes())
+}
+
+fn id_reply(id: Id) -> CollectionReply {
+    CollectionReply::Bytes(id.text())
+}
+
+fn map_reply<const N: usize>(pairs: [(&str, CollectionReply); N]) -> CollectionReply {
+    CollectionReply::Map(pairs.into_iter().flat_map(|(key, value)| [name_reply(key), value]).collect())
+}
+
+/// `XINFO STREAM key [FULL [COUNT count]]`.
+fn stream(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let options = args.get(1..).unwrap_or_default();
+    if !stream_exists(key)? {
+        return Err(NO_SUCH_KEY);
+    }
+    // For the `FULL` form, this is the maximum number of entries to list. Otherwise it is `None`.
+    let full_entries_max = match options {
+        [] => None,
+        [full] if is_keyword(full, "full") => Some(FULL_COUNT_DEFAULT),
+        [full, option, count] if is_keyword(full, "full") && is_keyword(option, "count") => {
+            Some(match usize::try_from(parse_i64(count)?) {
+                Ok(0) => usize::MAX,
+                Ok(count) => count,
+                Err(_) => FULL_COUNT_DEFAULT,
+            })
+        }
+        _ => return Err(CollectionError::InvalidOptions),
+    };
+    let (stats, groups) = (StreamStats::of(key), Group::all(key));
+    // Redis stores entries in blocks that a radix tree indexes. Gyre has no such tree, so it derives the two
+    // `radix-tree-*` fields from the number of blocks that Redis would use.
+    let block_count = trim::block_count(key);
+    let mut fields = vec![
+        ("length", CollectionReply::count(key.len(ElementKind::StreamEntry))),
+        ("radix-tree-keys", CollectionReply::count(block_count)),
+        ("radix-tree-nodes", CollectionReply::count(block_count + 1)),
+        ("last-generated-id", id_reply(stats.header.last_id)),
+        ("max-deleted-entry-id", id_reply(stats.header.max_deleted_id)),
+        ("entries-added", integer_reply(stats.header.entries_added)),
+        ("recorded-first-entry-id", id_reply(stats.first_id)),
+    ];
+    if let Some(count) = full_entries_max {
+        let entries = key.iter(ElementKind::StreamEntry, 0).take(count).map(to_reply);
+        fields.push(("entries", CollectionReply::Array(entries.collect())));
+        let groups = groups.iter().map(|group| describe_group(key, group, &stats, count));
+        fields.push(("groups", CollectionReply::Array(groups.collect())));
+    } else {
+        let entry_reply_at = |index: Option<usize>| {
+            index
+                .and_then(|index| key.iter(ElementKind::StreamEntry, index).next())
+                .map_or(CollectionReply::Nil, to_reply)
+        };
+        fields.push(("groups", CollectionReply::count(groups.len())));
+        fields.push(("first-entry", entry_reply_at(Some(0))));
+        fields.push(("last-entry", entry_reply_at(key.len(ElementKind::StreamEntry).checked_sub(1))));
+    }
+    Ok(CollectionReply::Map(fields.into_iter().flat_map(|(key, value)| [name_reply(key), value]).collect()))
+}
+
+/// Describes a group for `XINFO STREAM … FULL`, listing up to `count` of the group's pending entries, and up
+/// to `count` of each consumer's.
+fn describe_group(key: &KeyView, group: &Group, stats: &StreamStats, count: usize) -> CollectionReply {
+    let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
+    let by_consumer = by_consumer(&pending);
+    let group_entries = pending.iter().take(count).map(|pending| {
+        let consumer = CollectionReply::bytes(&pending.consumer);
+        CollectionReply::Array(vec![
+            id_reply(pending.id),
+            consumer,
+            integer_reply(pending.delivered_ms),
+            integer_reply(pending.delivery_count),
+        ])
+    });
+    let consumers = group.consumers(key).into_iter().map(|consumer| {
+        let consumer_pending = by_consumer.get(&consumer.name[..]).map_or(&[][..], Vec::as_slice);
+        let consumer_entries = consumer_pending.iter().take(count).map(|pending| {
+            CollectionReply::Array(vec![
+                id_reply(pending.id),
+                integer_reply(pending.delivered_ms),
+                integer_reply(pending.delivery_count),
+            ])
+        });
+        map_reply([
+            ("name", CollectionReply::bytes(&consumer.name)),
+            ("seen-time", integer_reply(consumer.seen_ms)),
+            ("active-time", consumer.active_ms.map_or(CollectionReply::Integer(-1), integer_reply)),
+            ("pel-count", CollectionReply::count(consumer_pending.len())),
+            ("pending", CollectionReply::Array(consumer_entries.collect())),
+        ])
+    });
+    map_reply([
+        ("name", CollectionReply::bytes(&group.name)),
+        ("last-delivered-id", id_reply(group.last_delivered_id)),
+        ("entries-read", group.entries_read.map_or(CollectionReply::Nil, integer_reply)),
+        ("lag", stats.lag(group)),
+        ("pel-count", CollectionReply::count(pending.len())),
+        ("pending", CollectionReply::Array(group_entries.collect())),
+        ("consumers", CollectionReply::Array(consumers.collect())),
+    ])
+}
+
+/// Groups the pending entries by consumer.
+fn by_consumer(pending: &[PendingEntry]) -> BTreeMap<&[u8], Vec<&PendingEntry>> {
+    let mut by_consumer = BTreeMap::<&[u8], Vec<&PendingEntry>>::new();
+    pending.iter().for_each(|pending| by_consumer.entry(&pending.consumer).or_default().push(pending));
+    by_consumer
+}
+
+/// `XINFO GROUPS key`.
+fn groups(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    if !stream_exists(key)? {
+        return Err(NO_SUCH_KEY);
+    }
+    let stats = StreamStats::of(key);
+    let groups = Group::all(key).into_iter().map(|group| {
+        map_reply([
+            ("name", CollectionReply::bytes(&group.name)),
+            ("consumers", CollectionReply::count(group.consumers(key).len())),
+            ("pending", CollectionReply::count(group.all_pending(key, Id::ZERO).count())),
+            ("last-delivered-id", id_reply(group.last_delivered_id)),
+            ("entries-read", group.entries_read.map_or(CollectionReply::Nil, integer_reply)),
+            ("lag", stats.lag(&group)),
+        ])
+    });
+    Ok(CollectionReply::Array(groups.collect()))
+}
+
+/// `XINFO CONSUMERS key group`.
+fn consumers(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[key_name, group] = args else { return Err(CollectionError::SYNTAX) };
+    if !stream_exists(key)? {
+        return Err(NO_SUCH_KEY);
+    }
+    let group = Group::find(key, group).ok_or_else(|| no_group_error(key_name, group))?;
+    let pending: Vec<PendingEntry> = group.all_pending(key, Id::ZERO).collect();
+    let (by_consumer, now) = (by_consumer(&pending), key.now().0);
+    let consumers = group.consumers(key).into_iter().map(|Consumer { name, seen_ms, active_ms }| {
+        map_reply([
+            ("name", CollectionReply::bytes(&name)),
+            ("pending", CollectionReply::count(by_consumer.get(&name[..]).map_or(0, Vec::len))),
+            ("idle", integer_reply(now.saturating_sub(seen_ms))),
+            (
+                "inactive",
+                active_ms.map_or(CollectionReply::Integer(-1), |ms| integer_reply(now.saturating_sub(ms))),
+            ),
+        ])
+    });
+    Ok(CollectionReply::Array(consumers.collect()))
+}

@@ -1,0 +1,335 @@
+//! Stream commands.
+//!
+//! Each stream entry is stored as one element of the key, with the entry's ID as its element ID. [`state`]
+//! describes how the stream's metadata is stored. The last ID, the highest deleted ID and the number of
+//! entries added are together called the stream's *header* ([`StreamHeader`]).
+//!
+//! A handler's `args` normally omit the key's name. For `XGROUP`, `XINFO`, `XREADGROUP`, `XPENDING`, `XCLAIM`
+//! and `XAUTOCLAIM`, however, `args` begins with the key's name, because some of their error messages include
+//! it.
+//!
+//! During a network partition, two nodes may act as a stream's primary. Their writes are distinguished by
+//! *primary rank*: the writing node's position in the key's preference list ([`KeyView::primary_rank`]).
+//! Each primary rank has its own header.
+
+mod delivery_history;
+mod dump;
+mod entry;
+mod gaps;
+pub(crate) mod group;
+mod id;
+pub(crate) mod info;
+pub(crate) mod multi_key;
+pub(crate) mod pending;
+mod pending_list;
+mod read;
+mod state;
+#[cfg(test)]
+mod tests;
+mod trim;
+
+use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
+
+use crate::args::parse_i64;
+use crate::key_view::KeyView;
+use crate::reply::{CollectionError, CollectionReply};
+use crate::spec::key_spec::key;
+use crate::spec::{CommandSpec, Group, Handler, Traits};
+use id::{Id, RequestedId};
+use state::{StreamHeader, stream_exists};
+
+pub(crate) use dump::{from_rdb, to_rdb};
+pub use read::{ReadStart, StreamReadRequest, check_group_read};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::Stream.command("xadd", -5, Handler::Collection(xadd))
+        .flags("write denyoom fast").key_specs(&[key("RW update")]).with(Traits::SIGNALS)
+        .events('t', |log| log.entry_added(length)).tips(&["nondeterministic_output"])
+        .arguments("key [NOMKSTREAM] [trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])] id field-value:(field value)...")
+        .since("5.0.0").complexity("O(log N) for N entries, plus O(M log N) for M entries trimmed")
+        .summary("Add an entry with a higher ID than all earlier ones, and optionally drop the oldest entries"),
+    Group::Stream.command("xlen", 2, Handler::Collection(xlen))
+        .flags("readonly fast").key_specs(&[key("RO")]).arguments("key").since("5.0.0")
+        .summary("Report a stream's entry count"),
+    Group::Stream.command("xrange", -4, Handler::Collection(xrange))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key start end [COUNT count:integer]").since("5.0.0")
+        .complexity("O(log N + M) for M entries returned and a stream of N entries")
+        .summary("Read the entries between two IDs, oldest first"),
+    Group::Stream.command("xrevrange", -4, Handler::Collection(xrevrange))
+        .flags("readonly").key_specs(&[key("RO access")])
+        .arguments("key end start [COUNT count:integer]").since("5.0.0")
+        .complexity("O(log N + M) for M entries returned and a stream of N entries")
+        .summary("Read the entries between two IDs, newest first"),
+    Group::Stream.command("xdel", -3, Handler::Collection(xdel))
+        .flags("write fast").key_specs(&[key("RW delete")]).events('t', |log| log.updated("xdel"))
+        .arguments("key id...").since("5.0.0").complexity("O(M log N) for M IDs given and N entries")
+        .summary("Drop entries by ID, and report how many of them existed"),
+    Group::Stream.command("xtrim", -4, Handler::Collection(xtrim))
+        .flags("write").key_specs(&[key("RW delete")]).events('t', |log| log.updated("xtrim"))
+        .tips(&["nondeterministic_output"])
+        .arguments("key trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])")
+        .since("5.0.0").complexity("O(M log N) for M entries removed and a stream of N entries")
+        .summary("Drop the oldest entries, down to a maximum length or a minimum ID"),
+    Group::Stream.command("xsetid", -3, Handler::Collection(xsetid))
+        .flags("write denyoom fast").key_specs(&[key("RW update")]).events('t', |log| log.touched("xsetid"))
+        .arguments("key last-id [ENTRIESADDED entries-added:integer] [MAXDELETEDID max-deleted-id]")
+        .since("5.0.0").complexity("O(log N) for N entries")
+        .summary("Overwrite a stream's last ID and its counters, for example after an import"),
+];
+
+/// `XADD key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value …`: returns the ID of
+/// the new entry.
+fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let (mut trim, mut may_create, mut unparsed_args) = (trim::Options::default(), true, args);
+    let requested_id = loop {
+        match unparsed_args {
+            [] => return Err(XADD_ARITY_ERROR),
+            [b"*", following_args @ ..] => {
+                unparsed_args = following_args;
+                break RequestedId::Auto;
+            }
+            [arg, following_args @ ..] if arg.eq_ignore_ascii_case(b"nomkstream") => {
+                (may_create, unparsed_args) = (false, following_args);
+            }
+            [arg, following_args @ ..] => match trim.parse_option(unparsed_args)? {
+                Some(following_args) => unparsed_args = following_args,
+                None => {
+                    unparsed_args = following_args;
+                    break Id::parse_requested(arg)?;
+                }
+            },
+        }
+    };
+    let trim = trim.finish(false)?;
+    if unparsed_args.is_empty() || unparsed_args.len() % 2 == 1 {
+        return Err(XADD_ARITY_ERROR);
+    }
+    if requested_id == RequestedId::Explicit(Id::ZERO) {
+        return Err(CollectionError::text("ERR The ID specified in XADD must be greater than 0-0"));
+    }
+    if !stream_exists(key)? && !may_create {
+        return Ok(CollectionReply::Nil);
+    }
+    // Read the stream's header before the first write. Reading it requires iterating over the key's elements,
+    // and once `key` has uncommitted changes, iterating requires an expensive copy of those elements.
+    let (StreamHeader { last_id, entries_added, .. }, rank) =
+        (StreamHeader::aggregate(key), key.primary_rank());
+    if last_id == Id::MAX {
+        return Err(CollectionError::text(
+            "ERR The stream has exhausted the last possible ID, unable to add more items",
+        ));
+    }
+    let id = match requested_id {
+        RequestedId::Auto => Id::generate(last_id, key.now(), rank),
+        RequestedId::AutoSequence(ms) => Id::generate_in_ms(last_id, ms, rank),
+        RequestedId::Explicit(id) => Some(id).filter(|id| *id > last_id),
+    };
+    let id = id.ok_or(CollectionError::text(
+        "ERR The ID specified in XADD is equal or smaller than the target stream top item",
+    ))?;
+    let own_header =
+        StreamHeader::all(key).find(|(header_rank, _)| *header_rank == rank).unwrap_or_default().1;
+    gaps::record_gap(key, own_header.last_id, id);
+    StreamHeader::update(key, rank, |header| {
+        header.last_id = id;
+        header.entries_added = header.entries_added.wrapping_add(1);
+    });
+    entry::add(key, id, unparsed_args);
+    if let Some(trim) = trim {
+        trim.run(key, entries_added.wrapping_add(1));
+    }
+    Ok(CollectionReply::Bytes(id.text()))
+}
+
+const XADD_ARITY_ERROR: CollectionError =
+    CollectionError::text("ERR wrong number of arguments for 'xadd' command");
+
+/// `XLEN key`.
+fn xlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    stream_exists(key)?;
+    Ok(CollectionReply::count(key.len(ElementKind::StreamEntry)))
+}
+
+/// `XRANGE key start end [COUNT count]`.
+fn xrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [start, end, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    range(key, (start, end), options, false)
+}
+
+/// `XREVRANGE key end start [COUNT count]`.
+fn xrevrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [end, start, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    range(key, (start, end), options, true)
+}
+
+/// Implements `XRANGE`, or `XREVRANGE` if `is_reversed` is true.
+fn range(
+    key: &KeyView,
+    (start, end): (&[u8], &[u8]),
+    options: &[&[u8]],
+    is_reversed: bool,
+) -> Result<CollectionReply, CollectionError> {
+    let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
+    let mut limit = None;
+    for option in options.chunks(2) {
+        match option {
+            [name, count] if name.eq_ignore_ascii_case(b"count") => {
+                limit = Some(usize::try_from(parse_i64(count)?).unwrap_or(0));
+            }
+            _ => return Err(CollectionError::SYNTAX),
+        }
+    }
+    if !stream_exists(key)? {
+        return Ok(CollectionReply::Array(Vec::new()));
+    }
+    if limit == Some(0) {
+        return Ok(CollectionReply::NilArray);
+    }
+    let (first_index, end_index) = (entry::count_before(key, start), entry::count_through(key, end));
+    let count = end_index.saturating_sub(first_index).min(limit.unwrap_or(usize::MAX));
+    let start_index = if is_reversed { end_index - count } else { first_index };
+    let mut entries: Vec<CollectionReply> =
+        key.iter(ElementKind::StreamEntry, start_index).take(count).map(entry::to_reply).collect();
+    if is_reversed {
+        entries.reverse();
+    }
+    Ok(CollectionReply::Array(entries))
+}
+
+/// `XDEL key id …`: returns the number of entries deleted.
+fn xdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    if !stream_exists(key)? {
+        return Ok(CollectionReply::Integer(0));
+    }
+    let ids: Vec<Id> = args.iter().map(|arg| Id::parse(arg, 0)).collect::<Result<_, _>>()?;
+    let deleted_ids: Vec<Id> =
+        ids.into_iter().filter(|id| key.remove_by_id(entry::element_id(*id))).collect();
+    if let Some(greatest_id) = deleted_ids
+        .iter()
+        .max()
+        .filter(|greatest_id| **greatest_id > StreamHeader::aggregate(key).max_deleted_id)
+    {
+        StreamHeader::update(key, key.primary_rank(), |header| header.max_deleted_id = *greatest_id);
+    }
+    Ok(CollectionReply::count(deleted_ids.len()))
+}
+
+/// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`: returns the number of entries removed.
+fn xtrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let (mut options, mut unparsed_args) = (trim::Options::default(), args);
+    while !unparsed_args.is_empty() {
+        unparsed_args = options.parse_option(unparsed_args)?.ok_or(CollectionError::SYNTAX)?;
+    }
+    let trim = options.finish(true)?;
+    if !stream_exists(key)? {
+        return Ok(CollectionReply::Integer(0));
+    }
+    Ok(CollectionReply::count(
+        trim.map_or(0, |trim| trim.run(key, StreamHeader::aggregate(key).entries_added)),
+    ))
+}
+
+/// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.
+fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [id, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let (id, mut entries_added, mut max_deleted_id) = (Id::parse(id, 0)?, None, Id::ZERO);
+    for option in options.chunks(2) {
+        match option {
+            [name, count] if name.eq_ignore_ascii_case(b"entriesadded") => {
+                let count = u64::try_from(parse_i64(count)?);
+                entries_added =
+                    Some(count.map_err(|_| CollectionError::text("ERR entries_added must be positive"))?);
+            }
+            [name, arg] if name.eq_ignore_ascii_case(b"maxdeletedid") => {
+                max_deleted_id = Id::parse(arg, 0)?;
+                if id < max_deleted_id {
+                    return Err(CollectionError::text(
+                        "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
+                    ));
+                }
+            }
+            _ => return Err(CollectionError::SYNTAX),
+        }
+    }
+    if !stream_exists(key)? {
+        return Err(NO_SUCH_KEY);
+    }
+    let stream_header = StreamHeader::aggregate(key);
+    if id < stream_header.max_deleted_id {
+        return Err(CollectionError::text(
+            "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
+        ));
+    }
+    let length = key.len(ElementKind::StreamEntry);
+    if entry::last_id(key).is_some_and(|last_id| id < last_id) {
+        return Err(CollectionError::text(
+            "ERR The ID specified in XSETID is smaller than the target stream top item",
+        ));
+    }
+    if entries_added.is_some_and(|entries_added| length as u64 > entries_added) {
+        return Err(CollectionError::text(
+            "ERR The entries_added specified in XSETID is smaller than the target stream length",
+        ));
+    }
+    // The stream's last ID is the maximum of the last IDs that are stored for each primary rank, so every
+    // stored ID that is greater than `id` must be lowered.
+    let ranks_to_lower: Vec<u8> =
+        StreamHeader::all(key).filter(|(_, header)| header.last_id > id).map(|(rank, _)| rank).collect();
+    (0..=SHARED_RANK).for_each(|rank| gaps::clear(key, rank));
+    ranks_to_lower.into_iter().for_each(|rank| StreamHeader::update(key, rank, |header| header.last_id = id));
+    StreamHeader::update(key, key.primary_rank(), |header| {
+        // The stream's number of entries added is the sum over all primary ranks, so this rank stores the
+        // requested number minus what the other ranks have counted.
+        let added_by_other_ranks = stream_header.entries_added.wrapping_sub(header.entries_added);
+        *header = StreamHeader {
+            last_id: id,
+            max_deleted_id: if max_deleted_id == Id::ZERO { header.max_deleted_id } else { max_deleted_id },
+            entries_added: entries_added.map_or(header.entries_added, |entries_added| {
+                entries_added.wrapping_sub(added_by_other_ranks)
+            }),
+        };
+    });
+    Ok(CollectionReply::Ok)
+}
+
+const NO_SUCH_KEY: CollectionError = CollectionError::text("ERR no such key");
+
+/// Formats a name for an error message. As in Redis, the name is truncated at its first zero byte.
+fn display_name(name: &[u8]) -> String {
+    String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
+}
+
+/// The total number of consumers in all groups.
+pub fn consumer_count(elements: &Elements) -> usize {
+    state::consumer_count(elements)
+}
+
+/// The number of entries.
+pub fn length(elements: &Elements) -> usize {
+    elements.len(ElementKind::StreamEntry)
+}
+
+/// Encodes an element of a stream as a name and a value for `gyre.replace`, the internal command that
+/// overwrites a key with a collection. The returned name is the element's ID followed by the element's own
+/// name.
+pub fn pack_element(element: &Element) -> (Vec<u8>, Vec<u8>) {
+    let mut name = Vec::new();
+    element.id.put(&mut name);
+    name.extend_from_slice(element.name());
+    (name, element.value().to_vec())
+}
+
+/// Decodes the output of [`pack_element`], and inserts the element into `key`.
+pub(crate) fn unpack_element(key: &mut KeyView, name: &[u8], value: &[u8]) {
+    let Some((element_id, name)) = name.split_at_checked(ELEMENT_ID_BYTES) else { return };
+    let is_stream_element =
+        |element_id: &ElementId| matches!(element_id.kind, ElementKind::Stream | ElementKind::StreamEntry);
+    if let Some(element_id) = ElementId::decode_all(element_id).next().filter(is_stream_element) {
+        key.put_by_id(element_id, name, value);
+    }
+}
+
+/// The length of an encoded [`ElementId`]: one byte for the kind, and 16 bytes for the number.
+const ELEMENT_ID_BYTES: usize = 17;

@@ -1,0 +1,159 @@
+//! The stream commands that may block, and may name several keys.
+//!
+//! `XREAD` and `XREADGROUP` read each of their streams independently, so their reply is not a snapshot: the
+//! result for one stream may include entries that were added after another stream had already been read.
+
+use std::time::Duration;
+
+use gyre_protocol::{OwnedArgs, Reply};
+use gyre_storage::ElementKind;
+
+use super::read::{self, ReadStart, StreamReadRequest, check_group_read};
+use crate::collection::CollectionCommand;
+use crate::environment::Wait;
+use crate::error::{CommandError, CommandResult, text_error};
+use crate::footprint::Footprint;
+use crate::gather::gather;
+use crate::key_view::KeyView;
+use crate::keyspace::DynKeyspace;
+use crate::records::Records;
+use crate::reply::CollectionError;
+use crate::spec::key_spec::first_half_after;
+use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::value::{collection_of, write};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::Stream.command("xread", -4, Handler::Keys(|cx, args| Box::pin(xread(cx, args))))
+        .flags("readonly blocking movablekeys").key_specs(&[first_half_after("STREAMS", 1, "RO access")])
+        .with(Traits::BARRIER)
+        .arguments("[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS streams:(key... id...)")
+        .since("5.0.0")
+        .complexity("O(log N + M) per stream, for M entries returned and a stream of N entries")
+        .summary("Read the entries after a given ID in each stream, optionally waiting for new entries"),
+    Group::Stream.command("xreadgroup", -7, Handler::Keys(|cx, args| Box::pin(xreadgroup(cx, args))))
+        .flags("write blocking movablekeys").key_specs(&[first_half_after("STREAMS", 4, "RO access")])
+        .with(Traits::BARRIER).with(Traits::WRITES_READ_ONLY_KEYS)
+        .events('t', |log| log.consumer_used(super::consumer_count))
+        .arguments("GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [NOACK] STREAMS streams:(key... id...)")
+        .since("5.0.0")
+        .complexity("O(M log N) per stream, for M entries returned and a stream of N entries; rereading adds O(P) for the group's P pending entries")
+        .summary("Deliver new entries to one consumer of a group, or reread the entries that the consumer has not acknowledged"),
+];
+
+/// The step of `XREAD` on one stream.
+pub(crate) const READ: CollectionCommand = CollectionCommand::internal("xread", read::xread);
+/// The step of `XREADGROUP` on one stream.
+pub(crate) const DELIVER: CollectionCommand = CollectionCommand::internal("xreadgroup", read::xreadgroup);
+
+/// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key … id …`.
+async fn xread(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    let argv: Vec<&[u8]> = args.from(1).collect();
+    let request = StreamReadRequest::parse(&argv, false)?;
+    // The ID `$` (the stream's last entry) is resolved to an actual ID only once, here. If it were resolved
+    // again each time a blocked command retries its read, the command would miss the entries that had been
+    // added meanwhile.
+    let starts = check_streams(cx, &request, |stream, _, start| ReadStart::parse(stream, start)).await?;
+    attempt_or_block(cx, args, &request, async || read_once(cx, &request, &starts).await).await
+}
+
+/// Calls `check_stream` for each stream of `request` with the stream, its key and its start ID, and collects
+/// the results.
+async fn check_streams<T>(
+    cx: &dyn DynKeyspace,
+    request: &StreamReadRequest<'_>,
+    check_stream: impl Fn(&KeyView, &[u8], &[u8]) -> Result<T, CollectionError>,
+) -> Result<Vec<T>, CommandError> {
+    let footprint = Footprint::default();
+    let records = Records::read(cx, request.streams.iter().map(|(key, _)| *key), &footprint).await?;
+    let streams = records.iter().zip(&request.streams);
+    streams.map(|(record, (key, start))| Ok(check_stream(&collection_of(record, cx), key, start)?)).collect()
+}
+
+/// Runs `attempt` once. If the command has the `BLOCK` option, repeats `attempt` until it returns a reply or
+/// the command times out.
+async fn attempt_or_block(
+    cx: &dyn DynKeyspace,
+    args: &OwnedArgs,
+    request: &StreamReadRequest<'_>,
+    attempt: impl AsyncFn() -> Result<Option<Reply>, CommandError>,
+) -> CommandResult {
+    if cx.is_from_script() && request.block_ms.is_some() {
+        let name = if request.group.is_some() { "xreadgroup" } else { "xread" };
+        return Err(text_error(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
+    }
+    let keys: Vec<&[u8]> = request.streams.iter().map(|(key, _)| *key).collect();
+    let wait = request.block_ms.map(|ms| Wait {
+        keys: &keys,
+        kind: ElementKind::Stream,
+        timeout: (ms > 0).then(|| Duration::from_millis(ms)),
+    });
+    let reply = cx.serve_blocking(args, wait, &|| Box::pin(attempt())).await?;
+    Ok(reply.unwrap_or(Reply::NullArray))
+}
+
+/// Reads the entries after `starts` without blocking; `None` if there are none.
+async fn read_once(
+    cx: &dyn DynKeyspace,
+    request: &StreamReadRequest<'_>,
+    starts: &[ReadStart],
+) -> Result<Option<Reply>, CommandError> {
+    let count = request.count.to_string().into_bytes();
+    let (streams, footprint) = (request.streams.iter().zip(starts), Footprint::default());
+    let entries_by_key = gather(streams, async |((key, _), start)| {
+        let entries = cx.query(READ, key, &[&start.text(), &count]).await?;
+        footprint.add_value(cx, entries.memory_bytes())?;
+        Ok((*key, entries))
+    });
+    Ok(reply_by_key(entries_by_key.await?))
+}
+
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id …`.
+async fn xreadgroup(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    let argv: Vec<&[u8]> = args.from(1).collect();
+    let request = StreamReadRequest::parse(&argv, true)?;
+    let (group, _) = request.group.ok_or(CommandError::SYNTAX)?;
+    if request.streams.len() > 1 {
+        // Validate all streams first, so that nothing is delivered if one of them is rejected.
+        check_streams(cx, &request, |stream, key, start| check_group_read(stream, key, group, start)).await?;
+    }
+    attempt_or_block(cx, args, &request, async || deliver_once(cx, &request).await).await
+}
+
+/// Delivers the available entries to the group's consumer without blocking; `None` if there are none.
+async fn deliver_once(
+    cx: &dyn DynKeyspace,
+    request: &StreamReadRequest<'_>,
+) -> Result<Option<Reply>, CommandError> {
+    let (group, consumer) = request.group.ok_or(CommandError::SYNTAX)?;
+    let count = request.count.to_string().into_bytes();
+    let ack_mode: &[u8] = if request.is_noack { b"noack" } else { b"ack" };
+    let (mut entries_by_key, footprint) = (Vec::new(), Footprint::default());
+    let mut has_delivered = false;
+    for (key, start) in &request.streams {
+        let args = [key, group, consumer, &count, ack_mode, start];
+        let entries = match write(cx, key, DELIVER.name.as_bytes(), &args).await {
+            // An error would withhold entries that earlier streams have already marked as delivered.
+            Err(_) if has_delivered && !cx.is_in_transaction() => break,
+            result => result?,
+        };
+        has_delivered |= *start == b">" && entries != Reply::Null;
+        // With the ID `>`, the write above has marked the entries as delivered, so no later read with `>`
+        // will return them. Such entries are not counted against the memory budget, because an out-of-memory
+        // error here would prevent the client from receiving them.
+        if *start != b">" {
+            footprint.add_value(cx, entries.memory_bytes())?;
+        }
+        entries_by_key.push((*key, entries));
+    }
+    Ok(reply_by_key(entries_by_key))
+}
+
+/// The reply that maps each key to its entries, omitting the streams for which no entries were found. `None`
+/// if all streams are omitted.
+fn reply_by_key(entries_by_key: Vec<(&[u8], Reply)>) -> Option<Reply> {
+    let entries_by_key = entries_by_key.into_iter().filter(|(_, entries)| *entries != Reply::Null);
+    let entries_by_key: Vec<(Reply, Reply)> =
+        entries_by_key.map(|(key, entries)| (Reply::bulk(key), entries)).collect();
+    (!entries_by_key.is_empty()).then_some(Reply::ByKey(entries_by_key))
+}

@@ -1,0 +1,370 @@
+//! Commands on the pending entries list (entries delivered but not acknowledged): `XACK`, `XPENDING`,
+//! `XCLAIM`, `XAUTOCLAIM`.
+
+use std::collections::BTreeMap;
+
+use gyre_storage::{Element, parse_integer};
+
+use super::display_name;
+use super::entry::{element_id, fields_and_values, to_reply};
+use super::id::Id;
+use super::pending_list::PendingEntry;
+use super::state::{Consumer, Group, stream_exists};
+use crate::args::{is_keyword, parse_i64};
+use crate::key_view::KeyView;
+use crate::limits::{check_pending_name_bytes, check_repetitions, check_stream_name, pending_entries_max};
+use crate::reply::{CollectionError, CollectionReply};
+use crate::spec::key_spec::key;
+use crate::spec::{self, CommandSpec, Handler};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    spec::Group::Stream.command("xack", -4, Handler::Collection(xack))
+        .flags("write fast").key_specs(&[key("RW update")])
+        .arguments("key group id...").since("5.0.0").complexity("O(M log N) for M IDs given and N entries")
+        .summary("Confirm that entries were processed, so that the group no longer tracks them as pending"),
+    spec::Group::Stream.command("xpending", -3, Handler::NamedCollection(xpending))
+        .flags("readonly").key_specs(&[key("RO access")]).tips(&["nondeterministic_output"])
+        .arguments("key group [filters:([IDLE min-idle-time:integer] start end count:integer [consumer])]")
+        .since("5.0.0")
+        .complexity("O(log N + P) for N entries and P pending entries examined; the summary form examines all pending entries of the group")
+        .summary("Summarize or list the entries that were delivered to a group's consumers but not yet acknowledged"),
+    spec::Group::Stream.command("xclaim", -6, Handler::NamedCollection(xclaim))
+        .flags("write fast").key_specs(&[key("RW update")])
+        .events('t', |log| log.consumer_used(super::consumer_count)).tips(&["nondeterministic_output"])
+        .arguments("key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] [RETRYCOUNT count:integer] [FORCE] [JUSTID] [LASTID lastid]")
+        .since("5.0.0").complexity("O(M log N) for M IDs given and N entries")
+        .summary("Reassign the named pending entries to another consumer if they have been idle for long enough"),
+    spec::Group::Stream.command("xautoclaim", -6, Handler::NamedCollection(xautoclaim))
+        .flags("write fast").key_specs(&[key("RW delete")])
+        .events('t', |log| log.consumer_used(super::consumer_count)).tips(&["nondeterministic_output"])
+        .arguments("key group consumer min-idle-time start [COUNT count:integer] [JUSTID]").since("6.2.0")
+        .complexity("O(M log N) for N entries, where M is the value of COUNT")
+        .summary("Scan a group's pending entries with a cursor, and reassign the idle ones to another consumer"),
+];
+
+/// `XAUTOCLAIM` examines up to this many pending entries for each entry that its `COUNT` requests.
+const CANDIDATES_PER_ENTRY: usize = 10;
+
+/// `XACK key group id …`: returns how many of the given entries were pending.
+fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [group, ids @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    stream_exists(key)?;
+    let Some(group) = Group::find(key, group) else { return Ok(CollectionReply::Integer(0)) };
+    let ids: Vec<Id> = ids.iter().map(|id| Id::parse(id, 0)).collect::<Result<_, _>>()?;
+    Ok(CollectionReply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
+}
+
+/// Looks up the consumer group named `group`. `key_name` is used only in the error message.
+fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
+    stream_exists(key)?;
+    Group::find(key, group).ok_or_else(|| {
+        CollectionError::Text(
+            format!(
+                "NOGROUP No such key '{}' or consumer group '{}'",
+                display_name(key_name),
+                display_name(group)
+            )
+            .into(),
+        )
+    })
+}
+
+/// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. `args` begins with the key's name.
+fn xpending(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let (key_name, group, range) = match args {
+        [key_name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (key_name, group, range),
+        _ => return Err(CollectionError::SYNTAX),
+    };
+    if range.is_empty() {
+        return Ok(summary(key, &find(key, key_name, group)?));
+    }
+    let (min_idle_ms, range) = match range {
+        [arg, min_idle_ms, range @ ..] if is_keyword(arg, "idle") => {
+            let min_idle_ms = parse_i64(min_idle_ms)?;
+            (min_idle_ms, if range.len() < 3 { return Err(CollectionError::SYNTAX) } else { range })
+        }
+        range => (0, range),
+    };
+    let [start, end, count, consumer @ ..] = range else { return Err(CollectionError::SYNTAX) };
+    let count = usize::try_from(parse_i64(count)?).unwrap_or(0);
+    let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
+    let group = find(key, key_name, group)?;
+    let matches_filter = |pending: &PendingEntry| {
+        consumer.first().is_none_or(|consumer| pending.consumer == **consumer)
+            && u64::try_from(min_idle_ms).map_or(true, |min_idle_ms| pending.idle_ms(key) >= min_idle_ms)
+    };
+    let pending_in_range = group.all_pending(key, start).take_while(|pending| pending.id <= end);
+    let entries = pending_in_range.filter(matches_filter).take(count).map(|pending| {
+        CollectionReply::Array(vec![
+            CollectionReply::Bytes(pending.id.text()),
+            CollectionReply::bytes(&pending.consumer),
+            integer_reply(pending.idle_ms(key)),
+            integer_reply(pending.delivery_count),
+        ])
+    });
+    Ok(CollectionReply::Array(entries.collect()))
+}
+
+/// The summary form of `XPENDING`: the number of pending entries, their lowest and highest ID, and the number
+/// of pending entries of each consumer.
+fn summary(key: &KeyView, group: &Group) -> CollectionReply {
+    let (mut count, mut id_range, mut by_consumer) = (0, None, BTreeMap::<Vec<u8>, usize>::new());
+    for pending in group.all_pending(key, Id::ZERO) {
+        count += 1;
+        id_range = Some((id_range.map_or(pending.id, |(first, _)| first), pending.id));
+        *by_consumer.entry(pending.consumer).or_default() += 1;
+    }
+    let id = |id: Option<Id>| id.map_or(CollectionReply::Nil, |id| CollectionReply::Bytes(id.text()));
+    let by_consumer = by_consumer.into_iter().map(|(consumer, consumer_count)| {
+        CollectionReply::Array(vec![
+            CollectionReply::Bytes(consumer),
+            CollectionReply::Bytes(consumer_count.to_string().into_bytes()),
+        ])
+    });
+    let by_consumer: Vec<CollectionReply> = by_consumer.collect();
+    let by_consumer =
+        if by_consumer.is_empty() { CollectionReply::NilArray } else { CollectionReply::Array(by_consumer) };
+    CollectionReply::Array(vec![
+        CollectionReply::count(count),
+        id(id_range.map(|id_range| id_range.0)),
+        id(id_range.map(|id_range| id_range.1)),
+        by_consumer,
+    ])
+}
+
+pub(super) fn integer_reply(number: u64) -> CollectionReply {
+    CollectionReply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
+}
+
+/// Looks up or creates the consumer `name`, and sets its `seen-time` (the time of its last request) to now.
+fn touch_consumer(key: &mut KeyView, group: &Group, name: &[u8]) -> Consumer {
+    let existing = group.consumer(key, name);
+    let mut consumer = existing.unwrap_or(Consumer { name: name.to_vec(), seen_ms: 0, active_ms: None });
+    consumer.seen_ms = key.now().0;
+    group.write_consumer(key, &consumer);
+    consumer
+}
+
+/// The options that `XCLAIM` or `XAUTOCLAIM` applies to each entry that it claims.
+struct ClaimOptions {
+    /// An entry is claimed only if its last delivery was at least this many milliseconds ago.
+    min_idle_ms: u64,
+    /// The delivery time to record, as a Unix time in milliseconds. It is the current time, unless `IDLE` or
+    /// `TIME` specifies another.
+    delivered_ms: u64,
+    /// `RETRYCOUNT`: the delivery count to record.
+    retry_count: Option<u64>,
+    /// `FORCE`: claim an entry even if it is not pending.
+    is_forced: bool,
+    /// `JUSTID`: reply with only the entry's ID, and do not increment the entry's delivery count.
+    is_just_id: bool,
+    /// `LASTID`: raise the group's last delivered ID to at least this ID.
+    last_id: Id,
+}
+
+impl ClaimOptions {
+    /// Parses the `min-idle-time` argument, and sets all other options to their defaults. `error_text` is the
+    /// error for a `min_idle` that is not an integer.
+    fn new(
+        key: &KeyView,
+        min_idle: &[u8],
+        error_text: &'static str,
+    ) -> Result<ClaimOptions, CollectionError> {
+        let min_idle = parse_integer(min_idle).ok_or(CollectionError::text(error_text))?;
+        let min_idle_ms = u64::try_from(min_idle).unwrap_or(0);
+        let (is_forced, is_just_id) = (false, false);
+        Ok(ClaimOptions {
+            min_idle_ms,
+            delivered_ms: key.now().0,
+            retry_count: None,
+            is_forced,
+            is_just_id,
+            last_id: Id::ZERO,
+        })
+    }
+
+    fn parse_options(&mut self, key: &KeyView, args: &[&[u8]]) -> Result<(), CollectionError> {
+        let now = i64::try_from(key.now().0).unwrap_or(i64::MAX);
+        let parse_number = |arg, error_text| parse_integer(arg).ok_or(CollectionError::text(error_text));
+        // As in Redis, a time that is negative or in the future is replaced with the current time.
+        let clamp_time = |ms: i64| u64::try_from(ms).unwrap_or(key.now().0).min(key.now().0);
+        let mut remaining_args = args;
+        loop {
+            remaining_args = match remaining_args {
+                [] => return Ok(()),
+                [name, remaining_args @ ..] if is_keyword(name, "force") => {
+                    self.is_forced = true;
+                    remaining_args
+                }
+                [name, remaining_args @ ..] if is_keyword(name, "justid") => {
+                    self.is_just_id = true;
+                    remaining_args
+                }
+                [name, ms, remaining_args @ ..] if is_keyword(name, "idle") => {
+                    self.delivered_ms = clamp_time(
+                        now.wrapping_sub(parse_number(ms, "ERR Invalid IDLE option argument for XCLAIM")?),
+                    );
+                    remaining_args
+                }
+                [name, ms, remaining_args @ ..] if is_keyword(name, "time") => {
+                    self.delivered_ms =
+                        clamp_time(parse_number(ms, "ERR Invalid TIME option argument for XCLAIM")?);
+                    remaining_args
+                }
+                [name, retry_count, remaining_args @ ..] if is_keyword(name, "retrycount") => {
+                    self.retry_count = u64::try_from(parse_number(
+                        retry_count,
+                        "ERR Invalid RETRYCOUNT option argument for XCLAIM",
+                    )?)
+                    .ok();
+                    remaining_args
+                }
+                [name, id, remaining_args @ ..] if is_keyword(name, "lastid") => {
+                    self.last_id = Id::parse(id, 0)?;
+                    remaining_args
+                }
+                [name, ..] => {
+                    return Err(CollectionError::Text(
+                        format!("ERR Unrecognized XCLAIM option '{}'", display_name(name)).into(),
+                    ));
+                }
+            }
+        }
+    }
+
+    /// If `pending` has been idle for at least `min_idle_ms`, transfers it to `consumer` and returns the
+    /// reply for that entry.
+    fn assign_if_idle(
+        &self,
+        key: &mut KeyView,
+        mut pending: PendingEntry,
+        consumer: &mut Consumer,
+    ) -> Option<CollectionReply> {
+        if pending.idle_ms(key) < self.min_idle_ms {
+            return None;
+        }
+        Some(self.assign(key, &mut pending, consumer))
+    }
+
+    /// Transfers `pending` to `consumer`, and returns the reply for that entry.
+    fn assign(
+        &self,
+        key: &mut KeyView,
+        pending: &mut PendingEntry,
+        consumer: &mut Consumer,
+    ) -> CollectionReply {
+        let next_delivery_count = pending.delivery_count.saturating_add(u64::from(!self.is_just_id));
+        (pending.delivered_ms, pending.delivery_count) =
+            (self.delivered_ms, self.retry_count.unwrap_or(next_delivery_count));
+        pending.consumer.clone_from(&consumer.name);
+        pending.write(key);
+        consumer.active_ms = Some(key.now().0);
+        match key.get_by_id(element_id(pending.id)).filter(|_| !self.is_just_id) {
+            Some(entry) => to_reply(entry),
+            None => CollectionReply::Bytes(pending.id.text()),
+        }
+    }
+}
+
+/// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID]
+/// [LASTID id]`. `args` begins with the key's name.
+fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [key_name, group, consumer, min_idle, remaining_args @ ..] = args else {
+        return Err(CollectionError::SYNTAX);
+    };
+    let mut group = find(key, key_name, group)?;
+    let mut claim_options =
+        ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
+    let ids: Vec<Id> = remaining_args.iter().map_while(|arg| Id::parse(arg, 0).ok()).collect();
+    claim_options.parse_options(key, remaining_args.get(ids.len()..).unwrap_or_default())?;
+    check_stream_name(consumer)?;
+    check_pending_name_bytes(ids.iter().map(|_| *consumer))?;
+    if !claim_options.is_just_id {
+        let reply_bytes = |entry: &Element| {
+            entry.value().len() + fields_and_values(entry).count() * size_of::<CollectionReply>()
+        };
+        check_repetitions(ids.iter().filter_map(|id| key.get_by_id(element_id(*id))), reply_bytes)?;
+    }
+    if claim_options.last_id > group.last_delivered_id {
+        group.set_start(key, claim_options.last_id);
+        group.write(key);
+    }
+    let mut consumer = touch_consumer(key, &group, consumer);
+    let mut claimed_entries = Vec::new();
+    for id in ids {
+        let pending = group.pending(key, id);
+        if key.get_by_id(element_id(id)).is_none() {
+            // The entry has been deleted from the stream, so remove it from the pending entries too.
+            group.acknowledge(key, id);
+            continue;
+        }
+        match pending {
+            Some(pending) => {
+                claimed_entries.extend(claim_options.assign_if_idle(key, pending, &mut consumer));
+            }
+            None if claim_options.is_forced => {
+                let mut pending = group.new_pending(key, id, &consumer.name);
+                claimed_entries.push(claim_options.assign(key, &mut pending, &mut consumer));
+            }
+            None => {}
+        }
+    }
+    group.write_consumer(key, &consumer);
+    Ok(CollectionReply::Array(claimed_entries))
+}
+
+/// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`: returns the next cursor, the
+/// claimed entries, and the IDs of pending entries that have been deleted from the stream. `args` begins with
+/// the key's name.
+fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    const INVALID_COUNT: CollectionError = CollectionError::text("ERR COUNT must be > 0");
+    let [key_name, group, consumer, min_idle, start, options @ ..] = args else {
+        return Err(CollectionError::SYNTAX);
+    };
+    let mut claim_options =
+        ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
+    let (start, mut count, mut remaining_args) = (Id::parse_start(start)?, 100, options);
+    while !remaining_args.is_empty() {
+        remaining_args = match remaining_args {
+            [name, limit, remaining_args @ ..] if is_keyword(name, "count") => {
+                let limit = parse_integer(limit).filter(|limit| (1..=i64::MAX / 16).contains(limit));
+                count = limit.and_then(|limit| usize::try_from(limit).ok()).ok_or(INVALID_COUNT)?;
+                remaining_args
+            }
+            [name, remaining_args @ ..] if is_keyword(name, "justid") => {
+                claim_options.is_just_id = true;
+                remaining_args
+            }
+            _ => return Err(CollectionError::SYNTAX),
+        }
+    }
+    let group = find(key, key_name, group)?;
+    check_stream_name(consumer)?;
+    let count = count.min(pending_entries_max(consumer));
+    let mut consumer = touch_consumer(key, &group, consumer);
+    let (mut claimed_entries, mut deleted_ids, mut attempts_left) =
+        (Vec::new(), Vec::new(), count.saturating_mul(CANDIDATES_PER_ENTRY));
+    let candidates: Vec<PendingEntry> =
+        group.all_pending(key, start).take(attempts_left.saturating_add(1)).collect();
+    let mut remaining_candidates = candidates.into_iter().peekable();
+    while attempts_left > 0
+        && claimed_entries.len() + deleted_ids.len() < count
+        && let Some(pending) = remaining_candidates.next()
+    {
+        attempts_left -= 1;
+        if key.get_by_id(element_id(pending.id)).is_none() {
+            group.acknowledge(key, pending.id);
+            deleted_ids.push(CollectionReply::Bytes(pending.id.text()));
+        } else {
+            claimed_entries.extend(claim_options.assign_if_idle(key, pending, &mut consumer));
+        }
+    }
+    group.write_consumer(key, &consumer);
+    let next = remaining_candidates.peek().map_or(Id::ZERO, |next| next.id);
+    Ok(CollectionReply::Array(vec![
+        CollectionReply::Bytes(next.text()),
+        CollectionReply::Array(claimed_entries),
+        CollectionReply::Array(deleted_ids),
+    ]))
+}

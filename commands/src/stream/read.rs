@@ -1,0 +1,299 @@
+//! `XREAD` and `XREADGROUP`, executed on one stream at a time. The server parses the client's command into a
+//! [`StreamReadRequest`], and then calls a handler in this module once for each stream. The handlers
+//! therefore take simpler arguments than the commands that clients send.
+
+use gyre_storage::{Element, ElementKind};
+
+use super::entry::{count_through, fields_reply, id_of, to_reply, writer_rank};
+use super::id::Id;
+use super::info::StreamStats;
+use super::pending_list::PendingEntry;
+use super::state::{Consumer, Group, StreamHeader, stream_exists};
+use super::{display_name, entry, gaps};
+use crate::args::{is_keyword, parse_i64};
+use crate::key_view::KeyView;
+use crate::limits::{check_stream_name, pending_entries_max};
+use crate::reply::{CollectionError, CollectionReply};
+
+/// A read that returns no entries updates the consumer's `seen-time` (the time of its last request) only if
+/// the stored time is at least this old. A consumer that polls an idle stream therefore rarely causes a
+/// write.
+const SEEN_TIME_UPDATE_INTERVAL_MS: u64 = 1_000;
+
+/// The parsed arguments of `XREAD` or `XREADGROUP`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamReadRequest<'a> {
+    /// The names of the group and the consumer, for `XREADGROUP`.
+    pub group: Option<(&'a [u8], &'a [u8])>,
+    /// How long to block if there are no entries, in milliseconds. 0 blocks forever; `None` does not block.
+    pub block_ms: Option<u64>,
+    /// Maximum number of entries per stream; 0 means no limit.
+    pub count: usize,
+    /// `NOACK`: delivered entries count as acknowledged, so they do not become pending.
+    pub is_noack: bool,
+    /// For each stream, its key and the argument that says where to start reading: an ID, `$` or `>`.
+    pub streams: Vec<(&'a [u8], &'a [u8])>,
+}
+
+impl<'a> StreamReadRequest<'a> {
+    /// Parses the arguments of `XREADGROUP` if `is_xreadgroup` is true, and those of `XREAD` otherwise.
+    pub fn parse(args: &[&'a [u8]], is_xreadgroup: bool) -> Result<StreamReadRequest<'a>, CollectionError> {
+        let mut request =
+            StreamReadRequest { group: None, block_ms: None, count: 0, is_noack: false, streams: Vec::new() };
+        let mut remaining_args = args;
+        loop {
+            remaining_args = match remaining_args {
+                [name, ms, remaining_args @ ..] if is_keyword(name, "block") => {
+                    request.block_ms = Some(parse_timeout(ms)?);
+                    remaining_args
+                }
+                [name, count, remaining_args @ ..] if is_keyword(name, "count") => {
+                    request.count = usize::try_from(parse_i64(count)?).unwrap_or(0);
+                    remaining_args
+                }
+                [name, streams @ ..] if is_keyword(name, "streams") && !streams.is_empty() => {
+                    if streams.len() % 2 == 1 {
+                        return Err(CollectionError::text(
+                            "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
+                        ));
+                    }
+                    let (keys, starts) = streams.split_at(streams.len() / 2);
+                    request.streams = keys.iter().copied().zip(starts.iter().copied()).collect();
+                    break;
+                }
+                [name, _, _, ..] if is_keyword(name, "group") && !is_xreadgroup => {
+                    return Err(CollectionError::text(
+                        "ERR The GROUP option is only supported by XREADGROUP. You called XREAD instead.",
+                    ));
+                }
+                [name, group, consumer, remaining_args @ ..] if is_keyword(name, "group") => {
+                    check_stream_name(group)?;
+                    check_stream_name(consumer)?;
+                    request.group = Some((group, consumer));
+                    remaining_args
+                }
+                [name, ..] if is_keyword(name, "noack") && !is_xreadgroup => {
+                    return Err(CollectionError::text(
+                        "ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.",
+                    ));
+                }
+                [name, remaining_args @ ..] if is_keyword(name, "noack") => {
+                    request.is_noack = true;
+                    remaining_args
+                }
+                _ => return Err(CollectionError::SYNTAX),
+            }
+        }
+        if is_xreadgroup && request.group.is_none() {
+            return Err(CollectionError::text("ERR Missing GROUP option for XREADGROUP"));
+        }
+        Ok(request)
+    }
+}
+
+fn parse_timeout(arg: &[u8]) -> Result<u64, CollectionError> {
+    let ms =
+        parse_i64(arg).map_err(|_| CollectionError::text("ERR timeout is not an integer or out of range"))?;
+    u64::try_from(ms).map_err(|_| CollectionError::text("ERR timeout is negative"))
+}
+
+/// The position at which `XREAD` starts: it returns only entries with IDs higher than this one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadStart(Id);
+
+impl ReadStart {
+    /// Parses the start argument of `XREAD`: an ID, or `$` for the stream's current last ID.
+    pub fn parse(key: &KeyView, arg: &[u8]) -> Result<ReadStart, CollectionError> {
+        stream_exists(key)?;
+        match arg {
+            b"$" => Ok(ReadStart(StreamHeader::aggregate(key).last_id)),
+            b">" => Err(CollectionError::text(
+                "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
+            )),
+            _ => Id::parse(arg, 0).map(ReadStart),
+        }
+    }
+
+    /// Formats the ID as an argument for `XREAD`.
+    pub fn text(self) -> Vec<u8> {
+        self.0.text()
+    }
+}
+
+/// `XREAD` on one stream, with the arguments `start count`. Returns nil if there are no entries.
+pub(super) fn xread(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[start, count] = args else { return Err(CollectionError::SYNTAX) };
+    let (ReadStart(start), count) = (ReadStart::parse(key, start)?, parse_count(count)?);
+    let entries = key.iter(ElementKind::StreamEntry, count_through(key, start)).take(count);
+    Ok(array_or_nil(entries.map(to_reply).collect()))
+}
+
+/// Checks that `XREADGROUP` can read the stream in `key`: the consumer group `group` must exist, and the
+/// `start` argument must be valid. `key_name` is used only in the error message.
+pub fn check_group_read(
+    key: &KeyView,
+    key_name: &[u8],
+    group: &[u8],
+    start: &[u8],
+) -> Result<(), CollectionError> {
+    find_group(key, key_name, group, start).map(drop)
+}
+
+/// Looks up the group, and parses `start`. The returned ID is `None` if `start` is `>`, which requests new
+/// entries. Any other `start` is an ID, and requests the consumer's pending entries with higher IDs.
+fn find_group(
+    key: &KeyView,
+    key_name: &[u8],
+    group: &[u8],
+    start: &[u8],
+) -> Result<(Group, Option<Id>), CollectionError> {
+    stream_exists(key)?;
+    let consumer_group = Group::find(key, group).ok_or_else(|| {
+        let (key_name, group) = (display_name(key_name), display_name(group));
+        let text = format!(
+            "NOGROUP No such key '{key_name}' or consumer group '{group}' in XREADGROUP with GROUP option"
+        );
+        CollectionError::Text(text.into())
+    })?;
+    match start {
+        b">" => Ok((consumer_group, None)),
+        b"$" => Err(CollectionError::text(
+            "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying \
+             a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
+        )),
+        _ => Ok((consumer_group, Some(Id::parse(start, 0)?))),
+    }
+}
+
+/// `XREADGROUP` on one stream, with the arguments `key group consumer count noack|ack start`. The fifth
+/// argument is `noack` if the client gave the `NOACK` option, and `ack` otherwise. Returns nil if `start` is
+/// `>` and there are no new entries.
+pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[key_name, group, consumer, count, ack_mode, start] = args else {
+        return Err(CollectionError::SYNTAX);
+    };
+    let (mut group, start) = find_group(key, key_name, group, start)?;
+    let (count, now) = (parse_count(count)?, key.now().0);
+    let existing_consumer = group.consumer(key, consumer);
+    let mut consumer = existing_consumer.clone().unwrap_or(Consumer {
+        name: consumer.to_vec(),
+        seen_ms: 0,
+        active_ms: None,
+    });
+    let reply = match start {
+        Some(start) => CollectionReply::Array(redeliver_pending(key, &group, &consumer.name, start, count)),
+        None => {
+            let delivered_entries =
+                deliver_new_entries(key, &mut group, count.min(pending_entries_max(&consumer.name)));
+            if !is_keyword(ack_mode, "noack") && !delivered_entries.is_empty() {
+                consumer.active_ms = Some(now);
+                group.record_deliveries(key, delivered_entries.iter().map(|(id, _)| *id), &consumer.name);
+            }
+            if !delivered_entries.is_empty() {
+                group.write(key);
+            }
+            array_or_nil(delivered_entries.into_iter().map(|(_, entry)| entry).collect())
+        }
+    };
+    if existing_consumer.is_none()
+        || reply != CollectionReply::Nil
+        || now.saturating_sub(consumer.seen_ms) >= SEEN_TIME_UPDATE_INTERVAL_MS
+    {
+        consumer.seen_ms = now;
+        group.write_consumer(key, &consumer);
+    }
+    Ok(reply)
+}
+
+/// Returns up to `count` entries that are new to the group, and advances the group past them. If there are
+/// any, the caller must store the group.
+///
+/// Each entry was added by the node that was the key's primary at the time. That node's position in the key's
+/// preference list is the entry's *rank*, and the group has one *cursor* for each rank. An entry is new if
+/// its ID is above the cursor of its rank (see [`Group::cursors`]), or if it reached this node only after the
+/// cursor had passed its ID (see [`gaps`]).
+fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
+    let cursors = group.cursors(key);
+    let cursor_of = |rank: u8| {
+        cursors
+            .iter()
+            .find(|(cursor_rank, _)| *cursor_rank == rank)
+            .map_or(group.last_delivered_id, |(_, cursor)| *cursor)
+    };
+    let lowest_cursor = cursors.iter().map(|(_, cursor)| *cursor).min().unwrap_or(group.last_delivered_id);
+    let is_after_cursor = |entry: &&Element| id_of(entry) > cursor_of(writer_rank(entry));
+    // First deliver the entries that arrived late, after the group's cursor had passed their IDs.
+    let late_ids = gaps::late_entry_ids(key, cursors.iter().map(|(rank, _)| *rank));
+    group.delivered_late_ids.retain(|id| late_ids.contains(id));
+    let undelivered_late_entries =
+        late_ids.iter().filter(|id| **id > group.start_id && !group.delivered_late_ids.contains(id));
+    let undelivered_late_entries = undelivered_late_entries
+        .filter_map(|id| key.get_by_id(entry::element_id(*id)))
+        .filter(|entry| !is_after_cursor(entry))
+        .take(count);
+    let mut delivered_entries: Vec<(Id, CollectionReply)> =
+        undelivered_late_entries.map(|entry| (id_of(entry), to_reply(entry))).collect();
+    let (late_count, count) = (delivered_entries.len(), count - delivered_entries.len());
+    // Then deliver the entries after the cursors.
+    let entries = key
+        .iter(ElementKind::StreamEntry, count_through(key, lowest_cursor))
+        .filter(is_after_cursor)
+        .take(count);
+    delivered_entries.extend(entries.map(|entry| (id_of(entry), to_reply(entry))));
+    group
+        .delivered_late_ids
+        .extend(delivered_entries.iter().map(|(id, _)| *id).filter(|id| late_ids.contains(id)));
+    let stats = StreamStats::of(key);
+    for (id, _) in delivered_entries.iter().filter(|(id, _)| *id > group.last_delivered_id) {
+        group.entries_read = stats.entries_read_after(group.entries_read, *id);
+    }
+    let has_lagging_cursor = cursors.iter().any(|(_, cursor)| *cursor < group.last_delivered_id);
+    if let Some((last_id, _)) = delivered_entries.iter().skip(late_count).next_back() {
+        group.advance(key, &cursors, *last_id, delivered_entries.len() - late_count == count);
+    } else if late_count == 0 && has_lagging_cursor {
+        // There was nothing to deliver, but some cursors are below the last delivered ID. Advance them, so
+        // that the next read does not scan the same entries again.
+        group.advance(key, &cursors, group.last_delivered_id, false);
+        group.write(key);
+    }
+    delivered_entries
+}
+
+/// Returns up to `count` of the consumer's pending entries after `start`. This counts as another delivery of
+/// each entry, so it updates the entry's delivery time and delivery count.
+fn redeliver_pending(
+    key: &mut KeyView,
+    group: &Group,
+    consumer: &[u8],
+    start: Id,
+    count: usize,
+) -> Vec<CollectionReply> {
+    let Some(start) = start.next() else { return Vec::new() };
+    let consumer_pending = group.all_pending(key, start).filter(|pending| pending.consumer == consumer);
+    let consumer_pending: Vec<PendingEntry> = consumer_pending.take(count).collect();
+    let now = key.now().0;
+    let entries = consumer_pending.into_iter().map(|mut pending| {
+        let entry = key.get_by_id(entry::element_id(pending.id)).map(fields_reply);
+        if entry.is_some() {
+            (pending.delivered_ms, pending.delivery_count) = (now, pending.delivery_count.saturating_add(1));
+            pending.write(key);
+        }
+        CollectionReply::Array(vec![
+            CollectionReply::Bytes(pending.id.text()),
+            entry.unwrap_or(CollectionReply::NilArray),
+        ])
+    });
+    entries.collect()
+}
+
+fn array_or_nil(entries: Vec<CollectionReply>) -> CollectionReply {
+    if entries.is_empty() { CollectionReply::Nil } else { CollectionReply::Array(entries) }
+}
+
+/// Parses the maximum number of entries to return. Zero or a negative number means no limit.
+fn parse_count(count: &[u8]) -> Result<usize, CollectionError> {
+    Ok(match usize::try_from(parse_i64(count)?).unwrap_or(0) {
+        0 => usize::MAX,
+        count => count,
+    })
+}

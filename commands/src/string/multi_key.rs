@@ -1,0 +1,73 @@
+//! String commands on several keys, which may be on different nodes: `MGET`, `MSET`, `MSETNX`.
+//!
+//! `MGET` reads each key independently. `MSET` and `MSETNX` run as transactions.
+
+use gyre_protocol::{OwnedArgs, Reply};
+use gyre_storage::ValueView;
+
+use crate::error::{CommandError, CommandResult};
+use crate::footprint::Footprint;
+use crate::gather::gather;
+use crate::keyspace::{DynKeyspace, Pair};
+use crate::records::Records;
+use crate::spec::key_spec::keys;
+use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::value::{exists, string_len};
+
+#[rustfmt::skip]
+pub(crate) const COMMANDS: &[CommandSpec] = &[
+    Group::String.command("mget", -2, Handler::Keys(|cx, args| Box::pin(mget(cx, args))))
+        .flags("readonly fast").key_specs(&[keys(1, -1, 1, "RO access")])
+        .tips(&["request_policy:multi_shard"])
+        .arguments("key...").since("1.0.0").complexity("O(K) for K keys")
+        .summary("Read several strings; each is read separately, so the values are not a consistent snapshot"),
+    Group::String.command("mset", -3, Handler::Keys(|cx, args| Box::pin(mset(cx, args))))
+        .flags("write denyoom").key_specs(&[keys(1, -1, 2, "OW update")])
+        .events('$', |log| log.strings_set(false))
+        .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
+        .arguments("data:(key value)...").since("1.0.1")
+        .complexity("O(K^2) for K keys, which are written in one transaction")
+        .summary("Write several strings in one transaction, even if they are on different nodes"),
+    Group::String.command("msetnx", -3, Handler::Keys(|cx, args| Box::pin(msetnx(cx, args))))
+        .flags("write denyoom").key_specs(&[keys(1, -1, 2, "OW insert")]).with(Traits::MULTI_STEP)
+        .events('$', |log| log.strings_set(false))
+        .arguments("data:(key value)...").since("1.0.1")
+        .complexity("O(K^2) for K keys, which are written in one transaction")
+        .summary("Like MSET, but write nothing if any of the keys already exists"),
+];
+
+/// `MGET key …`.
+async fn mget(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    let footprint = Footprint::default();
+    let (records, now) = (Records::read(cx, args.from(1), &footprint).await?, cx.now());
+    records.iter().try_for_each(|record| footprint.add_value(cx, string_len(record, now)))?;
+    // A key that holds a collection yields null, like a missing key.
+    let texts = records.iter().map(|record| record.view(now).and_then(ValueView::text));
+    Ok(Reply::Array(texts.map(|text| text.map_or(Reply::Null, Reply::bulk)).collect()))
+}
+
+/// `MSET key value …`.
+async fn mset(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    cx.write_many(&key_value_pairs(args, MSET_ARITY_ERROR)?).await?;
+    Ok(Reply::Ok)
+}
+
+/// `MSETNX key value …`: sets all of the keys if none of them exists, and otherwise sets none.
+async fn msetnx(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
+    let pairs = key_value_pairs(args, MSETNX_ARITY_ERROR)?;
+    let any_exists = gather(&pairs, |(key, _)| exists(cx, key)).await?.contains(&true);
+    if !any_exists {
+        cx.write_many(&pairs).await?;
+    }
+    Ok(Reply::Integer((!any_exists).into()))
+}
+
+const MSET_ARITY_ERROR: CommandError = CommandError::text("ERR wrong number of arguments for 'mset' command");
+const MSETNX_ARITY_ERROR: CommandError =
+    CommandError::text("ERR wrong number of arguments for 'msetnx' command");
+
+/// The key-value pairs in `args`. Returns `arity_error` if the last key has no value.
+fn key_value_pairs(args: &OwnedArgs, arity_error: CommandError) -> Result<Vec<Pair<'_>>, CommandError> {
+    let pairs = args.from(1).step_by(2).zip(args.from(2).step_by(2));
+    if args.len().is_multiple_of(2) { Err(arity_error) } else { Ok(pairs.collect()) }
+}

@@ -1,0 +1,169 @@
+//! The command table, which indexes the specs of all commands.
+//!
+//! To add a data command, add its spec and its handler to the file for its type. The test in `docs_page.rs`
+//! then fails, and prints what to add to docs/commands.md.
+//!
+//! [`resolve`] finds the command for a request and checks its arity. [`introspect`] and [`docs`] build the
+//! replies of `COMMAND` from the table.
+
+pub mod docs;
+#[cfg(test)]
+mod docs_page;
+pub mod introspect;
+mod resolve;
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod unsupported;
+
+pub use introspect::{by_full_name, find_by_args};
+pub use resolve::{resolve, wrong_arity};
+
+use std::sync::LazyLock;
+
+use hashbrown::HashMap;
+
+use crate::args::is_keyword;
+use crate::collection::CollectionCommand;
+use crate::spec::Categories;
+use crate::{
+    algebra, bitmap, generic, geo, hash, hyperloglog, list, multi_pop, replace, scan, server, set, siblings,
+    sorted_set, stream, string,
+};
+
+pub use crate::spec::{CommandSpec, Flags, Handler, KeyFlags, ServerCommand, Traits};
+
+/// The specs of each file that declares commands.
+const SECTIONS: &[&[CommandSpec]] = &[
+    server::connection::COMMANDS,
+    server::pubsub::COMMANDS,
+    server::admin::COMMANDS,
+    server::acl::COMMANDS,
+    generic::object::COMMANDS,
+    server::diagnostics::COMMANDS,
+    server::command::COMMANDS,
+    generic::dump::COMMANDS,
+    generic::COMMANDS,
+    server::keys::COMMANDS,
+    generic::sort::COMMANDS,
+    generic::expiry::COMMANDS,
+    string::COMMANDS,
+    string::multi_key::COMMANDS,
+    string::lcs::COMMANDS,
+    bitmap::COMMANDS,
+    bitmap::bitfield::COMMANDS,
+    hash::COMMANDS,
+    scan::COMMANDS,
+    list::COMMANDS,
+    list::moves::COMMANDS,
+    multi_pop::COMMANDS,
+    set::COMMANDS,
+    algebra::COMMANDS,
+    sorted_set::add::COMMANDS,
+    sorted_set::COMMANDS,
+    sorted_set::range::COMMANDS,
+    sorted_set::pop::COMMANDS,
+    sorted_set::algebra::COMMANDS,
+    geo::COMMANDS,
+    stream::COMMANDS,
+    stream::multi_key::COMMANDS,
+    stream::pending::COMMANDS,
+    stream::group::COMMANDS,
+    stream::info::COMMANDS,
+    hyperloglog::COMMANDS,
+    server::cluster::COMMANDS,
+    server::gyre::COMMANDS,
+    siblings::COMMANDS,
+    server::scripting::COMMANDS,
+    server::transactions::COMMANDS,
+];
+
+/// The steps of other commands that a primary can run, but clients cannot call.
+const INTERNAL_COMMANDS: [CollectionCommand; 4] =
+    [replace::REPLACE, hyperloglog::MERGE, stream::multi_key::READ, stream::multi_key::DELIVER];
+
+/// The maximum length of a command's name, including that of a collection subcommand.
+const NAME_BYTES_MAX: usize = 24;
+
+/// All commands and subcommands, by index.
+static TABLE: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
+    let entries: Vec<&CommandSpec> = SECTIONS.iter().copied().flatten().collect();
+    let is_subcommand = |entry: &&&CommandSpec| entry.is_subcommand();
+    let indexed_entries = entries.iter().enumerate().map(|(index, entry)| {
+        let following_subcommand_count = entries.iter().skip(index + 1).take_while(is_subcommand).count();
+        let subcommands = if is_subcommand(&entry) { 0 } else { following_subcommand_count };
+        let mut entry = **entry;
+        (entry.index, entry.subcommands) = (index, subcommands);
+        entry
+    });
+    indexed_entries.collect()
+});
+
+static BY_NAME: LazyLock<HashMap<&[u8], &CommandSpec>> =
+    LazyLock::new(|| top_level().map(|command| (command.name.as_bytes(), command)).collect());
+
+/// Finds a top-level command by name, ignoring case. Use [`resolve`] for subcommands.
+#[inline]
+pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
+    get_ignoring_case(&BY_NAME, name)
+}
+
+/// Finds a command that a primary can run on a collection, by its full name, ignoring case.
+pub fn find_collection_command(name: &[u8]) -> Option<CollectionCommand> {
+    static BY_FULL_NAME: LazyLock<HashMap<&[u8], CollectionCommand>> =
+        LazyLock::new(|| collection_commands().map(|command| (command.name.as_bytes(), command)).collect());
+    get_ignoring_case(&BY_FULL_NAME, name)
+}
+
+pub(crate) fn collection_commands() -> impl Iterator<Item = CollectionCommand> {
+    TABLE.iter().filter_map(CommandSpec::collection_command).chain(INTERNAL_COMMANDS)
+}
+
+#[inline]
+fn get_ignoring_case<T: Copy>(map: &HashMap<&[u8], T>, name: &[u8]) -> Option<T> {
+    let mut lowercase_name = [0; NAME_BYTES_MAX];
+    let lowercase_name = lowercase_name.get_mut(..name.len())?;
+    lowercase_name.copy_from_slice(name);
+    lowercase_name.make_ascii_lowercase();
+    map.get(&*lowercase_name).copied()
+}
+
+/// All commands. Each container is followed by its subcommands.
+pub fn all() -> &'static [CommandSpec] {
+    &TABLE
+}
+
+/// The names of all ACL categories.
+pub fn category_names() -> Vec<String> {
+    Categories::all().names().collect()
+}
+
+/// All commands and subcommands in the ACL category `name`, ignoring case; `None` if there is no such
+/// category.
+pub fn in_category(name: &[u8]) -> Option<impl Iterator<Item = &'static CommandSpec>> {
+    let (_, category) = Categories::all().iter_names().find(|(category, _)| is_keyword(name, category))?;
+    Some(TABLE.iter().filter(move |command| command.categories().contains(category)))
+}
+
+/// All commands, excluding subcommands.
+fn top_level() -> impl Iterator<Item = &'static CommandSpec> {
+    TABLE.iter().filter(|command| !command.is_subcommand())
+}
+
+impl CommandSpec {
+    /// The command itself, followed by its subcommands.
+    pub fn with_subcommands(&self) -> &'static [CommandSpec] {
+        TABLE.get(self.index..=self.index + self.subcommands).unwrap_or_default()
+    }
+
+    /// The command's subcommands; empty unless it is a container.
+    fn subcommands(&self) -> &'static [CommandSpec] {
+        let first = self.index + 1;
+        TABLE.get(first..first + self.subcommands).unwrap_or_default()
+    }
+
+    /// Finds a subcommand by name, ignoring case.
+    fn subcommand(&self, name: &[u8]) -> Option<&'static CommandSpec> {
+        self.subcommands().iter().find(|command| command.short_name().as_bytes().eq_ignore_ascii_case(name))
+    }
+}

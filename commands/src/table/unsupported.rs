@@ -1,0 +1,75 @@
+//! Specific errors for Redis subcommands that Gyre does not support. Where possible, the error tells the user
+//! why, or what to use instead.
+
+use gyre_protocol::{Args, Reply};
+
+use crate::args::is_keyword;
+
+const CLUSTER_MANAGEMENT_ERROR: &str = "ERR CLUSTER slots and members are managed automatically: nodes started with the same --seeds \
+                             form one ring, which assigns slots to nodes; see GYRE STATUS and GYRE RING";
+const NODE_ROLE_ERROR: &str = "ERR nodes have no master or replica role: every replica of a key accepts reads and writes, and failover is automatic";
+const CLIENT_PAUSE_ERROR: &str =
+    "ERR CLIENT PAUSE is not supported: it would pause one node and leave the others running";
+const MAINT_NOTIFICATIONS_ERROR: &str =
+    "ERR CLIENT MAINT_NOTIFICATIONS is not supported by this version of Gyre";
+const FUNCTION_DUMP_ERROR: &str =
+    "ERR FUNCTION DUMP and RESTORE are not supported: use FUNCTION LIST WITHCODE and FUNCTION LOAD";
+const SCRIPT_DEBUG_ERROR: &str =
+    "ERR SCRIPT DEBUG is not supported: use redis.log to write to the node's log";
+
+/// Each entry holds the container (the command that the subcommand belongs to), the subcommand, and the error
+/// message.
+const UNSUPPORTED: &[(&str, &str, &str)] = &[
+    ("CLIENT", "MAINT_NOTIFICATIONS", MAINT_NOTIFICATIONS_ERROR),
+    ("CLIENT", "PAUSE", CLIENT_PAUSE_ERROR),
+    ("CLUSTER", "ADDSLOTS", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "ADDSLOTSRANGE", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "BUMPEPOCH", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "DELSLOTS", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "DELSLOTSRANGE", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "FAILOVER", NODE_ROLE_ERROR),
+    ("CLUSTER", "FLUSHSLOTS", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "FORGET", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "MEET", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "REPLICATE", NODE_ROLE_ERROR),
+    ("CLUSTER", "RESET", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "SAVECONFIG", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "SET-CONFIG-EPOCH", CLUSTER_MANAGEMENT_ERROR),
+    ("CLUSTER", "SETSLOT", CLUSTER_MANAGEMENT_ERROR),
+    ("FUNCTION", "DUMP", FUNCTION_DUMP_ERROR),
+    ("FUNCTION", "RESTORE", FUNCTION_DUMP_ERROR),
+    ("SCRIPT", "DEBUG", SCRIPT_DEBUG_ERROR),
+];
+
+/// The specific error for a request that names an unsupported subcommand; `None` if the subcommand is simply
+/// unknown.
+pub(super) fn specific_error(args: Args<'_>) -> Option<Reply> {
+    let (container, subcommand) = (args.arg(0), args.arg(1));
+    let entry = UNSUPPORTED.iter().find(|(known_container, known_subcommand, _)| {
+        is_keyword(container, known_container) && is_keyword(subcommand, known_subcommand)
+    });
+    entry.map(|(_, _, text)| Reply::error(*text))
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_protocol::OwnedArgs;
+
+    use super::*;
+    use crate::table::{lookup, resolve};
+
+    #[test]
+    fn each_unsupported_subcommand_gets_its_specific_error() {
+        for (container, subcommand, text) in UNSUPPORTED {
+            let args: OwnedArgs = [container, subcommand].into_iter().collect();
+            assert!(lookup(container.as_bytes()).is_some(), "{container}");
+            assert_eq!(resolve(args.args()).err(), Some(Reply::error(*text)), "{container} {subcommand}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_subcommand_gets_no_specific_error() {
+        let args: OwnedArgs = ["CLUSTER", "FOO"].into_iter().collect();
+        assert_eq!(specific_error(args.args()), None);
+    }
+}

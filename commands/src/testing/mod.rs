@@ -1,0 +1,72 @@
+//! Helpers that let tests express commands and their expected replies as text.
+
+mod keys;
+
+use crate::{CollectionError, CollectionReply, KeyView, table};
+
+pub(crate) use keys::Keyspace;
+
+impl Keyspace {
+    /// Runs the command in `line`, written as `name argument …`, and returns the reply as text.
+    pub(crate) fn query(&mut self, line: &str) -> String {
+        let args = split_args(line);
+        format_reply(self.run(args[0], &args[1..]))
+    }
+
+    /// Runs one command per line, written as `name argument … = reply`, and checks each reply.
+    pub(crate) fn check(&mut self, lines: &str) {
+        for line in lines.trim().lines() {
+            let (command, expected) = line.split_once(" = ").unwrap();
+            assert_eq!(self.query(command), expected.trim(), "{}", line.trim());
+        }
+    }
+}
+
+/// A view of a key that does not exist.
+pub(crate) fn empty_key_view(random_seed: u32) -> KeyView {
+    let mut keys = Keyspace::default();
+    keys.clock = random_seed.into();
+    keys.key_view(b"")
+}
+
+/// Runs the command in `line`, written as `name argument …`, on `key`. The line omits the key's name.
+pub(crate) fn run(key: &mut KeyView, line: &str) -> Result<CollectionReply, CollectionError> {
+    let args = split_args(line);
+    (table::find_collection_command(args[0]).unwrap().run)(key, &args[1..])
+}
+
+/// Splits a line into arguments; `''` is an empty argument.
+pub(crate) fn split_args(line: &str) -> Vec<&[u8]> {
+    line.split_whitespace().map(|arg| arg.trim_matches('\'').as_bytes()).collect()
+}
+
+/// Formats a reply as text. The items of sets and maps are sorted, so that the text does not depend on their
+/// order.
+pub(crate) fn format_reply(result: Result<CollectionReply, CollectionError>) -> String {
+    let item_texts = |items: Vec<CollectionReply>| {
+        items.into_iter().map(|item| format_reply(Ok(item))).collect::<Vec<String>>()
+    };
+    let pair_texts = |items| item_texts(items).chunks(2).map(|pair| pair.join(": ")).collect::<Vec<String>>();
+    let sorted = |mut item_texts: Vec<String>| {
+        item_texts.sort();
+        item_texts
+    };
+    match result {
+        Err(error) => error.message().to_owned(),
+        Ok(CollectionReply::Nil) => "nil".to_owned(),
+        Ok(CollectionReply::NilArray) => "nil array".to_owned(),
+        Ok(CollectionReply::Ok) => "OK".to_owned(),
+        Ok(CollectionReply::Integer(number)) => number.to_string(),
+        Ok(CollectionReply::Double(number)) => number.to_string(),
+        Ok(CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes)) if bytes.is_empty() => {
+            "''".to_owned()
+        }
+        Ok(CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes)) => {
+            String::from_utf8_lossy(&bytes).into_owned()
+        }
+        Ok(CollectionReply::Array(items)) => format!("[{}]", item_texts(items).join(" ")),
+        Ok(CollectionReply::Set(items)) => format!("{{{}}}", sorted(item_texts(items)).join(" ")),
+        Ok(CollectionReply::Map(items)) => format!("{{{}}}", sorted(pair_texts(items)).join(", ")),
+        Ok(CollectionReply::Pairs(items)) => format!("[{}]", pair_texts(items).join(", ")),
+    }
+}

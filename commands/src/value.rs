@@ -1,0 +1,107 @@
+//! Helpers that read the values of keys, and convert the results of read-modify-writes into replies.
+
+use std::borrow::Cow;
+
+use gyre_protocol::Reply;
+use gyre_storage::{ChunkedString, ElementKind, Elements, Record, UnixMillis, ValueView};
+
+use crate::collection::{encode_command, single_result};
+use crate::environment::Environment;
+use crate::error::{CommandError, CommandResult};
+use crate::key_view::KeyView;
+use crate::keyspace::DynKeyspace;
+use crate::operation::Rmw;
+use crate::reply::CollectionReply;
+
+/// The string in `record` at `now`. The value of a counter is formatted as decimal text. Returns `None` if
+/// the key does not exist, and a `WRONGTYPE` error if it holds a collection.
+pub fn string_of(record: &Record, now: UnixMillis) -> Result<Option<Cow<'_, [u8]>>, CommandError> {
+    record.view(now).map(|view| view.text().ok_or(CommandError::WRONG_TYPE)).transpose()
+}
+
+/// The length of the string in `record` at `now`; 0 if there is none. A long string that was modified in
+/// place is stored in chunks, and this function finds its length without concatenating them.
+pub fn string_len(record: &Record, now: UnixMillis) -> usize {
+    let len_from_view = || record.view(now).and_then(ValueView::text).map_or(0, |text| text.len());
+    record.text(now).map_or_else(len_from_view, |text| text.len())
+}
+
+/// The size in bytes of the value that a client would read from `record` at `now`.
+pub fn value_bytes(record: &Record, now: UnixMillis) -> usize {
+    match record.view(now) {
+        None => 0,
+        Some(ValueView::Bytes(bytes)) => bytes.len(),
+        Some(ValueView::Integer(number)) => number.to_string().len(),
+        Some(ValueView::Elements(_)) => record.elements().map_or(0, Elements::bytes),
+    }
+}
+
+/// The name that TYPE returns for a collection of this kind, or for a string if `kind` is `None`.
+pub fn type_name(kind: Option<ElementKind>) -> &'static str {
+    match kind {
+        Some(ElementKind::Hash) => "hash",
+        Some(ElementKind::Set) => "set",
+        Some(ElementKind::SortedSet) => "zset",
+        Some(ElementKind::List) => "list",
+        Some(ElementKind::Stream | ElementKind::StreamEntry) => "stream",
+        Some(ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch) | None => "string",
+    }
+}
+
+/// The string in `record` as a bulk reply, or null if the key does not exist.
+pub fn value_reply(record: &Record, now: UnixMillis) -> CommandResult {
+    Ok(string_of(record, now)?.map_or(Reply::Null, |value| Reply::Bulk(value.into_owned())))
+}
+
+/// Whether `key` exists in the connection's database.
+pub async fn exists(cx: &dyn DynKeyspace, key: &[u8]) -> Result<bool, CommandError> {
+    let record = cx.read_metadata(cx.db(), key).await?;
+    Ok(record.is_live(cx.now()))
+}
+
+/// Runs a read-modify-write on `key`, and converts its result into a reply.
+pub async fn rmw(cx: &dyn DynKeyspace, key: &[u8], rmw: Rmw<'_>) -> CommandResult {
+    cx.rmw(cx.db(), key, &rmw).await.map(Reply::from)
+}
+
+/// Calls `inspect` with the string in `record`. If the string is stored in chunks, the chunks are not
+/// concatenated, because `inspect` may need only a few of them.
+pub(crate) fn with_string<R>(
+    record: &Record,
+    now: UnixMillis,
+    inspect: impl FnOnce(Option<ChunkedString<'_>>) -> R,
+) -> Result<R, CommandError> {
+    match record.text(now) {
+        Some(text) => Ok(inspect(Some(text))),
+        None => Ok(inspect(string_of(record, now)?.as_deref().map(ChunkedString::from))),
+    }
+}
+
+/// Reads the collection at `key`.
+pub async fn read_collection(cx: &dyn DynKeyspace, key: &[u8]) -> Result<KeyView, CommandError> {
+    Ok(collection_of(&cx.read(cx.db(), key).await?, cx))
+}
+
+/// The collection in `record`, for read-only use.
+pub fn collection_of(record: &Record, cx: &dyn Environment) -> KeyView {
+    // The last argument is the actor ID. Nothing is written, so any ID will do. A random ID is used because
+    // the ID is also mixed into the random seed of commands such as `SRANDMEMBER`.
+    crate::operation::key_view(record, cx.now(), cx.random_seed())
+}
+
+/// Runs the command `name` on the primary of `key`.
+pub async fn write(cx: &dyn DynKeyspace, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
+    write_in_db(cx, cx.db(), key, name, args).await.map(Reply::from)
+}
+
+/// Runs the command `name` on the primary of `key` in database `db`.
+pub async fn write_in_db(
+    cx: &dyn DynKeyspace,
+    db: u8,
+    key: &[u8],
+    name: &[u8],
+    arguments: &[&[u8]],
+) -> Result<CollectionReply, CommandError> {
+    let commands = encode_command(name, arguments);
+    single_result(cx.rmw(db, key, &Rmw::Collection { commands: &commands }).await?)
+}

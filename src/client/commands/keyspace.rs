@@ -1,0 +1,152 @@
+//! Connects the data commands of [`gyre_commands`] to the cluster, through a [`CommandContext`].
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use gyre_cluster::coordinator::ReadMode;
+use gyre_commands::environment::{Attempt, AttemptFuture, Wait};
+use gyre_commands::rmw::{Rmw, RmwReply};
+use gyre_commands::{Environment, Keyspace, Pair, table};
+use gyre_protocol::{Args, MemoryBudget, Reply, Resp};
+use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
+
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, blocking};
+use crate::client::transaction_request::TransactionRequest;
+
+impl Environment for CommandContext {
+    fn db(&self) -> u8 {
+        CommandContext::db(self)
+    }
+
+    fn database_count(&self) -> usize {
+        self.node().config.load().databases
+    }
+
+    fn now(&self) -> UnixMillis {
+        CommandContext::now(self)
+    }
+
+    fn random_seed(&self) -> u64 {
+        rand::random()
+    }
+
+    fn cluster_id(&self) -> u128 {
+        self.node().topology.load().as_ref().as_ref().map_or(0, |topology| topology.cluster_id)
+    }
+
+    fn string_bytes_max(&self) -> u64 {
+        self.node().config.load().proto_max_bulk_len as u64
+    }
+
+    fn memory_budget(&self) -> &Arc<MemoryBudget> {
+        &self.shared().memory_budget
+    }
+
+    fn is_in_transaction(&self) -> bool {
+        self.transaction().is_some()
+    }
+
+    fn is_from_script(&self) -> bool {
+        CommandContext::is_from_script(self)
+    }
+
+    fn yield_now(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(tokio::task::yield_now())
+    }
+
+    fn abort_transaction(&self, error: &CommandError) {
+        if let Some(transaction) = self.transaction() {
+            transaction.abort(error);
+        }
+    }
+
+    fn run_as_transaction<'a>(&'a self, request: &'a Arguments) -> LocalBoxFuture<'a, Reply> {
+        let resp =
+            self.connection().map_or(Resp::Two, |connection| connection.session.borrow().settings.resp);
+        let transaction = Rc::new(TransactionRequest::for_command(self, resp, request.clone()));
+        Box::pin(async move { transaction.submit(self).await })
+    }
+
+    fn may_cache(&self, key: KeyRef<'_>, bytes: usize) -> bool {
+        let node = self.node();
+        bytes <= node.config.load().row_cache_size
+            && node.rings.load().current.replicas(key.slot()).contains(&node.id)
+    }
+
+    fn may_read_all_keys(&self, request: Args<'_>) -> bool {
+        self.restricted_user().is_none_or(|user| {
+            table::find_by_args(request)
+                .is_some_and(|command| user.may_run_and_read_all_keys(command, request))
+        })
+    }
+
+    fn serve_blocking<'a>(
+        &'a self,
+        request: &'a Arguments,
+        wait: Option<Wait<'a>>,
+        attempt: Attempt<'a>,
+    ) -> AttemptFuture<'a> {
+        match wait {
+            Some(wait) => Box::pin(blocking::wait(self, request, wait, attempt)),
+            None => Box::pin(blocking::try_once(self, request, attempt)),
+        }
+    }
+
+    fn offload(&self, compute: Box<dyn FnOnce() -> Reply + Send>) -> LocalBoxFuture<'_, CommandResult> {
+        let task = tokio::task::spawn_blocking(compute);
+        Box::pin(async { task.await.map_err(|_| CommandError::text("ERR the server is stopping")) })
+    }
+}
+
+impl Keyspace for CommandContext {
+    async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
+        CommandContext::read(self, db, key).await
+    }
+
+    async fn read_metadata(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
+        CommandContext::read_metadata(self, db, key).await
+    }
+
+    async fn peek(&self, db: u8, key: &[u8]) -> Option<Record> {
+        CommandContext::peek(self, db, key).await
+    }
+
+    async fn write(
+        &self,
+        db: u8,
+        key: &[u8],
+        value: Option<&[u8]>,
+        expiry: Option<UnixMillis>,
+    ) -> Result<(), CommandError> {
+        CommandContext::write(self, db, key, value, expiry).await.map(drop)
+    }
+
+    async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
+        CommandContext::rmw(self, db, key, rmw).await
+    }
+
+    async fn read_elements(
+        &self,
+        key: &[u8],
+        ids: impl FnOnce() -> Option<Vec<ElementId>>,
+    ) -> Result<Record, CommandError> {
+        CommandContext::read_elements(self, self.db(), key, ReadMode::Record, ids).await
+    }
+
+    async fn read_on_primary(&self, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
+        self.without_receipts().run_on_primary(KeyRef::new(self.db(), key), rmw).await
+    }
+
+    async fn write_many(&self, pairs: &[Pair<'_>]) -> Result<(), CommandError> {
+        // A transaction reads each key before writing it. Read all keys concurrently now, so that the writes
+        // below do not wait for one read after another.
+        if let Some(transaction) = self.transaction() {
+            transaction.read_many(self, pairs.iter().map(|(key, _)| KeyRef::new(self.db(), key))).await?;
+        }
+        for (key, value) in pairs {
+            self.write(self.db(), key, Some(value), None).await?;
+        }
+        Ok(())
+    }
+}
