@@ -6,8 +6,8 @@ use std::hint::black_box;
 use std::sync::LazyLock;
 
 use gyre_cluster::rmw::RmwReply;
+use gyre_commands::options::{parse_cursor, parse_scan};
 use gyre_commands::{CollectionReply, glob};
-use gyre_fuzz::client::commands::options::{parse_cursor, parse_scan};
 use gyre_fuzz::{Key, split_args};
 use libfuzzer_sys::fuzz_target;
 

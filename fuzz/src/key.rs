@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use gyre_cluster::rmw::context::CausalContext;
 use gyre_cluster::rmw::{
-    Rmw, RmwReply, apply, apply_in_context, newest_version_in_context, put_command, key_view,
+    Rmw, RmwReply, apply, apply_in_context, key_view, newest_version_in_context, put_command,
 };
 use gyre_storage::siblings::Dot;
 use gyre_storage::{

@@ -15,10 +15,8 @@ pub mod client {
 
     pub mod commands {
         pub mod args;
-        mod error;
-        pub mod options;
 
-        pub use error::CommandError;
+        pub use gyre_commands::CommandError;
     }
 
     pub mod http {
