@@ -10,12 +10,12 @@ pub(crate) use gyre_storage::varint::{length as varint_bytes, put as put_varint}
 pub struct Malformed;
 
 /// A cursor over the remaining input.
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     bytes: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(bytes: &'a [u8]) -> Reader<'a> {
+    pub fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader { bytes }
     }
 
@@ -25,7 +25,7 @@ impl<'a> Reader<'a> {
         Ok(*array)
     }
 
-    pub(crate) fn u8(&mut self) -> Result<u8, Malformed> {
+    pub fn u8(&mut self) -> Result<u8, Malformed> {
         self.array().map(u8::from_le_bytes)
     }
 
@@ -37,7 +37,7 @@ impl<'a> Reader<'a> {
         self.array().map(u32::from_le_bytes)
     }
 
-    pub(crate) fn u64(&mut self) -> Result<u64, Malformed> {
+    pub fn u64(&mut self) -> Result<u64, Malformed> {
         self.array().map(u64::from_le_bytes)
     }
 
@@ -46,25 +46,31 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an integer written by [`put_varint`].
-    pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
+    pub fn varint(&mut self) -> Result<u64, Malformed> {
         let (value, remaining) = varint::take(self.bytes).ok_or(Malformed)?;
         self.bytes = remaining;
         Ok(value)
     }
 
     /// Consumes all remaining bytes.
-    pub(crate) fn take_remaining(&mut self) -> &'a [u8] {
+    pub fn take_remaining(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.bytes)
     }
 
     /// Consumes the next `length` bytes.
-    pub(crate) fn bytes(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
+    pub fn bytes(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
         let (bytes, remaining) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
         self.bytes = remaining;
         Ok(bytes)
     }
 
-    pub(crate) fn bool(&mut self) -> Result<bool, Malformed> {
+    /// Reads the output of [`put_length_prefixed`].
+    pub fn length_prefixed(&mut self) -> Result<&'a [u8], Malformed> {
+        let length = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
+        self.bytes(length)
+    }
+
+    pub fn bool(&mut self) -> Result<bool, Malformed> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -99,7 +105,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an optional item written by [`put_option`].
-    pub(crate) fn option<T>(
+    pub fn option<T>(
         &mut self,
         read_item: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
     ) -> Result<Option<T>, Malformed> {
@@ -107,7 +113,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Fails if any bytes remain.
-    pub(crate) fn expect_end(&self) -> Result<(), Malformed> {
+    pub fn expect_end(&self) -> Result<(), Malformed> {
         if self.bytes.is_empty() { Ok(()) } else { Err(Malformed) }
     }
 }
@@ -127,9 +133,15 @@ pub(crate) fn put_count(out: &mut Vec<u8>, count: usize) {
 
 /// Appends an optional item: the byte 0 for `None`, or the byte 1 followed by the bytes that `put_item`
 /// appends.
-pub(crate) fn put_option<T>(out: &mut Vec<u8>, item: Option<T>, put_item: impl FnOnce(&mut Vec<u8>, T)) {
+pub fn put_option<T>(out: &mut Vec<u8>, item: Option<T>, put_item: impl FnOnce(&mut Vec<u8>, T)) {
     out.push(u8::from(item.is_some()));
     if let Some(item) = item {
         put_item(out, item);
     }
+}
+
+/// Appends the length of `bytes` as a varint, and then `bytes`.
+pub fn put_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
 }

@@ -103,7 +103,9 @@ impl From<RmwReply> for Reply {
             RmwReply::Nil => Reply::Null,
             RmwReply::Integer(number) => Reply::Integer(number),
             RmwReply::Bytes(bytes) => Reply::Bulk(bytes),
-            RmwReply::Replies(_) => single_result(reply).map_or_else(Reply::from, Reply::from),
+            RmwReply::Replies(_) | RmwReply::Chain(..) => {
+                single_result(reply).map_or_else(Reply::from, Reply::from)
+            }
         }
     }
 }

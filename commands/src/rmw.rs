@@ -4,7 +4,7 @@
 //! cycle, the `operation` module defines the RMWs, and this module adds the parts that need the command
 //! table.
 
-use gyre_storage::{ElementId, Record, UnixMillis, varint};
+use gyre_storage::{Cell, ElementId, Hlc, KeyRef, Patch, Record, UnixMillis, Version, varint};
 
 use crate::key_view::KeyView;
 use crate::reply::{CollectionError, CollectionReply};
@@ -29,6 +29,9 @@ const GROUP_REPLIES_TOO_LARGE: CollectionError = CollectionError::text(
 impl Rmw<'_> {
     /// The IDs of the elements that the RMW reads from a collection; `None` if it needs all elements.
     pub fn element_ids(&self) -> Option<Vec<ElementId>> {
+        if let Some([first, second]) = self.chained() {
+            return second.element_ids().and(first.element_ids());
+        }
         match self {
             Rmw::Collection { commands } => element_ids(commands),
             Rmw::Set { get: false, .. } | Rmw::Delete | Rmw::DeleteIfVersion { .. } => Some(Vec::new()),
@@ -39,6 +42,9 @@ impl Rmw<'_> {
     /// Whether the RMW may add data, and must therefore be rejected when the disk is full. Deletions are
     /// allowed even then.
     pub fn needs_space(&self) -> bool {
+        if let Some(parts) = self.chained() {
+            return parts.iter().any(Rmw::needs_space);
+        }
         if let Rmw::Collection { commands } = self {
             return needs_space(commands);
         }
@@ -60,11 +66,49 @@ impl Rmw<'_> {
 /// # Panics
 /// If `rmw` has a causal context. Use [`apply_in_context`] for such RMWs.
 pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Result<RmwEffect, RmwError> {
+    if let Some(parts) = rmw.chained() {
+        return apply_chain(&parts, record, now, actor);
+    }
     if !matches!(rmw, Rmw::Add { .. } | Rmw::Collection { .. }) {
         return apply_single(rmw, record, now);
     }
     let (row, mut replies) = apply_all(std::slice::from_ref(rmw), record, now, actor);
     Ok(RmwEffect { row, reply: replies.pop().ok_or(RmwError::WrongType)??, sibling_alert: None })
+}
+
+/// Applies the parts of an [`Rmw::Chain`], and merges their rows.
+fn apply_chain(
+    [first, second]: &[Rmw<'_>; 2],
+    record: &Record,
+    now: UnixMillis,
+    actor: u64,
+) -> Result<RmwEffect, RmwError> {
+    const UNCOMMITTED: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
+    let (first_row, first_reply) = match apply(first, record, now, actor) {
+        Ok(RmwEffect { row, reply, .. }) => (row, Ok(reply)),
+        Err(error) => (None, Err(error)),
+    };
+    let mut record = record.clone();
+    if let Some(row) = &first_row {
+        record.add(&row.to_row(KeyRef::at_position(0, b"", 0), UNCOMMITTED));
+    }
+    let RmwEffect { row: second_row, reply: RmwReply::Integer(count), .. } =
+        apply_single(second, &record, now)?
+    else {
+        unreachable!("an RMW that ends a chain replies with an integer")
+    };
+    let expiry = if let Rmw::Expire { at, .. } = *second { Some(at) } else { None };
+    let row = match (first_row, second_row) {
+        // The second row only changes the expiry.
+        (Some(row), Some(NewRow { cell: Cell::Patch, .. })) => Some(match (row.cell, &row.body) {
+            (Cell::Patch, NewBody::Value(patch, _)) => row_from_patch(Patch::with_expiry(patch, expiry)),
+            (Cell::Register, _) => NewRow { expiry, ..row },
+            _ => unreachable!("the expiry of a counter is written in a register row"),
+        }),
+        // Any other second row is a register row, which supersedes the first row.
+        (first_row, second_row) => second_row.or(first_row),
+    };
+    Ok(RmwEffect { row, reply: RmwReply::Chain(Box::new(first_reply), count), sibling_alert: None })
 }
 
 /// Like [`apply`], but applies `rmws` in order, and returns one combined row and the reply to each RMW. Each

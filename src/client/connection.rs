@@ -89,7 +89,10 @@ impl Connection {
     /// Sends the ready replies without blocking. Called once per event-loop iteration.
     pub fn flush(self: &Rc<Self>, worker: &Rc<Worker>) {
         self.needs_flush.set(false);
-        if self.sender.is_blocked.get() || self.is_closed() {
+        if self.sender.is_blocked.get()
+            || self.is_closed()
+            || self.session.borrow().pipeline.should_hold_output()
+        {
             return;
         }
         if !self.send(worker) {
@@ -223,6 +226,7 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: S
             }
             Ok(bytes) => {
                 connections.metrics.add_bytes_in(bytes);
+                connection.session.borrow_mut().pipeline.on_input();
                 connections.process_requests(&worker, &connection);
             }
             Err(_) => connection.close(),

@@ -17,12 +17,13 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::tracking::{ClientId, Invalidation, WriteNotifications};
 use gyre_cluster::wire::Malformed;
-use gyre_protocol::Reply;
+use gyre_executor::Executor;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use crate::client::acl::refresh;
 use crate::client::channels;
+use crate::client::commands::CommandContext;
 use crate::client::connection::{Connection, serve};
 use crate::client::connection_table::ConnectionTable;
 use crate::client::http::{self, HttpState};
@@ -34,7 +35,6 @@ use crate::client::session::Session;
 use crate::client::settings::SessionSettings;
 use crate::client::shared::SharedState;
 use crate::client::tracking::{self, ClientTracking};
-use crate::client::transaction::TransactionGroups;
 use crate::config::Config;
 use crate::net::DetachedStream;
 use crate::worker::clients::{ClientPermit, Clients, MetricsRenderer, RequestOrigin};
@@ -55,8 +55,8 @@ pub struct Connections {
     /// Wakes the task that polls for expired keys, if this worker runs it.
     expiry_poll_wakeup: Rc<Notify>,
     pub http: HttpState,
-    /// Transactions that are queued for the next group commit.
-    pub transaction_groups: TransactionGroups,
+    /// Runs transactions.
+    pub executor: Rc<Executor<CommandContext>>,
     /// The Lua interpreters that run scripts.
     pub interpreters: Interpreters,
     /// This worker's cached copy of the function libraries that clients have loaded with `FUNCTION LOAD`.
@@ -81,6 +81,11 @@ impl Connections {
     pub fn new(worker_index: usize, shared: Arc<SharedState>) -> Rc<Connections> {
         Rc::new(Connections {
             metrics: shared.metrics.worker(worker_index),
+            executor: Executor::new(
+                worker_index,
+                Arc::clone(&shared.key_claims),
+                Arc::clone(&shared.awaited_transactions),
+            ),
             shared,
             table: RefCell::default(),
             to_flush: RefCell::default(),
@@ -92,7 +97,6 @@ impl Connections {
             expiry_poll_wakeup: Rc::default(),
             http: HttpState::default(),
             http_warning_limiter: RefCell::default(),
-            transaction_groups: TransactionGroups::default(),
             interpreters: Interpreters::default(),
             libraries: tokio::sync::Mutex::default(),
         })
@@ -130,19 +134,16 @@ impl Connections {
         self.queue_for_flush(connection);
     }
 
-    /// Delivers the reply of a command that ran as a task to the connection at `index`. `sequence` is the
-    /// command's sequence number on that connection. `invalidations` are sent after the reply: they name keys
-    /// that the command has read, but whose values the client must not keep in its client-side cache.
-    pub fn complete_reply(
+    /// Lets a task `complete` commands of the session at `index`, unless the connection has been removed.
+    pub fn with_session(
         &self,
         worker: &Rc<Worker>,
-        (index, sequence): (u32, u32),
-        reply: &Reply,
-        invalidations: &[Invalidation],
+        index: u32,
+        complete: impl FnOnce(&mut Session, &mut Tick<'_>),
     ) {
         let Some(connection) = self.get(index) else { return };
         worker.step(|tick| {
-            connection.session.borrow_mut().complete_task(sequence, reply, invalidations, tick);
+            complete(&mut connection.session.borrow_mut(), tick);
             self.after_completion(&connection);
         });
     }
@@ -160,7 +161,10 @@ impl Connections {
     /// The requests are processed in the final phase of the iteration (the *tick end*). Unless the caller
     /// knows that this phase is already scheduled, it must also call [`Worker::schedule_tick_end`].
     pub fn resume_later(&self, index: u32) {
-        self.resumable.borrow_mut().push(index);
+        let resumable = &mut *self.resumable.borrow_mut();
+        if resumable.last() != Some(&index) {
+            resumable.push(index);
+        }
     }
 
     fn queue_for_flush(&self, connection: &Connection) {
@@ -320,7 +324,7 @@ impl Clients for Connections {
         &self,
         index: u32,
         sequence: u32,
-        outcome: &Outcome,
+        outcome: Outcome,
         receipt: Option<Receipt>,
         tick: &mut Tick<'_>,
     ) {

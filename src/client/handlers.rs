@@ -180,9 +180,10 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
         C::GyreBackup => Task(|cx, args| Box::pin(gyre::backup::backup(cx, args))),
         C::GyreRestore => Task(|cx, args| Box::pin(gyre::backup::restore(cx, args))),
         C::GyreTombstoneCutoff => Immediate(|cx, _| Ok(gyre::backup::tombstone_cutoff(cx.node))),
-        C::Eval | C::Evalsha | C::EvalRo | C::EvalshaRo => {
-            Task(|cx, args| Box::pin(scripting::eval(cx, args)))
-        }
+        C::Eval => Task(|cx, args| Box::pin(scripting::eval(cx, args, C::Eval))),
+        C::Evalsha => Task(|cx, args| Box::pin(scripting::eval(cx, args, C::Evalsha))),
+        C::EvalRo => Task(|cx, args| Box::pin(scripting::eval(cx, args, C::EvalRo))),
+        C::EvalshaRo => Task(|cx, args| Box::pin(scripting::eval(cx, args, C::EvalshaRo))),
         C::Fcall => Task(|cx, args| Box::pin(functions::fcall(cx, args, false))),
         C::FcallRo => Task(|cx, args| Box::pin(functions::fcall(cx, args, true))),
         C::FunctionLoad => Task(|cx, args| Box::pin(functions::load(cx, args))),

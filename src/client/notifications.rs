@@ -72,7 +72,7 @@ fn keys_of<'a>(
 /// Reads `keys` before a command runs. Returns `None` if a read fails.
 async fn read_before<'a>(cx: &CommandContext, keys: Vec<(u8, &'a [u8])>) -> Option<Vec<KeyChange<'a>>> {
     if let Some(transaction) = cx.transaction() {
-        transaction.read_many(cx, keys.iter().map(|&(db, name)| KeyRef::new(db, name))).await.ok()?;
+        transaction.preload(cx, keys.iter().map(|&(db, name)| KeyRef::new(db, name))).await;
     }
     let (mut changes, mut seen) = (Vec::with_capacity(keys.len()), BTreeSet::new());
     for (db, name) in keys {
@@ -93,7 +93,7 @@ async fn notify(cx: &CommandContext, spec: &EventSpec, args: Args<'_>, mut keys:
         for (channel, message) in event_messages(enabled, (event.key.db, event.key.name), event.name) {
             match cx.transaction() {
                 Some(transaction) => {
-                    transaction.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
+                    transaction.state.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
                 }
                 None => publish_event(cx.worker(), cx.shared(), &channel, &message).await,
             }

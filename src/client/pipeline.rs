@@ -9,14 +9,14 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use gyre_cluster::coordinator::OpId;
+use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
-use gyre_cluster::outcome::Outcome;
 use gyre_commands::Flags;
-use gyre_protocol::{Args, Reservation, Resp, Writer};
-use gyre_storage::KeyRef;
+use gyre_protocol::{Args, OwnedArgs, Reservation, Resp, Writer};
+use gyre_storage::{KeyRef, Record, UnixMillis};
 
 use crate::client::footprint::resize_reservation;
-use crate::client::render::{ReplyShape, long_string, render};
+use crate::client::render::{ReplyShape, long_string, write_value};
 use crate::client::table::{CommandSpec, Traits};
 
 /// The maximum number of commands in flight on one connection.
@@ -60,6 +60,11 @@ const SHARED_MESSAGE_BYTES_MIN: usize = 16 << 10;
 /// A long string is copied to the output buffer in chunks of this size.
 const OUTPUT_CHUNK_BYTES: usize = 512 << 10;
 
+/// An initial capacity that is enough for the replies to `MULTI` and a few queued commands.
+const IMMEDIATE_REPLY_BYTES: usize = 64;
+/// Replies are held back for later replies only until they have this size.
+const COALESCED_BYTES_MAX: usize = 64 << 10;
+
 /// How a command accesses its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
@@ -82,6 +87,9 @@ pub enum Access {
     /// Accesses several keys, no key, or all keys. It starts only after all earlier commands of the
     /// connection have completed, and all later commands wait until it has completed.
     Barrier,
+    /// Like `Barrier`, for a transaction that does not use the connection. Consecutive transactions are passed to
+    /// the executor together, which keeps their order, and the next `MULTI` need not wait for them.
+    Transaction,
 }
 
 impl Access {
@@ -106,14 +114,26 @@ impl Access {
 
 /// The place of one command in the order of replies (a reply slot is unrelated to hash slots). Either the
 /// command is in flight, or its reply is waiting for earlier commands to complete.
+#[derive(Default)]
 struct ReplySlot {
     /// `None` once the command has completed.
     pending: Option<PendingCommand>,
     /// The coordinator's operation, if the command is a blind write.
     write: Option<OpId>,
+    /// The sequence number of the next command that shares this command's read-modify-write.
+    next_in_chain: Option<u32>,
+    retained: Option<Box<RetainedRequest>>,
     /// The actual or expected size of the reply.
     bytes: usize,
     reply: Vec<u8>,
+}
+
+/// A request that is needed when its outcome arrives: to compute the reply of a read, or to invalidate the
+/// client-side cache entries of a written key.
+pub struct RetainedRequest {
+    pub db: u8,
+    pub levels: Levels,
+    pub arguments: OwnedArgs,
 }
 
 /// The state needed to reply to a command when its outcome arrives.
@@ -155,6 +175,8 @@ pub struct Pipeline {
     /// Whether the last attempt to reserve memory from the budget has failed. The next successful reservation
     /// clears this flag. That happens no later than when the client has read all output.
     is_over_budget: bool,
+    /// See [`Pipeline::should_hold_output`].
+    is_coalescing: bool,
 }
 
 impl Pipeline {
@@ -171,6 +193,7 @@ impl Pipeline {
             expected_reply_bytes: INITIAL_EXPECTED_BYTES,
             memory,
             is_over_budget: false,
+            is_coalescing: false,
         }
     }
 
@@ -182,6 +205,48 @@ impl Pipeline {
     /// Records that the most recently started command is the blind write `op`.
     pub fn record_write(&mut self, op: OpId) {
         self.reply_slots.back_mut().expect("a command has just started").write = Some(op);
+    }
+
+    /// Keeps `request` for the most recently started command.
+    pub fn retain(&mut self, request: RetainedRequest) {
+        self.reply_slots.back_mut().expect("a command has just started").retained = Some(Box::new(request));
+    }
+
+    /// Takes the [retained](Pipeline::retain) request of the command with the number `sequence`.
+    pub fn take_retained(&mut self, sequence: u32) -> Option<Box<RetainedRequest>> {
+        self.slot_mut(sequence)?.retained.take()
+    }
+
+    /// Records that the command `next` follows the command `previous` in the same read-modify-write.
+    pub fn link(&mut self, previous: u32, next: u32) {
+        self.slot_mut(previous).expect("the command is in flight").next_in_chain = Some(next);
+    }
+
+    /// The command with the number `sequence`, if it is in flight, and the command that is [linked](Self::link)
+    /// after it.
+    pub fn pending(&mut self, sequence: u32) -> Option<(PendingCommand, Option<u32>)> {
+        self.slot_mut(sequence).and_then(|slot| Some((slot.pending?, slot.next_in_chain)))
+    }
+
+    fn slot_mut(&mut self, sequence: u32) -> Option<&mut ReplySlot> {
+        self.reply_slots.get_mut(sequence.wrapping_sub(self.head_sequence) as usize)
+    }
+
+    /// Called when more requests have arrived.
+    pub fn on_input(&mut self) {
+        self.is_coalescing = self.in_flight == 0 && self.out.is_empty();
+    }
+
+    /// Whether to delay the ready replies. Requests that have arrived together are answered together, as in Redis,
+    /// which saves system calls on both sides. Further input, a push message, or a command that may block ends
+    /// the delay.
+    pub fn should_hold_output(&self) -> bool {
+        self.is_coalescing && self.in_flight > 0 && self.unsent_bytes() < COALESCED_BYTES_MAX
+    }
+
+    /// Whether the client must read some of its replies before more are produced.
+    pub fn is_output_full(&self) -> bool {
+        !self.has_capacity() && self.unsent_bytes() >= UNCOUNTED_OUTPUT_BYTES
     }
 
     /// The [recorded](Pipeline::record_write) writes that are in flight on keys that hash to `key_hash`.
@@ -283,16 +348,29 @@ impl Pipeline {
 
     /// Whether a command with this access to this key may start now.
     pub fn may_start(&self, key_hash: u64, access: Access) -> bool {
-        if self.in_flight == 0 {
-            return true;
-        }
-        if access == Access::Barrier || self.reply_slots.len() >= IN_FLIGHT_MAX {
-            return false;
-        }
-        self.reply_slots.iter().filter_map(|slot| slot.pending.as_ref()).all(|earlier| {
-            earlier.access != Access::Barrier
-                && (earlier.key_hash != key_hash || access.may_overlap_with(earlier.access))
-        })
+        self.in_flight == 0 || self.may_join(self.next_sequence(), key_hash, access)
+    }
+
+    /// Like [`Pipeline::may_start`], for a command that joins the chain or the transactions that start at
+    /// `first_sequence`, and so need only wait for the commands before them.
+    pub fn may_join(&self, first_sequence: u32, key_hash: u64, access: Access) -> bool {
+        let is_exclusive = |access| matches!(access, Access::Barrier | Access::Transaction);
+        let earlier_slots =
+            self.reply_slots.iter().take(first_sequence.wrapping_sub(self.head_sequence) as usize);
+        self.reply_slots.len() < IN_FLIGHT_MAX
+            && earlier_slots.filter_map(|slot| slot.pending.as_ref()).all(|earlier| {
+                !is_exclusive(access)
+                    && !is_exclusive(earlier.access)
+                    && (earlier.key_hash != key_hash || access.may_overlap_with(earlier.access))
+            })
+    }
+
+    /// Whether a command with [`Access::Barrier`] is in flight.
+    pub fn has_barrier(&self) -> bool {
+        self.reply_slots
+            .front()
+            .and_then(|slot| slot.pending.as_ref())
+            .is_some_and(|oldest| oldest.access == Access::Barrier)
     }
 
     /// Whether `command`, which can [wake another client](Traits::SIGNALS), may write its key now: no other
@@ -318,17 +396,13 @@ impl Pipeline {
     }
 
     /// Adds a command, and returns the sequence number with which its outcome must be passed to
-    /// [`Pipeline::complete`].
+    /// [`Pipeline::complete_with`].
     pub fn begin(&mut self, pending: PendingCommand) -> u32 {
         let sequence = self.next_sequence();
-        let bytes = if pending.shape.is_short() { 0 } else { self.expected_reply_bytes };
+        let bytes = if pending.shape.is_bounded() { 0 } else { self.expected_reply_bytes };
         self.reply_slot_bytes += bytes;
-        self.reply_slots.push_back(ReplySlot {
-            write: None,
-            pending: Some(pending),
-            bytes,
-            reply: Vec::new(),
-        });
+        self.reply_slots.push_back(ReplySlot { pending: Some(pending), bytes, ..ReplySlot::default() });
+        self.is_coalescing &= !matches!(pending.shape, ReplyShape::Custom);
         self.in_flight += 1;
         sequence
     }
@@ -350,18 +424,18 @@ impl Pipeline {
         }
     }
 
-    /// Completes the command with the number `sequence`, using `outcome` for its reply. Returns the command
-    /// and its start time, or `None` if no such command is in flight.
-    pub fn complete(
+    /// Completes the command with the number `sequence`, whose reply is the value in `record`. Returns the
+    /// command and its start time, or `None` if no such command is in flight.
+    pub fn complete_with_value(
         &mut self,
         sequence: u32,
-        outcome: &Outcome,
-        now_wall_ms: u64,
+        record: &Record,
+        now: UnixMillis,
     ) -> Option<(&'static CommandSpec, u64)> {
         let oldest_command = self.reply_slots.front().and_then(|slot| slot.pending.as_ref());
         if sequence == self.head_sequence
             && oldest_command.is_some_and(|oldest_command| !oldest_command.is_suppressed)
-            && let Some(string) = long_string(outcome, now_wall_ms)
+            && let Some(string) = long_string(record, now)
         {
             let length = string.len();
             if self.reserve(length) {
@@ -370,19 +444,19 @@ impl Pipeline {
             } else {
                 Writer::new(self.last_buffer(), Resp::Two).error(REPLY_TOO_LARGE);
             }
-            let completed = self.complete_with(sequence, |_, _, _| ());
+            let completed = self.complete_with(sequence, |_, _| ());
             self.expected_reply_bytes = self.expected_reply_bytes.max(length);
             return completed;
         }
-        self.complete_with(sequence, |out, resp, shape| render(outcome, shape, resp, now_wall_ms, out))
+        self.complete_with(sequence, |out, resp| write_value(record, now, &mut Writer::new(out, resp)))
     }
 
-    /// Like [`Pipeline::complete`], but the reply is produced by `write`, which appends it to the buffer that
-    /// it is given.
+    /// Like [`Pipeline::complete_with_value`], but the reply is produced by `write`, which appends it to the
+    /// buffer that it is given.
     pub fn complete_with(
         &mut self,
         sequence: u32,
-        write: impl FnOnce(&mut Vec<u8>, Resp, ReplyShape),
+        write: impl FnOnce(&mut Vec<u8>, Resp),
     ) -> Option<(&'static CommandSpec, u64)> {
         let index = sequence.wrapping_sub(self.head_sequence) as usize;
         let slot = self.reply_slots.get_mut(index)?;
@@ -394,7 +468,7 @@ impl Pipeline {
         let mut out = if index == 0 { std::mem::take(self.last_buffer()) } else { Vec::new() };
         let reply_start = out.len();
         if !is_suppressed {
-            write(&mut out, resp, shape);
+            write(&mut out, resp);
         }
         let reply_bytes = out.len() - reply_start;
         if reply_bytes >= REJECTABLE_REPLY_BYTES_MIN && !self.reserve(out.len()) {
@@ -412,7 +486,7 @@ impl Pipeline {
             self.reply_slot_bytes += out.len();
             (slot.bytes, slot.reply) = (out.len(), out);
         }
-        if !shape.is_short() {
+        if !shape.is_bounded() {
             self.expected_reply_bytes =
                 reply_bytes.max(self.expected_reply_bytes / 2).max(EXPECTED_BYTES_MIN);
         }
@@ -426,14 +500,15 @@ impl Pipeline {
             write(self.last_buffer());
             return self.reserve_for_output();
         }
-        let mut reply = Vec::new();
-        write(&mut reply);
-        // `IN_FLIGHT_MAX` does not limit the number of immediate replies, so count the size of the
-        // `ReplySlot` as well as the size of the reply. Otherwise the slots of many tiny replies could use
-        // far more memory than the limit allows.
-        let bytes = reply.len() + size_of::<ReplySlot>();
-        self.reply_slot_bytes += bytes;
-        self.reply_slots.push_back(ReplySlot { write: None, pending: None, bytes, reply });
+        if self.reply_slots.back().is_some_and(|slot| slot.pending.is_some()) {
+            self.reply_slots.push_back(ReplySlot {
+                reply: Vec::with_capacity(IMMEDIATE_REPLY_BYTES),
+                ..ReplySlot::default()
+            });
+        }
+        let slot = self.reply_slots.back_mut().expect("the last slot holds a reply");
+        write(&mut slot.reply);
+        self.reply_slot_bytes += slot.reply.len() - std::mem::replace(&mut slot.bytes, slot.reply.len());
     }
 
     /// Whether the reply of the command with the number `sequence` has yet to be appended to the output.
@@ -443,6 +518,7 @@ impl Pipeline {
 
     /// Writes an out-of-band push message at once, ahead of the replies of commands in flight.
     pub fn write_push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        self.is_coalescing = false;
         write(self.last_buffer());
         self.reserve_for_output();
     }
@@ -451,6 +527,7 @@ impl Pipeline {
     /// `follows_pending_replies` is set, the message is sent after the replies of all commands in flight.
     /// Otherwise it is sent ahead of those replies.
     pub fn write_message(&mut self, message: &Bytes, resp: Resp, follows_pending_replies: bool) {
+        self.is_coalescing = false;
         // The RESP2 and RESP3 encodings differ only in their first byte.
         let type_byte = if resp == Resp::Three { b'>' } else { b'*' };
         let message_body = message.get(1..).unwrap_or_default();

@@ -1,45 +1,48 @@
-//! Converts the outcome of a read or write, as the coordinator reports it, to reply bytes. This is used for
-//! commands on the [fast path](super::fast_path), which run without a task of their own.
+//! Converts the outcomes of the coordinator's operations to reply bytes.
 
 use bytes::Bytes;
-use gyre_cluster::outcome::Outcome;
 use gyre_cluster::rmw::{RmwError, RmwReply};
 use gyre_commands::CollectionReply;
-use gyre_protocol::{Reply, Resp, Writer};
+use gyre_commands::spec::ReadReply;
+use gyre_protocol::{Reply, Writer};
 use gyre_storage::{PART_BYTES, Record, UnixMillis, ValueView};
 
-use crate::client::commands::CommandError;
-
 /// The kind of reply that a command returns, which determines how the command's outcome is converted to RESP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub enum ReplyShape {
     /// `+OK`.
     Ok,
     /// The value of a record, or null.
     Value,
-    /// The integer that a read-modify-write returns.
-    Integer,
-    /// The reply of the command with this index in a [batch](crate::client::batch): several pipelined writes
-    /// to one collection that run as a single read-modify-write.
-    BatchReply(u16),
-    /// A reply that the command's handler produces itself, without [`render`].
+    /// The result of this function of the record that was read.
+    Read(ReadReply),
+    /// The converted reply of a read-modify-write. `returns_value` says whether it holds the key's old value.
+    Rmw { reply: fn(RmwReply) -> Reply, returns_value: bool },
+    /// The reply of a command on a collection.
+    Collection,
+    /// The reply of a transaction.
+    Transaction,
+    /// A reply that the command's task produces.
     Custom,
 }
 
 impl ReplyShape {
-    /// Whether the reply is always short, because it contains no stored values.
-    pub fn is_short(self) -> bool {
-        matches!(self, ReplyShape::Ok | ReplyShape::Integer)
+    /// Whether no memory need be set aside for the reply, because it contains no stored values, or because the
+    /// executor limits the size of the replies that it produces at a time.
+    pub fn is_bounded(self) -> bool {
+        matches!(
+            self,
+            ReplyShape::Ok | ReplyShape::Rmw { returns_value: false, .. } | ReplyShape::Transaction
+        )
     }
 }
 
-/// If `outcome` is a record with a string of more than [`PART_BYTES`] (1 MiB, the size above which a string
+/// If `record` has a string of more than [`PART_BYTES`] (1 MiB, the size above which a string
 /// is stored in several pieces), returns that string without copying it.
-pub fn long_string(outcome: &Outcome, now_wall_ms: u64) -> Option<Bytes> {
-    let Outcome::Record(record) = outcome else { return None };
-    match record.view(UnixMillis(now_wall_ms)) {
+pub fn long_string(record: &Record, now: UnixMillis) -> Option<Bytes> {
+    match record.view(now) {
         Some(ValueView::Bytes(bytes)) if bytes.len() > PART_BYTES => {
-            Some(Bytes::from_owner(LongString(record.clone(), UnixMillis(now_wall_ms))))
+            Some(Bytes::from_owner(LongString(record.clone(), now)))
         }
         _ => None,
     }
@@ -56,36 +59,13 @@ impl AsRef<[u8]> for LongString {
     }
 }
 
-/// Appends the reply for `outcome` to `out`.
-pub fn render(outcome: &Outcome, shape: ReplyShape, resp: Resp, now_wall_ms: u64, out: &mut Vec<u8>) {
-    let mut writer = Writer::new(out, resp);
-    match (shape, outcome) {
-        (ReplyShape::Value, Outcome::Record(record)) => match record.view(UnixMillis(now_wall_ms)) {
-            Some(ValueView::Bytes(bytes)) => writer.bulk(bytes),
-            Some(ValueView::Integer(value)) => writer.bulk_integer(value),
-            Some(ValueView::Elements(_)) => writer.error(&RmwError::WrongType.to_string()),
-            None => writer.null(),
-        },
-        (ReplyShape::Ok, Outcome::Written(_)) => writer.ok(),
-        (ReplyShape::Integer, Outcome::RmwDone(RmwReply::Integer(value))) => writer.integer(*value),
-        (ReplyShape::BatchReply(index), Outcome::RmwDone(RmwReply::Replies(replies))) => {
-            match replies.get(usize::from(index)) {
-                Some(Ok(reply)) => write_collection_reply(reply, &mut writer),
-                Some(Err(error)) => writer.error(error.message()),
-                None => {
-                    writer.error("ERR internal error: the key's primary returned no reply for this command");
-                }
-            }
-        }
-        (_, Outcome::Rejected(error)) => writer.error(&error.to_string()),
-        (_, Outcome::Failed(failure)) => writer.error(&failure.to_string()),
-        (_, other) => {
-            let error = CommandError::text("ERR internal error: an operation had an unexpected outcome");
-            tracing::error!(?other, ?shape, "unexpected outcome");
-            if let CommandError::Text(text) = error {
-                writer.error(&text);
-            }
-        }
+/// Writes the reply of `GET` for `record`.
+pub fn write_value(record: &Record, now: UnixMillis, writer: &mut Writer<'_>) {
+    match record.view(now) {
+        Some(ValueView::Bytes(bytes)) => writer.bulk(bytes),
+        Some(ValueView::Integer(value)) => writer.bulk_integer(value),
+        Some(ValueView::Elements(_)) => writer.error(&RmwError::WrongType.to_string()),
+        None => writer.null(),
     }
 }
 
@@ -114,6 +94,8 @@ pub fn write_collection_reply(reply: &CollectionReply, writer: &mut Writer<'_>) 
 
 #[cfg(test)]
 mod tests {
+    use gyre_protocol::Resp;
+
     use super::*;
 
     #[test]

@@ -1,6 +1,6 @@
 //! The RPCs that nodes send each other on behalf of clients: blocking on a key, managing scripts,
 //! synchronizing ACL users and settings, refreshing write receipts, and monitoring. Transactions that are
-//! forwarded to another node are handled in [a separate module](super::transaction_request).
+//! forwarded to another node are handled in [a separate module](super::transaction).
 //!
 //! A client that blocks on a key, for example with `BLPOP`, waits in the key's *wait queue* on the key's
 //! primary.
@@ -17,7 +17,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::LedgerId;
 use gyre_cluster::topology::Topology;
-use gyre_protocol::{Limits, Parsed, Parser, parse_i64};
+use gyre_protocol::{Limits, Parsed, Parser, Resp, Writer, parse_i64};
 use gyre_storage::{ElementKind, Hlc, KeyRef, Record};
 use tokio::sync::oneshot;
 
@@ -27,7 +27,6 @@ use crate::client::commands::{Arguments, CommandContext};
 use crate::client::connections::Connections;
 use crate::client::monitoring;
 use crate::client::scripts::ScriptRequest;
-use crate::client::transaction_request::encode_request;
 use crate::worker::Worker;
 use crate::worker::node::Node;
 use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
@@ -126,7 +125,9 @@ pub async fn call(
     let numbers = numbers.into_iter().map(|number| number.cast_signed().to_string().into_bytes());
     let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).chain(numbers).collect();
     let mut request = Vec::new();
-    encode_request(&mut request, args.iter().map(Vec::as_slice));
+    let writer = &mut Writer::new(&mut request, Resp::Two);
+    writer.array(args.len());
+    args.iter().for_each(|arg| writer.bulk(arg));
     // An RPC is sent in the same kind of message as a forwarded transaction. The receiver tells the two apart
     // by the name of the RPC.
     match worker

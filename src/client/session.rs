@@ -5,38 +5,38 @@
 
 mod completion;
 mod input;
+mod operations;
 mod task;
 
-use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, Bytes, BytesMut};
 use gyre_cluster::coordinator::Tag;
-use gyre_commands::{Flags, ServerCommand};
+use gyre_cluster::pubsub::SubscriptionKind;
+use gyre_commands::{Flags, KeyEnv, ServerCommand};
+use gyre_executor::{Plan, Transaction};
 use gyre_protocol::{
     Args, Limits, Parsed, Parser, ProtocolError, Reply, Reservation, Resp, Writer, is_http_keyword,
 };
 use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX};
 
+use self::operations::{KeyRequest, OpenChain};
+use self::task::OpenRequest;
 use crate::client::access::AuthState;
 use crate::client::acknowledgments::Acknowledgments;
-use crate::client::batch::CommandBatch;
 use crate::client::channels;
-use crate::client::collection_read::CollectionRead;
 use crate::client::commands::{CommandResult, ImmediateContext};
 use crate::client::connections::Connections;
-use crate::client::fast_path::FastPathRequest;
 use crate::client::handlers::{self, ServerHandler};
 use crate::client::pipeline::{Access, PendingCommand, Pipeline};
 use crate::client::registry::{ClientEntry, UnblockReason};
 use crate::client::render::ReplyShape;
-use crate::client::settings::{MultiState, ReplyMode, SessionSettings};
+use crate::client::settings::{MultiQueue, MultiState, ReplyMode, SessionSettings};
 use crate::client::slowlog::ArgumentQueue;
 use crate::client::table::{self, CommandSpec, Handler, Traits};
 use crate::client::tracking;
-use crate::client::transaction_request::MultiQueue;
 use crate::worker::backpressure::LARGE_REQUEST_BYTES;
 use crate::worker::clients::ClientPermit;
 use crate::worker::{Tick, command_tag};
@@ -80,18 +80,16 @@ pub struct Session {
     /// Whether `CLIENT TRACKING` or a command that changes subscriptions is in flight. While such a command
     /// runs, no other command starts, and pub/sub messages are queued behind the command's reply.
     is_changing_subscriptions: bool,
-    /// Consecutive writes to one collection, which are being gathered to run as one read-modify-write.
-    pub(super) batch: Option<CommandBatch>,
-    /// The first sequence number and the command count of each in-flight batch of two or more commands.
-    pub(super) batches_in_flight: Vec<(u32, u16)>,
-    /// Collection reads in flight, oldest first.
-    pub(super) collection_reads: VecDeque<CollectionRead>,
+    /// The read-modify-writes that later requests in the read buffer may still join.
+    open_chains: Vec<OpenChain>,
+    /// The transactions that later requests in the read buffer may still join.
+    open_request: Option<OpenRequest>,
     /// The number of upcoming requests whose keys have been [prefetched](Session::prefetch_keys).
     prefetched_requests: usize,
     /// The queued commands and watched keys for the next EXEC.
     pub queue: MultiQueue,
     /// When EXEC starts, `settings.multi` and `queue` are moved here. `None` if no MULTI preceded the EXEC.
-    pub running_exec: Option<(MultiState, MultiQueue)>,
+    pub running_exec: Option<(MultiState, Transaction)>,
     /// The replica acknowledgments of this client's writes, for WAIT.
     pub acknowledgments: Acknowledgments,
     /// Each command that [watches for a disconnect](super::connection::Connection::watch_for_disconnect)
@@ -149,9 +147,8 @@ impl Session {
             large_request: None,
             waiting_for: None,
             is_changing_subscriptions: false,
-            batch: None,
-            batches_in_flight: Vec::new(),
-            collection_reads: VecDeque::new(),
+            open_chains: Vec::new(),
+            open_request: None,
             prefetched_requests: 0,
             queue: MultiQueue::default(),
             running_exec: None,
@@ -259,7 +256,8 @@ impl Session {
         self.parser = parser;
         self.buffer = buffer;
         self.release_input(tick.now.mono);
-        self.send_batch(tick);
+        self.submit_chains(tick);
+        self.submit_transactions();
     }
 
     /// If the latest command is a read, the buffered requests in `input` are usually reads too. This
@@ -377,11 +375,64 @@ impl Session {
         {
             return Dispatch::MustWait;
         }
-        if !self.must_bypass_fast_path(command, tick)
-            && let Some(dispatch) = (FastPathRequest { session: self, command, args, tick }).start()
-        {
-            return dispatch;
+        let env = KeyEnv { now: tick.now.wall, string_bytes_max: tick.config.proto_max_bulk_len as u64 };
+        let request = |db| KeyRequest { command, args, key: KeyRef::new(db, args.arg(1)) };
+        match Plan::of(command, args, &env, tick.config.notify_keyspace_events) {
+            // A task registers the keys that a client with a client-side cache reads.
+            _ if self.settings.tracking.is_some() => self.start_handler(command, args, tick),
+            Ok(Plan::Operation(operation)) => {
+                self.start_operation(request(self.settings.db), operation, tick)
+            }
+            Ok(Plan::Collection) => self.start_on_collection(request(self.settings.db), tick),
+            Ok(Plan::Transaction) => self.start_transaction(command, args, tick),
+            Ok(Plan::Handler) => match command.server_command() {
+                Some(ServerCommand::Exec) if self.is_exec_forwardable() => {
+                    self.start_transaction(command, args, tick)
+                }
+                Some(ServerCommand::Publish) => self.publish(command, args, SubscriptionKind::Channel, tick),
+                Some(ServerCommand::Spublish) => self.publish(command, args, SubscriptionKind::Shard, tick),
+                _ => self.start_handler(command, args, tick),
+            },
+            Err(_) if self.pipeline.has_barrier() => Dispatch::MustWait,
+            Err(error) => self.reply_now(command, &error.into(), tick),
         }
+    }
+
+    /// Publishes a message, in a task only if it [must wait](channels::try_publish) for something.
+    fn publish(
+        &mut self,
+        command: &'static CommandSpec,
+        args: Args<'_>,
+        kind: SubscriptionKind,
+        tick: &mut Tick<'_>,
+    ) -> Dispatch {
+        // Tasks start in the order in which they are spawned, so a task publishes after queued subscriptions.
+        if self.pipeline.in_flight() == 0
+            && self.connections.queued_subscription_changes.get() == 0
+            && let Some(count) =
+                channels::try_publish(tick, &self.connections.shared, (kind, args.arg(1)), args.arg(2))
+        {
+            return self.reply_now(command, &gyre_commands::args::number(count), tick);
+        }
+        self.start_task(command, args, tick)
+    }
+
+    /// Ends the MULTI block, if one is open, and returns its state and its transaction.
+    fn end_multi(&mut self) -> Option<(MultiState, Transaction)> {
+        let multi = self.settings.multi.take()?;
+        let MultiQueue { mut transaction, watched, .. } = std::mem::take(&mut self.queue);
+        (transaction.is_exec, transaction.watched, self.settings.watched_count) = (true, watched, 0);
+        self.entry.publish_settings(&self.settings);
+        Some((multi, transaction))
+    }
+
+    /// Runs the handler of `command`, at once or in a task.
+    fn start_handler(
+        &mut self,
+        command: &'static CommandSpec,
+        args: Args<'_>,
+        tick: &mut Tick<'_>,
+    ) -> Dispatch {
         match command.server_command().map(handlers::server_handler) {
             Some(ServerHandler::Immediate(_)) if !self.may_run_immediately(command) => Dispatch::MustWait,
             Some(ServerHandler::Immediate(run)) => self.run_immediately(command, run, args, tick),
@@ -397,15 +448,10 @@ impl Session {
     /// A command that affects only its connection need not wait for single-key commands, which use a copy of
     /// the settings. But it waits for a transaction, which reads and may change the settings as it runs.
     fn may_run_immediately(&self, command: &CommandSpec) -> bool {
+        if command.is(ServerCommand::Multi) {
+            return !self.pipeline.has_barrier();
+        }
         self.pipeline.may_start(0, if command.is_connection_local() { Access::Read } else { Access::Barrier })
-    }
-
-    /// Whether `command` must bypass the [fast path](super::fast_path): either this client uses client-side
-    /// caching, or the command is a write that may cause cache invalidations or keyspace notifications.
-    fn must_bypass_fast_path(&self, command: &CommandSpec, tick: &Tick<'_>) -> bool {
-        tick.node.are_keys_tracked()
-            && (self.settings.tracking.is_some() || command.flags.contains(Flags::WRITE))
-            || command.enabled_events(tick.config.notify_keyspace_events).is_some()
     }
 
     /// Rejects a known command that this client may not run now.
@@ -420,7 +466,7 @@ impl Session {
         if let Err(text) = multi.add(command, args, tick.config.client_query_buffer_limit) {
             return self.reject_command(command, &Reply::error(text));
         }
-        self.queue.commands.push(args.to_owned());
+        self.queue.transaction.push(command, args.to_owned());
         let resp = self.settings.resp;
         if !self.settings.take_reply_suppression() {
             self.pipeline.write_immediate(|out| Writer::new(out, resp).simple("QUEUED"));
@@ -473,7 +519,7 @@ impl Session {
             channels::unsubscribe_all(tick, &self.connections.shared, handle);
         }
         if self.settings.multi.is_none_or(|multi| multi.command_count == 0) {
-            self.queue.commands.clear();
+            self.queue.transaction = Transaction::default();
         }
         if self.settings.watched_count == 0 {
             (self.queue.watched, self.queue.watched_memory, self.queue.watched_names) = Default::default();
@@ -507,6 +553,9 @@ impl Session {
     ) -> Dispatch {
         self.mark_command_started(command, tick);
         self.record_metrics(command, tick.now.mono.0, tick);
+        if let Reply::Error(text) = reply {
+            self.count_failure(command, text);
+        }
         let resp = self.settings.resp;
         if !self.settings.take_reply_suppression() {
             self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));

@@ -1,10 +1,13 @@
 //! The settings of one connection: database, protocol, consistency levels, name, reply mode and so on.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub use gyre_cluster::message::Levels;
 use gyre_cluster::pubsub::ByKind;
 use gyre_commands::Flags;
+use gyre_commands::footprint::Footprint;
+use gyre_executor::{ClientOptions, Transaction, WatchedKey};
 use gyre_protocol::{Args, Resp};
 
 use crate::client::access::AuthState;
@@ -13,6 +16,7 @@ use crate::client::commands::Arguments;
 use crate::client::table::CommandSpec;
 use crate::client::tracking::ClientTracking;
 use crate::config::Config;
+use crate::worker::node::Node;
 
 /// Whether replies are sent (`CLIENT REPLY`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +60,19 @@ impl MultiState {
         self.command_count += 1;
         Ok(())
     }
+}
+
+/// The state that a connection collects for its next EXEC.
+#[derive(Default)]
+pub struct MultiQueue {
+    /// The commands that were queued since MULTI.
+    pub transaction: Transaction,
+    /// Keys that must not change.
+    pub watched: Vec<WatchedKey>,
+    /// Charges `watched` to the node's memory budget.
+    pub watched_memory: Footprint,
+    /// The database and name of each key in `watched`, so that `WATCH` need not search that list.
+    pub watched_names: BTreeSet<(u8, Vec<u8>)>,
 }
 
 /// The part of a connection's state that commands can read and change.
@@ -130,6 +147,18 @@ impl SessionSettings {
             multi: None,
             watched_count: 0,
             close_after_reply: false,
+        }
+    }
+
+    /// The options of the transactions that the connection starts now on `node`.
+    pub fn client_options(&self, node: &Node) -> ClientOptions {
+        ClientOptions {
+            db: self.db,
+            levels: self.levels,
+            resp: self.resp,
+            user: Some(self.user.id.0),
+            needs_select_permission: self.needs_select_permission(),
+            needs_changed_keys: node.are_keys_tracked(),
         }
     }
 

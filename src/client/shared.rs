@@ -5,15 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gyre_cluster::pubsub::PubSubRouter;
 use gyre_cluster::tracking::TrackingTable;
+use gyre_executor::{AwaitedTransactions, KeyClaims};
 use gyre_protocol::MemoryBudget;
-use hashbrown::HashMap;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::client::acl::Users;
 use crate::client::channels::DeliveryQueues;
 use crate::client::commands::read_ahead::ReadAheadCache;
-use crate::client::forwarding::AwaitedTransactions;
 use crate::client::metrics::Metrics;
 use crate::client::monitoring::monitor::Monitors;
 use crate::client::monitoring::report::RateMeter;
@@ -21,7 +20,6 @@ use crate::client::registry::ClientRegistry;
 use crate::client::scripts::Scripts;
 use crate::client::slowlog::SlowLog;
 use crate::client::tracking::InvalidationBarrier;
-use crate::client::transaction::GroupKey;
 use crate::worker::clients::ClientPermits;
 
 /// The maximum number of scans that may read a page of keys at the same time on a node. Additional scans
@@ -59,11 +57,10 @@ pub struct SharedState {
     /// Pub/sub messages that are queued for the clients of each worker.
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
-    /// Maps each active transaction group to the index of the worker that runs it. A group consists of
-    /// transactions that commit together, usually because they have the same first key.
-    pub group_workers: Mutex<HashMap<GroupKey, usize>>,
+    /// The keys of the running batches of transactions.
+    pub key_claims: Arc<KeyClaims>,
     /// The transactions that this node has forwarded, and is waiting for.
-    pub awaited_transactions: AwaitedTransactions,
+    pub awaited_transactions: Arc<AwaitedTransactions>,
 }
 
 /// Counts one client as blocked for as long as this guard exists. The guard is dropped when the blocking
@@ -97,8 +94,8 @@ impl SharedState {
             pubsub: Mutex::default(),
             delivery_queues: DeliveryQueues::new(worker_count),
             scripts: Scripts::default(),
-            group_workers: Mutex::default(),
-            awaited_transactions: AwaitedTransactions::default(),
+            key_claims: Arc::default(),
+            awaited_transactions: Arc::default(),
         }
     }
 

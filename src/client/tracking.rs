@@ -175,6 +175,11 @@ impl Session {
 pub struct InvalidationBarrier(Option<watch::Receiver<()>>);
 
 impl InvalidationBarrier {
+    /// Whether there is nothing left to wait for.
+    pub fn is_passed(&self) -> bool {
+        self.0.as_ref().is_none_or(|receiver| receiver.has_changed().is_err())
+    }
+
     /// Waits until the invalidations have been sent to all clients that can receive them.
     pub async fn wait_until_sent(self) {
         if let Some(mut completion_receiver) = self.0 {

@@ -1,277 +1,354 @@
-//! Executes client transactions: EXEC, scripts, and every command that writes several keys.
-//!
-//! The commands run optimistically on this node's data, and buffer their writes in the transaction's *write
-//! set*, where later commands see them. The write set is then committed. If a key has changed since it was
-//! read, the commands run again in a new *attempt*, so they must have no visible effect before the commit.
-//! For that reason, pub/sub messages are published only after the commit.
-//!
-//! Several clients' requests may run as one transaction. They form a *group* (see [`run`]). A request is
-//! *contended* once it has conflicted with another transaction.
+//! Connects [`gyre_executor`] to the server: builds its requests, runs their commands, and forwards them.
 
-mod group;
-
-use std::cell::{Cell, RefCell};
+use std::cell::{OnceCell, RefCell};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use gyre_cluster::coordinator::ReadMode;
-use gyre_cluster::level::{Consistency, Level};
+use gyre_cluster::coordinator::{Coordinator, ReadMode, Shell as _};
+use gyre_cluster::key::KeyBuf;
+use gyre_cluster::level::Level;
+use gyre_cluster::message::{Message, RequestId};
+use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::pubsub::SubscriptionKind;
-use gyre_cluster::rmw::Rmw;
-use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
+use gyre_cluster::receipt::Receipt;
+use gyre_cluster::time::Now;
+use gyre_cluster::wire::{Malformed, Reader};
+use gyre_commands::CommandSpec;
+use gyre_commands::footprint::Footprint;
+use gyre_executor::{Commit, Destination, Host, KeyAccess, Request, Requirements, Transaction, wire};
 use gyre_protocol::Reply;
-use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, UnixMillis, Version};
-use hashbrown::HashSet;
+use gyre_storage::{KeyRef, Record, Store};
+use tokio::sync::oneshot;
 
-pub use self::group::{GroupKey, TransactionGroups, run};
-use crate::client::commands::gather::gather;
-use crate::client::commands::{CommandContext, CommandError};
-use crate::client::footprint::Footprint;
-use crate::client::pending_messages::PendingMessage;
-use crate::client::transaction_request::ChangedKeys;
+use crate::client::access::{acl_changed_error, may_select, users_not_loaded_reason};
+use crate::client::acl::refresh::refresh;
+use crate::client::acl::users::{have_same_rules, is_users_key};
+use crate::client::acl::{CommandOrigin, UserId};
+use crate::client::commands::{Arguments, CommandContext, CommandError};
+use crate::client::connections::Connections;
+use crate::client::rpc::{self, RpcRequest};
+use crate::client::scripts::{self, Libraries};
+use crate::client::{channels, handlers, notifications};
+use crate::worker::Worker;
+use crate::worker::clients::RequestOrigin;
 
-/// After this many conflicts, a transaction that has read stale data reads from all replicas, so that read
-/// repair updates every replica. A replica that is behind on one key rejects the whole transaction, and the
-/// commit may be unable to reach a quorum without that replica. A quorum read might never repair that
-/// replica, because a read repairs only the replicas that it queries.
-const CONFLICTS_BEFORE_READ_ALL: usize = 2;
-/// A transaction yields to the event loop at this interval.
-const TIME_SLICE: Duration = Duration::from_millis(5);
+/// While a forwarded request runs, the node that forwarded it is told at this interval that it is in progress.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+const TIMED_OUT: &str =
+    "ERR the transaction exceeded script-timeout-ms and was stopped; it has written nothing";
 
-const TIMED_OUT: CommandError = CommandError::text(
-    "ERR the transaction exceeded script-timeout-ms and was stopped; it has written nothing",
-);
+/// An attempt to run a batch of transactions on this node.
+pub type Attempt = gyre_executor::Attempt<AttemptState>;
 
-/// The failure that reads and writes return once their transaction has been aborted. It is only a
-/// placeholder: the client receives the error that caused the abort.
-const ABORTED_PLACEHOLDER: Failure = Failure::Overloaded;
-
-/// The state of one attempt to run a transaction.
-pub struct Transaction {
-    /// The current time, which is frozen while one request runs.
-    pub now: Cell<UnixMillis>,
-    /// The buffered writes, together with the *read set*: the records that the transaction has read.
-    pub write_set: RefCell<WriteSet>,
-    /// Whether this attempt reads at the client's consistency level. Otherwise it reads a single replica,
-    /// preferably the local one, and relies on the other replicas to validate the reads at commit.
-    reads_at_client_level: bool,
-    /// Whether each read is preceded by a read at level ALL, which repairs all replicas.
-    reads_all_replicas: bool,
-    /// Set if a WATCH check has failed on a read that [may be stale](Transaction::retry_if_stale), or if ACL
-    /// rules have changed during the attempt.
-    needs_retry_at_client_level: Cell<bool>,
-    /// Whether the running request was stopped, so that the attempt's writes must be discarded.
-    is_request_stopped: Cell<bool>,
-    /// Why a read in this attempt has failed, if one has.
-    failure: Cell<Option<Failure>>,
-    /// Set if the attempt has exceeded a limit, such as the memory budget. The whole transaction then fails
-    /// with this error.
-    abort_error: RefCell<Option<CommandError>>,
+/// What the server keeps for each [`Attempt`].
+#[derive(Default)]
+pub struct AttemptState {
     /// Charges the read set, write set, replies and pub/sub messages to the node's memory budget.
-    pub footprint: Footprint,
-    /// When the running request started. All scripts of an `EXEC` share one time limit, which begins then.
-    pub request_started_at: Cell<Instant>,
-    /// When this attempt started, or last yielded to the event loop.
-    slice_started_at: Cell<Instant>,
+    footprint: Footprint,
     messages: RefCell<Vec<PendingMessage>>,
-    /// Collects the keys that the currently running request changes, if they are needed to invalidate
-    /// client-side caches (see [`ChangedKeys`]).
-    changed_keys: RefCell<Option<ChangedKeys>>,
+    /// The function libraries, which are read once for all transactions of the attempt.
+    pub libraries: OnceCell<Rc<Libraries>>,
 }
 
-impl Transaction {
-    fn new(now: UnixMillis, reads_at_client_level: bool, conflicts: usize) -> Transaction {
-        Transaction {
-            now: Cell::new(now),
-            write_set: RefCell::default(),
-            reads_at_client_level,
-            reads_all_replicas: reads_at_client_level && conflicts >= CONFLICTS_BEFORE_READ_ALL,
-            needs_retry_at_client_level: Cell::new(false),
-            is_request_stopped: Cell::new(false),
-            failure: Cell::new(None),
-            abort_error: RefCell::default(),
-            footprint: Footprint::default(),
-            request_started_at: Cell::new(Instant::now()),
-            slice_started_at: Cell::new(Instant::now()),
-            messages: RefCell::default(),
-            changed_keys: RefCell::default(),
-        }
-    }
+/// A pub/sub message that is published after the commit.
+struct PendingMessage {
+    /// The ID of the request that has produced the message.
+    txn_id: u64,
+    kind: SubscriptionKind,
+    channel: Vec<u8>,
+    message: Vec<u8>,
+}
 
-    /// Lets the worker serve other clients, if this transaction has run for a [`TIME_SLICE`].
-    pub async fn yield_if_due(&self) {
-        if self.slice_started_at.get().elapsed() >= TIME_SLICE {
-            tokio::task::yield_now().await;
-            self.slice_started_at.set(Instant::now());
-        }
-    }
-
-    /// Reads `key` as this transaction sees it, including its own writes.
-    pub async fn read(&self, cx: &CommandContext, key: KeyRef<'_>) -> Outcome {
-        self.yield_if_due().await;
-        if !self.try_read_locally(cx, key)
-            && let Err(failure) = self.fetch(cx, key).await
-        {
-            return Outcome::Failed(failure);
-        }
-        Outcome::Record(self.write_set.borrow().get(key).cloned().unwrap_or_default().detach_from_cache())
-    }
-
-    /// Adds `keys` to the read set concurrently. If they were read one at a time, each read would wait
-    /// separately for a CPU cache miss, the disk or another node.
-    pub async fn read_many(
-        &self,
-        cx: &CommandContext,
-        keys: impl Iterator<Item = KeyRef<'_>>,
-    ) -> Result<(), CommandError> {
-        let (keys, mut unread_keys) = (Vec::from_iter(keys), Vec::new());
-        for chunk in keys.chunks(PREFETCH_KEYS_MAX) {
-            cx.node().store.prefetch(chunk.iter().map(KeyRef::hash64));
-            unread_keys.extend(chunk.iter().copied().filter(|key| !self.try_read_locally(cx, *key)));
-        }
-        if !unread_keys.is_empty() {
-            let mut distinct_keys = HashSet::new();
-            unread_keys.retain(|key| distinct_keys.insert(*key));
-            gather(unread_keys, async |key| self.fetch(cx, key).await.map_err(CommandError::Cluster)).await?;
-        }
-        Ok(())
-    }
-
-    /// Tries to add `key` to the read set from the local store, without blocking. Returns whether the key is
-    /// now in the read set.
-    fn try_read_locally(&self, cx: &CommandContext, key: KeyRef<'_>) -> bool {
-        if self.is_aborted() {
-            return false;
-        }
-        if self.write_set.borrow().get(key).is_some() {
-            return true;
-        }
-        let node = cx.node();
-        let can_read_locally =
-            !self.reads_at_client_level && node.rings.load().current.replicas(key.slot()).contains(&node.id);
-        let record = can_read_locally
-            .then(|| node.store.try_read(key.with_projection(Projection::Whole)).ok().flatten())
-            .flatten();
-        record.is_some_and(|record| self.add_to_read_set(cx, key, record).is_ok())
-    }
-
-    /// Adds `record` to the read set, or aborts the transaction if that exceeds the memory budget.
-    fn add_to_read_set(&self, cx: &CommandContext, key: KeyRef<'_>, record: Record) -> Result<(), Failure> {
-        if let Err(error) = self.footprint.add_read(cx, key, &record) {
-            self.abort(&error);
-            return Err(ABORTED_PLACEHOLDER);
-        }
-        self.write_set.borrow_mut().add_to_read_set(key, record);
-        Ok(())
-    }
-
-    /// Reads `key` through the coordinator, and adds it to the read set.
-    async fn fetch(&self, cx: &CommandContext, key: KeyRef<'_>) -> Result<(), Failure> {
-        if self.is_aborted() {
-            return Err(ABORTED_PLACEHOLDER);
-        }
-        let level = if self.reads_at_client_level { cx.levels().read } else { Consistency::One };
-        let (key, level) = (
-            key.with_projection(Projection::Whole),
-            Level { consistency: level, ..cx.levels().read_level() },
-        );
-        let read = |level| {
-            cx.worker().execute(move |core, shell, now, tag| {
-                core.read(shell, now, tag, key, ReadMode::Record, level);
-            })
-        };
-        if self.reads_all_replicas {
-            // This read fails if a replica is down, which is harmless: the commit cannot use that replica
-            // anyway.
-            let _ = read(Level::strict(Consistency::All)).await;
-        }
-        match read(level).await {
-            Outcome::Record(record) => self.add_to_read_set(cx, key, record)?,
-            Outcome::Failed(failure) => self.failure.set(Some(failure)),
-            other => unreachable!("unexpected outcome of a read: {other:?}"),
-        }
-        self.failure.get().map_or(Ok(()), Err)
-    }
-
-    /// Applies the read-modify-write `rmw` to `key`, and buffers the result in the write set.
-    pub async fn rmw(&self, cx: &CommandContext, key: KeyRef<'_>, rmw: &Rmw<'_>) -> Outcome {
-        self.yield_if_due().await;
-        if !self.try_read_locally(cx, key)
-            && let Err(failure) = self.fetch(cx, key).await
-        {
-            return Outcome::Failed(failure);
-        }
-        let node = cx.node();
-        let stamp = |previous: Version| node.clock.stamp_after(node.now(), node.id.0, previous);
-        // Both IDs identify this node as the author of the new rows. Siblings use the actor ID, whereas
-        // collections and counters use the writer ID (see `CoordinatorConfig::writer_id`).
-        let (actor, writer_id) = (node.actor.current(), cx.worker().inspect(|core| core.writer_id(key)));
-        let env = WriteSetEnv { now: self.now.get(), actor, writer_id, version_after: &stamp };
-        let write_set = &mut *self.write_set.borrow_mut();
-        let bytes_before = write_set.written_bytes();
-        let result = write_set.apply_rmw(key, rmw, &env);
-        self.footprint.remove_values(bytes_before.saturating_sub(write_set.written_bytes()));
-        if self.footprint.add_value(cx, write_set.written_bytes().saturating_sub(bytes_before)).is_err() {
-            return Outcome::Failed(ABORTED_PLACEHOLDER);
-        }
-        if let Err(error) = result
-            && error.exceeds_key_name_limit()
-        {
-            self.abort(&error.into());
-        }
-        result.map_or_else(Outcome::Rejected, Outcome::RmwDone)
-    }
-
-    /// Aborts the whole transaction with `error`, unless it is already aborted.
-    pub fn abort(&self, error: &CommandError) {
-        self.abort_error.borrow_mut().get_or_insert_with(|| error.clone());
-    }
-
-    /// The error that the transaction was [aborted](Transaction::abort) with.
-    pub fn abort_error(&self) -> Option<CommandError> {
-        self.abort_error.borrow().clone()
-    }
-
-    fn is_aborted(&self) -> bool {
-        self.abort_error.borrow().is_some()
-    }
-
-    /// Records that the running request has changed `key`.
-    pub fn record_changed_key(&self, key: KeyRef<'_>) {
-        if let Some(changed_keys) = &*self.changed_keys.borrow() {
-            changed_keys.borrow_mut().insert((key.db, key.key.to_vec()));
-        }
-    }
-
-    /// Called when a WATCH check has failed. If this attempt used possibly stale local reads, the transaction
-    /// runs again with reads at the client's consistency level. `EXEC` aborts only if the check fails again
-    /// with those reads.
-    pub fn retry_if_stale(&self) {
-        self.needs_retry_at_client_level.set(!self.reads_at_client_level);
-    }
-
-    /// Stops the running request, because it has timed out or its script was killed. The attempt is
-    /// discarded, and the other requests in its group run again.
-    pub fn stop_request(&self) {
-        self.is_request_stopped.set(true);
-    }
-
-    /// Called after each command of an `EXEC`. If the request must not continue, returns the error with
-    /// which it ends. `last_reply` is the reply to the previous command.
-    pub fn stop_error(&self, cx: &CommandContext, last_reply: &Reply) -> Option<Reply> {
-        if self.is_request_stopped.get() {
-            return Some(last_reply.clone());
-        }
-        let timeout = cx.node().config.load().script_timeout();
-        self.is_request_stopped.set(self.request_started_at.get().elapsed() >= timeout);
-        self.is_request_stopped.get().then(|| TIMED_OUT.into())
-    }
-
-    /// Queues `message` to be published after the commit. Aborts the transaction if the message does not fit
-    /// in the memory budget. `cx` must be the context of a command that runs in this transaction.
+impl AttemptState {
+    /// Queues `message` to be published after the commit. Aborts the transaction of `cx` if the message does
+    /// not fit in the memory budget.
     pub fn queue_message(&self, cx: &CommandContext, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
         if self.footprint.add_value(cx, size_of::<PendingMessage>() + channel.len() + message.len()).is_ok() {
-            self.messages.borrow_mut().push(PendingMessage::new(cx, kind, channel, message));
+            let (txn_id, channel, message) = (cx.txn_id(), channel.to_vec(), message.to_vec());
+            self.messages.borrow_mut().push(PendingMessage { txn_id, kind, channel, message });
+        }
+    }
+
+    /// Publishes the queued messages in order, at most once. Later transactions on the same keys wait meanwhile,
+    /// so the messages that a request has not published within `script-timeout-ms` are dropped.
+    async fn publish_messages(&self, cx: &CommandContext) {
+        for request_messages in self.messages.take().chunk_by(|one, next| one.txn_id == next.txn_id) {
+            let (started_at, timeout) = (Instant::now(), cx.node().config.load().script_timeout());
+            for PendingMessage { kind, channel, message, .. } in request_messages {
+                if started_at.elapsed() >= timeout {
+                    cx.shared().delivery_queues.record_dropped_message();
+                } else {
+                    let _ = channels::publish(cx.worker(), cx.shared(), (*kind, channel), message).await;
+                }
+            }
+        }
+    }
+}
+
+/// Runs `request` for the client of `cx`, as [`gyre_executor::Executor::submit`] does. This node's clients
+/// receive their invalidations before `deliver` is called.
+pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncFn(&[usize], Vec<Reply>)) {
+    let deliver = async |indexes: &[usize], replies| {
+        cx.invalidate_changed_keys().await;
+        deliver(indexes, replies).await;
+    };
+    tokio::select! {
+        biased;
+        () = cx.connections().executor.submit(cx, request, deliver) => {}
+        never = scripts::stop_when_abandoned(cx, request) => match never {},
+    }
+}
+
+/// Runs one `transaction` for the client of `cx`, and returns its reply.
+pub async fn submit_one(cx: &CommandContext, mut transaction: Transaction) -> Reply {
+    if cx.is_result_cached() {
+        transaction.requirements |= Requirements::CONNECTION;
+    }
+    let (request, reply) =
+        (Request::new(rand::random(), cx.client_options(), [Rc::new(transaction)]), RefCell::new(None));
+    submit(cx, &request, async |_, mut replies| *reply.borrow_mut() = replies.pop()).await;
+    reply.into_inner().expect("every transaction gets a reply")
+}
+
+/// Runs one command, and publishes its keyspace events.
+pub async fn run_command(cx: &CommandContext, command: &CommandSpec, arguments: &Arguments) -> Reply {
+    if cx.transaction().is_some_and(|attempt| attempt.is_interrupted()) {
+        return CommandError::Cluster(Failure::TransactionAborted).into();
+    }
+    let execution = async {
+        handlers::run(cx, command, arguments).await.unwrap_or_else(|error| {
+            // The client takes `UNAVAILABLE` to mean that nothing was written, so nothing may commit.
+            if let (CommandError::Cluster(_), Some(attempt)) = (&error, cx.transaction()) {
+                attempt.abort(error.clone().into());
+            }
+            error.into()
+        })
+    };
+    notifications::run_and_notify(cx, command, arguments.args(), std::pin::pin!(execution)).await
+}
+
+/// Checks the watched keys of `transaction`, and runs its commands in `attempt`, which `cx` belongs to.
+async fn run_commands(cx: &CommandContext, attempt: &Attempt, transaction: &Transaction) -> Reply {
+    if !attempt.are_unchanged(cx, &transaction.watched).await {
+        return Reply::NullArray;
+    }
+    let origin = if transaction.is_exec { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
+    let mut replies = Vec::new();
+    for (command, arguments) in transaction.commands() {
+        let reply = match cx.authorize(origin, arguments.args()) {
+            Ok(()) => run_command(cx, command, arguments).await,
+            Err(denial) if transaction.is_exec => acl_changed_error(denial.denied_part),
+            Err(denial) => denial.into_error().into(),
+        };
+        let fits = attempt.state.footprint.add_value(cx, reply.memory_bytes()).is_ok();
+        if !transaction.is_exec || !fits || attempt.is_interrupted() {
+            return reply;
+        }
+        replies.push(reply);
+        let now = cx.time().mono;
+        if now.since(attempt.started_at().mono) >= cx.node().config.load().script_timeout() {
+            attempt.stop_transaction();
+            return Reply::error(TIMED_OUT);
+        }
+        attempt.yield_if_due(cx, now).await;
+    }
+    Reply::Array(replies)
+}
+
+impl KeyAccess for CommandContext {
+    type AttemptState = AttemptState;
+
+    fn time(&self) -> Now {
+        self.worker().now()
+    }
+
+    fn inspect<R>(&self, query: impl FnOnce(&Coordinator) -> R) -> R {
+        self.worker().inspect(query)
+    }
+
+    fn store(&self) -> &Store {
+        &self.node().store
+    }
+
+    fn read_replicas(&self, key: KeyRef<'_>, level: Level) -> impl Future<Output = Outcome> {
+        self.worker()
+            .execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, level))
+    }
+
+    fn yield_now(&self) -> impl Future<Output = ()> {
+        tokio::task::yield_now()
+    }
+
+    fn charge_read(&self, state: &AttemptState, key: KeyRef<'_>, record: &Record) -> Result<(), Reply> {
+        Ok(state.footprint.add_read(self, key, record)?)
+    }
+
+    fn charge_resize(&self, state: &AttemptState, old_bytes: usize, new_bytes: usize) -> Result<(), Reply> {
+        state.footprint.remove_values(old_bytes.saturating_sub(new_bytes));
+        Ok(state.footprint.add_value(self, new_bytes.saturating_sub(old_bytes))?)
+    }
+}
+
+impl Host for CommandContext {
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        tokio::task::spawn_local(task);
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
+    }
+
+    async fn run(&self, attempt: &Rc<Attempt>, request: &Request, transaction: &Transaction) -> Reply {
+        let (options, user) = (&request.options, self.restricted_user());
+        if transaction.is_exec
+            && transaction.requirements.contains(Requirements::CONNECTION)
+            && let Some(connection) = self.connection()
+        {
+            // Undo any `SELECT` of an earlier attempt.
+            connection.session.borrow_mut().settings.db = options.db;
+        }
+        if options.needs_select_permission && user.as_ref().is_some_and(|user| !may_select(user, options.db))
+        {
+            return Reply::error("NOPERM the user may no longer use the selected database");
+        }
+        let reply =
+            run_commands(&self.within_transaction(Rc::clone(attempt), request), attempt, transaction).await;
+        if !have_same_rules(user.as_ref(), self.restricted_user().as_ref()) {
+            // Otherwise only the commands before the ACL change might be committed.
+            attempt.retry();
+        }
+        reply
+    }
+
+    fn commit(&self, commit: Commit) -> impl Future<Output = (Outcome, Option<Receipt>)> {
+        let Commit { parts, levels, has_fresh_reads, retry_id } = commit;
+        self.worker()
+            .execute(|core, shell, now, tag| {
+                core.commit(shell, now, tag, parts, levels, has_fresh_reads, retry_id)
+            })
+            .with_receipt()
+    }
+
+    fn release_retry_locks(&self, retry_id: RequestId) {
+        self.worker().step(|tick| tick.core.release_retry_locks(tick.shell, retry_id));
+    }
+
+    fn add_receipt(&self, receipt: Receipt) {
+        self.add_receipts([receipt]);
+    }
+
+    async fn after_commit(&self, attempt: &Attempt, written_keys: &[KeyBuf]) -> Result<(), Reply> {
+        let flushes = attempt.write_set.borrow().flushes().to_vec();
+        let result = self.store_flushes(&flushes).await;
+        if written_keys.iter().any(|key| is_users_key(key.key().db, key.key().key)) {
+            rpc::refresh_users_on_all_nodes(self).await;
+        }
+        attempt.state.publish_messages(self).await;
+        Ok(result?)
+    }
+
+    async fn forward(&self, destination: Destination, request: &Request) -> Vec<Reply> {
+        let fail_all = |failure| vec![CommandError::Cluster(failure).into(); request.transactions.len()];
+        let encoded = wire::encode_request(request);
+        let response = match destination {
+            Destination::Node(node) => {
+                self.worker().wait_for_send_capacity(encoded.len()).await;
+                let outcome = self
+                    .worker()
+                    .execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, encoded));
+                match outcome.await {
+                    Outcome::RpcReplies(mut responses) => responses.pop().map(|(_, response)| response),
+                    Outcome::Failed(failure) => return fail_all(failure),
+                    other => unreachable!("unexpected outcome of an RPC: {other:?}"),
+                }
+            }
+            Destination::Worker(index) => {
+                let (sender, response) = oneshot::channel();
+                self.node().on_worker(index, move |worker| {
+                    worker.clients().run_transaction(worker, RequestOrigin::Worker(sender), &encoded);
+                });
+                response.await.ok()
+            }
+        };
+        let decode =
+            |response: Vec<u8>| wire::read_replies(&mut Reader::new(self.merge_effects(&response)?), request);
+        response.ok_or(Malformed).and_then(decode).unwrap_or_else(|_| {
+            // The request may have written rows that no replica is known to hold, so `WAIT` must report 0.
+            self.add_receipts((!request.is_read_only()).then_some(Receipt::UNKNOWN));
+            fail_all(Failure::Timeout { needed: 1, acked: 0 })
+        })
+    }
+
+    fn is_awaited(&self, node: NodeId, id: u64) -> impl Future<Output = bool> {
+        rpc::is_awaited(self, node, id)
+    }
+}
+
+impl Connections {
+    /// Runs the [`Request`] or [`RpcRequest`] in `bytes`, and sends the response to `origin`, which is the peer
+    /// or worker that forwarded it. The response to a malformed request is empty.
+    pub(super) fn run_forwarded_request(
+        self: Rc<Self>,
+        worker: &Rc<Worker>,
+        origin: RequestOrigin,
+        bytes: &[u8],
+    ) {
+        let worker = Rc::clone(worker);
+        if let Ok(request) = wire::decode_request(bytes) {
+            let cx =
+                CommandContext::without_connection(worker, self, request.options.db, request.options.levels)
+                    .with_user(request.options.user.map(UserId));
+            tokio::task::spawn_local(async move {
+                let (resp, mut response) = (request.options.resp, Vec::with_capacity(TYPICAL_RESPONSE_BYTES));
+                let replies =
+                    with_keepalives(cx.worker(), &origin, std::pin::pin!(run_forwarded(&cx, request))).await;
+                cx.encode_effects(&mut response);
+                wire::put_replies(&mut response, &replies, resp);
+                respond(cx.worker(), origin, response);
+            });
+        } else if let Some(rpc) = RpcRequest::decode(bytes) {
+            tokio::task::spawn_local(async move { respond(&worker, origin, rpc.run(&worker, &self).await) });
+        } else {
+            tokio::task::spawn_local(async move { respond(&worker, origin, Vec::new()) });
+        }
+    }
+}
+
+/// An initial buffer capacity that is enough for the responses to most forwarded requests.
+const TYPICAL_RESPONSE_BYTES: usize = 256;
+
+fn respond(worker: &Rc<Worker>, origin: RequestOrigin, response: Vec<u8>) {
+    match origin {
+        RequestOrigin::Peer { link, request } => {
+            worker.step(|tick| tick.shell.respond(link, &Message::RpcReply { request, bytes: &response }));
+        }
+        // The client may have disconnected.
+        RequestOrigin::Worker(sender) => drop(sender.send(response)),
+    }
+}
+
+/// Runs a forwarded request. If this node does not know the request's ACL user, it first reloads the ACL users,
+/// because the user may have been created only just now.
+async fn run_forwarded(cx: &CommandContext, request: Request) -> Vec<Reply> {
+    let users = &cx.shared().users;
+    if cx.user().is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {
+        return vec![Reply::error(format!("UNAVAILABLE {}", users_not_loaded_reason(cx.node())))];
+    }
+    cx.connections().executor.run_here(cx, request).await
+}
+
+/// Waits for `execution`, and periodically tells a forwarding node that its request is still in progress.
+async fn with_keepalives<T>(
+    worker: &Rc<Worker>,
+    origin: &RequestOrigin,
+    mut execution: impl Future<Output = T> + Unpin,
+) -> T {
+    let RequestOrigin::Peer { link, request } = *origin else { return execution.await };
+    loop {
+        match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut execution).await {
+            Ok(result) => return result,
+            Err(_) => worker.step(|tick| tick.shell.respond(link, &Message::InProgress { request })),
         }
     }
 }

@@ -89,7 +89,7 @@ pub trait Clients {
         &self,
         connection_index: u32,
         sequence: u32,
-        outcome: &Outcome,
+        outcome: Outcome,
         receipt: Option<Receipt>,
         tick: &mut Tick<'_>,
     );

@@ -226,6 +226,11 @@ impl Node {
         self.start_instant.elapsed()
     }
 
+    /// Converts a monotonic time from [`Node::now`].
+    pub fn instant_of(&self, time: MonoMicros) -> Instant {
+        self.start_instant + Duration::from_micros(time.0)
+    }
+
     /// The monotonic time, and the wall-clock time as corrected by clock agreement.
     pub fn now(&self) -> Now {
         self.clock.time_at(MonoMicros(u64::try_from(self.uptime().as_micros()).unwrap_or(u64::MAX)))

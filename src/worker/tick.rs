@@ -94,7 +94,7 @@ impl Worker {
     fn deliver_outcomes(&self, tick: &mut Tick<'_>) {
         let mut outcomes = std::mem::take(&mut tick.shell.pending_outcomes);
         for ((connection_index, sequence), outcome, receipt) in outcomes.drain(..) {
-            self.clients.deliver_outcome(connection_index, sequence, &outcome, receipt, tick);
+            self.clients.deliver_outcome(connection_index, sequence, outcome, receipt, tick);
         }
         // Keep the vector's allocation for reuse, unless new outcomes have been added in the meantime.
         if tick.shell.pending_outcomes.is_empty() {

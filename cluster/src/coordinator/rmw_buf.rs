@@ -17,9 +17,11 @@ const OTHER_FIELDS_BYTES: usize = 16;
 pub(crate) enum RmwBuf {
     /// An increment of a counter by this amount.
     Add(i64),
+    /// An encoded chain that starts with an increment.
+    ChainedAdd(Vec<u8>),
     /// An encoded write or deletion of siblings, which has a causal context.
     WithContext(Vec<u8>),
-    /// Encoded commands on a collection.
+    /// Encoded commands on a collection, or a chain that starts with them.
     Collection(Vec<u8>),
     /// Any other encoded RMW.
     Other(Vec<u8>),
@@ -32,7 +34,8 @@ impl RmwBuf {
         }
         let mut encoded = Vec::with_capacity(OTHER_FIELDS_BYTES + rmw.payload_len());
         rmw.encode(&mut encoded);
-        match rmw {
+        match rmw.chained().map_or(*rmw, |[first, _]| first) {
+            Rmw::Add { .. } => RmwBuf::ChainedAdd(encoded),
             Rmw::Collection { .. } => RmwBuf::Collection(encoded),
             _ if rmw.has_context() => RmwBuf::WithContext(encoded),
             _ => RmwBuf::Other(encoded),
@@ -42,9 +45,10 @@ impl RmwBuf {
     pub(crate) fn as_rmw(&self) -> Rmw<'_> {
         match self {
             RmwBuf::Add(delta) => Rmw::Add { delta: *delta },
-            RmwBuf::WithContext(encoded) | RmwBuf::Collection(encoded) | RmwBuf::Other(encoded) => {
-                Rmw::decode(encoded).expect("the buffer holds a valid encoded RMW")
-            }
+            RmwBuf::ChainedAdd(encoded)
+            | RmwBuf::WithContext(encoded)
+            | RmwBuf::Collection(encoded)
+            | RmwBuf::Other(encoded) => Rmw::decode(encoded).expect("the buffer holds a valid encoded RMW"),
         }
     }
 

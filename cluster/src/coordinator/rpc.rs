@@ -2,7 +2,7 @@
 //! ([`crate::pubsub`]) and forwarded transactions. On the receiving node, the shell (the I/O layer) handles
 //! both.
 
-use gyre_storage::KeyRef;
+use gyre_storage::{KeyRef, Version};
 
 use super::Coordinator;
 use super::context::Context;
@@ -59,6 +59,31 @@ impl Coordinator {
     /// replica is alive and no fallback can be used, for example because `quorum_mode` is strict.
     pub fn primary_of(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Option<NodeId> {
         self.env.replicas(key, quorum_mode).primary_candidates().next()
+    }
+
+    /// This node's ID.
+    pub fn node(&self) -> NodeId {
+        self.env.config.node
+    }
+
+    /// The replicas of `key` in the current ring, whether they are alive or not.
+    pub fn replicas_of(&self, key: KeyRef<'_>) -> &[NodeId] {
+        self.env.ring.replicas(key.slot())
+    }
+
+    /// Whether this node is one of the [replicas](Coordinator::replicas_of) of `key`.
+    pub fn is_replica_of(&self, key: KeyRef<'_>) -> bool {
+        self.replicas_of(key).contains(&self.node())
+    }
+
+    /// Assigns a version that is later than `previous`, for a row of a transaction.
+    pub fn new_version_after(&self, now: Now, previous: Version) -> Version {
+        self.env.new_version_after(now, previous)
+    }
+
+    /// This node's current [actor ID](super::CoordinatorConfig::actor).
+    pub fn actor(&self) -> u64 {
+        self.env.config.actor.current()
     }
 
     /// The [writer ID](super::CoordinatorConfig::writer_id) that identifies this node as the author of the

@@ -25,7 +25,7 @@ use crate::key::KeyBuf;
 use crate::level::QuorumMode;
 use crate::node::NodeId;
 use crate::ring::PREFERENCE_LIST_LEN_MAX;
-use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
+use crate::wire::{Malformed, Reader, put_count, put_length_prefixed, put_option};
 
 impl Intent {
     /// Encodes the intent for a [`Message::Prepare`](crate::message::Message::Prepare) and for the
@@ -67,9 +67,8 @@ impl Intent {
         // No count precedes the parts, so read parts until no bytes remain.
         while reader.expect_end().is_err() {
             let (db, needs_validation) = (reader.u8()?, reader.bool()?);
-            let (key, read_digest) =
-                (KeyBuf::of(KeyRef::new(db, read_length_prefixed(&mut reader)?)), reader.u64()?);
-            let rows = Record::decode(read_length_prefixed(&mut reader)?).map_err(|_| Malformed)?;
+            let (key, read_digest) = (KeyBuf::of(KeyRef::new(db, reader.length_prefixed()?)), reader.u64()?);
+            let rows = Record::decode(reader.length_prefixed()?).map_err(|_| Malformed)?;
             parts.push(TransactionPart { key, read_digest, rows, needs_validation });
         }
         Ok(Intent { id, started_at, total_bytes, quorum_mode, members, parts })
@@ -189,16 +188,6 @@ fn put_vote(out: &mut Vec<u8>, vote: Vote) {
 
 fn read_vote(reader: &mut Reader<'_>) -> Result<Vote, Malformed> {
     Ok(Vote { ballot: read_ballot(reader)?, decision: read_decision(reader)? })
-}
-
-fn put_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_varint(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
-}
-
-fn read_length_prefixed<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
-    let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
-    reader.bytes(length)
 }
 
 #[cfg(test)]

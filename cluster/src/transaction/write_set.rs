@@ -169,12 +169,12 @@ impl WriteSet {
         written_keys.map(|entry| (&entry.key, &entry.original, &entry.current))
     }
 
-    /// Converts the set into the input of the commit: one [`TransactionPart`] per key, with the digest of the
-    /// record that was read and the rows to write.
-    pub fn into_parts(self) -> Vec<TransactionPart> {
+    /// Removes all keys, and returns the input of the commit: one [`TransactionPart`] per key, with the
+    /// digest of the record that was read and the rows to write.
+    pub fn take_parts(&mut self) -> Vec<TransactionPart> {
         let part =
             |entry: Entry| TransactionPart::new(entry.key, entry.original.digest(), entry.written_rows);
-        self.entries.into_iter().map(part).collect()
+        std::mem::take(&mut self.entries).into_iter().map(part).collect()
     }
 
     /// Adjusts `page`, one page of a key scan of database `db`, so that it reflects the transaction's writes.
@@ -269,7 +269,7 @@ mod tests {
         }
         assert_eq!(run(&mut write_set, b"s", &Rmw::Add { delta: 1 }), Err(RmwError::WrongType));
         assert_eq!(write_set.get(key_ref(b"n")).unwrap().view(NOW), Some(ValueView::Integer(3)));
-        let mut parts = write_set.into_parts();
+        let mut parts = write_set.take_parts();
         parts.sort_by(|part, other| part.key().key.cmp(other.key().key));
         let stored = [record_of(b"5"), record_of(b"x"), Record::ABSENT];
         let merged: Vec<Record> =
@@ -286,7 +286,7 @@ mod tests {
         write_set.add_to_read_set(key, record_of(b"5"));
         run(&mut write_set, b"n", &Rmw::Add { delta: 2 }).unwrap();
         run(&mut write_set, b"n", &set(b"1")).unwrap();
-        let cells: Vec<_> = write_set.into_parts()[0].rows.rows(key).map(|row| row.cell).collect();
+        let cells: Vec<_> = write_set.take_parts()[0].rows.rows(key).map(|row| row.cell).collect();
         assert_eq!(cells, [gyre_storage::Cell::Register]);
     }
 

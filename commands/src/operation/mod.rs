@@ -175,6 +175,9 @@ pub enum Rmw<'a> {
         /// The commands, each encoded by [`put_command`].
         commands: &'a [u8],
     },
+    /// Two encoded RMWs that run in order and write one row. `first` is neither a chain nor has a context, and
+    /// `second` [may end a chain](Rmw::may_end_chain). Replies with [`RmwReply::Chain`].
+    Chain { first: &'a [u8], second: &'a [u8] },
     /// VC.SET: writes a value that replaces the siblings that the context *covers*, that is, the siblings
     /// that the client has seen. Replies with `Done`.
     SetSibling {
@@ -192,7 +195,18 @@ pub enum Rmw<'a> {
     },
 }
 
-impl Rmw<'_> {
+impl<'a> Rmw<'a> {
+    /// Whether the RMW's row can be merged with the row of any RMW before it.
+    pub fn may_end_chain(&self) -> bool {
+        matches!(self, Rmw::Expire { .. } | Rmw::Persist | Rmw::Delete)
+    }
+
+    /// The two parts of an [`Rmw::Chain`]; `None` for any other RMW.
+    pub fn chained(&self) -> Option<[Rmw<'a>; 2]> {
+        let Rmw::Chain { first, second } = *self else { return None };
+        Some([first, second].map(|part| Rmw::decode(part).expect("a chain holds valid RMWs")))
+    }
+
     /// Whether `next` may follow this RMW in one group commit, that is, in one call to `apply_all`.
     pub fn may_be_followed_by(&self, next: &Rmw<'_>) -> bool {
         matches!(
@@ -208,6 +222,9 @@ impl Rmw<'_> {
 
     /// Whether the RMW reads the key's value, and not only its existence and expiry.
     pub fn needs_value(&self) -> bool {
+        if let Some(parts) = self.chained() {
+            return parts.iter().any(Rmw::needs_value);
+        }
         !matches!(
             self,
             Rmw::Set { get: false, .. }
@@ -231,7 +248,7 @@ impl Rmw<'_> {
             | Rmw::Append { value, .. }
             | Rmw::SetRange { value, .. }
             | Rmw::SetSibling { value, .. } => value.len(),
-            Rmw::Collection { commands } => commands.len(),
+            Rmw::Collection { commands: encoded } | Rmw::Chain { first: encoded, .. } => encoded.len(),
             Rmw::BitField { subcommands } => subcommands.len(),
             _ => 0,
         }
@@ -251,6 +268,8 @@ pub enum RmwReply {
     Bytes(Vec<u8>),
     /// The reply or error of each command on a collection. For BITFIELD, this holds a single array reply.
     Replies(Vec<Result<CollectionReply, CollectionError>>),
+    /// The result of the first RMW of a chain, and the integer reply of the second.
+    Chain(Box<Result<RmwReply, RmwError>>, i64),
 }
 
 /// The reason why a read-modify-write was rejected. Displays as the error reply that the client receives.
@@ -519,6 +538,7 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
         | Rmw::SetRange { .. }
         | Rmw::SetBit { .. }
         | Rmw::BitField { .. }
+        | Rmw::Chain { .. }
         | Rmw::Collection { .. } => unreachable!("handled by an earlier return, or by `rmw::apply`"),
         Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. } => {
             unreachable!("an RMW with a context must use apply_in_context")
@@ -536,6 +556,6 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
     }
 }
 
-fn row_from_patch(patch: Patch) -> NewRow {
+pub(crate) fn row_from_patch(patch: Patch) -> NewRow {
     NewRow { cell: Cell::Patch, body: NewBody::Value(patch.into_bytes().into(), None), expiry: None }
 }

@@ -34,6 +34,8 @@ const DELETE_SIBLINGS: u8 = 15;
 const SET_IF_VERSION: u8 = 16;
 const COLLECTION: u8 = 17;
 const BIT_FIELD: u8 = 18;
+/// The tag of a chain, and of its reply.
+const CHAIN: u8 = 19;
 
 impl<'a> Rmw<'a> {
     /// Appends the encoding to `out`.
@@ -93,6 +95,15 @@ impl<'a> Rmw<'a> {
             }
             Rmw::DeleteSiblings { context } => put_tagged(out, DELETE_SIBLINGS, context),
             Rmw::Collection { commands } => put_tagged(out, COLLECTION, commands),
+            Rmw::Chain { first, second } => {
+                out.push(CHAIN);
+                put_tagged(
+                    out,
+                    u8::try_from(second.len()).expect("the end of a chain has no payload"),
+                    second,
+                );
+                out.extend_from_slice(first);
+            }
         }
     }
 
@@ -145,6 +156,16 @@ impl<'a> Rmw<'a> {
                 Rmw::SetSibling { context, value: reader.take_remaining(), expiry }
             }
             DELETE_SIBLINGS => Rmw::DeleteSiblings { context: validate_context(reader.take_remaining())? },
+            CHAIN => {
+                let length = usize::from(reader.u8()?);
+                let (second, first) = reader.take_remaining().split_at_checked(length).ok_or(MalformedRmw)?;
+                if Rmw::decode(reject_chain(first)?)?.has_context()
+                    || !Rmw::decode(reject_chain(second)?)?.may_end_chain()
+                {
+                    return Err(MalformedRmw);
+                }
+                Rmw::Chain { first, second }
+            }
             COLLECTION => Rmw::Collection { commands: reader.take_remaining() },
             _ => return Err(MalformedRmw),
         };
@@ -169,6 +190,13 @@ impl RmwReply {
             RmwReply::Nil => out.push(NIL),
             RmwReply::Integer(number) => put_tagged(out, INTEGER, &number.to_le_bytes()),
             RmwReply::Bytes(bytes) => put_tagged(out, BYTES, bytes),
+            RmwReply::Chain(first, second) => {
+                put_tagged(out, CHAIN, &second.to_le_bytes());
+                match &**first {
+                    Ok(reply) => reply.encode(out),
+                    Err(error) => out.extend([ERROR, error.code()]),
+                }
+            }
             RmwReply::Replies(results) => {
                 out.push(REPLIES);
                 for result in results {
@@ -192,6 +220,14 @@ impl RmwReply {
             NIL => RmwReply::Nil,
             INTEGER => RmwReply::Integer(reader.i64()?),
             BYTES => RmwReply::Bytes(reader.take_remaining().to_vec()),
+            CHAIN => {
+                let second = reader.i64()?;
+                let first = match reader.take_remaining() {
+                    &[ERROR, code] => Err(RmwError::from_code(code)?),
+                    reply => Ok(RmwReply::decode(reject_chain(reply)?)?),
+                };
+                RmwReply::Chain(Box::new(first), second)
+            }
             REPLIES => {
                 let (mut results, mut remaining) = (Vec::new(), reader.take_remaining());
                 while !remaining.is_empty() {
@@ -253,6 +289,11 @@ impl RmwError {
             _ => return Err(MalformedRmw),
         })
     }
+}
+
+/// Returns `encoded` unless it is a chain. Chains do not nest, which bounds the depth of recursion.
+fn reject_chain(encoded: &[u8]) -> Result<&[u8], MalformedRmw> {
+    if encoded.first() == Some(&CHAIN) { Err(MalformedRmw) } else { Ok(encoded) }
 }
 
 fn put_tagged(out: &mut Vec<u8>, tag: u8, payload: &[u8]) {

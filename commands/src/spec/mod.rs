@@ -101,6 +101,18 @@ pub(crate) struct Deprecation {
     pub(crate) replaced_by: &'static str,
 }
 
+impl PartialEq for CommandSpec {
+    fn eq(&self, other: &CommandSpec) -> bool {
+        self.name == other.name
+    }
+}
+
+impl std::fmt::Debug for CommandSpec {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(self.name)
+    }
+}
+
 impl CommandSpec {
     /// The command's index in the table, for use with per-command arrays such as counters.
     pub fn index(&self) -> usize {

@@ -1,11 +1,9 @@
 //! The `ACL` subcommands. All ACL users are stored in one internal key, a hash with one field per user. Each
 //! change to a user is a transaction on that key, so concurrent changes do not overwrite each other.
 
-use std::rc::Rc;
-
 use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_commands::ServerCommand;
-use gyre_protocol::{Args, Reply, Resp, parse_i64};
+use gyre_protocol::{Args, Reply, parse_i64};
 
 use crate::client::acl::log::AclLogEntry;
 use crate::client::acl::refresh::refresh;
@@ -18,7 +16,6 @@ use crate::client::commands::{
 };
 use crate::client::settings::Levels;
 use crate::client::table;
-use crate::client::transaction_request::TransactionRequest;
 
 const GENPASS_BITS_DEFAULT: i64 = 256;
 const GENPASS_BITS_MAX: i64 = 4096;
@@ -29,9 +26,8 @@ const INVALID_BITS: CommandError = CommandError::text(
 );
 
 /// Whether the request `args` changes the ACL users.
-pub fn changes_users(args: &Arguments) -> bool {
-    table::find_by_args(args.args())
-        .is_some_and(|command| command.is(ServerCommand::AclSetuser) || command.is(ServerCommand::AclDeluser))
+pub fn changes_users(command: &table::CommandSpec) -> bool {
+    command.is(ServerCommand::AclSetuser) || command.is(ServerCommand::AclDeluser)
 }
 
 /// The context for a transaction that changes the users. It uses strict quorums and at least the level
@@ -80,8 +76,7 @@ pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// [`deluser`]) again. In that second call `cx.transaction()` is `Some`, so the handler goes on to change the
 /// users.
 async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
-    let cx = &with_strict_quorum(cx);
-    Rc::new(TransactionRequest::for_command(cx, Resp::Two, args.clone())).submit(cx).await
+    gyre_commands::Environment::run_as_transaction(&with_strict_quorum(cx), args).await
 }
 
 /// `ACL LOAD`: reloads the users immediately, instead of at the next periodic refresh.

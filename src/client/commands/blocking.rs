@@ -19,7 +19,6 @@ use crate::client::acl::{CommandOrigin, Denial};
 use crate::client::commands::{Arguments, CommandContext, CommandError};
 use crate::client::footprint::Footprint;
 use crate::client::registry::UnblockReason;
-use crate::client::transaction_request;
 use crate::client::{rpc, table};
 use crate::worker::wait_queues::{WaitCondition, newest_entry};
 
@@ -37,7 +36,7 @@ const WAIT_BYTES_PER_KEY: usize = 1_280;
 const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 
 /// Makes one attempt to serve `request` without blocking, and returns `None` if there is nothing to read. If
-/// the command [needs a transaction](transaction_request::needs_transaction), submits `request` as one, in
+/// the command [needs a transaction](gyre_executor::needs_transaction), submits `request` as one, in
 /// which the command's handler runs again and calls `attempt`.
 pub async fn try_once(
     cx: &CommandContext,
@@ -45,7 +44,7 @@ pub async fn try_once(
     attempt: Attempt<'_>,
 ) -> Result<Option<Reply>, CommandError> {
     let (args, enabled_events) = (request.args(), cx.node().config.load().notify_keyspace_events);
-    let needs_transaction = |command| transaction_request::needs_transaction(command, args, enabled_events);
+    let needs_transaction = |command| gyre_executor::needs_transaction(command, args, enabled_events);
     if cx.transaction().is_some() || !table::resolve(args).is_ok_and(needs_transaction) {
         return attempt().await;
     }

@@ -6,6 +6,7 @@ mod keyspace;
 mod receipts;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use gyre_cluster::outcome::{Failure, Outcome, ReplicaState};
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use gyre_cluster::time::Now;
 use gyre_cluster::tracking::{ClientId, Invalidation, TrackingTable, UNKNOWN_VERSION};
+use gyre_executor::{ClientOptions, Request};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis, Version};
 
@@ -32,7 +34,7 @@ use crate::client::settings::{Levels, SessionSettings};
 use crate::client::shared::SharedState;
 use crate::client::table;
 use crate::client::tracking;
-use crate::client::transaction::Transaction;
+use crate::client::transaction::Attempt;
 use crate::worker::Worker;
 use crate::worker::node::Node;
 
@@ -56,9 +58,13 @@ struct CommandEffects {
     /// The receipts of the command's writes, which tell `WAIT` how many nodes have acknowledged each write.
     /// They are collected here only if the client's connection is not on this worker.
     acknowledgments: RefCell<Acknowledgments>,
+    /// The keys that the client's transactions may have changed, each with its database. They are invalidated on
+    /// the client's node after the commit.
+    changed_keys: RefCell<BTreeSet<(u8, Vec<u8>)>>,
 }
 
 /// The context of one executing command.
+#[derive(Clone)]
 pub struct CommandContext {
     worker: Rc<Worker>,
     connections: Rc<Connections>,
@@ -75,15 +81,17 @@ pub struct CommandContext {
     redirects_invalidations: bool,
     effects: Rc<CommandEffects>,
     /// The transaction that the command is part of, if any.
-    transaction: Option<Rc<Transaction>>,
+    transaction: Option<Rc<Attempt>>,
     /// Whether a script called the command.
     is_from_script: bool,
     /// The user that runs the command, or `None` if the command needs no authorization because the node
     /// itself issued it. The user's ACL rules are looked up again for each permission check.
     user: Cell<Option<UserId>>,
-    /// The ID of the [`TransactionRequest`](crate::client::transaction_request::TransactionRequest) that the
+    /// The ID of the [`Request`] that the
     /// command is part of, or 0 outside a transaction.
     txn_id: u64,
+    /// Whether the transaction collects the keys that it changes.
+    needs_changed_keys: bool,
 }
 
 impl CommandContext {
@@ -125,6 +133,7 @@ impl CommandContext {
             is_from_script: false,
             user: Cell::new(None),
             txn_id: 0,
+            needs_changed_keys: false,
         }
     }
 
@@ -135,12 +144,13 @@ impl CommandContext {
 
     /// A copy of this context with different consistency levels.
     pub fn with_levels(&self, levels: Levels) -> CommandContext {
-        CommandContext { levels, ..self.copy() }
+        CommandContext { levels, ..self.clone() }
     }
 
-    /// A copy of this context for a command that runs in `transaction`, as part of the request `txn_id`.
-    pub fn within_transaction(&self, transaction: Rc<Transaction>, txn_id: u64) -> CommandContext {
-        CommandContext { transaction: Some(transaction), txn_id, ..self.copy() }
+    /// A copy of this context for a command that runs in `transaction`, as part of `request`.
+    pub fn within_transaction(&self, transaction: Rc<Attempt>, request: &Request) -> CommandContext {
+        let (txn_id, needs_changed_keys) = (request.id, request.options.needs_changed_keys);
+        CommandContext { transaction: Some(transaction), txn_id, needs_changed_keys, ..self.clone() }
     }
 
     /// The ID of the transaction request that the command is part of, or 0 outside a transaction.
@@ -151,13 +161,13 @@ impl CommandContext {
     /// A copy of this context for commands that a script calls. Such commands cannot change the connection's
     /// state.
     pub fn for_script(&self) -> CommandContext {
-        CommandContext { is_from_script: true, ..self.copy() }
+        CommandContext { is_from_script: true, ..self.clone() }
     }
 
     /// A copy of this context in which the client is assumed to cache what it reads. The copy is for a
     /// transaction that contains a `CLIENT` command, which may turn caching on for the commands after it.
     pub fn with_caching(&self) -> CommandContext {
-        CommandContext { is_result_cached: true, ..self.copy() }
+        CommandContext { is_result_cached: true, ..self.clone() }
     }
 
     /// Whether a script called the command.
@@ -167,20 +177,17 @@ impl CommandContext {
 
     /// A copy of this context that is not part of any transaction, and whose reads are not tracked.
     pub fn outside_transaction(&self) -> CommandContext {
-        CommandContext { transaction: None, is_result_cached: false, ..self.copy() }
+        CommandContext { transaction: None, is_result_cached: false, ..self.clone() }
     }
 
-    /// A copy of this context.
-    pub fn copy(&self) -> CommandContext {
-        CommandContext {
-            worker: Rc::clone(&self.worker),
-            connections: Rc::clone(&self.connections),
-            db: self.db.clone(),
-            effects: Rc::clone(&self.effects),
-            transaction: self.transaction.clone(),
-            user: self.user.clone(),
-            ..*self
-        }
+    /// The options of a transaction that the command starts.
+    pub fn client_options(&self) -> ClientOptions {
+        let node = self.node();
+        let options = match self.connection() {
+            Some(connection) => connection.session.borrow().settings.client_options(node),
+            None => SessionSettings::new(0, &node.config.load()).client_options(node),
+        };
+        ClientOptions { db: self.db(), levels: self.levels, user: self.user().map(|user| user.0), ..options }
     }
 
     /// The user that runs the command; `None` if the command needs no authorization.
@@ -208,18 +215,26 @@ impl CommandContext {
     }
 
     /// The transaction that the command is part of, if any.
-    pub fn transaction(&self) -> Option<&Rc<Transaction>> {
+    pub fn transaction(&self) -> Option<&Rc<Attempt>> {
         self.transaction.as_ref()
     }
 
     /// Delivers the command's reply to its connection. `sequence` is the command's position in the pipeline.
     pub fn complete(&self, sequence: u32, reply: &Reply) {
-        let (target, mut invalidations) =
-            ((self.connection_index, sequence), self.effects.invalidations.take());
+        let mut invalidations = self.effects.invalidations.take();
         if self.redirects_invalidations && !invalidations.is_empty() {
             tracking::invalidate(&self.worker, self.shared(), None, |_| std::mem::take(&mut invalidations));
         }
-        self.connections.complete_reply(&self.worker, target, reply, &invalidations);
+        self.connections.with_session(&self.worker, self.connection_index, |session, tick| {
+            session.complete_task(sequence, reply, &invalidations, tick)
+        });
+    }
+
+    /// Like [`CommandContext::complete`], for several replies that the client does not cache.
+    pub fn complete_all(&self, replies: impl Iterator<Item = (u32, Reply)>) {
+        self.connections.with_session(&self.worker, self.connection_index, |session, tick| {
+            replies.for_each(|(sequence, reply)| session.complete_reply(sequence, &reply, tick));
+        });
     }
 
     /// The connection's database number.
@@ -259,7 +274,9 @@ impl CommandContext {
 
     /// The wall clock time. It does not advance within a transaction.
     pub fn now(&self) -> UnixMillis {
-        self.transaction.as_ref().map_or_else(|| self.worker.now().wall, |transaction| transaction.now.get())
+        self.transaction
+            .as_ref()
+            .map_or_else(|| self.worker.now().wall, |transaction| transaction.started_at().wall)
     }
 
     /// Reads the record of `key` in database `db`, at the connection's read level.
@@ -319,7 +336,7 @@ impl CommandContext {
         }
     }
 
-    async fn read_at_level(
+    pub(super) async fn read_at_level(
         &self,
         key: KeyRef<'_>,
         read_mode: ReadMode,
@@ -455,7 +472,10 @@ impl CommandContext {
         match &self.transaction {
             _ if !is_client_db(key.db) => {}
             // Invalidations are sent only after the commit.
-            Some(transaction) => transaction.record_changed_key(key),
+            Some(_) if self.needs_changed_keys => {
+                self.effects.changed_keys.borrow_mut().insert((key.db, key.key.to_vec()));
+            }
+            Some(_) => {}
             None => {
                 self.invalidate(|tracking_table| tracking_table.on_writes([(key, version)].into_iter()))
                     .await;

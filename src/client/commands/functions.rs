@@ -9,7 +9,7 @@ use gyre_protocol::Reply;
 use gyre_scripting::{FunctionInfo, ScriptCode, shebang};
 
 use crate::client::commands::args::{is, number, printable, text_error, too_many_arguments};
-use crate::client::commands::scripting::{check_flush_mode, keys_and_arguments, run_as_transaction};
+use crate::client::commands::scripting::{check_flush_mode, keys_and_arguments};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, value};
 use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES_KEY, LoadedLibrary, ScriptRequest};
 
@@ -22,9 +22,6 @@ pub async fn fcall(cx: &CommandContext, args: &Arguments, is_read_only: bool) ->
         other => other,
     });
     let (keys, arguments) = split_args?;
-    if cx.transaction().is_none() {
-        return Ok(run_as_transaction(cx, args).await);
-    }
     let libraries = scripts::libraries(cx).await?;
     let find_function = |library: &LoadedLibrary| {
         let has_requested_name =

@@ -1,18 +1,19 @@
 //! Connects the data commands of [`gyre_commands`] to the cluster, through a [`CommandContext`].
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use gyre_cluster::coordinator::ReadMode;
 use gyre_commands::environment::{Attempt, AttemptFuture, Wait};
+use gyre_commands::footprint::Footprint;
 use gyre_commands::rmw::{Rmw, RmwReply};
 use gyre_commands::{Environment, Keyspace, Pair, table};
-use gyre_protocol::{Args, MemoryBudget, Reply, Resp};
+use gyre_executor::Transaction;
+use gyre_protocol::{Args, MemoryBudget, Reply};
 use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
 
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, blocking};
-use crate::client::transaction_request::TransactionRequest;
+use crate::client::transaction;
 
 impl Environment for CommandContext {
     fn db(&self) -> u8 {
@@ -57,15 +58,13 @@ impl Environment for CommandContext {
 
     fn abort_transaction(&self, error: &CommandError) {
         if let Some(transaction) = self.transaction() {
-            transaction.abort(error);
+            transaction.abort(error.clone().into());
         }
     }
 
     fn run_as_transaction<'a>(&'a self, request: &'a Arguments) -> LocalBoxFuture<'a, Reply> {
-        let resp =
-            self.connection().map_or(Resp::Two, |connection| connection.session.borrow().settings.resp);
-        let transaction = Rc::new(TransactionRequest::for_command(self, resp, request.clone()));
-        Box::pin(async move { transaction.submit(self).await })
+        let command = table::resolve(request.args()).expect("the command is running");
+        Box::pin(transaction::submit_one(self, Transaction::of(command, request.clone())))
     }
 
     fn may_cache(&self, key: KeyRef<'_>, bytes: usize) -> bool {
@@ -138,11 +137,27 @@ impl Keyspace for CommandContext {
         self.without_receipts().run_on_primary(KeyRef::new(self.db(), key), rmw).await
     }
 
+    async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {
+        let keys = Vec::from_iter(keys.iter().map(|key| KeyRef::new(self.db(), key)));
+        if let Some(transaction) = self.transaction() {
+            transaction.preload(self, keys.iter().copied()).await;
+        }
+        let mut records = Vec::with_capacity(keys.len());
+        for key in keys {
+            let record = self.read_at_level(key, ReadMode::Record, self.levels().read_level()).await?;
+            if self.transaction().is_none() {
+                footprint.add_read(self, key, &record)?;
+            }
+            records.push(record);
+        }
+        Ok(records)
+    }
+
     async fn write_many(&self, pairs: &[Pair<'_>]) -> Result<(), CommandError> {
         // A transaction reads each key before writing it. Read all keys concurrently now, so that the writes
         // below do not wait for one read after another.
         if let Some(transaction) = self.transaction() {
-            transaction.read_many(self, pairs.iter().map(|(key, _)| KeyRef::new(self.db(), key))).await?;
+            transaction.preload(self, pairs.iter().map(|(key, _)| KeyRef::new(self.db(), key))).await;
         }
         for (key, value) in pairs {
             self.write(self.db(), key, Some(value), None).await?;

@@ -11,9 +11,6 @@ use crate::client::channels::{self, subscription_reply};
 use crate::client::commands::args::{number, too_many_arguments};
 use crate::client::commands::gather::gather;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, ImmediateContext};
-use crate::client::fast_path::FastPathRequest;
-use crate::client::pipeline::Access;
-use crate::client::session::Dispatch;
 use crate::client::settings::SessionSettings;
 
 const TOO_MANY_SUBSCRIPTIONS: &str = "ERR the clients of this node have too many subscriptions";
@@ -112,33 +109,12 @@ pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKi
         return Err(CHANNEL_TOO_LONG);
     }
     if let Some(transaction) = cx.transaction() {
-        transaction.queue_message(cx, kind, args.get(1), args.get(2));
+        transaction.state.queue_message(cx, kind, args.get(1), args.get(2));
         return Ok(number(channels::recipient_count(cx.worker(), cx.shared(), kind, args.get(1)).await));
     }
     let subscriber_count =
         channels::publish(cx.worker(), cx.shared(), (kind, args.get(1)), args.get(2)).await?;
     Ok(number(subscriber_count))
-}
-
-/// The fast path of `PUBLISH`, which publishes the message at once instead of spawning a task. Returns `None`
-/// if that is impossible, which happens in five cases: an earlier `SUBSCRIBE` or `UNSUBSCRIBE` has yet to
-/// start, this node is not one of the channel's replicas (the nodes that track its subscribers), the message
-/// is so long that it must be sent in chunks, the queues to subscribers or peers are full, or matching the
-/// channel against the patterns may take long.
-pub fn publish_now(
-    FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>,
-    kind: SubscriptionKind,
-) -> Option<Dispatch> {
-    if !session.pipeline.may_start(0, Access::Barrier) {
-        return Some(Dispatch::MustWait);
-    }
-    if session.connections.queued_subscription_changes.get() > 0 {
-        // Tasks start in the order in which they are spawned, so a task publishes after those changes.
-        return None;
-    }
-    let shared = &session.connections.shared;
-    let subscriber_count = channels::try_publish(tick, shared, (kind, args.arg(1)), args.arg(2))?;
-    Some(session.reply_now(command, &number(subscriber_count), tick))
 }
 
 /// `PUBSUB CHANNELS [pattern]`, `PUBSUB SHARDCHANNELS [pattern]`.

@@ -1,28 +1,21 @@
 //! `EVAL`, its variants, and the `SCRIPT` subcommands.
 
-use std::rc::Rc;
-
 use gyre_cluster::topology::DatabaseRange;
-use gyre_protocol::{Reply, Resp, parse_i64};
+use gyre_commands::ServerCommand;
+use gyre_protocol::{Reply, parse_i64};
 use gyre_scripting::{ScriptCode, shebang};
 
 use crate::client::commands::args::is;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::scripts::{self, SCRIPTS_DB, ScriptRequest, sources};
-use crate::client::transaction_request::TransactionRequest;
 
 const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No matching script. Please use EVAL.");
 
 /// `EVAL script numkeys key … arg …`, `EVALSHA sha1 …`, and their read-only variants.
-pub async fn eval(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let (is_evalsha, is_read_only) = (
-        command_is_one_of(args, ["evalsha", "evalsha_ro"]),
-        command_is_one_of(args, ["eval_ro", "evalsha_ro"]),
-    );
+pub async fn eval(cx: &CommandContext, args: &Arguments, command: ServerCommand) -> CommandResult {
+    let is_evalsha = matches!(command, ServerCommand::Evalsha | ServerCommand::EvalshaRo);
+    let is_read_only = matches!(command, ServerCommand::EvalRo | ServerCommand::EvalshaRo);
     let (keys, arguments) = keys_and_arguments(args)?;
-    if cx.transaction().is_none() {
-        return Ok(run_as_transaction(cx, args).await);
-    }
     let source = match is_evalsha {
         true => sources::find(cx, args.get(1)).await?.ok_or(NO_SCRIPT)?,
         false => sources::cache_eval_script(cx, args.get(1)).await?,
@@ -33,17 +26,6 @@ pub async fn eval(cx: &CommandContext, args: &Arguments) -> CommandResult {
         header.flags.is_some_and(|flags| flags.contains(shebang::ScriptFlags::NO_WRITES));
     Ok(scripts::run(cx, ScriptCode::Script(source), keys, arguments, is_read_only || has_no_writes_flag)
         .await)
-}
-
-/// Whether the name of the command in `args` is one of `names`.
-fn command_is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
-    names.iter().any(|name| is(args.get(0), name))
-}
-
-/// Runs the command in a new transaction that contains only this command.
-pub async fn run_as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
-    let resp = cx.connection().map_or(Resp::Two, |connection| connection.session.borrow().settings.resp);
-    Rc::new(TransactionRequest::for_command(cx, resp, args.clone())).submit(cx).await
 }
 
 type ByteStrings = Vec<Vec<u8>>;

@@ -1,14 +1,12 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
 
-use std::rc::Rc;
-
+use gyre_commands::{CommandSpec, Traits};
+use gyre_executor::WatchedKey;
 use gyre_protocol::Reply;
 
-use crate::client::commands::args::is;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, acl};
 use crate::client::settings::{MultiState, SessionSettings};
-use crate::client::transaction_request::{MultiQueue, TransactionRequest};
-use crate::client::watch::WatchedKey;
+use crate::client::transaction;
 
 const ABORTED: CommandError =
     CommandError::text("EXECABORT Transaction discarded because of previous errors.");
@@ -65,38 +63,28 @@ pub async fn watch(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// `EXEC`.
+/// `EXEC`, if it fails or its transaction uses the connection. The session starts all others itself.
 pub async fn exec(cx: &CommandContext) -> CommandResult {
     let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
-    let (queued_transaction, resp) = {
-        let session = &mut *connection.session.borrow_mut();
-        if session.running_exec.is_some() {
-            session.settings.watched_count = 0;
-            session.entry.publish_settings(&session.settings);
-        }
-        (session.running_exec.take(), session.settings.resp)
-    };
+    let queued_transaction = connection.session.borrow_mut().running_exec.take();
     match queued_transaction {
         None => Err(CommandError::text("ERR EXEC without MULTI")),
         Some((MultiState { is_aborted: true, .. }, _)) => Err(ABORTED),
-        Some((_, MultiQueue { commands, watched, .. })) => {
+        Some((_, transaction)) => {
+            let has_command = |matches: fn(&CommandSpec) -> bool| {
+                transaction.commands().iter().any(|(command, _)| matches(command))
+            };
             // A queued `CLIENT TRACKING` or `CLIENT CACHING` can enable client-side caching for the commands
             // that follow it. Therefore, if any `CLIENT` command is queued, assume that the client may cache
             // the values that the transaction reads.
-            let cx = if commands.iter().any(|command| is(command.get(0), "client")) {
+            let cx = if has_command(|command| command.has(Traits::KEEPS_CACHING_OVERRIDE)) {
                 &cx.with_caching()
             } else {
                 cx
             };
-            let cx = if commands.iter().any(acl::changes_users) { &acl::with_strict_quorum(cx) } else { cx };
-            let request = TransactionRequest {
-                is_exec: true,
-                watched,
-                commands,
-                ..TransactionRequest::for_command(cx, resp, Arguments::default())
-            };
+            let cx = if has_command(acl::changes_users) { &acl::with_strict_quorum(cx) } else { cx };
             let db_selected_by = connection.session.borrow().settings.db_selected_by;
-            let reply = Rc::new(request).submit(cx).await;
+            let reply = transaction::submit_one(cx, transaction).await;
             let session = &mut *connection.session.borrow_mut();
             if !matches!(reply, Reply::Array(_)) {
                 // The transaction was discarded, so a `SELECT` in it must have no effect either.

@@ -20,7 +20,7 @@ use gyre_protocol::{Args, Reply, Resp, Writer};
 use crate::client::acl::{CommandOrigin, Denial};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::connections::Connections;
-use crate::client::{rpc, table, transaction_request};
+use crate::client::{rpc, table, transaction};
 use crate::worker::Worker;
 
 /// The first argument of every monitoring RPC. The second argument is the request type: one of the three
@@ -103,7 +103,7 @@ pub async fn handle_request(
             let resp = if request.arg(2) == b"3" { Resp::Three } else { Resp::Two };
             let (command, mut out) = (request.from(3).to_owned(), Vec::new());
             let reply = match table::resolve(command.args()) {
-                Ok(table_entry) => transaction_request::run_command(&cx, table_entry, &command).await,
+                Ok(table_entry) => transaction::run_command(&cx, table_entry, &command).await,
                 Err(error) => error,
             };
             reply.write(&mut Writer::new(&mut out, resp));

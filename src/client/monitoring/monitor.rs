@@ -104,7 +104,7 @@ pub async fn monitor(cx: &CommandContext) -> CommandResult {
     });
     if current_id == Some(monitor_id) {
         fetch_lines(cx, monitor_id).await;
-        tokio::task::spawn_local(stream_lines(cx.copy(), monitor_id));
+        tokio::task::spawn_local(stream_lines(cx.clone(), monitor_id));
     }
     Ok(Reply::Ok)
 }
@@ -120,7 +120,7 @@ async fn stream_lines(cx: CommandContext, monitor_id: u64) {
         let Some(connection) = connection else { return };
         let request: Arguments = ["monitor"].into_iter().collect();
         let user = connection.session.borrow().settings.user.id;
-        if cx.copy().with_user(Some(user)).authorize(CommandOrigin::TopLevel, request.args()).is_err() {
+        if cx.clone().with_user(Some(user)).authorize(CommandOrigin::TopLevel, request.args()).is_err() {
             return connection.close();
         }
         if !lines.is_empty() {

@@ -55,7 +55,7 @@ fn pending_command(key_hash: u64, access: Access) -> PendingCommand {
 }
 
 fn complete(pipeline: &mut Pipeline, sequence: u32, text: &str) {
-    pipeline.complete_with(sequence, |out, _, _| out.extend_from_slice(text.as_bytes())).unwrap();
+    pipeline.complete_with(sequence, |out, _| out.extend_from_slice(text.as_bytes())).unwrap();
 }
 
 #[test]
@@ -196,8 +196,8 @@ fn completing_an_unknown_or_already_completed_command_has_no_effect() {
     pipeline.begin(pending_command(1, Access::Read));
     let second = pipeline.begin(pending_command(2, Access::Read));
     complete(&mut pipeline, second, "b");
-    assert!(pipeline.complete_with(second, |_, _, _| ()).is_none());
-    assert!(pipeline.complete_with(99, |_, _, _| ()).is_none());
+    assert!(pipeline.complete_with(second, |_, _| ()).is_none());
+    assert!(pipeline.complete_with(99, |_, _| ()).is_none());
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn a_long_string_is_sent_in_chunks_and_in_order() {
     let value = vec![b'v'; gyre_storage::PART_BYTES + 1];
     let record = Record::from_register(Version { hlc: Hlc(1), node: 1 }, None, Some(&value));
     complete(&mut pipeline, reads[2], "third");
-    pipeline.complete(reads[0], &Outcome::Record(record), 0).unwrap();
+    pipeline.complete_with_value(reads[0], &record, UnixMillis(0)).unwrap();
     complete(&mut pipeline, reads[1], "second ");
     pipeline.write_immediate(|out| out.extend_from_slice(b" fourth"));
     let (mut sent, mut has_more) = (Vec::new(), true);

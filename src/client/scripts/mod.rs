@@ -11,7 +11,7 @@ mod runner;
 mod running;
 pub mod sources;
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use crate::client::access::{MAX_DATA_EXCEEDED, is_rejected_by_max_data};
 use crate::client::acl::CommandOrigin;
 use crate::client::commands::{Arguments, CommandContext, CommandError};
 use crate::client::table::{self, Handler, Traits};
-use crate::client::transaction_request;
+use crate::client::transaction;
 use crate::worker::node::Node;
 
 /// The internal database that stores the function libraries.
@@ -195,7 +195,7 @@ async fn call_command(
     if !command.flags.contains(Flags::ADMIN) {
         cx.shared().monitors.report_script_call(cx.node(), cx.db(), arguments.args());
     }
-    transaction_request::run_command(cx, command, &arguments).await
+    transaction::run_command(cx, command, &arguments).await
 }
 
 /// A worker's parsed copy of all function libraries, sorted by name.
@@ -245,6 +245,11 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
     let uncommitted = cx.transaction().and_then(|uncommitted| {
         uncommitted.write_set.borrow().get(KeyRef::new(FUNCTIONS_DB, LIBRARIES_KEY)).cloned()
     });
+    let attempt_libraries =
+        cx.transaction().filter(|_| uncommitted.is_none()).map(|attempt| &attempt.state.libraries);
+    if let Some(libraries) = attempt_libraries.and_then(OnceCell::get) {
+        return Ok(Rc::clone(libraries));
+    }
     let record = match uncommitted {
         Some(record) => record,
         None => outside_cx.read(FUNCTIONS_DB, LIBRARIES_KEY).await?,
@@ -252,6 +257,7 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
     // The lock is held while libraries are loaded, so that concurrent requests do not each build a copy.
     let mut cached_libraries = cx.connections().libraries.lock().await;
     if cached_libraries.digest == record.digest() {
+        attempt_libraries.into_iter().for_each(|cell| drop(cell.set(Rc::clone(&cached_libraries))));
         return Ok(Rc::clone(&cached_libraries));
     }
     let mut all_libraries = Vec::new();

@@ -76,8 +76,9 @@ pub async fn run_to_completion(
     execute: impl AsyncFn(Vec<Vec<u8>>) -> Reply,
 ) -> Result<ScriptOutput, CommandError> {
     let interpreters = &cx.connections().interpreters;
-    let started_at =
-        cx.transaction().map_or_else(Instant::now, |transaction| transaction.request_started_at.get());
+    let started_at = cx
+        .transaction()
+        .map_or_else(Instant::now, |transaction| cx.node().instant_of(transaction.started_at().mono));
     let registration = cx.shared().scripts.running.register(&call.code, cx.txn_id(), started_at);
     let script = &*registration.script;
     let _permit = interpreters.permits.acquire().await;
@@ -86,7 +87,7 @@ pub async fn run_to_completion(
     loop {
         if let Some(reason) = script.stop_reason.get() {
             if let Some(transaction) = cx.transaction() {
-                transaction.stop_request();
+                transaction.stop_transaction();
             }
             input = ScriptInput::Stop(reason.error().into());
         }

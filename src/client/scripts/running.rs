@@ -4,13 +4,13 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use gyre_executor::Request;
 use gyre_scripting::{ScriptCode, Sha};
 use parking_lot::Mutex;
 use slab::Slab;
 
 use super::ScriptRequest;
 use crate::client::commands::CommandContext;
-use crate::client::transaction_request::TransactionRequest;
 
 /// A script counts as slow once it has run for this long. Until then, it keeps running even if its client has
 /// disconnected, because some clients send a command and close the connection without waiting for the reply.
@@ -49,7 +49,7 @@ pub struct RunningScript {
     sha: Sha,
     /// The name of the function that FCALL has called; `None` for a plain script.
     function_name: Option<String>,
-    /// The ID of the [`TransactionRequest`] that the script is part of.
+    /// The ID of the [`Request`] that the script is part of.
     txn_id: u64,
     /// When that request started. In an `EXEC`, the time of the earlier commands thus counts too.
     pub started_at: Instant,
@@ -125,8 +125,13 @@ impl RunningScripts {
 /// Watches for a disconnect of the client of `cx` while `txn` runs. Once the client has disconnected, this
 /// function stops those of the transaction's scripts that have run for at least [`SLOW_AFTER`], on whichever
 /// node they are running. The future never completes, so the caller must drop it when the transaction ends.
-pub async fn stop_when_abandoned(cx: &CommandContext, txn: &TransactionRequest) -> Infallible {
-    if txn.runs_scripts() {
+pub async fn stop_when_abandoned(cx: &CommandContext, txn: &Request) -> Infallible {
+    if txn
+        .transactions
+        .iter()
+        .flat_map(|transaction| transaction.commands())
+        .any(|(command, _)| command.runs_script())
+    {
         tokio::time::sleep(SLOW_AFTER).await;
         Box::pin(watch_client(cx, txn.id)).await;
     }

@@ -1,70 +1,194 @@
 //! Completes a command: writes its reply, and updates the metrics and the slow log.
 
-use gyre_cluster::outcome::Outcome;
+use std::rc::Rc;
+
+use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
-use gyre_cluster::rmw::RmwReply;
-use gyre_cluster::tracking::Invalidation;
+use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
+use gyre_commands::rmw::{RmwError, RmwReply, key_view};
+use gyre_commands::{CollectionError, CollectionReply, CommandError, CommandSpec, Traits, execute};
 use gyre_protocol::{Reply, Resp, Writer};
+use gyre_storage::{KeyRef, Record};
 
 use super::Session;
-use crate::client::table::{CommandSpec, Traits};
+use crate::client::commands::CommandContext;
+use crate::client::commands::context::outcome_error;
+use crate::client::pipeline::{Access, PendingCommand, RetainedRequest};
+use crate::client::render::{ReplyShape, write_collection_reply};
 use crate::client::{slowlog, tracking};
 use crate::worker::Tick;
 
+const MISSING_REPLY: CommandError =
+    CommandError::text("ERR internal error: the key's primary returned no reply for this command");
+
 impl Session {
-    /// Handles the `outcome` of an operation that the coordinator has finished. An operation is either one
-    /// command or a batch of several commands. `first_sequence` is the sequence number of the operation's
-    /// first command. For a write, `receipt` says how many nodes have acknowledged the write. WAIT uses that
-    /// number.
+    /// Handles the `outcome` of the coordinator's operation for the command with the number `sequence`, and for
+    /// the commands that are chained to it. For a write, `receipt` tells `WAIT` how many nodes have acknowledged it.
     pub fn complete(
         &mut self,
-        first_sequence: u32,
-        outcome: &Outcome,
+        sequence: u32,
+        outcome: Outcome,
         receipt: Option<Receipt>,
         tick: &mut Tick<'_>,
     ) {
-        if let Some(read) = self.take_collection_read(first_sequence) {
-            return self.complete_collection_read(read, outcome, tick);
-        }
-        for index_in_batch in 0..self.take_batch_size(first_sequence) {
-            let (sequence, receipt) =
-                (first_sequence.wrapping_add(index_in_batch.into()), receipt.filter(|_| index_in_batch == 0));
-            self.complete_one(sequence, usize::from(index_in_batch), outcome, receipt, tick);
+        // An unknown sequence number belongs to a closed connection that had the same index.
+        let Some((pending, _)) = self.pipeline.pending(sequence) else { return };
+        receipt.into_iter().for_each(|receipt| self.acknowledgments.add(receipt));
+        match (outcome, self.pipeline.take_retained(sequence)) {
+            (Outcome::Record(record), request) => {
+                self.complete_read(sequence, &pending, request.as_deref(), &record, tick)
+            }
+            (Outcome::Failed(Failure::LargeCollection), Some(request)) if pending.access == Access::Read => {
+                self.read_in_task(sequence, pending.command, *request, tick);
+            }
+            (outcome @ (Outcome::Written(_) | Outcome::RmwDone(_)), Some(request)) => {
+                self.invalidate_and_complete(sequence, &request, outcome, tick);
+            }
+            (Outcome::Written(_), None) => self.complete_with(sequence, |writer| writer.ok(), None, tick),
+            (Outcome::RmwDone(reply), None) => {
+                let unanswered = self.complete_rmw(sequence, Ok(reply), tick);
+                self.fail_chain(unanswered, &MISSING_REPLY.into(), tick);
+            }
+            (outcome, _) => self.fail_chain(Some(sequence), &outcome_error(outcome).into(), tick),
         }
     }
 
-    /// Completes the command with the number `sequence`. `index_in_batch` is the command's position in its
-    /// batch.
-    fn complete_one(
+    fn complete_read(
         &mut self,
         sequence: u32,
-        index_in_batch: usize,
-        outcome: &Outcome,
-        receipt: Option<Receipt>,
+        pending: &PendingCommand,
+        request: Option<&RetainedRequest>,
+        record: &Record,
+        tick: &Tick<'_>,
+    ) {
+        let now = tick.now.wall;
+        self.connections.metrics.count_lookup(record.is_live(now));
+        let Some(RetainedRequest { arguments, .. }) = request else {
+            self.pipeline.complete_with_value(sequence, record, now);
+            return self.record_completion(sequence, pending.command, pending.started_us, tick);
+        };
+        if let ReplyShape::Read(reply) = pending.shape {
+            return self.complete_reply(
+                sequence,
+                &reply(record, arguments.args(), now).unwrap_or_else(Reply::from),
+                tick,
+            );
+        }
+        let command = pending.command.collection_command().expect("any other read is on a collection");
+        let result =
+            (command.run)(&mut key_view(record, now, rand::random()), &Vec::from_iter(arguments.from(2)));
+        self.complete_on_collection(sequence, &result, tick);
+    }
+
+    /// Runs a read of a large collection again as a task, which can read a part of it, or move to its primary.
+    fn read_in_task(
+        &self,
+        sequence: u32,
+        command: &'static CommandSpec,
+        request: RetainedRequest,
+        tick: &Tick<'_>,
+    ) {
+        let (worker, connections, index) = (Rc::clone(tick.worker), Rc::clone(&self.connections), self.index);
+        let cx = CommandContext::without_connection(worker, connections, request.db, request.levels);
+        tokio::task::spawn_local(async move {
+            let reply = execute(&cx, command, &request.arguments).await.unwrap_or_else(Reply::from);
+            cx.connections().with_session(cx.worker(), index, |session, tick| {
+                session.complete_reply(sequence, &reply, tick)
+            });
+        });
+    }
+
+    /// Completes a write once this node's clients that cache its key have been sent their invalidations.
+    fn invalidate_and_complete(
+        &mut self,
+        sequence: u32,
+        request: &RetainedRequest,
+        outcome: Outcome,
         tick: &mut Tick<'_>,
     ) {
-        if let Some((command, started_us)) = self.pipeline.complete(sequence, outcome, tick.now.wall.0) {
-            // The receipt is recorded only now that the pipeline has confirmed that `sequence` is one of its
-            // commands. An outcome with an unknown sequence number could belong to a closed connection that
-            // had the same index in the worker's connection table.
-            if let Some(receipt) = receipt {
-                self.acknowledgments.add(receipt);
-            }
-            self.record_completion(sequence, command, started_us, tick);
-            match outcome {
-                Outcome::Record(record) => {
-                    self.connections.metrics.count_lookup(record.is_live(tick.now.wall));
-                }
-                Outcome::Failed(failure) => self.count_failure(command, &failure.to_string()),
-                Outcome::Rejected(error) => self.count_failure(command, &error.to_string()),
-                Outcome::RmwDone(RmwReply::Replies(replies)) => {
-                    if let Some(Err(error)) = replies.get(index_in_batch) {
-                        self.count_failure(command, error.message());
-                    }
-                }
-                _ => {}
-            }
+        let version = if let Outcome::Written(version) = outcome { version } else { UNKNOWN_VERSION };
+        let change = (KeyRef::new(request.db, request.arguments.get(1)), version);
+        let barrier =
+            tracking::invalidate(tick.worker, &self.connections.shared, Some(self.settings.id), |table| {
+                table.on_writes([change].into_iter())
+            });
+        if barrier.is_passed() {
+            return self.complete(sequence, outcome, None, tick);
         }
+        let (worker, connections, index) = (Rc::clone(tick.worker), Rc::clone(&self.connections), self.index);
+        tokio::task::spawn_local(async move {
+            barrier.wait_until_sent().await;
+            connections.with_session(&worker, index, |session, tick| {
+                session.complete(sequence, outcome, None, tick)
+            });
+        });
+    }
+
+    /// Completes the commands of a chain that `result` answers, starting at `sequence`. Returns the next one.
+    fn complete_rmw(
+        &mut self,
+        sequence: u32,
+        result: Result<RmwReply, RmwError>,
+        tick: &Tick<'_>,
+    ) -> Option<u32> {
+        let (pending, next) = self.pipeline.pending(sequence)?;
+        match (pending.shape, result) {
+            (_, Ok(RmwReply::Chain(first, second))) => {
+                let last = self.complete_rmw(sequence, *first, tick)?;
+                return self.complete_rmw(last, Ok(RmwReply::Integer(second)), tick);
+            }
+            (ReplyShape::Collection, Ok(RmwReply::Replies(results))) => {
+                return results.iter().try_fold(sequence, |sequence, result| {
+                    let (_, next) = self.pipeline.pending(sequence)?;
+                    self.complete_on_collection(sequence, result, tick);
+                    next
+                });
+            }
+            (ReplyShape::Rmw { reply: convert, returns_value }, Ok(reply)) => {
+                if returns_value {
+                    self.connections.metrics.count_lookup(reply != RmwReply::Nil);
+                }
+                self.complete_reply(sequence, &convert(reply), tick);
+            }
+            (_, result) => self.complete_reply(
+                sequence,
+                &result.err().map_or(MISSING_REPLY, CommandError::Rmw).into(),
+                tick,
+            ),
+        }
+        next
+    }
+
+    /// Replies with `error` to the command `next`, and to the commands that are chained to it.
+    fn fail_chain(&mut self, mut next: Option<u32>, error: &Reply, tick: &Tick<'_>) {
+        while let Some(sequence) = next {
+            next = self.pipeline.pending(sequence).and_then(|(_, next)| next);
+            self.complete_reply(sequence, error, tick);
+        }
+    }
+
+    fn complete_on_collection(
+        &mut self,
+        sequence: u32,
+        result: &Result<CollectionReply, CollectionError>,
+        tick: &Tick<'_>,
+    ) {
+        match result {
+            Ok(reply) => {
+                self.complete_with(sequence, |writer| write_collection_reply(reply, writer), None, tick)
+            }
+            Err(error) => self.complete_with(
+                sequence,
+                |writer| writer.error(error.message()),
+                Some(error.message()),
+                tick,
+            ),
+        }
+    }
+
+    /// Completes the command with the number `sequence`.
+    pub fn complete_reply(&mut self, sequence: u32, reply: &Reply, tick: &Tick<'_>) {
+        self.complete_task(sequence, reply, &[], tick);
     }
 
     /// Completes the command with the number `sequence`, which ran as a task. The client receives `reply`,
@@ -74,7 +198,7 @@ impl Session {
         sequence: u32,
         reply: &Reply,
         invalidations: &[Invalidation],
-        tick: &mut Tick<'_>,
+        tick: &Tick<'_>,
     ) {
         // It is safe to clear `is_changing_subscriptions` unconditionally. A command that sets the flag runs
         // alone on its connection, so if the flag is set, that command is the one that is completing now.
@@ -91,15 +215,14 @@ impl Session {
 
     /// Completes the command with the number `sequence`, using the reply that `write` produces. If that reply
     /// is an error, `error` is its text.
-    pub(in crate::client) fn complete_with(
+    fn complete_with(
         &mut self,
         sequence: u32,
         write: impl FnOnce(&mut Writer<'_>),
         error: Option<&str>,
         tick: &Tick<'_>,
     ) {
-        let completed =
-            self.pipeline.complete_with(sequence, |out, resp, _| write(&mut Writer::new(out, resp)));
+        let completed = self.pipeline.complete_with(sequence, |out, resp| write(&mut Writer::new(out, resp)));
         if let Some((command, started_us)) = completed {
             self.record_completion(sequence, command, started_us, tick);
             if let Some(text) = error {

@@ -1,26 +1,118 @@
-//! Starts the commands that run as async tasks, because they may wait for replicas.
+//! Starts the commands that run in async tasks: transactions, and commands that consist of several operations.
 
 use std::rc::Rc;
+use std::time::Duration;
 
-use gyre_commands::{Flags, ServerCommand};
+use gyre_commands::{CommandSpec, Flags, ServerCommand, Traits};
+use gyre_executor::{Request, Requirements, Transaction, needs_transaction};
 use gyre_protocol::{Args, Reply};
+use smallvec::SmallVec;
 
 use super::{Dispatch, Session};
 use crate::client::commands::CommandContext;
-use crate::client::handlers;
-use crate::client::notifications;
 use crate::client::pipeline::Access;
 use crate::client::render::ReplyShape;
-use crate::client::table::{CommandSpec, Traits};
-use crate::client::transaction_request::{self, TransactionRequest};
+use crate::client::{handlers, transaction};
 use crate::worker::Tick;
 
+/// How often pipelined transactions check whether the client has read enough of its earlier replies.
+const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// A request accepts no further transaction once its arguments take this much memory.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+
+/// Consecutive transactions that have entered the pipeline, but have not been passed to the executor yet.
+pub(super) struct OpenRequest {
+    cx: CommandContext,
+    request: Request,
+    /// The sequence number of each transaction.
+    sequences: SmallVec<[u32; 4]>,
+    bytes: usize,
+    /// How many commands were in flight after the last transaction was added.
+    in_flight: usize,
+}
+
 impl Session {
+    /// Whether an `EXEC` would now start a transaction that does not need the connection.
+    pub(super) fn is_exec_forwardable(&self) -> bool {
+        self.settings.multi.is_some_and(|multi| !multi.is_aborted)
+            && !self.queue.transaction.requirements.contains(Requirements::CONNECTION)
+    }
+
+    /// Adds `command`, or the queued commands if it is `EXEC`, to the open request as one transaction.
+    pub(super) fn start_transaction(
+        &mut self,
+        command: &'static CommandSpec,
+        args: Args<'_>,
+        tick: &mut Tick<'_>,
+    ) -> Dispatch {
+        let (options, in_flight) = (self.settings.client_options(tick.node), self.pipeline.in_flight());
+        let may_extend = |open: &OpenRequest| {
+            open.in_flight == in_flight && open.request.options == options && open.bytes < REQUEST_BYTES_MAX
+        };
+        if !self.open_request.as_ref().is_some_and(may_extend) {
+            self.submit_transactions();
+        }
+        let (key_hash, access) = match Access::of(command, args, options.db) {
+            (_, Access::Barrier) => (0, Access::Transaction),
+            single_key => single_key,
+        };
+        let first_sequence = self.open_request.as_ref().and_then(|open| open.sequences.first().copied());
+        if !self.pipeline.may_join(first_sequence.unwrap_or(self.pipeline.next_sequence()), key_hash, access)
+        {
+            return Dispatch::MustWait;
+        }
+        let transaction = if command.is(ServerCommand::Exec) {
+            self.end_multi().expect("the plan has checked that MULTI is open").1
+        } else {
+            Transaction::of(command, args.to_owned())
+        };
+        let sequence = self.begin(command, args, key_hash, access, ReplyShape::Transaction, tick);
+        let open = self.open_request.get_or_insert_with(|| OpenRequest {
+            cx: CommandContext::new(
+                Rc::clone(tick.worker),
+                Rc::clone(&self.connections),
+                self.index,
+                &self.settings,
+                false,
+            ),
+            request: Request::new(rand::random(), options, []),
+            sequences: SmallVec::new(),
+            bytes: 0,
+            in_flight,
+        });
+        open.in_flight += 1;
+        open.bytes += transaction.memory_bytes();
+        open.sequences.push(sequence);
+        open.request.transactions.push(Rc::new(transaction));
+        Dispatch::Handled
+    }
+
+    /// Passes the open request, if any, to the executor.
+    pub(super) fn submit_transactions(&mut self) {
+        let Some(OpenRequest { cx, request, sequences, .. }) = self.open_request.take() else { return };
+        let permit = Rc::clone(&self.permit);
+        tokio::task::spawn_local(async move {
+            let deliver = async |indexes: &[usize], replies: Vec<Reply>| {
+                cx.complete_all(
+                    indexes.iter().filter_map(|&index| sequences.get(index).copied()).zip(replies),
+                );
+                while indexes.len() < sequences.len()
+                    && cx
+                        .connection()
+                        .is_some_and(|connection| connection.session.borrow().pipeline.is_output_full())
+                {
+                    Box::pin(tokio::time::sleep(OUTPUT_POLL_INTERVAL)).await;
+                }
+            };
+            transaction::submit(&cx, &request, deliver).await;
+            drop(permit);
+        });
+    }
+
     /// Spawns a task that runs `command`, unless it must wait for earlier commands.
     pub(super) fn start_task(
         &mut self,
         command: &'static CommandSpec,
-
         args: Args<'_>,
         tick: &mut Tick<'_>,
     ) -> Dispatch {
@@ -36,41 +128,29 @@ impl Session {
             self.connections.queued_subscription_changes.update(|count| count + 1);
         }
         if command.is(ServerCommand::Exec) {
-            self.running_exec =
-                self.settings.multi.take().map(|multi| (multi, std::mem::take(&mut self.queue)));
+            self.running_exec = self.end_multi();
         }
-        let (arguments, resp) = (args.to_owned(), self.settings.resp);
-        // A blocking command starts a transaction for each attempt that needs one.
-        let is_blocking = command.flags.contains(Flags::BLOCKING);
-        let needs_transaction = !is_blocking
-            && transaction_request::needs_transaction(command, args, tick.config.notify_keyspace_events);
-        let is_reply_cached = self
-            .settings
-            .tracking
-            .as_mut()
-            .is_some_and(|tracking| tracking.record_if_reply_is_cached(command, sequence));
+        let is_transaction = needs_transaction(command, args, tick.config.notify_keyspace_events);
+        let tracking = self.settings.tracking.as_mut();
+        let is_reply_cached =
+            tracking.is_some_and(|tracking| tracking.record_if_reply_is_cached(command, sequence));
         let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
         let cx = CommandContext::new(worker, connections, self.index, &self.settings, is_reply_cached);
-        let permit = Rc::clone(&self.permit);
+        let (arguments, permit) = (args.to_owned(), Rc::clone(&self.permit));
         tokio::task::spawn_local(async move {
-            let _permit = permit;
             if command.has(Traits::CHANGES_SUBSCRIPTIONS) {
                 cx.connections().queued_subscription_changes.update(|count| count - 1);
             }
-            if !needs_transaction {
-                let execution =
-                    async { handlers::run(&cx, command, &arguments).await.unwrap_or_else(Reply::from) };
-                let reply = if is_blocking {
-                    execution.await
-                } else {
-                    notifications::run_and_notify(&cx, command, arguments.args(), std::pin::pin!(execution))
-                        .await
-                };
-                return cx.complete(sequence, &reply);
-            }
-            let txn = Rc::new(TransactionRequest::for_command(&cx, resp, arguments));
-            let reply = Box::pin(txn.submit(&cx)).await;
+            let reply = if command.flags.contains(Flags::BLOCKING) {
+                // A blocking command starts a transaction for each attempt that needs one.
+                handlers::run(&cx, command, &arguments).await.unwrap_or_else(Reply::from)
+            } else if is_transaction {
+                Box::pin(transaction::submit_one(&cx, Transaction::of(command, arguments))).await
+            } else {
+                transaction::run_command(&cx, command, &arguments).await
+            };
             cx.complete(sequence, &reply);
+            drop(permit);
         });
         Dispatch::Handled
     }

@@ -48,11 +48,33 @@ impl Patch {
             if std::mem::replace(&mut current_version, version) != version {
                 patch.set_version(version);
             }
-            patch.put_id(id);
-            varint::put(&mut patch.0, content.map_or(0, |content| content.len() as u64 + 1));
-            patch.0.extend_from_slice(content.unwrap_or_default());
+            patch.put_entry(id, content);
         }
         patch
+    }
+
+    /// A copy of the patch `encoded` that sets the collection's expiry to `expiry`, whether or not `encoded` sets it.
+    ///
+    /// # Panics
+    /// If `encoded` is malformed.
+    pub fn with_expiry(encoded: &[u8], expiry: Option<UnixMillis>) -> Patch {
+        let mut patch = Patch(Vec::with_capacity(encoded.len() + size_of::<ElementId>()));
+        patch.set_expiry(expiry);
+        let mut current_version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
+        let entries = Patch::decode(encoded, current_version).expect("the patch is valid");
+        for entry in entries.iter().filter(|entry| entry.id != ElementId::EXPIRY) {
+            if std::mem::replace(&mut current_version, entry.version) != entry.version {
+                patch.set_version(entry.version);
+            }
+            patch.put_entry(entry.id, entry.content);
+        }
+        patch
+    }
+
+    fn put_entry(&mut self, id: ElementId, content: Option<&[u8]>) {
+        self.put_id(id);
+        varint::put(&mut self.0, content.map_or(0, |content| content.len() as u64 + 1));
+        self.0.extend_from_slice(content.unwrap_or_default());
     }
 
     /// Whether the patch has no entries.

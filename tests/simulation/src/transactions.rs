@@ -269,7 +269,7 @@ impl World {
                 &mut write_set,
                 &ProgramEnv { now: now.wall, actor, writer_id: &|key| core.writer_id(key), stamp: &stamp },
             );
-            let parts = write_set.into_parts();
+            let parts = write_set.take_parts();
             let rows = parts
                 .iter()
                 .filter(|part| !part.rows.is_absent())

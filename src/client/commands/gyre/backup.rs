@@ -71,7 +71,7 @@ async fn create_backup_checkpoint(cx: &CommandContext, dir: PathBuf) -> CommandR
     }
     let (store, checkpoint_dir, now) = (Arc::clone(&cx.node().store), dir.clone(), cx.now());
     let files = run_blocking(move || create_and_list_checkpoint(&store, &checkpoint_dir)).await?;
-    spawn_local(remove_when_disconnected(cx.copy(), dir));
+    spawn_local(remove_when_disconnected(cx.clone(), dir));
     let id = Reply::text(cx.node().id.to_string());
     Ok(Reply::map([("id", id), ("taken-at-ms", number(now.0)), ("files", files)]))
 }

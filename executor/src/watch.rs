@@ -10,11 +10,11 @@ const CLOCK_SKEW_MAX_MS: u64 = 2_000;
 pub struct WatchedKey {
     pub db: u8,
     pub key: Vec<u8>,
-    pub(super) digest: u64,
+    pub(crate) digest: u64,
     /// If the key is a collection, an element with a later timestamp than this counts as a change, even if
     /// the digest is the same. The digest stays the same if an element is added and then removed again.
-    pub(super) change_threshold: Hlc,
-    pub(super) existed: bool,
+    pub(crate) change_threshold: Hlc,
+    pub(crate) existed: bool,
 }
 
 impl WatchedKey {
@@ -41,7 +41,7 @@ impl WatchedKey {
     }
 
     /// Whether the key has neither changed nor expired, given the latest flush version of its database.
-    pub(super) fn is_unchanged(&self, record: &Record, now: UnixMillis, flush_version: Version) -> bool {
+    pub(crate) fn is_unchanged(&self, record: &Record, now: UnixMillis, flush_version: Version) -> bool {
         if record.is_live(now) != self.existed {
             return false;
         }

@@ -1,0 +1,310 @@
+//! One attempt to run a batch of transactions.
+//!
+//! Commands run optimistically, and buffer their writes in the attempt's *write set*, where later commands see
+//! them. If the commit finds that a key has changed since it was read, the commands run again in a new attempt,
+//! so they must have no visible effect before the commit.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use gyre_cluster::coordinator::Coordinator;
+use gyre_cluster::key::KeyBuf;
+use gyre_cluster::level::{Consistency, Level};
+use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::rmw::Rmw;
+use gyre_cluster::time::{MonoMicros, Now};
+use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
+use gyre_protocol::Reply;
+use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, Store};
+use hashbrown::HashSet;
+
+use crate::watch::WatchedKey;
+
+/// An attempt yields to the event loop at this interval.
+const TIME_SLICE: Duration = Duration::from_millis(5);
+/// Within one command, an attempt reads the clock once per this many accesses to keys.
+const ACCESSES_PER_CLOCK_CHECK: usize = 16;
+/// The maximum number of reads that an attempt has in flight.
+const READS_IN_FLIGHT_MAX: usize = 128;
+/// The failure that reads and writes return once their attempt has been interrupted. No client receives it.
+const INTERRUPTED: Failure = Failure::TransactionAborted;
+
+/// What an [`Attempt`] needs from its worker.
+pub trait KeyAccess {
+    /// The host's own state for one attempt, which is dropped with the attempt.
+    type AttemptState: Default;
+
+    /// The current time.
+    fn time(&self) -> Now;
+
+    /// Runs a read-only query on the worker's coordinator.
+    fn inspect<R>(&self, query: impl FnOnce(&Coordinator) -> R) -> R;
+
+    /// The node's store, which the executor reads only without blocking.
+    fn store(&self) -> &Store;
+
+    /// Runs [`Coordinator::read`].
+    fn read_replicas(&self, key: KeyRef<'_>, level: Level) -> impl Future<Output = Outcome>;
+
+    /// Lets the worker serve other clients.
+    fn yield_now(&self) -> impl Future<Output = ()>;
+
+    /// Charges `record`, which stays in the read set, to the memory budget. The error is the client's reply.
+    fn charge_read(&self, state: &Self::AttemptState, key: KeyRef<'_>, record: &Record) -> Result<(), Reply>;
+
+    /// Like [`KeyAccess::charge_read`], for a buffer that has changed its size from `old_bytes` to `new_bytes`.
+    fn charge_resize(
+        &self,
+        state: &Self::AttemptState,
+        old_bytes: usize,
+        new_bytes: usize,
+    ) -> Result<(), Reply>;
+}
+
+/// From where an attempt reads its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadSource {
+    /// From one replica, preferably the local one. The other replicas validate the reads at the commit.
+    OneReplica,
+    /// At the client's consistency level.
+    ClientLevel,
+    /// Like `ClientLevel`, after a read at ALL that repairs every replica. A replica that is behind on one key
+    /// rejects the whole commit, and a quorum read might never repair it.
+    AllReplicas,
+}
+
+/// Why an attempt must not commit.
+#[derive(Clone, Debug)]
+pub(crate) enum Interruption {
+    /// A read has failed or a limit was exceeded. The transaction that has caused it receives this error.
+    Failed(Reply),
+    /// The running transaction has timed out, or its script was killed. It does not run again.
+    Stopped,
+    /// The attempt must run again, and read at the client's consistency level.
+    StaleRead,
+    /// The attempt needs this large collection, which this node does not store.
+    RemoteCollection(KeyBuf),
+}
+
+/// The state of one attempt. `S` is the host's [`KeyAccess::AttemptState`].
+pub struct Attempt<S> {
+    /// The buffered writes, together with the *read set*: the records that the attempt has read.
+    pub write_set: RefCell<WriteSet>,
+    pub state: S,
+    /// When the running transaction started. Its commands all see this time.
+    started_at: Cell<Now>,
+    read_level: Level,
+    read_source: ReadSource,
+    /// Whether the batch can still move to another node.
+    may_move: bool,
+    pub(crate) interruption: RefCell<Option<Interruption>>,
+    /// When the attempt started, or last yielded to the event loop.
+    slice_started_at: Cell<MonoMicros>,
+    access_count: Cell<usize>,
+}
+
+impl<S: Default> Attempt<S> {
+    pub(crate) fn new(now: Now, read_level: Level, read_source: ReadSource, may_move: bool) -> Attempt<S> {
+        Attempt {
+            write_set: RefCell::default(),
+            state: S::default(),
+            started_at: Cell::new(now),
+            read_level,
+            read_source,
+            may_move,
+            interruption: RefCell::default(),
+            slice_started_at: Cell::new(now.mono),
+            access_count: Cell::new(0),
+        }
+    }
+
+    pub(crate) fn begin_transaction(&self, now: Now) {
+        self.started_at.set(Now { wall: now.wall.max(self.started_at().wall), ..now });
+    }
+
+    /// When the running transaction started.
+    pub fn started_at(&self) -> Now {
+        self.started_at.get()
+    }
+
+    /// Lets the worker serve other clients, if the attempt has used up its time slice at `now`.
+    pub async fn yield_if_due(&self, host: &impl KeyAccess, now: MonoMicros) {
+        if now.since(self.slice_started_at.get()) >= TIME_SLICE {
+            host.yield_now().await;
+            self.slice_started_at.set(host.time().mono);
+        }
+    }
+
+    /// Reads `key`, including the attempt's own writes. The outcome is a record or a failure.
+    pub async fn read(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> Outcome {
+        if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
+            return Outcome::Failed(INTERRUPTED);
+        }
+        Outcome::Record(
+            self.write_set.borrow().get(key).expect("the key was read").clone().detach_from_cache(),
+        )
+    }
+
+    /// Applies `rmw` to `key`, and buffers the result. The outcomes are those of
+    /// [`Coordinator::read_modify_write`].
+    pub async fn rmw(
+        &self,
+        host: &impl KeyAccess<AttemptState = S>,
+        key: KeyRef<'_>,
+        rmw: &Rmw<'_>,
+    ) -> Outcome {
+        if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
+            return Outcome::Failed(INTERRUPTED);
+        }
+        let (write_set, now) = (&mut *self.write_set.borrow_mut(), self.started_at());
+        let old_bytes = write_set.written_bytes();
+        let result = host.inspect(|core| {
+            let version_after = &|previous| core.new_version_after(now, previous);
+            let env = WriteSetEnv {
+                now: now.wall,
+                actor: core.actor(),
+                writer_id: core.writer_id(key),
+                version_after,
+            };
+            write_set.apply_rmw(key, rmw, &env)
+        });
+        match (host.charge_resize(&self.state, old_bytes, write_set.written_bytes()), result) {
+            (Err(error), _) => self.abort(error),
+            (_, Err(error)) if error.exceeds_key_name_limit() => self.abort(Reply::error(error.to_string())),
+            (_, result) => return result.map_or_else(Outcome::Rejected, Outcome::RmwDone),
+        }
+        Outcome::Failed(INTERRUPTED)
+    }
+
+    /// Adds `keys` to the read set concurrently. If they were read one at a time, each read would wait
+    /// separately for a CPU cache miss, the disk or another node. A failure interrupts the attempt.
+    pub async fn preload(
+        &self,
+        host: &impl KeyAccess<AttemptState = S>,
+        keys: impl Iterator<Item = KeyRef<'_>>,
+    ) {
+        let keys = Vec::from_iter(keys.filter(|key| self.write_set.borrow().get(*key).is_none()));
+        let mut missing_keys = Vec::new();
+        for chunk in keys.chunks(PREFETCH_KEYS_MAX) {
+            host.store().prefetch(chunk.iter().map(KeyRef::hash64));
+            missing_keys.extend(chunk.iter().copied().filter(|key| !self.try_read_locally(host, *key)));
+            self.yield_if_due(host, host.time().mono).await;
+        }
+        if !missing_keys.is_empty() {
+            let mut distinct_keys = HashSet::new();
+            missing_keys.retain(|key| distinct_keys.insert(*key));
+            stream::iter(missing_keys)
+                .for_each_concurrent(READS_IN_FLIGHT_MAX, |key| self.fetch(host, key))
+                .await;
+        }
+    }
+
+    /// Whether `key` can be accessed without waiting or yielding.
+    fn is_ready(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
+        self.access_count.update(|count| count + 1);
+        let must_yield = self.access_count.get().is_multiple_of(ACCESSES_PER_CLOCK_CHECK)
+            && host.time().mono.since(self.slice_started_at.get()) >= TIME_SLICE;
+        !must_yield && self.try_read_locally(host, key)
+    }
+
+    /// Adds `key` to the read set. Returns `false` if the attempt has been interrupted.
+    async fn load(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
+        self.yield_if_due(host, host.time().mono).await;
+        if self.write_set.borrow().get(key).is_none() {
+            self.fetch(host, key).await;
+        }
+        !self.is_interrupted()
+    }
+
+    /// Tries to add `key` to the read set from this node's memory. Returns whether the key can now be accessed.
+    fn try_read_locally(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
+        if !self.is_interrupted() && self.write_set.borrow().get(key).is_none() {
+            if self.read_source != ReadSource::OneReplica || !host.inspect(|core| core.is_replica_of(key)) {
+                return false;
+            }
+            let Ok(Some(record)) = host.store().try_read(key.with_projection(Projection::Whole)) else {
+                return false;
+            };
+            self.add_to_read_set(host, key, record);
+        }
+        !self.is_interrupted()
+    }
+
+    fn add_to_read_set(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>, record: Record) {
+        match host.charge_read(&self.state, key, &record) {
+            Ok(()) => self.write_set.borrow_mut().add_to_read_set(key, record),
+            Err(error) => self.abort(error),
+        }
+    }
+
+    /// Reads `key` through the coordinator, and either adds it to the read set or interrupts the attempt.
+    async fn fetch(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) {
+        if self.is_interrupted() {
+            return;
+        }
+        let may_move = self.may_move && !host.inspect(|core| core.is_replica_of(key));
+        let key = key.with_projection(if may_move { Projection::WholeIfReady } else { Projection::Whole });
+        let mut level = self.read_level;
+        match self.read_source {
+            ReadSource::OneReplica => level.consistency = Consistency::One,
+            ReadSource::ClientLevel => {}
+            // This read fails if a replica is down, which is harmless: the commit cannot use that replica.
+            ReadSource::AllReplicas => drop(host.read_replicas(key, Level::strict(Consistency::All)).await),
+        }
+        match host.read_replicas(key, level).await {
+            Outcome::Record(record) => self.add_to_read_set(host, key, record),
+            Outcome::Failed(Failure::LargeCollection) if may_move => {
+                self.interrupt(Interruption::RemoteCollection(KeyBuf::of(key)));
+            }
+            Outcome::Failed(failure) => self.abort(Reply::error(failure.to_string())),
+            other => unreachable!("unexpected outcome of a read: {other:?}"),
+        }
+    }
+
+    fn interrupt(&self, interruption: Interruption) {
+        self.interruption.borrow_mut().get_or_insert(interruption);
+    }
+
+    /// Whether the attempt will be discarded, so that further commands need not run.
+    pub fn is_interrupted(&self) -> bool {
+        self.interruption.borrow().is_some()
+    }
+
+    /// Makes the running transaction fail with `error`, without any effect.
+    pub fn abort(&self, error: Reply) {
+        self.interrupt(Interruption::Failed(error));
+    }
+
+    /// Discards the writes of the running transaction, which has timed out or whose script was killed. Its
+    /// reply is final, and the other transactions of the batch run again.
+    pub fn stop_transaction(&self) {
+        self.interruption.replace(Some(Interruption::Stopped));
+    }
+
+    /// Runs the batch again, with reads at the client's consistency level.
+    pub fn retry(&self) {
+        self.interrupt(Interruption::StaleRead);
+    }
+
+    /// Whether none of the `watched` keys has changed. A change that only a single replica shows may be a stale
+    /// read, so in that case the batch also [runs again](Attempt::retry).
+    pub async fn are_unchanged(
+        &self,
+        host: &impl KeyAccess<AttemptState = S>,
+        watched: &[WatchedKey],
+    ) -> bool {
+        for key in watched {
+            let Outcome::Record(record) = self.read(host, KeyRef::new(key.db, &key.key)).await else {
+                return false;
+            };
+            if !key.is_unchanged(&record, self.started_at().wall, host.store().flush_version(key.db)) {
+                if self.read_source == ReadSource::OneReplica {
+                    self.retry();
+                }
+                return false;
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,285 @@
+//! Runs a batch of requests on one write set, commits it, and retries it.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use futures_util::future::{Either, join_all, select};
+use gyre_cluster::key::KeyBuf;
+use gyre_cluster::message::{Levels, RequestId};
+use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_protocol::Reply;
+
+use crate::attempt::{Attempt, Interruption, ReadSource};
+use crate::host::{Commit, Host};
+use crate::request::{Batching, Request};
+
+/// A batch that keeps conflicting is retried for at least this long.
+const RETRY_DURATION_MIN: Duration = Duration::from_secs(2);
+/// A batch that keeps conflicting gets at least this many attempts, however long they take.
+const ATTEMPTS_MIN: usize = 4;
+/// After this many conflicts, a batch that has read stale data reads from [all replicas](ReadSource).
+const CONFLICTS_BEFORE_READ_ALL: usize = 2;
+/// An attempt starts no further transaction once it has run for this long.
+const ATTEMPT_DURATION_MAX: Duration = Duration::from_millis(10);
+/// An attempt starts no further transaction once its rows and replies have this size.
+const ATTEMPT_BYTES_MAX: usize = 1 << 20;
+/// If the commands of requests with different keys take longer than this, the batch is given up, so that one
+/// slow transaction does not delay unrelated clients.
+const SHARED_DURATION_MAX: Duration = Duration::from_millis(50);
+
+const TOO_MANY_CONFLICTS: &str =
+    "UNAVAILABLE the transaction kept conflicting with concurrent writes to its keys: try again";
+
+/// A request that has been admitted to a worker.
+pub(crate) struct Entry<H: Host> {
+    pub(crate) host: H,
+    pub(crate) request: Request,
+    /// The replies of the latest attempt, for the transactions that it has run.
+    pub(crate) replies: Vec<Reply>,
+    /// The reply of a stopped transaction. That transaction and the later ones have been removed from `request`.
+    stop_reply: Option<Reply>,
+    /// Charges the request's arguments to the memory budget while the request waits for another batch.
+    pub(crate) queued_memory: Option<Box<H::AttemptState>>,
+    sender: oneshot::Sender<Vec<Reply>>,
+}
+
+impl<H: Host> Entry<H> {
+    pub(crate) fn new(host: H, request: Request, sender: oneshot::Sender<Vec<Reply>>) -> Entry<H> {
+        Entry { host, request, replies: Vec::new(), stop_reply: None, queued_memory: None, sender }
+    }
+
+    /// Leaves all transactions but the first for the client's next request.
+    pub(crate) fn keep_first_transaction(&mut self) {
+        if self.request.transactions.len() > 1 {
+            self.request.transactions.truncate(1);
+            self.stop_reply = None;
+        }
+    }
+
+    /// Sends `replies` to the client.
+    pub(crate) fn finish(mut self) {
+        if self.replies.len() == self.request.transactions.len() {
+            self.replies.extend(self.stop_reply);
+        }
+        // The receiver is gone only if the worker is stopping.
+        let _ = self.sender.send(self.replies);
+    }
+
+    /// Replies with `error` to every transaction.
+    pub(crate) fn fail(mut self, error: Reply) {
+        self.replies = vec![error; self.request.transactions.len()];
+        self.finish();
+    }
+}
+
+/// How a batch has ended. Unless it is `Done`, the batch has had no effect.
+pub(crate) enum BatchResult {
+    /// The replies of the entries are final. An entry without replies has not run.
+    Done,
+    /// The batch has [taken too long](SHARED_DURATION_MAX).
+    TooSlow,
+    /// The batch, which is not contended yet, has conflicted while it tried to write these keys.
+    Conflict(Vec<KeyBuf>),
+    /// At least one transaction fails with this error.
+    Failed(Reply),
+    /// At least one transaction needs this large collection, which this node does not store.
+    RemoteCollection(KeyBuf),
+}
+
+/// Runs `entries`, which have the same levels and the same [`Batching`]. An entry that ends early is removed.
+pub(crate) async fn run<H: Host>(entries: &mut Vec<Entry<H>>) -> BatchResult {
+    let first = entries.first().expect("a batch is not empty");
+    let (host, levels, batching) = (first.host.clone(), first.request.levels(), first.request.batching);
+    let mut batch = Batch {
+        host,
+        levels,
+        batching,
+        entries,
+        read_source: ReadSource::OneReplica,
+        retry_id: None,
+        conflict_count: 0,
+        written_keys: Vec::new(),
+    };
+    let result = batch.run().await;
+    if let retry_id @ Some(_) = batch.retry_id {
+        // An empty commit releases the locks that the last attempt has kept.
+        batch.host.commit(Commit { parts: Vec::new(), levels, has_fresh_reads: true, retry_id }).await;
+    }
+    if !matches!(result, BatchResult::Done) {
+        entries.iter_mut().for_each(|entry| entry.replies = Vec::new());
+    }
+    result
+}
+
+/// The state that a batch keeps from one attempt to the next.
+struct Batch<'e, H: Host> {
+    host: H,
+    levels: Levels,
+    batching: Batching,
+    entries: &'e mut Vec<Entry<H>>,
+    read_source: ReadSource,
+    /// Identifies the key locks and the priority that the previous attempt has kept.
+    retry_id: Option<RequestId>,
+    conflict_count: usize,
+    /// The keys that the latest attempt has tried to write.
+    written_keys: Vec<KeyBuf>,
+}
+
+impl<H: Host> Batch<'_, H> {
+    async fn run(&mut self) -> BatchResult {
+        let (host, mut commit_count) = (self.host.clone(), 0);
+        let started_at = host.time().mono;
+        while !self.entries.is_empty() {
+            let may_move = self.entries.iter().any(|entry| entry.request.may_move());
+            let attempt =
+                Rc::new(Attempt::new(host.time(), self.levels.read_level(), self.read_source, may_move));
+            if self.batching != Batching::ByReplicas || self.entries.len() == 1 {
+                self.execute(&attempt).await;
+            } else if let Either::Right(_) =
+                select(pin!(self.execute(&attempt)), pin!(host.sleep(SHARED_DURATION_MAX))).await
+            {
+                return BatchResult::TooSlow;
+            }
+            match attempt.interruption.take() {
+                Some(Interruption::Failed(error)) => return BatchResult::Failed(error),
+                Some(Interruption::RemoteCollection(key)) => return BatchResult::RemoteCollection(key),
+                Some(Interruption::Stopped) => self.remove_stopped_transaction(),
+                Some(Interruption::StaleRead) => {
+                    // Reads at the client's level wait for other transactions, which may need these locks.
+                    self.retry_id.into_iter().for_each(|retry_id| host.release_retry_locks(retry_id));
+                    self.read_source = self.fresh_read_source();
+                }
+                None if self.remove_abandoned_entries().await => {}
+                None => {
+                    if let Some(result) = self.commit(&attempt).await {
+                        return result;
+                    }
+                    commit_count += 1;
+                    if commit_count >= ATTEMPTS_MIN && host.time().mono.since(started_at) > RETRY_DURATION_MIN
+                    {
+                        return self.fail_executed(&Reply::error(TOO_MANY_CONFLICTS));
+                    }
+                }
+            }
+        }
+        BatchResult::Done
+    }
+
+    /// Runs the transactions in order, until the attempt is interrupted or has reached its limits.
+    async fn execute(&mut self, attempt: &Rc<Attempt<H::AttemptState>>) {
+        for entry in self.entries.iter_mut() {
+            entry.replies.clear();
+            entry.queued_memory = None;
+        }
+        if self.read_source != ReadSource::OneReplica {
+            attempt.preload(&self.host, self.written_keys.iter().map(KeyBuf::key)).await;
+        }
+        if transaction_count(self.entries) > 1 {
+            attempt.preload(&self.host, self.entries.iter().flat_map(|entry| entry.request.keys())).await;
+        }
+        let (mut now, mut reply_bytes, mut is_full) = (self.host.time(), 0, false);
+        let started_at = now.mono;
+        for Entry { host, request, replies, stop_reply, .. } in self.entries.iter_mut() {
+            replies.reserve(request.transactions.len());
+            for transaction in &request.transactions {
+                // The reply of a stopped transaction can be sent only after the replies of all earlier ones.
+                if attempt.is_interrupted() || is_full && stop_reply.is_none() {
+                    return;
+                }
+                attempt.begin_transaction(now);
+                let reply = host.run(attempt, request, transaction).await;
+                reply_bytes += reply.memory_bytes();
+                replies.push(reply);
+                now = host.time();
+                is_full = now.mono.since(started_at) > ATTEMPT_DURATION_MAX
+                    || reply_bytes + attempt.write_set.borrow().written_bytes() > ATTEMPT_BYTES_MAX;
+            }
+        }
+    }
+
+    /// Removes the transaction that ran last, and the later ones of its request.
+    fn remove_stopped_transaction(&mut self) {
+        let entry =
+            self.entries.iter_mut().rfind(|entry| !entry.replies.is_empty()).expect("a transaction has run");
+        entry.stop_reply = entry.replies.pop();
+        entry.request.transactions.truncate(entry.replies.len());
+        self.entries.extract_if(.., |entry| entry.request.transactions.is_empty()).for_each(Entry::finish);
+    }
+
+    /// Fails the delayed requests for which the client's node is [no longer waiting](crate::forwarding), or
+    /// cannot be asked. Returns whether there were any, in which case the attempt must be discarded.
+    async fn remove_abandoned_entries(&mut self) -> bool {
+        let (host, now) = (&self.host, self.host.time().wall);
+        let checks = self.entries.iter().filter(|entry| !entry.replies.is_empty()).filter_map(|entry| {
+            let (id, forwarded_by) = (entry.request.part_id, entry.request.forwarded_by?);
+            let check = async move { (!host.is_awaited(forwarded_by.node, id).await).then_some(id) };
+            forwarded_by.needs_confirmation(now).then_some(check)
+        });
+        let abandoned_ids = Vec::from_iter(join_all(Vec::from_iter(checks)).await.into_iter().flatten());
+        for entry in self.entries.extract_if(.., |entry| abandoned_ids.contains(&entry.request.part_id)) {
+            entry.fail(Reply::error(Failure::TransactionAborted.to_string()));
+        }
+        !abandoned_ids.is_empty()
+    }
+
+    /// Commits `attempt`. Returns `None` if the batch must run again.
+    async fn commit(&mut self, attempt: &Attempt<H::AttemptState>) -> Option<BatchResult> {
+        self.written_keys = attempt.write_set.borrow().written_keys().map(|(key, ..)| key.clone()).collect();
+        let (parts, retry_id) = (attempt.write_set.borrow_mut().take_parts(), self.retry_id.take());
+        let (outcome, receipt) = if parts.is_empty() && retry_id.is_none() {
+            (Outcome::Committed, None)
+        } else {
+            let has_fresh_reads = self.read_source != ReadSource::OneReplica;
+            self.host.commit(Commit { parts, levels: self.levels, has_fresh_reads, retry_id }).await
+        };
+        if let Some(receipt) = receipt {
+            let writers = self
+                .entries
+                .iter()
+                .filter(|entry| !entry.replies.is_empty() && !entry.request.is_read_only());
+            writers.for_each(|entry| entry.host.add_receipt(receipt));
+        }
+        Some(match outcome {
+            Outcome::Committed => match self.host.after_commit(attempt, &self.written_keys).await {
+                Ok(()) => BatchResult::Done,
+                Err(error) => self.fail_executed(&error),
+            },
+            Outcome::Aborted { retry_id, needs_fresh_reads, is_conflict } => {
+                self.conflict_count += usize::from(is_conflict);
+                self.retry_id = Some(retry_id);
+                self.read_source =
+                    if needs_fresh_reads { self.fresh_read_source() } else { ReadSource::OneReplica };
+                if !is_conflict || self.batching == Batching::Contended {
+                    return None;
+                }
+                BatchResult::Conflict(std::mem::take(&mut self.written_keys))
+            }
+            // The outcome is unknown, so no transaction may run again.
+            Outcome::Failed(failure @ (Failure::Timeout { .. } | Failure::Overloaded)) => {
+                self.fail_executed(&Reply::error(failure.to_string()))
+            }
+            Outcome::Failed(failure) => BatchResult::Failed(Reply::error(failure.to_string())),
+            other => unreachable!("unexpected outcome of a commit: {other:?}"),
+        })
+    }
+
+    fn fresh_read_source(&self) -> ReadSource {
+        if self.conflict_count < CONFLICTS_BEFORE_READ_ALL {
+            ReadSource::ClientLevel
+        } else {
+            ReadSource::AllReplicas
+        }
+    }
+
+    /// Replaces the reply of every transaction that has run with `error`.
+    fn fail_executed(&mut self, error: &Reply) -> BatchResult {
+        self.entries.iter_mut().for_each(|entry| entry.replies.fill(error.clone()));
+        BatchResult::Done
+    }
+}
+
+pub(crate) fn transaction_count<H: Host>(entries: &[Entry<H>]) -> usize {
+    entries.iter().map(|entry| entry.request.transactions.len()).sum()
+}

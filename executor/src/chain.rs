@@ -1,0 +1,96 @@
+//! Combines a connection's pipelined commands on one key into one read-modify-write.
+//!
+//! The commands must take effect in order, so separately each would wait for the reply to the previous one.
+//! Combined, they stay in order whichever node acts as the primary, and cost one round trip.
+
+use gyre_cluster::coordinator::{Coordinator, Shell, Tag};
+use gyre_cluster::key::KeyBuf;
+use gyre_cluster::message::Levels;
+use gyre_cluster::time::Now;
+use gyre_commands::rmw::{Rmw, limits, put_command};
+use gyre_protocol::Args;
+use gyre_storage::KeyRef;
+
+/// A chain accepts no further command once its encoded commands have reached this size.
+const CHAIN_BYTES_MAX: usize = 16 << 10;
+/// The initial capacity of a chain's buffer, in addition to the payload of its first command.
+const SPARE_BYTES: usize = 64;
+
+/// One command of an [`RmwChain`].
+#[derive(Clone, Copy, Debug)]
+pub enum RmwStep<'a> {
+    Rmw(Rmw<'a>),
+    /// The whole request of a command on a collection.
+    Collection(Args<'a>),
+}
+
+/// One read-modify-write or any number of commands on a collection, optionally followed by a command that
+/// [may end a chain](Rmw::may_end_chain), such as `EXPIRE`. These are the sequences that always yield one row.
+#[derive(Debug)]
+pub struct RmwChain {
+    key: KeyBuf,
+    key_hash: u64,
+    levels: Levels,
+    is_collection: bool,
+    /// One encoded [`Rmw`], or two.
+    encoded: Vec<u8>,
+    /// Where the second one starts.
+    second_offset: Option<usize>,
+}
+
+impl RmwChain {
+    /// A chain that starts with `step`.
+    pub fn new(key: KeyRef<'_>, levels: Levels, step: RmwStep<'_>) -> RmwChain {
+        let (rmw, payload_bytes) = match step {
+            RmwStep::Rmw(rmw) => (rmw, rmw.payload_len()),
+            RmwStep::Collection(args) => (Rmw::Collection { commands: &[] }, args.bytes() + args.len()),
+        };
+        let mut encoded = Vec::with_capacity(payload_bytes + SPARE_BYTES);
+        rmw.encode(&mut encoded);
+        if let RmwStep::Collection(args) = step {
+            put_command(&mut encoded, args.arg(0), args.from(2).iter());
+        }
+        let is_collection = matches!(step, RmwStep::Collection(_));
+        RmwChain {
+            key: KeyBuf::of(key),
+            key_hash: key.hash64(),
+            levels,
+            is_collection,
+            encoded,
+            second_offset: None,
+        }
+    }
+
+    /// Whether the chain modifies `key`.
+    pub fn has_key(&self, key: KeyRef<'_>) -> bool {
+        self.key_hash == key.hash64() && self.key.key() == key
+    }
+
+    /// Appends `step`, which has the given `levels`. Returns `false` if it must run separately.
+    pub fn append(&mut self, levels: Levels, step: RmwStep<'_>) -> bool {
+        // The limits on key names reject a whole row, so a command that may exceed them runs alone.
+        let has_capacity = self.encoded.len() < CHAIN_BYTES_MAX
+            && self.key.key().key.len() <= limits::COLLECTION_KEY_BYTES_MAX;
+        match step {
+            _ if levels != self.levels || self.second_offset.is_some() || !has_capacity => return false,
+            RmwStep::Collection(args) if self.is_collection => {
+                put_command(&mut self.encoded, args.arg(0), args.from(2).iter());
+            }
+            RmwStep::Rmw(rmw) if rmw.may_end_chain() => {
+                self.second_offset = Some(self.encoded.len());
+                rmw.encode(&mut self.encoded);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    /// Starts the chain as one [`Coordinator::read_modify_write`].
+    pub fn submit(&self, core: &mut Coordinator, shell: &mut dyn Shell, now: Now, tag: Tag) {
+        let rmw = match self.second_offset.map(|offset| self.encoded.split_at(offset)) {
+            Some((first, second)) => Rmw::Chain { first, second },
+            None => Rmw::decode(&self.encoded).expect("the chain has encoded this RMW"),
+        };
+        core.read_modify_write(shell, now, tag, self.key.key(), &rmw, self.levels);
+    }
+}

@@ -1,0 +1,74 @@
+//! The executor's interface to its environment.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use gyre_cluster::key::KeyBuf;
+use gyre_cluster::message::{Levels, RequestId};
+use gyre_cluster::node::NodeId;
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::Receipt;
+use gyre_cluster::transaction::TransactionPart;
+use gyre_protocol::Reply;
+
+use crate::attempt::{Attempt, KeyAccess};
+use crate::request::{Request, Transaction};
+
+/// Where a request is forwarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Destination {
+    Node(NodeId),
+    /// The worker of this node that has this index.
+    Worker(usize),
+}
+
+/// The arguments of [`Coordinator::commit`](gyre_cluster::coordinator::Coordinator::commit).
+#[derive(Debug)]
+pub struct Commit {
+    pub parts: Vec<TransactionPart>,
+    pub levels: Levels,
+    pub has_fresh_reads: bool,
+    pub retry_id: Option<RequestId>,
+}
+
+/// One client's handle to the worker on which its request runs. A batch does its reads and its commit through
+/// the handle of its first request.
+pub trait Host: KeyAccess + Clone + 'static {
+    /// Runs `task` on this worker, after the tasks that are ready now.
+    fn spawn(&self, task: impl Future<Output = ()> + 'static);
+
+    /// Waits for `duration`.
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
+
+    /// Checks the watched keys of `transaction`, which is part of `request`, and runs its commands in `attempt`.
+    fn run(
+        &self,
+        attempt: &Rc<Attempt<Self::AttemptState>>,
+        request: &Request,
+        transaction: &Transaction,
+    ) -> impl Future<Output = Reply>;
+
+    /// Runs `commit`, and returns its outcome and the receipt that `WAIT` needs.
+    fn commit(&self, commit: Commit) -> impl Future<Output = (Outcome, Option<Receipt>)>;
+
+    /// Runs [`Coordinator::release_retry_locks`](gyre_cluster::coordinator::Coordinator::release_retry_locks).
+    fn release_retry_locks(&self, retry_id: RequestId);
+
+    /// Adds `receipt` to the receipts of the client's writes.
+    fn add_receipt(&self, receipt: Receipt);
+
+    /// Performs the side effects of `attempt`, which has committed `written_keys`. An error replaces the replies.
+    fn after_commit(
+        &self,
+        attempt: &Attempt<Self::AttemptState>,
+        written_keys: &[KeyBuf],
+    ) -> impl Future<Output = Result<(), Reply>>;
+
+    /// Has `destination` pass `request` to [`Executor::run_here`](crate::Executor::run_here), and returns the
+    /// result. If there is no response, returns an error reply for every transaction.
+    fn forward(&self, destination: Destination, request: &Request) -> impl Future<Output = Vec<Reply>>;
+
+    /// Asks `node` whether it is [still waiting](crate::AwaitedTransactions) for the request `id`. Returns
+    /// `false` if the node does not reply.
+    fn is_awaited(&self, node: NodeId, id: u64) -> impl Future<Output = bool>;
+}

@@ -1,0 +1,33 @@
+//! The executor of data commands. A [`Plan`] says whether a command is a single operation of the coordinator or a
+//! transaction, as are `EXEC`, scripts, and commands on several keys. Pipelined read-modify-writes of one key
+//! form an [`RmwChain`].
+//!
+//! A [`Request`] holds the consecutive [`Transaction`]s that one connection has pipelined. The [`Executor`]
+//! routes it to a node that stores its keys. There, the requests that are ready at the same time form a
+//! *batch*. They run one after the other on one write set, without locks, and share one atomic commit, as in
+//! Aria (Lu et al., 2020). Unlike Aria, Gyre validates a batch as a whole, and splits it if it fails.
+//! `docs/decisions/executor.md` gives the reasons and measurements.
+//!
+//! The crate performs no I/O and has no runtime. Its futures wait only for the [`Host`], which the server and
+//! the simulation implement.
+
+mod attempt;
+mod batch;
+mod chain;
+mod forwarding;
+mod host;
+mod plan;
+mod request;
+mod routing;
+mod scheduler;
+mod watch;
+pub mod wire;
+
+pub use attempt::{Attempt, KeyAccess};
+pub use chain::{RmwChain, RmwStep};
+pub use forwarding::{AwaitedTransactions, ForwardedBy};
+pub use host::{Commit, Destination, Host};
+pub use plan::{Plan, needs_transaction};
+pub use request::{ClientOptions, Request, Requirements, Transaction};
+pub use scheduler::{Executor, KeyClaims};
+pub use watch::WatchedKey;

@@ -1,0 +1,54 @@
+//! Chooses how a command is replicated.
+
+use gyre_commands::spec::KeyEvents;
+use gyre_commands::{CommandError, CommandSpec, Flags, Handler, KeyEnv, KeyOp, Traits};
+use gyre_protocol::Args;
+
+/// How a command outside `MULTI` runs.
+pub enum Plan<'a> {
+    /// As one quorum read, blind write or compare-and-set of the key in argument 1.
+    Operation(KeyOp<'a>),
+    /// As one quorum read or compare-and-set of the collection in argument 1.
+    Collection,
+    /// As a [`Transaction`](crate::Transaction).
+    Transaction,
+    /// The command's handler decides, for example because it blocks or needs the connection.
+    Handler,
+}
+
+impl<'a> Plan<'a> {
+    /// The plan for `command` with `args`, while the keyspace events `enabled` are published.
+    ///
+    /// # Errors
+    /// The arguments of a single operation are invalid.
+    #[inline]
+    pub fn of(
+        command: &CommandSpec,
+        args: Args<'a>,
+        env: &KeyEnv,
+        enabled: KeyEvents,
+    ) -> Result<Plan<'a>, CommandError> {
+        let has_events = command.enabled_events(enabled).is_some();
+        Ok(match command.handler {
+            Handler::Key(operation) if !has_events => Plan::Operation(operation(args, env)?),
+            Handler::EachKey(operation) if !has_events && args.len() == 2 => Plan::Operation(operation()),
+            Handler::Collection(_) if !has_events => Plan::Collection,
+            _ if !command.flags.contains(Flags::BLOCKING) && needs_transaction(command, args, enabled) => {
+                Plan::Transaction
+            }
+            _ => Plan::Handler,
+        })
+    }
+}
+
+/// Whether `command` with `args` must run as a transaction: it is a script, accesses several keys, consists of
+/// several steps, or can cause one of the `enabled` keyspace events. For a blocking command, the result applies
+/// to each attempt, which accesses one key at a time however many keys the command names.
+pub fn needs_transaction(command: &CommandSpec, args: Args<'_>, enabled: KeyEvents) -> bool {
+    command.runs_script()
+        || command.has(Traits::MULTI_STEP)
+        || command.is_data_command()
+            && !command.flags.contains(Flags::BLOCKING)
+            && command.keys(args).nth(1).is_some()
+        || command.enabled_events(enabled).is_some() && !command.flags.contains(Flags::NO_MULTI)
+}

@@ -1,0 +1,207 @@
+//! What a client asks the executor to run.
+
+use std::rc::Rc;
+
+use gyre_cluster::message::Levels;
+use gyre_commands::{CommandSpec, Flags, Handler, Traits};
+use gyre_protocol::{OwnedArgs, Resp};
+use gyre_storage::KeyRef;
+use smallvec::SmallVec;
+
+use crate::forwarding::ForwardedBy;
+use crate::watch::WatchedKey;
+
+/// The memory overhead of an argument, summed over all copies that a transaction makes of it.
+const ARGUMENT_OVERHEAD_BYTES: usize = 64;
+
+/// Commands that run atomically, and have one reply.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Transaction {
+    commands: SmallVec<[(&'static CommandSpec, OwnedArgs); 2]>,
+    keys: SmallVec<[DeclaredKey; 2]>,
+    /// The total memory that the arguments take.
+    argument_bytes: usize,
+    pub requirements: Requirements,
+    /// Whether the transaction is an `EXEC`, whose reply is an array.
+    pub is_exec: bool,
+    /// The keys that must not have changed since `WATCH`.
+    pub watched: Vec<WatchedKey>,
+}
+
+bitflags::bitflags! {
+    /// What a transaction needs, beyond reading its declared keys.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Requirements: u8 {
+        /// It may write.
+        const WRITE = 1;
+        /// It keeps its position in the pipeline, because it can access undeclared keys or wake another client.
+        const ORDER = 1 << 1;
+        /// It uses the client's connection, and therefore runs on that connection's worker.
+        const CONNECTION = 1 << 2;
+    }
+}
+
+impl Requirements {
+    fn of(command: &CommandSpec) -> Requirements {
+        let is_per_key =
+            matches!(command.handler, Handler::Key(_) | Handler::EachKey(_) | Handler::Collection(_));
+        let mut requirements = Requirements::empty();
+        requirements.set(Requirements::WRITE, !command.flags.contains(Flags::READONLY));
+        requirements.set(Requirements::ORDER, !is_per_key || command.has(Traits::SIGNALS));
+        requirements
+            .set(Requirements::CONNECTION, !command.is_data_command() && !command.has(Traits::PUBLISHES));
+        requirements
+    }
+}
+
+/// An argument that names a key.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct DeclaredKey {
+    command_index: usize,
+    argument_index: usize,
+    ring_position: u64,
+}
+
+impl Transaction {
+    /// A transaction that consists of one command.
+    pub fn of(command: &'static CommandSpec, arguments: OwnedArgs) -> Transaction {
+        let mut transaction = Transaction::default();
+        transaction.push(command, arguments);
+        transaction
+    }
+
+    /// Appends `command`, whose `arguments` must satisfy its arity.
+    pub fn push(&mut self, command: &'static CommandSpec, arguments: OwnedArgs) {
+        let command_index = self.commands.len();
+        for (argument_index, _) in command.keys(arguments.args()) {
+            let name = arguments.get(argument_index);
+            // The commands of a short transaction usually all name the same key.
+            let previous = self.keys.last().filter(|previous| previous.command_index < command_index);
+            if previous.is_none_or(|previous| self.name_of(previous) != name) {
+                let ring_position = KeyRef::new(0, name).position;
+                self.keys.push(DeclaredKey { command_index, argument_index, ring_position });
+            }
+        }
+        self.requirements |= Requirements::of(command);
+        self.argument_bytes += arguments.args().bytes() + ARGUMENT_OVERHEAD_BYTES * arguments.len();
+        self.commands.push((command, arguments));
+    }
+
+    /// The commands and their arguments, in order.
+    pub fn commands(&self) -> &[(&'static CommandSpec, OwnedArgs)] {
+        &self.commands
+    }
+
+    /// The keys that the commands name, in database `db`. A key may occur more than once.
+    pub fn keys(&self, db: u8) -> impl ExactSizeIterator<Item = KeyRef<'_>> {
+        self.keys.iter().map(move |key| KeyRef::at_position(db, self.name_of(key), key.ring_position))
+    }
+
+    fn name_of(&self, key: &DeclaredKey) -> &[u8] {
+        self.commands.get(key.command_index).expect("a key belongs to a command").1.get(key.argument_index)
+    }
+
+    /// An estimate of the memory that the arguments and watched keys take, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.watched
+            .iter()
+            .fold(self.argument_bytes, |bytes, watched| bytes + watched.key.len() + ARGUMENT_OVERHEAD_BYTES)
+    }
+}
+
+/// The settings of the connection that sent a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientOptions {
+    pub db: u8,
+    pub levels: Levels,
+    /// The RESP version in which the replies are encoded.
+    pub resp: Resp,
+    /// The ID of the ACL user that runs the commands; `None` if they need no authorization.
+    pub user: Option<u64>,
+    /// Whether `user` must have the permission to select `db`.
+    pub needs_select_permission: bool,
+    /// Whether the client's node must be told which keys have changed, to invalidate client-side caches.
+    pub needs_changed_keys: bool,
+}
+
+/// With which other requests a request may share a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Batching {
+    /// With all whose first key has the same replicas.
+    ByReplicas,
+    /// Only with those that have the same first key, because it or its earlier batch is large, slow or failing.
+    ByKey,
+    /// With all other requests that have conflicted. A node runs one such batch at a time.
+    Contended,
+}
+
+/// Consecutive transactions of one client.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Request {
+    /// A random ID that identifies the request on whichever node it runs.
+    pub id: u64,
+    /// A request may be run in several parts, which share `id`. This ID is different for each part.
+    pub(crate) part_id: u64,
+    pub options: ClientOptions,
+    pub transactions: SmallVec<[Rc<Transaction>; 1]>,
+    /// `None` as long as the request has not left the client's node.
+    pub(crate) forwarded_by: Option<ForwardedBy>,
+    pub(crate) batching: Batching,
+    /// Whether the request has been moved to a large collection that it accesses. It then stays on that node.
+    pub(crate) is_pinned: bool,
+    /// How often the request has waited for another batch, or moved to the worker that runs that batch.
+    pub(crate) deferral_count: u8,
+}
+
+impl Request {
+    /// A request that a client of this node has sent.
+    pub fn new(
+        id: u64,
+        options: ClientOptions,
+        transactions: impl IntoIterator<Item = Rc<Transaction>>,
+    ) -> Request {
+        Request {
+            id,
+            part_id: id,
+            options,
+            transactions: transactions.into_iter().collect(),
+            forwarded_by: None,
+            batching: Batching::ByReplicas,
+            is_pinned: false,
+            deferral_count: 0,
+        }
+    }
+
+    /// Whether any transaction has any of `requirements`.
+    pub(crate) fn requires(&self, requirements: Requirements) -> bool {
+        self.transactions.iter().any(|transaction| transaction.requirements.intersects(requirements))
+    }
+
+    /// Whether no transaction writes.
+    pub fn is_read_only(&self) -> bool {
+        !self.requires(Requirements::WRITE)
+    }
+
+    /// Whether the request may continue on another node.
+    pub(crate) fn may_move(&self) -> bool {
+        !self.is_pinned && !self.requires(Requirements::CONNECTION)
+    }
+
+    /// The levels at which the request commits. The client's write level does not affect a read-only request.
+    pub(crate) fn levels(&self) -> Levels {
+        let levels = self.options.levels;
+        if self.is_read_only() { Levels { write: levels.read, ..levels } } else { levels }
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = KeyRef<'_>> {
+        self.transactions.iter().flat_map(|transaction| transaction.keys(self.options.db))
+    }
+
+    pub(crate) fn key_count(&self) -> usize {
+        self.transactions.iter().map(|transaction| transaction.keys.len()).sum()
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.transactions.iter().map(|transaction| transaction.memory_bytes()).sum()
+    }
+}

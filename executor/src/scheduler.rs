@@ -1,0 +1,294 @@
+//! Forms the batches of one worker, and decides what happens to the requests of a batch that did not commit.
+//!
+//! A running batch *claims* the declared keys of its requests. A later request that needs a claimed key waits
+//! for that batch, on that batch's worker, and then shares the next batch with the other waiting requests. Many
+//! requests for one key therefore cost one commit per round trip. Claims only avoid conflicts: the validation
+//! at the commit is what isolates transactions.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_channel::oneshot;
+use futures_util::future::join_all;
+use gyre_cluster::key::KeyBuf;
+use gyre_cluster::message::Levels;
+use gyre_cluster::node::NodeId;
+use gyre_protocol::Reply;
+use hashbrown::HashMap;
+use parking_lot::Mutex;
+
+use crate::batch::{self, BatchResult, Entry};
+use crate::forwarding::{AwaitedTransactions, ForwardedBy};
+use crate::host::{Destination, Host};
+use crate::request::{Batching, Request, Requirements};
+use crate::routing::{self, Partition};
+
+/// A batch accepts no further request once its requests have declared this many keys.
+const BATCH_KEYS_MAX: usize = 1_024;
+/// A request that takes more memory than this does not share a batch with requests for other keys.
+const SHARED_REQUEST_BYTES_MAX: usize = 128 << 10;
+/// A request that has been deferred this often stays on its worker, and waits only for its first key. A request
+/// with many keys could otherwise always find one of them claimed.
+const DEFERRALS_MAX: u8 = 8;
+
+/// For the hash of each claimed key, the index of the worker that runs the batch. A node's workers share it.
+#[derive(Default)]
+pub struct KeyClaims(Mutex<HashMap<u64, usize>>);
+
+/// The executor of one worker.
+pub struct Executor<H: Host> {
+    worker_index: usize,
+    claims: Arc<KeyClaims>,
+    awaited: Arc<AwaitedTransactions>,
+    /// The requests for the next batches. If there are any, a task has been spawned to form those batches.
+    ready: RefCell<Vec<Entry<H>>>,
+    /// The requests that wait for a claim of this worker, in their order of arrival.
+    waiting: RefCell<HashMap<u64, Vec<Entry<H>>>>,
+}
+
+/// What the requests of a batch have in common.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct BatchClass {
+    levels: Levels,
+    batching: Batching,
+    is_read_only: bool,
+    /// Identifies the replicas or the first key, depending on `batching`.
+    id: u64,
+}
+
+impl<H: Host> Executor<H> {
+    /// Creates the executor of the worker `worker_index`. All workers of a node share `claims` and `awaited`.
+    pub fn new(worker_index: usize, claims: Arc<KeyClaims>, awaited: Arc<AwaitedTransactions>) -> Rc<Self> {
+        Rc::new(Executor {
+            worker_index,
+            claims,
+            awaited,
+            ready: RefCell::default(),
+            waiting: RefCell::default(),
+        })
+    }
+
+    /// Runs all transactions of `request`, which a client of this worker has sent. Whenever some have finished,
+    /// calls `deliver` with their indexes in `request` and their replies. Transactions that must follow them
+    /// start once `deliver` has returned, which lets the caller limit the memory of unsent replies.
+    pub async fn submit(
+        self: &Rc<Self>,
+        host: &H,
+        request: &Request,
+        deliver: impl AsyncFn(&[usize], Vec<Reply>),
+    ) {
+        let run_partition = async |partition: &Partition| {
+            let (mut remaining, mut window) = (partition.as_slice(), partition.len());
+            while let Some(&first_index) = remaining.first() {
+                let transactions =
+                    remaining.iter().take(window).filter_map(|&index| request.transactions.get(index));
+                let mut part = Request::new(request.id, request.options, transactions.cloned());
+                part.part_id = request.id.wrapping_add(first_index as u64);
+                let node = host.inspect(|core| routing::route(core, &mut part));
+                let replies = self.run_on(host, node, part).await;
+                assert!(!replies.is_empty(), "a request runs at least its first transaction");
+                let finished;
+                (finished, remaining) = remaining.split_at(replies.len());
+                // Whatever has cut this part short would probably cut the next one short too.
+                window = 2 * finished.len();
+                deliver(finished, replies).await;
+            }
+        };
+        match host.inspect(|core| routing::partition(core, request)).as_slice() {
+            [partition] => run_partition(partition).await,
+            partitions => drop(join_all(partitions.iter().map(|partition| run_partition(partition))).await),
+        }
+    }
+
+    async fn run_on(self: &Rc<Self>, host: &H, node: NodeId, mut request: Request) -> Vec<Reply> {
+        let local_node = host.inspect(|core| core.node());
+        if node == local_node {
+            return self.run_here(host, request).await;
+        }
+        let _awaited = request.forwarded_by.is_none().then(|| self.awaited.insert(request.part_id));
+        request.forwarded_by.get_or_insert_with(|| ForwardedBy { node: local_node, at: host.time().wall });
+        host.forward(Destination::Node(node), &request).await
+    }
+
+    /// Runs `request`, which has been routed to this node. Returns the replies of its first transactions, and at
+    /// least one. The other transactions have had no effect, and must be submitted again.
+    pub async fn run_here(self: &Rc<Self>, host: &H, mut request: Request) -> Vec<Reply> {
+        if request.requires(Requirements::CONNECTION) || request.memory_bytes() > SHARED_REQUEST_BYTES_MAX {
+            request.batching = request.batching.max(Batching::ByKey);
+        }
+        let (sender, replies) = oneshot::channel();
+        self.enqueue(Entry::new(host.clone(), request, sender));
+        replies.await.expect("every request is finished before it is dropped")
+    }
+
+    fn enqueue(self: &Rc<Self>, entry: Entry<H>) {
+        if self.ready.borrow().is_empty() {
+            let executor = Rc::clone(self);
+            entry.host.spawn(async move { executor.start_batches() });
+        }
+        self.ready.borrow_mut().push(entry);
+    }
+
+    /// Starts the ready requests whose keys are not claimed, and defers the others.
+    fn start_batches(self: &Rc<Self>) {
+        let (mut classes, mut index_by_class) = (Vec::<Vec<Entry<H>>>::new(), HashMap::new());
+        for entry in self.ready.take() {
+            let index = *index_by_class.entry(class_of(&entry)).or_insert(classes.len());
+            match classes.get_mut(index) {
+                Some(entries) => entries.push(entry),
+                None => classes.push(vec![entry]),
+            }
+        }
+        let claims = &mut *self.claims.0.lock();
+        for entries in classes {
+            let (mut batch, mut key_count) = (Vec::with_capacity(entries.len()), 0);
+            for entry in entries {
+                if let Some((claim, owner)) = self.blocking_claim(claims, &entry.request) {
+                    self.defer(entry, claim, owner);
+                    continue;
+                }
+                key_count += entry.request.key_count();
+                batch.push(entry);
+                if key_count >= BATCH_KEYS_MAX {
+                    self.start_batch(claims, std::mem::take(&mut batch));
+                    key_count = 0;
+                }
+            }
+            self.start_batch(claims, batch);
+        }
+    }
+
+    /// A claim for which `request` must wait, and the worker that holds it.
+    fn blocking_claim(&self, claims: &HashMap<u64, usize>, request: &Request) -> Option<(u64, usize)> {
+        let may_defer = request.deferral_count < DEFERRALS_MAX;
+        let count = if may_defer && request.batching == Batching::ByReplicas { usize::MAX } else { 1 };
+        let may_change_worker = may_defer && !request.requires(Requirements::CONNECTION);
+        let mut held = claims_of(request).take(count).filter_map(|claim| Some((claim, *claims.get(&claim)?)));
+        held.find(|&(_, owner)| owner == self.worker_index || may_change_worker)
+    }
+
+    fn defer(&self, mut entry: Entry<H>, claim: u64, owner: usize) {
+        entry.request.deferral_count = entry.request.deferral_count.saturating_add(1);
+        if owner != self.worker_index {
+            return entry.host.clone().spawn(async move {
+                entry.replies = entry.host.forward(Destination::Worker(owner), &entry.request).await;
+                entry.finish();
+            });
+        }
+        if entry.queued_memory.is_none() {
+            let memory = entry.queued_memory.insert(Box::default());
+            if let Err(error) = entry.host.charge_resize(memory, 0, entry.request.memory_bytes()) {
+                return entry.fail(error);
+            }
+        }
+        self.waiting.borrow_mut().entry(claim).or_default().push(entry);
+    }
+
+    fn start_batch(self: &Rc<Self>, claims: &mut HashMap<u64, usize>, entries: Vec<Entry<H>>) {
+        let Some(host) = entries.first().map(|first| first.host.clone()) else { return };
+        let wanted_claims = entries.iter().flat_map(|entry| claims_of(&entry.request));
+        let own_claims = Vec::from_iter(
+            wanted_claims.filter(|claim| claims.try_insert(*claim, self.worker_index).is_ok()),
+        );
+        let executor = Rc::clone(self);
+        host.spawn(async move {
+            let moves = executor.run_batch(entries).await;
+            executor.release(&own_claims);
+            join_all(moves.into_iter().map(|(entry, node)| executor.move_to(entry, node))).await;
+        });
+    }
+
+    fn release(self: &Rc<Self>, own_claims: &[u64]) {
+        let mut claims = self.claims.0.lock();
+        own_claims.iter().for_each(|claim| assert_eq!(claims.remove(claim), Some(self.worker_index)));
+        drop(claims);
+        let waiting = &mut *self.waiting.borrow_mut();
+        own_claims
+            .iter()
+            .filter_map(|claim| waiting.remove(claim))
+            .flatten()
+            .for_each(|entry| self.enqueue(entry));
+    }
+
+    /// Runs a batch. Each of its requests is finished, queued again, or returned with the node to move it to.
+    async fn run_batch(self: &Rc<Self>, mut entries: Vec<Entry<H>>) -> Vec<(Entry<H>, Option<NodeId>)> {
+        let result = batch::run(&mut entries).await;
+        let (is_single, mut moves) = (batch::transaction_count(&entries) == 1, Vec::new());
+        for mut entry in entries {
+            let request = &mut entry.request;
+            let quorum_mode = request.options.levels.quorum_mode;
+            match &result {
+                BatchResult::Done if entry.replies.is_empty() => self.enqueue(entry),
+                BatchResult::Done => entry.finish(),
+                BatchResult::Failed(error) if is_single => entry.fail(error.clone()),
+                BatchResult::RemoteCollection(key) if is_single => {
+                    (request.is_pinned, request.batching) = (true, Batching::ByReplicas);
+                    let node = entry.host.inspect(|core| core.primary_of(key.key(), quorum_mode));
+                    moves.push((entry, node));
+                }
+                // Separate the requests, so that those that are not the cause can commit.
+                _ if !is_single && request.batching == Batching::ByReplicas => {
+                    request.batching = Batching::ByKey;
+                    self.enqueue(entry);
+                }
+                BatchResult::Conflict(written_keys) => {
+                    (request.batching, request.deferral_count) = (Batching::Contended, 0);
+                    // Conflicting requests are likely to agree on the lowest ID among their keys' primaries.
+                    let keys = written_keys
+                        .iter()
+                        .map(KeyBuf::key)
+                        .chain(request.keys())
+                        .filter(|_| request.may_move());
+                    let node = entry
+                        .host
+                        .inspect(|core| keys.filter_map(|key| core.primary_of(key, quorum_mode)).min());
+                    moves.push((entry, node));
+                }
+                // Run one transaction at a time, because together they may have exhausted the memory budget.
+                BatchResult::Failed(_) | BatchResult::RemoteCollection(_) | BatchResult::TooSlow => {
+                    entry.keep_first_transaction();
+                    moves.extend(Box::pin(self.run_batch(vec![entry])).await);
+                }
+            }
+        }
+        moves
+    }
+
+    /// Continues `entry` on `node`, or on this node if `node` is `None`.
+    async fn move_to(self: &Rc<Self>, mut entry: Entry<H>, node: Option<NodeId>) {
+        let Some(node) = node else { return self.enqueue(entry) };
+        entry.replies = self.run_on(&entry.host, node, entry.request.clone()).await;
+        entry.finish();
+    }
+}
+
+fn class_of<H: Host>(Entry { host, request, .. }: &Entry<H>) -> BatchClass {
+    let id = match (request.batching, request.keys().next()) {
+        (Batching::Contended, _) => 0,
+        (_, None) => request.id,
+        (Batching::ByKey, Some(key)) => key.hash64(),
+        (Batching::ByReplicas, Some(key)) => {
+            host.inspect(|core| core.replicas_of(key).iter().fold(0, |id: u64, node| id.wrapping_add(node.0)))
+        }
+    };
+    let is_read_only = request.batching != Batching::Contended && request.is_read_only();
+    BatchClass { levels: request.levels(), batching: request.batching, is_read_only, id }
+}
+
+/// What `request` claims. The first claim of a contended request stands for all contended requests with its
+/// levels. A read-only request claims nothing until it has conflicted.
+fn claims_of(request: &Request) -> impl Iterator<Item = u64> {
+    let (levels, is_contended) = (request.levels(), request.batching == Batching::Contended);
+    let levels_id = u16::from_le_bytes([levels.read_level().to_byte(), levels.write_level().to_byte()]);
+    let key_count = match request.batching {
+        Batching::Contended => BATCH_KEYS_MAX,
+        _ if request.is_read_only() => 0,
+        Batching::ByKey => 1,
+        Batching::ByReplicas => BATCH_KEYS_MAX,
+    };
+    is_contended
+        .then_some(levels_id.into())
+        .into_iter()
+        .chain(request.keys().take(key_count).map(|key| key.hash64()))
+}
