@@ -13,22 +13,19 @@ use gyre_storage::{StorageError, Store, StoreOptions};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::accept::{self, ListenSockets};
-use crate::client::acl;
+use crate::client::acl_refresh;
 use crate::client::commands::gyre::backup;
-use crate::client::connections::Connections;
 use crate::client::shared::SharedState;
+use crate::client::state::Connections;
 use crate::config::{Config, peer_bind};
 use crate::control::{self, rejoin};
 use crate::error::NodeError;
-use crate::files;
-use crate::identity;
-use crate::logging;
-use crate::net;
 use crate::operator::{banner, gauges};
 use crate::worker::clients::MetricsRenderer;
 use crate::worker::mailbox::mailbox;
 use crate::worker::node::Node;
 use crate::worker::{self, maintenance};
+use crate::{files, identity, logging, net};
 
 /// The reason why a node stopped.
 enum ExitReason {
@@ -87,7 +84,7 @@ fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, NodeE
     let (mailboxes, receivers): (Vec<_>, Vec<_>) = (0..=config.workers).map(|_| mailbox()).unzip();
     let node = Arc::new(Node::new(config, store, mailboxes)?);
     let shared = Arc::new(SharedState::new(node.mailboxes.len(), node.config.load().request_budget_bytes()));
-    acl::refresh::load_persisted(&node, &shared.users)?;
+    acl_refresh::load_persisted(&node, &shared.users)?;
     banner::log(&node);
     let mut worker_threads = Vec::new();
     for (index, mailbox_receiver) in receivers.into_iter().enumerate() {

@@ -5,15 +5,13 @@ use std::sync::atomic::Ordering;
 
 use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_cluster::tracking::Invalidation;
-use gyre_commands::{Flags, ServerCommand};
-use gyre_protocol::{Args, Reply};
+use gyre_commands::{CommandSpec, Flags, ServerCommand, table};
+use gyre_protocol::{Args, OwnedArgs, Reply};
 
 use crate::client::acl::{CommandOrigin, DeniedPart, User, Users, authorize};
-use crate::client::commands::Arguments;
-use crate::client::commands::client::line;
-use crate::client::session::Session;
-use crate::client::settings::SessionSettings;
-use crate::client::table::{self, CommandSpec};
+use crate::client::client_info;
+use crate::client::settings::{AuthState, SessionSettings};
+use crate::client::state::Session;
 use crate::config::Config;
 use crate::worker::Tick;
 use crate::worker::node::Node;
@@ -54,20 +52,8 @@ pub fn acl_changed_error(denied: DeniedPart) -> Reply {
 
 /// Whether `user` may run `SELECT db`.
 pub fn may_select(user: &User, db: u8) -> bool {
-    let request: Arguments = ["select", &db.to_string()].into_iter().collect();
+    let request: OwnedArgs = ["select", &db.to_string()].into_iter().collect();
     table::resolve(request.args()).is_ok_and(|select| user.check(select, request.args()).is_ok())
-}
-
-/// Whether a connection has authenticated, and whether its requests need ACL checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AuthState {
-    /// The client has not authenticated, and may run only the commands that need no authentication, such as
-    /// `AUTH` and `HELLO`.
-    Unauthenticated,
-    /// Each request is checked against the user's ACL rules.
-    Restricted,
-    /// The user's ACL rules permit everything.
-    Unrestricted,
 }
 
 impl SessionSettings {
@@ -104,11 +90,6 @@ impl SessionSettings {
     pub fn may_use_database(&self) -> bool {
         !self.needs_select_permission() || may_select(&self.user, self.db)
     }
-
-    /// Whether [`Self::may_use_database`] depends on the user's permission for `SELECT`.
-    pub fn needs_select_permission(&self) -> bool {
-        self.db != 0 && self.db_selected_by == Some(self.user.id)
-    }
 }
 
 impl Session {
@@ -140,7 +121,7 @@ impl Session {
                 .then(|| Reply::error("NOAUTH Authentication required."));
         }
         let origin = if settings.multi.is_some() { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
-        let describe_client = || line::render(&self.entry, settings, command.name, tick.now.mono);
+        let describe_client = || client_info::render(&self.entry, settings, command.name, tick.now.mono);
         let denial =
             authorize(tick.node, &users.log, &settings.user, (command, args), origin, describe_client)
                 .err()?;

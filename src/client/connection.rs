@@ -1,47 +1,18 @@
-//! One client connection on its worker: the session (its protocol state), the socket's write half, and the
-//! task that reads requests.
+//! The socket of a [`Connection`]: sends its replies, enforces its output limit, and closes it.
 
 use std::cell::{Cell, RefCell};
-use std::future::poll_fn;
-use std::io;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use gyre_cluster::time::MonoMicros;
-use gyre_protocol::Limits;
 use tokio::sync::Notify;
-use tokio_util::io::poll_read_buf;
 
-use crate::client::access::AuthState;
 use crate::client::registry::BufferSizes;
-use crate::client::session::Session;
-use crate::client::timeouts::OutputLimitTracker;
+use crate::client::settings::AuthState;
+use crate::client::state::{Connection, Session};
 use crate::config::Config;
-use crate::net::{SendProgress, SocketSender, StreamReader, StreamWriter};
+use crate::net::{SendProgress, SocketSender, StreamWriter};
 use crate::worker::Worker;
-
-/// How long a connection waits for free memory in the node's memory budget before the request that it is
-/// receiving is rejected.
-const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
-/// The interval at which a waiting connection checks the budget again.
-const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// A client connection of this worker.
-pub struct Connection {
-    /// The connection's index in the worker's connection table.
-    pub index: u32,
-    pub session: RefCell<Session>,
-    /// Whether the connection is on the worker's list of connections that have output to flush.
-    pub needs_flush: Cell<bool>,
-    /// Whether the connection is on the worker's list of connections whose next request is waiting for free
-    /// space in the send queues to peers.
-    pub is_waiting_for_peers: Cell<bool>,
-    sender: SocketSender,
-    reader_wakeup: Notify,
-    output_tracker: RefCell<OutputLimitTracker>,
-}
 
 impl Connection {
     /// Creates the connection at `index` in the worker's connection table.
@@ -196,79 +167,4 @@ async fn send_remaining(worker: Rc<Worker>, connection: Rc<Connection>) {
         tokio::task::yield_now().await;
     }
     connection.sender.is_blocked.set(false);
-}
-
-/// Reads requests until the connection closes. If the client shuts down its sending side, the connection
-/// closes after its last reply has been sent.
-pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: StreamReader) {
-    let connections = Rc::clone(&connection.session.borrow().connections);
-    while !connection.is_closed() {
-        if !connection.accepts_input(&worker.config()) {
-            connection.reader_wakeup.notified().await;
-            continue;
-        }
-        if !wait_for_memory(&worker, &connection).await {
-            // The request is rejected with an out-of-memory error. But if the client's earlier requests are
-            // still waiting to start, the client may be blocked in a write to its socket, trying to send more
-            // requests, and would then never read that error. Close the connection at once in that case.
-            if connection.session.borrow().is_waiting() {
-                connection.close();
-            }
-            connection.session.borrow_mut().reject_input();
-            connections.process_requests(&worker, &connection);
-            continue;
-        }
-        match read_some(&connection, &mut reader).await {
-            _ if connection.is_closed() => {}
-            Ok(0) => {
-                connection.session.borrow_mut().end_input();
-                connections.process_requests(&worker, &connection);
-            }
-            Ok(bytes) => {
-                connections.metrics.add_bytes_in(bytes);
-                connection.session.borrow_mut().pipeline.on_input();
-                connections.process_requests(&worker, &connection);
-            }
-            Err(_) => connection.close(),
-        }
-    }
-    connections.remove(&worker, &connection);
-}
-
-/// Reserves buffer space for the next read. While the memory budget is exhausted, this function waits and
-/// nothing is read from the socket, which slows the client down. Returns `false` if the connection closes or
-/// [`MEMORY_WAIT_MAX`] passes first.
-async fn wait_for_memory(worker: &Worker, connection: &Connection) -> bool {
-    let mut waiting_since = None;
-    while connection.session.borrow_mut().reserve_input().is_err() {
-        let now = worker.now().mono;
-        if connection.is_closed() || now.since(*waiting_since.get_or_insert(now)) > MEMORY_WAIT_MAX {
-            return false;
-        }
-        tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
-    }
-    true
-}
-
-async fn read_some(connection: &Connection, reader: &mut StreamReader) -> io::Result<usize> {
-    poll_fn(|cx| {
-        let mut session = connection.session.borrow_mut();
-        poll_read_buf(Pin::new(&mut *reader), cx, &mut session.buffer)
-    })
-    .await
-}
-
-impl Session {
-    /// The size limits for this session's requests.
-    pub(super) fn request_limits(&self, config: &Config) -> Limits {
-        if self.settings.auth_state != AuthState::Unauthenticated {
-            Limits {
-                bulk_bytes_max: config.proto_max_bulk_len,
-                request_bytes_max: config.proto_max_bulk_len.saturating_add(config.client_query_buffer_limit),
-                ..Limits::DEFAULT
-            }
-        } else {
-            Limits::UNAUTHENTICATED
-        }
-    }
 }

@@ -3,15 +3,17 @@
 use futures_util::future::LocalBoxFuture;
 use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_commands::table::{self, docs, introspect};
-use gyre_commands::{CommandSpec, Handler, ServerCommand};
-use gyre_protocol::{Args, Reply};
+use gyre_commands::{CommandResult, CommandSpec, Handler, ServerCommand};
+use gyre_protocol::{Args, OwnedArgs, Reply};
 
+use crate::client::client_info::redirect_id;
 use crate::client::commands::{
-    Arguments, CommandContext, CommandResult, ImmediateContext, acl, client, cluster, cluster_keys, config,
-    connection, consistency, flush, functions, gyre, info, latency, pubsub, replicas, scan, scripting,
-    server, slowlog, transaction, wait,
+    acl, client, cluster, cluster_keys, config, connection, consistency, flush, functions, gyre, info,
+    latency, pubsub, replicas, scan, scripting, server, slowlog, transaction, wait,
 };
+use crate::client::context::ImmediateContext;
 use crate::client::monitoring::{self, monitor};
+use crate::client::state::CommandContext;
 
 /// How the server runs one of its own commands.
 #[derive(Clone, Copy)]
@@ -20,7 +22,7 @@ pub enum ServerHandler {
     /// this node, but contacts no replica.
     Immediate(fn(&mut ImmediateContext<'_>, Args<'_>) -> CommandResult),
     /// Runs as a task on the worker, and may wait for replicas.
-    Task(for<'a> fn(&'a CommandContext, &'a Arguments) -> LocalBoxFuture<'a, CommandResult>),
+    Task(for<'a> fn(&'a CommandContext, &'a OwnedArgs) -> LocalBoxFuture<'a, CommandResult>),
 }
 
 /// Whether `command` may wait for replicas.
@@ -33,7 +35,7 @@ pub fn runs_as_task(command: &CommandSpec) -> bool {
 }
 
 /// Runs any command in the current task.
-pub async fn run(cx: &CommandContext, command: &CommandSpec, args: &Arguments) -> CommandResult {
+pub async fn run(cx: &CommandContext, command: &CommandSpec, args: &OwnedArgs) -> CommandResult {
     match command.handler {
         Handler::Server(command) => match server_handler(command) {
             ServerHandler::Task(run) => run(cx, args).await,
@@ -85,9 +87,7 @@ pub fn server_handler(command: ServerCommand) -> ServerHandler {
         C::ClientTracking => Task(|cx, args| Box::pin(client::tracking::tracking(cx, args))),
         C::ClientCaching => Immediate(|cx, args| client::tracking::caching(cx.settings, args)),
         C::ClientTrackinginfo => Immediate(|cx, _| Ok(client::tracking::info(cx.settings))),
-        C::ClientGetredir => {
-            Immediate(|cx, _| Ok(Reply::Integer(client::tracking::redirect_id(cx.settings))))
-        }
+        C::ClientGetredir => Immediate(|cx, _| Ok(Reply::Integer(redirect_id(cx.settings)))),
         C::Help => Immediate(|_, args| Ok(docs::help(args))),
         C::Consistency => Immediate(|cx, args| consistency::consistency(cx.settings, args)),
         C::Readonly => Immediate(|cx, _| Ok(consistency::readonly(cx.settings))),

@@ -1,40 +1,67 @@
 //! Serves client connections: parses requests, executes their commands and sends the replies.
 //!
-//! A [`connection`] reads its socket and drives its [`session`], which parses requests, looks up each command,
+//! [`service`] reads each socket and drives its [`session`], which parses requests, looks up each command,
 //! and starts it according to its [plan](gyre_executor::Plan). The [`pipeline`] keeps the replies in order until
-//! the connection sends them at the end of the event-loop iteration. [`http`] serves HTTP clients.
+//! the [`connection`] sends them at the end of the event-loop iteration. [`http`] serves HTTP clients.
+//!
+//! The modules are declared in layers, lowest first. No module imports from a later layer. Where execution is
+//! recursive, a lower layer calls a trait that [`transaction`] implements: a script runs commands through
+//! [`context::RunCommand`], and a command starts a transaction through [`gyre_executor::Host`].
 
-pub mod channels;
-pub mod connection;
-pub mod connections;
-pub mod session;
-
-mod access;
-pub mod acl;
-
-pub mod handlers;
-pub mod tracking;
-
-mod http;
-
-pub mod commands;
-
-pub mod pipeline;
-pub mod render;
-
+// Node-wide state, and the parts of a session.
 mod acknowledgments;
+pub mod acl;
+mod client_info;
 mod connection_table;
+pub mod databases;
 pub mod health;
 pub mod metrics;
-pub mod monitoring;
+mod pipeline;
+mod registry;
+mod render;
+mod script_state;
+mod settings;
+pub mod shared;
+mod slowlog;
+
+// The state of a worker's connections, and the operations on it that run no command.
+mod access;
+mod connection;
+mod connections;
+pub mod state;
+mod timeouts;
+mod tracking;
+
+// The context through which a command accesses keys.
+mod context;
+
+// Services that commands use.
+pub mod acl_refresh;
+mod blocking;
+mod channels;
+mod environment;
 mod notifications;
-pub mod registry;
 mod rpc;
 pub mod scripts;
-pub mod settings;
-pub mod shared;
-pub mod slowlog;
-mod timeouts;
+mod submit;
+
+// The handlers of server commands and RPCs.
+pub mod commands;
+mod handlers;
+pub mod monitoring;
+mod rpc_server;
+
+// The executor's host.
 mod transaction;
 
-pub use gyre_commands::{footprint, table};
+// Dispatch and completion of requests.
+mod http;
+mod session;
+
+// The worker's entry points.
+mod service;
+
+/// The Redis version that Gyre reports. Client libraries use it to decide which features to enable. Gyre's
+/// commands, replies and errors follow Redis 7.2. Gyre nevertheless reports 7.4, because redis-py enables its
+/// client-side cache only for 7.4 and later.
+pub const REDIS_VERSION: &str = "7.4.0";

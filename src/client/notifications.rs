@@ -1,6 +1,6 @@
 //! Publishes keyspace notifications.
 //!
-//! The [events of a command](super::events) are derived from its keys before and after it. A command that can
+//! The [events of a command](gyre_commands::spec::events) are derived from its keys before and after it. A command that can
 //! cause an enabled event runs as a transaction, so that concurrent writes do not affect that comparison. The
 //! node that runs the transaction publishes the events after the commit. The `expired` event of a key is
 //! published by the key's primary.
@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gyre_cluster::pubsub::SubscriptionKind;
+use gyre_commands::CommandSpec;
+use gyre_commands::options::parse_database;
 use gyre_commands::spec::events::{EventSpec, KeyChange};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{
@@ -19,13 +21,11 @@ use gyre_storage::{
 use tokio::sync::Notify;
 
 use crate::client::channels;
-use crate::client::commands::CommandContext;
-use crate::client::commands::options::parse_database;
 use crate::client::shared::SharedState;
-use crate::client::table::CommandSpec;
+use crate::client::state::CommandContext;
 use crate::config::KeyEvents;
 use crate::worker::Worker;
-use crate::worker::tick::blocking;
+use crate::worker::disk::blocking;
 
 /// The interval at which the store's index of expiry times is polled for keys that have just expired. It is
 /// short enough to find an expired key before the expiry sweeper removes it.
@@ -212,7 +212,7 @@ mod tests {
     use gyre_storage::{Body, Hlc, Row, Version};
 
     use super::*;
-    use crate::client::table::resolve;
+    use gyre_commands::table::resolve;
 
     fn record(timestamp: u64, value: Option<&[u8]>, expiry: Option<u64>) -> Record {
         Record::from_register(Version { hlc: Hlc(timestamp), node: 1 }, expiry.map(UnixMillis), value)

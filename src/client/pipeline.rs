@@ -11,13 +11,12 @@ use bytes::Bytes;
 use gyre_cluster::coordinator::OpId;
 use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
-use gyre_commands::Flags;
+use gyre_commands::footprint::resize_reservation;
+use gyre_commands::{CommandSpec, Flags, Traits};
 use gyre_protocol::{Args, OwnedArgs, Reservation, Resp, Writer};
 use gyre_storage::{KeyRef, Record, UnixMillis};
 
-use crate::client::footprint::resize_reservation;
 use crate::client::render::{ReplyShape, long_string, write_value};
-use crate::client::table::{CommandSpec, Traits};
 
 /// The maximum number of commands in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 256;

@@ -30,7 +30,7 @@ pub struct ClientEntry {
     pub command_count: AtomicU64,
     /// A copy of the connection's settings, refreshed when a command changes them.
     pub settings: Mutex<SessionSettings>,
-    /// The [index](crate::client::table::CommandSpec::index) of the client's last command in the command table.
+    /// The [index](gyre_commands::CommandSpec::index) of the client's last command in the command table.
     pub last_command_index: AtomicUsize,
     /// The sizes of the connection's buffers. The connection's worker updates them once a second rather than
     /// after each command, because an update after each command would reduce throughput.

@@ -17,16 +17,11 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::LedgerId;
 use gyre_cluster::topology::Topology;
-use gyre_protocol::{Limits, Parsed, Parser, Resp, Writer, parse_i64};
-use gyre_storage::{ElementKind, Hlc, KeyRef, Record};
-use tokio::sync::oneshot;
+use gyre_protocol::{Resp, Writer};
+use gyre_storage::{Hlc, KeyRef};
 
 use crate::client::acknowledgments::Acknowledgments;
-use crate::client::acl::refresh::{PeerCopy, refresh};
-use crate::client::commands::{Arguments, CommandContext};
-use crate::client::connections::Connections;
-use crate::client::monitoring;
-use crate::client::scripts::ScriptRequest;
+use crate::client::state::CommandContext;
 use crate::worker::Worker;
 use crate::worker::node::Node;
 use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
@@ -36,29 +31,24 @@ use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The delay before the next attempt if the primary does not respond.
 const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// When a client of another node is woken, it keeps its place in the wait queue, so that later clients do not
-/// overtake it while it retries its command. After the retry, the client's node cancels the wait. If no
-/// cancellation arrives, for example because that node has crashed, the client loses its place after this
-/// time.
-const WOKEN_WAITER_GRACE: Duration = Duration::from_millis(50);
 /// The name of the RPC that adds a client to a key's wait queue. It is unrelated to the `WAIT` command.
-const WAIT_IN_QUEUE: &[u8] = b"wait";
+pub const WAIT_IN_QUEUE: &[u8] = b"wait";
 /// The name of the RPC that removes a client from a key's wait queue.
-const CANCEL_WAIT: &[u8] = b"cancel-wait";
+pub const CANCEL_WAIT: &[u8] = b"cancel-wait";
 /// The name of the RPC that makes a node reload the ACL users.
-const REFRESH_USERS: &[u8] = b"refresh-users";
+pub const REFRESH_USERS: &[u8] = b"refresh-users";
 /// The name of the RPC that fetches a node's copy of the ACL users. The reply is [`HAS_COPY_PREFIX`] followed
 /// by the record that holds the users, or is empty if the node has not loaded them.
-const GET_USERS: &[u8] = b"get-users";
+pub const GET_USERS: &[u8] = b"get-users";
 /// The first byte of a reply to [`GET_USERS`] that contains a copy of the users.
-const HAS_COPY_PREFIX: &[u8] = b"+";
+pub const HAS_COPY_PREFIX: &[u8] = b"+";
 /// The name of the RPC that fetches the current acknowledgment counts of receipts. The arguments are the
 /// receipts and the index of the worker that owns their ledger.
-const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
+pub const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 /// The name of the RPC that makes a node merge a topology. The arguments are the topology and the sender's ID.
-const MERGE_TOPOLOGY: &[u8] = b"merge-topology";
+pub const MERGE_TOPOLOGY: &[u8] = b"merge-topology";
 /// The name of the RPC that asks whether a node is still waiting for a transaction. An empty reply means no.
-const IS_AWAITED: &[u8] = b"is-awaited";
+pub const IS_AWAITED: &[u8] = b"is-awaited";
 
 /// A client's place in a wait queue on this node or another one. Dropping the guard removes the client from
 /// the queue.
@@ -139,12 +129,6 @@ pub async fn call(
     }
 }
 
-/// Makes all live nodes reload the ACL users after a change.
-pub async fn refresh_users_on_all_nodes(cx: &CommandContext) {
-    // A node that does not respond picks up the change with its periodic refresh, within a second.
-    tokio::join!(refresh(cx.worker(), &cx.shared().users), call_all_peers(cx.worker(), &[REFRESH_USERS]));
-}
-
 /// Sends this node's topology to all live peers, and waits until they have merged it. The other nodes receive
 /// it later by gossip.
 pub async fn send_topology_to_all_peers(worker: &Rc<Worker>) {
@@ -160,17 +144,6 @@ pub async fn is_awaited(cx: &CommandContext, node: NodeId, id: u64) -> bool {
         return cx.shared().awaited_transactions.contains(id);
     }
     call(cx.worker(), node, &[IS_AWAITED], [id]).await.is_some_and(|reply| !reply.is_empty())
-}
-
-/// Asks every other member for its copy of the ACL users.
-pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
-    let decode =
-        |reply: Option<Vec<u8>>| match reply.as_deref().map(|reply| reply.strip_prefix(HAS_COPY_PREFIX)) {
-            Some(Some(record)) => Record::decode(record).map_or(PeerCopy::NoReply, PeerCopy::HasCopy),
-            Some(None) => PeerCopy::NoCopy,
-            None => PeerCopy::NoReply,
-        };
-    call_all_peers(worker, &[GET_USERS]).await.into_iter().map(decode).collect()
 }
 
 /// Asks the worker that keeps `ledger` to refresh `receipts`. Returns `None` if that worker does not reply.
@@ -201,7 +174,7 @@ pub async fn call_all_peers(worker: &Rc<Worker>, request: &[&[u8]]) -> Vec<Optio
     join_all(peers(worker.node()).into_iter().map(|node| call(worker, node, request, []))).await
 }
 
-async fn wait_locally<'a>(
+pub async fn wait_locally<'a>(
     worker: &'a Worker,
     key: KeyRef<'_>,
     condition: WaitCondition,
@@ -211,119 +184,4 @@ async fn wait_locally<'a>(
     let mut waiter = node.wait_queues.join(&node.store, worker.now().wall, key, condition, waiting_since);
     let _ = tokio::time::timeout(QUEUE_WAIT_MAX, &mut waiter.wakeup).await;
     waiter
-}
-
-/// Waits in a key's queue on behalf of a client of another node. After this returns, the client keeps its
-/// place in the queue until it cancels the wait or [`WOKEN_WAITER_GRACE`] has passed.
-async fn wait_on_behalf_of_remote_client(
-    worker: Rc<Worker>,
-    waiter_id: u64,
-    db: u8,
-    key: Vec<u8>,
-    condition: WaitCondition,
-    waiting_since: Hlc,
-) {
-    let (canceled, (woken_sender, woken_receiver)) =
-        (worker.node().wait_queues.register_remote(waiter_id), oneshot::channel::<()>());
-    tokio::task::spawn_local(async move {
-        let waiting = async {
-            let _waiter = wait_locally(&worker, KeyRef::new(db, &key), condition, waiting_since).await;
-            // This lets the enclosing function return. The task continues, to keep the client's place.
-            drop(woken_sender);
-            tokio::time::sleep(WOKEN_WAITER_GRACE).await;
-        };
-        tokio::select! {
-            () = waiting => worker.node().wait_queues.cancel_remote(waiter_id),
-            _ = canceled => {}
-        }
-    });
-    let _ = woken_receiver.await;
-}
-
-/// A decoded RPC from another node.
-pub(super) enum RpcRequest {
-    Wait { waiter_id: u64, db: u8, key: Vec<u8>, condition: WaitCondition, waiting_since: Hlc },
-    CancelWait { waiter_id: u64 },
-    Script(ScriptRequest),
-    RefreshUsers,
-    GetUsers,
-    IsAwaited { id: u64 },
-    MergeTopology { topology: Vec<u8>, from: NodeId },
-    RefreshReceipts { ledger_worker: u16, receipts: Acknowledgments },
-    Monitoring(Arguments),
-}
-
-impl RpcRequest {
-    /// Decodes a request that [`call`] has sent. Returns `None` if the bytes are not a valid RPC.
-    pub(super) fn decode(bytes: &[u8]) -> Option<RpcRequest> {
-        let mut parser = Parser::new();
-        let Parsed::Request { .. } = parser.parse(bytes, &Limits::DEFAULT).ok()? else { return None };
-        let args = parser.args(bytes);
-        let number = |index| parse_i64(args.arg(index)).map(i64::cast_unsigned);
-        let byte = |index| number(index).and_then(|number| u8::try_from(number).ok());
-        match args.arg(0) {
-            WAIT_IN_QUEUE => {
-                let condition =
-                    WaitCondition { kind: ElementKind::from_code(byte(4)?)?, last_seen_entry: number(6) };
-                let (key, waiting_since) = (args.arg(1).to_vec(), Hlc(number(5)?));
-                Some(RpcRequest::Wait { waiter_id: number(2)?, db: byte(3)?, key, condition, waiting_since })
-            }
-            CANCEL_WAIT => Some(RpcRequest::CancelWait { waiter_id: number(2)? }),
-            ScriptRequest::RPC_NAME => ScriptRequest::decode(args).map(RpcRequest::Script),
-            GET_USERS => Some(RpcRequest::GetUsers),
-            REFRESH_USERS => Some(RpcRequest::RefreshUsers),
-            IS_AWAITED => Some(RpcRequest::IsAwaited { id: number(1)? }),
-            MERGE_TOPOLOGY => {
-                Some(RpcRequest::MergeTopology { topology: args.arg(1).to_vec(), from: NodeId(number(2)?) })
-            }
-            REFRESH_RECEIPTS => {
-                let (receipts, _) = Acknowledgments::decode(args.arg(1)).ok()?;
-                Some(RpcRequest::RefreshReceipts { ledger_worker: number(2)?.try_into().ok()?, receipts })
-            }
-            monitoring::MONITORING_RPC => Some(RpcRequest::Monitoring(args.to_owned())),
-            _ => None,
-        }
-    }
-
-    /// Executes the request, and returns the reply for the sender's [`call`].
-    pub(super) async fn run(self, worker: &Rc<Worker>, connections: &Rc<Connections>) -> Vec<u8> {
-        let (wait_queues, shared) = (&worker.node().wait_queues, &connections.shared);
-        match self {
-            RpcRequest::Wait { waiter_id, db, key, condition, waiting_since } => {
-                wait_on_behalf_of_remote_client(
-                    Rc::clone(worker),
-                    waiter_id,
-                    db,
-                    key,
-                    condition,
-                    waiting_since,
-                )
-                .await;
-            }
-            RpcRequest::CancelWait { waiter_id } => wait_queues.cancel_remote(waiter_id),
-            RpcRequest::Script(request) => return request.serve(worker.node(), &shared.scripts),
-            RpcRequest::RefreshUsers => _ = refresh(worker, &shared.users).await,
-            RpcRequest::MergeTopology { topology, from } => worker.node().merge_topology(from, &topology),
-            RpcRequest::IsAwaited { id } => {
-                return Vec::from_iter(shared.awaited_transactions.contains(id).then_some(1));
-            }
-            RpcRequest::GetUsers => {
-                return shared
-                    .users
-                    .record()
-                    .map_or_else(Vec::new, |copy| [HAS_COPY_PREFIX, copy.encoded()].concat());
-            }
-            RpcRequest::RefreshReceipts { ledger_worker, receipts } => {
-                let mut reply = Vec::new();
-                if let Some(refreshed) = receipts.refresh_on_worker(worker.node(), ledger_worker).await {
-                    refreshed.encode(&mut reply);
-                }
-                return reply;
-            }
-            RpcRequest::Monitoring(args) => {
-                return Box::pin(monitoring::handle_request(worker, connections, args.args())).await;
-            }
-        }
-        Vec::new()
-    }
 }

@@ -1,4 +1,4 @@
-//! The protocol state of a client connection: parses requests, dispatches them, and collects their replies.
+//! Parses the requests of a client connection, dispatches them, and collects their replies.
 //!
 //! A [`Session`] does no I/O. [`Session::process_requests`] starts the requests in the read buffer until one
 //! has to wait. Each request gets a sequence number, so that its outcome can be matched to it later.
@@ -8,37 +8,28 @@ mod input;
 mod operations;
 mod task;
 
-use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, Bytes, BytesMut};
 use gyre_cluster::coordinator::Tag;
 use gyre_cluster::pubsub::SubscriptionKind;
-use gyre_commands::{Flags, KeyEnv, ServerCommand};
+use gyre_cluster::time::MonoMicros;
+use gyre_commands::{CommandResult, CommandSpec, Flags, Handler, KeyEnv, ServerCommand, Traits, table};
 use gyre_executor::{Plan, Transaction};
-use gyre_protocol::{
-    Args, Limits, Parsed, Parser, ProtocolError, Reply, Reservation, Resp, Writer, is_http_keyword,
-};
+use gyre_protocol::{Args, Limits, Parsed, Parser, ProtocolError, Reply, Resp, Writer, is_http_keyword};
 use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX};
 
-use self::operations::{KeyRequest, OpenChain};
-use self::task::OpenRequest;
-use crate::client::access::AuthState;
-use crate::client::acknowledgments::Acknowledgments;
-use crate::client::channels;
-use crate::client::commands::{CommandResult, ImmediateContext};
-use crate::client::connections::Connections;
+use self::operations::KeyRequest;
+use crate::client::context::ImmediateContext;
 use crate::client::handlers::{self, ServerHandler};
-use crate::client::pipeline::{Access, PendingCommand, Pipeline};
-use crate::client::registry::{ClientEntry, UnblockReason};
+use crate::client::pipeline::{Access, PendingCommand};
 use crate::client::render::ReplyShape;
-use crate::client::settings::{MultiQueue, MultiState, ReplyMode, SessionSettings};
-use crate::client::slowlog::ArgumentQueue;
-use crate::client::table::{self, CommandSpec, Handler, Traits};
-use crate::client::tracking;
+use crate::client::settings::{AuthState, MultiQueue, MultiState, ReplyMode};
+use crate::client::shared::monitors::format_line;
+use crate::client::state::{Session, WaitingFor};
+use crate::client::{channels, slowlog, tracking};
 use crate::worker::backpressure::LARGE_REQUEST_BYTES;
-use crate::worker::clients::ClientPermit;
+use crate::worker::node::wall_us;
 use crate::worker::{Tick, command_tag};
 
 /// A RESP2 subscriber cannot tell replies from pub/sub messages, so most of its commands get this error.
@@ -49,58 +40,6 @@ const HTTP_WARNING: &str = "it sent HTTP to the RESP port, possibly a cross-prot
 /// How many bytes of its read buffer a session searches for keys to [prefetch](Session::prefetch_keys).
 const PREFETCH_BYTES_MAX: usize = 4 << 10;
 
-/// One client connection, without its socket.
-pub struct Session {
-    /// The session's index in the worker's connection table. It is also part of each [tag](Session::tag).
-    pub(super) index: u32,
-    pub settings: SessionSettings,
-    /// The session's entry in the client registry, which other workers can read.
-    pub entry: Arc<ClientEntry>,
-    /// Counts the client toward the connection limit until the session and all its tasks have ended.
-    permit: Rc<ClientPermit>,
-    /// All connections of the worker that runs this session.
-    pub connections: Rc<Connections>,
-    /// Received bytes that have not been processed yet.
-    pub buffer: BytesMut,
-    /// Commands in flight, and unsent replies.
-    pub pipeline: Pipeline,
-    /// The arguments of the commands in flight, for the slow log.
-    arguments: ArgumentQueue,
-    parser: Parser,
-    /// How many more bytes the parser needs for the incomplete request in the buffer.
-    missing_bytes: usize,
-    /// The share of the node's memory budget that is reserved for buffered and queued requests.
-    input_memory: Reservation,
-    /// The length of the request at the front of the buffer, if it has been parsed but cannot start yet.
-    parsed_request_bytes: Option<usize>,
-    /// A large request that has not started yet. It is split off `buffer` to avoid copying its arguments.
-    large_request: Option<Bytes>,
-    /// What the next request is waiting for, if anything.
-    waiting_for: Option<WaitingFor>,
-    /// Whether `CLIENT TRACKING` or a command that changes subscriptions is in flight. While such a command
-    /// runs, no other command starts, and pub/sub messages are queued behind the command's reply.
-    is_changing_subscriptions: bool,
-    /// The read-modify-writes that later requests in the read buffer may still join.
-    open_chains: Vec<OpenChain>,
-    /// The transactions that later requests in the read buffer may still join.
-    open_request: Option<OpenRequest>,
-    /// The number of upcoming requests whose keys have been [prefetched](Session::prefetch_keys).
-    prefetched_requests: usize,
-    /// The queued commands and watched keys for the next EXEC.
-    pub queue: MultiQueue,
-    /// When EXEC starts, `settings.multi` and `queue` are moved here. `None` if no MULTI preceded the EXEC.
-    pub running_exec: Option<(MultiState, Transaction)>,
-    /// The replica acknowledgments of this client's writes, for WAIT.
-    pub acknowledgments: Acknowledgments,
-    /// Each command that [watches for a disconnect](super::connection::Connection::watch_for_disconnect)
-    /// holds a clone of this `Rc`, so the reference count shows whether any command is watching.
-    pub(super) disconnect_watchers: Rc<()>,
-    /// Whether the client has shut down its sending side. Requests already received still get replies.
-    input_ended: bool,
-    /// Whether the session accepts no more requests, as after QUIT or a protocol error, or during shutdown.
-    is_closing: bool,
-}
-
 /// The result of dispatching the request at the front of the buffer.
 pub enum Dispatch {
     /// The request was consumed: it has been started, queued for EXEC, or replied to at once.
@@ -109,103 +48,7 @@ pub enum Dispatch {
     MustWait,
 }
 
-/// What a session's next request waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WaitingFor {
-    /// The completion of conflicting commands in flight. The client need not do anything to end this wait.
-    Commands,
-    /// Space in the reply buffer. The wait can be long: some clients read only after sending all requests.
-    ReplyCapacity,
-    /// Capacity in the outgoing queues to peers (backpressure).
-    PeerCapacity,
-}
-
 impl Session {
-    /// Creates a session whose sequence numbers start at `first_sequence`.
-    pub fn new(
-        index: u32,
-        first_sequence: u32,
-        settings: SessionSettings,
-        entry: Arc<ClientEntry>,
-        permit: ClientPermit,
-        connections: Rc<Connections>,
-    ) -> Session {
-        let budget = &connections.shared.memory_budget;
-        Session {
-            pipeline: Pipeline::starting_at(first_sequence, budget.reservation()),
-            input_memory: budget.reservation(),
-            index,
-            settings,
-            entry,
-            permit: Rc::new(permit),
-            connections,
-            buffer: BytesMut::new(),
-            arguments: ArgumentQueue::default(),
-            parser: Parser::new(),
-            missing_bytes: 0,
-            parsed_request_bytes: None,
-            large_request: None,
-            waiting_for: None,
-            is_changing_subscriptions: false,
-            open_chains: Vec::new(),
-            open_request: None,
-            prefetched_requests: 0,
-            queue: MultiQueue::default(),
-            running_exec: None,
-            acknowledgments: Acknowledgments::default(),
-            disconnect_watchers: Rc::default(),
-            input_ended: false,
-            is_closing: false,
-        }
-    }
-
-    /// Whether the next request is waiting.
-    pub fn is_waiting(&self) -> bool {
-        self.waiting_for.is_some()
-    }
-
-    /// Whether the next request is waiting for capacity in the queues to peers.
-    pub fn waits_for_peer_capacity(&self) -> bool {
-        self.waiting_for == Some(WaitingFor::PeerCapacity)
-    }
-
-    /// Whether the next request was waiting for space in the reply buffer, and there is space now.
-    pub fn has_regained_reply_capacity(&self) -> bool {
-        self.waiting_for == Some(WaitingFor::ReplyCapacity) && self.pipeline.has_capacity()
-    }
-
-    /// Whether to read more from the client. Reading normally stops while the next request waits. It
-    /// continues if the reply buffer is full, because the client might send all its requests before it reads
-    /// a reply. It also continues during a blocking command or a slow script, because only a read detects a
-    /// disconnect. In both cases, reading stops once `buffer_bytes_max` bytes are buffered.
-    pub fn accepts_input(&self, buffer_bytes_max: usize) -> bool {
-        let keeps_reading = |waiting_for| {
-            waiting_for == WaitingFor::ReplyCapacity
-                || self.entry.is_blocked()
-                || Rc::strong_count(&self.disconnect_watchers) > 1
-        };
-        let may_read = self
-            .waiting_for
-            .is_none_or(|waiting_for| keeps_reading(waiting_for) && self.buffer.len() < buffer_bytes_max);
-        !self.is_closing && !self.input_ended && may_read
-    }
-
-    /// Whether at least `buffer_bytes_max` bytes of requests are buffered, and none of those requests can
-    /// start until the client reads some replies.
-    pub fn is_input_full(&self, buffer_bytes_max: usize) -> bool {
-        self.waiting_for == Some(WaitingFor::ReplyCapacity) && self.buffer.len() >= buffer_bytes_max
-    }
-
-    /// Whether the client has shut down its sending side.
-    pub fn has_input_ended(&self) -> bool {
-        self.input_ended
-    }
-
-    /// Whether all commands have completed, and no more will start.
-    pub fn is_finished(&self) -> bool {
-        (self.is_closing || self.input_ended && self.waiting_for.is_none()) && self.pipeline.in_flight() == 0
-    }
-
     /// Starts requests from the read buffer until no complete request is left, or the next one must wait.
     pub fn process_requests(&mut self, tick: &mut Tick<'_>) {
         let peers_have_capacity = tick.shell.outboxes.has_capacity(tick.now.mono, false);
@@ -292,30 +135,6 @@ impl Session {
             tick.shell.outboxes.shared_buffers.register(Bytes::new());
         }
         self.large_request = self.waiting_for.map(|_| request);
-    }
-
-    /// Sends the client an out-of-band push message. Does nothing in RESP2, which has no push messages.
-    pub fn send_push(&mut self, push: &Reply) {
-        let resp = self.settings.resp;
-        if resp == Resp::Three {
-            self.pipeline.write_push(|out| push.write(&mut Writer::new(out, resp)));
-        }
-    }
-
-    /// Sends the client a RESP3-encoded pub/sub message.
-    pub fn deliver_message(&mut self, message: &Bytes) {
-        self.pipeline.write_message(message, self.settings.resp, self.is_changing_subscriptions);
-    }
-
-    /// Stops accepting requests. Commands in flight still complete.
-    pub fn start_closing(&mut self) {
-        self.is_closing = true;
-    }
-
-    /// Records that the client has shut down its sending side.
-    pub fn end_input(&mut self) {
-        self.input_ended = true;
-        self.entry.unblock(UnblockReason::Disconnected);
     }
 
     fn close_with_error(&mut self, error: &ProtocolError) {
@@ -605,5 +424,39 @@ impl Session {
     /// The ID under which the coordinator reports the outcome of the command with the number `sequence`.
     pub(super) fn tag(&self, sequence: u32) -> Tag {
         command_tag(self.index, sequence)
+    }
+}
+
+impl Session {
+    /// Tries to start a request, and if it starts, reports it to the monitors. A request that has to wait is
+    /// reported later, when it finally starts.
+    #[inline]
+    fn dispatch_monitored(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
+        let dispatch = self.dispatch(args, tick);
+        if self.connections.shared.monitors.is_active.load(Ordering::Relaxed)
+            && matches!(dispatch, Dispatch::Handled)
+        {
+            self.send_to_monitors(args, tick.now.mono);
+        }
+        dispatch
+    }
+
+    /// Adds a line for the command `args` to the buffer of every monitor. As in Redis, unknown, forbidden and
+    /// administrative commands are not reported.
+    #[cold]
+    fn send_to_monitors(&self, args: Args<'_>, now: MonoMicros) {
+        let Ok(command) = table::resolve(args) else { return };
+        let settings = &self.settings;
+        let is_allowed =
+            settings.auth_state != AuthState::Unauthenticated && settings.user.check(command, args).is_ok();
+        if is_allowed && !command.flags.contains(Flags::ADMIN) {
+            let line = format_line(
+                wall_us(),
+                settings.db,
+                self.entry.address,
+                &slowlog::shorten_arguments(args.iter()),
+            );
+            self.connections.shared.monitors.add_line(&line, now);
+        }
     }
 }

@@ -3,18 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub use gyre_cluster::message::Levels;
+use gyre_cluster::message::Levels;
 use gyre_cluster::pubsub::ByKind;
-use gyre_commands::Flags;
+use gyre_cluster::tracking::ClientId;
 use gyre_commands::footprint::Footprint;
+use gyre_commands::{CommandSpec, Flags, ServerCommand};
 use gyre_executor::{ClientOptions, Transaction, WatchedKey};
-use gyre_protocol::{Args, Resp};
+use gyre_protocol::{Args, OwnedArgs, Resp};
 
-use crate::client::access::AuthState;
 use crate::client::acl::{User, UserId};
-use crate::client::commands::Arguments;
-use crate::client::table::CommandSpec;
-use crate::client::tracking::ClientTracking;
 use crate::config::Config;
 use crate::worker::node::Node;
 
@@ -50,7 +47,7 @@ impl MultiState {
         args: Args<'_>,
         bytes_max: usize,
     ) -> Result<(), &'static str> {
-        self.bytes += args.bytes() + size_of::<Arguments>();
+        self.bytes += args.bytes() + size_of::<OwnedArgs>();
         if command.flags.contains(Flags::NO_MULTI) {
             return Err("ERR Command not allowed inside a transaction");
         }
@@ -150,6 +147,11 @@ impl SessionSettings {
         }
     }
 
+    /// Whether [`Self::may_use_database`] depends on the user's permission for `SELECT`.
+    pub fn needs_select_permission(&self) -> bool {
+        self.db != 0 && self.db_selected_by == Some(self.user.id)
+    }
+
     /// The options of the transactions that the connection starts now on `node`.
     pub fn client_options(&self, node: &Node) -> ClientOptions {
         ClientOptions {
@@ -191,4 +193,92 @@ impl SessionSettings {
     pub fn is_subscriber(&self) -> bool {
         self.subscriptions != ByKind::default()
     }
+}
+
+/// Whether a connection has authenticated, and whether its requests need ACL checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AuthState {
+    /// The client has not authenticated, and may run only the commands that need no authentication, such as
+    /// `AUTH` and `HELLO`.
+    Unauthenticated,
+    /// Each request is checked against the user's ACL rules.
+    Restricted,
+    /// The user's ACL rules permit everything.
+    Unrestricted,
+}
+
+/// A client's tracking options.
+#[derive(Clone, Debug)]
+pub struct ClientTracking {
+    pub mode: TrackingMode,
+    /// `BCAST`: the client receives invalidations for all keys with one of these prefixes. The list is empty
+    /// without `BCAST`.
+    pub prefixes: Vec<Vec<u8>>,
+    /// `NOLOOP`: the client receives no invalidations for its own writes.
+    pub no_loop: bool,
+    /// `REDIRECT`: another connection on this node receives the invalidations.
+    pub redirect: Option<Redirect>,
+    /// Set by `CLIENT CACHING YES` or `NO`: whether the client caches the next command's reply. If `None`,
+    /// `mode` decides.
+    pub caching_override: Option<bool>,
+    /// The sequence number of the most recent request whose reply the client caches. A connection numbers its
+    /// requests in the order of their arrival.
+    pub last_cached_sequence: Option<u32>,
+    /// Every tracking client holds a clone of the same `Arc`.
+    /// [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked) reads the reference count to
+    /// find out whether any such client exists.
+    pub _tracker_ref: Arc<()>,
+}
+
+impl ClientTracking {
+    /// Whether the client caches what the next command reads. Clears `caching_override`, because
+    /// `CLIENT CACHING` applies to only one command.
+    pub fn take_caching_decision(&mut self) -> bool {
+        self.caching_override.take().unwrap_or(self.mode != TrackingMode::OptIn)
+    }
+
+    /// Whether the client caches what `command` reads. This includes the reads of the commands that an `EXEC`
+    /// or a script runs. If the result is true, also records `sequence` as `last_cached_sequence`.
+    pub fn record_if_reply_is_cached(&mut self, command: &CommandSpec, sequence: u32) -> bool {
+        let may_read_keys = command.flags.contains(Flags::READONLY)
+            || matches!(
+                command.server_command(),
+                Some(
+                    ServerCommand::Exec | ServerCommand::Eval | ServerCommand::Evalsha | ServerCommand::Fcall
+                )
+            );
+        let is_cached = self.take_caching_decision() && may_read_keys;
+        if is_cached {
+            self.last_cached_sequence = Some(sequence);
+        }
+        is_cached
+    }
+
+    /// Whether `key` starts with one of the client's prefixes. Always true if the client has no prefixes.
+    pub fn matches_prefixes(&self, key: &[u8]) -> bool {
+        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+}
+
+/// The *target* of `REDIRECT`: the connection that receives invalidations instead of the tracking client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Redirect {
+    /// The target's client ID.
+    pub client: u64,
+    /// Identifies the target's connection on this node. See `client_handle`.
+    pub handle: ClientId,
+    /// Whether the target has disconnected, in which case invalidations are dropped.
+    pub is_broken: bool,
+}
+
+/// Which reads the client caches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TrackingMode {
+    /// All reads.
+    #[default]
+    All,
+    /// Only a read that directly follows `CLIENT CACHING YES`.
+    OptIn,
+    /// Every read that does not directly follow `CLIENT CACHING NO`.
+    OptOut,
 }

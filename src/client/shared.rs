@@ -1,5 +1,9 @@
 //! The state that is shared by all client connections of a node, whichever worker serves them.
 
+pub mod deliveries;
+pub mod monitors;
+pub mod read_ahead;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,18 +12,17 @@ use gyre_cluster::tracking::TrackingTable;
 use gyre_executor::{AwaitedTransactions, KeyClaims};
 use gyre_protocol::MemoryBudget;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::client::acl::Users;
-use crate::client::channels::DeliveryQueues;
-use crate::client::commands::read_ahead::ReadAheadCache;
 use crate::client::metrics::Metrics;
-use crate::client::monitoring::monitor::Monitors;
-use crate::client::monitoring::report::RateMeter;
+use crate::client::metrics::rates::RateMeter;
 use crate::client::registry::ClientRegistry;
-use crate::client::scripts::Scripts;
+use crate::client::script_state::Scripts;
+use crate::client::shared::deliveries::DeliveryQueues;
+use crate::client::shared::monitors::Monitors;
+use crate::client::shared::read_ahead::ReadAheadCache;
 use crate::client::slowlog::SlowLog;
-use crate::client::tracking::InvalidationBarrier;
 use crate::worker::clients::ClientPermits;
 
 /// The maximum number of scans that may read a page of keys at the same time on a node. Additional scans
@@ -103,5 +106,24 @@ impl SharedState {
     pub fn count_blocked_client(&self) -> BlockedClientGuard<'_> {
         self.blocked_clients.fetch_add(1, Ordering::Relaxed);
         BlockedClientGuard(&self.blocked_clients)
+    }
+}
+
+/// Lets a task wait until a set of invalidations has been sent.
+#[derive(Clone, Default)]
+pub struct InvalidationBarrier(pub(super) Option<watch::Receiver<()>>);
+
+impl InvalidationBarrier {
+    /// Whether there is nothing left to wait for.
+    pub fn is_passed(&self) -> bool {
+        self.0.as_ref().is_none_or(|receiver| receiver.has_changed().is_err())
+    }
+
+    /// Waits until the invalidations have been sent to all clients that can receive them.
+    pub async fn wait_until_sent(self) {
+        if let Some(mut completion_receiver) = self.0 {
+            // No value is ever sent: this returns when the sender is dropped.
+            let _ = completion_receiver.changed().await;
+        }
     }
 }

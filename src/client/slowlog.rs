@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use gyre_commands::ServerCommand;
+use gyre_commands::args::is_keyword;
 use gyre_protocol::Args;
 use parking_lot::Mutex;
 
-use crate::client::commands::args::is;
 use crate::config::Config;
 
 /// The maximum number of arguments in an entry of the slow log. Redis has the same limit.
@@ -187,7 +187,7 @@ fn render_arguments(retained: &[(Vec<u8>, usize)], count: usize) -> Vec<Vec<u8>>
 /// Whether the argument at `index` is a credential in AUTH, `HELLO … AUTH`, `CONFIG SET` or `ACL SETUSER`.
 fn is_credential(arguments: &[&[u8]], index: usize) -> bool {
     let argument_is =
-        |index: usize, name: &str| arguments.get(index).is_some_and(|argument| is(argument, name));
+        |index: usize, name: &str| arguments.get(index).is_some_and(|argument| is_keyword(argument, name));
     let follows = |names: &[&str]| index > 0 && names.iter().any(|name| argument_is(index - 1, name));
     let names: gyre_protocol::OwnedArgs = arguments.iter().take(2).map(|name| prefix_of(name)).collect();
     match gyre_commands::table::find_by_args(names.args()).and_then(|command| command.server_command()) {

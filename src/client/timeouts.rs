@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use gyre_cluster::time::MonoMicros;
 
-use crate::client::access::AuthState;
-use crate::client::session::Session;
+use crate::client::settings::AuthState;
+use crate::client::state::{OutputLimitTracker, Session};
 use crate::config::{Config, OutputLimit};
 
 /// How long a client may take to authenticate, counted from when it connected or logged out.
@@ -18,13 +18,6 @@ const INACTIVE_TIME_MAX: Duration = Duration::from_secs(60);
 /// do not count toward it.
 const UNAUTHENTICATED_OUTPUT_LIMIT: OutputLimit =
     OutputLimit { hard_bytes: 1 << 10, soft_bytes: 0, soft_seconds: 0 };
-
-/// Checks a client's unread output against the hard and soft limits of `client-output-buffer-limit`.
-#[derive(Debug, Default)]
-pub struct OutputLimitTracker {
-    /// The time at which the output rose above the soft limit; `None` while it is within that limit.
-    above_soft_limit_since: Option<MonoMicros>,
-}
 
 impl OutputLimitTracker {
     /// Whether `bytes` of unread output exceed `limit` at `now`, by the same rules as in Redis.
@@ -79,9 +72,9 @@ mod tests {
 
     use super::*;
     use crate::client::commands::fixtures::{connect, settings};
-    use crate::client::connections::Connections;
     use crate::client::settings::SessionSettings;
     use crate::client::shared::SharedState;
+    use crate::client::state::Connections;
 
     /// Whether the server closes the connection of a client that has been idle for `idle_seconds` since it
     /// connected.

@@ -5,97 +5,18 @@
 //! which keys have changed, and sends the invalidations that the table returns.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use gyre_cluster::tracking::{ClientId, Invalidation, TrackingTable};
-use gyre_commands::{Flags, ServerCommand};
+use gyre_commands::args::number;
 use gyre_protocol::{Reply, Resp, Writer};
 use tokio::sync::{mpsc, watch};
 
-use crate::client::commands::args::number;
-use crate::client::session::Session;
-use crate::client::shared::SharedState;
-use crate::client::table::CommandSpec;
+use crate::client::shared::{InvalidationBarrier, SharedState};
+use crate::client::state::Session;
 use crate::worker::Worker;
 
 /// The pub/sub channel on which RESP2 clients receive invalidations.
 const INVALIDATION_CHANNEL: &str = "__redis__:invalidate";
-
-/// A client's tracking options.
-#[derive(Clone, Debug)]
-pub struct ClientTracking {
-    pub mode: TrackingMode,
-    /// `BCAST`: the client receives invalidations for all keys with one of these prefixes. The list is empty
-    /// without `BCAST`.
-    pub prefixes: Vec<Vec<u8>>,
-    /// `NOLOOP`: the client receives no invalidations for its own writes.
-    pub no_loop: bool,
-    /// `REDIRECT`: another connection on this node receives the invalidations.
-    pub redirect: Option<Redirect>,
-    /// Set by `CLIENT CACHING YES` or `NO`: whether the client caches the next command's reply. If `None`,
-    /// `mode` decides.
-    pub caching_override: Option<bool>,
-    /// The sequence number of the most recent request whose reply the client caches. A connection numbers its
-    /// requests in the order of their arrival.
-    pub last_cached_sequence: Option<u32>,
-    /// Every tracking client holds a clone of the same `Arc`.
-    /// [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked) reads the reference count to
-    /// find out whether any such client exists.
-    pub _tracker_ref: Arc<()>,
-}
-
-/// The *target* of `REDIRECT`: the connection that receives invalidations instead of the tracking client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Redirect {
-    /// The target's client ID.
-    pub client: u64,
-    /// Identifies the target's connection on this node. See [`client_handle`].
-    pub handle: ClientId,
-    /// Whether the target has disconnected, in which case invalidations are dropped.
-    pub is_broken: bool,
-}
-
-/// Which reads the client caches.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum TrackingMode {
-    /// All reads.
-    #[default]
-    All,
-    /// Only a read that directly follows `CLIENT CACHING YES`.
-    OptIn,
-    /// Every read that does not directly follow `CLIENT CACHING NO`.
-    OptOut,
-}
-
-impl ClientTracking {
-    /// Whether the client caches what the next command reads. Clears `caching_override`, because
-    /// `CLIENT CACHING` applies to only one command.
-    pub fn take_caching_decision(&mut self) -> bool {
-        self.caching_override.take().unwrap_or(self.mode != TrackingMode::OptIn)
-    }
-
-    /// Whether the client caches what `command` reads. This includes the reads of the commands that an `EXEC`
-    /// or a script runs. If the result is true, also records `sequence` as `last_cached_sequence`.
-    pub fn record_if_reply_is_cached(&mut self, command: &CommandSpec, sequence: u32) -> bool {
-        let may_read_keys = command.flags.contains(Flags::READONLY)
-            || matches!(
-                command.server_command(),
-                Some(
-                    ServerCommand::Exec | ServerCommand::Eval | ServerCommand::Evalsha | ServerCommand::Fcall
-                )
-            );
-        let is_cached = self.take_caching_decision() && may_read_keys;
-        if is_cached {
-            self.last_cached_sequence = Some(sequence);
-        }
-        is_cached
-    }
-
-    /// Whether `key` starts with one of the client's prefixes. Always true if the client has no prefixes.
-    pub fn matches_prefixes(&self, key: &[u8]) -> bool {
-        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
-    }
-}
 
 /// Packs a worker index, a connection index and a client ID into a handle that identifies the connection on
 /// this node.
@@ -120,7 +41,7 @@ pub fn invalidation_push(invalidations: &[Invalidation]) -> Reply {
     Reply::Push(vec![Reply::bulk("invalidate"), key_names.map_or(Reply::Null, Reply::Array)])
 }
 
-/// The RESP2 form of [`invalidation_push`]: a pub/sub message on [`CHANNEL`].
+/// The RESP2 form of [`invalidation_push`]: a pub/sub message on [`INVALIDATION_CHANNEL`].
 pub fn invalidation_message(invalidations: &[Invalidation]) -> Reply {
     let Reply::Push(mut parts) = invalidation_push(invalidations) else { return Reply::Null };
     Reply::Array(
@@ -128,7 +49,7 @@ pub fn invalidation_message(invalidations: &[Invalidation]) -> Reply {
     )
 }
 
-/// The RESP3 push message that tells a client that its [`Redirect`] target has disconnected.
+/// The RESP3 push message that tells a client that its `Redirect` target has disconnected.
 pub fn redirect_broken_push(client: u64) -> Reply {
     Reply::Push(vec![Reply::bulk("tracking-redir-broken"), number(client)])
 }
@@ -167,25 +88,6 @@ impl Session {
         let push = redirect_broken_push(redirect.client);
         self.entry.publish_settings(&self.settings);
         self.send_push(&push);
-    }
-}
-
-/// Lets a task wait until a set of invalidations has been sent.
-#[derive(Clone, Default)]
-pub struct InvalidationBarrier(Option<watch::Receiver<()>>);
-
-impl InvalidationBarrier {
-    /// Whether there is nothing left to wait for.
-    pub fn is_passed(&self) -> bool {
-        self.0.as_ref().is_none_or(|receiver| receiver.has_changed().is_err())
-    }
-
-    /// Waits until the invalidations have been sent to all clients that can receive them.
-    pub async fn wait_until_sent(self) {
-        if let Some(mut completion_receiver) = self.0 {
-            // No value is ever sent: this returns when the sender is dropped.
-            let _ = completion_receiver.changed().await;
-        }
     }
 }
 

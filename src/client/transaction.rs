@@ -1,6 +1,5 @@
-//! Connects [`gyre_executor`] to the server: builds its requests, runs their commands, and forwards them.
+//! Connects [`gyre_executor`] to the server: runs the commands of its requests, commits and forwards them.
 
-use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -10,26 +9,23 @@ use gyre_cluster::level::Level;
 use gyre_cluster::message::{Message, RequestId};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
-use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::Now;
 use gyre_cluster::wire::{Malformed, Reader};
-use gyre_commands::CommandSpec;
-use gyre_commands::footprint::Footprint;
+use gyre_commands::{CommandError, CommandSpec};
 use gyre_executor::{Commit, Destination, Host, KeyAccess, Request, Requirements, Transaction, wire};
-use gyre_protocol::Reply;
+use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, Store};
 use tokio::sync::oneshot;
 
 use crate::client::access::{acl_changed_error, may_select, users_not_loaded_reason};
-use crate::client::acl::refresh::refresh;
 use crate::client::acl::users::{have_same_rules, is_users_key};
 use crate::client::acl::{CommandOrigin, UserId};
-use crate::client::commands::{Arguments, CommandContext, CommandError};
-use crate::client::connections::Connections;
-use crate::client::rpc::{self, RpcRequest};
-use crate::client::scripts::{self, Libraries};
-use crate::client::{channels, handlers, notifications};
+use crate::client::acl_refresh::{refresh, refresh_users_on_all_nodes};
+use crate::client::context::RunCommand;
+use crate::client::rpc_server::RpcRequest;
+use crate::client::state::{Attempt, AttemptState, CommandContext, Connections, PendingMessage};
+use crate::client::{channels, handlers, notifications, rpc};
 use crate::worker::Worker;
 use crate::worker::clients::RequestOrigin;
 
@@ -38,38 +34,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 const TIMED_OUT: &str =
     "ERR the transaction exceeded script-timeout-ms and was stopped; it has written nothing";
 
-/// An attempt to run a batch of transactions on this node.
-pub type Attempt = gyre_executor::Attempt<AttemptState>;
-
-/// What the server keeps for each [`Attempt`].
-#[derive(Default)]
-pub struct AttemptState {
-    /// Charges the read set, write set, replies and pub/sub messages to the node's memory budget.
-    footprint: Footprint,
-    messages: RefCell<Vec<PendingMessage>>,
-    /// The function libraries, which are read once for all transactions of the attempt.
-    pub libraries: OnceCell<Rc<Libraries>>,
-}
-
-/// A pub/sub message that is published after the commit.
-struct PendingMessage {
-    /// The ID of the request that has produced the message.
-    txn_id: u64,
-    kind: SubscriptionKind,
-    channel: Vec<u8>,
-    message: Vec<u8>,
-}
-
 impl AttemptState {
-    /// Queues `message` to be published after the commit. Aborts the transaction of `cx` if the message does
-    /// not fit in the memory budget.
-    pub fn queue_message(&self, cx: &CommandContext, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
-        if self.footprint.add_value(cx, size_of::<PendingMessage>() + channel.len() + message.len()).is_ok() {
-            let (txn_id, channel, message) = (cx.txn_id(), channel.to_vec(), message.to_vec());
-            self.messages.borrow_mut().push(PendingMessage { txn_id, kind, channel, message });
-        }
-    }
-
     /// Publishes the queued messages in order, at most once. Later transactions on the same keys wait meanwhile,
     /// so the messages that a request has not published within `script-timeout-ms` are dropped.
     async fn publish_messages(&self, cx: &CommandContext) {
@@ -86,33 +51,8 @@ impl AttemptState {
     }
 }
 
-/// Runs `request` for the client of `cx`, as [`gyre_executor::Executor::submit`] does. This node's clients
-/// receive their invalidations before `deliver` is called.
-pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncFn(&[usize], Vec<Reply>)) {
-    let deliver = async |indexes: &[usize], replies| {
-        cx.invalidate_changed_keys().await;
-        deliver(indexes, replies).await;
-    };
-    tokio::select! {
-        biased;
-        () = cx.connections().executor.submit(cx, request, deliver) => {}
-        never = scripts::stop_when_abandoned(cx, request) => match never {},
-    }
-}
-
-/// Runs one `transaction` for the client of `cx`, and returns its reply.
-pub async fn submit_one(cx: &CommandContext, mut transaction: Transaction) -> Reply {
-    if cx.is_result_cached() {
-        transaction.requirements |= Requirements::CONNECTION;
-    }
-    let (request, reply) =
-        (Request::new(rand::random(), cx.client_options(), [Rc::new(transaction)]), RefCell::new(None));
-    submit(cx, &request, async |_, mut replies| *reply.borrow_mut() = replies.pop()).await;
-    reply.into_inner().expect("every transaction gets a reply")
-}
-
 /// Runs one command, and publishes its keyspace events.
-pub async fn run_command(cx: &CommandContext, command: &CommandSpec, arguments: &Arguments) -> Reply {
+pub async fn run_command(cx: &CommandContext, command: &CommandSpec, arguments: &OwnedArgs) -> Reply {
     if cx.transaction().is_some_and(|attempt| attempt.is_interrupted()) {
         return CommandError::Cluster(Failure::TransactionAborted).into();
     }
@@ -154,6 +94,12 @@ async fn run_commands(cx: &CommandContext, attempt: &Attempt, transaction: &Tran
         attempt.yield_if_due(cx, now).await;
     }
     Reply::Array(replies)
+}
+
+impl RunCommand for CommandContext {
+    fn run_command(&self, command: &CommandSpec, arguments: &OwnedArgs) -> impl Future<Output = Reply> {
+        run_command(self, command, arguments)
+    }
 }
 
 impl KeyAccess for CommandContext {
@@ -225,7 +171,7 @@ impl Host for CommandContext {
         let Commit { parts, levels, has_fresh_reads, retry_id } = commit;
         self.worker()
             .execute(|core, shell, now, tag| {
-                core.commit(shell, now, tag, parts, levels, has_fresh_reads, retry_id)
+                core.commit(shell, now, tag, parts, levels, has_fresh_reads, retry_id);
             })
             .with_receipt()
     }
@@ -242,7 +188,7 @@ impl Host for CommandContext {
         let flushes = attempt.write_set.borrow().flushes().to_vec();
         let result = self.store_flushes(&flushes).await;
         if written_keys.iter().any(|key| is_users_key(key.key().db, key.key().key)) {
-            rpc::refresh_users_on_all_nodes(self).await;
+            refresh_users_on_all_nodes(self).await;
         }
         attempt.state.publish_messages(self).await;
         Ok(result?)

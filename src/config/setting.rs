@@ -14,7 +14,7 @@ pub enum SettingScope {
     Cluster,
 }
 
-/// One entry of [`SETTINGS`].
+/// One entry of `SETTINGS`.
 pub struct Setting {
     /// The name, in kebab case.
     pub name: &'static str,

@@ -41,12 +41,11 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use crate::config::Config;
-use crate::worker::Worker;
-use crate::worker::control_plane::ControlPlane;
-use crate::worker::links::{DialTarget, maintain_link};
-use crate::worker::maintenance;
+use crate::worker::control_plane::{ControlPlane, DialTarget};
+use crate::worker::disk::blocking;
+use crate::worker::links::maintain_link;
 use crate::worker::node::{Node, wall_us};
-use crate::worker::tick::blocking;
+use crate::worker::{Worker, maintenance};
 
 /// Interval at which the control plane's status is copied to `Node::control_status`, where other threads read
 /// it.

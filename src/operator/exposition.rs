@@ -507,7 +507,8 @@ mod tests {
     use std::collections::HashMap;
 
     use super::*;
-    use crate::client::table::{CommandSpec, lookup};
+    use gyre_commands::CommandSpec;
+    use gyre_commands::table::lookup;
 
     fn command(name: &str) -> &'static CommandSpec {
         lookup(name.as_bytes()).unwrap()

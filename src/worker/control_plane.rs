@@ -7,8 +7,6 @@ use gyre_cluster::coordinator::LinkId;
 use gyre_cluster::handshake::AuthenticatedPeer;
 use gyre_cluster::node::NodeId;
 
-use crate::worker::links::DialTarget;
-
 /// The control plane: a node's background tasks, such as gossip and anti-entropy. The worker calls these
 /// methods between event-loop iterations.
 pub trait ControlPlane {
@@ -28,4 +26,14 @@ pub trait ControlPlane {
 
     /// Reports a topology change.
     fn topology_changed(self: Rc<Self>);
+}
+
+/// The destination of a *dial task*: a task that runs `maintain_link` to keep one outbound link open.
+pub enum DialTarget {
+    /// A seed, identified by its index in the `seeds` setting.
+    Seed(usize),
+    /// A member, at its address in the topology.
+    Member(NodeId),
+    /// A new node discovered through a seed, at the address that it advertised.
+    Discovered(NodeId, String),
 }

@@ -24,7 +24,7 @@ use gyre_storage::{
 
 use crate::peer::link::time_to_store;
 use crate::peer::shared_buffers::SharedBuffers;
-use crate::worker::tick::{blocking, failure_reason};
+use crate::worker::disk::{blocking, failure_reason};
 use crate::worker::{Worker, maintenance};
 
 /// A value of at least this size counts as large. Smaller values are committed on the event loop, which can

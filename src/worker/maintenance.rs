@@ -2,7 +2,7 @@
 //! fails, becomes full or becomes writable again, that change is *announced* once: it is logged, and the
 //! workers and the peers are notified.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -14,15 +14,6 @@ use crate::worker::node::Node;
 
 /// Interval of the disk space check, and of write-ahead log syncs under `appendfsync everysec`.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The store state that was last announced.
-#[derive(Default)]
-pub struct AnnouncedStoreState {
-    /// A [`StoreHealth`], cast to `u8`.
-    health: AtomicU8,
-    /// Whether free disk space was low at the last check.
-    is_disk_space_low: AtomicBool,
-}
 
 /// Runs the maintenance loop of `node`'s store until `should_stop` is set.
 pub fn run(node: &Node, should_stop: &AtomicBool) {

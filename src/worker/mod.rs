@@ -10,6 +10,7 @@
 pub mod backpressure;
 pub mod clients;
 pub mod control_plane;
+pub mod disk;
 pub mod large;
 pub mod links;
 pub mod locks;

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -10,8 +10,7 @@ use arc_swap::ArcSwap;
 use gyre_cluster::actor::Actor;
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::control::{ControlInput, ControlStatus};
-use gyre_cluster::coordinator::Statistics;
-use gyre_cluster::coordinator::TransactionTable;
+use gyre_cluster::coordinator::{Statistics, TransactionTable};
 use gyre_cluster::gossip::{NodeState, StoreHealth};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
@@ -30,7 +29,6 @@ use crate::worker::Worker;
 use crate::worker::control_plane::ControlPlane;
 use crate::worker::locks::NodeKeyLocks;
 use crate::worker::mailbox::Mailbox;
-use crate::worker::maintenance::AnnouncedStoreState;
 use crate::worker::wait_queues::WaitQueues;
 
 /// The name of the store's metadata record that holds the topology.
@@ -508,6 +506,15 @@ fn stored_topology(store: &Store, config: &Config) -> Result<Option<Topology>, N
         });
     }
     Ok(Some(topology))
+}
+
+/// The store state that was last announced.
+#[derive(Default)]
+pub struct AnnouncedStoreState {
+    /// A [`StoreHealth`], cast to `u8`.
+    pub(super) health: AtomicU8,
+    /// Whether free disk space was low at the last check.
+    pub(super) is_disk_space_low: AtomicBool,
 }
 
 #[cfg(test)]

@@ -11,14 +11,13 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::worker::clients::Clients;
+use crate::worker::disk::DISK_THREADS_MAX;
 use crate::worker::mailbox::MailboxTask;
 use crate::worker::node::Node;
 use crate::worker::{TIMER_GRANULARITY, Worker, links};
 
 /// Interval at which client connections are checked for timeouts.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of blocking disk I/O threads per worker.
-pub(super) const DISK_THREADS_MAX: usize = 16;
 /// The `nice` value of the control plane's disk threads. It gives background maintenance a lower scheduling
 /// priority than the threads that serve clients.
 const BACKGROUND_NICENESS: i32 = 5;

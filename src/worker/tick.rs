@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gyre_cluster::coordinator::CompletionTag;
-use gyre_cluster::message::{Reason, ScanRange};
+use gyre_cluster::message::ScanRange;
 use gyre_cluster::topology::DatabaseRange;
 use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError};
 
+use crate::worker::disk::{DISK_THREADS_MAX, blocking, failure_reason};
 use crate::worker::shell::{BatchEntry, DiskRead, needs_only_versions};
-use crate::worker::start::DISK_THREADS_MAX;
 use crate::worker::{Tick, Worker, large, maintenance};
 
 /// Maximum number of times that the worker delivers outcomes and commits the batch before it flushes the
@@ -293,14 +293,6 @@ async fn count_keys(worker: Rc<Worker>, completion: CompletionTag, slots: SlotSe
     worker.step(|tick| tick.core.on_counted(tick.shell, tick.now, completion, counts));
 }
 
-/// Maps a storage error to the reason reported to the requester of a write.
-pub fn failure_reason(error: &StorageError) -> Reason {
-    match error {
-        StorageError::Full { .. } => Reason::LOCAL_DISK_FULL,
-        _ => Reason::Storage,
-    }
-}
-
 /// Returns the value of `result`, or logs its error and returns `None`.
 fn ok_or_log<T>(result: Result<T, StorageError>, operation: &'static str) -> Option<T> {
     result.inspect_err(|error| maintenance::log_error(error, operation)).ok()
@@ -321,12 +313,4 @@ async fn set_flush_version(
         failure_reason(&error)
     });
     worker.step(|tick| tick.core.on_applied(tick.shell, tick.now, completion, result));
-}
-
-/// Runs `work` on a thread that may block on disk I/O.
-pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
 }

@@ -1,32 +1,13 @@
 //! The authorization check for all commands, whether they come from a RESP connection, an HTTP request, a
 //! transaction or a script. The check is repeated when a blocked command, such as `BLPOP`, resumes.
 
+use gyre_commands::{CommandError, CommandSpec};
 use gyre_protocol::Args;
 
 use super::log::{AclLog, AclViolation};
 use super::{DeniedPart, User};
-use crate::client::commands::CommandError;
-use crate::client::table::CommandSpec;
+use crate::client::acl::log::CommandOrigin;
 use crate::worker::node::Node;
-
-/// Where a command comes from: the `context` of an `ACL LOG` entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CommandOrigin {
-    TopLevel,
-    Multi,
-    Script,
-}
-
-impl CommandOrigin {
-    /// The name of this origin in Redis's `ACL LOG`.
-    pub fn name(self) -> &'static str {
-        match self {
-            CommandOrigin::TopLevel => "toplevel",
-            CommandOrigin::Multi => "multi",
-            CommandOrigin::Script => "lua",
-        }
-    }
-}
 
 /// The reason why a user's rules do not permit a request.
 #[derive(Debug)]

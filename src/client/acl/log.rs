@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use gyre_commands::CommandSpec;
 use gyre_protocol::Args;
 use gyre_storage::UnixMillis;
 use parking_lot::Mutex;
 
-use super::{CommandOrigin, DeniedPart, User};
-use crate::client::table::CommandSpec;
+use super::{DeniedPart, User};
 
 /// If an equal violation occurred at most this many milliseconds ago, a violation increments the count of the
 /// existing log entry instead of creating a new entry. Two violations are considered equal if all of their
@@ -122,6 +122,25 @@ impl AclLog {
     /// `ACL LOG RESET`.
     pub fn reset(&self) {
         self.entries.lock().clear();
+    }
+}
+
+/// Where a command comes from: the `context` of an `ACL LOG` entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandOrigin {
+    TopLevel,
+    Multi,
+    Script,
+}
+
+impl CommandOrigin {
+    /// The name of this origin in Redis's `ACL LOG`.
+    pub fn name(self) -> &'static str {
+        match self {
+            CommandOrigin::TopLevel => "toplevel",
+            CommandOrigin::Multi => "multi",
+            CommandOrigin::Script => "lua",
+        }
     }
 }
 

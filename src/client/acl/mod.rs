@@ -7,14 +7,14 @@
 
 mod authorize;
 pub mod log;
-pub mod refresh;
 pub mod selector;
 #[cfg(test)]
 mod tests;
 pub mod user;
 pub mod users;
 
-pub use authorize::{CommandOrigin, Denial, authorize};
+pub use authorize::{Denial, authorize};
+pub use log::CommandOrigin;
 pub use selector::DeniedPart;
 pub use user::{DEFAULT_USER_NAME, User, UserId};
 pub use users::Users;

@@ -1,13 +1,11 @@
 //! ACL selectors, which behave as in Redis 7.2. A *selector* is a set of permissions: the commands that a
 //! user may run, and the keys and channels on which it may run them.
 
-use gyre_commands::glob;
-use gyre_commands::{Flags, KeyFlags, ServerCommand};
+use gyre_commands::args::is_keyword;
+use gyre_commands::{CommandSpec, Flags, KeyFlags, ServerCommand, glob, table};
 use gyre_protocol::Args;
 
 use super::RuleError;
-use crate::client::commands::args::is;
-use crate::client::table::{self, CommandSpec};
 
 /// Redis commands that Gyre does not have. Rules may still name them, so that rules written for Redis can be
 /// reused.
@@ -127,18 +125,24 @@ impl Selector {
     /// Applies one rule. If that fails, the selector is unchanged.
     pub fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule {
-            _ if is(rule, "allkeys") || rule == b"~*" => {
+            _ if is_keyword(rule, "allkeys") || rule == b"~*" => {
                 (self.allows_all_keys, self.key_patterns) = (true, Vec::new());
             }
-            _ if is(rule, "resetkeys") => (self.allows_all_keys, self.key_patterns) = (false, Vec::new()),
-            _ if is(rule, "allchannels") || rule == b"&*" => {
+            _ if is_keyword(rule, "resetkeys") => {
+                (self.allows_all_keys, self.key_patterns) = (false, Vec::new());
+            }
+            _ if is_keyword(rule, "allchannels") || rule == b"&*" => {
                 (self.allows_all_channels, self.channel_patterns) = (true, Vec::new());
             }
-            _ if is(rule, "resetchannels") => {
+            _ if is_keyword(rule, "resetchannels") => {
                 (self.allows_all_channels, self.channel_patterns) = (false, Vec::new());
             }
-            _ if is(rule, "allcommands") || is(rule, "+@all") => self.set_all_permissions(true),
-            _ if is(rule, "nocommands") || is(rule, "-@all") => self.set_all_permissions(false),
+            _ if is_keyword(rule, "allcommands") || is_keyword(rule, "+@all") => {
+                self.set_all_permissions(true);
+            }
+            _ if is_keyword(rule, "nocommands") || is_keyword(rule, "-@all") => {
+                self.set_all_permissions(false);
+            }
             [b'~', pattern @ ..] => {
                 self.add_key_pattern(KeyPattern {
                     allows_read: true,
@@ -323,7 +327,7 @@ impl Selector {
 
     fn permits_command(&self, command: &CommandSpec, args: Args<'_>) -> bool {
         let matches_first_argument = |(command_index, argument): &(usize, String)| {
-            *command_index == command.index() && args.len() > 1 && is(args.arg(1), argument)
+            *command_index == command.index() && args.len() > 1 && is_keyword(args.arg(1), argument)
         };
         command.flags.contains(Flags::NO_AUTH)
             || self.is_command_permitted.get(command.index()) == Some(&true)

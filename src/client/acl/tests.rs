@@ -2,10 +2,10 @@
 //! which `ACL LIST` shows command rules such as `+get`. There, the tests expect the behavior of Redis 7.2,
 //! which lists these rules as they were written.
 
+use gyre_commands::table;
 use gyre_protocol::OwnedArgs;
 
 use super::*;
-use crate::client::table;
 
 /// A new user with the space-separated `rules` applied.
 fn user(rules: &str) -> User {

@@ -2,14 +2,14 @@
 
 use std::sync::{Arc, LazyLock};
 
+use gyre_commands::CommandSpec;
+use gyre_commands::args::{is_keyword, printable};
 use gyre_protocol::Args;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use super::RuleError;
 use super::selector::{DeniedPart, Selector, join};
-use crate::client::commands::args::{is, printable};
-use crate::client::table::CommandSpec;
 
 /// The name of the default user. A client that gives no user name is logged in as this user.
 pub const DEFAULT_USER_NAME: &[u8] = b"default";
@@ -105,16 +105,18 @@ impl User {
     fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule {
             [] => {}
-            _ if is(rule, "on") => self.is_enabled = true,
-            _ if is(rule, "off") => self.is_enabled = false,
-            _ if is(rule, "nopass") => (self.accepts_any_password, self.password_hashes) = (true, Vec::new()),
-            _ if is(rule, "resetpass") => {
+            _ if is_keyword(rule, "on") => self.is_enabled = true,
+            _ if is_keyword(rule, "off") => self.is_enabled = false,
+            _ if is_keyword(rule, "nopass") => {
+                (self.accepts_any_password, self.password_hashes) = (true, Vec::new());
+            }
+            _ if is_keyword(rule, "resetpass") => {
                 (self.accepts_any_password, self.password_hashes) = (false, Vec::new());
             }
-            _ if is(rule, "skip-sanitize-payload") => self.sanitize_flag = "skip-sanitize-payload",
-            _ if is(rule, "sanitize-payload") => self.sanitize_flag = "sanitize-payload",
-            _ if is(rule, "clearselectors") => self.selectors.clear(),
-            _ if is(rule, "reset") => *self = self.without_rules(),
+            _ if is_keyword(rule, "skip-sanitize-payload") => self.sanitize_flag = "skip-sanitize-payload",
+            _ if is_keyword(rule, "sanitize-payload") => self.sanitize_flag = "sanitize-payload",
+            _ if is_keyword(rule, "clearselectors") => self.selectors.clear(),
+            _ if is_keyword(rule, "reset") => *self = self.without_rules(),
             [b'>', password @ ..] => self.add_password(hash(password)),
             [b'#', digits @ ..] => self.add_password(parse_password_hash(digits)?),
             [b'<', password @ ..] => self.remove_password(&hash(password))?,

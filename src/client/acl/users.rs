@@ -1,7 +1,7 @@
 //! This node's copy of the ACL users.
 //!
 //! The users are stored as the fields of one replicated hash, in a database that no client can select. This
-//! module holds a node's copy of that hash, and [`super::refresh`] keeps the copy up to date. Until the node
+//! module holds a node's copy of that hash, and [`crate::client::acl_refresh`] keeps the copy up to date. Until the node
 //! has a copy, no user exists, not even `default`, so every login fails.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use hashbrown::HashMap;
 
 use super::log::AclLog;
 use super::user::{DEFAULT_USER_NAME, User, UserId};
-use crate::client::scripts::FUNCTIONS_DB;
+use crate::client::databases::FUNCTIONS_DB;
 use crate::config::Config;
 
 /// The internal database that holds the users. It also holds the function libraries (`FUNCTION LOAD`), and is
@@ -46,7 +46,7 @@ pub fn encoded_users(record: &Record) -> impl Iterator<Item = (&[u8], &[u8])> {
 pub struct Users {
     snapshot: ArcSwapOption<Snapshot>,
     /// Serializes refreshes, so that an older copy never replaces a newer one.
-    pub(super) refresh_lock: tokio::sync::Mutex<()>,
+    pub refresh_lock: tokio::sync::Mutex<()>,
     pub log: AclLog,
 }
 

@@ -2,20 +2,19 @@
 //! change to a user is a transaction on that key, so concurrent changes do not overwrite each other.
 
 use gyre_cluster::level::{Consistency, QuorumMode};
-use gyre_commands::ServerCommand;
-use gyre_protocol::{Args, Reply, parse_i64};
+use gyre_cluster::message::Levels;
+use gyre_commands::args::{is_keyword, number, printable};
+use gyre_commands::error::{text_error, too_many_arguments};
+use gyre_commands::{CommandError, CommandResult, CommandSpec, ServerCommand, table, value};
+use gyre_protocol::{Args, OwnedArgs, Reply, parse_i64};
 
 use crate::client::acl::log::AclLogEntry;
-use crate::client::acl::refresh::refresh;
 use crate::client::acl::selector::{Selector, has_whitespace_or_nul};
 use crate::client::acl::users::{USERS_DB, USERS_KEY, encoded_users};
 use crate::client::acl::{DEFAULT_USER_NAME, DeniedPart, User};
-use crate::client::commands::args::{is, number, printable, text_error, too_many_arguments};
-use crate::client::commands::{
-    Arguments, CommandContext, CommandError, CommandResult, ImmediateContext, value,
-};
-use crate::client::settings::Levels;
-use crate::client::table;
+use crate::client::acl_refresh::refresh;
+use crate::client::context::ImmediateContext;
+use crate::client::state::CommandContext;
 
 const GENPASS_BITS_DEFAULT: i64 = 256;
 const GENPASS_BITS_MAX: i64 = 4096;
@@ -26,7 +25,7 @@ const INVALID_BITS: CommandError = CommandError::text(
 );
 
 /// Whether the request `args` changes the ACL users.
-pub fn changes_users(command: &table::CommandSpec) -> bool {
+pub fn changes_users(command: &CommandSpec) -> bool {
     command.is(ServerCommand::AclSetuser) || command.is(ServerCommand::AclDeluser)
 }
 
@@ -41,7 +40,7 @@ pub fn with_strict_quorum(cx: &CommandContext) -> CommandContext {
 }
 
 /// `ACL SETUSER name [rule …]`. Replies once all live nodes have applied the change.
-pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn setuser(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let name = args.get(2);
     if has_whitespace_or_nul(name) {
         return Err(CommandError::text("ERR Usernames can't contain spaces or null characters"));
@@ -61,7 +60,7 @@ pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// `ACL DELUSER name …`: returns the number of deleted users. The connections of those users are closed.
-pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn deluser(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     if args.from(2).any(|name| name == DEFAULT_USER_NAME) {
         return Err(CommandError::text("ERR The 'default' user cannot be removed"));
     }
@@ -75,7 +74,7 @@ pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// Submits the command `args` as a transaction. The transaction calls the command's handler ([`setuser`] or
 /// [`deluser`]) again. In that second call `cx.transaction()` is `Some`, so the handler goes on to change the
 /// users.
-async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
+async fn as_transaction(cx: &CommandContext, args: &OwnedArgs) -> Reply {
     gyre_commands::Environment::run_as_transaction(&with_strict_quorum(cx), args).await
 }
 
@@ -171,7 +170,7 @@ pub fn log(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     let log = &cx.shared.users.log;
     let count = match (args.len(), args.arg(2)) {
         (2, _) => LOG_ENTRIES_DEFAULT,
-        (3, reset) if is(reset, "RESET") => {
+        (3, reset) if is_keyword(reset, "RESET") => {
             log.reset();
             return Ok(Reply::Ok);
         }

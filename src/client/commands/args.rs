@@ -1,17 +1,16 @@
 //! Helpers that commands share: parsing keywords, validating client names, and quoting arguments in errors.
 
 use gyre_cluster::level::Consistency;
-pub use gyre_commands::args::{is_keyword as is, number, printable};
-pub use gyre_commands::error::{text_error, too_many_arguments};
-
-use crate::client::commands::CommandError;
+use gyre_commands::CommandError;
+use gyre_commands::args::{is_keyword, printable};
+use gyre_commands::error::text_error;
 
 /// Parses one of two keywords, such as `ON` or `OFF`. Returns `true` for `true_keyword` and `false` for
 /// `false_keyword`.
 pub fn parse_switch(argument: &[u8], true_keyword: &str, false_keyword: &str) -> Result<bool, CommandError> {
     match () {
-        () if is(argument, true_keyword) => Ok(true),
-        () if is(argument, false_keyword) => Ok(false),
+        () if is_keyword(argument, true_keyword) => Ok(true),
+        () if is_keyword(argument, false_keyword) => Ok(false),
         () => Err(CommandError::SYNTAX),
     }
 }
@@ -20,7 +19,7 @@ pub fn parse_switch(argument: &[u8], true_keyword: &str, false_keyword: &str) ->
 pub fn parse_level(name: &[u8]) -> Result<Consistency, CommandError> {
     [Consistency::One, Consistency::Quorum, Consistency::All]
         .into_iter()
-        .find(|level| is(name, level.name()))
+        .find(|level| is_keyword(name, level.name()))
         .ok_or_else(|| {
             text_error(format!("ERR unknown consistency level '{}', use ONE, QUORUM or ALL", printable(name)))
         })
@@ -44,6 +43,10 @@ pub fn check_client_name_length(name: &[u8]) -> Result<(), CommandError> {
 pub fn is_printable_word(text: &[u8]) -> bool {
     text.iter().all(u8::is_ascii_graphic)
 }
+
+/// The error that `HELLO … SETNAME` and `CLIENT SETNAME` return for an invalid name.
+pub const BAD_CLIENT_NAME: CommandError =
+    CommandError::text("ERR Client names cannot contain spaces, newlines or special characters.");
 
 #[cfg(test)]
 mod tests {

@@ -1,10 +1,11 @@
 //! `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`, which count and list the keys of one slot in the
 //! connection's database, regardless of which nodes store those keys.
 
-use gyre_protocol::{Reply, parse_i64};
+use gyre_commands::{CommandError, CommandResult};
+use gyre_protocol::{OwnedArgs, Reply, parse_i64};
 use gyre_storage::{SLOTS, Slot, SlotRun, SlotSet};
 
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
+use crate::client::state::CommandContext;
 
 /// The number of keys to request per page.
 const PAGE_KEYS: usize = 1_000;
@@ -14,14 +15,14 @@ const PAGE_KEYS: usize = 1_000;
 const BITS_AFTER_SLOT: u32 = 18;
 
 /// `CLUSTER COUNTKEYSINSLOT slot`.
-pub async fn count_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn count_keys_in_slot(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let number = parse_i64(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let slot = to_slot(number).ok_or(CommandError::text("ERR Invalid slot"))?;
     cx.count_keys_in_db(&SlotSet::from_runs(&[SlotRun { first: slot, last: slot }])).await
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`.
-pub async fn get_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn get_keys_in_slot(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let number = parse_i64(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let count = parse_i64(args.get(3)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let (Some(slot), Ok(count)) = (to_slot(number), usize::try_from(count)) else {

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use gyre_commands::glob;
+use gyre_commands::error::text_error;
+use gyre_commands::{CommandError, CommandResult, glob};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::Hlc;
 
-use crate::client::commands::args::text_error;
-use crate::client::commands::{CommandContext, CommandError, CommandResult, ImmediateContext};
+use crate::client::context::ImmediateContext;
 use crate::client::rpc;
+use crate::client::state::CommandContext;
 use crate::config::Config;
 use crate::tls::{TlsCredentials, TlsState};
 

@@ -1,20 +1,18 @@
 //! Connection commands: `PING`, `ECHO`, `QUIT`, `HELLO`, `AUTH`, `RESET` and `SELECT`.
 
 use gyre_cluster::pubsub::ByKind;
-use gyre_commands::ServerCommand;
+use gyre_commands::args::{is_keyword, number, printable};
+use gyre_commands::error::text_error;
+use gyre_commands::options::parse_database;
+use gyre_commands::{CommandError, CommandResult, ServerCommand};
 use gyre_protocol::{Args, Reply, Resp, parse_i64};
 
-use crate::client::access::AuthState;
 use crate::client::acl::log::AclViolation;
 use crate::client::acl::{CommandOrigin, DEFAULT_USER_NAME, Users};
-use crate::client::commands::REDIS_VERSION;
-use crate::client::commands::args::{
-    check_client_name_length, is, is_printable_word, number, printable, text_error,
-};
-use crate::client::commands::client::line;
-use crate::client::commands::options::parse_database;
-use crate::client::commands::{CommandError, CommandResult, ImmediateContext};
-use crate::client::settings::{ReplyMode, SessionSettings};
+use crate::client::commands::args::{BAD_CLIENT_NAME, check_client_name_length, is_printable_word};
+use crate::client::context::ImmediateContext;
+use crate::client::settings::{AuthState, ReplyMode, SessionSettings};
+use crate::client::{REDIS_VERSION, client_info};
 use crate::config::Config;
 
 const WRONG_PASSWORD: CommandError =
@@ -27,9 +25,6 @@ const HELLO_NEEDS_AUTH: CommandError = CommandError::text(
     "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> \
      <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
 );
-/// The error that `HELLO … SETNAME` and `CLIENT SETNAME` return for an invalid name.
-pub const BAD_CLIENT_NAME: CommandError =
-    CommandError::text("ERR Client names cannot contain spaces, newlines or special characters.");
 
 /// `PING [message]`. For a RESP2 subscriber, the reply has the form of a pub/sub message.
 pub fn ping(settings: &SessionSettings, args: Args<'_>) -> CommandResult {
@@ -149,7 +144,7 @@ pub fn log_failed_login(cx: &ImmediateContext<'_>, args: Args<'_>, result: Comma
         && let Some((name, _)) = credentials(args)
     {
         let origin = if cx.settings.multi.is_some() { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
-        let client = line::render(cx.client, cx.settings, "auth", cx.now.mono);
+        let client = client_info::render(cx.client, cx.settings, "auth", cx.now.mono);
         let violation = AclViolation::failed_login(origin, args.arg(0), name, client);
         cx.shared.users.log.record(cx.node.config.load().acllog_max_len, violation, cx.now.wall);
     }
@@ -196,11 +191,11 @@ impl<'a> Hello<'a> {
         let mut index = 2;
         while let Some(option) = args.get(index) {
             if let (true, Some(user), Some(password)) =
-                (is(option, "AUTH"), args.get(index + 1), args.get(index + 2))
+                (is_keyword(option, "AUTH"), args.get(index + 1), args.get(index + 2))
             {
                 hello.auth = Some((user, password));
                 index += 3;
-            } else if let (true, Some(name)) = (is(option, "SETNAME"), args.get(index + 1)) {
+            } else if let (true, Some(name)) = (is_keyword(option, "SETNAME"), args.get(index + 1)) {
                 if !is_printable_word(name) {
                     return Err(BAD_CLIENT_NAME);
                 }

@@ -1,11 +1,13 @@
 //! `CONSISTENCY`, `READONLY` and `READWRITE`, which set a connection's consistency levels and quorum mode.
 
 use gyre_cluster::level::{Consistency, QuorumMode};
+use gyre_cluster::message::Levels;
+use gyre_commands::args::is_keyword;
+use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
 
-use crate::client::commands::args::{is, parse_level};
-use crate::client::commands::{CommandError, CommandResult};
-use crate::client::settings::{Levels, SessionSettings};
+use crate::client::commands::args::parse_level;
+use crate::client::settings::SessionSettings;
 
 /// `CONSISTENCY [READ] [WRITE] ONE|QUORUM|ALL … [SLOPPY|STRICT]`: sets the levels of this connection. A level
 /// that is not preceded by `READ` or `WRITE` applies to both reads and writes. The quorum mode (SLOPPY or
@@ -65,13 +67,13 @@ fn parse(args: Args<'_>) -> Result<LevelOptions, CommandError> {
     let mut options = LevelOptions::default();
     let (mut has_read_keyword, mut has_write_keyword) = (false, false);
     for arg in args.from(1) {
-        if is(arg, "READ") {
+        if is_keyword(arg, "READ") {
             has_read_keyword = true;
-        } else if is(arg, "WRITE") {
+        } else if is_keyword(arg, "WRITE") {
             has_write_keyword = true;
-        } else if is(arg, QuorumMode::Sloppy.name()) {
+        } else if is_keyword(arg, QuorumMode::Sloppy.name()) {
             options.quorum_mode = Some(QuorumMode::Sloppy);
-        } else if is(arg, QuorumMode::Strict.name()) {
+        } else if is_keyword(arg, QuorumMode::Strict.name()) {
             options.quorum_mode = Some(QuorumMode::Strict);
         } else {
             let level = parse_level(arg)?;

@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use gyre_cluster::level::Consistency;
 use gyre_cluster::time::MonoMicros;
+use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::OwnedArgs;
 
-use crate::client::access::AuthState;
-use crate::client::commands::{CommandError, CommandResult};
 use crate::client::registry::{AcceptedConnection, ClientEntry, ClientRegistry};
-use crate::client::settings::SessionSettings;
+use crate::client::settings::{AuthState, SessionSettings};
 use crate::config::Config;
 use crate::worker::mailbox::mailbox;
 

@@ -4,17 +4,20 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use gyre_cluster::rmw::Rmw;
-use gyre_commands::glob;
-use gyre_protocol::Reply;
+use gyre_commands::args::{is_keyword, number, printable};
+use gyre_commands::error::{text_error, too_many_arguments};
+use gyre_commands::{CommandError, CommandResult, glob, value};
+use gyre_protocol::{OwnedArgs, Reply};
 use gyre_scripting::{FunctionInfo, ScriptCode, shebang};
 
-use crate::client::commands::args::{is, number, printable, text_error, too_many_arguments};
 use crate::client::commands::scripting::{check_flush_mode, keys_and_arguments};
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, value};
-use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES_KEY, LoadedLibrary, ScriptRequest};
+use crate::client::databases::FUNCTIONS_DB;
+use crate::client::script_state::LoadedLibrary;
+use crate::client::scripts::{self, LIBRARIES_KEY, ScriptRequest};
+use crate::client::state::CommandContext;
 
 /// `FCALL function numkeys key … arg …`, `FCALL_RO`.
-pub async fn fcall(cx: &CommandContext, args: &Arguments, is_read_only: bool) -> CommandResult {
+pub async fn fcall(cx: &CommandContext, args: &OwnedArgs, is_read_only: bool) -> CommandResult {
     let split_args = keys_and_arguments(args).map_err(|error| match error {
         error if error == CommandError::NOT_AN_INTEGER => {
             CommandError::text("ERR Bad number of keys provided")
@@ -43,9 +46,9 @@ pub async fn fcall(cx: &CommandContext, args: &Arguments, is_read_only: bool) ->
 }
 
 /// `FUNCTION LOAD [REPLACE] code`: returns the name of the library.
-pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn load(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let options: Vec<&[u8]> = args.from(2).take(args.len() - 3).collect();
-    if let Some(unknown_option) = options.iter().find(|option| !is(option, "replace")) {
+    if let Some(unknown_option) = options.iter().find(|option| !is_keyword(option, "replace")) {
         return Err(text_error(format!("ERR Unknown option given: {}", printable(unknown_option))));
     }
     let code = args.get(args.len() - 1);
@@ -84,7 +87,7 @@ async fn store_library(cx: &CommandContext, code: &[u8], may_replace: bool) -> R
 }
 
 /// `FUNCTION DELETE library`.
-pub async fn delete(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn delete(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let deleted_count = value::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hdel", &[args.get(2)]).await?;
     match deleted_count {
         gyre_commands::CollectionReply::Integer(1) => Ok(Reply::Ok),
@@ -93,7 +96,7 @@ pub async fn delete(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// `FUNCTION FLUSH [ASYNC|SYNC]`.
-pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn flush(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     if args.len() > 3 {
         return Err(too_many_arguments(args.get(0), args.get(1)));
     }
@@ -103,13 +106,13 @@ pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`.
-pub async fn list(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn list(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let (mut with_code, mut pattern) = (false, None);
     let mut options = args.from(2);
     while let Some(option) = options.next() {
-        if !with_code && is(option, "WITHCODE") {
+        if !with_code && is_keyword(option, "WITHCODE") {
             with_code = true;
-        } else if pattern.is_none() && is(option, "LIBRARYNAME") {
+        } else if pattern.is_none() && is_keyword(option, "LIBRARYNAME") {
             pattern =
                 Some(options.next().ok_or(CommandError::text("ERR library name argument was not given"))?);
         } else {

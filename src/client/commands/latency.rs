@@ -2,10 +2,11 @@
 //! latency monitor has recorded. As in Redis, an *event* is a named kind of operation, such as `command`. A
 //! spike is an occasion on which such an operation took at least `latency-monitor-threshold` milliseconds.
 
+use gyre_commands::CommandResult;
+use gyre_commands::args::{is_keyword, number, printable};
+use gyre_commands::error::text_error;
 use gyre_protocol::{Args, Reply};
 
-use crate::client::commands::CommandResult;
-use crate::client::commands::args::{is, number, printable, text_error};
 use crate::client::metrics::CommandStats;
 use crate::client::metrics::latency::{LatencyMonitor, Spike};
 use crate::config::Config;
@@ -65,8 +66,8 @@ pub fn histogram(commands: &[CommandStats], args: Args<'_>) -> Reply {
     let names = args.from(2);
     let is_wanted = |command: &CommandStats| {
         let matches_name = |name: &[u8]| {
-            is(name, command.name)
-                || command.name.split_once('|').is_some_and(|(container, _)| is(name, container))
+            is_keyword(name, command.name)
+                || command.name.split_once('|').is_some_and(|(container, _)| is_keyword(name, container))
         };
         command.calls > 0 && (names.is_empty() || names.iter().any(matches_name))
     };
@@ -94,10 +95,10 @@ fn draw_columns(durations_ms: &[u64], max_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::commands::CommandError;
     use crate::client::commands::fixtures::args;
     use crate::client::metrics::Metrics;
-    use crate::client::table::resolve;
+    use gyre_commands::CommandError;
+    use gyre_commands::table::resolve;
 
     fn monitor() -> LatencyMonitor {
         let monitor = LatencyMonitor::default();

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use gyre_cluster::pubsub::{ByKind, MATCHING_COST_MAX, SubscriptionKind, SubscriptionLimitError};
-use gyre_commands::glob;
-use gyre_protocol::Reply;
+use gyre_commands::args::number;
+use gyre_commands::error::too_many_arguments;
+use gyre_commands::gather::gather;
+use gyre_commands::{CommandError, CommandResult, glob};
+use gyre_protocol::{OwnedArgs, Reply};
 
 use crate::client::channels::{self, subscription_reply};
-use crate::client::commands::args::{number, too_many_arguments};
-use crate::client::commands::gather::gather;
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, ImmediateContext};
+use crate::client::context::ImmediateContext;
 use crate::client::settings::SessionSettings;
+use crate::client::state::CommandContext;
 
 const TOO_MANY_SUBSCRIPTIONS: &str = "ERR the clients of this node have too many subscriptions";
 const CHANNEL_TOO_LONG: CommandError = CommandError::text(
@@ -19,7 +21,7 @@ const CHANNEL_TOO_LONG: CommandError = CommandError::text(
 );
 
 /// `SUBSCRIBE`, `PSUBSCRIBE`, `SSUBSCRIBE`.
-pub async fn subscribe(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
+pub async fn subscribe(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKind) -> CommandResult {
     if kind == SubscriptionKind::Pattern {
         args.from(1).try_for_each(glob::check_cost)?;
     }
@@ -27,7 +29,7 @@ pub async fn subscribe(cx: &CommandContext, args: &Arguments, kind: Subscription
 }
 
 /// `UNSUBSCRIBE`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`. Without arguments, cancels all subscriptions of `kind`.
-pub async fn unsubscribe(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
+pub async fn unsubscribe(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKind) -> CommandResult {
     if args.len() > 1 {
         return update_subscriptions(cx, kind, false, &args.from(1).collect::<Vec<_>>()).await;
     }
@@ -104,7 +106,7 @@ fn reported_subscription_count(settings: &SessionSettings, kind: SubscriptionKin
 }
 
 /// `PUBLISH channel message`, `SPUBLISH shardchannel message`: returns the number of subscribers.
-pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
+pub async fn publish(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKind) -> CommandResult {
     if cx.shared().pubsub.lock().matching_cost(kind, args.get(1)) > MATCHING_COST_MAX {
         return Err(CHANNEL_TOO_LONG);
     }
@@ -118,7 +120,7 @@ pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKi
 }
 
 /// `PUBSUB CHANNELS [pattern]`, `PUBSUB SHARDCHANNELS [pattern]`.
-pub async fn channels(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
+pub async fn channels(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKind) -> CommandResult {
     let pattern = match args.len() {
         0..=2 => b"*",
         3 => args.get(2),
@@ -131,7 +133,7 @@ pub async fn channels(cx: &CommandContext, args: &Arguments, kind: SubscriptionK
 
 /// `PUBSUB NUMSUB [channel …]`, `PUBSUB SHARDNUMSUB [shardchannel …]`: each name, followed by its number of
 /// subscribers.
-pub async fn numsub(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
+pub async fn numsub(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKind) -> CommandResult {
     let names_and_counts = gather(args.from(2), |name| async move {
         let subscriber_count = channels::subscriber_count(cx.worker(), cx.shared(), kind, name).await;
         Ok([Reply::bulk(name), number(subscriber_count)])

@@ -3,15 +3,16 @@
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::ReplicaState;
 use gyre_cluster::topology::Topology;
-use gyre_protocol::Reply;
+use gyre_commands::CommandResult;
+use gyre_commands::value::value_bytes;
+use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, UnixMillis};
 
-use crate::client::commands::value::value_bytes;
-use crate::client::commands::{Arguments, CommandContext, CommandResult};
+use crate::client::state::CommandContext;
 
 /// `GYRE REPLICAS key`: replies with the key's slot, whether its replicas agree, and a map of fields for each
 /// replica, starting with the primary. The command only reads, and triggers no read repair.
-pub async fn replicas(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn replicas(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let key = args.get(2);
     let states = cx.replica_states(cx.db(), key).await?;
     let topology = cx.node().topology.load();

@@ -6,17 +6,16 @@
 //! returned. A key's position never changes, so a key that exists during the whole scan is always returned,
 //! even if other keys are written meanwhile, or the client sends its SCAN calls to different nodes.
 
-use gyre_commands::glob;
-use gyre_protocol::Reply;
+use gyre_commands::args::is_keyword;
+use gyre_commands::footprint::Footprint;
+use gyre_commands::value::{self, exists};
+use gyre_commands::{CommandError, CommandResult, glob, options};
+use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::KeysPage;
 use gyre_storage::key::slot_of;
 
-use crate::client::commands::args::is;
-use crate::client::commands::options;
-use crate::client::commands::read_ahead::{self, ScanSpec};
-use crate::client::commands::value::{self, exists};
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
-use crate::client::footprint::Footprint;
+use crate::client::shared::read_ahead::{self, ScanSpec};
+use crate::client::state::CommandContext;
 
 /// One past the last ring position prefix.
 pub const RING_END: u64 = 1 << 32;
@@ -30,7 +29,7 @@ const KEYS_COMMAND_PAGE_SIZE: usize = 10_000;
 const RANDOMKEY_PAGE_SIZE: usize = 32;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
-pub async fn scan(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn scan(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let cursor = options::parse_cursor(args.get(1))?;
     let options = options::parse_scan(args.from(2))?;
     let matcher = options.pattern.map(glob::Matcher::new).transpose()?;
@@ -52,14 +51,14 @@ pub async fn scan(cx: &CommandContext, args: &Arguments) -> CommandResult {
     };
     let (now, type_name) = (cx.now(), options.type_name);
     keys.retain(|key| key.expiry.is_none_or(|at| at > now));
-    keys.retain(|key| type_name.is_none_or(|name| is(name, value::type_name(key.kind))));
+    keys.retain(|key| type_name.is_none_or(|name| is_keyword(name, value::type_name(key.kind))));
     let matching_keys =
         keys.into_iter().filter(|key| matcher.as_ref().is_none_or(|matcher| matcher.matches(&key.name)));
     Ok(page_reply(next_cursor, matching_keys.map(|key| Reply::Bulk(key.name)).collect()))
 }
 
 /// `KEYS pattern`.
-pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn keys(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let pattern = args.get(1);
     if glob::is_literal(pattern) {
         let key_replies = exists(cx, pattern).await?.then(|| Reply::bulk(pattern));

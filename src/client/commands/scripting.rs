@@ -1,18 +1,19 @@
 //! `EVAL`, its variants, and the `SCRIPT` subcommands.
 
 use gyre_cluster::topology::DatabaseRange;
-use gyre_commands::ServerCommand;
-use gyre_protocol::{Reply, parse_i64};
+use gyre_commands::args::is_keyword;
+use gyre_commands::{CommandError, CommandResult, ServerCommand};
+use gyre_protocol::{OwnedArgs, Reply, parse_i64};
 use gyre_scripting::{ScriptCode, shebang};
 
-use crate::client::commands::args::is;
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
-use crate::client::scripts::{self, SCRIPTS_DB, ScriptRequest, sources};
+use crate::client::databases::SCRIPTS_DB;
+use crate::client::scripts::{self, ScriptRequest, sources};
+use crate::client::state::CommandContext;
 
 const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No matching script. Please use EVAL.");
 
 /// `EVAL script numkeys key … arg …`, `EVALSHA sha1 …`, and their read-only variants.
-pub async fn eval(cx: &CommandContext, args: &Arguments, command: ServerCommand) -> CommandResult {
+pub async fn eval(cx: &CommandContext, args: &OwnedArgs, command: ServerCommand) -> CommandResult {
     let is_evalsha = matches!(command, ServerCommand::Evalsha | ServerCommand::EvalshaRo);
     let is_read_only = matches!(command, ServerCommand::EvalRo | ServerCommand::EvalshaRo);
     let (keys, arguments) = keys_and_arguments(args)?;
@@ -32,7 +33,7 @@ type ByteStrings = Vec<Vec<u8>>;
 
 /// Splits the values that follow `numkeys` in `EVAL`, `FCALL` and their variants into keys and arguments. The
 /// first `numkeys` values are the keys.
-pub fn keys_and_arguments(args: &Arguments) -> Result<(ByteStrings, ByteStrings), CommandError> {
+pub fn keys_and_arguments(args: &OwnedArgs) -> Result<(ByteStrings, ByteStrings), CommandError> {
     let key_count = parse_i64(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let key_count =
         usize::try_from(key_count).map_err(|_| CommandError::text("ERR Number of keys can't be negative"))?;
@@ -45,12 +46,12 @@ pub fn keys_and_arguments(args: &Arguments) -> Result<(ByteStrings, ByteStrings)
 }
 
 /// `SCRIPT LOAD script`: makes the script available on every node, and returns its SHA-1.
-pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn load(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     Ok(Reply::text(sources::load(cx, args.get(2)).await?.sha().to_string()))
 }
 
 /// `SCRIPT EXISTS sha1 …`.
-pub async fn exists(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn exists(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let mut replies = Vec::new();
     for sha in args.from(2) {
         replies.push(Reply::Integer(sources::find(cx, sha).await?.is_some().into()));
@@ -59,7 +60,7 @@ pub async fn exists(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// `SCRIPT FLUSH [ASYNC|SYNC]`: removes the loaded scripts from all nodes.
-pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn flush(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     check_flush_mode(args, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")?;
     cx.outside_transaction().flush(DatabaseRange::single(SCRIPTS_DB)).await?;
     Ok(Reply::Ok)
@@ -67,10 +68,10 @@ pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// Validates the optional `ASYNC` or `SYNC` argument of `SCRIPT FLUSH` and `FUNCTION FLUSH`. Any other
 /// argument is rejected with `error_message`.
-pub fn check_flush_mode(args: &Arguments, error_message: &'static str) -> Result<(), CommandError> {
+pub fn check_flush_mode(args: &OwnedArgs, error_message: &'static str) -> Result<(), CommandError> {
     match (args.len(), args.get(2)) {
         (2, _) => Ok(()),
-        (3, mode) if is(mode, "SYNC") || is(mode, "ASYNC") => Ok(()),
+        (3, mode) if is_keyword(mode, "SYNC") || is_keyword(mode, "ASYNC") => Ok(()),
         _ => Err(CommandError::text(error_message)),
     }
 }
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     fn key_and_argument_counts(line: &str) -> Result<(usize, usize), CommandError> {
-        let args: Arguments = line.split(' ').collect();
+        let args: OwnedArgs = line.split(' ').collect();
         keys_and_arguments(&args).map(|(keys, arguments)| (keys.len(), arguments.len()))
     }
 

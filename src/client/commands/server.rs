@@ -2,9 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::Reply;
-
-use crate::client::commands::{CommandError, CommandResult};
 
 const DEBUG_NOT_ALLOWED: CommandError = CommandError::text(
     "ERR DEBUG command not allowed. Gyre does not implement it, because it can crash, block or corrupt a server.",

@@ -1,9 +1,10 @@
 //! The `SLOWLOG` subcommands.
 
+use gyre_commands::args::number;
+use gyre_commands::error::too_many_arguments;
+use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply, parse_i64};
 
-use crate::client::commands::args::{number, too_many_arguments};
-use crate::client::commands::{CommandError, CommandResult};
 use crate::client::slowlog::{SlowEntry, SlowLog};
 
 /// The default number of entries that `SLOWLOG GET` returns.

@@ -4,16 +4,17 @@
 use std::sync::Arc;
 
 use gyre_cluster::time::{MonoMicros, Now};
+use gyre_commands::table::{self, resolve};
 use gyre_protocol::{OwnedArgs, Reply, Writer};
 use gyre_storage::{Store, UnixMillis};
 
 use crate::client::commands::fixtures::{connect, settings};
-use crate::client::commands::{ImmediateContext, info};
+use crate::client::commands::info;
+use crate::client::context::ImmediateContext;
 use crate::client::handlers::{self, ServerHandler, server_handler};
 use crate::client::registry::ClientEntry;
 use crate::client::settings::SessionSettings;
 use crate::client::shared::SharedState;
-use crate::client::table::{self, resolve};
 use crate::config::Config;
 use crate::worker::mailbox::mailbox;
 use crate::worker::node::Node;

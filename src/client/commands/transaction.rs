@@ -1,12 +1,13 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
 
-use gyre_commands::{CommandSpec, Traits};
+use gyre_commands::{CommandError, CommandResult, CommandSpec, Traits};
 use gyre_executor::WatchedKey;
-use gyre_protocol::Reply;
+use gyre_protocol::{OwnedArgs, Reply};
 
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, acl};
+use crate::client::commands::acl;
 use crate::client::settings::{MultiState, SessionSettings};
-use crate::client::transaction;
+use crate::client::state::CommandContext;
+use crate::client::submit::submit_one;
 
 const ABORTED: CommandError =
     CommandError::text("EXECABORT Transaction discarded because of previous errors.");
@@ -34,7 +35,7 @@ pub fn unwatch(settings: &mut SessionSettings) -> Reply {
 }
 
 /// `WATCH key …`.
-pub async fn watch(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn watch(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
     if connection.session.borrow().settings.multi.is_some() {
         return Err(CommandError::text("ERR WATCH inside MULTI is not allowed"));
@@ -84,7 +85,7 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
             };
             let cx = if has_command(acl::changes_users) { &acl::with_strict_quorum(cx) } else { cx };
             let db_selected_by = connection.session.borrow().settings.db_selected_by;
-            let reply = transaction::submit_one(cx, transaction).await;
+            let reply = submit_one(cx, transaction).await;
             let session = &mut *connection.session.borrow_mut();
             if !matches!(reply, Reply::Array(_)) {
                 // The transaction was discarded, so a `SELECT` in it must have no effect either.

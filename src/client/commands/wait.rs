@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use gyre_cluster::receipt::LedgerId;
-use gyre_protocol::{Reply, parse_i64};
+use gyre_commands::{CommandError, CommandResult};
+use gyre_protocol::{OwnedArgs, Reply, parse_i64};
 use gyre_storage::FsyncPolicy;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
-use crate::client::connection::Connection;
 use crate::client::rpc;
+use crate::client::state::{CommandContext, Connection};
 
 /// The pause between two queries of a ledger starts at `POLL_PAUSE_MIN`, and doubles after each query until
 /// it reaches `POLL_PAUSE_MAX`.
@@ -28,7 +28,7 @@ const OPTIONAL_REFRESH_TIMEOUT: Duration = Duration::from_millis(10);
 /// `WAIT replicas milliseconds`: waits until the given number of replicas have acknowledged every write of
 /// this connection, and returns the number of replicas that have done so. The count includes this node if it
 /// is one of the replicas, whereas Redis does not count its master.
-pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn wait(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let required_acks = parse_i64(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let time_limit = parse_timeout(args.get(2))?;
     let ack_count =
@@ -40,7 +40,7 @@ pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// and how many other replicas have synced this connection's writes. Only with `appendfsync always` does a
 /// replica sync a write before acknowledging it. With any other value of that setting, the reported number of
 /// replicas is therefore 0.
-pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn waitaof(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let local_syncs_required = parse_i64(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     if !(0..=1).contains(&local_syncs_required) {
         return Err(CommandError::text("ERR value is out of range, value must between 0 and 1"));

@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use gyre_cluster::rmw::context::CausalContext;
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
-use gyre_commands::Environment;
+use gyre_commands::footprint::OUT_OF_MEMORY;
+use gyre_commands::siblings::parse_context;
+use gyre_commands::{CommandError, Environment};
 use gyre_protocol::Reservation;
 use gyre_storage::{KeyRef, LiveSibling, Record, UnixMillis, Version};
 use http_body_util::{BodyExt, Full};
@@ -19,12 +21,10 @@ use super::request::{self, Precondition, QueryParams};
 use super::{Caller, HttpResponse, ok_response};
 use crate::client::access::MAX_DATA_EXCEEDED;
 use crate::client::commands::scan::{RING_END, next_position};
-use crate::client::commands::siblings::parse_context;
-use crate::client::commands::{CommandContext, CommandError};
-use crate::client::footprint::OUT_OF_MEMORY;
+use crate::client::state::CommandContext;
 
 /// The header with the causal context, which a GET returns and the client sends back with a later write (see
-/// [`crate::client::commands::siblings`]).
+/// [`gyre_commands::siblings`]).
 const CONTEXT_HEADER: HeaderName = HeaderName::from_static("gyre-context");
 /// The maximum number of pages of keys that one `GET /kv` request reads from the replicas. The request keeps
 /// reading pages until it has enough keys that match the `prefix` parameter, so this limit bounds the work if

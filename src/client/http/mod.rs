@@ -18,6 +18,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gyre_commands::table;
+use gyre_protocol::OwnedArgs;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
@@ -25,17 +27,14 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::sync::Mutex;
 use tokio_io_timeout::TimeoutStream;
 
 use self::problem::Problem;
 use crate::client::access::users_not_loaded_reason;
 use crate::client::acl::log::AclViolation;
 use crate::client::acl::{CommandOrigin, DEFAULT_USER_NAME, UserId, authorize};
-use crate::client::commands::Arguments;
-use crate::client::connections::Connections;
 use crate::client::health::{self, Health, HealthState};
-use crate::client::table;
+use crate::client::state::Connections;
 use crate::config::protected_mode_denies;
 use crate::net::NetStream;
 use crate::worker::Worker;
@@ -50,14 +49,6 @@ const REQUEST_HEAD_BYTES_MAX: usize = 96 << 10;
 const OPENAPI: &str = include_str!("openapi.json");
 
 type HttpResponse = Response<Full<Bytes>>;
-
-/// The state that the HTTP connections of one worker share.
-#[derive(Default)]
-pub struct HttpState {
-    pub requests_in_flight: Cell<usize>,
-    /// Held while metrics are rendered, so that the worker renders them for only one request at a time.
-    render_lock: Arc<Mutex<()>>,
-}
 
 /// Counts one request as in flight until the guard is dropped. The guard is also dropped if the client
 /// disconnects before the request has finished.
@@ -251,7 +242,7 @@ impl Caller<'_> {
     fn authorize(&self, command_args: &[&[u8]]) -> Result<(), Problem> {
         let (node, users) = (self.session.worker.node(), &self.session.connections.shared.users);
         let Some(user) = users.user_if_restricted(self.user) else { return Ok(()) };
-        let command_args: Arguments = command_args.iter().collect();
+        let command_args: OwnedArgs = command_args.iter().collect();
         let command = table::find_by_args(command_args.args())
             .expect("every HTTP request maps to a command in the command table");
         authorize(node, &users.log, &user, (command, command_args.args()), CommandOrigin::TopLevel, || {

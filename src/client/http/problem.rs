@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use gyre_cluster::outcome::Failure;
 use gyre_cluster::rmw::RmwError;
+use gyre_commands::CommandError;
 use http_body_util::Full;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 
 use super::HttpResponse;
-use crate::client::commands::CommandError;
 
 /// An HTTP error response, which RFC 9457 calls a *problem*.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use gyre_cluster::level::QuorumMode;
 use gyre_cluster::message::Levels;
+use gyre_commands::args::is_keyword;
 use gyre_storage::{Hlc, UnixMillis, Version};
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName, HeaderValue};
@@ -14,7 +15,7 @@ use percent_encoding::percent_decode;
 
 use super::problem::Problem;
 use crate::client::acl::DEFAULT_USER_NAME;
-use crate::client::commands::args::{is, parse_level};
+use crate::client::commands::args::parse_level;
 
 /// The maximum and the default number of keys in a page.
 const PAGE_KEYS_MAX: usize = 10_000;
@@ -97,7 +98,7 @@ impl QueryParams {
             }
             "mode" => {
                 let modes = [QuorumMode::Sloppy, QuorumMode::Strict];
-                self.levels.quorum_mode = modes.into_iter().find(|mode| is(value, mode.name()))?;
+                self.levels.quorum_mode = modes.into_iter().find(|mode| is_keyword(value, mode.name()))?;
             }
             "db" => self.db = text.parse().ok().filter(|db| usize::from(*db) < self.database_count)?,
             "ttl" => self.ttl_ms = Some(text.parse::<u64>().ok().filter(|&ttl| ttl > 0)?.checked_mul(1_000)?),

@@ -7,6 +7,8 @@
 
 mod durations;
 pub mod latency;
+pub mod process;
+pub mod rates;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -14,14 +16,13 @@ use std::marker::PhantomData;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use durations::DurationRecorder;
 use gyre_cluster::control::ControlStatus;
+use gyre_commands::{CommandSpec, table};
+use latency::LatencyMonitor;
 use parking_lot::Mutex;
 
-use crate::client::table::{self, CommandSpec};
-
 pub use durations::DurationHistogram;
-use durations::DurationRecorder;
-use latency::LatencyMonitor;
 
 /// The maximum number of distinct error codes in INFO, as in Redis. An error's *code* is its first word. Once
 /// the limit is reached, an error with a new code is counted only if that code is in [`SERVER_ERROR_CODES`].

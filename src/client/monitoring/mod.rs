@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use gyre_cluster::topology::Member;
-use gyre_commands::Traits;
-use gyre_protocol::{Args, Reply, Resp, Writer};
+use gyre_commands::{CommandError, CommandResult, Traits, table};
+use gyre_protocol::{Args, OwnedArgs, Reply, Resp, Writer};
 
 use crate::client::acl::{CommandOrigin, Denial};
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
-use crate::client::connections::Connections;
-use crate::client::{rpc, table, transaction};
+use crate::client::context::RunCommand;
+use crate::client::rpc;
+use crate::client::state::{CommandContext, Connections};
 use crate::worker::Worker;
 
 /// The first argument of every monitoring RPC. The second argument is the request type: one of the three
@@ -39,7 +39,7 @@ const LINES_REQUEST: &[u8] = b"lines";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `GYRE ALL command …`: runs the command on every node, and returns a map from node addresses to replies.
-pub async fn run_on_all_nodes(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn run_on_all_nodes(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let inner_args = args.args().from(2);
     let command = match table::resolve(inner_args) {
         Ok(command) => command,
@@ -70,7 +70,7 @@ async fn query_all_nodes(cx: &CommandContext, request: &[&[u8]]) -> Vec<(Member,
     members.sort_by_cached_key(|member| member.client_addr.to_string());
     let query = async |member: Member| {
         let response = if member.id == local_node.id {
-            let request: Arguments = request.iter().collect();
+            let request: OwnedArgs = request.iter().collect();
             Some(handle_request(cx.worker(), cx.connections(), request.args()).await)
         } else if local_node.peers.is_up(member.id) {
             let response = rpc::call(cx.worker(), member.id, request, []);
@@ -103,7 +103,7 @@ pub async fn handle_request(
             let resp = if request.arg(2) == b"3" { Resp::Three } else { Resp::Two };
             let (command, mut out) = (request.from(3).to_owned(), Vec::new());
             let reply = match table::resolve(command.args()) {
-                Ok(table_entry) => transaction::run_command(&cx, table_entry, &command).await,
+                Ok(table_entry) => cx.run_command(table_entry, &command).await,
                 Err(error) => error,
             };
             reply.write(&mut Writer::new(&mut out, resp));

@@ -4,17 +4,17 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use gyre_cluster::topology::{Member, MemberState};
-use gyre_commands::Flags;
+use gyre_commands::{CommandResult, Flags, Traits, table};
 use gyre_protocol::Reply;
 use serde::{Deserialize, Serialize};
 
-use super::report::{CommandTraffic, HotKeyStats, NodeLoad, NodeReport, SlowCommand};
+use super::report::{HotKeyStats, NodeLoad, NodeReport, SlowCommand};
 use super::{MONITORING_RPC, REPORT_REQUEST, query_all_nodes};
 use crate::client::commands::gyre::{status, topology};
-use crate::client::commands::{CommandContext, CommandResult};
+use crate::client::health;
 use crate::client::metrics::DurationHistogram;
-use crate::client::table::Traits;
-use crate::client::{health, table};
+use crate::client::metrics::rates::CommandTraffic;
+use crate::client::state::CommandContext;
 use crate::worker::node::Node;
 
 /// The maximum length of the list of hot keys, and of the list of slow commands.

@@ -1,10 +1,10 @@
 //! Tests the order of replies, which commands may be in flight together, and how much memory replies may use.
 
+use gyre_commands::table::lookup;
 use gyre_protocol::MemoryBudget;
 use gyre_storage::{Hlc, Record, Version};
 
 use super::*;
-use crate::client::table::lookup;
 
 const INCREMENT: Access = Access::Increment { primary: Some(NodeId(1)) };
 

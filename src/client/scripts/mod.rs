@@ -1,48 +1,32 @@
 //! Storage and execution of Lua scripts and functions.
 //!
 //! Every script is part of a transaction. The [`runner`] module executes the script on the same worker as the
-//! rest of that transaction. [`sources`] finds the text of a script. [`running`] keeps a list of the running
-//! scripts, so that they can be stopped from any node. All function libraries are stored in one Redis hash,
+//! rest of that transaction. [`sources`] finds the text of a script. [`requests`] finds and stops running
+//! scripts on any node. All function libraries are stored in one Redis hash,
 //! in a database that no client can select.
 
-mod cache;
 mod requests;
 mod runner;
-mod running;
 pub mod sources;
 
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use gyre_commands::Flags;
-use gyre_protocol::Reply;
-use gyre_scripting::{ACL_CHECK_COMMAND, FunctionInfo, ScriptCall, ScriptCode, ScriptOutput, ScriptSource};
+use gyre_commands::{CommandError, Flags, Handler, Traits, table};
+use gyre_protocol::{OwnedArgs, Reply};
+use gyre_scripting::{ACL_CHECK_COMMAND, ScriptCall, ScriptCode, ScriptOutput, ScriptSource};
 use gyre_storage::KeyRef;
-use parking_lot::{Mutex, MutexGuard};
 
-use self::cache::ScriptCache;
-pub use self::requests::ScriptRequest;
-pub use self::runner::Interpreters;
 use self::runner::run_to_completion;
-use self::running::RunningScripts;
-pub use self::running::stop_when_abandoned;
 use crate::client::access::{MAX_DATA_EXCEEDED, is_rejected_by_max_data};
 use crate::client::acl::CommandOrigin;
-use crate::client::commands::{Arguments, CommandContext, CommandError};
-use crate::client::table::{self, Handler, Traits};
-use crate::client::transaction;
-use crate::worker::node::Node;
+use crate::client::context::RunCommand;
+use crate::client::databases::FUNCTIONS_DB;
+use crate::client::script_state::{Libraries, LoadedLibrary};
+use crate::client::state::CommandContext;
 
-/// The internal database that stores the function libraries.
-pub const FUNCTIONS_DB: u8 = 254;
-/// The internal database that stores the scripts from SCRIPT LOAD. The key of a script is its SHA-1.
-pub const SCRIPTS_DB: u8 = 255;
-
-/// Whether `db` is a database for clients, rather than an internal one.
-pub fn is_client_db(db: u8) -> bool {
-    db < FUNCTIONS_DB
-}
+pub use self::requests::ScriptRequest;
 
 /// The time limit for loading a library, which means running its top-level code to register its functions.
 const LIBRARY_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
@@ -56,23 +40,6 @@ pub const LIBRARIES_BYTES_MAX: usize = 32 << 20;
 
 /// The error for a command that scripts may not call.
 const NOT_ALLOWED_ERROR: &str = "ERR This Redis command is not allowed from script";
-
-/// A node's cached and running scripts.
-#[derive(Default)]
-pub struct Scripts {
-    cache: Mutex<ScriptCache>,
-    running: RunningScripts,
-}
-
-impl Scripts {
-    /// Locks the cache and returns it. If `node` has recorded a SCRIPT FLUSH that has not been applied to the
-    /// cache yet, the cache is emptied first.
-    pub fn cache(&self, node: &Node) -> MutexGuard<'_, ScriptCache> {
-        let mut cache = self.cache.lock();
-        cache.apply_flush(node.store.flush_version(SCRIPTS_DB).hlc);
-        cache
-    }
-}
 
 /// Runs a script or a function in the transaction of `cx`.
 pub async fn run(
@@ -141,7 +108,7 @@ async fn reject_call(_: Vec<Vec<u8>>) -> Reply {
 /// Implements `redis.acl_check_cmd`, which returns whether the ACL user who started the script may run the
 /// command in `args`.
 fn acl_check_cmd(cx: &CommandContext, args: &[Vec<u8>]) -> Reply {
-    let arguments: Arguments = args.iter().collect();
+    let arguments: OwnedArgs = args.iter().collect();
     let Some(command) = table::find_by_args(arguments.args()) else {
         return Reply::error("ERR Invalid command passed to redis.acl_check_cmd()");
     };
@@ -161,7 +128,7 @@ async fn call_command(
     {
         return acl_check_cmd(cx, checked_command);
     }
-    let arguments = Arguments::from_slices(args.iter().map(Vec::as_slice));
+    let arguments = OwnedArgs::from_slices(args.iter().map(Vec::as_slice));
     let command = match table::resolve(arguments.args()) {
         Ok(command) => command,
         Err(_) => {
@@ -195,45 +162,7 @@ async fn call_command(
     if !command.flags.contains(Flags::ADMIN) {
         cx.shared().monitors.report_script_call(cx.node(), cx.db(), arguments.args());
     }
-    transaction::run_command(cx, command, &arguments).await
-}
-
-/// A worker's parsed copy of all function libraries, sorted by name.
-#[derive(Default)]
-pub struct Libraries {
-    /// The digest that the record of [`LIBRARIES_KEY`] had when the libraries were parsed from it.
-    digest: u64,
-    pub all: Vec<Rc<LoadedLibrary>>,
-}
-
-/// A function library: its source code and the functions that it registers.
-pub struct LoadedLibrary {
-    pub name: String,
-    pub source: ScriptSource,
-    pub functions: Vec<FunctionInfo>,
-}
-
-impl LoadedLibrary {
-    /// The size of the source, and of the names and descriptions of the functions.
-    pub fn memory_bytes(&self) -> usize {
-        self.source.text().len() + self.function_info_bytes()
-    }
-
-    fn function_info_bytes(&self) -> usize {
-        let bytes = |function: &FunctionInfo| {
-            size_of::<FunctionInfo>()
-                + function.name.len()
-                + function.description.as_ref().map_or(0, String::len)
-        };
-        self.functions.iter().map(bytes).sum()
-    }
-}
-
-impl Libraries {
-    /// The library `name`, if it exists.
-    pub fn get(&self, name: &str) -> Option<&Rc<LoadedLibrary>> {
-        self.all.get(self.all.binary_search_by_key(&name, |library| &library.name).ok()?)
-    }
+    cx.run_command(command, &arguments).await
 }
 
 /// The current function libraries. A library is loaded again only if its source has changed.

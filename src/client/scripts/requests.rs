@@ -8,10 +8,10 @@ use gyre_protocol::{Args, parse_i64};
 use gyre_scripting::{ScriptSource, Sha};
 use gyre_storage::Hlc;
 
-use super::Scripts;
-use super::cache::Provenance;
-use crate::client::commands::CommandContext;
 use crate::client::rpc;
+use crate::client::script_state::Scripts;
+use crate::client::script_state::cache::Provenance;
+use crate::client::state::CommandContext;
 use crate::worker::Worker;
 use crate::worker::node::Node;
 
@@ -27,9 +27,9 @@ pub enum ScriptRequest {
     /// Kills all running scripts. The reply is one byte if any script was running, and empty otherwise.
     KillAll,
     /// Kills the scripts of an abandoned transaction, which is one whose client has disconnected. A script is
-    /// killed only if it has run for at least [`SLOW_AFTER`](super::running::SLOW_AFTER).
+    /// killed only if it has run for at least [`SLOW_AFTER`](crate::client::script_state::running::SLOW_AFTER).
     KillAbandoned { txn_id: u64 },
-    /// Asks for the [longest-running](super::running::RunningScripts::longest_running) script. The reply is
+    /// Asks for the [longest-running](crate::client::script_state::running::RunningScripts::longest_running) script. The reply is
     /// the number of milliseconds since the script started, as 8 big-endian bytes, followed by the script's
     /// name.
     LongestRunning,

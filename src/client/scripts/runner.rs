@@ -1,44 +1,22 @@
 //! Runs a script on a worker, in short time slices, so that the worker keeps serving other clients.
 
-use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
+use gyre_commands::CommandError;
 use gyre_protocol::Reply;
 use gyre_scripting::{
     Interpreter, ScriptCall, ScriptInput, ScriptLogLevel, ScriptLogLine, ScriptOutput, ScriptStep,
 };
-use tokio::sync::{Mutex, Semaphore};
 
-use super::running::{RunningScript, SLOW_AFTER, StopReason};
-use crate::client::commands::{CommandContext, CommandError, REDIS_VERSION};
+use crate::client::REDIS_VERSION;
+use crate::client::script_state::Interpreters;
+use crate::client::script_state::running::{RunningScript, SLOW_AFTER, StopReason};
+use crate::client::state::CommandContext;
 
-/// The maximum number of scripts that a worker runs at a time. Additional scripts wait until one ends.
-const RUNNING_SCRIPTS_MAX: usize = 64;
 /// The maximum number of idle interpreters that a worker keeps for reuse.
 const IDLE_INTERPRETERS_MAX: usize = 8;
 /// A script that keeps calling commands yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(2);
-
-/// The Lua interpreters of one worker.
-pub struct Interpreters {
-    idle: RefCell<Vec<Interpreter>>,
-    /// Limits the number of running scripts to [`RUNNING_SCRIPTS_MAX`].
-    permits: Semaphore,
-    /// A script holds this lock while it yields to the event loop. Long-running scripts therefore take turns:
-    /// each iteration of the event loop resumes only one of them, so that together they delay the worker's
-    /// other clients no more than a single script does.
-    yield_lock: Mutex<()>,
-}
-
-impl Default for Interpreters {
-    fn default() -> Self {
-        Interpreters {
-            idle: RefCell::default(),
-            permits: Semaphore::new(RUNNING_SCRIPTS_MAX),
-            yield_lock: Mutex::new(()),
-        }
-    }
-}
 
 impl Interpreters {
     /// Takes an idle interpreter, or creates one if none is idle.
@@ -65,7 +43,7 @@ impl Interpreters {
 
 /// Runs `call` until it ends. `execute` runs each command that the script calls.
 ///
-/// A script that is [stopped](super::running::StopReason) ends with an error, and the writes that it has made
+/// A script that is [stopped](crate::client::script_state::running::StopReason) ends with an error, and the writes that it has made
 /// in the transaction of `cx` are discarded.
 ///
 /// # Errors

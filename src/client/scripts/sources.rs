@@ -11,14 +11,16 @@ use std::sync::atomic::Ordering;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use gyre_commands::CommandError;
 use gyre_scripting::{ScriptSource, Sha};
 use gyre_storage::{Hlc, KeyRef, ValueView};
 
-use super::cache::Provenance;
-use super::{SCRIPTS_DB, ScriptRequest, check_syntax};
+use super::{ScriptRequest, check_syntax};
 use crate::client::access::MAX_DATA_EXCEEDED;
-use crate::client::commands::{CommandContext, CommandError};
+use crate::client::databases::SCRIPTS_DB;
 use crate::client::rpc;
+use crate::client::script_state::cache::Provenance;
+use crate::client::state::CommandContext;
 
 /// Compiles and caches a script that a client has sent with EVAL, so that EVALSHA finds it from now on.
 ///

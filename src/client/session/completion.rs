@@ -10,11 +10,10 @@ use gyre_commands::{CollectionError, CollectionReply, CommandError, CommandSpec,
 use gyre_protocol::{Reply, Resp, Writer};
 use gyre_storage::{KeyRef, Record};
 
-use super::Session;
-use crate::client::commands::CommandContext;
-use crate::client::commands::context::outcome_error;
+use crate::client::context::outcome_error;
 use crate::client::pipeline::{Access, PendingCommand, RetainedRequest};
 use crate::client::render::{ReplyShape, write_collection_reply};
+use crate::client::state::{CommandContext, Session};
 use crate::client::{slowlog, tracking};
 use crate::worker::Tick;
 
@@ -36,7 +35,7 @@ impl Session {
         receipt.into_iter().for_each(|receipt| self.acknowledgments.add(receipt));
         match (outcome, self.pipeline.take_retained(sequence)) {
             (Outcome::Record(record), request) => {
-                self.complete_read(sequence, &pending, request.as_deref(), &record, tick)
+                self.complete_read(sequence, &pending, request.as_deref(), &record, tick);
             }
             (Outcome::Failed(Failure::LargeCollection), Some(request)) if pending.access == Access::Read => {
                 self.read_in_task(sequence, pending.command, *request, tick);
@@ -93,7 +92,7 @@ impl Session {
         tokio::task::spawn_local(async move {
             let reply = execute(&cx, command, &request.arguments).await.unwrap_or_else(Reply::from);
             cx.connections().with_session(cx.worker(), index, |session, tick| {
-                session.complete_reply(sequence, &reply, tick)
+                session.complete_reply(sequence, &reply, tick);
             });
         });
     }
@@ -119,7 +118,7 @@ impl Session {
         tokio::task::spawn_local(async move {
             barrier.wait_until_sent().await;
             connections.with_session(&worker, index, |session, tick| {
-                session.complete(sequence, outcome, None, tick)
+                session.complete(sequence, outcome, None, tick);
             });
         });
     }
@@ -175,7 +174,7 @@ impl Session {
     ) {
         match result {
             Ok(reply) => {
-                self.complete_with(sequence, |writer| write_collection_reply(reply, writer), None, tick)
+                self.complete_with(sequence, |writer| write_collection_reply(reply, writer), None, tick);
             }
             Err(error) => self.complete_with(
                 sequence,
@@ -262,5 +261,25 @@ impl Session {
         let (entries_max, unix_seconds) = (tick.config.slowlog_max_len, tick.now.wall.0 / 1_000);
         let (address, name) = (self.entry.address, &self.settings.name);
         self.connections.shared.slowlog.record(entries_max, duration_us, unix_seconds, args, address, name);
+    }
+}
+
+impl CommandContext {
+    /// Delivers the command's reply to its connection. `sequence` is the command's position in the pipeline.
+    pub fn complete(&self, sequence: u32, reply: &Reply) {
+        let mut invalidations = self.effects.invalidations.take();
+        if self.redirects_invalidations && !invalidations.is_empty() {
+            tracking::invalidate(&self.worker, self.shared(), None, |_| std::mem::take(&mut invalidations));
+        }
+        self.connections.with_session(&self.worker, self.connection_index, |session, tick| {
+            session.complete_task(sequence, reply, &invalidations, tick);
+        });
+    }
+
+    /// Like [`CommandContext::complete`], for several replies that the client does not cache.
+    pub fn complete_all(&self, replies: impl Iterator<Item = (u32, Reply)>) {
+        self.connections.with_session(&self.worker, self.connection_index, |session, tick| {
+            replies.for_each(|(sequence, reply)| session.complete_reply(sequence, &reply, tick));
+        });
     }
 }

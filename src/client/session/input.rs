@@ -2,10 +2,12 @@
 
 use bytes::BytesMut;
 use gyre_cluster::time::MonoMicros;
-use gyre_protocol::{BudgetExhausted, Writer};
+use gyre_commands::footprint::{OUT_OF_MEMORY, resize_reservation};
+use gyre_protocol::{BudgetExhausted, Limits, Writer};
 
-use super::Session;
-use crate::client::footprint::{OUT_OF_MEMORY, resize_reservation};
+use crate::client::settings::AuthState;
+use crate::client::state::Session;
+use crate::config::Config;
 
 /// The minimum free buffer space for a read.
 const READ_BYTES_MIN: usize = 4 << 10;
@@ -59,11 +61,6 @@ impl Session {
         self.pipeline.write_immediate(|out| Writer::new(out, resp).error(OUT_OF_MEMORY));
     }
 
-    /// Whether any of the node's memory budget is reserved for this connection's requests or replies.
-    pub(in crate::client) fn holds_memory(&self) -> bool {
-        self.input_memory.bytes() > 0 || self.pipeline.holds_memory()
-    }
-
     /// The free space that the next read needs.
     fn needed_free_bytes(&self) -> usize {
         // A client must not be able to make the node allocate a lot of memory just by announcing a long
@@ -84,5 +81,20 @@ impl Session {
         let multi_queue_bytes = self.settings.multi.map_or(0, |multi| multi.bytes);
         (self.buffer.len() + self.needed_free_bytes() + large_request_bytes + multi_queue_bytes)
             .saturating_sub(UNCOUNTED_INPUT_BYTES)
+    }
+}
+
+impl Session {
+    /// The size limits for this session's requests.
+    pub fn request_limits(&self, config: &Config) -> Limits {
+        if self.settings.auth_state != AuthState::Unauthenticated {
+            Limits {
+                bulk_bytes_max: config.proto_max_bulk_len,
+                request_bytes_max: config.proto_max_bulk_len.saturating_add(config.client_query_buffer_limit),
+                ..Limits::DEFAULT
+            }
+        } else {
+            Limits::UNAUTHENTICATED
+        }
     }
 }

@@ -8,18 +8,12 @@ use gyre_executor::{RmwChain, RmwStep};
 use gyre_protocol::{Args, OwnedArgs};
 use gyre_storage::{KeyRef, Projection, UnixMillis};
 
-use super::{Dispatch, Session};
+use super::Dispatch;
 use crate::client::pipeline::{Access, RetainedRequest};
 use crate::client::render::ReplyShape;
+use crate::client::state::{OpenChain, Session};
 use crate::worker::Tick;
 use crate::worker::shell::LocalReadResult;
-
-/// Commands on one key that have entered the pipeline, but have not been passed to the coordinator yet.
-pub(super) struct OpenChain {
-    chain: RmwChain,
-    first_sequence: u32,
-    last_sequence: u32,
-}
 
 /// A request for a command on one key.
 #[derive(Clone, Copy)]

@@ -8,10 +8,11 @@ use gyre_executor::{Request, Requirements, Transaction, needs_transaction};
 use gyre_protocol::{Args, Reply};
 use smallvec::SmallVec;
 
-use super::{Dispatch, Session};
-use crate::client::commands::CommandContext;
+use super::Dispatch;
 use crate::client::pipeline::Access;
 use crate::client::render::ReplyShape;
+use crate::client::state::{CommandContext, OpenRequest, Session};
+use crate::client::submit::{submit, submit_one};
 use crate::client::{handlers, transaction};
 use crate::worker::Tick;
 
@@ -19,17 +20,6 @@ use crate::worker::Tick;
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A request accepts no further transaction once its arguments take this much memory.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
-
-/// Consecutive transactions that have entered the pipeline, but have not been passed to the executor yet.
-pub(super) struct OpenRequest {
-    cx: CommandContext,
-    request: Request,
-    /// The sequence number of each transaction.
-    sequences: SmallVec<[u32; 4]>,
-    bytes: usize,
-    /// How many commands were in flight after the last transaction was added.
-    in_flight: usize,
-}
 
 impl Session {
     /// Whether an `EXEC` would now start a transaction that does not need the connection.
@@ -104,7 +94,7 @@ impl Session {
                     Box::pin(tokio::time::sleep(OUTPUT_POLL_INTERVAL)).await;
                 }
             };
-            transaction::submit(&cx, &request, deliver).await;
+            submit(&cx, &request, deliver).await;
             drop(permit);
         });
     }
@@ -145,7 +135,7 @@ impl Session {
                 // A blocking command starts a transaction for each attempt that needs one.
                 handlers::run(&cx, command, &arguments).await.unwrap_or_else(Reply::from)
             } else if is_transaction {
-                Box::pin(transaction::submit_one(&cx, Transaction::of(command, arguments))).await
+                Box::pin(submit_one(&cx, Transaction::of(command, arguments))).await
             } else {
                 transaction::run_command(&cx, command, &arguments).await
             };

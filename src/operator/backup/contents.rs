@@ -8,7 +8,7 @@ use gyre_storage::{Checkpoint, KeyRef, PREFIX_END, Record, SLOTS, Slot, UnixMill
 use serde_json::Value as Json;
 
 use super::{Backup, BackupError, file_error, file_name_field, list_field, number_field};
-use crate::client::scripts::is_client_db;
+use crate::client::databases::is_client_db;
 use crate::files;
 use crate::operator::import::progress_bar;
 use crate::operator::status::field;

@@ -16,7 +16,8 @@ use std::collections::HashSet;
 use std::io::BufRead;
 use std::path::Path;
 
-use gyre_commands::{KeyFlags, Traits};
+use gyre_commands::args::is_keyword;
+use gyre_commands::{CommandSpec, KeyFlags, ServerCommand, Traits, table};
 use gyre_protocol::{Args, OwnedArgs};
 use gyre_rdb::{AofReader, Error};
 use redis::{Cmd, Connection, ConnectionLike, ServerError, Value};
@@ -25,7 +26,6 @@ use super::server::{self, ExpirySource};
 use super::sink::{self, Sink, is_permanent};
 use super::staging::StagingNode;
 use super::{ImportError, TransferSummary, progress_bar};
-use crate::client::table::{self, CommandSpec};
 use crate::operator::status::NodeClient;
 
 /// The amount added to every expiry time on the staging node: a thousand years.
@@ -110,9 +110,9 @@ impl AofReplay {
             {
                 eprintln!("{}: {SCRIPTS_WARNING}", file.display());
             }
-            if is_keyword(name, "multi") {
+            if is_command(name, ServerCommand::Multi) {
                 transaction.get_or_insert_default();
-            } else if is_keyword(name, "exec") {
+            } else if is_command(name, ServerCommand::Exec) {
                 transaction.take().into_iter().flatten().try_for_each(|argv| self.push(argv, summary))?;
             } else if let Some(queued_commands) = &mut transaction {
                 queued_commands.push(argv);
@@ -129,7 +129,7 @@ impl AofReplay {
     /// Adds a command to the current batch, and sends the batch if it is full.
     fn push(&mut self, mut argv: CommandArgs, summary: &mut TransferSummary) -> Result<(), ImportError> {
         if let [name, db] = argv.as_slice()
-            && is_keyword(name, "select")
+            && is_command(name, ServerCommand::Select)
         {
             self.db = parse_number(db).unwrap_or(self.db);
         }
@@ -159,7 +159,9 @@ impl AofReplay {
             let (mut reason, has_diverged) = match reply {
                 // A transient error aborts the replay. So does a rejected `SELECT`, because the following
                 // commands would change the wrong database.
-                Value::ServerError(error) if !is_permanent(&error) || is_keyword(args.arg(0), "select") => {
+                Value::ServerError(error)
+                    if !is_permanent(&error) || is_command(args.arg(0), ServerCommand::Select) =>
+                {
                     return Err(ImportError::staging(super::failure_line(&label(), &error.to_string())));
                 }
                 _ if reads_incomplete_key(db, args, &summary.incomplete_keys) => {
@@ -295,8 +297,8 @@ fn postpone_expiry_argument(argv: &mut [Vec<u8>]) {
     }
 }
 
-fn is_keyword(arg: &[u8], name: &str) -> bool {
-    arg.eq_ignore_ascii_case(name.as_bytes())
+fn is_command(name: &[u8], command: ServerCommand) -> bool {
+    table::lookup(name).is_some_and(|spec| spec.is(command))
 }
 
 fn parse_number(arg: &[u8]) -> Option<u64> {

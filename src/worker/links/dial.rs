@@ -9,7 +9,6 @@ use std::time::Duration;
 use gyre_cluster::control::{ControlInput, SeedEvent};
 use gyre_cluster::handshake::HandshakeError;
 use gyre_cluster::message::Message;
-use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::Endpoint;
 use tokio::net::TcpStream;
 use tokio::task::spawn_local;
@@ -19,23 +18,15 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use crate::net::NetStream;
 use crate::peer::link::{self, Link};
 use crate::worker::Worker;
-use crate::worker::links::handshake::{self, ConnectError};
+use crate::worker::control_plane::DialTarget;
+use crate::worker::links::error::ConnectError;
+use crate::worker::links::handshake;
 use crate::worker::links::receive::{LinkDirection, read_frames};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial reconnect delay, which doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
-
-/// The destination of a *dial task*: a task that runs [`maintain_link`] to keep one outbound link open.
-pub enum DialTarget {
-    /// A seed, identified by its index in the `seeds` setting.
-    Seed(usize),
-    /// A member, at its address in the topology.
-    Member(NodeId),
-    /// A new node discovered through a seed, at the address that it advertised.
-    Discovered(NodeId, String),
-}
 
 /// Spawns a dial task for each peer for which `worker` has no dial task yet.
 pub(super) fn spawn_member_dial_tasks(worker: &Rc<Worker>) {

@@ -19,9 +19,9 @@ use gyre_cluster::node::NodeId;
 use tokio::time::sleep;
 
 use crate::worker::Worker;
-use crate::worker::links::handshake::ConnectError;
+use crate::worker::disk::blocking;
+use crate::worker::links::error::ConnectError;
 use crate::worker::node::Node;
-use crate::worker::tick::blocking;
 
 /// How long to wait for the old process to answer a ping. After this time, the new process's handshake fails,
 /// and the new process must keep reconnecting until the old links have closed.

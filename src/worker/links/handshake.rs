@@ -6,61 +6,22 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use gyre_cluster::handshake::{AuthenticatedPeer, ClusterSecret};
 use gyre_cluster::handshake::{
-    Handshake, HandshakeError, NodeIdentity, Nonce, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN,
+    AuthenticatedPeer, ClusterSecret, Handshake, HandshakeError, NodeIdentity, Nonce, PROTOCOL_VERSION_MAX,
+    PROTOCOL_VERSION_MIN,
 };
 use gyre_cluster::node::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::net::NetStream;
 use crate::worker::Worker;
+use crate::worker::disk::blocking;
+use crate::worker::links::error::ConnectError;
 use crate::worker::links::{fencing, owner};
 use crate::worker::node::Node;
-use crate::worker::tick::blocking;
 
 /// Timeout of the whole handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The reason why a peer connection was not established.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ConnectError {
-    /// The handshake protocol rejected the other side.
-    #[error(transparent)]
-    Handshake(#[from] HandshakeError),
-    /// The peer is an *expired member*: it was down for so long that tombstone GC stopped waiting for it. It
-    /// has not yet discarded its stale data, which this node must not accept.
-    #[error("the peer was down for longer than tombstone-grace and must rejoin empty: its data is rejected")]
-    ExpiredMember,
-    /// Another process with the peer's node ID is connected but unresponsive. It is not yet known whether
-    /// that process has exited and the peer is its restarted successor, or whether both processes are
-    /// running.
-    #[error("another process with the peer's node ID may still be running")]
-    PreviousProcessUnresponsive,
-    /// Another process with the peer's ID is alive.
-    #[error(
-        "the peer is a second process with the ID of a live node, and must shut down: its data directory is a copy of that node's"
-    )]
-    DuplicateProcess,
-    /// A link to the node with this ID already exists, so the new connection is redundant.
-    #[error("already connected to node {0}")]
-    AlreadyConnected(NodeId),
-    /// A peer has seen an incarnation number of this node that is not recorded in this node's data directory.
-    #[error("this node is running on a stale copy of its data directory")]
-    StaleDataDirectory,
-    /// The peer is not authenticated and runs as another Unix user. Accepting it would let that user bypass
-    /// the ACL.
-    #[error(
-        "the peer runs as another Unix user and is not authenticated: set the same cluster-secret on all nodes"
-    )]
-    OtherUnixUser,
-    /// The connection failed.
-    #[error(transparent)]
-    Connection(#[from] io::Error),
-    /// The other side did not accept the connection or finish the handshake in time.
-    #[error("the peer did not accept the connection or finish the handshake in time")]
-    TimedOut,
-}
 
 /// The identity that this node presents to its peers.
 pub(super) fn identity(node: &Node) -> NodeIdentity {

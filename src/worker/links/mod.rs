@@ -10,6 +10,7 @@
 //! control plane traffic.
 
 pub mod dial;
+pub mod error;
 mod fencing;
 mod handshake;
 mod owner;
@@ -20,7 +21,7 @@ use std::rc::Rc;
 use crate::peer::link::RemoteEnd;
 use crate::worker::Worker;
 
-pub use dial::{DialTarget, maintain_link};
+pub use dial::maintain_link;
 pub use receive::accept;
 
 /// Handles a topology change: dials new members, and closes links to processes that are obsolete because

@@ -1,9 +1,11 @@
 //! The filters that select connections for `CLIENT LIST` and `CLIENT KILL`.
 
+use gyre_commands::CommandError;
+use gyre_commands::args::{is_keyword, printable};
+use gyre_commands::error::text_error;
 use gyre_protocol::{Args, parse_i64};
 
-use crate::client::commands::CommandError;
-use crate::client::commands::args::{is, parse_switch, printable, text_error};
+use crate::client::commands::args::parse_switch;
 use crate::client::registry::ClientEntry;
 
 /// Redis's client types. In Gyre, a connection is always `Normal` or `Pubsub`.
@@ -28,10 +30,10 @@ impl ClientKind {
     /// Parses the argument of a `TYPE` option.
     pub fn parse(name: &[u8]) -> Result<ClientKind, CommandError> {
         match () {
-            () if is(name, "normal") => Ok(ClientKind::Normal),
-            () if is(name, "replica") || is(name, "slave") => Ok(ClientKind::Replica),
-            () if is(name, "master") => Ok(ClientKind::Master),
-            () if is(name, "pubsub") => Ok(ClientKind::Pubsub),
+            () if is_keyword(name, "normal") => Ok(ClientKind::Normal),
+            () if is_keyword(name, "replica") || is_keyword(name, "slave") => Ok(ClientKind::Replica),
+            () if is_keyword(name, "master") => Ok(ClientKind::Master),
+            () if is_keyword(name, "pubsub") => Ok(ClientKind::Pubsub),
             () => Err(text_error(format!("ERR Unknown client type '{}'", printable(name)))),
         }
     }
@@ -53,8 +55,10 @@ impl ListFilter {
     pub fn parse(args: Args<'_>) -> Result<ListFilter, CommandError> {
         match (args.len(), args.arg(2)) {
             (2, _) => Ok(ListFilter::All),
-            (4, option) if is(option, "TYPE") => Ok(ListFilter::ClientKind(ClientKind::parse(args.arg(3))?)),
-            (4.., option) if is(option, "ID") => {
+            (4, option) if is_keyword(option, "TYPE") => {
+                Ok(ListFilter::ClientKind(ClientKind::parse(args.arg(3))?))
+            }
+            (4.., option) if is_keyword(option, "ID") => {
                 let ids = args
                     .from(3)
                     .iter()
@@ -115,15 +119,15 @@ impl KillFilter {
     /// Adds the condition given by `option` and its `value` to the filter.
     fn add_condition(&mut self, option: &[u8], value: &[u8]) -> Result<(), CommandError> {
         match () {
-            () if is(option, "ID") => {
+            () if is_keyword(option, "ID") => {
                 let id = parse_i64(value).filter(|id| *id > 0);
                 self.id = Some(id.ok_or(CommandError::text("ERR client-id should be greater than 0"))?);
             }
-            () if is(option, "TYPE") => self.kind = Some(ClientKind::parse(value)?),
-            () if is(option, "ADDR") => self.address = Some(value.to_vec()),
-            () if is(option, "LADDR") => self.local_address = Some(value.to_vec()),
-            () if is(option, "USER") => self.user = Some(value.to_vec()),
-            () if is(option, "SKIPME") => self.skip_me = parse_switch(value, "yes", "no")?,
+            () if is_keyword(option, "TYPE") => self.kind = Some(ClientKind::parse(value)?),
+            () if is_keyword(option, "ADDR") => self.address = Some(value.to_vec()),
+            () if is_keyword(option, "LADDR") => self.local_address = Some(value.to_vec()),
+            () if is_keyword(option, "USER") => self.user = Some(value.to_vec()),
+            () if is_keyword(option, "SKIPME") => self.skip_me = parse_switch(value, "yes", "no")?,
             () => return Err(CommandError::SYNTAX),
         }
         Ok(())

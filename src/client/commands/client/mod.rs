@@ -1,25 +1,24 @@
 //! The `CLIENT` subcommands, which name, configure, list and close connections.
 
 pub mod filter;
-pub mod line;
 pub mod tracking;
 
 use std::sync::atomic::Ordering;
 
+use filter::KillFilter;
+use gyre_commands::args::{is_keyword, number, printable};
+use gyre_commands::error::text_error;
+use gyre_commands::{CommandError, CommandResult, table};
 use gyre_protocol::{Args, Reply, parse_i64};
 
 use crate::client::acl::Users;
-use crate::client::commands::ImmediateContext;
+use crate::client::client_info;
 use crate::client::commands::args::{
-    check_client_name_length, is, is_printable_word, number, parse_switch, printable, text_error,
+    BAD_CLIENT_NAME, check_client_name_length, is_printable_word, parse_switch,
 };
-use crate::client::commands::connection::BAD_CLIENT_NAME;
-use crate::client::commands::{CommandError, CommandResult};
+use crate::client::context::ImmediateContext;
 use crate::client::registry::{ClientEntry, ClientRegistry, UnblockReason};
 use crate::client::settings::{ReplyMode, SessionSettings};
-use crate::client::table;
-
-use filter::KillFilter;
 
 /// `CLIENT ID`.
 pub fn id(settings: &SessionSettings) -> Reply {
@@ -45,8 +44,8 @@ pub fn setname(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult 
 pub fn setinfo(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     let (attribute, value) = (args.arg(2), args.arg(3));
     let target = match () {
-        () if is(attribute, "lib-name") => &mut settings.library_name,
-        () if is(attribute, "lib-ver") => &mut settings.library_version,
+        () if is_keyword(attribute, "lib-name") => &mut settings.library_name,
+        () if is_keyword(attribute, "lib-ver") => &mut settings.library_version,
         () => return Err(text_error(format!("ERR Unrecognized option '{}'", printable(attribute)))),
     };
     if !is_printable_word(value) {
@@ -64,8 +63,8 @@ pub fn setinfo(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult 
 pub fn unblock(clients: &ClientRegistry, args: Args<'_>) -> CommandResult {
     let reason = match args.get(3) {
         None => UnblockReason::Timeout,
-        Some(reason) if is(reason, "timeout") => UnblockReason::Timeout,
-        Some(reason) if is(reason, "error") => UnblockReason::Error,
+        Some(reason) if is_keyword(reason, "timeout") => UnblockReason::Timeout,
+        Some(reason) if is_keyword(reason, "error") => UnblockReason::Error,
         Some(_) => {
             return Err(CommandError::text("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"));
         }
@@ -78,7 +77,7 @@ pub fn unblock(clients: &ClientRegistry, args: Args<'_>) -> CommandResult {
 /// `CLIENT INFO`.
 pub fn info(cx: &ImmediateContext<'_>) -> Reply {
     let mut text = Vec::new();
-    line::write(&mut text, cx.client, cx.settings, "client|info", cx.now.mono);
+    client_info::write(&mut text, cx.client, cx.settings, "client|info", cx.now.mono);
     text.push(b'\n');
     Reply::verbatim(text)
 }
@@ -89,12 +88,12 @@ pub fn list(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     let mut text = Vec::new();
     for entry in cx.shared.clients.all().iter().filter(|entry| list_filter.includes(entry)) {
         if entry.id == cx.settings.id {
-            line::write(&mut text, entry, cx.settings, "client|list", cx.now.mono);
+            client_info::write(&mut text, entry, cx.settings, "client|list", cx.now.mono);
         } else {
             let command = table::all().get(entry.last_command_index.load(Ordering::Relaxed));
             let command = command.filter(|_| entry.command_count.load(Ordering::Relaxed) > 0);
             let command = command.map_or("NULL", |command| command.name);
-            line::write(&mut text, entry, &entry.settings.lock().clone(), command, cx.now.mono);
+            client_info::write(&mut text, entry, &entry.settings.lock().clone(), command, cx.now.mono);
         }
         text.push(b'\n');
     }
@@ -139,10 +138,10 @@ fn close_connection(settings: &mut SessionSettings, entry: &ClientEntry) {
 pub fn reply(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     let mode = args.arg(2);
     settings.reply_mode = match settings.reply_mode {
-        _ if is(mode, "ON") => ReplyMode::On,
-        _ if is(mode, "OFF") => ReplyMode::Off,
-        ReplyMode::Off if is(mode, "SKIP") => ReplyMode::Off,
-        _ if is(mode, "SKIP") => ReplyMode::SkipNext,
+        _ if is_keyword(mode, "ON") => ReplyMode::On,
+        _ if is_keyword(mode, "OFF") => ReplyMode::Off,
+        ReplyMode::Off if is_keyword(mode, "SKIP") => ReplyMode::Off,
+        _ if is_keyword(mode, "SKIP") => ReplyMode::SkipNext,
         _ => return Err(CommandError::SYNTAX),
     };
     Ok(Reply::Ok)

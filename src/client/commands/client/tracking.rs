@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gyre_cluster::control::ControlInput;
-use gyre_protocol::{Args, Reply, parse_i64};
+use gyre_commands::args::{is_keyword, printable};
+use gyre_commands::{CommandError, CommandResult};
+use gyre_protocol::{Args, OwnedArgs, Reply, parse_i64};
 
-use crate::client::commands::args::{is, parse_switch, printable};
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
+use crate::client::client_info::redirect_id;
+use crate::client::commands::args::parse_switch;
 use crate::client::registry::ClientRegistry;
-use crate::client::settings::SessionSettings;
-use crate::client::tracking::{ClientTracking, Redirect, TrackingMode};
+use crate::client::settings::{ClientTracking, Redirect, SessionSettings, TrackingMode};
+use crate::client::state::CommandContext;
 
 const PREFIX_NEEDS_BCAST: CommandError =
     CommandError::text("ERR PREFIX option requires BCAST mode to be enabled");
@@ -57,7 +59,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A client may cache what it reads only while the other nodes report changed keys to this node. So
 /// `CLIENT TRACKING ON` delays its reply until those reports have started to arrive, or until
 /// `tracking-staleness-ms` has passed. Normally the reports start to arrive before that timeout.
-pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn tracking(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let options = TrackingOptions::parse(args.from(2))?;
     let is_on = options.is_on;
     let previous = cx.with_immediate_context(|cx| cx.settings.tracking.clone()).flatten();
@@ -116,13 +118,13 @@ impl TrackingOptions {
         };
         while let Some(arg) = args.next() {
             let mode = match () {
-                () if is(arg, "OPTIN") => TrackingMode::OptIn,
-                () if is(arg, "OPTOUT") => TrackingMode::OptOut,
-                () if is(arg, "NOLOOP") => {
+                () if is_keyword(arg, "OPTIN") => TrackingMode::OptIn,
+                () if is_keyword(arg, "OPTOUT") => TrackingMode::OptOut,
+                () if is_keyword(arg, "NOLOOP") => {
                     options.no_loop = true;
                     continue;
                 }
-                () if is(arg, "REDIRECT") => {
+                () if is_keyword(arg, "REDIRECT") => {
                     let id = parse_i64(args.next().ok_or(CommandError::SYNTAX)?);
                     let id = id.ok_or(CommandError::NOT_AN_INTEGER)?;
                     if options
@@ -134,11 +136,11 @@ impl TrackingOptions {
                     }
                     continue;
                 }
-                () if is(arg, "BCAST") => {
+                () if is_keyword(arg, "BCAST") => {
                     options.is_broadcast = true;
                     continue;
                 }
-                () if is(arg, "PREFIX") => {
+                () if is_keyword(arg, "PREFIX") => {
                     options.prefixes.push(args.next().ok_or(CommandError::SYNTAX)?.to_vec());
                     continue;
                 }
@@ -276,12 +278,6 @@ pub fn info(settings: &SessionSettings) -> Reply {
         ("redirect", Reply::Integer(redirect_id(settings))),
         ("prefixes", Reply::Array(prefixes.cloned().map(Reply::Bulk).collect())),
     ])
-}
-
-/// `CLIENT GETREDIR`: the ID of the redirect target, 0 if there is none, or -1 if tracking is off.
-pub fn redirect_id(settings: &SessionSettings) -> i64 {
-    let Some(tracking) = &settings.tracking else { return -1 };
-    tracking.redirect.map_or(0, |redirect| i64::try_from(redirect.client).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

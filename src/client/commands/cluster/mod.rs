@@ -12,14 +12,14 @@ use std::sync::atomic::Ordering;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::topology::{Member, Topology};
+use gyre_commands::args::printable;
+use gyre_commands::error::text_error;
+use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::key::slot_of;
-
-use crate::client::commands::ImmediateContext;
-use crate::client::commands::args::{printable, text_error};
-use crate::client::commands::{CommandError, CommandResult};
-
 use view::{AdvertisedCluster, AdvertisedNode};
+
+use crate::client::context::ImmediateContext;
 
 /// `CLUSTER INFO`.
 pub fn info(cx: &ImmediateContext<'_>) -> Reply {

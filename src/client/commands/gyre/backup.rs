@@ -14,16 +14,17 @@ use std::time::Duration;
 
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::tracking::UNKNOWN_VERSION;
-use gyre_protocol::Reply;
+use gyre_commands::args::number;
+use gyre_commands::error::text_error;
+use gyre_commands::options::integer;
+use gyre_commands::{CommandError, CommandResult, table};
+use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, SLOTS, Store};
 use tokio::task::{spawn_blocking, spawn_local};
 
-use crate::client::commands::args::{number, text_error};
-use crate::client::commands::context::outcome_error;
-use crate::client::commands::options::integer;
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
-use crate::client::scripts::is_client_db;
-use crate::client::table;
+use crate::client::context::outcome_error;
+use crate::client::databases::is_client_db;
+use crate::client::state::CommandContext;
 use crate::worker::node::Node;
 
 /// The subdirectory of the data directory that holds the checkpoints.
@@ -35,7 +36,7 @@ const CONNECTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `GYRE BACKUP` creates a checkpoint and lists its files. `GYRE BACKUP file offset` returns a chunk of one
 /// file.
-pub async fn backup(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn backup(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     if let Some(user) = cx.restricted_user()
         && !table::resolve(args.args())
             .is_ok_and(|command| user.may_run_and_read_all_keys(command, args.args()))
@@ -147,7 +148,7 @@ pub fn tombstone_cutoff(node: &Node) -> Reply {
 /// `GYRE RESTORE key database rows`, where `rows` is an [encoded](Record::encoded) record from a backup.
 /// Writes the rows with their original versions. Returns null and writes nothing if the database was flushed
 /// after the rows were originally written.
-pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn restore(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     // Only a user with all permissions may restore. Any other user could gain permissions by overwriting the
     // key that stores the ACL users.
     if cx.restricted_user().is_some() {

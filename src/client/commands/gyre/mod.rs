@@ -12,12 +12,12 @@ use gyre_cluster::control::ControlInput;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::topology::Topology;
+use gyre_commands::args::is_keyword;
+use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::key::slot_of;
 use gyre_storage::{SLOTS, SlotRun, SlotSet};
 
-use crate::client::commands::args::is;
-use crate::client::commands::{CommandError, CommandResult};
 use crate::worker::node::Node;
 
 pub use topology::topology;
@@ -26,7 +26,7 @@ pub use topology::topology;
 pub fn ring(node: &Node, args: Args<'_>) -> CommandResult {
     match (args.len(), args.arg(2)) {
         (2, _) => Ok(status::ring(node)),
-        (4, option) if is(option, "KEY") => {
+        (4, option) if is_keyword(option, "KEY") => {
             let (ring, topology) = (node.ring(), node.topology.load());
             let is_up = |id| node.peers.is_up(id);
             Ok(key_placement(args.arg(3), &ring, (**topology).as_ref(), is_up))
@@ -41,9 +41,9 @@ pub fn ring(node: &Node, args: Args<'_>) -> CommandResult {
 pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
     let input = match (args.len(), args.arg(2)) {
         (2, _) => ControlInput::RepairOwnSlots,
-        (3, option) if is(option, "STATUS") => return Ok(repair::reply(node)),
-        (3, option) if is(option, "ALL") => ControlInput::RepairEverywhere(SlotSet::all()),
-        (4, option) if is(option, "SLOT") => {
+        (3, option) if is_keyword(option, "STATUS") => return Ok(repair::reply(node)),
+        (3, option) if is_keyword(option, "ALL") => ControlInput::RepairEverywhere(SlotSet::all()),
+        (4, option) if is_keyword(option, "SLOT") => {
             let slot = std::str::from_utf8(args.arg(3)).ok().and_then(|text| text.parse::<u16>().ok());
             let slot = slot.filter(|slot| *slot < SLOTS).ok_or(CommandError::text("ERR Invalid slot"))?;
             ControlInput::RepairEverywhere(SlotSet::from_runs(&[SlotRun { first: slot, last: slot }]))

@@ -1,10 +1,10 @@
 //! `GYRE REPAIR STATUS`: the progress of anti-entropy, as a RESP map.
 
 use gyre_cluster::repair::{PairState, PairStatus, RepairStatus, TransferStats};
+use gyre_commands::args::number;
 use gyre_protocol::Reply;
 use gyre_storage::{Hlc, UnixMillis};
 
-use crate::client::commands::args::number;
 use crate::worker::node::Node;
 
 /// The reply to `GYRE REPAIR STATUS`: the anti-entropy settings, the least recently verified slot, this

@@ -7,10 +7,10 @@ use gyre_cluster::gossip::StoreHealth;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::topology::{Member, MemberState, Topology};
+use gyre_commands::args::number;
 use gyre_protocol::Reply;
 use gyre_storage::HintStats;
 
-use crate::client::commands::args::number;
 use crate::client::commands::gyre::topology::describe_transition;
 use crate::client::commands::gyre::{repair, tombstone_gc};
 use crate::client::health;

@@ -1,10 +1,10 @@
 //! The tombstone GC fields of `GYRE STATUS`.
 
 use gyre_cluster::node::NodeId;
+use gyre_commands::args::number;
 use gyre_protocol::Reply;
 use gyre_storage::Hlc;
 
-use crate::client::commands::args::number;
 use crate::worker::node::Node;
 
 /// The age of the oldest GC watermark of this node's slots, in seconds; `None` if one of the slots has no

@@ -6,12 +6,12 @@ use gyre_cluster::control::ControlStatus;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::{Directive, Member, MemberState, Topology, TransitionPhase};
 use gyre_cluster::transition::TransitionProgress;
+use gyre_commands::args::{is_keyword, number};
+use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::Version;
 use indicatif::HumanBytes;
 
-use crate::client::commands::args::{is, number};
-use crate::client::commands::{CommandError, CommandResult};
 use crate::config::table::rack_or_cluster_name;
 use crate::worker::node::Node;
 
@@ -22,22 +22,24 @@ pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
     let argv: Vec<&[u8]> = (2..args.len()).map(|index| args.arg(index)).collect();
     match argv[..] {
         [] => Ok(status(node)),
-        [arg] if is(arg, "CANCEL") => update_topology(node, |topology, version| {
+        [arg] if is_keyword(arg, "CANCEL") => update_topology(node, |topology, version| {
             topology.cancel_pending_changes(version);
             Ok(())
         }),
-        [arg] if is(arg, "LEAVE") => leave(node, node.id.to_string().as_bytes(), false),
-        [arg, member] if is(arg, "LEAVE") => leave(node, member, false),
-        [arg, member, dead_keyword] if is(arg, "LEAVE") && is(dead_keyword, "DEAD") => {
+        [arg] if is_keyword(arg, "LEAVE") => leave(node, node.id.to_string().as_bytes(), false),
+        [arg, member] if is_keyword(arg, "LEAVE") => leave(node, member, false),
+        [arg, member, dead_keyword] if is_keyword(arg, "LEAVE") && is_keyword(dead_keyword, "DEAD") => {
             leave(node, member, true)
         }
-        [arg, factor] if is(arg, "FACTOR") => update_topology(node, |topology, version| {
+        [arg, factor] if is_keyword(arg, "FACTOR") => update_topology(node, |topology, version| {
             let factor = parse_number(factor).ok_or("the replication factor must be from 1 to 7")?;
             let is_valid = topology.set_replication_factor(version, factor);
             is_valid.then_some(()).ok_or_else(|| "the replication factor must be from 1 to 7".into())
         }),
-        [arg, ref members @ ..] if is(arg, "RECOVER") && !members.is_empty() => recover(node, members),
-        [arg, member, ref options @ ..] if is(arg, "SET") && !options.is_empty() => {
+        [arg, ref members @ ..] if is_keyword(arg, "RECOVER") && !members.is_empty() => {
+            recover(node, members)
+        }
+        [arg, member, ref options @ ..] if is_keyword(arg, "SET") && !options.is_empty() => {
             set_vnodes_or_rack(node, member, options)
         }
         _ => Err(CommandError::SYNTAX),
@@ -111,10 +113,10 @@ fn set_vnodes_or_rack(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandR
         let (mut rack, mut vnodes) = (owner_share.rack.clone(), owner_share.vnodes);
         for pair in options.chunks(2) {
             match *pair {
-                [arg, value] if is(arg, "VNODES") => {
+                [arg, value] if is_keyword(arg, "VNODES") => {
                     vnodes = parse_number(value).ok_or("VNODES must be from 1 to 4096")?;
                 }
-                [arg, value] if is(arg, "RACK") => {
+                [arg, value] if is_keyword(arg, "RACK") => {
                     let name = str::from_utf8(value).ok().and_then(rack_or_cluster_name);
                     rack = Some(name.ok_or("RACK must be a name without spaces, 64 bytes at most")?)
                         .filter(|rack| !rack.is_empty());

@@ -3,7 +3,6 @@
 //! A field is 0 if it describes a feature that Gyre does not have, such as master-replica replication or
 //! forking.
 
-pub mod process;
 pub mod sections;
 pub mod text;
 
@@ -12,26 +11,26 @@ use std::time::Duration;
 
 use gyre_cluster::pubsub::ByKind;
 use gyre_cluster::topology::MemberState;
-use gyre_protocol::Reply;
+use gyre_commands::CommandResult;
+use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyCount, SlotSet};
-
-use crate::client::commands::{
-    Arguments, CommandContext, CommandResult, ImmediateContext, REDIS_VERSION, cluster, gyre,
-};
-use crate::client::health;
-use crate::client::metrics::CommandStats;
-use crate::config::{ClientMode, Config};
-
-use process::ProcessStats;
 use sections::Section;
 use text::{InfoText, format_ratio};
+
+use crate::client::commands::{cluster, gyre};
+use crate::client::context::ImmediateContext;
+use crate::client::metrics::CommandStats;
+use crate::client::metrics::process::ProcessStats;
+use crate::client::state::CommandContext;
+use crate::client::{REDIS_VERSION, health};
+use crate::config::{ClientMode, Config};
 
 /// How long `INFO` waits for the key counts. Counting is normally fast, but can be slow shortly after a node
 /// has started.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// `INFO [section …]`. Only the keyspace section requires replies from other nodes.
-pub async fn info(cx: &CommandContext, args: &Arguments) -> CommandResult {
+pub async fn info(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let sections = sections::selected(&args.from(1).collect::<Vec<_>>());
     let needs_key_counts = sections.contains(&Section::Keyspace);
     // Many clients send `INFO` when they connect, so it must reply quickly. If the counts do not arrive in

@@ -1,6 +1,6 @@
 //! The sections of `INFO`, and how a request selects them.
 
-use crate::client::commands::args::is;
+use gyre_commands::args::is_keyword;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Section {
@@ -53,7 +53,7 @@ const SECTIONS: [(Section, &str, bool); 14] = [
 
 /// The sections that the arguments of `INFO` select, each once, in output order. Unknown names are ignored.
 pub fn selected(names: &[&[u8]]) -> Vec<Section> {
-    let is_requested = |name: &str| names.iter().any(|given_name| is(given_name, name));
+    let is_requested = |name: &str| names.iter().any(|given_name| is_keyword(given_name, name));
     let (wants_all, wants_default) =
         (is_requested("all") || is_requested("everything"), names.is_empty() || is_requested("default"));
     let wanted_sections = SECTIONS

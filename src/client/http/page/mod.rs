@@ -6,8 +6,8 @@ use std::rc::Rc;
 use hyper::header::{self, HeaderValue};
 
 use super::{HttpResponse, HttpSession, ok_response};
-use crate::client::commands::CommandContext;
 use crate::client::monitoring::overview;
+use crate::client::state::CommandContext;
 
 /// The page's Content Security Policy. It forbids loading resources from other sites, embedding the page in a
 /// frame, and inserting strings into the page as HTML. These restrictions protect against script injection,

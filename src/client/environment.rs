@@ -7,13 +7,14 @@ use gyre_cluster::coordinator::ReadMode;
 use gyre_commands::environment::{Attempt, AttemptFuture, Wait};
 use gyre_commands::footprint::Footprint;
 use gyre_commands::rmw::{Rmw, RmwReply};
-use gyre_commands::{Environment, Keyspace, Pair, table};
+use gyre_commands::{CommandError, CommandResult, Environment, Keyspace, Pair, table};
 use gyre_executor::Transaction;
-use gyre_protocol::{Args, MemoryBudget, Reply};
+use gyre_protocol::{Args, MemoryBudget, OwnedArgs, Reply};
 use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
 
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, blocking};
-use crate::client::transaction;
+use crate::client::blocking;
+use crate::client::state::CommandContext;
+use crate::client::submit::submit_one;
 
 impl Environment for CommandContext {
     fn db(&self) -> u8 {
@@ -62,9 +63,9 @@ impl Environment for CommandContext {
         }
     }
 
-    fn run_as_transaction<'a>(&'a self, request: &'a Arguments) -> LocalBoxFuture<'a, Reply> {
+    fn run_as_transaction<'a>(&'a self, request: &'a OwnedArgs) -> LocalBoxFuture<'a, Reply> {
         let command = table::resolve(request.args()).expect("the command is running");
-        Box::pin(transaction::submit_one(self, Transaction::of(command, request.clone())))
+        Box::pin(submit_one(self, Transaction::of(command, request.clone())))
     }
 
     fn may_cache(&self, key: KeyRef<'_>, bytes: usize) -> bool {
@@ -82,7 +83,7 @@ impl Environment for CommandContext {
 
     fn serve_blocking<'a>(
         &'a self,
-        request: &'a Arguments,
+        request: &'a OwnedArgs,
         wait: Option<Wait<'a>>,
         attempt: Attempt<'a>,
     ) -> AttemptFuture<'a> {

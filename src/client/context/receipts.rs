@@ -9,8 +9,8 @@ use gyre_cluster::tracking::UNKNOWN_VERSION;
 use gyre_cluster::wire::{Malformed, Reader, put_length_prefixed};
 use gyre_storage::{KeyRef, varint};
 
-use super::CommandContext;
 use crate::client::acknowledgments::Acknowledgments;
+use crate::client::state::CommandContext;
 use crate::worker::OutcomeFuture;
 
 impl CommandContext {

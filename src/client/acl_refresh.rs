@@ -1,4 +1,4 @@
-//! Keeps a node's copy of the [users](super::users) up to date.
+//! Keeps a node's copy of the [users](super::acl::users) up to date.
 //!
 //! The users are stored in one replicated key. Each node reads that key with a strict quorum once a second,
 //! and immediately when a peer reports a change. The node also persists its copy. After a restart, it uses
@@ -20,15 +20,16 @@ use gyre_cluster::level::{Consistency, Level};
 use gyre_cluster::outcome::Outcome;
 use gyre_storage::{Hlc, KeyRef, Record};
 
-use super::users::{USERS_DB, USERS_KEY, Users, encoded_users};
-use super::{DEFAULT_USER_NAME, User};
-use crate::client::rpc;
+use crate::client::acl::users::{USERS_DB, USERS_KEY, Users, encoded_users};
+use crate::client::acl::{DEFAULT_USER_NAME, User};
+use crate::client::rpc::{GET_USERS, HAS_COPY_PREFIX, REFRESH_USERS, call_all_peers};
 use crate::client::shared::SharedState;
+use crate::client::state::CommandContext;
 use crate::error::NodeError;
 use crate::identity::META_USERS;
 use crate::worker::Worker;
+use crate::worker::disk::blocking;
 use crate::worker::node::Node;
-use crate::worker::tick::blocking;
 
 /// The interval at which a node checks for changes that it was not notified of.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,7 +81,7 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     let local_copy = users.record();
     let previous_copy = match &local_copy {
         Some(local_copy) => Some(local_copy.clone()),
-        None => combine_copies(&rpc::users_of_peers(worker).await, &quorum_record),
+        None => combine_copies(&users_of_peers(worker).await, &quorum_record),
     };
     let Some(previous_copy) = previous_copy else { return false };
     let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
@@ -173,6 +174,23 @@ async fn persist(node: &Node, record: Record) {
     if let Err(error) = blocking(move || store.meta_put_or_fail(META_USERS, record.encoded())).await {
         tracing::warn!(%error, "cannot persist the ACL users: after a restart this node will start with an older copy");
     }
+}
+
+/// Makes all live nodes reload the ACL users after a change.
+pub async fn refresh_users_on_all_nodes(cx: &CommandContext) {
+    // A node that does not respond picks up the change with its periodic refresh, within a second.
+    tokio::join!(refresh(cx.worker(), &cx.shared().users), call_all_peers(cx.worker(), &[REFRESH_USERS]));
+}
+
+/// Asks every other member for its copy of the ACL users.
+pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
+    let decode =
+        |reply: Option<Vec<u8>>| match reply.as_deref().map(|reply| reply.strip_prefix(HAS_COPY_PREFIX)) {
+            Some(Some(record)) => Record::decode(record).map_or(PeerCopy::NoReply, PeerCopy::HasCopy),
+            Some(None) => PeerCopy::NoCopy,
+            None => PeerCopy::NoReply,
+        };
+    call_all_peers(worker, &[GET_USERS]).await.into_iter().map(decode).collect()
 }
 
 #[cfg(test)]

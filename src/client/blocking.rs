@@ -11,15 +11,16 @@ use futures_util::FutureExt;
 use futures_util::future::select_all;
 use gyre_commands::environment::{Attempt, Environment, Wait};
 use gyre_commands::error::ErrorCode;
-use gyre_protocol::Reply;
+use gyre_commands::footprint::Footprint;
+use gyre_commands::{CommandError, table};
+use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::ElementKind;
 use tokio::time::Instant;
 
 use crate::client::acl::{CommandOrigin, Denial};
-use crate::client::commands::{Arguments, CommandContext, CommandError};
-use crate::client::footprint::Footprint;
 use crate::client::registry::UnblockReason;
-use crate::client::{rpc, table};
+use crate::client::rpc;
+use crate::client::state::CommandContext;
 use crate::worker::wait_queues::{WaitCondition, newest_entry};
 
 /// The delay before a retry after an `UNAVAILABLE` error.
@@ -40,7 +41,7 @@ const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked v
 /// which the command's handler runs again and calls `attempt`.
 pub async fn try_once(
     cx: &CommandContext,
-    request: &Arguments,
+    request: &OwnedArgs,
     attempt: Attempt<'_>,
 ) -> Result<Option<Reply>, CommandError> {
     let (args, enabled_events) = (request.args(), cx.node().config.load().notify_keyspace_events);
@@ -63,7 +64,7 @@ pub async fn try_once(
 /// the blocking command.
 pub async fn wait(
     cx: &CommandContext,
-    request: &Arguments,
+    request: &OwnedArgs,
     Wait { keys, kind, timeout }: Wait<'_>,
     attempt: Attempt<'_>,
 ) -> Result<Option<Reply>, CommandError> {

@@ -1,23 +1,15 @@
 //! The scripts that are running on a node, and the reasons for which they are stopped.
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use gyre_executor::Request;
 use gyre_scripting::{ScriptCode, Sha};
 use parking_lot::Mutex;
 use slab::Slab;
 
-use super::ScriptRequest;
-use crate::client::commands::CommandContext;
-
 /// A script counts as slow once it has run for this long. Until then, it keeps running even if its client has
 /// disconnected, because some clients send a command and close the connection without waiting for the reply.
 pub const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// While a transaction that contains scripts is running, the node checks at this interval whether the client
-/// has disconnected. The checks begin once the transaction has run for [`SLOW_AFTER`].
-const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The reason for which a script is stopped. The writes of a stopped script are discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +41,7 @@ pub struct RunningScript {
     sha: Sha,
     /// The name of the function that FCALL has called; `None` for a plain script.
     function_name: Option<String>,
-    /// The ID of the [`Request`] that the script is part of.
+    /// The ID of the `Request` that the script is part of.
     txn_id: u64,
     /// When that request started. In an `EXEC`, the time of the earlier commands thus counts too.
     pub started_at: Instant,
@@ -119,37 +111,5 @@ impl RunningScripts {
         let running_scripts = self.0.lock();
         let (_, oldest_script) = running_scripts.iter().min_by_key(|(_, script)| script.started_at)?;
         Some((oldest_script.started_at.elapsed(), oldest_script.name()))
-    }
-}
-
-/// Watches for a disconnect of the client of `cx` while `txn` runs. Once the client has disconnected, this
-/// function stops those of the transaction's scripts that have run for at least [`SLOW_AFTER`], on whichever
-/// node they are running. The future never completes, so the caller must drop it when the transaction ends.
-pub async fn stop_when_abandoned(cx: &CommandContext, txn: &Request) -> Infallible {
-    if txn
-        .transactions
-        .iter()
-        .flat_map(|transaction| transaction.commands())
-        .any(|(command, _)| command.runs_script())
-    {
-        tokio::time::sleep(SLOW_AFTER).await;
-        Box::pin(watch_client(cx, txn.id)).await;
-    }
-    std::future::pending().await
-}
-
-/// Waits until the client has disconnected, and then keeps asking all nodes to stop the scripts of the
-/// transaction `txn_id`.
-async fn watch_client(cx: &CommandContext, txn_id: u64) {
-    let disconnect_watch = cx.connection().map(|connection| connection.watch_for_disconnect());
-    while cx.connection().is_some_and(|connection| !connection.has_disconnected()) {
-        tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
-    }
-    drop(disconnect_watch);
-    loop {
-        // Send the request repeatedly, because the transaction may not have started its script yet, or may
-        // run another script next.
-        ScriptRequest::KillAbandoned { txn_id }.broadcast(cx).await;
-        tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
     }
 }

@@ -6,7 +6,6 @@ use gyre_cluster::pubsub::ByKind;
 use gyre_cluster::time::MonoMicros;
 use gyre_protocol::Resp;
 
-use crate::client::commands::client::tracking;
 use crate::client::registry::{BufferSizes, ClientEntry};
 use crate::client::settings::SessionSettings;
 
@@ -33,7 +32,7 @@ pub fn write(
         Resp::Two => 2,
         Resp::Three => 3,
     };
-    let redirect_id = tracking::redirect_id(settings);
+    let redirect_id = redirect_id(settings);
     let ByKind { channels, patterns, shard_channels } = settings.subscriptions;
     let multi = settings.multi.map_or("-1".into(), |multi| multi.command_count.to_string());
     let BufferSizes { input_bytes, input_free_bytes, output_capacity_bytes, unsent_bytes, total_bytes } =
@@ -85,6 +84,12 @@ fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
     let set_letters: String =
         letters.iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();
     if set_letters.is_empty() { "N".into() } else { set_letters }
+}
+
+/// `CLIENT GETREDIR`: the ID of the redirect target, 0 if there is none, or -1 if tracking is off.
+pub fn redirect_id(settings: &SessionSettings) -> i64 {
+    let Some(tracking) = &settings.tracking else { return -1 };
+    tracking.redirect.map_or(0, |redirect| i64::try_from(redirect.client).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

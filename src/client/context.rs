@@ -5,36 +5,31 @@
 mod keyspace;
 mod receipts;
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use gyre_cluster::coordinator::{HotKey, ReadMode};
 use gyre_cluster::level::Level;
+use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome, ReplicaState};
+use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use gyre_cluster::time::Now;
 use gyre_cluster::tracking::{ClientId, Invalidation, TrackingTable, UNKNOWN_VERSION};
+use gyre_commands::{CommandError, CommandSpec, table};
 use gyre_executor::{ClientOptions, Request};
-use gyre_protocol::{Args, Reply};
+use gyre_protocol::{Args, OwnedArgs, Reply};
 use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis, Version};
 
-use crate::client::access::AuthState;
-use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl::{CommandOrigin, Denial, User, UserId, authorize};
-use crate::client::commands::CommandError;
-use crate::client::commands::client::line;
-use crate::client::connection::Connection;
-use crate::client::connections::Connections;
+use crate::client::databases::is_client_db;
 use crate::client::registry::{AcceptedConnection, ClientEntry};
-use crate::client::scripts::is_client_db;
-use crate::client::settings::{Levels, SessionSettings};
+use crate::client::settings::{AuthState, SessionSettings};
 use crate::client::shared::SharedState;
-use crate::client::table;
-use crate::client::tracking;
-use crate::client::transaction::Attempt;
+use crate::client::state::{Attempt, AttemptState, CommandContext, Connection, Connections, PendingMessage};
+use crate::client::{client_info, tracking};
 use crate::worker::Worker;
 use crate::worker::node::Node;
 
@@ -47,51 +42,6 @@ pub struct ImmediateContext<'a> {
     /// The connection's entry in the client registry, which other workers can read.
     pub client: &'a ClientEntry,
     pub now: Now,
-}
-
-/// The side effects that a command accumulates. All copies of the command's context share one instance.
-#[derive(Default)]
-struct CommandEffects {
-    /// Invalidations for keys that may have changed while the command was reading them. They are sent with
-    /// the reply, so that the client does not cache a stale value.
-    invalidations: RefCell<Vec<Invalidation>>,
-    /// The receipts of the command's writes, which tell `WAIT` how many nodes have acknowledged each write.
-    /// They are collected here only if the client's connection is not on this worker.
-    acknowledgments: RefCell<Acknowledgments>,
-    /// The keys that the client's transactions may have changed, each with its database. They are invalidated on
-    /// the client's node after the commit.
-    changed_keys: RefCell<BTreeSet<(u8, Vec<u8>)>>,
-}
-
-/// The context of one executing command.
-#[derive(Clone)]
-pub struct CommandContext {
-    worker: Rc<Worker>,
-    connections: Rc<Connections>,
-    /// The index of the client's connection in `connections`.
-    connection_index: u32,
-    /// The client's ID. It distinguishes the client's connection from a later connection that reuses the same
-    /// `connection_index`.
-    client_id: u64,
-    db: Cell<u8>,
-    levels: Levels,
-    /// Whether the client caches what the command reads.
-    is_result_cached: bool,
-    /// Whether the client's invalidations are redirected to another connection.
-    redirects_invalidations: bool,
-    effects: Rc<CommandEffects>,
-    /// The transaction that the command is part of, if any.
-    transaction: Option<Rc<Attempt>>,
-    /// Whether a script called the command.
-    is_from_script: bool,
-    /// The user that runs the command, or `None` if the command needs no authorization because the node
-    /// itself issued it. The user's ACL rules are looked up again for each permission check.
-    user: Cell<Option<UserId>>,
-    /// The ID of the [`Request`] that the
-    /// command is part of, or 0 outside a transaction.
-    txn_id: u64,
-    /// Whether the transaction collects the keys that it changes.
-    needs_changed_keys: bool,
 }
 
 impl CommandContext {
@@ -208,7 +158,7 @@ impl CommandContext {
         let client_info = || {
             self.connection().map_or_else(Vec::new, |connection| {
                 let session = connection.session.borrow();
-                line::render(&session.entry, &session.settings, command.name, self.worker.now().mono)
+                client_info::render(&session.entry, &session.settings, command.name, self.worker.now().mono)
             })
         };
         authorize(self.node(), &self.shared().users.log, &user, (command, args), origin, client_info)
@@ -217,24 +167,6 @@ impl CommandContext {
     /// The transaction that the command is part of, if any.
     pub fn transaction(&self) -> Option<&Rc<Attempt>> {
         self.transaction.as_ref()
-    }
-
-    /// Delivers the command's reply to its connection. `sequence` is the command's position in the pipeline.
-    pub fn complete(&self, sequence: u32, reply: &Reply) {
-        let mut invalidations = self.effects.invalidations.take();
-        if self.redirects_invalidations && !invalidations.is_empty() {
-            tracking::invalidate(&self.worker, self.shared(), None, |_| std::mem::take(&mut invalidations));
-        }
-        self.connections.with_session(&self.worker, self.connection_index, |session, tick| {
-            session.complete_task(sequence, reply, &invalidations, tick)
-        });
-    }
-
-    /// Like [`CommandContext::complete`], for several replies that the client does not cache.
-    pub fn complete_all(&self, replies: impl Iterator<Item = (u32, Reply)>) {
-        self.connections.with_session(&self.worker, self.connection_index, |session, tick| {
-            replies.for_each(|(sequence, reply)| session.complete_reply(sequence, &reply, tick));
-        });
     }
 
     /// The connection's database number.
@@ -583,4 +515,21 @@ pub fn outcome_error(outcome: Outcome) -> CommandError {
             CommandError::Cluster(Failure::Overloaded)
         }
     }
+}
+
+impl AttemptState {
+    /// Queues `message` to be published after the commit. Aborts the transaction of `cx` if the message does
+    /// not fit in the memory budget.
+    pub fn queue_message(&self, cx: &CommandContext, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
+        if self.footprint.add_value(cx, size_of::<PendingMessage>() + channel.len() + message.len()).is_ok() {
+            let (txn_id, channel, message) = (cx.txn_id(), channel.to_vec(), message.to_vec());
+            self.messages.borrow_mut().push(PendingMessage { txn_id, kind, channel, message });
+        }
+    }
+}
+
+/// Lets a handler run other commands, as scripts do, without depending on the table of all handlers.
+pub trait RunCommand {
+    /// Runs one command, and publishes its keyspace events.
+    fn run_command(&self, command: &CommandSpec, arguments: &OwnedArgs) -> impl Future<Output = Reply>;
 }

@@ -5,12 +5,13 @@ use gyre_cluster::level::Level;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::topology::DatabaseRange;
 use gyre_cluster::tracking::TrackingTable;
+use gyre_commands::args::number;
+use gyre_commands::gather::gather;
+use gyre_commands::{CommandError, CommandResult};
 use gyre_storage::{KeyCount, KeyRef, KeysPage, LiveKey, SlotSet, Version};
 
-use super::{CommandContext, outcome_error};
-use crate::client::commands::args::number;
-use crate::client::commands::gather::gather;
-use crate::client::commands::{CommandError, CommandResult};
+use super::outcome_error;
+use crate::client::state::CommandContext;
 
 impl CommandContext {
     /// Reads one page of the keys of database `db` at the connection's read level, in the order of their

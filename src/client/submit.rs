@@ -1,0 +1,74 @@
+//! Submits a client's transactions to the executor, and stops their scripts if the client disconnects.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::Duration;
+
+use gyre_executor::{Request, Requirements, Transaction};
+use gyre_protocol::Reply;
+
+use crate::client::script_state::running::SLOW_AFTER;
+use crate::client::scripts::ScriptRequest;
+use crate::client::state::CommandContext;
+
+/// While a transaction that contains scripts is running, the node checks at this interval whether the client
+/// has disconnected. The checks begin once the transaction has run for [`SLOW_AFTER`].
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Runs `request` for the client of `cx`, as [`gyre_executor::Executor::submit`] does. This node's clients
+/// receive their invalidations before `deliver` is called.
+pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncFn(&[usize], Vec<Reply>)) {
+    let deliver = async |indexes: &[usize], replies| {
+        cx.invalidate_changed_keys().await;
+        deliver(indexes, replies).await;
+    };
+    tokio::select! {
+        biased;
+        () = cx.connections().executor.submit(cx, request, deliver) => {}
+        never = stop_when_abandoned(cx, request) => match never {},
+    }
+}
+
+/// Runs one `transaction` for the client of `cx`, and returns its reply.
+pub async fn submit_one(cx: &CommandContext, mut transaction: Transaction) -> Reply {
+    if cx.is_result_cached() {
+        transaction.requirements |= Requirements::CONNECTION;
+    }
+    let (request, reply) =
+        (Request::new(rand::random(), cx.client_options(), [Rc::new(transaction)]), RefCell::new(None));
+    submit(cx, &request, async |_, mut replies| *reply.borrow_mut() = replies.pop()).await;
+    reply.into_inner().expect("every transaction gets a reply")
+}
+
+/// Watches for a disconnect of the client of `cx` while `txn` runs. Once the client has disconnected, this
+/// function stops those of the transaction's scripts that have run for at least [`SLOW_AFTER`], on whichever
+/// node they are running. The future never completes, so the caller must drop it when the transaction ends.
+async fn stop_when_abandoned(cx: &CommandContext, txn: &Request) -> Infallible {
+    if txn
+        .transactions
+        .iter()
+        .flat_map(|transaction| transaction.commands())
+        .any(|(command, _)| command.runs_script())
+    {
+        tokio::time::sleep(SLOW_AFTER).await;
+        Box::pin(watch_client(cx, txn.id)).await;
+    }
+    std::future::pending().await
+}
+
+/// Waits until the client has disconnected, and then keeps asking all nodes to stop the scripts of the
+/// transaction `txn_id`.
+async fn watch_client(cx: &CommandContext, txn_id: u64) {
+    let disconnect_watch = cx.connection().map(|connection| connection.watch_for_disconnect());
+    while cx.connection().is_some_and(|connection| !connection.has_disconnected()) {
+        tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
+    }
+    drop(disconnect_watch);
+    loop {
+        // Send the request repeatedly, because the transaction may not have started its script yet, or may
+        // run another script next.
+        ScriptRequest::KillAbandoned { txn_id }.broadcast(cx).await;
+        tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
+    }
+}
