@@ -4,7 +4,7 @@
 //!   and all other inputs from their caller. They use no async task, socket, thread, clock, file,
 //!   environment variable or randomness, and print nothing. Their tests are exempt.
 //! - No crate has one of the dependencies that [`FORBIDDEN_DEPENDENCIES`] lists for it.
-//! - There are no dependency cycles between the modules within `src/`, `cluster/`, `commands/` and `protocol/`.
+//! - The modules of a directory do not import each other in a cycle: see [`cycles`].
 //! - Every Rust file starts with a module doc comment, has at most 600 lines, and contains no marker of
 //!   unfinished work, such as a to-do comment.
 #![allow(
@@ -13,15 +13,24 @@
     reason = "a panic is the right way to fail these tests"
 )]
 
-use std::collections::BTreeSet;
+mod cycles;
+mod imports;
+
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The source directories of the pure cores. The simulation follows the same rules, because a run must depend
 /// only on its random seed.
-const CORES: &[&str] =
-    &["protocol/src", "storage/src", "rdb/src", "commands/src", "cluster/src", "tests/simulation/src"];
+const CORES: &[&str] = &[
+    "protocol/src",
+    "storage/src",
+    "rdb/src",
+    "commands/src",
+    "cluster/src",
+    "executor/src",
+    "tests/simulation/src",
+];
 /// The files and directories within [`CORES`] that may perform I/O: the RocksDB engine, which accesses the
 /// disk, and the code that runs simulations on threads and prints the results.
 const SHELLS_IN_CORES: &[&str] = &[
@@ -37,6 +46,7 @@ const SOURCES: &[&str] = &[
     "rdb",
     "cluster",
     "commands",
+    "executor",
     "scripting",
     "src",
     "tests",
@@ -82,55 +92,10 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("rdb", &["gyre-", "tokio", "rand ="]),
     ("commands", &["gyre-cluster", "tokio", "rand ="]),
     ("cluster", &["gyre-protocol", "tokio", "rand ="]),
+    ("executor", &["gyre-scripting", "tokio", "rand ="]),
     ("scripting", &["gyre-storage", "gyre-commands", "gyre-cluster", "tokio", "rand ="]),
     ("tests/simulation", &["gyre-protocol", "tokio", "rand ="]),
 ];
-
-/// The modules of `src/` in dependency order. Each inner slice is a *layer*, and no module may depend on a
-/// module in a later layer.
-const ORDER: &[&[&str]] = &[
-    &["config"],
-    &["error", "files", "identity", "logging", "net", "tls"],
-    &["peer"],
-    &["worker"],
-    &["control"],
-    &["client"],
-    &["operator"],
-    &["accept", "server"],
-];
-/// The source directories of the crates whose modules must have no dependency cycles. Unlike [`ORDER`], this
-/// list prescribes no particular order.
-const ACYCLIC_CRATES: &[&str] = &["cluster/src", "commands/src", "protocol/src", "src"];
-
-#[test]
-fn server_modules_follow_the_dependency_order() {
-    let layer = |module: &str| ORDER.iter().position(|layer| layer.contains(&module));
-    let mut violations = Vec::new();
-    for Dependency { dependent, module, location } in module_dependencies("src") {
-        match (layer(&dependent), layer(&module)) {
-            (Some(own_layer), Some(dependency_layer)) if dependency_layer <= own_layer => {}
-            (Some(_), Some(_)) => violations.push(format!(
-                "{location}: {dependent} depends on {module}, which is later in ORDER: move the shared code to an earlier module, or pass it as a value"
-            )),
-            _ => violations.push(format!("{location}: {dependent} or {module} is missing from ORDER")),
-        }
-    }
-    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
-}
-
-#[test]
-fn modules_have_no_dependency_cycles() {
-    for source in ACYCLIC_CRATES {
-        let cycle = cyclic_dependencies(module_dependencies(source));
-        let lines: Vec<String> = cycle
-            .iter()
-            .map(|Dependency { dependent, module, location }| {
-                format!("{location}: {dependent} depends on {module}")
-            })
-            .collect();
-        assert!(cycle.is_empty(), "{source} has a dependency cycle:\n{}", lines.join("\n"));
-    }
-}
 
 #[test]
 fn cores_are_pure() {
@@ -193,71 +158,6 @@ fn the_listed_exceptions_to_the_rules_are_still_needed() {
             checkout_root().join(shell).exists(),
             "{shell} does not exist: remove it from SHELLS_IN_CORES"
         );
-    }
-}
-
-/// A dependency of one top-level module on another, with its source location.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Dependency {
-    /// The module that has the dependency.
-    dependent: String,
-    /// The module that `dependent` depends on.
-    module: String,
-    location: String,
-}
-
-/// The dependencies between the modules under `source`. Tests are exempt.
-fn module_dependencies(source: &str) -> Vec<Dependency> {
-    let files: Vec<PathBuf> =
-        rust_files(&checkout_root().join(source)).into_iter().filter(|file| !is_test_file(file)).collect();
-    let module_of = |file: &Path| {
-        let path = file.strip_prefix(checkout_root().join(source)).unwrap().display().to_string();
-        path.split(['/', '.']).next().unwrap().to_string()
-    };
-    let modules: BTreeSet<String> = files.iter().map(|file| module_of(file)).collect();
-    let mut dependencies = Vec::new();
-    for file in files.iter().filter(|file| !file.ends_with("lib.rs") && !file.ends_with("main.rs")) {
-        let (dependent, code) = (module_of(file), fs::read_to_string(file).unwrap());
-        for (line, module) in crate_references(&without_tests(&without_comments_and_strings(&code))) {
-            if module != dependent && modules.contains(&module) {
-                dependencies.push(Dependency {
-                    dependent: dependent.clone(),
-                    module,
-                    location: format!("{}:{line}", relative_path(file)),
-                });
-            }
-        }
-    }
-    dependencies
-}
-
-/// The names that `code` references as `crate::name`, with their line numbers.
-fn crate_references(code: &str) -> Vec<(usize, String)> {
-    let mut references = Vec::new();
-    for (line, text) in code.lines().enumerate() {
-        for path in tokens(text).windows(3) {
-            if let [start, separator, name] = path
-                && start == "crate"
-                && separator == "::"
-            {
-                references.push((line + 1, name.clone()));
-            }
-        }
-    }
-    references
-}
-
-/// The dependencies that are part of a cycle or lead to one. They are found by repeatedly removing every
-/// dependency on a module that has no remaining dependencies itself.
-fn cyclic_dependencies(mut remaining: Vec<Dependency>) -> Vec<Dependency> {
-    loop {
-        let count_before = remaining.len();
-        let dependents: BTreeSet<String> =
-            remaining.iter().map(|dependency| dependency.dependent.clone()).collect();
-        remaining.retain(|dependency| dependents.contains(&dependency.module));
-        if remaining.len() == count_before {
-            return remaining;
-        }
     }
 }
 
@@ -493,27 +393,6 @@ mod rule_tests {
             [1, 2]
         );
         assert_eq!(impure_lines("use tokio::task;\nprintln!(\"x\");\nlet x = std::env::var(y);"), [1, 2, 3]);
-    }
-
-    #[test]
-    fn dependencies_are_found_in_imports_and_paths() {
-        let code = "use crate::ring::Ring;\nuse super::x::Y;\nfn f(a: crate::node::NodeId) {}\n";
-        assert_eq!(crate_references(code), [(1, "ring".to_string()), (3, "node".to_string())]);
-    }
-
-    #[test]
-    fn dependencies_that_form_a_cycle_are_reported_and_acyclic_ones_are_not() {
-        let dependency = |dependent: &str, module: &str| Dependency {
-            dependent: dependent.into(),
-            module: module.into(),
-            location: String::new(),
-        };
-        assert!(
-            cyclic_dependencies(vec![dependency("a", "b"), dependency("b", "c"), dependency("a", "c")])
-                .is_empty()
-        );
-        let cycle = [dependency("a", "b"), dependency("b", "a")];
-        assert_eq!(cyclic_dependencies([&cycle[..], &[dependency("b", "c")]].concat()), cycle);
     }
 
     #[test]
