@@ -35,6 +35,7 @@ impl PartialEq for KeyBuf {
 }
 
 impl KeyBuf {
+    #[inline]
     pub fn of(key: KeyRef<'_>) -> KeyBuf {
         let mut inline = [0; INLINE_BYTES_MAX];
         let bytes = match (inline.get_mut(..key.key.len()), u8::try_from(key.key.len())) {
@@ -59,6 +60,7 @@ impl KeyBuf {
             .map_or(ProjectionBuf::Whole, |element_ids| ProjectionBuf::Elements(element_ids.into()));
     }
 
+    #[inline]
     pub fn key(&self) -> KeyRef<'_> {
         let key = match &self.bytes {
             KeyBytes::Inline { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or_default(),

@@ -27,7 +27,8 @@ impl Records {
         keys: impl Iterator<Item = &'a [u8]>,
         footprint: &Footprint,
     ) -> Result<Records, CommandError> {
-        let (mut distinct_keys, mut index_by_key) = (Vec::new(), HashMap::with_capacity(keys.size_hint().0));
+        let (mut distinct_keys, mut index_by_key) =
+            (Vec::with_capacity(keys.size_hint().0), HashMap::with_capacity(keys.size_hint().0));
         let index_of = |key| {
             *index_by_key.entry(key).or_insert_with(|| {
                 distinct_keys.push(key);

@@ -27,6 +27,8 @@ const TIME_SLICE: Duration = Duration::from_millis(5);
 const ACCESSES_PER_CLOCK_CHECK: usize = 16;
 /// The maximum number of reads that an attempt has in flight.
 const READS_IN_FLIGHT_MAX: usize = 128;
+/// The read set reserves space for at most this many keys before they are charged to the memory budget.
+const RESERVED_KEYS_MAX: usize = 1_024;
 /// The failure that reads and writes return once their attempt has been interrupted. No client receives it.
 const INTERRUPTED: Failure = Failure::TransactionAborted;
 
@@ -146,6 +148,27 @@ impl<S: Default> Attempt<S> {
         )
     }
 
+    /// Reads `keys` concurrently, and returns their records in the same order.
+    ///
+    /// # Errors
+    /// The attempt has been interrupted.
+    pub async fn read_many(
+        &self,
+        host: &impl KeyAccess<AttemptState = S>,
+        keys: &[KeyRef<'_>],
+    ) -> Result<Vec<Record>, Failure> {
+        let mut records = Vec::with_capacity(keys.len());
+        let get = |key: &KeyRef<'_>| {
+            self.write_set.borrow().get(*key).map(|record| record.clone().detach_from_cache())
+        };
+        records.extend(keys.iter().map_while(get));
+        if let Some(unread_keys @ [_, ..]) = keys.get(records.len()..) {
+            Box::pin(self.preload(host, unread_keys.iter().copied())).await;
+            records.extend(unread_keys.iter().map_while(get));
+        }
+        if self.is_interrupted() { Err(INTERRUPTED) } else { Ok(records) }
+    }
+
     /// Applies `rmw` to `key`, and buffers the result. The outcomes are those of
     /// [`Coordinator::read_modify_write`].
     pub async fn rmw(
@@ -185,6 +208,7 @@ impl<S: Default> Attempt<S> {
         keys: impl Iterator<Item = KeyRef<'_>>,
     ) {
         let keys = Vec::from_iter(keys.filter(|key| self.write_set.borrow().get(*key).is_none()));
+        self.write_set.borrow_mut().reserve(keys.len().min(RESERVED_KEYS_MAX));
         let mut missing_keys = Vec::new();
         for chunk in keys.chunks(PREFETCH_KEYS_MAX) {
             host.store().prefetch(chunk.iter().map(KeyRef::hash64));

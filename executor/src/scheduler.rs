@@ -24,8 +24,11 @@ use crate::host::{Destination, Host};
 use crate::request::{Batching, Request, Requirements};
 use crate::routing::{self, Partition};
 
-/// A batch accepts no further request once its requests have declared this many keys.
-const BATCH_KEYS_MAX: usize = 1_024;
+/// A batch accepts no further request once its requests have declared this many keys. The records of
+/// a larger batch would leave the CPU cache before they are validated.
+const BATCH_KEYS_MAX: usize = 256;
+/// The maximum number of keys that one request claims.
+const CLAIMED_KEYS_MAX: usize = 1_024;
 /// A request that takes more memory than this does not share a batch with requests for other keys.
 const SHARED_REQUEST_BYTES_MAX: usize = 128 << 10;
 /// A request that has been deferred this often stays on its worker, and waits only for its first key. A request
@@ -282,10 +285,10 @@ fn claims_of(request: &Request) -> impl Iterator<Item = u64> {
     let (levels, is_contended) = (request.levels(), request.batching == Batching::Contended);
     let levels_id = u16::from_le_bytes([levels.read_level().to_byte(), levels.write_level().to_byte()]);
     let key_count = match request.batching {
-        Batching::Contended => BATCH_KEYS_MAX,
+        Batching::Contended => CLAIMED_KEYS_MAX,
         _ if request.is_read_only() => 0,
         Batching::ByKey => 1,
-        Batching::ByReplicas => BATCH_KEYS_MAX,
+        Batching::ByReplicas => CLAIMED_KEYS_MAX,
     };
     is_contended
         .then_some(levels_id.into())

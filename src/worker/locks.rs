@@ -5,12 +5,14 @@
 //! Locking or unlocking a key briefly holds the mutex of one stripe, which is rarely contended.
 
 use gyre_cluster::coordinator::{LockRequest, LockResult, LockedKey, OpId};
+use hashbrown::HashTable;
+use hashbrown::hash_table::Entry;
 use parking_lot::Mutex;
-use smallvec::SmallVec;
 
-/// The number of stripes. It is roughly the usual number of concurrent operations, so that a stripe typically
-/// holds at most one key.
-const STRIPES: usize = 1024;
+/// The number of stripes.
+const STRIPES: usize = 64;
+/// An empty stripe keeps its memory for at most this many keys.
+const IDLE_STRIPE_KEYS_MAX: usize = 112;
 
 /// An operation that waits for a key lock, identified by the index of its worker and by its ID in that
 /// worker's coordinator.
@@ -25,8 +27,8 @@ pub struct NodeKeyLocks {
     stripes: Box<[Mutex<Stripe>]>,
 }
 
-/// The locked keys of a stripe, each with its hash. The first key is stored inline, without an allocation.
-type Stripe = SmallVec<[(u64, LockedKey<LockWaiter>); 1]>;
+/// The locked keys of a stripe, each with its hash.
+type Stripe = HashTable<(u64, LockedKey<LockWaiter>)>;
 
 impl Default for NodeKeyLocks {
     fn default() -> Self {
@@ -39,23 +41,26 @@ impl NodeKeyLocks {
     /// determines whether `waiter` is queued for the lock or the request is rejected.
     pub fn lock(&self, key_hash: u64, waiter: LockWaiter, request: LockRequest) -> LockResult {
         let Some(stripe) = self.stripe(key_hash) else { return LockResult::Acquired };
-        let mut stripe = stripe.lock();
-        if let Some((_, locked_key)) = stripe.iter_mut().find(|(locked_hash, _)| *locked_hash == key_hash) {
-            return locked_key.try_enqueue(request, waiter);
+        match stripe.lock().entry(key_hash, |(hash, _)| *hash == key_hash, |(hash, _)| *hash) {
+            Entry::Occupied(entry) => entry.into_mut().1.try_enqueue(request, waiter),
+            Entry::Vacant(entry) => {
+                entry.insert((key_hash, LockedKey::new(request)));
+                LockResult::Acquired
+            }
         }
-        stripe.push((key_hash, LockedKey::new(request)));
-        LockResult::Acquired
     }
 
     /// Releases the lock of `key_hash` and passes it to the next waiter, if there is one. Returns that
     /// waiter.
     pub fn unlock(&self, key_hash: u64) -> Option<LockWaiter> {
         let mut stripe = self.stripe(key_hash)?.lock();
-        let position = stripe.iter().position(|(locked_hash, _)| *locked_hash == key_hash)?;
-        let (_, locked_key) = stripe.get_mut(position)?;
-        let next_waiter = locked_key.release();
+        let mut entry = stripe.find_entry(key_hash, |(hash, _)| *hash == key_hash).ok()?;
+        let next_waiter = entry.get_mut().1.release();
         if next_waiter.is_none() {
-            stripe.swap_remove(position);
+            entry.remove();
+        }
+        if stripe.is_empty() && stripe.capacity() > IDLE_STRIPE_KEYS_MAX {
+            *stripe = HashTable::new();
         }
         next_waiter
     }

@@ -20,7 +20,8 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::rmw::SiblingAlert;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::DatabaseRange;
-use gyre_storage::{Batch, Cell, Hlc, KeyRef, Record, Row, Slot, SlotSet, Store, Version};
+use gyre_cluster::transaction::TransactionPart;
+use gyre_storage::{Batch, Cell, Hlc, KeyRef, PREFETCH_KEYS_MAX, Record, Row, Slot, SlotSet, Store, Version};
 use slab::Slab;
 use tokio::sync::oneshot;
 
@@ -53,7 +54,7 @@ pub fn decode_command_tag(tag: Tag) -> Option<(u32, u32)> {
 /// two network hops: to the primary, and from there to the other replicas. If an iteration could start any
 /// number of them, each node on that path would be idle while the previous node on the path processed a whole
 /// batch. Shorter iterations let the nodes work at the same time.
-const RMWS_PER_TICK_MAX: usize = 32;
+const RMWS_PER_TICK_MAX: usize = 128;
 /// When a key is logged, it is truncated to this many bytes.
 const LOGGED_KEY_BYTES_MAX: usize = 128;
 /// Minimum interval between two log lines that a client can trigger, so that clients cannot flood the log. It
@@ -339,6 +340,15 @@ impl coordinator::Shell for WorkerShell {
                 self.disk_reads.push(DiskRead { completion, key: KeyBuf::of(key) });
                 None
             }
+        }
+    }
+
+    fn prefetch(&self, parts: &[TransactionPart]) {
+        let hashes = parts.iter().take(PREFETCH_KEYS_MAX).map(|part| part.key().hash64());
+        if parts.first().is_some_and(TransactionPart::is_write) {
+            self.node.store.prefetch_for_write(hashes);
+        } else {
+            self.node.store.prefetch(hashes);
         }
     }
 

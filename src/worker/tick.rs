@@ -9,6 +9,7 @@ use gyre_cluster::coordinator::CompletionTag;
 use gyre_cluster::message::ScanRange;
 use gyre_cluster::topology::DatabaseRange;
 use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError};
+use smallvec::SmallVec;
 
 use crate::worker::disk::{DISK_THREADS_MAX, blocking, failure_reason};
 use crate::worker::shell::{BatchEntry, DiskRead, needs_only_versions};
@@ -166,7 +167,10 @@ impl Worker {
 /// entries of several keys are prefetched together, which lets their CPU cache misses overlap.
 fn resume_lock_holders(tick: &mut Tick<'_>) {
     for group in std::mem::take(&mut tick.shell.granted_locks).chunks(PREFETCH_KEYS_MAX) {
-        tick.node.store.prefetch(group.iter().map(|(_, key_hash)| *key_hash));
+        let key_hashes = group.iter().filter_map(|(op, _)| tick.core.key_hash_of(*op));
+        tick.node
+            .store
+            .prefetch_for_write(SmallVec::<[_; PREFETCH_KEYS_MAX]>::from_iter(key_hashes).iter().copied());
         for &(op, key_hash) in group {
             tick.core.on_locked(tick.shell, tick.now, op, key_hash);
         }

@@ -32,6 +32,8 @@ using rocksdb::KeyHandle;
 using rocksdb::MemTableRep;
 using rocksdb::Slice;
 
+constexpr size_t kCacheLineBytes = 64;
+constexpr size_t kPrefetchBytes = 3 * kCacheLineBytes;
 constexpr size_t kBucketsDefault = 8192;
 constexpr size_t kBucketsMax = size_t{1} << 24;
 
@@ -43,7 +45,10 @@ class RowsIterator final : public MemTableRep::Iterator {
   bool Valid() const override { return node_ != nullptr; }
   const char* key() const override { return node_->Key(); }
 
-  void Next() override { MoveToOrNext(node_->next.load(std::memory_order_acquire)); }
+  void Next() override {
+    MoveToOrNext(node_->next.load(std::memory_order_acquire));
+    PrefetchSuccessor();
+  }
 
   void Prev() override {
     const Slice current_key = rows_->KeyOf(node_);
@@ -82,6 +87,19 @@ class RowsIterator final : public MemTableRep::Iterator {
   // `memtable_key`.
   Slice Target(const Slice& internal_key, const char* memtable_key) const {
     return memtable_key != nullptr ? rocksdb::GetLengthPrefixedSlice(memtable_key) : internal_key;
+  }
+
+  // Starts to load the entry after the current one. Entries lie in the order of their insertion, so a flush
+  // would otherwise wait for a CPU cache miss at each of them.
+  void PrefetchSuccessor() const {
+    const Node* next = node_ != nullptr ? node_->next.load(std::memory_order_acquire) : nullptr;
+    size_t bucket = bucket_;
+    if (next == nullptr && node_ != nullptr && rows_->NextOccupied(&bucket)) {
+      next = rows_->First(bucket);
+    }
+    for (size_t offset = 0; next != nullptr && offset < kPrefetchBytes; offset += kCacheLineBytes) {
+      __builtin_prefetch(reinterpret_cast<const void*>(reinterpret_cast<uintptr_t>(next) + offset));
+    }
   }
 
   // Moves to `node` in the current bucket or, if it is null, to the first entry of the next non-empty bucket.

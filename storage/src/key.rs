@@ -124,10 +124,15 @@ pub fn murmur3_128(bytes: &[u8]) -> u128 {
 }
 
 /// CRC16-CCITT (XModem), as in the Redis Cluster specification, appendix A. Processes 16 bytes at a time.
-const CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
+static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
 fn crc16(bytes: &[u8]) -> u16 {
-    CRC16.checksum(bytes)
+    // The library is slow on a partial block. Leading zeros do not change this CRC, so they fill the first block.
+    let (head, blocks) = bytes.as_rchunks::<16>();
+    let mut digest = CRC16.digest();
+    digest.update(&head.iter().fold(0_u128, |block, &byte| block << 8 | u128::from(byte)).to_be_bytes());
+    digest.update(blocks.as_flattened());
+    digest.finalize()
 }
 
 #[cfg(test)]
@@ -137,6 +142,9 @@ mod tests {
     #[test]
     fn slots_agree_with_redis_cluster() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
+        for key in (0..50).map(|length| Vec::from_iter(200..200 + length)) {
+            assert_eq!(crc16(&key), CRC16.checksum(&key));
+        }
         assert_eq!(slot_of(b"foo"), 12182);
         assert_eq!(slot_of(b"bar"), 5061);
         assert_eq!(slot_of(b""), 0);

@@ -74,6 +74,11 @@ impl TimestampBounds {
         }
     }
 
+    /// Loads the bounds of `hashes` into the CPU cache, with overlapping memory accesses.
+    pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = u64>) {
+        std::hint::black_box(hashes.fold(0, |sum, hash| sum ^ self.latest_write(hash).0));
+    }
+
     /// Records a row with timestamp `hlc` for the key with `hash`.
     pub(crate) fn record_write(&self, hash: u64, hlc: Hlc) {
         if let Some(bucket) = self.bucket(hash)

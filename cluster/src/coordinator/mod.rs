@@ -300,6 +300,11 @@ impl Coordinator {
         self.deliver(shell, now, self.env.config.node, op.request(0), ResponseBody::Locked);
     }
 
+    /// The hash of the key of `op`, unless the operation has ended.
+    pub fn key_hash_of(&self, op: OpId) -> Option<u64> {
+        self.operations.get(op).map(|in_flight| in_flight.key.key().hash64())
+    }
+
     fn deliver(
         &mut self,
         shell: &mut dyn Shell,

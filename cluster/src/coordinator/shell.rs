@@ -14,7 +14,7 @@ use crate::receipt::Receipt;
 use crate::rmw::SiblingAlert;
 use crate::time::MonoMicros;
 use crate::topology::DatabaseRange;
-use crate::transaction::TransactionId;
+use crate::transaction::{TransactionId, TransactionPart};
 
 /// The key of an entry in the transaction log, where a node persists its intents and Paxos votes.
 pub(super) type LogKey = [u8; 20];
@@ -221,6 +221,11 @@ pub trait Shell {
     /// [`on_large_collection`](super::Coordinator::on_large_collection). The record need not include
     /// uncommitted rows.
     fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record>;
+
+    /// A hint that the keys of the first few `parts` are about to be validated.
+    fn prefetch(&self, parts: &[TransactionPart]) {
+        let _ = parts;
+    }
 
     /// Reads one page of a key scan, and delivers it through [`on_scanned`](super::Coordinator::on_scanned).
     fn scan(&mut self, completion: CompletionTag, range: &ScanRange);

@@ -50,7 +50,7 @@ impl TransactionPart {
     }
 
     /// Whether the transaction writes the key.
-    pub(crate) fn is_write(&self) -> bool {
+    pub fn is_write(&self) -> bool {
         !self.rows.is_absent()
     }
 
@@ -94,4 +94,14 @@ pub struct Intent {
     pub(crate) members: Option<TransactionMembers>,
     /// The transaction's parts for those keys that this participant stores, as a replica or as a fallback.
     pub parts: Vec<TransactionPart>,
+}
+
+impl Intent {
+    /// Whether a participant locks the keys before it validates them. The first attempt of a read-only transaction
+    /// takes no locks: all its reads precede all its validations, so if a majority of each key's replicas has the
+    /// same record and no intent to write it, there was a moment at which all records were current. A retry
+    /// takes the locks so that writers cannot starve it.
+    pub(crate) fn needs_locks(&self) -> bool {
+        self.members.is_some() || self.started_at != self.id.0.hlc
+    }
 }

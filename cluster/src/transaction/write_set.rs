@@ -14,7 +14,10 @@ use crate::topology::DatabaseRange;
 /// it holds the record as first read, and the record with the transaction's own writes applied.
 #[derive(Debug, Default)]
 pub struct WriteSet {
-    entries: HashTable<Entry>,
+    /// The keys, in the order in which they were first read.
+    entries: Vec<Entry>,
+    /// The hash of each key, and its position in `entries`.
+    positions: HashTable<(u64, usize)>,
     /// The total size of the rows that the transaction has written.
     written_bytes: usize,
     /// The extra bytes that long key names add to the transaction's writes, because on disk the row of every
@@ -30,8 +33,10 @@ pub struct WriteSet {
 #[derive(Debug)]
 struct Entry {
     key: KeyBuf,
-    /// The record as the transaction first read it.
-    original: Record,
+    /// The digest of the record as the transaction first read it.
+    read_digest: u64,
+    /// That record, once `current` differs from it.
+    original: Option<Record>,
     /// The record with the transaction's own rows applied.
     current: Record,
     /// The rows that the transaction has written.
@@ -55,39 +60,53 @@ pub struct WriteSetEnv<'a> {
 }
 
 impl Entry {
-    fn has_key(&self, key: KeyRef<'_>) -> bool {
-        self.key.key() == key.with_projection(Projection::Whole)
-    }
-
-    fn hash(&self) -> u64 {
-        self.key.key().hash64()
+    fn replace_current(&mut self, record: Record) {
+        self.original.get_or_insert(std::mem::replace(&mut self.current, record));
     }
 }
 
 impl WriteSet {
+    /// Reserves space for `key_count` more keys.
+    pub fn reserve(&mut self, key_count: usize) {
+        self.entries.reserve(key_count);
+        self.positions.reserve(key_count, |(hash, _)| *hash);
+    }
+
+    #[inline]
+    fn position(&self, key: KeyRef<'_>) -> Option<usize> {
+        let has_key = |&(hash, position): &(u64, usize)| {
+            hash == key.hash64()
+                && self
+                    .entries
+                    .get(position)
+                    .map(|entry| entry.key.key())
+                    .is_some_and(|own| (own.db, own.key) == (key.db, key.key))
+        };
+        self.positions.find(key.hash64(), has_key).map(|(_, position)| *position)
+    }
+
     /// The transaction's view of `key`; `None` if the key must be read first.
+    #[inline]
     pub fn get(&self, key: KeyRef<'_>) -> Option<&Record> {
-        self.entries.find(key.hash64(), |entry| entry.has_key(key)).map(|entry| &entry.current)
+        self.entries.get(self.position(key)?).map(|entry| &entry.current)
     }
 
     /// Adds `record` to the read set, unless `key` is already in it.
     pub fn add_to_read_set(&mut self, key: KeyRef<'_>, record: Record) {
-        if self.get(key).is_none() {
-            let (original, written_rows) = (record.clone(), Record::ABSENT);
-            let entry = Entry {
-                key: KeyBuf::of(key.with_projection(Projection::Whole)),
-                original,
-                current: match self.flush_version(key.db) {
-                    Some(flush_version) if record.is_purge_marker() => {
-                        Record::ABSENT.apply_flush_version(flush_version)
-                    }
-                    Some(flush_version) => record.apply_flush_version(flush_version),
-                    None => record,
-                },
-                written_rows,
-            };
-            self.entries.insert_unique(key.hash64(), entry, Entry::hash);
+        if self.position(key).is_some() {
+            return;
         }
+        let read_digest = record.digest();
+        let (current, original) = match self.flush_version(key.db) {
+            Some(version) if record.is_purge_marker() => {
+                (Record::ABSENT.apply_flush_version(version), Some(record))
+            }
+            Some(version) => (record.apply_flush_version(version), Some(record)),
+            None => (record, None),
+        };
+        self.positions.insert_unique(key.hash64(), (key.hash64(), self.entries.len()), |(hash, _)| *hash);
+        let key = KeyBuf::of(key.with_projection(Projection::Whole));
+        self.entries.push(Entry { key, read_digest, original, current, written_rows: Record::ABSENT });
     }
 
     /// Applies `rmw` to `key`. The key must have been added with [`WriteSet::add_to_read_set`], and `rmw`
@@ -102,7 +121,7 @@ impl WriteSet {
         rmw: &Rmw<'_>,
         env: &WriteSetEnv<'_>,
     ) -> Result<RmwReply, RmwError> {
-        let entry = self.entries.find_mut(key.hash64(), |entry| entry.has_key(key));
+        let entry = self.position(key).and_then(|position| self.entries.get_mut(position));
         let entry = entry.ok_or(RmwError::BadContext)?;
         let actor = match rmw {
             Rmw::Collection { .. } => env.writer_id,
@@ -114,7 +133,9 @@ impl WriteSet {
             Rmw::Add { .. } => env.writer_id.wrapping_add(1),
             _ => env.actor,
         };
-        let effect = rmw::apply(rmw, &entry.current.clone().detach_from_cache(), env.now, actor)?;
+        let detached = entry.current.elements().map(|_| entry.current.clone().detach_from_cache());
+        let effect = rmw::apply(rmw, detached.as_ref().unwrap_or(&entry.current), env.now, actor)?;
+        drop(detached);
         if let Some(row) = effect.row {
             let repeated_name_bytes = self.repeated_name_bytes + limits::check_row(key, &row)?;
             limits::check_repeated_name_bytes(repeated_name_bytes)?;
@@ -125,8 +146,9 @@ impl WriteSet {
             if row.cell == Cell::Register {
                 // A register row supersedes all earlier rows, so they need not be stored.
                 entry.written_rows = Record::from_row(&row);
-                entry.current = entry.written_rows.clone();
+                entry.replace_current(entry.written_rows.clone());
             } else {
+                entry.original.get_or_insert_with(|| entry.current.clone());
                 entry.current.add(&row);
                 entry.written_rows.add(&row);
             }
@@ -147,7 +169,7 @@ impl WriteSet {
         self.flushes.retain(|(earlier, _)| *earlier != databases);
         self.flushes.push((databases, flush_version));
         for entry in self.entries.iter_mut().filter(|entry| databases.contains(entry.key.key().db)) {
-            entry.current = Record::ABSENT.apply_flush_version(flush_version);
+            entry.replace_current(Record::ABSENT.apply_flush_version(flush_version));
             self.written_bytes -= std::mem::take(&mut entry.written_rows).bytes();
         }
     }
@@ -166,14 +188,15 @@ impl WriteSet {
     /// The written keys, each with its record before and after the transaction's writes.
     pub fn written_keys(&self) -> impl Iterator<Item = (&KeyBuf, &Record, &Record)> {
         let written_keys = self.entries.iter().filter(|entry| !entry.written_rows.is_absent());
-        written_keys.map(|entry| (&entry.key, &entry.original, &entry.current))
+        written_keys
+            .map(|entry| (&entry.key, entry.original.as_ref().unwrap_or(&entry.current), &entry.current))
     }
 
     /// Removes all keys, and returns the input of the commit: one [`TransactionPart`] per key, with the
     /// digest of the record that was read and the rows to write.
     pub fn take_parts(&mut self) -> Vec<TransactionPart> {
-        let part =
-            |entry: Entry| TransactionPart::new(entry.key, entry.original.digest(), entry.written_rows);
+        let part = |entry: Entry| TransactionPart::new(entry.key, entry.read_digest, entry.written_rows);
+        self.positions = HashTable::new();
         std::mem::take(&mut self.entries).into_iter().map(part).collect()
     }
 

@@ -249,6 +249,11 @@ fn process_messages(
     let messages: Vec<_> = batch.iter().map(|incoming| Message::decode(&incoming.payload)).collect();
     let keys_to_read = messages.iter().filter_map(|message| message.as_ref().ok()?.key_to_read());
     tick.node.store.prefetch(keys_to_read.map(|key| key.hash64()));
+    let keys_to_write = messages.iter().filter_map(|message| match message {
+        Ok(Message::Cas { row, .. }) => Some(row.key.hash64()),
+        _ => None,
+    });
+    tick.node.store.prefetch_for_write(keys_to_write);
     for (incoming, message) in batch.iter().zip(messages) {
         process_message(tick, incoming, message, peer, direction)?;
     }

@@ -40,6 +40,12 @@ impl Store {
         self.commit(batch)
     }
 
+    /// Like [`Store::prefetch`], for keys that are about to be written.
+    pub fn prefetch_for_write(&self, hashes: impl Iterator<Item = u64> + Clone) {
+        self.timestamp_bounds.prefetch(hashes.clone());
+        self.cache.prefetch(hashes);
+    }
+
     /// Adds `rows` to `batch`. Every row stores a copy of its key's name, so the batch is committed whenever
     /// these copies would exceed [`REPEATED_NAME_BYTES_MAX`]. The caller must commit the rows that remain in
     /// the batch. This is meant for repairs, whose rows need not be stored atomically. May block.
@@ -166,7 +172,7 @@ impl Store {
         let mut expiry_transitions = Vec::new();
         let (scratch, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for chunk in chunks {
-            self.cache.prefetch(chunk.clone().map(|staged_row| staged_row.hash));
+            self.prefetch_for_write(chunk.clone().map(|staged_row| staged_row.hash));
             for staged_row in chunk {
                 let Some(ParsedRow { key, row, is_in_parts }) = parse_staged_row(&staged_row) else {
                     continue;

@@ -44,7 +44,7 @@ use gyre_storage::Version;
 use self::apply::RowRequests;
 use self::retry::RetryState;
 use super::key_locks::KeyLocks;
-use super::prepare::{VALIDATE_ROUND, Validation, validate, validate_response};
+use super::prepare::{VALIDATE_ROUND, Validation, prefetch, validate, validate_response};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Context;
 use crate::coordinator::locks::{LockResult, WaitPolicy};
@@ -95,14 +95,16 @@ impl Coordinator {
         has_fresh_reads: bool,
         retry_id: Option<RequestId>,
     ) {
-        let levels = levels.into();
+        let (levels, is_read_only) = (levels.into(), !parts.iter().any(TransactionPart::is_write));
         let (mut locks, retry) = retry_id.map(|retry_id| self.take_retry_state(retry_id)).unwrap_or_default();
         if parts.is_empty() || !locks.are_held_for(&parts) || self.overload_error().is_some() {
             locks.release(shell);
-            locks = KeyLocks::of(parts.iter());
+            // The first attempt of a read-only transaction takes no locks: see `Intent::needs_locks`.
+            locks = KeyLocks::of(parts.iter().filter(|_| !is_read_only || retry_id.is_some()));
         }
         let commit = CommitOp::new(parts, levels, has_fresh_reads, locks, retry);
-        let origin = Origin::Client { tag, class: OperationClass::Rmw, level: levels.write };
+        let class = if is_read_only { OperationClass::Read } else { OperationClass::Rmw };
+        let origin = Origin::Client { tag, class, level: levels.write };
         self.start_operation(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
     }
 }
@@ -235,7 +237,8 @@ impl CommitOp {
         for part in &mut self.parts {
             let replicas = cx.env.replicas(part.key(), quorum_mode);
             let quorum = replicas.quorum(read.max(write));
-            let needs_space = part.rows.is_live(cx.now.wall) || part.rows.elements().is_some();
+            let needs_space =
+                part.rows.elements().is_some() || part.is_write() && part.rows.is_live(cx.now.wall);
             let replicas = if needs_space { replicas } else { replicas.for_read_or_delete(quorum) };
             let error = cx.env.admission_error(&replicas, quorum);
             if let Some(failure) =
@@ -296,6 +299,9 @@ impl CommitOp {
             .filter(|(_, (_, progress))| progress.replicas.eligible_primary_index_of(local_node).is_some())
         {
             self.phase = Phase::Validating(index);
+            if part.is_write() {
+                prefetch(cx, &self.parts, index);
+            }
             match validate(cx, part, self.levels.quorum_mode, self.retry.priority.rank) {
                 Some(Validation::Unchanged) => {}
                 Some(validation) => return self.on_validation_failed(cx, validation),

@@ -6,7 +6,7 @@
 //! The wait-die rule prevents deadlock: a transaction waits for a lock that a younger transaction holds, and
 //! is rejected if an older transaction holds the lock.
 
-use gyre_storage::{Projection, Version};
+use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Version};
 
 use super::key_locks::KeyLocks;
 use super::participant::{Requester, reply_message};
@@ -36,7 +36,14 @@ pub(super) enum Validation {
     Failed(Reason),
 }
 
-/// Validates the key of `part`, which must be locked, for the transaction whose priority is `rank`. Returns
+/// Prefetches the next few `parts`, if `index` is at the start of such a group.
+pub(super) fn prefetch(cx: &Context<'_>, parts: &[TransactionPart], index: usize) {
+    if index.is_multiple_of(PREFETCH_KEYS_MAX) {
+        cx.shell.prefetch(parts.get(index..).unwrap_or_default());
+    }
+}
+
+/// Validates the key of `part` for the transaction whose priority is `rank`. Returns
 /// `None` if the record must first be read from disk. The caller then passes that record to
 /// [`validate_response`].
 ///
@@ -99,7 +106,8 @@ impl Coordinator {
         let Some(intent) = intent.filter(|_| self.overload_error().is_none()) else {
             return shell.respond(link, &Message::Failed { request, reason: Reason::Overloaded });
         };
-        let locks = KeyLocks::of(intent.parts.iter().filter(|part| part.needs_validation));
+        let locks =
+            KeyLocks::of(intent.parts.iter().filter(|part| part.needs_validation && intent.needs_locks()));
         let encoded_intent = if intent.members.is_some() { bytes.to_vec() } else { Vec::new() };
         let prepare = PrepareOp { link, request, intent, encoded_intent, locks, validating_index: None };
         self.start_operation(
@@ -173,6 +181,7 @@ impl PrepareOp {
         let parts = self.intent.parts.iter().enumerate().skip(first_index);
         for (index, part) in parts.filter(|(_, part)| part.needs_validation) {
             self.validating_index = Some(index);
+            prefetch(cx, &self.intent.parts, index);
             match validate(cx, part, self.intent.quorum_mode, self.rank()) {
                 Some(Validation::Unchanged) => {}
                 Some(validation) => return self.reject(cx, validation),

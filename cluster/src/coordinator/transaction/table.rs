@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use gyre_storage::{Hlc, Version};
+use gyre_storage::Version;
+use hashbrown::HashTable;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::key_locks::KeyLocks;
@@ -43,9 +44,9 @@ pub struct TransactionTable {
 pub(super) struct TableState {
     pub(super) entries: BTreeMap<TransactionId, Entry>,
     /// The index of the blocked keys, with one item for each combination of a key's hash and a transaction
-    /// whose intent blocks that key. An intent always blocks writes of the key. The item's value is `true` if
-    /// the intent blocks reads too.
-    blocked_keys: BTreeMap<(u64, TransactionId), bool>,
+    /// whose intent blocks that key. An intent always blocks writes of the key. The item's last field is
+    /// `true` if the intent blocks reads too.
+    blocked_keys: HashTable<(u64, TransactionId, bool)>,
     /// The hashes of the reserved keys.
     reserved_keys: BTreeSet<u64>,
     /// The priority claims, indexed by the *rank* (the original timestamp) of the claiming operation. Each
@@ -174,10 +175,8 @@ impl TransactionTable {
             let has_no_locks = intent.locks.is_empty();
             for part in intent.parts.iter().filter(|part| part.needs_validation) {
                 let (hash, blocks_reads) = (part.key().hash64(), part.is_write() || has_no_locks);
-                *state.blocked_keys.entry((hash, id)).or_insert_with(|| {
-                    self.bucket(hash).fetch_add(1, Ordering::SeqCst);
-                    false
-                }) |= blocks_reads;
+                state.blocked_keys.insert_unique(hash, (hash, id, blocks_reads), |(hash, ..)| *hash);
+                self.bucket(hash).fetch_add(1, Ordering::SeqCst);
             }
         }
         let replaced = state.entries.insert(id, entry);
@@ -189,9 +188,13 @@ impl TransactionTable {
     pub(super) fn take_intent(&self, state: &mut TableState, id: TransactionId) -> Option<HeldIntent> {
         let intent = state.entries.get_mut(&id)?.intent.take()?;
         for hash in intent.parts.iter().map(|part| part.key().hash64()) {
-            if state.blocked_keys.remove(&(hash, id)).is_some() {
+            if let Ok(item) = state.blocked_keys.find_entry(hash, |item| (item.0, item.1) == (hash, id)) {
+                item.remove();
                 self.bucket(hash).fetch_sub(1, Ordering::SeqCst);
             }
+        }
+        if state.blocked_keys.is_empty() {
+            state.blocked_keys.shrink_to(BUCKET_COUNT, |(hash, ..)| *hash);
         }
         Some(intent)
     }
@@ -299,12 +302,9 @@ impl TableState {
     /// The entries whose intents block an access to keys that hash to `key_hash`. The access is a write if
     /// `is_write` is set, and otherwise a read.
     pub(super) fn blocking_entries(&self, key_hash: u64, is_write: bool) -> impl Iterator<Item = &Entry> {
-        let (version_min, version_max) = (Version::ZERO, Version { hlc: Hlc(u64::MAX), node: u64::MAX });
-        let index_items = self
-            .blocked_keys
-            .range((key_hash, TransactionId(version_min))..=(key_hash, TransactionId(version_max)));
-        index_items
-            .filter(move |(_, blocks_reads)| is_write || **blocks_reads)
-            .map(|((_, id), _)| self.entries.get(id).expect("a key is listed only while its entry exists"))
+        self.blocked_keys
+            .iter_hash(key_hash)
+            .filter(move |(hash, _, blocks_reads)| *hash == key_hash && (is_write || *blocks_reads))
+            .map(|(_, id, _)| self.entries.get(id).expect("a key is listed only while its entry exists"))
     }
 }

@@ -126,8 +126,8 @@ impl CommitOp {
     fn add_to_table(&mut self, cx: &mut Context<'_>, intent_without_parts: &Intent, written_bytes: usize) {
         let Some(members) = self.members.clone() else { return };
         let local_node = cx.env.config.node;
-        let parts: Vec<TransactionPart> =
-            self.parts_of(local_node).filter(|_| !self.is_abstaining).cloned().collect();
+        let mut parts = Vec::with_capacity(self.parts.len());
+        parts.extend(self.parts_of(local_node).filter(|_| !self.is_abstaining).cloned());
         let commits_in_one_batch =
             members.nodes == [local_node] && !parts.iter().any(|part| cx.env.is_large(part));
         let unlogged_encoding = (!parts.is_empty() && !commits_in_one_batch)
