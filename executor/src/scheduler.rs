@@ -100,7 +100,7 @@ impl<H: Host> Executor<H> {
         };
         match host.inspect(|core| routing::partition(core, request)).as_slice() {
             [partition] => run_partition(partition).await,
-            partitions => drop(join_all(partitions.iter().map(|partition| run_partition(partition))).await),
+            partitions => drop(join_all(partitions.iter().map(&run_partition)).await),
         }
     }
 

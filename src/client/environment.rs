@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use gyre_cluster::coordinator::ReadMode;
+use gyre_cluster::tracking::UNKNOWN_VERSION;
 use gyre_commands::environment::{Attempt, AttemptFuture, Wait};
 use gyre_commands::footprint::Footprint;
-use gyre_commands::rmw::{Rmw, RmwReply};
+use gyre_commands::gather::gather;
+use gyre_commands::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use gyre_commands::{CommandError, CommandResult, Environment, Keyspace, Pair, table};
 use gyre_executor::Transaction;
 use gyre_protocol::{Args, MemoryBudget, OwnedArgs, Reply};
@@ -140,28 +142,38 @@ impl Keyspace for CommandContext {
 
     async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {
         let keys = Vec::from_iter(keys.iter().map(|key| KeyRef::new(self.db(), key)));
-        if let Some(transaction) = self.transaction() {
-            transaction.preload(self, keys.iter().copied()).await;
+        if let Some(transaction) = self.transaction().filter(|_| !self.is_result_cached()) {
+            let (records, now) = (transaction.read_many(self, &keys).await?, self.now());
+            records.iter().for_each(|record| self.connections().metrics.count_lookup(record.is_live(now)));
+            return Ok(records);
         }
-        let mut records = Vec::with_capacity(keys.len());
-        for key in keys {
+        let records = gather(keys, async |key| {
             let record = self.read_at_level(key, ReadMode::Record, self.levels().read_level()).await?;
             if self.transaction().is_none() {
                 footprint.add_read(self, key, &record)?;
             }
-            records.push(record);
-        }
-        Ok(records)
+            Ok(record)
+        });
+        Box::pin(records).await
     }
 
     async fn write_many(&self, pairs: &[Pair<'_>]) -> Result<(), CommandError> {
-        // A transaction reads each key before writing it. Read all keys concurrently now, so that the writes
-        // below do not wait for one read after another.
-        if let Some(transaction) = self.transaction() {
-            transaction.preload(self, pairs.iter().map(|(key, _)| KeyRef::new(self.db(), key))).await;
-        }
-        for (key, value) in pairs {
-            self.write(self.db(), key, Some(value), None).await?;
+        let keys = Vec::from_iter(pairs.iter().map(|(key, _)| KeyRef::new(self.db(), key)));
+        let Some(transaction) = self.transaction() else {
+            let [(key, value)] = pairs else { unreachable!("a write of several keys is a transaction") };
+            return Box::pin(Keyspace::write(self, self.db(), key, Some(value), None)).await;
+        };
+        transaction.preload(self, keys.iter().copied()).await;
+        for (&key, (_, value)) in keys.iter().zip(pairs) {
+            let set = Rmw::Set {
+                value,
+                encoding: None,
+                condition: SetCondition::Always,
+                expiry: ExpiryChange::Clear,
+                get: false,
+            };
+            self.run_on_primary(key, &set).await?;
+            self.invalidate_key(key, UNKNOWN_VERSION).await;
         }
         Ok(())
     }

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use gyre_commands::ServerCommand;
 use gyre_commands::args::is_keyword;
+use gyre_commands::{CommandSpec, table};
 use gyre_protocol::Args;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 
 use crate::config::Config;
 
@@ -16,7 +18,7 @@ const ARGUMENTS_MAX: usize = 32;
 /// The maximum number of bytes that are logged for one argument. Redis has the same limit.
 const ARGUMENT_BYTES_MAX: usize = 128;
 /// [`ArgumentQueue`] frees buffers that are larger than this when it becomes empty.
-const IDLE_QUEUE_BYTES_MAX: usize = 16 << 10;
+const IDLE_QUEUE_BYTES_MAX: usize = 32 << 10;
 /// The placeholder for a credential, such as a password.
 const REDACTED: &[u8] = b"(redacted)";
 
@@ -117,16 +119,16 @@ impl ArgumentQueue {
     }
 
     /// The [shortened](shorten_arguments) arguments of the command with the number `sequence`, if it is queued.
-    pub fn get(&self, sequence: u32) -> Option<Vec<Vec<u8>>> {
+    pub fn get(&mut self, sequence: u32) -> Option<Vec<Vec<u8>>> {
         let (mut lengths_before, mut bytes_before) = (0, 0);
         for command in &self.commands {
             let count = retained_count(command.argument_count);
             if command.sequence == sequence {
-                let mut bytes = self.prefixes.range(bytes_before..).copied();
+                let mut bytes = self.prefixes.make_contiguous().get(bytes_before..)?;
                 let lengths = self.lengths.range(lengths_before..).take(count);
                 let retained = lengths
-                    .map(|&length| (bytes.by_ref().take(length.min(ARGUMENT_BYTES_MAX)).collect(), length));
-                return Some(render_arguments(&Vec::from_iter(retained), command.argument_count));
+                    .filter_map(|&length| Some((bytes.split_off(..length.min(ARGUMENT_BYTES_MAX))?, length)));
+                return Some(render_arguments(retained, command.argument_count));
             }
             lengths_before += count;
             bytes_before += command.prefix_bytes;
@@ -154,8 +156,8 @@ impl ArgumentQueue {
 pub fn shorten_arguments<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let count = arguments.len();
     let retained =
-        arguments.take(retained_count(count)).map(|argument| (prefix_of(argument).to_vec(), argument.len()));
-    render_arguments(&Vec::from_iter(retained), count)
+        arguments.take(retained_count(count)).map(|argument| (prefix_of(argument), argument.len()));
+    render_arguments(retained, count)
 }
 
 /// How many of a command's `count` arguments are logged.
@@ -170,17 +172,19 @@ fn prefix_of(argument: &[u8]) -> &[u8] {
 
 /// Builds the logged form of a command that has `count` arguments, from the prefix and the full length of each
 /// `retained` argument.
-fn render_arguments(retained: &[(Vec<u8>, usize)], count: usize) -> Vec<Vec<u8>> {
-    let prefixes: Vec<&[u8]> = retained.iter().map(|(prefix, _)| prefix.as_slice()).collect();
-    let logged = retained.iter().enumerate().map(|(index, (prefix, length))| {
-        if is_credential(&prefixes, index) {
+fn render_arguments<'a>(retained: impl Iterator<Item = (&'a [u8], usize)>, count: usize) -> Vec<Vec<u8>> {
+    let (prefixes, lengths): (SmallVec<[_; ARGUMENTS_MAX]>, SmallVec<[_; ARGUMENTS_MAX]>) = retained.unzip();
+    let command = prefixes.first().and_then(|name| table::lookup(name));
+    let may_have_credentials = !command.is_some_and(CommandSpec::is_data_command);
+    let logged = prefixes.iter().zip(&lengths).enumerate().map(|(index, (prefix, length))| {
+        if may_have_credentials && is_credential(&prefixes, index) {
             REDACTED.to_vec()
         } else {
             with_truncation_note(prefix, *length)
         }
     });
-    let omission_note = (count > retained.len())
-        .then(|| format!("... ({} more arguments)", count - retained.len()).into_bytes());
+    let omission_note = (count > prefixes.len())
+        .then(|| format!("... ({} more arguments)", count - prefixes.len()).into_bytes());
     logged.chain(omission_note).collect()
 }
 

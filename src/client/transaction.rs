@@ -169,11 +169,11 @@ impl Host for CommandContext {
 
     fn commit(&self, commit: Commit) -> impl Future<Output = (Outcome, Option<Receipt>)> {
         let Commit { parts, levels, has_fresh_reads, retry_id } = commit;
-        self.worker()
-            .execute(|core, shell, now, tag| {
-                core.commit(shell, now, tag, parts, levels, has_fresh_reads, retry_id);
-            })
-            .with_receipt()
+        let outcome = self.worker().execute(|core, shell, now, tag| {
+            core.commit(shell, now, tag, parts, levels, has_fresh_reads, retry_id);
+        });
+        self.worker().commit_if_many_rows();
+        outcome.with_receipt()
     }
 
     fn release_retry_locks(&self, retry_id: RequestId) {

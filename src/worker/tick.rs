@@ -18,6 +18,8 @@ use crate::worker::{Tick, Worker, large, maintenance};
 /// Maximum number of times that the worker delivers outcomes and commits the batch before it flushes the
 /// sockets. It repeats these steps because delivered outcomes may unblock further requests.
 const ROUNDS_MAX: usize = 64;
+/// See [`Worker::commit_if_many_rows`].
+const EARLY_COMMIT_ROWS_MIN: usize = 128;
 /// Disk reads are handed to threads in batches. A batch should take about this long.
 const READ_BATCH_DURATION: Duration = Duration::from_micros(300);
 
@@ -45,6 +47,13 @@ impl Worker {
     pub fn end_tick_at_rmw_limit(self: &Rc<Self>) {
         if self.state.borrow().shell.should_end_tick_early() {
             self.end_tick();
+        }
+    }
+
+    /// Commits the iteration's rows early if there are many, while their keys are still in the CPU cache.
+    pub fn commit_if_many_rows(self: &Rc<Self>) {
+        if self.state.borrow().shell.batch_entries.len() >= EARLY_COMMIT_ROWS_MIN {
+            self.step(commit);
         }
     }
 

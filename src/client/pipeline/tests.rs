@@ -156,9 +156,11 @@ fn no_command_starts_while_too_many_replies_are_queued_behind_an_unfinished_comm
     }
     assert!(
         pipeline.reply_slots.len() < REPLY_MEMORY_BYTES_MAX / 32,
-        "the size of each reply slot is counted too"
+        "the slots take less memory than the replies"
     );
     complete(&mut pipeline, first, "");
+    assert_eq!(pipeline.unsent_bytes(), REPLY_MEMORY_BYTES_MAX);
+    pipeline.discard_output();
     assert!(pipeline.has_capacity());
     assert_eq!(pipeline.reply_slot_bytes, 0);
 }

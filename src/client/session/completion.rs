@@ -256,7 +256,7 @@ impl Session {
     }
 
     #[cold]
-    fn add_to_slow_log(&self, sequence: u32, duration_us: u64, tick: &Tick<'_>) {
+    fn add_to_slow_log(&mut self, sequence: u32, duration_us: u64, tick: &Tick<'_>) {
         let args = self.arguments.get(sequence).expect("the arguments are kept until the command completes");
         let (entries_max, unix_seconds) = (tick.config.slowlog_max_len, tick.now.wall.0 / 1_000);
         let (address, name) = (self.entry.address, &self.settings.name);
