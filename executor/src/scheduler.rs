@@ -6,11 +6,13 @@
 //! at the commit is what isolates transactions.
 
 use std::cell::RefCell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
@@ -35,6 +37,11 @@ const SHARED_REQUEST_BYTES_MAX: usize = 128 << 10;
 /// with many keys could otherwise always find one of them claimed.
 const DEFERRALS_MAX: u8 = 8;
 
+/// A batch with fewer keys than this waits for the running batch of its class, to share the next commit.
+const SMALL_BATCH_KEYS: usize = 32;
+/// A running batch delays requests for other keys by at most this long.
+const CLASS_CLAIM_DURATION: Duration = Duration::from_millis(2);
+
 /// For the hash of each claimed key, the index of the worker that runs the batch. A node's workers share it.
 #[derive(Default)]
 pub struct KeyClaims(Mutex<HashMap<u64, usize>>);
@@ -48,6 +55,8 @@ pub struct Executor<H: Host> {
     ready: RefCell<Vec<Entry<H>>>,
     /// The requests that wait for a claim of this worker, in their order of arrival.
     waiting: RefCell<HashMap<u64, Vec<Entry<H>>>>,
+    /// For each class that has just started a batch, the requests that wait for that batch.
+    waiting_by_class: RefCell<HashMap<BatchClass, Vec<Entry<H>>>>,
 }
 
 /// What the requests of a batch have in common.
@@ -69,6 +78,7 @@ impl<H: Host> Executor<H> {
             awaited,
             ready: RefCell::default(),
             waiting: RefCell::default(),
+            waiting_by_class: RefCell::default(),
         })
     }
 
@@ -135,16 +145,24 @@ impl<H: Host> Executor<H> {
 
     /// Starts the ready requests whose keys are not claimed, and defers the others.
     fn start_batches(self: &Rc<Self>) {
-        let (mut classes, mut index_by_class) = (Vec::<Vec<Entry<H>>>::new(), HashMap::new());
+        let (mut classes, mut index_by_class) = (Vec::<(BatchClass, Vec<Entry<H>>)>::new(), HashMap::new());
         for entry in self.ready.take() {
-            let index = *index_by_class.entry(class_of(&entry)).or_insert(classes.len());
+            let class = class_of(&entry);
+            let index = *index_by_class.entry(class).or_insert(classes.len());
             match classes.get_mut(index) {
-                Some(entries) => entries.push(entry),
-                None => classes.push(vec![entry]),
+                Some((_, entries)) => entries.push(entry),
+                None => classes.push((class, vec![entry])),
             }
         }
         let claims = &mut *self.claims.0.lock();
-        for entries in classes {
+        for (class, mut entries) in classes {
+            if let Some(waiting) = self.waiting_by_class.borrow_mut().get_mut(&class) {
+                waiting.append(&mut entries);
+                if waiting.iter().map(|entry| entry.request.key_count()).sum::<usize>() < SMALL_BATCH_KEYS {
+                    continue;
+                }
+                entries = std::mem::take(waiting);
+            }
             let (mut batch, mut key_count) = (Vec::with_capacity(entries.len()), 0);
             for entry in entries {
                 if let Some((claim, owner)) = self.blocking_claim(claims, &entry.request) {
@@ -154,11 +172,11 @@ impl<H: Host> Executor<H> {
                 key_count += entry.request.key_count();
                 batch.push(entry);
                 if key_count >= BATCH_KEYS_MAX {
-                    self.start_batch(claims, std::mem::take(&mut batch));
+                    self.start_batch(claims, class, std::mem::take(&mut batch));
                     key_count = 0;
                 }
             }
-            self.start_batch(claims, batch);
+            self.start_batch(claims, class, batch);
         }
     }
 
@@ -188,18 +206,49 @@ impl<H: Host> Executor<H> {
         self.waiting.borrow_mut().entry(claim).or_default().push(entry);
     }
 
-    fn start_batch(self: &Rc<Self>, claims: &mut HashMap<u64, usize>, entries: Vec<Entry<H>>) {
+    fn start_batch(
+        self: &Rc<Self>,
+        claims: &mut HashMap<u64, usize>,
+        class: BatchClass,
+        entries: Vec<Entry<H>>,
+    ) {
         let Some(host) = entries.first().map(|first| first.host.clone()) else { return };
         let wanted_claims = entries.iter().flat_map(|entry| claims_of(&entry.request));
         let own_claims = Vec::from_iter(
             wanted_claims.filter(|claim| claims.try_insert(*claim, self.worker_index).is_ok()),
         );
         let executor = Rc::clone(self);
-        host.spawn(async move {
-            let moves = executor.run_batch(entries).await;
+        let claims_class = class.batching == Batching::ByReplicas
+            && !class.is_read_only
+            && self.waiting_by_class.borrow_mut().try_insert(class, Vec::new()).is_ok();
+        host.clone().spawn(async move {
+            let batch = pin!(executor.run_batch(entries));
+            let moves =
+                if claims_class { executor.hold_class(&host, class, batch).await } else { batch.await };
             executor.release(&own_claims);
             join_all(moves.into_iter().map(|(entry, node)| executor.move_to(entry, node))).await;
         });
+    }
+
+    /// Waits for `batch`, and releases the requests of its `class` once it has ended or has run for too long.
+    async fn hold_class<T>(
+        self: &Rc<Self>,
+        host: &H,
+        class: BatchClass,
+        batch: impl Future<Output = T> + Unpin,
+    ) -> T {
+        let timeout = pin!(host.sleep(CLASS_CLAIM_DURATION));
+        let first = select(batch, timeout).await;
+        self.waiting_by_class
+            .borrow_mut()
+            .remove(&class)
+            .into_iter()
+            .flatten()
+            .for_each(|entry| self.enqueue(entry));
+        match first {
+            Either::Left((result, _)) => result,
+            Either::Right(((), batch)) => batch.await,
+        }
     }
 
     fn release(self: &Rc<Self>, own_claims: &[u64]) {

@@ -27,6 +27,9 @@ use crate::node::NodeId;
 use crate::ring::PREFERENCE_LIST_LEN_MAX;
 use crate::wire::{Malformed, Reader, put_count, put_length_prefixed, put_option};
 
+/// An initial buffer capacity that is enough for a short key and value.
+const TYPICAL_PART_BYTES: usize = 128;
+
 impl Intent {
     /// Encodes the intent for a [`Message::Prepare`](crate::message::Message::Prepare) and for the
     /// transaction log.
@@ -37,7 +40,7 @@ impl Intent {
 
     /// Like [`Intent::encode`], but encodes the given `parts` instead of `self.parts`.
     pub(crate) fn encode_with<'a>(&self, parts: impl Iterator<Item = &'a TransactionPart>) -> Vec<u8> {
-        let mut out = Vec::with_capacity(256);
+        let mut out = Vec::with_capacity(TYPICAL_PART_BYTES * (parts.size_hint().0 + 2));
         for number in [self.id.0.hlc.0, self.id.0.node, self.started_at.0] {
             out.extend_from_slice(&number.to_le_bytes());
         }

@@ -181,6 +181,9 @@ pub(crate) struct CommitOp {
     /// because the transaction only reads or its write level is ONE.
     members: Option<TransactionMembers>,
     participants: BTreeMap<NodeId, ParticipantState>,
+    /// The participants of a read-only transaction that are not needed for a majority. As in a hedged read, they
+    /// are asked only if another participant is slow or rejects the transaction.
+    spare_participants: Vec<NodeId>,
     /// The participants that had prepared when *commit* was proposed, including those that stopped replying
     /// after they had prepared. The nodes keep their Paxos records, which hold the decision, until all of
     /// these participants have applied the rows.
@@ -222,6 +225,7 @@ impl CommitOp {
             is_abstaining: false,
             members: None,
             participants: BTreeMap::new(),
+            spare_participants: Vec::new(),
             prepared_at_proposal: Vec::new(),
             learned_decision: Arc::default(),
             row_requests: BTreeMap::new(),
@@ -299,9 +303,7 @@ impl CommitOp {
             .filter(|(_, (_, progress))| progress.replicas.eligible_primary_index_of(local_node).is_some())
         {
             self.phase = Phase::Validating(index);
-            if part.is_write() {
-                prefetch(cx, &self.parts, index);
-            }
+            prefetch(cx, &self.parts, index);
             match validate(cx, part, self.levels.quorum_mode, self.retry.priority.rank) {
                 Some(Validation::Unchanged) => {}
                 Some(validation) => return self.on_validation_failed(cx, validation),
@@ -436,6 +438,9 @@ impl Operation for CommitOp {
             _ if response.round >= FIRST_ROWS_ROUND => self.on_rows_reply(cx, &response),
             _ => {
                 self.record_reply(cx, &response);
+                if !matches!(response.body, ResponseBody::Prepared) {
+                    self.ask_spare_participants(cx);
+                }
                 self.advance(cx)
             }
         };
@@ -447,7 +452,10 @@ impl Operation for CommitOp {
         match self.phase {
             Phase::Aborted => return Action::Wait,
             Phase::Applying(decided_at) => self.handle_stragglers(cx, decided_at),
-            _ => self.skip_unresponsive(cx),
+            _ => {
+                self.ask_spare_participants(cx);
+                self.skip_unresponsive(cx);
+            }
         }
         cx.poll_soon();
         let action = self.advance(cx);

@@ -30,19 +30,67 @@ impl CommitOp {
             self.participants.extend(nodes.map(|(_, node)| (node, ParticipantState::Preparing)));
         }
         self.members = self.choose_members(cx);
-        let (started_at, quorum_mode, members) =
-            (self.retry.priority.rank.hlc, self.levels.quorum_mode, self.members.clone());
+        let (intent_without_parts, local_node) = (self.intent_without_parts(), cx.env.config.node);
+        self.add_to_table(cx, &intent_without_parts, intent_without_parts.total_bytes as usize);
+        if !intent_without_parts.needs_locks() && !self.is_abstaining && self.written_parts().next().is_none()
+        {
+            self.choose_spare_participants(local_node);
+        }
+        self.send_prepare(cx, &intent_without_parts, Vec::from_iter(self.participants.keys().copied()));
+        if self.participants.keys().any(|&node| node != local_node) {
+            cx.poll_soon();
+        }
+        self.advance(cx)
+    }
+
+    fn intent_without_parts(&self) -> Intent {
         let bytes: usize =
             self.written_parts().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
-        let total_bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let intent_without_parts =
-            Intent { id: self.id, started_at, total_bytes, quorum_mode, members, parts: Vec::new() };
+        Intent {
+            id: self.id,
+            started_at: self.retry.priority.rank.hlc,
+            total_bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
+            quorum_mode: self.levels.quorum_mode,
+            members: self.members.clone(),
+            parts: Vec::new(),
+        }
+    }
+
+    /// Sets aside as many participants as every key's majority can do without. Each coordinator starts with the
+    /// node after itself, which spreads the load.
+    fn choose_spare_participants(&mut self, local_node: NodeId) {
+        let nodes = self.participants.range(local_node..).chain(self.participants.range(..local_node));
+        for node in Vec::from_iter(nodes.map(|(node, _)| *node).filter(|node| *node != local_node)) {
+            self.spare_participants.push(node);
+            let has_majority = |progress: &KeyProgress| {
+                let spares =
+                    self.spare_participants.iter().filter_map(|spare| progress.participant_index(*spare));
+                progress
+                    .prepare_quorum
+                    .is_met_with(spares.fold(progress.participant_mask, |mask, index| mask & !bit(index)))
+            };
+            if self.key_progress.iter().all(has_majority) {
+                self.participants.remove(&node);
+            } else {
+                self.spare_participants.pop();
+            }
+        }
+    }
+
+    pub(super) fn ask_spare_participants(&mut self, cx: &mut Context<'_>) {
+        if self.phase == Phase::Preparing && !self.spare_participants.is_empty() {
+            let nodes = std::mem::take(&mut self.spare_participants);
+            self.participants.extend(nodes.iter().map(|node| (*node, ParticipantState::Preparing)));
+            self.send_prepare(cx, &self.intent_without_parts(), nodes);
+        }
+    }
+
+    fn send_prepare(&mut self, cx: &mut Context<'_>, intent_without_parts: &Intent, nodes: Vec<NodeId>) {
         let (local_node, request) = (cx.env.config.node, cx.op.request(PREPARE_ROUND));
-        self.add_to_table(cx, &intent_without_parts, bytes);
         // The participants that store all keys of the transaction receive the same intent, so it is encoded
         // only once for them.
         let mut shared_encoding = None;
-        for node in Vec::from_iter(self.participants.keys().copied()) {
+        for node in nodes {
             let reply = if node == local_node {
                 Some(if self.is_abstaining {
                     ResponseBody::Failed(Reason::Storage)
@@ -64,10 +112,6 @@ impl CommitOp {
                 self.record_reply(cx, &Response { from: node, round: PREPARE_ROUND, body });
             }
         }
-        if self.participants.keys().any(|&node| node != local_node) {
-            cx.poll_soon();
-        }
-        self.advance(cx)
     }
 
     /// Whether the transaction may have missed newer rows because it has read its keys from a single replica,
