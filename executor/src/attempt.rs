@@ -157,6 +157,10 @@ impl<S: Default> Attempt<S> {
         if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
             return Outcome::Failed(INTERRUPTED);
         }
+        if !host.inspect(Coordinator::is_clock_trusted) {
+            self.abort(Reply::error(Failure::ClockUnverified.to_string()));
+            return Outcome::Failed(INTERRUPTED);
+        }
         let (write_set, now) = (&mut *self.write_set.borrow_mut(), self.started_at());
         let old_bytes = write_set.written_bytes();
         let result = host.inspect(|core| {

@@ -81,6 +81,11 @@ impl Coordinator {
         self.env.new_version_after(now, previous)
     }
 
+    /// Whether this node has checked its clock against its peers. Until then, it must not create versions.
+    pub fn is_clock_trusted(&self) -> bool {
+        self.env.clock.is_trusted()
+    }
+
     /// This node's current [actor ID](super::CoordinatorConfig::actor).
     pub fn actor(&self) -> u64 {
         self.env.config.actor.current()
