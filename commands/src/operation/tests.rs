@@ -560,8 +560,8 @@ fn model_after(old: ModelValue, rmw: &Rmw<'_>, reply: &RmwReply) -> ModelValue {
         Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. } => {
             unreachable!("siblings have a separate model")
         }
-        Rmw::Collection { .. } | Rmw::BitField { .. } => {
-            unreachable!("collections and bit fields have separate models")
+        Rmw::Collection { .. } | Rmw::Chain { .. } | Rmw::BitField { .. } => {
+            unreachable!("collections, chains and bit fields have separate models")
         }
     };
     new.filter(|(_, expiry)| expiry.is_none_or(|at| at > NOW))
