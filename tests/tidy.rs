@@ -83,7 +83,7 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("commands", &["gyre-cluster", "tokio", "rand ="]),
     ("cluster", &["gyre-protocol", "tokio", "rand ="]),
     ("scripting", &["gyre-storage", "gyre-commands", "gyre-cluster", "tokio", "rand ="]),
-    ("tests/simulation", &["gyre-protocol", "tokio", "rand ="]),
+    ("tests/simulation", &["tokio", "rand ="]),
 ];
 
 /// The modules of `src/` in dependency order. Each inner slice is a *layer*, and no module may depend on a

@@ -24,6 +24,7 @@ use crate::node::node_id;
 use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, Queue};
 use crate::random::Random;
+use crate::transactions::ForwardedRequest;
 
 /// The ratio of `tombstone-grace` to `hint-window`. The default values of these settings have the same ratio.
 const GRACE_TO_HINT_WINDOW_RATIO: Micros = 24;
@@ -54,6 +55,10 @@ pub(crate) struct Env {
     pub(crate) invalidations: Vec<(usize, Invalidation)>,
     /// Operations that have ended, but whose clients have not been notified yet.
     pub(crate) finished_operations: Vec<(Tag, Outcome)>,
+    /// Forwarded requests that have arrived, but whose tasks have not been spawned yet.
+    pub(crate) forwarded_requests: Vec<ForwardedRequest>,
+    /// Coordinators treat a record as large if it has more bytes than this.
+    pub(crate) large_record_bytes: usize,
     /// The incarnation number of each node's process. A real server sends this number in its handshake.
     pub(crate) incarnations: Vec<u64>,
     /// The index of each node, by node ID.
@@ -124,6 +129,8 @@ impl Env {
             are_keys_tracked: plan.has_client_caching,
             invalidations: Vec::new(),
             finished_operations: Vec::new(),
+            forwarded_requests: Vec::new(),
+            large_record_bytes: large_record_bytes(plan),
             incarnations: vec![0; plan.node_count],
             node_indices: (0..plan.node_count).map(|index| (node_id(index), index)).collect(),
             rings: topology.plan.rings(),
@@ -191,6 +198,12 @@ impl Env {
             50 + self.random.below(MS)
         }
     }
+}
+
+/// The threshold is low, so that some simulated collections exercise the code for large records. In a third of
+/// the runs with transactions, nearly all collections do.
+fn large_record_bytes(plan: &RunPlan) -> usize {
+    if plan.transactions.is_some() && plan.seed.is_multiple_of(3) { 100 } else { 1_000 }
 }
 
 fn settings(plan: &RunPlan) -> ControlSettings {

@@ -1,6 +1,7 @@
 //! The events of the discrete-event simulation, and the node that each one targets. The *owner* of a link is
 //! the worker that opened it.
 
+use futures_channel::oneshot;
 use gyre_cluster::control::StorageJob;
 use gyre_cluster::coordinator::{CompletionTag, OpId, Tag};
 use gyre_cluster::key::KeyBuf;
@@ -52,6 +53,8 @@ pub(crate) enum WorkerEvent {
     EarlyAcknowledgment,
     /// A timer of the worker's coordinator fires. It was set for the time `at`.
     Tick { at: u64 },
+    /// The timer of a sleeping task fires.
+    Timer(oneshot::Sender<()>),
     /// A record was read from the disk.
     RecordRead { completion: CompletionTag, key: KeyBuf },
     /// A page of keys was scanned.
@@ -133,6 +136,7 @@ impl WorkerEvent {
             WorkerEvent::FlushVersionStored { .. } => 6,
             WorkerEvent::Locked { .. } => 7,
             WorkerEvent::EarlyAcknowledgment => 8,
+            WorkerEvent::Timer(_) => 9,
         }
     }
 }

@@ -14,6 +14,10 @@ impl Node {
         match event {
             WorkerEvent::Commit => self.commit(env, worker),
             WorkerEvent::EarlyAcknowledgment => self.acknowledge_early(env, worker),
+            WorkerEvent::Timer(sender) => {
+                // The task may have canceled the timer.
+                let _ = sender.send(());
+            }
             WorkerEvent::Tick { at } => {
                 if let Some(process) = &mut self.process
                     && process.workers[worker].wakeup_at == Some(at)

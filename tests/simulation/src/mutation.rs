@@ -118,11 +118,13 @@ pub enum Mutation {
     WaitOvercounts,
     /// `WAIT` counts a participant that has not applied a transaction yet.
     WaitCountsIntents,
+    /// The executor's host reports a commit that has timed out as one that had no effect.
+    TimeoutReportedAsAbort,
 }
 
 impl Mutation {
     /// All planted bugs.
-    pub const ALL: [Mutation; 43] = [
+    pub const ALL: [Mutation; 44] = [
         Mutation::AckBeforeApply,
         Mutation::NoReadRepair,
         Mutation::ArrivalOrder,
@@ -166,6 +168,7 @@ impl Mutation {
         Mutation::IncrementOverlooked,
         Mutation::WaitOvercounts,
         Mutation::WaitCountsIntents,
+        Mutation::TimeoutReportedAsAbort,
     ];
 
     /// The bug's name on the command line.
@@ -214,6 +217,7 @@ impl Mutation {
             Mutation::IncrementOverlooked => "increment-overlooked",
             Mutation::WaitOvercounts => "wait-overcounts",
             Mutation::WaitCountsIntents => "wait-counts-intents",
+            Mutation::TimeoutReportedAsAbort => "timeout-reported-as-abort",
         }
     }
 
@@ -355,6 +359,7 @@ impl Mutation {
             Mutation::ValidationSkipped
                 | Mutation::CoordinatorFirst
                 | Mutation::WaitCountsIntents
+                | Mutation::TimeoutReportedAsAbort
                 | Mutation::ReadsDoNotWait
                 | Mutation::IntentLostInCrash
                 | Mutation::IntentDropped

@@ -209,7 +209,7 @@ impl Network {
         // duplicate of the request.
         let may_duplicate = match message {
             Message::Paxos { step, .. } => matches!(step, PaxosRequest::Decide(_)),
-            Message::Rmw { .. } | Message::Cas { .. } => false,
+            Message::Rmw { .. } | Message::Cas { .. } | Message::RunTransaction { .. } => false,
             Message::StoreHint { .. } | Message::Prepare { .. } => false,
             _ => true,
         };

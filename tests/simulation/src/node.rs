@@ -1,9 +1,11 @@
 //! A simulated machine and its process: the production store, clock and coordinators, plus a simulated
 //! version of the server's shell (the code that performs the I/O).
 
+use std::cell::RefCell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use gyre_cluster::clock::HybridClock;
@@ -34,15 +36,13 @@ use crate::network::{LinkIndex, Network, Packet, WORKERS, WorkerAddress};
 use crate::queue::{MS, Micros, SECOND};
 use crate::shell::SimShell;
 use crate::time_check::TimeCheck;
+use crate::transactions::ForwardedRequest;
 
 /// How often a node syncs its disk under `appendfsync everysec`.
 pub(crate) const SYNC_INTERVAL: Micros = SECOND;
 
 /// The key of the metadata record that holds the node's incarnation number, which grows with each start.
 pub(crate) const META_INCARNATION: &str = "incarnation";
-/// Coordinators treat a record as large if it has more bytes than this. The value is low, so that some
-/// simulated sets and queues exercise the code for large records.
-const LARGE_RECORD_THRESHOLD_BYTES: usize = 1_000;
 /// How often a node runs a compaction, which drops superseded rows.
 const COMPACTION_INTERVAL: Range<Micros> = 20 * SECOND..90 * SECOND;
 
@@ -97,7 +97,8 @@ pub(crate) struct Process {
 
 /// A worker: a coordinator and the batch of its current event-loop iteration.
 pub(crate) struct Worker {
-    pub(crate) core: Coordinator,
+    /// Shared with the worker's tasks, which only inspect it.
+    pub(crate) core: Rc<RefCell<Coordinator>>,
     pub(crate) pending: PendingCommit,
     /// The time of the coordinator's next scheduled tick.
     pub(crate) wakeup_at: Option<u64>,
@@ -220,7 +221,7 @@ impl Node {
             // A run that checks latency uses the real server's request timeout. A shorter timeout would end
             // stalled requests early, and so hide the stalls.
             request_timeout: if env.has_latency_bound { REQUEST_TIMEOUT } else { defaults.request_timeout },
-            large_record_bytes: LARGE_RECORD_THRESHOLD_BYTES,
+            large_record_bytes: env.large_record_bytes,
             process_id: self.generation.into(),
             transactions: Arc::clone(&transactions),
             ..defaults
@@ -231,7 +232,7 @@ impl Node {
             core.resume_at_epoch(topology.plan.routing_epoch);
             let pending =
                 PendingCommit { batch: store.batch().with_actor(actor), ..PendingCommit::default() };
-            Worker { core, pending, wakeup_at: None }
+            Worker { core: Rc::new(RefCell::new(core)), pending, wakeup_at: None }
         };
         let workers = (0..WORKERS).map(worker).collect();
         let control =
@@ -331,6 +332,7 @@ impl Node {
         let address = WorkerAddress { node: self.index, worker };
         let Process { store, hlc, locks, distortion, workers, .. } = self.process.as_mut()?;
         let Worker { core, pending, wakeup_at } = &mut workers[worker];
+        let core = &mut *core.borrow_mut();
         let (generation, disk_slowdown) = (self.generation, self.disk_slowdown);
         let latest_wall_ms = self.latest_wall_ms;
         let mut shell = SimShell {
@@ -404,6 +406,11 @@ impl Node {
             Message::Pong { nonce, reading: Some(reading) } => {
                 let (peer, sent_at, hlc) = (node_id(from), MonoMicros(nonce), packet.clock);
                 self.step_control(env, ControlInput::ClockReading { peer, sent_at, reading, hlc });
+            }
+            Message::RunTransaction { request: id, bytes } => {
+                let (address, link) =
+                    (WorkerAddress { node: self.index, worker }, Network::reply_link_id(packet));
+                env.forwarded_requests.push(ForwardedRequest { address, link, id, bytes: bytes.to_vec() });
             }
             Message::Topology { bytes } => self.merge_topology(env, bytes),
             _ => self.pass_to_coordinator(env, worker, from, packet, message),

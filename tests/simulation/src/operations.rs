@@ -247,7 +247,7 @@ impl World {
             return Ok(());
         }
         let replicas = &self.checkers.key(operation.key).replicas;
-        let core = &process.workers[operation.worker].core;
+        let core = &process.workers[operation.worker].core.borrow();
         let (peers, own_id) = (core.live_peers().iter().copied(), node_id(operation.node));
         let own_id = (process.store.poison_error().is_none()).then_some(own_id);
         // A node with a full disk still serves reads of the keys that it replicates, but does not act as a

@@ -95,7 +95,7 @@ impl World {
         let deadline = self.env.queue.now() + HINT_REPLAY_TIME_MAX;
         let is_busy = |process: &Process, now: Micros| {
             now < process.control.last_operation_at + OPERATION_TIME_MAX
-                && process.workers.iter().any(|worker| worker.core.unfinished_operations() > 0)
+                && process.workers.iter().any(|worker| worker.core.borrow().unfinished_operations() > 0)
         };
         loop {
             let now = self.env.queue.now();
@@ -386,7 +386,7 @@ impl World {
                 ));
             }
             let in_flight: usize =
-                process.workers.iter().map(|worker| worker.core.unfinished_operations()).sum();
+                process.workers.iter().map(|worker| worker.core.borrow().unfinished_operations()).sum();
             if in_flight > 0 {
                 return Err(format!("node {} still has {in_flight} operations in flight", node.index));
             }

@@ -85,6 +85,10 @@ pub struct SimulationReport {
     pub transaction_outcomes: [u64; 3],
     /// Transaction retries.
     pub transaction_retries: u64,
+    /// Requests that the executor has forwarded to another node or worker.
+    pub requests_forwarded: u64,
+    /// Reads of the executor that were declined, so that their request had to move to a large collection.
+    pub large_collection_reads: u64,
     /// Client-side cache entries created.
     pub cache_entries: u64,
     /// Client-side cache entries invalidated.
@@ -180,6 +184,8 @@ impl SimulationReport {
             .zip(other.transaction_outcomes)
             .for_each(|(sum, count)| *sum += count);
         self.transaction_retries += other.transaction_retries;
+        self.requests_forwarded += other.requests_forwarded;
+        self.large_collection_reads += other.large_collection_reads;
         self.repair_sessions += other.repair_sessions;
         self.rows_repaired += other.rows_repaired;
         self.linearizable_operations += other.linearizable_operations;
@@ -214,7 +220,8 @@ impl fmt::Display for SimulationReport {
             writeln!(
                 f,
                 "transactions: {committed} committed, {rejected} rejected, {outcome_unknown} with an \
-                 unknown outcome; {retries} retries"
+                 unknown outcome; {retries} retries, {} requests forwarded, {} large reads declined",
+                self.requests_forwarded, self.large_collection_reads
             )?;
         }
         writeln!(

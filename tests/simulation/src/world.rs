@@ -183,6 +183,11 @@ impl World {
                 self.checkers.record_unresponsive_peer();
             }
             self.deliver_outcomes();
+            while self.poll_next_task() {
+                self.report.events += 1;
+                self.check_livelock()?;
+                self.deliver_outcomes();
+            }
             self.deliver_invalidations()?;
             if self.env.has_conflicting_plans {
                 return Err("two different ring plans were decided for one epoch".into());

@@ -9,7 +9,7 @@ const THREADS: usize = 2;
 
 /// Each bug, with the maximum number of seeds that may be tried before it is caught. `docs/simulation.md`
 /// lists how many seeds it actually takes to catch each one.
-const SEED_LIMITS: [(Mutation, u64); 43] = [
+const SEED_LIMITS: [(Mutation, u64); 44] = [
     (Mutation::AckBeforeApply, 20),
     (Mutation::NoReadRepair, 30),
     (Mutation::ArrivalOrder, 10),
@@ -53,6 +53,7 @@ const SEED_LIMITS: [(Mutation, u64); 43] = [
     (Mutation::IncrementOverlooked, 30),
     (Mutation::WaitOvercounts, 5),
     (Mutation::WaitCountsIntents, 20),
+    (Mutation::TimeoutReportedAsAbort, 100),
 ];
 
 /// Whether the bug takes so long to catch that only `make nightly` tests it. That applies to the bugs that

@@ -39,6 +39,13 @@ fn simulations_with_two_hundred_different_seeds_pass() {
 }
 
 #[test]
+fn the_executor_is_deterministic() {
+    let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
+    let hash = |seed| expect_pass(run_seed(seed, options), options).hash;
+    (0..6).for_each(|seed| assert_eq!(hash(seed), hash(seed), "seed {seed}"));
+}
+
+#[test]
 fn the_same_seed_produces_the_same_events() {
     let hash = |seed| run_seed(seed, SimulationOptions::default()).map(|report| report.hash);
     let hash_pairs: Vec<_> = (300..330).map(|seed| (hash(seed), hash(seed))).collect();
@@ -111,6 +118,7 @@ fn transactions_are_atomic_under_any_fault() {
     println!("{report}");
     let [committed, rejected, outcome_unknown] = report.transaction_outcomes;
     assert!(committed > 30_000 && rejected + outcome_unknown < committed / 4, "{report}");
+    assert!(report.requests_forwarded > 5_000 && report.large_collection_reads > 100, "{report}");
 }
 
 #[test]

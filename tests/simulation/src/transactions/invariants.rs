@@ -147,11 +147,23 @@ impl TransactionChecker {
         if let Some(number) = observed.sequence_value {
             self.check_sequence_value(program, number, (start, now))?;
         }
+        for (account, ledger) in &observed.ledgers {
+            self.check_ledger_read(*account, ledger, (start, now))?;
+        }
+        if let [(account, ledger), (other_account, other_ledger)] = &observed.ledgers[..] {
+            for (id, entry) in &self.entries {
+                let is_shared = entry.other_account(*account) == Some(*other_account);
+                ensure!(
+                    !is_shared || ledger.contains(id) == other_ledger.contains(id),
+                    "MGET found transfer {id} in only one of its two ledgers: {entry:?}"
+                );
+            }
+        }
         self.check_snapshot(observed, (start, now))
     }
 
-    /// Checks the `ledger` of `account` that a plain read returned. The read ran from `start` to `now`.
-    pub(super) fn check_ledger_read(
+    /// Checks the `ledger` of `account` that a read returned. The read ran from `start` to `now`.
+    fn check_ledger_read(
         &mut self,
         account: usize,
         ledger: &[u64],
@@ -195,7 +207,12 @@ impl TransactionChecker {
         (start, now): (Micros, Micros),
     ) -> Verdict {
         let is_increment = |entry: &&HistoryEntry| {
-            matches!(entry.program, Program::IncrementSequence | Program::IncrementSequenceByScript)
+            matches!(
+                entry.program,
+                Program::IncrementSequence
+                    | Program::IncrementSequenceByScript
+                    | Program::IncrementSequenceInMulti
+            )
         };
         let increments: Vec<_> = self.entries.iter().map(|(_, entry)| entry).filter(is_increment).collect();
         let max = increments.iter().filter(|entry| entry.required_visibility(start) != Some(false)).count();

@@ -5,16 +5,18 @@
 
 use std::collections::BTreeSet;
 
-use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, STRING_BYTES_MAX, SetCondition, put_command};
-use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
-use gyre_commands::CollectionReply;
-use gyre_storage::{KeyRef, UnixMillis, ValueView, Version};
+use gyre_commands::{CommandSpec, table};
+use gyre_executor::Transaction;
+use gyre_protocol::{OwnedArgs, Reply, parse_i64};
+use gyre_storage::{Hlc, Version};
 
 use crate::checkers::journal::{marker, marker_tags};
 use crate::random::Random;
 
 /// The number of accounts. Each has a ledger that lists the IDs of its transfers.
 pub(super) const ACCOUNT_COUNT: usize = 4;
+/// The accounts whose ledgers are strings.
+pub(super) const STRING_LEDGER_ACCOUNTS: [usize; 2] = [1, 3];
 /// The key index of the first account's ledger.
 const FIRST_LEDGER: usize = ACCOUNT_COUNT;
 /// The key index of the first job list. A *job* is a list element with a unique ID, which transactions move
@@ -38,6 +40,8 @@ pub(super) enum Program {
     Transfer { from: usize, to: usize, amount: i64 },
     /// Reads the balances and ledgers of all accounts.
     ReadAccounts,
+    /// Reads the ledgers of the [`STRING_LEDGER_ACCOUNTS`] with `MGET`.
+    ReadStringLedgers,
     /// Moves a job from one list to the next.
     MoveJob { from: usize },
     /// Reads all lists.
@@ -46,12 +50,14 @@ pub(super) enum Program {
     WriteAllRegisters,
     /// Reads an account's ledger, outside a transaction.
     ReadLedger { account: usize },
-    /// `INCRBY` of an account's balance, outside a transaction.
+    /// `INCRBY` of an account's balance. In a pipeline of transactions, it runs in `MULTI`.
     Deposit { account: usize, amount: i64 },
     /// `INCR` of the sequence, outside a transaction.
     IncrementSequence,
-    /// Increments the sequence with `GET` and `SET` in one transaction, as a script would.
+    /// Increments the sequence with `GET` and `SET` in a script.
     IncrementSequenceByScript,
+    /// `INCR` of the sequence in `MULTI`.
+    IncrementSequenceInMulti,
     /// `GET` of the sequence, outside a transaction.
     ReadSequence,
     /// `RPUSH` of a new job, outside a transaction.
@@ -60,22 +66,13 @@ pub(super) enum Program {
     SetRegister { register: usize },
 }
 
-/// The inputs that a [`Program`] receives from its node. The fields are those of [`WriteSetEnv`], except that
-/// `writer_id` is a function of the key, as in the server, and `version_after` is named `stamp`.
-pub(super) struct ProgramEnv<'a> {
-    pub(super) now: UnixMillis,
-    pub(super) actor: u64,
-    pub(super) writer_id: &'a dyn Fn(KeyRef<'_>) -> u64,
-    pub(super) stamp: &'a dyn Fn(Version) -> Version,
-}
-
 /// What a [`Program`] has read and written. Each program fills in only the fields that apply to it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Observations {
     /// Each account's balance and the transfers in its ledger.
     pub(super) accounts: Vec<(i64, Vec<u64>)>,
-    /// The transfers in the ledger that [`Program::ReadLedger`] read.
-    pub(super) ledger: Vec<u64>,
+    /// The ledgers that were read without their balances: the account, and the transfers in its ledger.
+    pub(super) ledgers: Vec<(usize, Vec<u64>)>,
     /// The jobs on each list.
     pub(super) lists: Vec<Vec<u64>>,
     /// The sequence value that the program read or issued.
@@ -89,7 +86,7 @@ pub(super) struct Observations {
 /// The name of the key with index `key`. These names differ from those of the keys in `RunPlan::keys`, which
 /// the simulation's single-key workload uses. The registers are named `mark:N`. Do not change any of the
 /// names: a key's name determines its replicas, so after a change no seed would reproduce its earlier run.
-pub(super) fn key_name(key: usize) -> Vec<u8> {
+pub(super) fn key_name(key: usize) -> String {
     match key {
         0..FIRST_LEDGER => format!("account:{key}"),
         FIRST_LEDGER..FIRST_LIST => format!("ledger:{}", key - FIRST_LEDGER),
@@ -97,13 +94,13 @@ pub(super) fn key_name(key: usize) -> Vec<u8> {
         SEQUENCE_KEY => "sequence".into(),
         _ => format!("mark:{}", key - FIRST_REGISTER),
     }
-    .into_bytes()
 }
 
-/// The value that transaction `id` writes to a ledger, a list or a register: a string that contains `id`, so
-/// that a read reveals which transaction wrote it.
-pub(super) fn value_with_id(id: u64) -> Vec<u8> {
-    marker(id).into_bytes()
+/// Splits `line` at spaces, and looks up its command.
+pub(super) fn parse_command(line: &str) -> (&'static CommandSpec, OwnedArgs) {
+    let args: OwnedArgs = line.split(' ').collect();
+    let Ok(command) = table::resolve(args.args()) else { unreachable!("invalid command: {line}") };
+    (command, args)
 }
 
 impl Program {
@@ -111,7 +108,9 @@ impl Program {
     pub(super) fn pick(random: &mut Random, job_count: usize) -> Program {
         let amount = 1 + random.below(100) as i64;
         let account = random.index(ACCOUNT_COUNT);
-        match random.below(170) {
+        match random.below(184) {
+            176.. => Program::ReadStringLedgers,
+            170.. => Program::IncrementSequenceInMulti,
             160.. => Program::ReadSequence,
             150.. => Program::IncrementSequenceByScript,
             125.. => Program::IncrementSequence,
@@ -130,9 +129,26 @@ impl Program {
         }
     }
 
+    /// Chooses a pipeline of distinct transactions. In some pipelines each transaction has one key, so that
+    /// the executor may run them concurrently on several primaries.
+    pub(super) fn pick_pipeline(random: &mut Random) -> Vec<Program> {
+        let (length, allows_any) = (random.within(2..6) as usize, random.chance(700));
+        let mut programs = Vec::new();
+        while programs.len() < length {
+            let program = Program::pick(random, JOBS_MAX);
+            let is_independent =
+                matches!(program, Program::Deposit { .. } | Program::IncrementSequenceInMulti);
+            if (is_independent || allows_any && program.is_transaction()) && !programs.contains(&program) {
+                programs.push(program);
+            }
+        }
+        programs
+    }
+
     /// Whether the program is a transaction, and not a single command.
     pub(super) fn is_transaction(self) -> bool {
-        self == Program::IncrementSequenceByScript || self.keys().len() > 1
+        matches!(self, Program::IncrementSequenceByScript | Program::IncrementSequenceInMulti)
+            || self.keys().len() > 1
     }
 
     /// The keys that the program reads or writes.
@@ -143,82 +159,84 @@ impl Program {
             Program::MoveJob { from } => vec![FIRST_LIST + from, FIRST_LIST + from + 1],
             Program::ReadLists => (FIRST_LIST..FIRST_REGISTER).collect(),
             Program::WriteAllRegisters => (FIRST_REGISTER..SEQUENCE_KEY).collect(),
-            Program::IncrementSequence | Program::IncrementSequenceByScript | Program::ReadSequence => {
+            Program::IncrementSequence
+            | Program::IncrementSequenceByScript
+            | Program::IncrementSequenceInMulti
+            | Program::ReadSequence => {
                 vec![SEQUENCE_KEY]
             }
             Program::Deposit { account, .. } => vec![account],
             Program::ReadLedger { account } => vec![FIRST_LEDGER + account],
+            Program::ReadStringLedgers => STRING_LEDGER_ACCOUNTS.map(|account| FIRST_LEDGER + account).into(),
             Program::PushJob => vec![FIRST_LIST],
             Program::SetRegister { register } => vec![FIRST_REGISTER + register],
         }
     }
 
-    /// The read-modify-write that this single-key command performs, or `None` if the command is a read or a
-    /// blind write. `value` is the job to push, and `commands` is the buffer into which the `RPUSH` is
-    /// encoded.
-    pub(super) fn single_key_rmw<'a>(self, value: &'a [u8], commands: &'a mut Vec<u8>) -> Option<Rmw<'a>> {
+    /// The program's commands. The values that they write contain `id`, so that a read reveals their writer.
+    pub(super) fn commands(self, id: u64) -> Vec<String> {
+        let (keys, value) = (Vec::from_iter(self.keys().into_iter().map(key_name)), marker(id));
+        let key = &keys[0];
         match self {
-            Program::Deposit { amount, .. } => Some(Rmw::Add { delta: amount }),
-            Program::IncrementSequence => Some(Rmw::Add { delta: 1 }),
-            Program::PushJob => {
-                put_command(commands, b"rpush", [value].into_iter());
-                Some(Rmw::Collection { commands })
+            Program::Transfer { from, to, amount } => {
+                [book(from, -amount, &value), book(to, amount, &value)].concat()
             }
-            _ => None,
+            Program::ReadAccounts
+            | Program::ReadLists
+            | Program::ReadLedger { .. }
+            | Program::ReadSequence => self.keys().into_iter().map(read_command).collect(),
+            Program::ReadStringLedgers => vec![format!("MGET {key} {}", keys[1])],
+            Program::MoveJob { .. } => vec![format!("LMOVE {key} {} LEFT RIGHT", keys[1])],
+            Program::WriteAllRegisters => {
+                keys.iter().map(|key| format!("EVAL overwrite 1 {key} {value}")).collect()
+            }
+            Program::Deposit { amount, .. } => vec![format!("INCRBY {key} {amount}")],
+            Program::IncrementSequence | Program::IncrementSequenceInMulti => vec![format!("INCR {key}")],
+            Program::IncrementSequenceByScript => vec![format!("EVAL add 1 {key} 1")],
+            Program::PushJob => vec![format!("RPUSH {key} {value}")],
+            Program::SetRegister { .. } => vec![format!("SET {key} {value}")],
         }
     }
 
-    /// Runs the program as transaction `id`. `write_set` must already contain the records of the program's
-    /// keys, and buffers the program's writes.
-    pub(super) fn run(self, id: u64, write_set: &mut WriteSet, env: &ProgramEnv<'_>) -> Observations {
+    /// The program's [commands](Program::commands) as a transaction.
+    pub(super) fn transaction(self, id: u64) -> Transaction {
+        let mut transaction = Transaction::default();
+        for (command, args) in self.commands(id).iter().map(|line| parse_command(line)) {
+            transaction.push(command, args);
+        }
+        transaction.is_exec = !matches!(
+            self,
+            Program::ReadStringLedgers | Program::MoveJob { .. } | Program::IncrementSequenceByScript
+        );
+        transaction
+    }
+
+    /// What the client learns from the program's `reply`, which must not be an error.
+    pub(super) fn observe(self, reply: &Reply) -> Observations {
+        let items = match reply {
+            Reply::Raw(bytes) => return self.observe(&decode_reply(&mut bytes.as_slice())),
+            Reply::Array(items) => items.as_slice(),
+            single => std::slice::from_ref(single),
+        };
         let mut observed = Observations::default();
         match self {
-            Program::Transfer { from, to, amount } => {
-                for (account, delta) in [(from, -amount), (to, amount)] {
-                    add_to_balance(write_set, account, delta, env);
-                    append_to_ledger(write_set, account, id, env);
-                }
-            }
             Program::ReadAccounts => {
-                let read =
-                    |account| (read_integer(write_set, account, env), read_ledger(write_set, account, env));
+                let read = |account| (integer_in(&items[account]), ids_in(&items[FIRST_LEDGER + account]));
                 observed.accounts = (0..ACCOUNT_COUNT).map(read).collect();
             }
-            Program::MoveJob { from } => {
-                if let Some(CollectionReply::Bytes(job)) =
-                    run_command(write_set, FIRST_LIST + from, b"lpop", &[], env)
-                {
-                    observed.moved_job = marker_tags(&job).first().copied();
-                    run_command(write_set, FIRST_LIST + from + 1, b"rpush", &[&job], env);
-                }
+            Program::ReadStringLedgers => {
+                observed.ledgers = STRING_LEDGER_ACCOUNTS.into_iter().zip(items.iter().map(ids_in)).collect();
             }
-            Program::ReadLists => {
-                let read = |list| ids_in_reply(run_command(write_set, list, b"lrange", &[b"0", b"-1"], env));
-                observed.lists = (FIRST_LIST..FIRST_REGISTER).map(read).collect();
-            }
-            Program::WriteAllRegisters => {
-                let version = |write_set: &WriteSet, register| {
-                    write_set
-                        .get(KeyRef::new(0, &key_name(register)))
-                        .map(gyre_storage::Record::newest_version)
-                };
-                for register in FIRST_REGISTER..SEQUENCE_KEY {
-                    let read_version = version(write_set, register).unwrap_or_default();
-                    set_string(write_set, register, &value_with_id(id), env);
-                    observed.registers.push((read_version, version(write_set, register).unwrap_or_default()));
-                }
-            }
-            Program::ReadLedger { account } => observed.ledger = read_ledger(write_set, account, env),
-            Program::ReadSequence => {
-                observed.sequence_value = Some(read_integer(write_set, SEQUENCE_KEY, env));
-            }
-            Program::IncrementSequenceByScript => {
-                let sequence_value =
-                    *observed.sequence_value.insert(read_integer(write_set, SEQUENCE_KEY, env) + 1);
-                set_string(write_set, SEQUENCE_KEY, sequence_value.to_string().as_bytes(), env);
-            }
-            Program::Deposit { .. }
+            Program::ReadLedger { account } => observed.ledgers = vec![(account, ids_in(reply))],
+            Program::MoveJob { .. } => observed.moved_job = ids_in(reply).pop(),
+            Program::ReadLists => observed.lists = items.iter().map(ids_in).collect(),
+            Program::WriteAllRegisters => observed.registers = items.iter().map(versions_in).collect(),
+            Program::ReadSequence
             | Program::IncrementSequence
+            | Program::IncrementSequenceByScript
+            | Program::IncrementSequenceInMulti => observed.sequence_value = Some(integer_in(&items[0])),
+            Program::Transfer { .. }
+            | Program::Deposit { .. }
             | Program::PushJob
             | Program::SetRegister { .. } => {}
         }
@@ -226,88 +244,71 @@ impl Program {
     }
 }
 
-fn apply_rmw(write_set: &mut WriteSet, key: usize, rmw: &Rmw<'_>, env: &ProgramEnv<'_>) -> RmwReply {
-    let (name, &ProgramEnv { now, actor, writer_id, stamp: version_after }) = (key_name(key), env);
-    let key = KeyRef::new(0, &name);
-    write_set
-        .apply_rmw(key, rmw, &WriteSetEnv { now, actor, writer_id: writer_id(key), version_after })
-        .expect("the key was read, and has the right type")
+/// The commands that add `delta` to the balance of `account` and `value` to its ledger. Half of the balances
+/// are updated with `GET` and `SET` in a script, and the others with `INCRBY`.
+fn book(account: usize, delta: i64, value: &str) -> [String; 2] {
+    let (add, append) = if is_ledger_a_set(account) { ("EVAL add 1", "SADD") } else { ("INCRBY", "APPEND") };
+    let (balance, ledger) = (key_name(account), key_name(FIRST_LEDGER + account));
+    [format!("{add} {balance} {delta}"), format!("{append} {ledger} {value}")]
 }
 
-fn set_string(write_set: &mut WriteSet, key: usize, value: &[u8], env: &ProgramEnv<'_>) {
-    let (condition, expiry) = (SetCondition::Always, ExpiryChange::Clear);
-    apply_rmw(write_set, key, &Rmw::Set { value, encoding: None, condition, expiry, get: false }, env);
-}
-
-/// Runs one command on a collection and returns its reply.
-fn run_command(
-    write_set: &mut WriteSet,
-    key: usize,
-    name: &[u8],
-    arguments: &[&[u8]],
-    env: &ProgramEnv<'_>,
-) -> Option<CollectionReply> {
-    let mut commands = Vec::new();
-    put_command(&mut commands, name, arguments.iter().copied());
-    match apply_rmw(write_set, key, &Rmw::Collection { commands: &commands }, env) {
-        RmwReply::Replies(replies) => replies.into_iter().next()?.ok(),
-        _ => None,
+fn read_command(key: usize) -> String {
+    let name = key_name(key);
+    match key {
+        FIRST_LEDGER..FIRST_LIST if is_ledger_a_set(key - FIRST_LEDGER) => format!("SMEMBERS {name}"),
+        FIRST_LIST..FIRST_REGISTER => format!("LRANGE {name} 0 -1"),
+        _ => format!("GET {name}"),
     }
 }
 
-/// The transaction ID in each element of an array or set reply. Each element is a string that
-/// [`value_with_id`] has created.
-fn ids_in_reply(reply: Option<CollectionReply>) -> Vec<u64> {
-    let (Some(CollectionReply::Array(members)) | Some(CollectionReply::Set(members))) = reply else {
-        return Vec::new();
+/// Removes one RESP2 reply from the start of `bytes`. No value of this workload contains a line break.
+fn decode_reply(bytes: &mut &[u8]) -> Reply {
+    let mut next_line = || {
+        let (line, rest) = bytes.split_at(bytes.iter().position(|&byte| byte == b'\r').expect("a line ends"));
+        *bytes = &rest[2..];
+        line
     };
-    let first_id = |member| {
-        if let CollectionReply::Bytes(bytes) = member { marker_tags(&bytes).first().copied() } else { None }
-    };
-    members.into_iter().filter_map(first_id).collect()
-}
-
-fn read_integer(write_set: &WriteSet, key: usize, env: &ProgramEnv<'_>) -> i64 {
-    let text = write_set
-        .get(KeyRef::new(0, &key_name(key)))
-        .and_then(|record| record.view(env.now))
-        .and_then(ValueView::text);
-    text.map_or(0, |text| String::from_utf8_lossy(&text).parse().expect("the key holds a number"))
-}
-
-/// Adds `delta` to the balance of `account`: with `GET` and `SET` if the account's number is even, and with
-/// `INCRBY` if it is odd.
-fn add_to_balance(write_set: &mut WriteSet, account: usize, delta: i64, env: &ProgramEnv<'_>) {
-    if account.is_multiple_of(2) {
-        let new_balance = read_integer(write_set, account, env) + delta;
-        set_string(write_set, account, new_balance.to_string().as_bytes(), env);
-    } else {
-        apply_rmw(write_set, account, &Rmw::Add { delta }, env);
+    let header = next_line();
+    match (header[0], parse_i64(&header[1..])) {
+        (b':', Some(number)) => Reply::Integer(number),
+        (b'$', Some(-1)) => Reply::Null,
+        (b'$', _) => Reply::Bulk(next_line().to_vec()),
+        (b'*', Some(count)) => Reply::Array((0..count).map(|_| decode_reply(bytes)).collect()),
+        _ => unreachable!("unexpected reply: {}", header.escape_ascii()),
     }
+}
+
+/// The transaction IDs in the strings of `reply`.
+fn ids_in(reply: &Reply) -> Vec<u64> {
+    match reply {
+        Reply::Array(items) | Reply::Set(items) => items.iter().flat_map(ids_in).collect(),
+        Reply::Bulk(bytes) => marker_tags(bytes),
+        Reply::Null => Vec::new(),
+        other => unreachable!("expected strings: {other:?}"),
+    }
+}
+
+/// The number in `reply`, or 0 if the key does not exist.
+pub(super) fn integer_in(reply: &Reply) -> i64 {
+    match reply {
+        Reply::Integer(number) => *number,
+        Reply::Bulk(text) => parse_i64(text).expect("the key holds a number"),
+        Reply::Null => 0,
+        other => unreachable!("expected a number: {other:?}"),
+    }
+}
+
+/// The versions that the `overwrite` script has read and written.
+fn versions_in(reply: &Reply) -> (Version, Version) {
+    let Reply::Array(items) = reply else { unreachable!("expected versions: {reply:?}") };
+    let number = |index: usize| integer_in(&items[index]).cast_unsigned();
+    [0, 2].map(|index| Version { hlc: Hlc(number(index)), node: number(index + 1) }).into()
 }
 
 /// Whether the ledger of `account` is a set, as it is for even-numbered accounts. The ledger of an
 /// odd-numbered account is a string to which each transfer is appended.
 pub(super) fn is_ledger_a_set(account: usize) -> bool {
     account.is_multiple_of(2)
-}
-
-fn append_to_ledger(write_set: &mut WriteSet, account: usize, id: u64, env: &ProgramEnv<'_>) {
-    let (key, value) = (FIRST_LEDGER + account, value_with_id(id));
-    if is_ledger_a_set(account) {
-        run_command(write_set, key, b"sadd", &[&value], env);
-    } else {
-        apply_rmw(write_set, key, &Rmw::Append { value: &value, bytes_max: STRING_BYTES_MAX }, env);
-    }
-}
-
-fn read_ledger(write_set: &mut WriteSet, account: usize, env: &ProgramEnv<'_>) -> Vec<u64> {
-    if is_ledger_a_set(account) {
-        return ids_in_reply(run_command(write_set, FIRST_LEDGER + account, b"smembers", &[], env));
-    }
-    let record = write_set.get(KeyRef::new(0, &key_name(FIRST_LEDGER + account)));
-    let text = record.and_then(|record| record.view(env.now)).and_then(ValueView::text);
-    text.map_or_else(Vec::new, |text| marker_tags(&text))
 }
 
 /// The IDs that occur more than once in `ids`.

@@ -1,0 +1,157 @@
+//! Runs the commands of a transaction with their production handlers. There is no Lua interpreter: the body
+//! of an `EVAL` names one of the scripts in [`AttemptKeyspace::run_script`].
+
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use gyre_cluster::outcome::Outcome;
+use gyre_commands::rmw::{ExpiryChange, Rmw, RmwReply, STRING_BYTES_MAX, SetCondition};
+use gyre_commands::{CommandError, CommandResult, Environment, Keyspace, execute};
+use gyre_executor::{Attempt, KeyAccess, Transaction};
+use gyre_protocol::{MemoryBudget, OwnedArgs, Reply};
+use gyre_storage::{KeyRef, Record, UnixMillis};
+
+use super::program::{integer_in, parse_command};
+
+/// The keys as the commands of one attempt see them.
+struct AttemptKeyspace<'a, H: KeyAccess> {
+    host: &'a H,
+    attempt: &'a Attempt<H::AttemptState>,
+    memory_budget: Arc<MemoryBudget>,
+}
+
+/// Runs `transaction` in `attempt`. Any error aborts the transaction, because only the cluster can make a
+/// command of this workload fail.
+pub(super) async fn run_transaction<H: KeyAccess>(
+    host: &H,
+    attempt: &Attempt<H::AttemptState>,
+    transaction: &Transaction,
+) -> Reply {
+    let keyspace = AttemptKeyspace { host, attempt, memory_budget: MemoryBudget::new(1 << 30) };
+    let mut replies = Vec::new();
+    for (command, args) in transaction.commands() {
+        let result = if command.runs_script() {
+            keyspace.run_script(args).await
+        } else {
+            execute(&keyspace, command, args).await
+        };
+        match result {
+            Ok(reply) if transaction.is_exec => replies.push(reply),
+            Ok(reply) => return reply,
+            Err(error) => {
+                keyspace.abort_transaction(&error);
+                return error.into();
+            }
+        }
+        attempt.yield_if_due(host, host.time().mono).await;
+    }
+    Reply::Array(replies)
+}
+
+impl<H: KeyAccess> AttemptKeyspace<'_, H> {
+    async fn run_script(&self, args: &OwnedArgs) -> CommandResult {
+        let args = Vec::from_iter(args.from(1).map(|arg| str::from_utf8(arg).expect("arguments are text")));
+        match args[..] {
+            ["add", _, key, delta] => {
+                let delta: i64 = delta.parse().expect("the delta is a number");
+                let sum = integer_in(&self.call(format!("GET {key}")).await?) + delta;
+                self.call(format!("SET {key} {sum}")).await?;
+                Ok(Reply::Integer(sum))
+            }
+            // Replies with the versions that it has read and written.
+            ["overwrite", _, key, value] => {
+                let read = self.read(0, key.as_bytes()).await?.newest_version();
+                self.call(format!("SET {key} {value}")).await?;
+                let written = self.read(0, key.as_bytes()).await?.newest_version();
+                let numbers = [read.hlc.0, read.node, written.hlc.0, written.node];
+                Ok(Reply::Array(numbers.map(|number| Reply::Integer(number.cast_signed())).into()))
+            }
+            _ => unreachable!("unknown script: {args:?}"),
+        }
+    }
+
+    async fn call(&self, line: String) -> CommandResult {
+        let (command, args) = parse_command(&line);
+        execute(self, command, &args).await
+    }
+}
+
+/// The error of an operation that has not succeeded.
+pub(super) fn error_of(outcome: &Outcome) -> CommandError {
+    match *outcome {
+        Outcome::Failed(failure) => failure.into(),
+        Outcome::Rejected(error) => error.into(),
+        _ => unreachable!("unexpected outcome: {outcome:?}"),
+    }
+}
+
+impl<H: KeyAccess> Keyspace for AttemptKeyspace<'_, H> {
+    async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
+        match self.attempt.read(self.host, KeyRef::new(db, key)).await {
+            Outcome::Record(record) => Ok(record),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    async fn write(
+        &self,
+        db: u8,
+        key: &[u8],
+        value: Option<&[u8]>,
+        expiry: Option<UnixMillis>,
+    ) -> Result<(), CommandError> {
+        let (condition, expiry) =
+            (SetCondition::Always, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
+        let set = |value| Rmw::Set { value, encoding: None, condition, expiry, get: false };
+        self.rmw(db, key, &value.map_or(Rmw::Delete, set)).await.map(drop)
+    }
+
+    async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
+        match self.attempt.rmw(self.host, KeyRef::new(db, key), rmw).await {
+            Outcome::RmwDone(reply) => Ok(reply),
+            other => Err(error_of(&other)),
+        }
+    }
+}
+
+impl<H: KeyAccess> Environment for AttemptKeyspace<'_, H> {
+    fn db(&self) -> u8 {
+        0
+    }
+
+    fn database_count(&self) -> usize {
+        1
+    }
+
+    fn now(&self) -> UnixMillis {
+        self.attempt.started_at().wall
+    }
+
+    fn random_seed(&self) -> u64 {
+        self.host.time().mono.0
+    }
+
+    fn cluster_id(&self) -> u128 {
+        0
+    }
+
+    fn string_bytes_max(&self) -> u64 {
+        STRING_BYTES_MAX
+    }
+
+    fn memory_budget(&self) -> &Arc<MemoryBudget> {
+        &self.memory_budget
+    }
+
+    fn is_in_transaction(&self) -> bool {
+        true
+    }
+
+    fn abort_transaction(&self, error: &CommandError) {
+        self.attempt.abort(error.clone().into());
+    }
+
+    fn run_as_transaction<'a>(&'a self, _: &'a OwnedArgs) -> LocalBoxFuture<'a, Reply> {
+        unreachable!("the command is already in a transaction")
+    }
+}

@@ -1,0 +1,86 @@
+//! Runs a single-key command outside a transaction, according to the executor's [`Plan`].
+
+use gyre_cluster::message::Levels;
+use gyre_cluster::outcome::Outcome;
+use gyre_commands::rmw::{RmwReply, STRING_BYTES_MAX, key_view};
+use gyre_commands::spec::KeyEvents;
+use gyre_commands::value::value_reply;
+use gyre_commands::{CommandSpec, Flags, KeyEnv, KeyOp};
+use gyre_executor::{KeyAccess, Plan, RmwChain, RmwStep};
+use gyre_protocol::{OwnedArgs, Reply};
+use gyre_storage::{KeyRef, Record, UnixMillis, Version};
+
+use super::commands::error_of;
+use super::host::SimHost;
+use super::program::parse_command;
+
+fn plan<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> Plan<'a> {
+    let env = KeyEnv { now, string_bytes_max: STRING_BYTES_MAX };
+    Plan::of(command, args.args(), &env, KeyEvents::default()).expect("the arguments are valid")
+}
+
+fn rmw_step<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> Option<RmwStep<'a>> {
+    match plan(command, args, now) {
+        Plan::Operation(KeyOp::Rmw { rmw, .. }) => Some(RmwStep::Rmw(rmw)),
+        Plan::Collection if command.flags.contains(Flags::WRITE) => Some(RmwStep::Collection(args.args())),
+        _ => None,
+    }
+}
+
+/// Runs the command `line`. If it is a read-modify-write, the command `chained` shares its [`RmwChain`].
+/// Returns the reply to `line`, and the version of a blind write.
+pub(super) async fn run(
+    host: &SimHost,
+    levels: Levels,
+    line: &str,
+    chained: Option<&str>,
+) -> (Reply, Option<Version>) {
+    let ((command, args), now) = (parse_command(line), host.time().wall);
+    let key = KeyRef::new(0, args.get(1));
+    let key_hash = key.hash64();
+    let outcome = if let Some(step) = rmw_step(command, &args, now) {
+        let mut chain = RmwChain::new(key, levels, step);
+        if let Some((command, args)) = chained.map(parse_command) {
+            let is_appended = rmw_step(command, &args, now).is_some_and(|step| chain.append(levels, step));
+            assert!(is_appended, "{chained:?} may end a chain");
+        }
+        host.execute(move |core, shell, now, tag| {
+            shell.env.receipts.begin(tag, key_hash, now.mono.0);
+            chain.submit(core, shell, now, tag);
+        })
+        .await
+    } else if let Plan::Operation(KeyOp::Write { value, expiry }) = plan(command, &args, now) {
+        let (name, value) = (key.key.to_vec(), value.to_vec());
+        host.execute(move |core, shell, now, tag| {
+            shell.env.receipts.begin(tag, key_hash, now.mono.0);
+            core.write(shell, now, tag, KeyRef::new(0, &name), Some(&value), expiry, levels.write_level());
+        })
+        .await
+    } else {
+        host.read_replicas(key, levels.read_level()).await
+    };
+    match outcome {
+        Outcome::Written(version) => (Reply::Ok, Some(version)),
+        Outcome::Record(record) => (read_reply(command, &args, &record, now), None),
+        Outcome::RmwDone(reply) => (first_reply(reply), None),
+        other => (error_of(&other).into(), None),
+    }
+}
+
+fn first_reply(reply: RmwReply) -> Reply {
+    match reply {
+        RmwReply::Chain(first, _) => first_reply(first.expect("the key has the right type")),
+        RmwReply::Replies(mut replies) => replies.remove(0).expect("the key has the right type").into(),
+        other => other.into(),
+    }
+}
+
+/// The reply of `GET` or of a read-only command on a collection, if the key holds `record`.
+pub(super) fn read_reply(command: &CommandSpec, args: &OwnedArgs, record: &Record, now: UnixMillis) -> Reply {
+    let Some(command) = command.collection_command() else {
+        return value_reply(record, now).expect("the key holds a string");
+    };
+    (command.run)(&mut key_view(record, now, 0), &Vec::from_iter(args.from(2)))
+        .expect("the key has the right type")
+        .into()
+}

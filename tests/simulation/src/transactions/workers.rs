@@ -1,0 +1,111 @@
+//! Runs the production executor on each simulated worker, and wakes its tasks.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_channel::oneshot;
+use gyre_cluster::coordinator::{LinkId, Tag};
+use gyre_cluster::message::RequestId;
+use gyre_cluster::outcome::Outcome;
+use gyre_executor::Executor;
+
+use super::TRANSACTION_TAG_BIT;
+use super::host::SimHost;
+use super::tasks::Tasks;
+use crate::network::{WORKERS, WorkerAddress};
+use crate::operations::OPERATION_TIME_MAX;
+use crate::queue::{MS, Micros};
+use crate::world::World;
+
+/// A `RunTransaction` message that a worker has received.
+pub(crate) struct ForwardedRequest {
+    pub(crate) address: WorkerAddress,
+    pub(crate) link: LinkId,
+    pub(crate) id: RequestId,
+    pub(crate) bytes: Vec<u8>,
+}
+
+/// The executor and the tasks of one worker.
+pub(super) struct TaskWorker {
+    pub(super) host: SimHost,
+    pub(super) executor: Rc<Executor<SimHost>>,
+    pub(super) tasks: Tasks,
+}
+
+/// An operation of a coordinator for which a task waits.
+pub(super) struct PendingOperation {
+    pub(super) node: usize,
+    pub(super) started_at: Micros,
+    pub(super) sender: oneshot::Sender<Outcome>,
+}
+
+/// The workers of all running processes.
+#[derive(Default)]
+pub(super) struct TaskWorkers {
+    pub(super) by_node: BTreeMap<usize, Vec<TaskWorker>>,
+    operations: BTreeMap<u64, PendingOperation>,
+    operation_count: u64,
+}
+
+impl TaskWorkers {
+    /// Registers `operation`, and returns its tag.
+    pub(super) fn register(&mut self, operation: PendingOperation) -> Tag {
+        self.operation_count += 1;
+        let tag = Tag(TRANSACTION_TAG_BIT | self.operation_count);
+        self.operations.insert(tag.0, operation);
+        tag
+    }
+}
+
+impl World {
+    /// The worker at `address`, whose process must be up. A process gets its executors on first use.
+    pub(super) fn task_worker(&mut self, WorkerAddress { node, worker }: WorkerAddress) -> &mut TaskWorker {
+        let workers = self.transactions.workers.by_node.entry(node).or_insert_with(|| {
+            let (claims, awaited) = (Arc::default(), Arc::default());
+            Vec::from_iter((0..WORKERS).map(|worker| TaskWorker {
+                host: SimHost::new(&mut self.nodes[node], worker, Arc::clone(&awaited), &self.env),
+                executor: Executor::new(worker, Arc::clone(&claims), Arc::clone(&awaited)),
+                tasks: Tasks::new(),
+            }))
+        });
+        &mut workers[worker]
+    }
+
+    /// Polls one ready task of a node that is not paused, and applies its effects. Returns `false` if there is
+    /// no such task.
+    pub(crate) fn poll_next_task(&mut self) -> bool {
+        for request in std::mem::take(&mut self.env.forwarded_requests) {
+            let TaskWorker { host, executor, tasks } = self.task_worker(request.address);
+            tasks.spawn(host.clone().serve_peer(Rc::clone(executor), request));
+        }
+        let running =
+            self.transactions.workers.by_node.iter_mut().filter(|(node, _)| self.nodes[**node].is_running());
+        let mut workers = running.flat_map(|(_, workers)| workers);
+        let Some((id, worker)) = workers.find_map(|worker| Some((worker.tasks.next_ready()?, worker))) else {
+            return false;
+        };
+        worker.host.now.set(self.nodes[worker.host.address.node].now(self.env.queue.now()));
+        worker.tasks.poll(id);
+        worker.host.effects.take().into_iter().for_each(|effect| effect(self));
+        true
+    }
+
+    /// Passes the outcome of an operation to the task that has started it.
+    pub(crate) fn handle_transaction_outcome(&mut self, tag: Tag, outcome: Outcome) {
+        let Some(PendingOperation { node, started_at, sender }) =
+            self.transactions.workers.operations.remove(&tag.0)
+        else {
+            return self.record_if_violation(Err(format!("{tag:x?} ended a second time, with {outcome:?}")));
+        };
+        // Keepalives extend the deadline of a forwarded request. Its own operations are checked here too.
+        let (elapsed, is_forwarded) =
+            (self.env.queue.now() - started_at, matches!(outcome, Outcome::RpcReplies(_)));
+        if elapsed > 2 * OPERATION_TIME_MAX && self.resumed_at[node] < started_at && !is_forwarded {
+            self.record_if_violation(Err(format!("{tag:x?} took {} ms: {outcome:?}", elapsed / MS)));
+        }
+        self.report.transaction_retries += u64::from(matches!(outcome, Outcome::Aborted { .. }));
+        // The executor cancels the reads of a batch that is too slow.
+        let _ = sender.send(outcome);
+    }
+}
