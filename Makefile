@@ -13,7 +13,7 @@ TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 GYRE := $(abspath $(TARGET)/release/gyre)
 STATIC := $(abspath $(TARGET)/static/gyre)
 # The pure crates: those that can be built and tested without RocksDB.
-PURE := -p gyre-protocol -p gyre-storage -p gyre-commands -p gyre-cluster
+PURE := -p gyre-protocol -p gyre-storage -p gyre-commands -p gyre-cluster -p gyre-executor
 # The value that the user has given NODES, if any. It is saved here, before NODES gets its default below. If
 # the user has not set NODES, each simulated cluster derives its number of nodes from its random seed.
 SIMULATED_NODES := $(NODES)

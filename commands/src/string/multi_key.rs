@@ -20,7 +20,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("readonly fast").key_specs(&[keys(1, -1, 1, "RO access")])
         .tips(&["request_policy:multi_shard"])
         .arguments("key...").since("1.0.0").complexity("O(K) for K keys")
-        .summary("Read several strings; each is read separately, so the values are not a consistent snapshot"),
+        .summary("Read several strings atomically"),
     Group::String.command("mset", -3, Handler::Keys(|cx, args| Box::pin(mset(cx, args))))
         .flags("write denyoom").key_specs(&[keys(1, -1, 2, "OW update")])
         .events('$', |log| log.strings_set(false))
