@@ -1,8 +1,9 @@
 //! The socket of a [`Connection`]: sends its replies, enforces its output limit, and closes it.
 
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use gyre_cluster::time::MonoMicros;
 use tokio::sync::Notify;
@@ -14,6 +15,9 @@ use crate::config::Config;
 use crate::net::{SendProgress, SocketSender, StreamWriter};
 use crate::worker::Worker;
 
+/// A reply is held back for later replies of the same pipeline for at most this long.
+const HOLD_DURATION_MAX: Duration = Duration::from_millis(50);
+
 impl Connection {
     /// Creates the connection at `index` in the worker's connection table.
     pub fn new(index: u32, session: Session, writer: StreamWriter) -> Connection {
@@ -21,6 +25,7 @@ impl Connection {
             index,
             session: RefCell::new(session),
             needs_flush: Cell::new(false),
+            has_flush_timer: Cell::new(false),
             is_waiting_for_peers: Cell::new(false),
             sender: SocketSender::new(writer),
             reader_wakeup: Notify::new(),
@@ -60,10 +65,13 @@ impl Connection {
     /// Sends the ready replies without blocking. Called once per event-loop iteration.
     pub fn flush(self: &Rc<Self>, worker: &Rc<Worker>) {
         self.needs_flush.set(false);
-        if self.sender.is_blocked.get()
-            || self.is_closed()
-            || self.session.borrow().pipeline.should_hold_output()
-        {
+        if self.sender.is_blocked.get() || self.is_closed() {
+            return;
+        }
+        if self.session.borrow().pipeline.should_hold_output() {
+            if !self.has_flush_timer.replace(true) {
+                tokio::task::spawn_local(flush_after_delay(Rc::clone(worker), Rc::downgrade(self)));
+            }
             return;
         }
         if !self.send(worker) {
@@ -167,4 +175,15 @@ async fn send_remaining(worker: Rc<Worker>, connection: Rc<Connection>) {
         tokio::task::yield_now().await;
     }
     connection.sender.is_blocked.set(false);
+}
+
+/// Sends the replies that `connection` is holding back after [`HOLD_DURATION_MAX`].
+async fn flush_after_delay(worker: Rc<Worker>, connection: Weak<Connection>) {
+    tokio::time::sleep(HOLD_DURATION_MAX).await;
+    let Some(connection) = connection.upgrade() else { return };
+    connection.has_flush_timer.set(false);
+    let session = &mut *connection.session.borrow_mut();
+    session.pipeline.stop_holding_output();
+    session.connections.queue_for_flush(&connection);
+    worker.schedule_tick_end();
 }

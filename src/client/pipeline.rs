@@ -243,6 +243,11 @@ impl Pipeline {
         self.is_coalescing && self.in_flight > 0 && self.unsent_bytes() < COALESCED_BYTES_MAX
     }
 
+    /// Ends the [delay](Self::should_hold_output) of the ready replies.
+    pub fn stop_holding_output(&mut self) {
+        self.is_coalescing = false;
+    }
+
     /// Whether the client must read some of its replies before more are produced.
     pub fn is_output_full(&self) -> bool {
         !self.has_capacity() && self.unsent_bytes() >= UNCOUNTED_OUTPUT_BYTES

@@ -85,6 +85,8 @@ pub struct Connection {
     pub session: RefCell<Session>,
     /// Whether the connection is on the worker's list of connections that have output to flush.
     pub needs_flush: Cell<bool>,
+    /// Whether a timer is running that will send the replies that are being held back.
+    pub(super) has_flush_timer: Cell<bool>,
     /// Whether the connection is on the worker's list of connections whose next request is waiting for free
     /// space in the send queues to peers.
     pub is_waiting_for_peers: Cell<bool>,

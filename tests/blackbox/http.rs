@@ -59,7 +59,7 @@ fn get(port: u16, path: &str) -> HttpResponse {
 
 /// Starts nodes and waits until they are ready. Returns the nodes, their HTTP ports, and the directory that
 /// holds their data.
-fn start_nodes(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
+pub(crate) fn start_nodes(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> = (0..count).map(|index| Node::new(dir.path(), &index.to_string())).collect();
     let (seeds, http_ports) = (seeds(&nodes), (0..count).map(|_| ports::find_free()).collect::<Vec<u16>>());

@@ -15,6 +15,7 @@ mod amplification;
 mod atomicity;
 mod authentication;
 mod backup;
+mod batching;
 mod bootstrap;
 mod clones;
 mod collections;

@@ -1,0 +1,106 @@
+//! Pipelined and concurrent commands share commits, and keep their meaning when they do.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use crate::http::start_nodes;
+use crate::operator::http_get;
+use crate::support::client::encode;
+use crate::support::{Cluster, Reply};
+
+/// The number of operations that the nodes with `http_ports` have coordinated.
+fn operation_count(http_ports: &[u16]) -> u64 {
+    let metrics = String::from_iter(http_ports.iter().map(|&port| http_get(port, "/metrics").unwrap().1));
+    let counters = metrics.lines().filter(|line| line.starts_with("gyre_operations_total{"));
+    let data_counters = counters.filter(|line| !line.contains("admin"));
+    data_counters.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+}
+
+/// Repeats the commands in `unit`, which are separated by `|`, and replaces `#` with the number of the repetition.
+fn repeat(unit: &str, count: usize) -> Vec<String> {
+    let commands = |index: usize| unit.split('|').map(move |line| line.replace('#', &index.to_string()));
+    (0..count).flat_map(commands).collect()
+}
+
+#[test]
+fn pipelined_transactions_share_their_commits() {
+    const COUNT: usize = 2_000;
+    let (nodes, http_ports, _dir) = start_nodes(3, &[]);
+    for unit in [
+        "MULTI|INCR a#|EXPIRE a# 100|EXEC",
+        "MULTI|INCR hot|PUBLISH channel #|EXEC",
+        "EVAL return(redis.call('incr',KEYS[1])) 1 b#",
+        "MSET c# 1 d# 1",
+        "MGET c# d#",
+    ] {
+        let count_before = operation_count(&http_ports);
+        let replies = nodes[1].client().pipeline(&repeat(unit, COUNT));
+        assert_eq!(replies.iter().find(|reply| matches!(reply, Reply::Error(_))), None);
+        let count = operation_count(&http_ports) - count_before;
+        assert!((1..COUNT as u64 / 2).contains(&count), "{unit}: {count} operations");
+    }
+}
+
+#[test]
+fn pipelined_scripts_run_in_order_even_if_they_declare_different_keys() {
+    let cluster = Cluster::start(5);
+    let replies = cluster.client(0).pipeline(&repeat("EVAL return(redis.call('incr','log')) 1 key#", 200));
+    assert_eq!(replies, Vec::from_iter((1..=200).map(Reply::Integer)));
+}
+
+#[test]
+fn a_pipeline_has_the_same_replies_as_its_commands_one_at_a_time() {
+    let cluster = Cluster::start(3);
+    let lines = repeat(
+        "SET l# 1 NX|DEL l#|DEL l#|HSET h# f 1|EXPIRE h# 900|HINCRBY h# f 2|PERSIST h#|INCR h#|EXPIRE h# 900 XX|\
+         MULTI|INCR n|LPUSH n x|EXEC|INCR n|MSET n # l# 2|MGET n l#|HDEL h# f|EXPIRE h# 900|EXISTS h# l#",
+        30,
+    );
+    let mut client = cluster.client(0);
+    let expected = Vec::from_iter(lines.iter().map(|line| client.run(line)));
+    client.run("SELECT 1");
+    assert_eq!(client.pipeline(&lines), expected);
+}
+
+#[test]
+fn mget_reads_one_snapshot_while_its_keys_are_written() {
+    let (cluster, is_done) = (Cluster::start(5), AtomicBool::new(false));
+    cluster.client(0).run("MSET a 0 b 0 c 0 first 0 second 0");
+    let replies = thread::scope(|scope| {
+        for (node, unit) in
+            [(0, "MSET a # b # c #"), (1, "MSET c -# b -# a -#"), (2, "SET first #|SET second #")]
+        {
+            let (mut client, is_done) = (cluster.client(node), &is_done);
+            scope.spawn(move || {
+                let lines =
+                    repeat(unit, 100_000).into_iter().take_while(|_| !is_done.load(Ordering::Relaxed));
+                lines.for_each(|line| assert_eq!(client.run(&line), Reply::ok()));
+            });
+        }
+        let mut clients = cluster.clients();
+        let replies = Vec::from_iter((0..100).map(|round| clients[round % 5].run("MGET first a b c second")));
+        is_done.store(true, Ordering::Relaxed);
+        replies
+    });
+    for reply in replies {
+        let values =
+            Vec::from_iter(reply.array().into_iter().map(|value| value.text().parse::<i64>().unwrap()));
+        assert!(values[1] == values[2] && values[2] == values[3], "{values:?}");
+        assert!((0..=1).contains(&(values[0] - values[4])), "{values:?}");
+    }
+}
+
+#[test]
+fn an_endless_script_blocks_neither_its_batch_nor_earlier_replies() {
+    let cluster = Cluster::start_with(1, &["--workers", "1", "--script-timeout-ms", "600000"]);
+    let (mut slow, mut other) = (cluster.client(0), cluster.client(0));
+    assert_eq!(slow.run("PING"), other.run("PING"));
+    // The node receives both requests in one event-loop iteration.
+    cluster.nodes[0].freeze_and_wait();
+    let script = encode(&[b"EVAL", b"while true do end", b"1", b"slow"]);
+    slow.send_raw(&[encode(&[b"ECHO", b"early"]), script].concat()).unwrap();
+    other.send_raw(b"MSET a 1 b 2\r\n").unwrap();
+    cluster.nodes[0].thaw();
+    assert_eq!(other.receive().unwrap(), Reply::ok());
+    assert_eq!(slow.receive().unwrap(), Reply::bulk("early"));
+}
