@@ -54,12 +54,8 @@ impl Replicas {
     /// Copies a preference list, truncated to [`PREFERENCE_LIST_LEN_MAX`] entries. Initially, the contact of
     /// every position is its owner.
     pub(crate) fn of(list: &[NodeId], quorum_masks: OwnerMasks) -> Replicas {
-        let mut contacts = [NO_NODE; PREFERENCE_LIST_LEN_MAX];
-        let mut len = 0;
-        for (contact, node) in contacts.iter_mut().zip(list) {
-            *contact = *node;
-            len += 1;
-        }
+        let contacts = std::array::from_fn(|index| list.get(index).copied().unwrap_or(NO_NODE));
+        let len = u8::try_from(list.len().min(PREFERENCE_LIST_LEN_MAX)).expect("the limit fits in a byte");
         let (absent, fallbacks, disk_full_owners, stale, hint_holders) = (0, 0, 0, 0, 0);
         Replicas {
             contacts,
@@ -96,7 +92,7 @@ impl Replicas {
 
     /// The position at which `node` is the contact.
     pub(crate) fn index_of(&self, node: NodeId) -> Option<usize> {
-        self.iter().find(|&(_, replica)| replica == node).map(|(index, _)| index)
+        self.contacts.iter().take(self.len()).position(|&contact| contact == node)
     }
 
     /// The position at which `node` is the contact, unless it is a fallback there.
@@ -394,6 +390,7 @@ impl Environment {
     }
 
     /// The replica set of `slot`, with the replicas that accept no writes marked as absent.
+    #[inline]
     pub(crate) fn replicas_of_slot(&self, slot: Slot) -> Replicas {
         let mut replicas = Replicas::of(self.ring.replicas(slot), self.ring.owner_masks(slot));
         if !self.peers.are_all_writable {
