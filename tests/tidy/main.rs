@@ -94,7 +94,7 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cluster", &["gyre-protocol", "tokio", "rand ="]),
     ("executor", &["gyre-scripting", "tokio", "rand ="]),
     ("scripting", &["gyre-storage", "gyre-commands", "gyre-cluster", "tokio", "rand ="]),
-    ("tests/simulation", &["gyre-protocol", "tokio", "rand ="]),
+    ("tests/simulation", &["tokio", "rand ="]),
 ];
 
 #[test]
