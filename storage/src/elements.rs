@@ -17,6 +17,7 @@ mod patch;
 mod sequence;
 mod small_bytes;
 mod stream_trim;
+mod summary;
 mod watermarks;
 
 use std::borrow::Cow;

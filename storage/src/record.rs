@@ -30,6 +30,7 @@ mod effective_expiry;
 mod elements;
 mod rows;
 mod siblings;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod view;
