@@ -27,7 +27,7 @@ pub struct CollectionCommand {
 }
 
 impl CollectionCommand {
-    /// A step of another command. Clients cannot call it.
+    /// A step of another command. A primary finds it by `name`, in the command table or among the internal commands.
     pub(crate) const fn internal(name: &'static str, run: CollectionHandler) -> Self {
         Self { name, run, elements: ElementAccess::Any, may_add_data: false }
     }
@@ -36,6 +36,14 @@ impl CollectionCommand {
         Self { may_add_data: true, ..self }
     }
 }
+
+/// Sets the random seed of the next command. The primary's own seed changes only once per millisecond, so
+/// consecutive reads would otherwise pick the same elements.
+pub(crate) const SEED: CollectionCommand = CollectionCommand::internal("gyre.seed", |key, args| {
+    let seed = args.first().and_then(|seed| seed.first_chunk()).ok_or(CollectionError::SYNTAX)?;
+    key.set_random_seed(u64::from_le_bytes(*seed));
+    Ok(CollectionReply::Ok)
+});
 
 /// The elements that a command may access. This decides how it runs on a large collection that is on disk.
 #[derive(Clone, Copy, Debug)]
@@ -90,10 +98,10 @@ pub(crate) fn encode_command(name: &[u8], args: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// Extracts the result of a single command from the primary's reply.
+/// Extracts the result of a single command from the primary's reply, ignoring a preceding [`SEED`].
 pub(crate) fn single_result(reply: RmwReply) -> Result<CollectionReply, CommandError> {
     let RmwReply::Replies(results) = reply else { return Err(CommandError::SYNTAX) };
-    Ok(results.into_iter().next().ok_or(CommandError::SYNTAX)??)
+    Ok(results.into_iter().next_back().ok_or(CommandError::SYNTAX)??)
 }
 
 impl From<RmwReply> for Reply {

@@ -51,8 +51,8 @@ pub async fn execute(cx: &impl Keyspace, spec: &CommandSpec, args: &OwnedArgs) -
 async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_>) -> CommandResult {
     let db = cx.db();
     match op {
-        KeyOp::Get => value_reply(&cx.read(db, key).await?, cx.now()),
-        KeyOp::Read { needs_value: true, reply } => reply(&cx.read(db, key).await?, args, cx.now()),
+        KeyOp::Get => value_reply(&cx.read_summary(db, key).await?, cx.now()),
+        KeyOp::Read { needs_value: true, reply } => reply(&cx.read_summary(db, key).await?, args, cx.now()),
         KeyOp::Read { needs_value: false, reply } => reply(&cx.read_metadata(db, key).await?, args, cx.now()),
         KeyOp::Write { value, expiry } => {
             // A transaction turns an expired value into a tombstone itself.
@@ -102,7 +102,14 @@ async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedArgs) -> Com
     let output = {
         let footprint = Footprint::default();
         footprint.add_values(cx, sources.len() * size_of::<KeyView>())?;
-        let records = Records::read(cx, sources.iter().copied(), &footprint).await?;
+        let mut records = Records::read(cx, sources.iter().copied(), &footprint).await?;
+        if records.distinct_records().iter().any(Record::is_summary) {
+            if !cx.is_in_transaction() {
+                // A transaction moves to a node that stores the collection.
+                return Ok(cx.run_as_transaction(args).await);
+            }
+            records.replace_summaries(cx, sources).await?;
+        }
         check_repeated_sources(&records)?;
         let sources: Vec<KeyView> = records.iter().map(|record| collection_of(record, cx)).collect();
         (command.run)(&sources, &argv)?

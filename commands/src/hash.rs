@@ -118,7 +118,7 @@ fn hsetnx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
 }
 
 /// `HGET key field`.
-fn hget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(crate) fn hget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     Ok(args.first().map_or(CollectionReply::Nil, |field| field_value_reply(key, field)))
 }

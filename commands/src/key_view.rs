@@ -380,6 +380,10 @@ impl KeyView {
         ids.into_iter().for_each(|id| self.elements.put(id, None, true));
     }
 
+    pub(crate) fn set_random_seed(&mut self, seed: u64) {
+        self.env.random_seed = seed;
+    }
+
     /// The score of a member of a sorted set.
     pub fn score(&self, name: &[u8]) -> Option<f64> {
         self.get(ElementKind::SortedSet, name).map(Element::score)

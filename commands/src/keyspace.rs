@@ -4,12 +4,12 @@ use futures_util::future::LocalBoxFuture;
 use gyre_protocol::Reply;
 use gyre_storage::{ElementId, KeyRef, Record, UnixMillis};
 
-use crate::collection::{CollectionCommand, ElementAccess, encode_command, single_result};
+use crate::collection::{CollectionCommand, ElementAccess, SEED, single_result};
 use crate::environment::Environment;
 use crate::error::{CommandError, CommandResult, Failure};
 use crate::footprint::Footprint;
 use crate::gather::gather;
-use crate::operation::{Rmw, RmwReply, key_view};
+use crate::operation::{Rmw, RmwReply, key_view, put_command};
 
 /// A key and its value.
 pub type Pair<'a> = (&'a [u8], &'a [u8]);
@@ -32,6 +32,11 @@ pub trait Keyspace: Environment + Sized {
 
     /// Runs a read-modify-write on the key's primary.
     async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError>;
+
+    /// Like [`Keyspace::read`], but may return a [summary](Record::encode_summary) of a collection.
+    async fn read_summary(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
+        Keyspace::read(self, db, key).await
+    }
 
     /// Like [`Keyspace::read`], but the result need only have the key's existence, type and expiry.
     async fn read_metadata(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
@@ -60,7 +65,8 @@ pub trait Keyspace: Environment + Sized {
     }
 
     /// Reads the distinct `keys`, and returns their records in the same order. Adds the records to
-    /// `footprint`, except in a transaction, which counts its reads itself.
+    /// `footprint`, except in a transaction, which counts its reads itself. Like [`Keyspace::read_summary`], may
+    /// return summaries.
     async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {
         let records = gather(keys, async |key| {
             let record = Keyspace::read(self, self.db(), key).await?;
@@ -82,21 +88,23 @@ pub trait Keyspace: Environment + Sized {
 
     /// Runs the read-only `command` on the collection at `key`.
     async fn query(&self, command: CollectionCommand, key: &[u8], args: &[&[u8]]) -> CommandResult {
-        let record =
-            match (self.read_elements(key, || command.elements.named_ids(args)).await, command.elements) {
-                // The primary's random seed changes only once per millisecond, so consecutive commands would
-                // pick the same elements there. Read the whole collection instead.
-                (Err(CommandError::Cluster(Failure::LargeCollection)), ElementAccess::Random) => {
-                    Keyspace::read(self, self.db(), key).await?
+        let record = match self.read_elements(key, || command.elements.named_ids(args)).await {
+            // The primary waits until the collection is loaded.
+            Err(CommandError::Cluster(Failure::LargeCollection)) => {
+                let commands = &mut Vec::new();
+                if let ElementAccess::Random = command.elements {
+                    put_command(
+                        commands,
+                        SEED.name.as_bytes(),
+                        [&self.random_seed().to_le_bytes()[..]].into_iter(),
+                    );
                 }
-                // The primary waits until the collection is loaded.
-                (Err(CommandError::Cluster(Failure::LargeCollection)), _) => {
-                    let commands = &encode_command(command.name.as_bytes(), args);
-                    let reply = self.read_on_primary(key, &Rmw::Collection { commands }).await?;
-                    return Ok(single_result(reply)?.into());
-                }
-                (result, _) => result?,
-            };
+                put_command(commands, command.name.as_bytes(), args.iter().copied());
+                let reply = self.read_on_primary(key, &Rmw::Collection { commands }).await?;
+                return Ok(single_result(reply)?.into());
+            }
+            result => result?,
+        };
         Ok((command.run)(&mut key_view(&record, self.now(), self.random_seed()), args)?.into())
     }
 }
@@ -106,6 +114,7 @@ type Boxed<'a, T> = LocalBoxFuture<'a, Result<T, CommandError>>;
 /// [`Keyspace`] with boxed futures, for the async handlers in the command table, which cannot be generic.
 pub trait DynKeyspace: Environment {
     fn read<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
+    fn read_summary<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
     fn read_metadata<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record>;
     fn peek<'a>(&'a self, db: u8, key: &'a [u8]) -> LocalBoxFuture<'a, Option<Record>>;
     fn write<'a>(
@@ -129,6 +138,10 @@ pub trait DynKeyspace: Environment {
 impl<K: Keyspace> DynKeyspace for K {
     fn read<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record> {
         Box::pin(Keyspace::read(self, db, key))
+    }
+
+    fn read_summary<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record> {
+        Box::pin(Keyspace::read_summary(self, db, key))
     }
 
     fn read_metadata<'a>(&'a self, db: u8, key: &'a [u8]) -> Boxed<'a, Record> {

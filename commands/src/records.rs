@@ -8,7 +8,7 @@ use crate::error::CommandError;
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
 
-/// The records of a command's keys.
+/// The records of a command's keys. A large collection on another node is only a [summary](Record::is_summary).
 pub(crate) struct Records {
     /// One record per key, in the order in which the keys are first named.
     distinct_records: Vec<Record>,
@@ -38,6 +38,20 @@ impl Records {
         let record_indexes = keys.map(index_of).collect();
         let distinct_records = cx.read_many(&distinct_keys, footprint).await?;
         Ok(Records { distinct_records, record_indexes })
+    }
+
+    /// Replaces each summary with the whole record. `keys` are those that were passed to [`Records::read`].
+    pub(crate) async fn replace_summaries(
+        &mut self,
+        cx: &dyn DynKeyspace,
+        keys: &[&[u8]],
+    ) -> Result<(), CommandError> {
+        for (key, index) in keys.iter().zip(&self.record_indexes) {
+            if let Some(record) = self.distinct_records.get_mut(*index).filter(|record| record.is_summary()) {
+                *record = cx.read(cx.db(), key).await?;
+            }
+        }
+        Ok(())
     }
 
     /// The record for each key argument, in argument order. A key that was named twice appears twice.

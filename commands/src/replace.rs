@@ -93,15 +93,11 @@ pub(crate) async fn replace(
     footprint.add_values(cx, collection.elements.len() * ELEMENT_OVERHEAD_BYTES)?;
     let args = replace_args(only_if_absent, expiry, collection);
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-    let result = write_in_db(cx, to.0, to.1, REPLACE.name.as_bytes(), &args).await;
-    let result = match result {
-        // The key holds a string, which must be deleted in the same transaction.
-        Err(CommandError::WRONG_TYPE) if cx.is_in_transaction() => {
-            cx.rmw(to.0, to.1, &Rmw::Delete).await?;
-            write_in_db(cx, to.0, to.1, REPLACE.name.as_bytes(), &args).await?
-        }
-        other => other?,
-    };
+    if cx.is_in_transaction() && !only_if_absent {
+        // One tombstone deletes a value of any type and size. `REPLACE` would write one for each old element.
+        cx.rmw(to.0, to.1, &Rmw::Delete).await?;
+    }
+    let result = write_in_db(cx, to.0, to.1, REPLACE.name.as_bytes(), &args).await?;
     Ok(result == CollectionReply::Ok)
 }
 

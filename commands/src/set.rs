@@ -4,7 +4,7 @@ use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{Element, ElementKind};
 
 use crate::args;
-use crate::collection::NameArgs;
+use crate::collection::{CollectionCommand, NameArgs};
 use crate::error::CommandResult;
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
@@ -12,7 +12,7 @@ use crate::random::{sample_distinct, sample_reply};
 use crate::reply::{CollectionError, CollectionReply};
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
-use crate::value::{read_collection, write};
+use crate::value::{collection_of, write};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -142,13 +142,14 @@ fn srandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Col
 /// `SMOVE source destination member`.
 async fn smove(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let (from, to, member) = (args.get(1), args.get(2), args.get(3));
-    let source = read_collection(cx, from).await?;
+    let source = collection_of(&cx.read_summary(cx.db(), from).await?, cx);
     if source.is_absent() {
         return Ok(Reply::Integer(0));
     }
     source.check_kind(ElementKind::Set)?;
-    read_collection(cx, to).await?.check_kind(ElementKind::Set)?;
-    let is_member = source.get(ElementKind::Set, member).is_some();
+    collection_of(&cx.read_summary(cx.db(), to).await?, cx).check_kind(ElementKind::Set)?;
+    let sismember = CollectionCommand::internal("sismember", sismember);
+    let is_member = cx.query(sismember, from, &[member]).await? == Reply::Integer(1);
     if is_member && from != to {
         write(cx, from, b"srem", &[member]).await?;
         write(cx, to, b"sadd", &[member]).await?;

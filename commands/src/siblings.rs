@@ -43,7 +43,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// the same form in RESP2 and RESP3.
 async fn get(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let key = args.get(1);
-    let record = cx.read(cx.db(), key).await?;
+    let record = cx.read_summary(cx.db(), key).await?;
     if record.collection_kind(cx.now()).is_some() {
         return Err(CommandError::WRONG_TYPE);
     }

@@ -4,6 +4,8 @@
 //! them. If the commit finds that a key has changed since it was read, the commands run again in a new attempt,
 //! so they must have no visible effect before the commit.
 
+mod remote;
+
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use futures_util::stream::{self, StreamExt};
 use gyre_cluster::coordinator::Coordinator;
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::level::{Consistency, Level};
+use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::rmw::Rmw;
 use gyre_cluster::time::{MonoMicros, Now};
@@ -20,6 +23,8 @@ use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, Store};
 use hashbrown::HashSet;
 
 use crate::watch::WatchedKey;
+
+pub use remote::{REMOTE_KEY_MARKER, fetch_summary, serve_remote_key};
 
 /// An attempt yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(5);
@@ -48,6 +53,9 @@ pub trait KeyAccess {
 
     /// Runs [`Coordinator::read`].
     fn read_replicas(&self, key: KeyRef<'_>, level: Level) -> impl Future<Output = Outcome>;
+
+    /// Has `node` pass `request` to [`serve_remote_key`]. Returns `None` if there is no response.
+    fn call(&self, node: NodeId, request: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>>;
 
     /// Lets the worker serve other clients.
     fn yield_now(&self) -> impl Future<Output = ()>;
@@ -87,6 +95,8 @@ pub(crate) enum Interruption {
     StaleRead,
     /// The attempt needs this large collection, which this node does not store.
     RemoteCollection(KeyBuf),
+    /// A collection on another node has changed between two accesses by the attempt.
+    RemoteKeyChanged,
 }
 
 /// The state of one attempt. `S` is the host's [`KeyAccess::AttemptState`].
@@ -139,16 +149,30 @@ impl<S: Default> Attempt<S> {
     }
 
     /// Reads `key`, including the attempt's own writes. The outcome is a record or a failure.
+    ///
+    /// For a large collection on another node, [`Projection::NO_ELEMENTS`] returns a
+    /// [summary](Record::encode_summary), [`Projection::Whole`] fetches the record, and any other projection fails
+    /// with [`Failure::LargeCollection`]. The caller can then run its query through [`Attempt::rmw`].
     pub async fn read(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> Outcome {
         if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
             return Outcome::Failed(INTERRUPTED);
+        }
+        if self.write_set.borrow().is_remote(key) && key.projection != Projection::NO_ELEMENTS {
+            let kind = |record: &Record| record.collection_kind(self.started_at().wall);
+            let has_elements = self.write_set.borrow().get(key).and_then(kind).is_some();
+            if has_elements && key.projection != Projection::Whole {
+                return Outcome::Failed(Failure::LargeCollection);
+            }
+            if has_elements && !Box::pin(self.fetch_whole(host, key)).await {
+                return Outcome::Failed(INTERRUPTED);
+            }
         }
         Outcome::Record(
             self.write_set.borrow().get(key).expect("the key was read").clone().detach_from_cache(),
         )
     }
 
-    /// Reads `keys` concurrently, and returns their records in the same order.
+    /// Reads `keys` concurrently, and returns their records or summaries in the same order.
     ///
     /// # Errors
     /// The attempt has been interrupted.
@@ -184,24 +208,37 @@ impl<S: Default> Attempt<S> {
             self.abort(Reply::error(Failure::ClockUnverified.to_string()));
             return Outcome::Failed(INTERRUPTED);
         }
+        let needs_elements = !matches!(rmw, Rmw::Set { .. } | Rmw::Delete);
+        let result = if needs_elements && self.write_set.borrow().is_remote(key) {
+            Box::pin(self.rmw_remotely(host, key, rmw)).await
+        } else {
+            self.update(host, key, |write_set, env| write_set.apply_rmw(key, rmw, env))
+        };
+        match result {
+            Some(Err(error)) if error.exceeds_key_name_limit() => self.abort(Reply::error(error.to_string())),
+            Some(result) => return result.map_or_else(Outcome::Rejected, Outcome::RmwDone),
+            None => {}
+        }
+        Outcome::Failed(INTERRUPTED)
+    }
+
+    /// Runs `change`, which may write `key`. Aborts and returns `None` if its rows exceed the memory budget.
+    #[inline]
+    fn update<R>(
+        &self,
+        host: &impl KeyAccess<AttemptState = S>,
+        key: KeyRef<'_>,
+        change: impl FnOnce(&mut WriteSet, &WriteSetEnv<'_>) -> R,
+    ) -> Option<R> {
         let (write_set, now) = (&mut *self.write_set.borrow_mut(), self.started_at());
         let old_bytes = write_set.written_bytes();
         let result = host.inspect(|core| {
             let version_after = &|previous| core.new_version_after(now, previous);
-            let env = WriteSetEnv {
-                now: now.wall,
-                actor: core.actor(),
-                writer_id: core.writer_id(key),
-                version_after,
-            };
-            write_set.apply_rmw(key, rmw, &env)
+            let (actor, writer_id) = (core.actor(), core.writer_id(key));
+            change(write_set, &WriteSetEnv { now: now.wall, actor, writer_id, version_after })
         });
-        match (host.charge_resize(&self.state, old_bytes, write_set.written_bytes()), result) {
-            (Err(error), _) => self.abort(error),
-            (_, Err(error)) if error.exceeds_key_name_limit() => self.abort(Reply::error(error.to_string())),
-            (_, result) => return result.map_or_else(Outcome::Rejected, Outcome::RmwDone),
-        }
-        Outcome::Failed(INTERRUPTED)
+        let charge = host.charge_resize(&self.state, old_bytes, write_set.written_bytes());
+        charge.map(|()| result).map_err(|error| self.abort(error)).ok()
     }
 
     /// Adds `keys` to the read set concurrently. If they were read one at a time, each read would wait
@@ -271,22 +308,30 @@ impl<S: Default> Attempt<S> {
         if self.is_interrupted() {
             return;
         }
-        let may_move = self.may_move && !host.inspect(|core| core.is_replica_of(key));
-        let key = key.with_projection(if may_move { Projection::WholeIfReady } else { Projection::Whole });
-        let mut level = self.read_level;
-        match self.read_source {
-            ReadSource::OneReplica => level.consistency = Consistency::One,
-            ReadSource::ClientLevel => {}
+        let is_local = host.inspect(|core| core.is_replica_of(key));
+        let key = key.with_projection(if is_local { Projection::Whole } else { Projection::WholeIfReady });
+        if self.read_source == ReadSource::AllReplicas {
             // This read fails if a replica is down, which is harmless: the commit cannot use that replica.
-            ReadSource::AllReplicas => drop(host.read_replicas(key, Level::strict(Consistency::All)).await),
+            host.read_replicas(key, Level::strict(Consistency::All)).await;
         }
-        match host.read_replicas(key, level).await {
+        match host.read_replicas(key, self.level()).await {
             Outcome::Record(record) => self.add_to_read_set(host, key, record),
-            Outcome::Failed(Failure::LargeCollection) if may_move => {
+            Outcome::Failed(Failure::LargeCollection) if !is_local && self.may_move => {
                 self.interrupt(Interruption::RemoteCollection(KeyBuf::of(key)));
+            }
+            Outcome::Failed(Failure::LargeCollection) if !is_local => {
+                Box::pin(self.add_remote_key(host, key)).await;
             }
             Outcome::Failed(failure) => self.abort(Reply::error(failure.to_string())),
             other => unreachable!("unexpected outcome of a read: {other:?}"),
+        }
+    }
+
+    /// The level at which the attempt reads.
+    fn level(&self) -> Level {
+        match self.read_source {
+            ReadSource::OneReplica => Level { consistency: Consistency::One, ..self.read_level },
+            ReadSource::ClientLevel | ReadSource::AllReplicas => self.read_level,
         }
     }
 
@@ -323,7 +368,8 @@ impl<S: Default> Attempt<S> {
         watched: &[WatchedKey],
     ) -> bool {
         for key in watched {
-            let Outcome::Record(record) = self.read(host, KeyRef::new(key.db, &key.key)).await else {
+            let key_ref = KeyRef::new(key.db, &key.key).with_projection(Projection::NO_ELEMENTS);
+            let Outcome::Record(record) = self.read(host, key_ref).await else {
                 return false;
             };
             if !key.is_unchanged(&record, self.started_at().wall, host.store().flush_version(key.db)) {

@@ -152,8 +152,8 @@ impl<H: Host> Batch<'_, H> {
                     self.read_source = self.fresh_read_source();
                 }
                 None if self.remove_abandoned_entries().await => {}
-                None => {
-                    if let Some(result) = self.commit(&attempt).await {
+                interruption @ (None | Some(Interruption::RemoteKeyChanged)) => {
+                    if let Some(result) = self.commit(&attempt, interruption.is_none()).await {
                         return result;
                     }
                     commit_count += 1;
@@ -225,8 +225,14 @@ impl<H: Host> Batch<'_, H> {
     }
 
     /// Commits `attempt`. Returns `None` if the batch must run again.
-    async fn commit(&mut self, attempt: &Attempt<H::AttemptState>) -> Option<BatchResult> {
+    ///
+    /// Unless the attempt `is_complete`, only validates its reads. The conflict that this finds gives the next
+    /// attempt its priority, without which a frequently written remote key would starve the batch.
+    async fn commit(&mut self, attempt: &Attempt<H::AttemptState>, is_complete: bool) -> Option<BatchResult> {
         self.written_keys = attempt.write_set.borrow().written_keys().map(|(key, ..)| key.clone()).collect();
+        if !is_complete {
+            attempt.write_set.borrow_mut().discard_rows();
+        }
         let (parts, retry_id) = (attempt.write_set.borrow_mut().take_parts(), self.retry_id.take());
         let (outcome, receipt) = if parts.is_empty() && retry_id.is_none() {
             (Outcome::Committed, None)
@@ -234,7 +240,7 @@ impl<H: Host> Batch<'_, H> {
             let has_fresh_reads = self.read_source != ReadSource::OneReplica;
             self.host.commit(Commit { parts, levels: self.levels, has_fresh_reads, retry_id }).await
         };
-        if let Some(receipt) = receipt {
+        if let Some(receipt) = receipt.filter(|_| is_complete) {
             let writers = self
                 .entries
                 .iter()
@@ -242,6 +248,10 @@ impl<H: Host> Batch<'_, H> {
             writers.for_each(|entry| entry.host.add_receipt(receipt));
         }
         Some(match outcome {
+            Outcome::Committed if !is_complete => {
+                self.read_source = self.fresh_read_source();
+                return None;
+            }
             Outcome::Committed => match self.host.after_commit(attempt, &self.written_keys).await {
                 Ok(()) => BatchResult::Done,
                 Err(error) => self.fail_executed(&error),

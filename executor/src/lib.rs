@@ -23,7 +23,7 @@ mod scheduler;
 mod watch;
 pub mod wire;
 
-pub use attempt::{Attempt, KeyAccess};
+pub use attempt::{Attempt, KeyAccess, REMOTE_KEY_MARKER, fetch_summary, serve_remote_key};
 pub use chain::{RmwChain, RmwStep};
 pub use forwarding::{AwaitedTransactions, ForwardedBy};
 pub use host::{Commit, Destination, Host};

@@ -1,6 +1,7 @@
 //! Chooses how a command is replicated.
 
 use gyre_commands::spec::KeyEvents;
+use gyre_commands::stream::StreamReadRequest;
 use gyre_commands::{CommandError, CommandSpec, Flags, Handler, KeyEnv, KeyOp, Traits};
 use gyre_protocol::Args;
 
@@ -33,9 +34,7 @@ impl<'a> Plan<'a> {
             Handler::Key(operation) if !has_events => Plan::Operation(operation(args, env)?),
             Handler::EachKey(operation) if !has_events && args.len() == 2 => Plan::Operation(operation()),
             Handler::Collection(_) if !has_events => Plan::Collection,
-            _ if !command.flags.contains(Flags::BLOCKING) && needs_transaction(command, args, enabled) => {
-                Plan::Transaction
-            }
+            _ if !may_block(command, args) && needs_transaction(command, args, enabled) => Plan::Transaction,
             _ => Plan::Handler,
         })
     }
@@ -47,8 +46,16 @@ impl<'a> Plan<'a> {
 pub fn needs_transaction(command: &CommandSpec, args: Args<'_>, enabled: KeyEvents) -> bool {
     command.runs_script()
         || command.has(Traits::MULTI_STEP)
-        || command.is_data_command()
-            && !command.flags.contains(Flags::BLOCKING)
-            && command.keys(args).nth(1).is_some()
+        || command.is_data_command() && !may_block(command, args) && command.keys(args).nth(1).is_some()
         || command.enabled_events(enabled).is_some() && !command.flags.contains(Flags::NO_MULTI)
+}
+
+/// Whether `command` counts as blocking. `XREAD`, the only read-only one that can block, does so only with `BLOCK`.
+fn may_block(command: &CommandSpec, args: Args<'_>) -> bool {
+    let has_block_option = || {
+        StreamReadRequest::parse(&Vec::from_iter(args.from(1)), false)
+            .is_ok_and(|read| read.block_ms.is_some())
+    };
+    command.flags.contains(Flags::BLOCKING)
+        && (!command.flags.contains(Flags::READONLY) || has_block_option())
 }

@@ -12,7 +12,8 @@ use futures_util::future::select_all;
 use gyre_commands::environment::{Attempt, Environment, Wait};
 use gyre_commands::error::ErrorCode;
 use gyre_commands::footprint::Footprint;
-use gyre_commands::{CommandError, table};
+use gyre_commands::stream::NEWEST_ENTRY;
+use gyre_commands::{CommandError, Keyspace, table};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::ElementKind;
 use tokio::time::Instant;
@@ -21,7 +22,7 @@ use crate::client::acl::{CommandOrigin, Denial};
 use crate::client::registry::UnblockReason;
 use crate::client::rpc;
 use crate::client::state::CommandContext;
-use crate::worker::wait_queues::{WaitCondition, newest_entry};
+use crate::worker::wait_queues::WaitCondition;
 
 /// The delay before a retry after an `UNAVAILABLE` error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -92,8 +93,10 @@ pub async fn wait(
         let mut conditions = Vec::new();
         if kind == ElementKind::Stream {
             for key in keys {
-                let record = cx.read(cx.db(), key).await?;
-                conditions.push(WaitCondition { kind, last_seen_entry: Some(newest_entry(&record)) });
+                let reply = Keyspace::query(cx, NEWEST_ENTRY, key, &[]).await?;
+                let timestamp =
+                    if let Reply::Integer(timestamp) = reply { timestamp.cast_unsigned() } else { 0 };
+                conditions.push(WaitCondition { kind, last_seen_entry: Some(timestamp) });
             }
             // The wait below ends only for entries that are newer than those just read. So retry first, in
             // case an entry was added between the last attempt and that read.

@@ -3,14 +3,14 @@
 //! In this file, *caching* and *tracking* refer to client-side caching (`CLIENT TRACKING`).
 
 mod keyspace;
+mod reads;
 mod receipts;
 
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use gyre_cluster::coordinator::{HotKey, ReadMode};
-use gyre_cluster::level::Level;
+use gyre_cluster::coordinator::HotKey;
 use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome, ReplicaState};
@@ -21,7 +21,7 @@ use gyre_cluster::tracking::{ClientId, Invalidation, TrackingTable, UNKNOWN_VERS
 use gyre_commands::{CommandError, CommandSpec, table};
 use gyre_executor::{ClientOptions, Request};
 use gyre_protocol::{Args, OwnedArgs, Reply};
-use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis, Version};
+use gyre_storage::{KeyRef, UnixMillis, Version};
 
 use crate::client::acl::{CommandOrigin, Denial, User, UserId, authorize};
 use crate::client::databases::is_client_db;
@@ -209,104 +209,6 @@ impl CommandContext {
         self.transaction
             .as_ref()
             .map_or_else(|| self.worker.now().wall, |transaction| transaction.started_at().wall)
-    }
-
-    /// Reads the record of `key` in database `db`, at the connection's read level.
-    pub async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
-        self.read_at_level(KeyRef::new(db, key), ReadMode::Record, self.levels.read_level()).await
-    }
-
-    /// As [`CommandContext::read`], but the result may omit the value of a long string. The result still has
-    /// the same digest as the complete record.
-    pub async fn read_for_digest(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
-        self.read_at_level(KeyRef::new(db, key), ReadMode::Versions, self.levels.read_level()).await
-    }
-
-    /// As [`CommandContext::read`], but the result may omit values and elements. Use it only to check the
-    /// key's existence, type and expiry.
-    pub async fn read_metadata(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
-        self.read_elements(db, key, ReadMode::Versions, || Some(Vec::new())).await
-    }
-
-    /// As [`CommandContext::read`], for a command that needs only some elements. If the key holds a large
-    /// collection that is not in memory, reads only the elements whose IDs `element_ids` returns. If
-    /// `element_ids` returns `None` for such a collection, fails with [`Failure::LargeCollection`].
-    pub async fn read_elements(
-        &self,
-        db: u8,
-        key: &[u8],
-        read_mode: ReadMode,
-        element_ids: impl FnOnce() -> Option<Vec<ElementId>>,
-    ) -> Result<Record, CommandError> {
-        self.read_projection(KeyRef::new(db, key), (read_mode, self.levels.read_level()), element_ids).await
-    }
-
-    /// As [`CommandContext::read_elements`], at the given `level`. A [`Projection`] specifies which part of a
-    /// record a read returns.
-    async fn read_projection(
-        &self,
-        key: KeyRef<'_>,
-        (read_mode, level): (ReadMode, Level),
-        element_ids: impl FnOnce() -> Option<Vec<ElementId>>,
-    ) -> Result<Record, CommandError> {
-        if self.is_result_cached {
-            // A client that caches the result must be notified of a change to any part of the key, so the
-            // whole record is read.
-            return self.read_at_level(key, read_mode, level).await;
-        }
-        let result =
-            self.read_at_level(key.with_projection(Projection::WholeIfReady), read_mode, level).await;
-        let Err(CommandError::Cluster(Failure::LargeCollection)) = result else { return result };
-        let Some(element_ids) = element_ids() else { return result };
-        let mut bytes = Vec::new();
-        element_ids.into_iter().for_each(|element_id| element_id.put(&mut bytes));
-        match self.read_at_level(key.with_projection(Projection::Elements(&bytes)), read_mode, level).await {
-            Err(CommandError::Cluster(Failure::LargeCollection)) => {
-                self.read_at_level(key, read_mode, level).await
-            }
-            result => result,
-        }
-    }
-
-    pub(super) async fn read_at_level(
-        &self,
-        key: KeyRef<'_>,
-        read_mode: ReadMode,
-        level: Level,
-    ) -> Result<Record, CommandError> {
-        let tracking_handle = self.caches_key(key).then(|| self.begin_tracking(key));
-        let outcome = self.fetch(key, read_mode, level).await;
-        if let Some(handle) = tracking_handle {
-            let record = if let Outcome::Record(record) = &outcome { Some(record) } else { None };
-            if !self.shared().tracking_table.lock().finish_read(key.hash64(), handle, record, self.now()) {
-                self.effects.invalidations.borrow_mut().push(Invalidation::key(handle, key.key.to_vec()));
-            }
-        }
-        match outcome {
-            Outcome::Record(record) => {
-                self.connections.metrics.count_lookup(record.is_live(self.now()));
-                Ok(record)
-            }
-            other => Err(outcome_error(other)),
-        }
-    }
-
-    /// As [`CommandContext::read_for_digest`], but does not count as a keyspace hit or miss, and does not
-    /// track the key for the client. Returns `None` if the read fails.
-    pub async fn peek(&self, db: u8, key: &[u8]) -> Option<Record> {
-        let outcome = self.fetch(KeyRef::new(db, key), ReadMode::Versions, self.levels.read_level()).await;
-        if let Outcome::Record(record) = outcome { Some(record) } else { None }
-    }
-
-    async fn fetch(&self, key: KeyRef<'_>, read_mode: ReadMode, level: Level) -> Outcome {
-        match &self.transaction {
-            Some(transaction) => transaction.read(self, key).await,
-            None => {
-                self.worker
-                    .execute(|core, shell, now, tag| core.read(shell, now, tag, key, read_mode, level))
-                    .await
-            }
-        }
     }
 
     /// Performs a blind write at the connection's write level. `value` is a string, or `None` for a

@@ -106,6 +106,10 @@ impl Keyspace for CommandContext {
         CommandContext::read(self, db, key).await
     }
 
+    async fn read_summary(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
+        CommandContext::read_summary(self, KeyRef::new(db, key), ReadMode::Record).await
+    }
+
     async fn read_metadata(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         CommandContext::read_metadata(self, db, key).await
     }
@@ -137,7 +141,7 @@ impl Keyspace for CommandContext {
     }
 
     async fn read_on_primary(&self, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
-        self.without_receipts().run_on_primary(KeyRef::new(self.db(), key), rmw).await
+        self.query_primary(KeyRef::new(self.db(), key), rmw).await
     }
 
     async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {
@@ -148,8 +152,8 @@ impl Keyspace for CommandContext {
             return Ok(records);
         }
         let records = gather(keys, async |key| {
-            let record = self.read_at_level(key, ReadMode::Record, self.levels().read_level()).await?;
-            if self.transaction().is_none() {
+            let record = self.read_summary(key, ReadMode::Record).await?;
+            if self.transaction().is_none() && !record.is_summary() {
                 footprint.add_read(self, key, &record)?;
             }
             Ok(record)

@@ -120,6 +120,11 @@ pub async fn call(
     args.iter().for_each(|arg| writer.bulk(arg));
     // An RPC is sent in the same kind of message as a forwarded transaction. The receiver tells the two apart
     // by the name of the RPC.
+    call_encoded(worker, node, request).await
+}
+
+/// Like [`call`], for a `request` that is already encoded.
+pub async fn call_encoded(worker: &Rc<Worker>, node: NodeId, request: Vec<u8>) -> Option<Vec<u8>> {
     match worker
         .execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, request))
         .await

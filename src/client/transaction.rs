@@ -13,7 +13,10 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::Now;
 use gyre_cluster::wire::{Malformed, Reader};
 use gyre_commands::{CommandError, CommandSpec};
-use gyre_executor::{Commit, Destination, Host, KeyAccess, Request, Requirements, Transaction, wire};
+use gyre_executor::{
+    Commit, Destination, Host, KeyAccess, REMOTE_KEY_MARKER, Request, Requirements, Transaction,
+    serve_remote_key, wire,
+};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, Store};
 use tokio::sync::oneshot;
@@ -24,6 +27,7 @@ use crate::client::acl::{CommandOrigin, UserId};
 use crate::client::acl_refresh::{refresh, refresh_users_on_all_nodes};
 use crate::client::context::RunCommand;
 use crate::client::rpc_server::RpcRequest;
+use crate::client::settings::SessionSettings;
 use crate::client::state::{Attempt, AttemptState, CommandContext, Connections, PendingMessage};
 use crate::client::{channels, handlers, notifications, rpc};
 use crate::worker::Worker;
@@ -120,6 +124,11 @@ impl KeyAccess for CommandContext {
     fn read_replicas(&self, key: KeyRef<'_>, level: Level) -> impl Future<Output = Outcome> {
         self.worker()
             .execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, level))
+    }
+
+    async fn call(&self, node: NodeId, request: Vec<u8>) -> Option<Vec<u8>> {
+        self.worker().wait_for_send_capacity(request.len()).await;
+        rpc::call_encoded(self.worker(), node, request).await
     }
 
     fn yield_now(&self) -> impl Future<Output = ()> {
@@ -252,6 +261,12 @@ impl Connections {
                 cx.encode_effects(&mut response);
                 wire::put_replies(&mut response, &replies, resp);
                 respond(cx.worker(), origin, response);
+            });
+        } else if bytes.starts_with(&[REMOTE_KEY_MARKER]) {
+            let levels = SessionSettings::new(0, &worker.node().config.load()).levels;
+            let (cx, request) = (CommandContext::without_connection(worker, self, 0, levels), bytes.to_vec());
+            tokio::task::spawn_local(async move {
+                respond(cx.worker(), origin, serve_remote_key(&cx, &request).await.unwrap_or_default());
             });
         } else if let Some(rpc) = RpcRequest::decode(bytes) {
             tokio::task::spawn_local(async move { respond(&worker, origin, rpc.run(&worker, &self).await) });

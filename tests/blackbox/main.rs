@@ -26,6 +26,7 @@ mod health;
 mod http;
 mod import;
 mod large;
+mod locality;
 mod memory;
 mod monitoring;
 mod operator;

@@ -1,5 +1,7 @@
 //! The read set and write set of a running transaction.
 
+mod remote;
+
 use std::ops::Range;
 
 use gyre_storage::{Cell, KeyRef, KeysPage, LiveKey, Projection, Record, SlotSet, UnixMillis, Version};
@@ -9,6 +11,8 @@ use super::TransactionPart;
 use crate::key::KeyBuf;
 use crate::rmw::{self, Rmw, RmwError, RmwReply, limits};
 use crate::topology::DatabaseRange;
+
+pub use remote::Evaluation;
 
 /// A transaction's read set as well as its write set. For each key that the transaction has read or written,
 /// it holds the record as first read, and the record with the transaction's own writes applied.
@@ -28,6 +32,8 @@ pub struct WriteSet {
     /// The `FLUSHDB` and `FLUSHALL` commands that the transaction has executed, oldest first, with at most
     /// one for each range of databases. Each has a *flush version*, and deletes all rows up to that version.
     flushes: Vec<(DatabaseRange, Version)>,
+    /// Whether any key is or was remote.
+    has_remote_keys: bool,
 }
 
 #[derive(Debug)]
@@ -41,6 +47,8 @@ struct Entry {
     current: Record,
     /// The rows that the transaction has written.
     written_rows: Record,
+    /// `Some` for a remote key, whose `current` is a summary: what further evaluations may cost.
+    remote_budget_bytes: Option<usize>,
 }
 
 /// The context in which a transaction applies a read-modify-write.
@@ -61,6 +69,7 @@ pub struct WriteSetEnv<'a> {
 
 impl Entry {
     fn replace_current(&mut self, record: Record) {
+        self.remote_budget_bytes = None;
         self.original.get_or_insert(std::mem::replace(&mut self.current, record));
     }
 }
@@ -106,11 +115,18 @@ impl WriteSet {
         };
         self.positions.insert_unique(key.hash64(), (key.hash64(), self.entries.len()), |(hash, _)| *hash);
         let key = KeyBuf::of(key.with_projection(Projection::Whole));
-        self.entries.push(Entry { key, read_digest, original, current, written_rows: Record::ABSENT });
+        self.entries.push(Entry {
+            key,
+            read_digest,
+            original,
+            current,
+            written_rows: Record::ABSENT,
+            remote_budget_bytes: None,
+        });
     }
 
     /// Applies `rmw` to `key`. The key must have been added with [`WriteSet::add_to_read_set`], and `rmw`
-    /// must not carry a causal context.
+    /// must not carry a causal context. On a remote key, it must be a `Set` or a `Delete`.
     ///
     /// # Errors
     /// If the operation cannot be applied to the key's record, for example because the key has the wrong
@@ -148,6 +164,7 @@ impl WriteSet {
                 entry.written_rows = Record::from_row(&row);
                 entry.replace_current(entry.written_rows.clone());
             } else {
+                debug_assert!(entry.remote_budget_bytes.is_none(), "a summary cannot be modified");
                 entry.original.get_or_insert_with(|| entry.current.clone());
                 entry.current.add(&row);
                 entry.written_rows.add(&row);

@@ -75,7 +75,7 @@ async fn bitfield_ro(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
 }
 
 async fn read_fields(cx: &dyn DynKeyspace, key: &[u8], steps: &[BitSubcommand]) -> CommandResult {
-    with_string(&cx.read(cx.db(), key).await?, cx.now(), |text| {
+    with_string(&cx.read_summary(cx.db(), key).await?, cx.now(), |text| {
         let text = text.unwrap_or_default();
         Reply::Array(steps.iter().map(|step| Reply::Integer(step.field.get_chunked(text))).collect())
     })

@@ -2,16 +2,19 @@
 
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{
-    EMBSTR_BYTES_MAX, Element, ElementKind, Elements, Record, StringEncoding, UnixMillis, ValueView,
-    parse_integer,
+    EMBSTR_BYTES_MAX, Element, ElementKind, Record, StringEncoding, UnixMillis, ValueView, parse_integer,
 };
 
 use crate::args::is_keyword;
+use crate::collection::CollectionCommand;
 use crate::error::{CommandError, CommandResult};
+use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::options::integer;
+use crate::reply::CollectionReply;
 use crate::spec::key_spec::keys;
 use crate::spec::{CommandSpec, Group, Handler};
+use crate::value::collection_of;
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -45,6 +48,12 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Generic.help("object|help").since("6.2.0"),
 ];
 
+/// `OBJECT ENCODING` of a collection.
+pub(crate) const ENCODING: CollectionCommand = CollectionCommand::internal("gyre.encoding", |key, _| {
+    let encoding = collection_encoding(key);
+    Ok(if encoding.is_empty() { CollectionReply::Nil } else { CollectionReply::bytes(encoding.as_bytes()) })
+});
+
 const FREQUENCY_NOT_TRACKED: CommandError = CommandError::text(
     "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
      between policies at runtime LRU and LFU data will take some time to adjust.",
@@ -72,19 +81,22 @@ enum ObjectSubcommand {
 
 /// `OBJECT ENCODING|FREQ|IDLETIME|REFCOUNT key`: null for a key that does not exist.
 async fn object(cx: &dyn DynKeyspace, args: &OwnedArgs, subcommand: ObjectSubcommand) -> CommandResult {
-    let record = cx.read(cx.db(), args.get(2)).await?;
+    let record = cx.read_summary(cx.db(), args.get(2)).await?;
     let now = cx.now();
     if !record.is_live(now) {
         return Ok(Reply::Null);
     }
     Ok(match subcommand {
+        ObjectSubcommand::Encoding if record.is_summary() && record.collection_kind(now).is_some() => {
+            cx.query(ENCODING, args.get(2), &[]).await?
+        }
         // Avoid assembling a long string from its chunks.
         ObjectSubcommand::Encoding if record.text(now).is_some_and(|text| text.len() > EMBSTR_BYTES_MAX) => {
             Reply::text("raw")
         }
         ObjectSubcommand::Encoding => Reply::text(match record.view(now).and_then(ValueView::text) {
             Some(value) => string_encoding(&value, record.encoding(now)),
-            None => record.elements().map_or("", collection_encoding),
+            None => collection_encoding(&collection_of(&record, cx)),
         }),
         ObjectSubcommand::Frequency => return Err(FREQUENCY_NOT_TRACKED),
         ObjectSubcommand::IdleTime => Reply::Integer(idle_seconds(&record, now)),
@@ -101,7 +113,7 @@ async fn memory_usage(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
             return Err(CommandError::SYNTAX);
         }
     }
-    let record = cx.read(cx.db(), args.get(2)).await?;
+    let record = cx.read_summary(cx.db(), args.get(2)).await?;
     if !record.is_live(cx.now()) {
         return Ok(Reply::Null);
     }
@@ -117,8 +129,8 @@ fn string_encoding(value: &[u8], stored_encoding: Option<StringEncoding>) -> &'s
 }
 
 /// The encoding that Redis would use for these elements, with its default `*-max-listpack-*` settings.
-fn collection_encoding(elements: &Elements) -> &'static str {
-    let Some(kind) = elements.kind() else { return "" };
+fn collection_encoding(elements: &KeyView) -> &'static str {
+    let Some(kind) = ElementKind::TYPES.into_iter().find(|kind| elements.len(*kind) > 0) else { return "" };
     let element_bytes = |element: &Element| element.name().len().max(element.value().len());
     let fits_in_listpack = |count_max, bytes_max| {
         let mut element_iter = elements.iter(kind, 0);
@@ -143,7 +155,7 @@ fn collection_encoding(elements: &Elements) -> &'static str {
     }
 }
 
-fn all_integers(set: &Elements) -> bool {
+fn all_integers(set: &KeyView) -> bool {
     set.iter(ElementKind::Set, 0).all(|member| parse_integer(member.name()).is_some())
 }
 

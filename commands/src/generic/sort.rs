@@ -6,8 +6,10 @@ use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{ElementKind, ValueView};
 
 use crate::args::is_keyword;
+use crate::collection::CollectionCommand;
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
+use crate::hash::hget;
 use crate::keyspace::DynKeyspace;
 use crate::multi_key::NewCollection;
 use crate::records::Records;
@@ -22,21 +24,22 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Generic.command("sort", -2, Handler::Keys(|cx, args| Box::pin(sort(cx, args, true))))
         .flags("write denyoom movablekeys").acl("set sortedset list dangerous")
         .key_specs(&[key("RO access"), derived_keys("RO access"), key_anywhere_after("STORE", "OW update")])
-        .with(Traits::BARRIER).events('l', |log| log.replaced("sortstore"))
+        .with(Traits::BARRIER).with(Traits::MULTI_STEP).events('l', |log| log.replaced("sortstore"))
         .arguments("key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA] [STORE destination:key]")
         .since("1.0.0")
         .complexity("O(N log N) for N elements, plus one read per element for each BY or GET option")
         .summary("Order a collection's elements numerically, alphabetically or by other keys' values, and optionally store them as a list"),
     Group::Generic.command("sort_ro", -2, Handler::Keys(|cx, args| Box::pin(sort(cx, args, false))))
         .flags("readonly movablekeys").acl("set sortedset list dangerous")
-        .key_specs(&[key("RO access"), derived_keys("RO access")]).with(Traits::BARRIER)
+        .key_specs(&[key("RO access"), derived_keys("RO access")])
+        .with(Traits::BARRIER).with(Traits::MULTI_STEP)
         .arguments("key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA]")
         .since("7.0.0")
         .complexity("O(N log N) for N elements, plus one read per element for each BY or GET option")
         .summary("Like SORT, but without STORE"),
 ];
 
-/// The maximum number of lookups that are performed at a time, which limits the number of records in memory.
+/// The maximum number of lookups that are performed at a time.
 /// A *lookup* reads a string or a hash field whose name is derived from the pattern of a `BY` or `GET`
 /// option.
 const LOOKUPS_PER_BATCH: usize = 512;
@@ -104,9 +107,16 @@ async fn look_up(
         let records_footprint = Footprint::default();
         let records =
             Records::read(cx, lookups.iter().map(|lookup| &lookup.key[..]), &records_footprint).await?;
-        for (SortLookup { field, .. }, record) in lookups.iter().zip(records.iter()) {
+        for (SortLookup { key, field }, record) in lookups.iter().zip(records.iter()) {
             let value = match field {
                 None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),
+                Some(_) if record.collection_kind(cx.now()) != Some(ElementKind::Hash) => None,
+                Some(field) if record.is_summary() => {
+                    match cx.query(CollectionCommand::internal("hget", hget), key, &[field]).await? {
+                        Reply::Bulk(value) => Some(value),
+                        _ => None,
+                    }
+                }
                 Some(field) => {
                     let fields = crate::operation::key_view(record, cx.now(), 0);
                     fields.get(ElementKind::Hash, field).map(|field| field.value().to_vec())

@@ -3,15 +3,15 @@
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::ElementKind;
 
+use crate::collection::CollectionCommand;
 use crate::environment::Wait;
 use crate::error::CommandResult;
 use crate::key_view::End;
 use crate::keyspace::DynKeyspace;
 use crate::multi_pop::parse_timeout;
-use crate::reply::CollectionReply;
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
-use crate::value::{read_collection, write};
+use crate::value::write;
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -65,8 +65,8 @@ async fn move_element(
 ) -> CommandResult {
     let (pop_index, pop_command): (&[u8], &[u8]) =
         if from_end == End::Left { (b"0", b"lpop") } else { (b"-1", b"rpop") };
-    let source = &mut read_collection(cx, from).await?;
-    let CollectionReply::Bytes(element) = super::lindex(source, &[pop_index])? else {
+    let lindex = CollectionCommand::internal("lindex", super::lindex);
+    let Reply::Bulk(element) = cx.query(lindex, from, &[pop_index]).await? else {
         return Ok(Reply::Null);
     };
     // Push before popping. Otherwise, if `from` and `to` are the same list and it has only one element, the

@@ -39,6 +39,7 @@ use id::{Id, RequestedId};
 use state::{StreamHeader, stream_exists};
 
 pub(crate) use dump::{from_rdb, to_rdb};
+pub use multi_key::NEWEST_ENTRY;
 pub use read::{ReadStart, StreamReadRequest, check_group_read};
 
 #[rustfmt::skip]

@@ -1,7 +1,7 @@
 //! The stream commands that may block, and may name several keys.
 //!
-//! `XREAD` and `XREADGROUP` read each of their streams independently, so their reply is not a snapshot: the
-//! result for one stream may include entries that were added after another stream had already been read.
+//! `XREAD` without `BLOCK` reads several streams in one transaction. `XREAD BLOCK` and `XREADGROUP` read each
+//! stream independently, so their reply is not a snapshot.
 
 use std::time::Duration;
 
@@ -14,13 +14,11 @@ use crate::environment::Wait;
 use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::gather::gather;
-use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
-use crate::records::Records;
-use crate::reply::CollectionError;
+use crate::reply::{CollectionError, CollectionReply};
 use crate::spec::key_spec::first_half_after;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
-use crate::value::{collection_of, write};
+use crate::value::write;
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
@@ -45,6 +43,23 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 pub(crate) const READ: CollectionCommand = CollectionCommand::internal("xread", read::xread);
 /// The step of `XREADGROUP` on one stream.
 pub(crate) const DELIVER: CollectionCommand = CollectionCommand::internal("xreadgroup", read::xreadgroup);
+/// Validates the start argument of `XREAD`, and replies with it as an ID.
+pub(crate) const RESOLVE_START: CollectionCommand =
+    CollectionCommand::internal("gyre.xstart", |key, args| {
+        let &[start] = args else { return Err(CollectionError::SYNTAX) };
+        Ok(CollectionReply::Bytes(ReadStart::parse(key, start)?.text()))
+    });
+/// Runs [`check_group_read`].
+pub(crate) const CHECK_GROUP: CollectionCommand = CollectionCommand::internal("gyre.xcheck", |key, args| {
+    let &[name, group, start] = args else { return Err(CollectionError::SYNTAX) };
+    check_group_read(key, name, group, start).map(|()| CollectionReply::Ok)
+});
+/// Replies with the timestamp in the version of a stream's last entry, or with 0 if the key has no entries.
+pub const NEWEST_ENTRY: CollectionCommand = CollectionCommand::internal("gyre.xnewest", |key, _| {
+    let index = key.len(ElementKind::StreamEntry).checked_sub(1);
+    let entry = index.and_then(|index| key.iter(ElementKind::StreamEntry, index).next());
+    Ok(CollectionReply::Integer(entry.map_or(0, |entry| entry.version.hlc.0.cast_signed())))
+});
 
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key … id …`.
 async fn xread(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
@@ -53,21 +68,13 @@ async fn xread(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     // The ID `$` (the stream's last entry) is resolved to an actual ID only once, here. If it were resolved
     // again each time a blocked command retries its read, the command would miss the entries that had been
     // added meanwhile.
-    let starts = check_streams(cx, &request, |stream, _, start| ReadStart::parse(stream, start)).await?;
+    let starts =
+        gather(&request.streams, async |(key, start)| match cx.query(RESOLVE_START, key, &[start]).await? {
+            Reply::Bulk(id) => Ok(id),
+            _ => Err(CommandError::text("ERR internal error: the key's primary did not return an ID")),
+        });
+    let starts = starts.await?;
     attempt_or_block(cx, args, &request, async || read_once(cx, &request, &starts).await).await
-}
-
-/// Calls `check_stream` for each stream of `request` with the stream, its key and its start ID, and collects
-/// the results.
-async fn check_streams<T>(
-    cx: &dyn DynKeyspace,
-    request: &StreamReadRequest<'_>,
-    check_stream: impl Fn(&KeyView, &[u8], &[u8]) -> Result<T, CollectionError>,
-) -> Result<Vec<T>, CommandError> {
-    let footprint = Footprint::default();
-    let records = Records::read(cx, request.streams.iter().map(|(key, _)| *key), &footprint).await?;
-    let streams = records.iter().zip(&request.streams);
-    streams.map(|(record, (key, start))| Ok(check_stream(&collection_of(record, cx), key, start)?)).collect()
 }
 
 /// Runs `attempt` once. If the command has the `BLOCK` option, repeats `attempt` until it returns a reply or
@@ -96,12 +103,12 @@ async fn attempt_or_block(
 async fn read_once(
     cx: &dyn DynKeyspace,
     request: &StreamReadRequest<'_>,
-    starts: &[ReadStart],
+    starts: &[Vec<u8>],
 ) -> Result<Option<Reply>, CommandError> {
     let count = request.count.to_string().into_bytes();
     let (streams, footprint) = (request.streams.iter().zip(starts), Footprint::default());
     let entries_by_key = gather(streams, async |((key, _), start)| {
-        let entries = cx.query(READ, key, &[&start.text(), &count]).await?;
+        let entries = cx.query(READ, key, &[start, &count]).await?;
         footprint.add_value(cx, entries.memory_bytes())?;
         Ok((*key, entries))
     });
@@ -115,7 +122,8 @@ async fn xreadgroup(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let (group, _) = request.group.ok_or(CommandError::SYNTAX)?;
     if request.streams.len() > 1 {
         // Validate all streams first, so that nothing is delivered if one of them is rejected.
-        check_streams(cx, &request, |stream, key, start| check_group_read(stream, key, group, start)).await?;
+        gather(&request.streams, async |(key, start)| cx.query(CHECK_GROUP, key, &[key, group, start]).await)
+            .await?;
     }
     attempt_or_block(cx, args, &request, async || deliver_once(cx, &request).await).await
 }

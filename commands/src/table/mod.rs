@@ -79,8 +79,17 @@ const SECTIONS: &[&[CommandSpec]] = &[
 ];
 
 /// The steps of other commands that a primary can run, but clients cannot call.
-const INTERNAL_COMMANDS: [CollectionCommand; 4] =
-    [replace::REPLACE, hyperloglog::MERGE, stream::multi_key::READ, stream::multi_key::DELIVER];
+const INTERNAL_COMMANDS: [CollectionCommand; 9] = [
+    replace::REPLACE,
+    hyperloglog::MERGE,
+    stream::multi_key::READ,
+    stream::multi_key::DELIVER,
+    stream::multi_key::RESOLVE_START,
+    stream::multi_key::CHECK_GROUP,
+    stream::multi_key::NEWEST_ENTRY,
+    generic::object::ENCODING,
+    crate::collection::SEED,
+];
 
 /// The maximum length of a command's name, including that of a collection subcommand.
 const NAME_BYTES_MAX: usize = 24;

@@ -180,6 +180,7 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
         return Ok(Rc::clone(libraries));
     }
     let record = match uncommitted {
+        Some(record) if record.is_summary() => cx.read(FUNCTIONS_DB, LIBRARIES_KEY).await?,
         Some(record) => record,
         None => outside_cx.read(FUNCTIONS_DB, LIBRARIES_KEY).await?,
     };

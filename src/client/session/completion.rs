@@ -62,6 +62,7 @@ impl Session {
     ) {
         let now = tick.now.wall;
         self.connections.metrics.count_lookup(record.is_live(now));
+        let request = request.filter(|_| !matches!(pending.shape, ReplyShape::Value));
         let Some(RetainedRequest { arguments, .. }) = request else {
             self.pipeline.complete_with_value(sequence, record, now);
             return self.record_completion(sequence, pending.command, pending.started_us, tick);

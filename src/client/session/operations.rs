@@ -71,7 +71,7 @@ impl Session {
             return Dispatch::MustWait;
         }
         let sequence = self.begin(command, args, key.hash64(), Access::Read, shape, tick);
-        if !matches!(shape, ReplyShape::Value) {
+        if !matches!(shape, ReplyShape::Value) || !tick.core.is_replica_of(key) {
             key = key.with_projection(Projection::WholeIfReady);
             self.retain(args.to_owned());
         }

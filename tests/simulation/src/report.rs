@@ -89,6 +89,8 @@ pub struct SimulationReport {
     pub requests_forwarded: u64,
     /// Reads of the executor that were declined, so that their request had to move to a large collection.
     pub large_collection_reads: u64,
+    /// RPCs for a summary of a large collection, or for the evaluation of a command on it.
+    pub remote_key_calls: u64,
     /// Client-side cache entries created.
     pub cache_entries: u64,
     /// Client-side cache entries invalidated.
@@ -186,6 +188,7 @@ impl SimulationReport {
         self.transaction_retries += other.transaction_retries;
         self.requests_forwarded += other.requests_forwarded;
         self.large_collection_reads += other.large_collection_reads;
+        self.remote_key_calls += other.remote_key_calls;
         self.repair_sessions += other.repair_sessions;
         self.rows_repaired += other.rows_repaired;
         self.linearizable_operations += other.linearizable_operations;
@@ -220,8 +223,9 @@ impl fmt::Display for SimulationReport {
             writeln!(
                 f,
                 "transactions: {committed} committed, {rejected} rejected, {outcome_unknown} with an \
-                 unknown outcome; {retries} retries, {} requests forwarded, {} large reads declined",
-                self.requests_forwarded, self.large_collection_reads
+                 unknown outcome; {retries} retries, {} requests forwarded, {} large reads declined, \
+                 {} calls for remote keys",
+                self.requests_forwarded, self.large_collection_reads, self.remote_key_calls
             )?;
         }
         writeln!(

@@ -24,7 +24,7 @@ pub async fn hotkeys(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let count = usize::try_from(count.clamp(0, COUNT_MAX)).unwrap_or_default();
     let keys = hottest_keys(cx, count).await;
     let entries = gather(keys, |((db, key), (reads, writes))| async move {
-        let record = cx.read(db, &key).await?;
+        let record = gyre_commands::Keyspace::read_summary(cx, db, &key).await?;
         Ok::<_, CommandError>(Reply::map([
             ("key", Reply::Bulk(key)),
             ("db", Reply::Integer(db.into())),

@@ -9,7 +9,7 @@ use gyre_commands::rmw::{ExpiryChange, Rmw, RmwReply, STRING_BYTES_MAX, SetCondi
 use gyre_commands::{CommandError, CommandResult, Environment, Keyspace, execute};
 use gyre_executor::{Attempt, KeyAccess, Transaction};
 use gyre_protocol::{MemoryBudget, OwnedArgs, Reply};
-use gyre_storage::{KeyRef, Record, UnixMillis};
+use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis};
 
 use super::program::{integer_in, parse_command};
 
@@ -88,6 +88,21 @@ pub(super) fn error_of(outcome: &Outcome) -> CommandError {
 impl<H: KeyAccess> Keyspace for AttemptKeyspace<'_, H> {
     async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         match self.attempt.read(self.host, KeyRef::new(db, key)).await {
+            Outcome::Record(record) => Ok(record),
+            other => Err(error_of(&other)),
+        }
+    }
+
+    async fn read_elements(
+        &self,
+        key: &[u8],
+        _: impl FnOnce() -> Option<Vec<ElementId>>,
+    ) -> Result<Record, CommandError> {
+        match self
+            .attempt
+            .read(self.host, KeyRef::new(0, key).with_projection(Projection::WholeIfReady))
+            .await
+        {
             Outcome::Record(record) => Ok(record),
             other => Err(error_of(&other)),
         }

@@ -19,7 +19,8 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::Now;
 use gyre_cluster::wire::Reader;
 use gyre_executor::{
-    Attempt, AwaitedTransactions, Commit, Destination, Executor, Host, KeyAccess, Request, Transaction, wire,
+    Attempt, AwaitedTransactions, Commit, Destination, Executor, Host, KeyAccess, REMOTE_KEY_MARKER, Request,
+    Transaction, serve_remote_key, wire,
 };
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, Store};
@@ -149,6 +150,9 @@ impl SimHost {
             let id = u64::from_le_bytes(id.try_into().expect("an ID has eight bytes"));
             return vec![self.awaited.contains(id).into()];
         }
+        if bytes.starts_with(&[REMOTE_KEY_MARKER]) {
+            return serve_remote_key(self, bytes).await.unwrap_or_default();
+        }
         let request = wire::decode_request(bytes).expect("a forwarded request is well-formed");
         let (resp, mut response) = (request.options.resp, Vec::new());
         wire::put_replies(&mut response, &executor.run_here(self, request).await, resp);
@@ -203,6 +207,11 @@ impl KeyAccess for SimHost {
             self.effect(|world| world.report.large_collection_reads += 1);
         }
         outcome
+    }
+
+    async fn call(&self, node: NodeId, request: Vec<u8>) -> Option<Vec<u8>> {
+        self.effect(|world| world.report.remote_key_calls += 1);
+        self.call_node(node, request).await.ok()
     }
 
     fn yield_now(&self) -> impl Future<Output = ()> {

@@ -1,0 +1,173 @@
+//! *Remote keys*: large collections of which a write set holds only a [summary](Record::encode_summary).
+//!
+//! A replica *evaluates* each RMW on such a key (function shipping). It applies the transaction's earlier rows and
+//! the RMW to a copy of its record, and returns the reply and the new rows. It stores nothing and keeps no state.
+//!
+//! ```text
+//! request  = digest | now | actor | writer ID | version | length, earlier rows | RMW
+//! response = CHANGED | REJECTED, error code | DONE, repeated name bytes | length, summary | length, rows | reply
+//! ```
+
+use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
+
+use super::{Entry, WriteSet, WriteSetEnv};
+use crate::rmw::{Rmw, RmwError, RmwReply, limits};
+use crate::wire::{Malformed, Reader, put_length_prefixed};
+
+/// The cost of a round trip, as a number of transferred bytes.
+const ROUND_TRIP_BYTES: usize = 1 << 10;
+/// The evaluations on a key may cost this much, even if the collection is smaller.
+const EVALUATION_BUDGET_BYTES_MIN: usize = 16 << 10;
+
+const CHANGED: u8 = 0;
+const REJECTED: u8 = 1;
+const DONE: u8 = 2;
+
+/// The result of an RMW on a remote key.
+#[derive(Debug, PartialEq)]
+pub enum Evaluation {
+    /// The result that [`WriteSet::apply_rmw`] would have returned.
+    Done(Result<RmwReply, RmwError>),
+    /// The replica's record is not the one that the transaction has read.
+    Changed,
+}
+
+impl WriteSet {
+    /// Adds `key` to the read set as a remote key. Returns `false` if the whole record is needed, because the
+    /// transaction has flushed the database and some of the key's rows are newer than the flush.
+    pub fn add_summary(&mut self, key: KeyRef<'_>, summary: Record) -> bool {
+        if self.flush_version(key.db).is_some_and(|version| version < summary.newest_version()) {
+            return false;
+        }
+        if self.position(key).is_none() {
+            let budget = summary.bytes().max(EVALUATION_BUDGET_BYTES_MIN);
+            self.add_to_read_set(key, summary);
+            let entry = self.entry_mut(key);
+            entry.remote_budget_bytes = entry.current.elements().map(|_| budget);
+            self.has_remote_keys = true;
+        }
+        true
+    }
+
+    /// Whether [`WriteSet::get`] returns only a summary of `key`.
+    #[inline]
+    pub fn is_remote(&self, key: KeyRef<'_>) -> bool {
+        let budget = || self.entries.get(self.position(key)?)?.remote_budget_bytes;
+        self.has_remote_keys && budget().is_some()
+    }
+
+    /// Replaces the summary of `key` with its whole `record`. Returns `false` if the key has changed.
+    pub fn replace_summary(&mut self, key: KeyRef<'_>, mut record: Record) -> bool {
+        let entry = self.entry_mut(key);
+        let is_unchanged = record.digest() == entry.read_digest;
+        if is_unchanged && entry.remote_budget_bytes.take().is_some() {
+            add_rows(&mut record, key, &entry.written_rows);
+            entry.current = record;
+        }
+        is_unchanged
+    }
+
+    /// The request for [`WriteSet::evaluate`]. Every request repeats the earlier rows, so returns `None` once the
+    /// evaluations on `key` have cost as much as fetching the collection (the ski rental rule).
+    pub fn evaluation_request(
+        &mut self,
+        key: KeyRef<'_>,
+        rmw: &Rmw<'_>,
+        env: &WriteSetEnv<'_>,
+    ) -> Option<Vec<u8>> {
+        let entry = self.entry_mut(key);
+        let budget = entry.remote_budget_bytes.as_mut()?;
+        *budget = budget.checked_sub(ROUND_TRIP_BYTES + entry.written_rows.bytes())?;
+        let version = (env.version_after)(entry.current.newest_version());
+        let numbers = [entry.read_digest, env.now.0, env.actor, env.writer_id, version.hlc.0, version.node];
+        let mut out = numbers.map(u64::to_le_bytes).concat();
+        put_length_prefixed(&mut out, entry.written_rows.encoded());
+        rmw.encode(&mut out);
+        Some(out)
+    }
+
+    /// Evaluates `request` on a replica's `record` of `key`, and returns the response.
+    ///
+    /// # Errors
+    /// The request is malformed, or it creates a string, which has no summary.
+    pub fn evaluate(key: KeyRef<'_>, mut record: Record, request: &[u8]) -> Result<Vec<u8>, Malformed> {
+        let reader = &mut Reader::new(request);
+        let (digest, now, actor, writer_id) =
+            (reader.u64()?, UnixMillis(reader.u64()?), reader.u64()?, reader.u64()?);
+        let version = Version { hlc: Hlc(reader.u64()?), node: reader.u64()? };
+        // A digest does not cover the tombstones of elements, which the new rows must supersede.
+        if record.digest() != digest || record.newest_version() >= version {
+            return Ok(vec![CHANGED]);
+        }
+        add_rows(&mut record, key, &read_rows(reader)?);
+        let rmw =
+            Rmw::decode(reader.take_remaining()).ok().filter(|rmw| !rmw.has_context()).ok_or(Malformed)?;
+        let mut copy = WriteSet::default();
+        copy.add_to_read_set(key, record);
+        let reply = match copy.apply_rmw(
+            key,
+            &rmw,
+            &WriteSetEnv { now, actor, writer_id, version_after: &|_| version },
+        ) {
+            Ok(reply) => reply,
+            Err(error) => return Ok(vec![REJECTED, error.code()]),
+        };
+        let mut out = vec![DONE];
+        out.extend((copy.repeated_name_bytes as u64).to_le_bytes());
+        let entry = copy.entry_mut(key);
+        put_length_prefixed(&mut out, &entry.current.encode_summary().ok_or(Malformed)?);
+        put_length_prefixed(&mut out, entry.written_rows.encoded());
+        reply.encode(&mut out);
+        Ok(out)
+    }
+
+    /// Buffers the rows in `response`, which [`WriteSet::evaluate`] has returned.
+    ///
+    /// # Errors
+    /// The response is malformed. The write set is then unchanged.
+    pub fn apply_evaluation(&mut self, key: KeyRef<'_>, response: &[u8]) -> Result<Evaluation, Malformed> {
+        let reader = &mut match response {
+            [CHANGED] => return Ok(Evaluation::Changed),
+            [REJECTED, code] => {
+                return Ok(Evaluation::Done(Err(RmwError::from_code(*code).map_err(|_| Malformed)?)));
+            }
+            [DONE, rest @ ..] => Reader::new(rest),
+            _ => return Err(Malformed),
+        };
+        let name_bytes =
+            usize::try_from(reader.u64()?).map_err(|_| Malformed)?.saturating_add(self.repeated_name_bytes);
+        let (summary, rows) =
+            (Record::decode_summary(reader.length_prefixed()?).ok_or(Malformed)?, read_rows(reader)?);
+        let reply = RmwReply::decode(reader.take_remaining()).map_err(|_| Malformed)?;
+        let result = limits::check_repeated_name_bytes(name_bytes).map(|()| reply);
+        if result.is_ok() && !rows.is_absent() {
+            let entry = self.entry_mut(key);
+            debug_assert!(entry.remote_budget_bytes.is_some(), "a write is the only access to its key");
+            let old_bytes = entry.written_rows.bytes();
+            add_rows(&mut entry.written_rows, key, &rows);
+            entry.remote_budget_bytes = entry.remote_budget_bytes.filter(|_| summary.elements().is_some());
+            entry.original.get_or_insert(std::mem::replace(&mut entry.current, summary));
+            self.written_bytes = entry.written_rows.bytes() + self.written_bytes - old_bytes;
+            self.repeated_name_bytes = name_bytes;
+        }
+        Ok(Evaluation::Done(result))
+    }
+
+    /// Discards the buffered rows, so that a commit only validates the reads.
+    pub fn discard_rows(&mut self) {
+        self.entries.iter_mut().for_each(|entry| entry.written_rows = Record::ABSENT);
+        self.written_bytes = 0;
+    }
+
+    fn entry_mut(&mut self, key: KeyRef<'_>) -> &mut Entry {
+        self.position(key).and_then(|position| self.entries.get_mut(position)).expect("the key was read")
+    }
+}
+
+fn add_rows(record: &mut Record, key: KeyRef<'_>, rows: &Record) {
+    rows.rows(key).for_each(|row| record.add(&row));
+}
+
+fn read_rows(reader: &mut Reader<'_>) -> Result<Record, Malformed> {
+    Record::decode(reader.length_prefixed()?).map_err(|_| Malformed)
+}

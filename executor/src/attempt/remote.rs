@@ -1,0 +1,101 @@
+//! Accesses a large collection that this node does not store, by RPCs to its primary. The RPCs have no effect, so
+//! if one fails, the caller reads the whole record instead.
+//!
+//! ```text
+//! request = 1 u8 | level u8 | db u8 | length, key | evaluation request, or nothing to request a summary
+//! ```
+
+use gyre_cluster::level::{Consistency, Level};
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::rmw::{Rmw, RmwError, RmwReply};
+use gyre_cluster::transaction::{Evaluation, WriteSet};
+use gyre_cluster::wire::{Reader, put_length_prefixed};
+use gyre_protocol::Reply;
+use gyre_storage::{KeyRef, Projection, Record};
+
+use super::{Attempt, Interruption, KeyAccess, ReadSource};
+
+/// The first byte of a request for [`serve_remote_key`]. No RESP request or forwarded transaction starts with it.
+pub const REMOTE_KEY_MARKER: u8 = 1;
+
+/// Has the primary of `key` read the key at `level`, and return its [summary](Record::encode_summary).
+pub async fn fetch_summary(host: &impl KeyAccess, key: KeyRef<'_>, level: Level) -> Option<Record> {
+    Record::decode_summary(&call_primary(host, key, level, &[]).await?)
+}
+
+async fn call_primary(host: &impl KeyAccess, key: KeyRef<'_>, level: Level, body: &[u8]) -> Option<Vec<u8>> {
+    let primary =
+        host.inspect(|core| core.primary_of(key, level.quorum_mode).filter(|node| *node != core.node()))?;
+    let mut request = vec![REMOTE_KEY_MARKER, level.to_byte(), key.db];
+    put_length_prefixed(&mut request, key.key);
+    request.extend_from_slice(body);
+    host.call(primary, request).await
+}
+
+/// Serves the `request` of a [`KeyAccess::call`]. If the result is `None`, the host sends an empty response.
+pub async fn serve_remote_key(host: &impl KeyAccess, request: &[u8]) -> Option<Vec<u8>> {
+    let [REMOTE_KEY_MARKER, level, db, rest @ ..] = request else { return None };
+    let mut reader = Reader::new(rest);
+    let key = KeyRef::new(*db, reader.length_prefixed().ok()?);
+    let Outcome::Record(record) = host.read_replicas(key, Level::from_byte(*level)?).await else {
+        return None;
+    };
+    match reader.take_remaining() {
+        [] => record.encode_summary(),
+        evaluation => WriteSet::evaluate(key, record, evaluation).ok(),
+    }
+}
+
+impl<S: Default> Attempt<S> {
+    /// Adds a summary of `key` to the read set, or else the whole record.
+    pub(super) async fn add_remote_key(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) {
+        if self.read_source == ReadSource::AllReplicas {
+            fetch_summary(host, key, Level::strict(Consistency::All)).await;
+        }
+        let summary = fetch_summary(host, key, self.level()).await;
+        if !summary.is_some_and(|summary| self.write_set.borrow_mut().add_summary(key, summary)) {
+            self.fetch_whole(host, key).await;
+        } else if let Err(error) = host.charge_read(&self.state, key, &Record::ABSENT) {
+            self.abort(error);
+        }
+    }
+
+    /// Reads the whole record of `key` into the read set. Returns `false` if the attempt has been interrupted.
+    pub(super) async fn fetch_whole(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
+        match host.read_replicas(key.with_projection(Projection::Whole), self.level()).await {
+            Outcome::Record(record) => {
+                self.add_to_read_set(host, key, record.clone());
+                let write_set = &mut *self.write_set.borrow_mut();
+                if write_set.is_remote(key) && !write_set.replace_summary(key, record) {
+                    self.interrupt(Interruption::RemoteKeyChanged);
+                }
+            }
+            Outcome::Failed(failure) => self.abort(Reply::error(failure.to_string())),
+            other => unreachable!("unexpected outcome of a read: {other:?}"),
+        }
+        !self.is_interrupted()
+    }
+
+    /// Like [`Attempt::rmw`], for a remote key. Returns `None` if the attempt has been interrupted.
+    pub(super) async fn rmw_remotely(
+        &self,
+        host: &impl KeyAccess<AttemptState = S>,
+        key: KeyRef<'_>,
+        rmw: &Rmw<'_>,
+    ) -> Option<Result<RmwReply, RmwError>> {
+        if let Some(request) =
+            self.update(host, key, |write_set, env| write_set.evaluation_request(key, rmw, env))?
+            && let Some(response) = call_primary(host, key, self.level(), &request).await
+            && let Ok(evaluation) =
+                self.update(host, key, |write_set, _| write_set.apply_evaluation(key, &response))?
+        {
+            match evaluation {
+                Evaluation::Done(result) => return Some(result),
+                Evaluation::Changed => self.interrupt(Interruption::RemoteKeyChanged),
+            }
+        } else if self.fetch_whole(host, key).await {
+            return self.update(host, key, |write_set, env| write_set.apply_rmw(key, rmw, env));
+        }
+        None
+    }
+}

@@ -1,0 +1,117 @@
+//! Commands go to the data: on five nodes, no command transfers a large collection of which it needs only a part.
+
+use std::collections::BTreeSet;
+
+use crate::support::{Client, Cluster, Reply};
+
+const ELEMENT_COUNT: usize = 1_000;
+const ELEMENT_BYTES: usize = 200;
+/// There are this many collections of each type, so that no node stores all of them.
+const KEY_COUNT: usize = 5;
+
+/// Pipelines, in which `#` and `@` stand for two different key numbers.
+const CASES: &[&str] = &[
+    "MULTI; HSET job a 1; ZADD z# 1 a; EXEC",
+    "MULTI; ZINCRBY z0 1 b; ZINCRBY z1 1 b; ZINCRBY z2 1 b; ZINCRBY z3 1 b; ZINCRBY z4 1 b; EXEC",
+    "MULTI; SELECT 0; RPUSH l# a b; RPOP l#; LPOP l#; LPUSH l# c; LINDEX l# 0; LINDEX l# -1; LLEN l#; EXEC; LLEN l#",
+    "MULTI; SELECT 0; HINCRBY h# n 1; HGET h# n; EXPIREAT h# 9999999999; EXPIRETIME h#; PERSIST h#; INCR h#; EXEC",
+    "EVAL return{redis.call('scard','s#'),redis.call('sadd','s@','x'),redis.call('zcard','z#')} 0",
+    "LMOVE l# l@ LEFT RIGHT; BLMOVE l@ l# RIGHT LEFT 1",
+    "SADD s# m; SMOVE s# s@ m; SMOVE s# s@ m; SMOVE s@ l# m",
+    "BLPOP none l# 1; LMPOP 2 l# l@ LEFT; BZPOPMAX none z# 1; ZMPOP 2 z# z@ MAX",
+    "EXISTS l# s# z# h# x#; MGET l# s# z# h# x#; MGET l#; MSETNX l# v s@ v",
+    "WATCH l# z@; MULTI; SET k v; EXEC",
+    "WATCH h# z@; HINCRBY h# n 1; MULTI; SET k v; EXEC",
+    "GET l#; STRLEN l#; BITCOUNT l#; BITFIELD_RO l# GET u8 0; PFCOUNT l#; LCS l# l@; TYPE l#; TTL l#",
+    "OBJECT ENCODING l#; OBJECT ENCODING h#; OBJECT REFCOUNT z#",
+    "XREAD COUNT 1 STREAMS x# 0; XREAD COUNT 1 STREAMS x# x@ 0 5; XREAD BLOCK 5 STREAMS x# x@ $ $",
+    "XREADGROUP GROUP g c COUNT 1 STREAMS x# x@ > >; XREADGROUP GROUP none c STREAMS x# x@ > >",
+    "ZRANGESTORE top z# 0 1; GEORADIUS z# 10 10 1 m; SINTER numbers s#; SINTERCARD 1 s#",
+    "SORT l# ALPHA LIMIT 0 1; SORT_RO numbers GET h*->n",
+    "CLIENT TRACKING ON; HGET h# n; LLEN l#; TTL z#; EXISTS s# s@; CLIENT TRACKING OFF",
+    "CONFIG SET notify-keyspace-events KA; LMOVE l# l@ LEFT RIGHT; CONFIG SET notify-keyspace-events K",
+];
+/// Pipelines whose replies differ between clusters.
+const NONDETERMINISTIC_CASES: &[&str] =
+    &["SRANDMEMBER s#; HRANDFIELD h# 2; ZRANDMEMBER z#", "MEMORY USAGE h#"];
+/// These run last, because they destroy the collections.
+const DESTRUCTIVE_CASES: &[&str] = &["ZRANGESTORE h# z# 0 1; ZCARD h#", "DEL l# s# z# x#"];
+
+fn start_filled(node_count: usize) -> Cluster {
+    let cluster = Cluster::start(node_count);
+    let mut client = cluster.client(0);
+    for key in 0..KEY_COUNT {
+        for template in ["RPUSH l# _", "SADD s# _", "ZADD z# 1000 _", "HSET h# _ v", "XADD x# 7-* f _"] {
+            let line = |index| {
+                template.replace('#', &key.to_string()).replace('_', &format!("{index:0ELEMENT_BYTES$}"))
+            };
+            client.pipeline(&Vec::from_iter((0..ELEMENT_COUNT).map(line)));
+        }
+        assert_eq!(client.run(&format!("XGROUP CREATE x{key} g 0")), Reply::ok());
+        client.run(&format!("SADD numbers {key}"));
+    }
+    cluster
+}
+
+/// The number of bytes that the nodes of `clients` have sent to their peers.
+fn peer_bytes(clients: &mut [Client]) -> usize {
+    let peers = clients
+        .iter_mut()
+        .flat_map(|client| client.run("GYRE STATUS").field("nodes").unwrap().clone().array());
+    peers.map(|peer| peer.field("sent-bytes").unwrap().clone().integer()).sum::<i64>().try_into().unwrap()
+}
+
+fn lines_of(case: &str, key: usize) -> Vec<String> {
+    let case = case.replace('#', &key.to_string()).replace('@', &((key + 1) % KEY_COUNT).to_string());
+    case.split("; ").map(String::from).collect()
+}
+
+#[test]
+fn no_command_transfers_a_collection_to_access_a_part_of_it() {
+    let (cluster, single_node) = (start_filled(5), start_filled(1));
+    let (mut clients, mut reference, mut excessive) = (cluster.clients(), single_node.client(0), Vec::new());
+    for case in [CASES, NONDETERMINISTIC_CASES, DESTRUCTIVE_CASES].concat() {
+        let mut bytes_max = 0;
+        for (node, key) in (0..clients.len()).flat_map(|node| (0..KEY_COUNT).map(move |key| (node, key))) {
+            let (lines, bytes_before) = (lines_of(case, key), peer_bytes(&mut clients));
+            let replies = clients[node].pipeline(&lines);
+            bytes_max = bytes_max.max(peer_bytes(&mut clients) - bytes_before);
+            if !NONDETERMINISTIC_CASES.contains(&case) {
+                assert_eq!(replies, reference.pipeline(&lines), "{lines:?} on node {node}");
+            }
+        }
+        println!("{bytes_max:>8} bytes: {case}");
+        excessive.extend((bytes_max > ELEMENT_COUNT * ELEMENT_BYTES / 4).then_some((case, bytes_max)));
+    }
+    assert_eq!(excessive, []);
+}
+
+/// `SELECT` keeps each transaction on its client's node.
+#[test]
+fn transactions_on_remote_collections_are_isolated_and_read_their_own_writes() {
+    let cluster = start_filled(5);
+    let exec = |client: &mut Client, commands: &str| {
+        let lines = lines_of(&format!("MULTI; SELECT 0; {commands}; EXEC"), 0);
+        client.pipeline(&lines).pop().unwrap().array().split_off(1)
+    };
+    std::thread::scope(|scope| {
+        for mut client in cluster.clients() {
+            scope.spawn(move || {
+                for _ in 0..20 {
+                    let counts = exec(&mut client, "HINCRBY h0 n 1; HINCRBY h1 n 1; HINCRBY h2 n 1");
+                    assert_eq!(BTreeSet::from_iter(counts).len(), 1);
+                }
+            });
+        }
+    });
+    for mut client in cluster.clients() {
+        assert_eq!(client.run("HGET h0 n"), Reply::bulk("100"));
+        let samples = exec(&mut client, &["SRANDMEMBER s0"; 5].join("; "));
+        assert!(BTreeSet::from_iter(samples).len() > 1);
+        // Both transactions switch to the whole record after they have written.
+        let replies = exec(&mut client, "SADD s0 new; SDIFF s0 s1; SREM s0 new");
+        assert_eq!(replies[1], Reply::Array(vec![Reply::bulk("new")]));
+        exec(&mut client, &["LMOVE l0 l0 LEFT RIGHT"; ELEMENT_COUNT / 5].join("; "));
+    }
+    assert_eq!(cluster.client(0).run("LRANGE l0 0 -1"), cluster.client(0).run("LRANGE l1 0 -1"));
+}
