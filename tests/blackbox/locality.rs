@@ -18,6 +18,7 @@ const CASES: &[&str] = &[
     "EVAL return{redis.call('scard','s#'),redis.call('sadd','s@','x'),redis.call('zcard','z#')} 0",
     "LMOVE l# l@ LEFT RIGHT; BLMOVE l@ l# RIGHT LEFT 1",
     "SADD s# m; SMOVE s# s@ m; SMOVE s# s@ m; SMOVE s@ l# m",
+    "MULTI; SELECT 0; LMOVE l# l@ LEFT RIGHT; SADD s# m; SMOVE s# s@ m; EXEC",
     "BLPOP none l# 1; LMPOP 2 l# l@ LEFT; BZPOPMAX none z# 1; ZMPOP 2 z# z@ MAX",
     "EXISTS l# s# z# h# x#; MGET l# s# z# h# x#; MGET l#; MSETNX l# v s@ v",
     "WATCH l# z@; MULTI; SET k v; EXEC",
@@ -29,7 +30,7 @@ const CASES: &[&str] = &[
     "ZRANGESTORE top z# 0 1; GEORADIUS z# 10 10 1 m; SINTER numbers s#; SINTERCARD 1 s#",
     "SORT l# ALPHA LIMIT 0 1; SORT_RO numbers GET h*->n",
     "CLIENT TRACKING ON; HGET h# n; LLEN l#; TTL z#; EXISTS s# s@; CLIENT TRACKING OFF",
-    "CONFIG SET notify-keyspace-events KA; LMOVE l# l@ LEFT RIGHT; CONFIG SET notify-keyspace-events K",
+    "CONFIG SET notify-keyspace-events KA; MULTI; SELECT 0; LPOP l#; EXEC; CONFIG SET notify-keyspace-events K",
 ];
 /// Pipelines whose replies differ between clusters.
 const NONDETERMINISTIC_CASES: &[&str] =
