@@ -27,6 +27,7 @@ mod health;
 mod http;
 mod import;
 mod large;
+mod locality;
 mod memory;
 mod monitoring;
 mod operator;
