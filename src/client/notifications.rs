@@ -3,26 +3,27 @@
 //! The [events of a command](gyre_commands::spec::events) are derived from its keys before and after it. A command that can
 //! cause an enabled event runs as a transaction, so that concurrent writes do not affect that comparison. The
 //! node that runs the transaction publishes the events after the commit. The `expired` event of a key is
-//! published by the key's primary.
+//! published by the key's primary, which deduplicates it with the store's [`gyre_storage::ExpiryLog`].
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gyre_cluster::node::NodeId;
 use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_commands::CommandSpec;
 use gyre_commands::options::parse_database;
 use gyre_commands::spec::events::{EventSpec, KeyChange};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{
-    Cell, ElementId, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
+    Cell, ElementId, ExpiredKey, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
 };
 use tokio::sync::Notify;
 
-use crate::client::channels;
 use crate::client::shared::SharedState;
 use crate::client::state::CommandContext;
+use crate::client::{channels, rpc};
 use crate::config::KeyEvents;
 use crate::worker::Worker;
 use crate::worker::disk::blocking;
@@ -34,6 +35,8 @@ const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// about expired keys. At all other times, the node checks at this interval whether polling has become
 /// necessary.
 const EXPIRY_POLL_INTERVAL_IDLE: Duration = Duration::from_secs(1);
+/// How long before its expiry a key is [loaded into the row cache](cache_expiring_keys).
+const EXPIRY_LOOKAHEAD_MS: u64 = 200;
 /// The maximum number of expiry index entries that are read at a time.
 const EXPIRED_BATCH_MAX: usize = 1_000;
 
@@ -77,9 +80,50 @@ async fn read_before<'a>(cx: &CommandContext, keys: Vec<(u8, &'a [u8])>) -> Opti
     let (mut changes, mut seen) = (Vec::with_capacity(keys.len()), BTreeSet::new());
     for (db, name) in keys {
         let (before, is_repeated) = (cx.peek(db, name).await?, !seen.insert((db, name)));
+        if before.expired_at(cx.now()).is_some() {
+            request_expired_event(cx, KeyRef::new(db, name)).await;
+        }
         changes.push(KeyChange { db, name, is_repeated, before, after: Record::ABSENT });
     }
     Some(changes)
+}
+
+/// Makes the primary of `key` publish the key's `expired` event now, ahead of the events of a command.
+async fn request_expired_event(cx: &CommandContext, key: KeyRef<'_>) {
+    if !cx.node().config.load().notify_keyspace_events.contains('x') {
+        return;
+    }
+    match primary_of(cx.worker(), key).filter(|primary| *primary != cx.node().id) {
+        Some(primary) => {
+            rpc::call(cx.worker(), primary, &[rpc::NOTIFY_IF_EXPIRED, key.key], [key.db.into()]).await;
+        }
+        None => notify_if_expired(cx.worker(), cx.shared(), key.db, key.key.to_vec()).await,
+    }
+}
+
+/// Publishes the `expired` event of `key` without waiting for the next poll, if the local record has expired.
+pub async fn notify_if_expired(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, key: Vec<u8>) {
+    let (store, now) = (Arc::clone(&worker.node().store), worker.now().wall);
+    let expired = blocking(move || {
+        let expiry = read_without_elements(&store, db, &key).ok()?.expired_at(now)?;
+        Some(ExpiredKey { expiry, db, key })
+    });
+    if let Some(expired) = expired.await {
+        publish_expired(worker, shared, &expired).await;
+    }
+}
+
+/// Publishes an `expired` event, if this node is the key's primary and has not published the event yet.
+async fn publish_expired(worker: &Rc<Worker>, shared: &Arc<SharedState>, expired: &ExpiredKey) {
+    let (node, enabled) = (worker.node(), worker.config().notify_keyspace_events);
+    if enabled.contains('x')
+        && primary_of(worker, KeyRef::new(expired.db, &expired.key)) == Some(node.id)
+        && node.store.expiry_log().claim(expired)
+    {
+        for (channel, message) in event_messages(enabled, (expired.db, &expired.key), "expired") {
+            publish_event(worker, shared, &channel, &message).await;
+        }
+    }
 }
 
 /// Reads `keys` again after a command has succeeded, and publishes its events.
@@ -121,15 +165,20 @@ async fn publish_event(worker: &Rc<Worker>, shared: &Arc<SharedState>, channel: 
 /// those keys in their client-side caches receive invalidations.
 pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topology_changed: Rc<Notify>) {
     let mut checked_until = worker.now().wall;
+    let (expiry_log, mut watermark) = (worker.node().store.expiry_log(), checked_until);
     loop {
         let enabled_events = worker.config().notify_keyspace_events;
         let publishes_events = enabled_events.is_enabled() && enabled_events.contains('x');
+        expiry_log.set_watermark(publishes_events.then_some(watermark));
         let needs_polling = publishes_events || worker.node().store.is_change_log_polled();
         let interval = if needs_polling { EXPIRY_POLL_INTERVAL } else { EXPIRY_POLL_INTERVAL_IDLE };
         // Wake up early if `CONFIG SET` may have enabled the events, so that the first ones are not missed.
         let _ = tokio::time::timeout(interval, topology_changed.notified()).await;
         let now = worker.now().wall;
-        let mut resume_from = Some(ExpiryCursor::at(std::mem::replace(&mut checked_until, now)));
+        let since = std::mem::replace(&mut checked_until, now);
+        // The watermark lags by one poll, because a commit logs a key only after its write has become visible.
+        watermark = if publishes_events { since } else { now };
+        let mut resume_from = Some(ExpiryCursor::at(since));
         if !needs_polling && !worker.node().store.is_change_log_polled() {
             continue;
         }
@@ -140,16 +189,34 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topolo
             let (keys, next_cursor) =
                 blocking(move || expired_keys(&store, cursor, now)).await.unwrap_or_default();
             resume_from = next_cursor;
-            for (db, key) in keys {
-                worker.node().store.record_expired(KeyRef::new(db, &key));
-                if publishes_events && is_primary(&worker, KeyRef::new(db, &key)) {
-                    for (channel, message) in event_messages(enabled_events, (db, &key), "expired") {
-                        publish_event(&worker, &shared, &channel, &message).await;
-                    }
-                }
+            for expired in keys {
+                worker.node().store.record_expired(KeyRef::new(expired.db, &expired.key));
+                publish_expired(&worker, &shared, &expired).await;
             }
         }
+        for expired in expiry_log.take_overwritten() {
+            // A write whose timestamp is ahead of the local clock may have replaced a key that was still live.
+            if expired.expiry <= worker.now().wall {
+                publish_expired(&worker, &shared, &expired).await;
+            }
+        }
+        if publishes_events {
+            let store = Arc::clone(&worker.node().store);
+            let _ = blocking(move || cache_expiring_keys(&store, since, now)).await;
+        }
     }
+}
+
+/// Reads one batch of the keys that have come within [`EXPIRY_LOOKAHEAD_MS`] of their expiry between `since`
+/// and `now`. A commit detects that it overwrites an expired key only if the key is in the row cache.
+fn cache_expiring_keys(store: &Store, since: UnixMillis, now: UnixMillis) -> Result<(), StorageError> {
+    let [from, until] = [since, now].map(|time| UnixMillis(time.0 + EXPIRY_LOOKAHEAD_MS));
+    let (entries, _) = store.due_entries_after(ExpiryCursor::at(from), until, EXPIRED_BATCH_MAX)?;
+    entries.iter().try_for_each(|entry| read_without_elements(store, entry.db, &entry.key).map(drop))
+}
+
+fn read_without_elements(store: &Store, db: u8, key: &[u8]) -> Result<Record, StorageError> {
+    store.read(KeyRef::new(db, key).with_projection(Projection::NO_ELEMENTS))
 }
 
 /// Publishes the `evicted` event for `key`.
@@ -165,9 +232,6 @@ pub fn notify_evicted(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, ke
     }
 }
 
-/// Keys, each with its database.
-type KeySet = BTreeSet<(u8, Vec<u8>)>;
-
 /// Reads the next batch of entries after `cursor` from the store's index of expiry times. Returns the keys
 /// among them that have expired by `now` and, if there may be more such keys, the cursor from which to
 /// continue.
@@ -175,12 +239,11 @@ fn expired_keys(
     store: &Store,
     cursor: ExpiryCursor,
     now: UnixMillis,
-) -> Result<(KeySet, Option<ExpiryCursor>), StorageError> {
+) -> Result<(BTreeSet<ExpiredKey>, Option<ExpiryCursor>), StorageError> {
     let (mut expired_keys, (entries, next_cursor)) =
-        (KeySet::new(), store.due_entries_after(cursor, now, EXPIRED_BATCH_MAX)?);
+        (BTreeSet::new(), store.due_entries_after(cursor, now, EXPIRED_BATCH_MAX)?);
     for entry in entries {
-        let record =
-            store.read(KeyRef::new(entry.db, &entry.key).with_projection(Projection::NO_ELEMENTS))?;
+        let record = read_without_elements(store, entry.db, &entry.key)?;
         // The index entry is obsolete if the key was overwritten or deleted after this expiry time was set.
         let current_version = match entry.cell {
             Cell::Register => record.register().map(|register| register.version),
@@ -190,20 +253,20 @@ fn expired_keys(
             _ => None,
         };
         if current_version == Some(entry.version) && !record.is_live(now) {
-            expired_keys.insert((entry.db, entry.key));
+            let expiry = record.expired_at(now).unwrap_or(entry.expiry);
+            expired_keys.insert(ExpiredKey { expiry, db: entry.db, key: entry.key });
         }
     }
     Ok((expired_keys, next_cursor))
 }
 
-/// Whether this node is the primary of `key`: its first live replica.
-fn is_primary(worker: &Rc<Worker>, key: KeyRef<'_>) -> bool {
+/// The primary of `key`: its first live replica.
+fn primary_of(worker: &Rc<Worker>, key: KeyRef<'_>) -> Option<NodeId> {
     let (ring, local_id) = (worker.node().ring(), worker.node().id);
-    let first_live_replica = worker.step(|tick| {
+    worker.step(|tick| {
         let is_live = |node: &&_| **node == local_id || tick.core.live_peers().contains(*node);
         ring.replicas(key.slot()).iter().find(is_live).copied()
-    });
-    first_live_replica == Some(local_id)
+    })
 }
 
 #[cfg(test)]
@@ -276,7 +339,10 @@ mod tests {
             expired_keys(&store, ExpiryCursor::at(UnixMillis(since)), UnixMillis(now)).unwrap().0
         };
         assert_eq!(expired_keys(400, 499), BTreeSet::new());
-        assert_eq!(expired_keys(499, 600), BTreeSet::from([(0, b"a".to_vec())]));
+        assert_eq!(
+            expired_keys(499, 600),
+            BTreeSet::from([ExpiredKey { expiry: UnixMillis(500), db: 0, key: b"a".to_vec() }])
+        );
         assert_eq!(expired_keys(600, 700), BTreeSet::new());
     }
 }

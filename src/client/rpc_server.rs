@@ -10,13 +10,13 @@ use tokio::sync::oneshot;
 
 use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl_refresh::refresh;
-use crate::client::monitoring;
 use crate::client::rpc::{
-    CANCEL_WAIT, GET_USERS, HAS_COPY_PREFIX, IS_AWAITED, MERGE_TOPOLOGY, REFRESH_RECEIPTS, REFRESH_USERS,
-    WAIT_IN_QUEUE, wait_locally,
+    CANCEL_WAIT, GET_USERS, HAS_COPY_PREFIX, IS_AWAITED, MERGE_TOPOLOGY, NOTIFY_IF_EXPIRED, REFRESH_RECEIPTS,
+    REFRESH_USERS, WAIT_IN_QUEUE, wait_locally,
 };
 use crate::client::scripts::ScriptRequest;
 use crate::client::state::Connections;
+use crate::client::{monitoring, notifications};
 use crate::worker::Worker;
 use crate::worker::wait_queues::WaitCondition;
 
@@ -36,6 +36,7 @@ pub(super) enum RpcRequest {
     IsAwaited { id: u64 },
     MergeTopology { topology: Vec<u8>, from: NodeId },
     RefreshReceipts { ledger_worker: u16, receipts: Acknowledgments },
+    NotifyIfExpired { db: u8, key: Vec<u8> },
     Monitoring(OwnedArgs),
 }
 
@@ -65,6 +66,9 @@ impl RpcRequest {
             REFRESH_RECEIPTS => {
                 let (receipts, _) = Acknowledgments::decode(args.arg(1)).ok()?;
                 Some(RpcRequest::RefreshReceipts { ledger_worker: number(2)?.try_into().ok()?, receipts })
+            }
+            NOTIFY_IF_EXPIRED => {
+                Some(RpcRequest::NotifyIfExpired { db: byte(2)?, key: args.arg(1).to_vec() })
             }
             monitoring::MONITORING_RPC => Some(RpcRequest::Monitoring(args.to_owned())),
             _ => None,
@@ -105,6 +109,9 @@ impl RpcRequest {
                     refreshed.encode(&mut reply);
                 }
                 return reply;
+            }
+            RpcRequest::NotifyIfExpired { db, key } => {
+                Box::pin(notifications::notify_if_expired(worker, shared, db, key)).await;
             }
             RpcRequest::Monitoring(args) => {
                 return Box::pin(monitoring::handle_request(worker, connections, args.args())).await;

@@ -13,12 +13,13 @@ use parking_lot::{Mutex, RwLock};
 use crate::access_stats::AccessStats;
 use crate::batch::Batch;
 use crate::cache::{Lookup, RowCache};
-use crate::changes::{ChangeLog, KeyChange, KeyChanges};
+use crate::changes::ChangeLog;
 use crate::disk_space::{DiskStats, SpaceMonitor};
 use crate::engine::memory::{MemoryDisk, MemoryEngine};
 use crate::engine::{Engine, Tier};
 use crate::error::StorageError;
 use crate::expiry::{self, DueEntry, ExpiryCursor};
+use crate::expiry_log::ExpiryLog;
 use crate::family::Family;
 use crate::flush_version::{self, FlushVersions};
 use crate::hints::HintIndex;
@@ -43,6 +44,7 @@ mod count;
 mod format;
 mod hints;
 mod large;
+mod logs;
 mod measure;
 mod metadata;
 mod purge;
@@ -87,6 +89,7 @@ pub struct Store {
     newest: AtomicU64,
     timestamp_bounds: TimestampBounds,
     changes: ChangeLog,
+    expiry_log: ExpiryLog,
     /// Rows of this node's own counter and sibling cells that a full disk rejected. They are written later.
     rejected_rows: Mutex<Batch>,
     /// Metadata records that callers have written but a full disk rejected, by name. They are retried later.
@@ -186,6 +189,7 @@ impl Store {
             newest: AtomicU64::new(clock_ceiling.0),
             timestamp_bounds: TimestampBounds::new(clock_ceiling),
             changes: ChangeLog::default(),
+            expiry_log: ExpiryLog::disabled(),
             rejected_rows: Mutex::default(),
             pending_meta: Mutex::default(),
             commits: AtomicU64::default(),
@@ -259,23 +263,6 @@ impl Store {
     /// After a restart, this is true for every request that was made before the restart.
     pub fn may_have_failed_over(&self, hash: u64, requested_at: Hlc) -> bool {
         self.timestamp_bounds.failed_over_until(hash) >= requested_at
-    }
-
-    /// Polls the *change log*, an in-memory list of recently changed keys, for the entries from sequence
-    /// number `from` on. These changes are already visible to reads. Appending to the log takes a lock, so
-    /// commits do it only while the log is polled regularly.
-    pub fn changes_since(&self, from: u64) -> KeyChanges {
-        self.changes.since(from)
-    }
-
-    /// Whether [`Store::changes_since`] was called recently.
-    pub fn is_change_log_polled(&self) -> bool {
-        self.changes.is_polled()
-    }
-
-    /// Adds the expired `key` to the change log. No commit logs it, because an expiry writes no row.
-    pub fn record_expired(&self, key: KeyRef<'_>) {
-        self.changes.add(iter::once(KeyChange { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
 
     /// Prefetches the cache entries of up to [`PREFETCH_KEYS_MAX`] keys that are about to be read, so that

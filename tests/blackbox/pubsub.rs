@@ -448,3 +448,33 @@ fn enabling_expiry_events_through_one_node_covers_all_keys_at_once() {
     let keys = (0..30).map(|_| next_message(&mut subscriber).remove(2).text());
     assert_eq!(std::collections::BTreeSet::from_iter(keys).len(), 30);
 }
+
+#[test]
+fn an_overwritten_key_causes_one_expired_event_ahead_of_the_event_of_the_write() {
+    let cluster = Cluster::start(3);
+    let (mut subscriber, mut client) = (cluster.client(0), cluster.client(1));
+    update_subscriptions(&mut subscriber, "PSUBSCRIBE __keyspace@0__:*", 1);
+    for (classes, write, events) in [
+        ("Kx", "SET # v", &["expired"][..]),
+        ("Kx", "INCR #", &["expired"]),
+        ("Kx", "HSET # f v", &["expired"]),
+        ("Kx$", "SET # v", &["set", "expired", "set"]),
+        // A transaction with watched keys runs on the client's node, which need not be the primary.
+        ("Kxh", "WATCH other;MULTI;HSET # f v;EXEC", &["hset", "expired", "hset"]),
+    ] {
+        assert_eq!(client.run(&format!("CONFIG SET notify-keyspace-events {classes}")), Reply::ok());
+        for round in 0..6 {
+            let key = format!("{classes}:{}:{round}", write.replace(' ', "-"));
+            let write = Vec::from_iter(write.split(';').map(|line| line.replace('#', &key)));
+            client.pipeline(&write);
+            client.run(&format!("PEXPIRE {key} 30"));
+            // Poll without a pause, so that the write usually precedes the node's next poll for expired keys.
+            assert!((0..100_000).any(|_| client.run(&format!("EXISTS {key}")) == Reply::Integer(0)));
+            client.pipeline(&write);
+            for event in events {
+                let expected = bulk_strings(&[&format!("__keyspace@0__:{key}"), event]);
+                assert_eq!(next_message(&mut subscriber)[2..], expected);
+            }
+        }
+    }
+}

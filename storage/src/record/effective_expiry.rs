@@ -71,6 +71,12 @@ impl Record {
         )
     }
 
+    /// The time at which the key expired, if it has expired by `now` and has not been swept or deleted.
+    pub fn expired_at(&self, now: UnixMillis) -> Option<UnixMillis> {
+        let expiry = self.effective_expiry(Version::ZERO);
+        (expiry != EffectiveExpiry::ABSENT && !expiry.is_live_at(now)).then_some(UnixMillis(expiry.0))
+    }
+
     /// The effective expiry of the key's string value.
     pub(super) fn effective_string_expiry(&self, flush_version: Version) -> EffectiveExpiry {
         if self.has_sibling_cells() {

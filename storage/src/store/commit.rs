@@ -190,6 +190,9 @@ impl Store {
                 } else {
                     self.cache.finish(staged_row.hash, staged_row.lease, &row, &visibility, scratch)
                 };
+                if let Some(previous) = expiry_transition.and_then(|transition| transition.before) {
+                    self.expiry_log.record_write(&row, previous);
+                }
                 expiry_transitions.extend(
                     expiry_transition.map(|expiry_transition| (key.slot(), key.db, expiry_transition)),
                 );
