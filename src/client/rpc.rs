@@ -76,6 +76,7 @@ pub async fn wait_for_key<'a>(
     let Some(primary) = primary.filter(|primary| *primary != node.id) else {
         return Either::Left(wait_locally(cx.worker(), key_ref, condition, waiting_since).await);
     };
+    cx.worker().remote_wait_count().update(|count| count + 1);
     let guard = RemoteWaitGuard { worker: cx.worker(), primary, key: key_ref, waiter_id: rand::random() };
     let numbers = [guard.waiter_id, u64::from(db), condition.kind as u64, waiting_since.0];
     if call(cx.worker(), primary, &[WAIT_IN_QUEUE, key], numbers.into_iter().chain(condition.last_seen_entry))
@@ -99,6 +100,7 @@ pub struct RemoteWaitGuard<'a> {
 
 impl Drop for RemoteWaitGuard<'_> {
     fn drop(&mut self) {
+        self.worker.remote_wait_count().update(|count| count - 1);
         let (worker, primary, waiter_id) = (Rc::clone(self.worker), self.primary, self.waiter_id);
         let (db, key) = (self.key.db, self.key.key.to_vec());
         tokio::task::spawn_local(async move {

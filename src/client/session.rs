@@ -51,8 +51,9 @@ pub enum Dispatch {
 impl Session {
     /// Starts requests from the read buffer until no complete request is left, or the next one must wait.
     pub fn process_requests(&mut self, tick: &mut Tick<'_>) {
-        let peers_have_capacity = tick.shell.outboxes.has_capacity(tick.now.mono, false);
-        self.waiting_for = (!peers_have_capacity).then_some(WaitingFor::PeerCapacity);
+        let has_capacity =
+            tick.shell.outboxes.has_capacity(tick.now.mono, false) && tick.worker.admits_requests(tick.core);
+        self.waiting_for = (!has_capacity).then_some(WaitingFor::PeerCapacity);
         self.missing_bytes = 0;
         let mut parser = std::mem::take(&mut self.parser);
         let mut buffer = std::mem::take(&mut self.buffer);

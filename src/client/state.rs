@@ -159,7 +159,7 @@ pub enum WaitingFor {
     Commands,
     /// Space in the reply buffer. The wait can be long: some clients read only after sending all requests.
     ReplyCapacity,
-    /// Capacity in the outgoing queues to peers (backpressure).
+    /// Capacity in the outgoing queues to peers, or for more operations that await their replies (backpressure).
     PeerCapacity,
 }
 
@@ -212,7 +212,7 @@ impl Session {
         self.waiting_for.is_some()
     }
 
-    /// Whether the next request is waiting for capacity in the queues to peers.
+    /// Whether the next request is waiting for [`WaitingFor::PeerCapacity`].
     pub fn waits_for_peer_capacity(&self) -> bool {
         self.waiting_for == Some(WaitingFor::PeerCapacity)
     }

@@ -1,10 +1,10 @@
-//! Backpressure: new requests start only while the send queues to peers have capacity. Waiting requests
-//! resume in FIFO order. To a client, backpressure looks like a server that is slow to read from the
-//! connection.
+//! Backpressure: new requests start only while the send queues to peers and the coordinator have capacity.
+//! Waiting requests resume in FIFO order. To a client, backpressure looks like a server that is slow to read
+//! from the connection.
 
 use std::cell::Cell;
 
-use gyre_cluster::coordinator::CompletionTag;
+use gyre_cluster::coordinator::{CompletionTag, Coordinator};
 use tokio::sync::Notify;
 
 use crate::worker::Worker;
@@ -15,14 +15,40 @@ use crate::worker::shell::full_record_request_link;
 /// reaches a second, higher limit, which happens if small requests themselves have filled the queue.
 pub const LARGE_REQUEST_BYTES: usize = 16 << 10;
 
+/// Clients wait once the coordinator has reached its limit of operations divided by this number. The rest is
+/// reserved for commands that have already started, and for the requests of peers.
+const CLIENT_OPERATIONS_DIVISOR: usize = 4;
+
 /// Tasks that wait for send queue capacity.
 #[derive(Debug, Default)]
 pub struct BackpressureQueue {
     waiting_task_count: Cell<usize>,
     wakeup: Notify,
+    /// Set when a client finds the coordinator busy. It is cleared only when the waiting clients are resumed,
+    /// so that other clients cannot keep overtaking them.
+    is_coordinator_saturated: Cell<bool>,
+    remote_wait_count: Cell<usize>,
 }
 
 impl Worker {
+    /// Whether `core`, which is this worker's coordinator, has capacity for new requests of clients.
+    pub fn admits_requests(&self, core: &Coordinator) -> bool {
+        let is_saturated = &self.backpressure.is_coordinator_saturated;
+        is_saturated.set(is_saturated.get() || self.is_busy(core));
+        !is_saturated.get()
+    }
+
+    /// The number of operations in which blocked clients wait for a key on another node. They cause no
+    /// backpressure, because it would hold back the writes that end them.
+    pub fn remote_wait_count(&self) -> &Cell<usize> {
+        &self.backpressure.remote_wait_count
+    }
+
+    fn is_busy(&self, core: &Coordinator) -> bool {
+        let limit = core.operations_max() / CLIENT_OPERATIONS_DIVISOR;
+        core.unfinished_operations() >= limit + self.remote_wait_count().get()
+    }
+
     /// Waits until a value of `bytes` bytes may be sent to peers.
     pub async fn wait_for_send_capacity(&self, bytes: usize) {
         while bytes >= LARGE_REQUEST_BYTES && !self.has_send_capacity() {
@@ -63,15 +89,17 @@ impl Worker {
         self.backpressure.waiting_task_count.get() > 0 || self.clients.are_backpressured()
     }
 
-    /// Wakes the waiting tasks. If the send queues have capacity, also resumes the waiting clients.
+    /// Wakes the waiting tasks. If there is capacity, also resumes the waiting clients.
     pub fn resume_backpressured_requests(&self) {
+        let is_saturated = &self.backpressure.is_coordinator_saturated;
+        is_saturated.set(is_saturated.get() && self.inspect(|core| self.is_busy(core)));
         if !self.has_backpressured_requests() {
             return;
         }
         // Wake the tasks unconditionally, because each task checks for itself whether its send queue has
         // capacity.
         self.backpressure.wakeup.notify_waiters();
-        if self.has_send_capacity() {
+        if !is_saturated.get() && self.has_send_capacity() {
             self.clients.release_backpressured();
             self.schedule_tick_end();
         }

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use crate::support::client::encode;
+use crate::support::node::Node;
 use crate::support::{Client, Cluster, Reply, eventually_equals};
 
 /// The most memory that a node may use in these tests. It is much less than the total size of the replies to
@@ -218,5 +219,32 @@ fn the_node_closes_the_connection_at_once_if_a_blocked_client_hangs_up() {
         client.finish_sending();
         client.read_until_close().unwrap();
         assert_eq!(observer.run("EXISTS timed-out"), Reply::Integer(0), "{line}");
+    }
+}
+
+#[test]
+fn clients_wait_instead_of_failing_when_they_exceed_the_limit_of_operations() {
+    // Together, the clients send more than the 65,536 operations that a coordinator accepts.
+    const CLIENTS: usize = 300;
+    const DEPTH: usize = 250;
+    let flags = ["--workers", "1", "--request-timeout-ms", "60000", "--stall-timeout-ms", "60000"];
+    let cluster = Cluster::start_with(3, &flags);
+    let mut clients = Vec::from_iter((0..CLIENTS).map(|_| cluster.client(0)));
+    for client in &mut clients {
+        assert_eq!(client.run("SET k v"), Reply::ok());
+    }
+    // The node finds all requests at once, and cannot complete any while its peers are frozen.
+    cluster.nodes.iter().for_each(Node::freeze_and_wait);
+    for (index, client) in clients.iter_mut().enumerate() {
+        let requests = (0..DEPTH).flat_map(|key| encode_line(&format!("SET {index}:{key} v")));
+        client.send_raw(&Vec::from_iter(requests)).unwrap();
+    }
+    cluster.nodes[0].thaw();
+    // The reply shows that the node has started all requests. With backpressure, it times out instead.
+    let mut last = Client::connect_with_timeout(cluster.nodes[0].address(), Duration::from_secs(1)).unwrap();
+    let _ = last.try_run("PING");
+    cluster.nodes.iter().for_each(Node::thaw);
+    for client in &mut clients {
+        (0..DEPTH).for_each(|_| assert_eq!(client.receive().unwrap(), Reply::ok()));
     }
 }

@@ -382,6 +382,11 @@ impl Coordinator {
         !self.env.ring.members().is_empty()
     }
 
+    /// The number of unfinished operations at which further ones fail with [`Failure::Overloaded`].
+    pub fn operations_max(&self) -> usize {
+        self.env.config.operations_max
+    }
+
     /// The number of unfinished operations.
     pub fn unfinished_operations(&self) -> usize {
         self.operations.unfinished_count()
