@@ -48,20 +48,13 @@ impl CollectionError {
         CollectionError::text("ERR value is not an integer or out of range");
     pub const NOT_A_FLOAT: CollectionError = CollectionError::text("ERR value is not a valid float");
 
-    /// The message for the client. It is also the error's encoding in the peer protocol.
+    /// The message for the client.
     pub fn message(&self) -> &str {
         match self {
             Self::WrongType => "WRONGTYPE Operation against a key holding the wrong kind of value",
             Self::InvalidOptions => "ERR unknown subcommand or wrong number of arguments",
             Self::Text(text) => text,
         }
-    }
-
-    /// The inverse of [`CollectionError::message`].
-    pub(crate) fn decode(message: String) -> CollectionError {
-        let typed =
-            [Self::WrongType, Self::InvalidOptions].into_iter().find(|error| error.message() == message);
-        typed.unwrap_or(Self::Text(message.into()))
     }
 
     /// An error with this static text.

@@ -566,3 +566,12 @@ fn model_after(old: ModelValue, rmw: &Rmw<'_>, reply: &RmwReply) -> ModelValue {
     };
     new.filter(|(_, expiry)| expiry.is_none_or(|at| at > NOW))
 }
+
+#[test]
+fn the_variant_of_a_collection_error_does_not_depend_on_its_text() {
+    use crate::CollectionError::{InvalidOptions, Text, WrongType};
+    let errors = [WrongType, InvalidOptions, Text(WrongType.message().to_owned().into())];
+    let (reply, mut bytes) = (RmwReply::Replies(errors.map(Err).into()), Vec::new());
+    reply.encode(&mut bytes);
+    assert_eq!(RmwReply::decode(&bytes), Ok(reply));
+}

@@ -181,6 +181,10 @@ const BYTES: u8 = 4;
 const REPLIES: u8 = 5;
 /// Marks an error in a list of replies. No encoded [`CollectionReply`] starts with this byte.
 const ERROR: u8 = 0xff;
+// The tags of the variants of `CollectionError`, which follow `ERROR`.
+const ERROR_TEXT: u8 = 0;
+const ERROR_WRONG_TYPE: u8 = 1;
+const ERROR_INVALID_OPTIONS: u8 = 2;
 
 impl RmwReply {
     /// Appends the encoding to `out`.
@@ -203,7 +207,7 @@ impl RmwReply {
                     let mut encoded = Vec::new();
                     match result {
                         Ok(result) => result.encode(&mut encoded),
-                        Err(error) => put_tagged(&mut encoded, ERROR, error.message().as_bytes()),
+                        Err(error) => encode_collection_error(error, &mut encoded),
                     }
                     varint::put(out, encoded.len() as u64);
                     out.extend_from_slice(&encoded);
@@ -246,12 +250,24 @@ impl RmwReply {
     }
 }
 
-fn decode_collection_result(bytes: &[u8]) -> Result<Result<CollectionReply, CollectionError>, MalformedRmw> {
-    if let Some((&ERROR, text)) = bytes.split_first() {
-        let text = String::from_utf8(text.to_vec()).map_err(|_| MalformedRmw)?;
-        return Ok(Err(CollectionError::decode(text)));
+fn encode_collection_error(error: &CollectionError, out: &mut Vec<u8>) {
+    out.push(ERROR);
+    match error {
+        CollectionError::WrongType => out.push(ERROR_WRONG_TYPE),
+        CollectionError::InvalidOptions => out.push(ERROR_INVALID_OPTIONS),
+        CollectionError::Text(text) => put_tagged(out, ERROR_TEXT, text.as_bytes()),
     }
-    CollectionReply::decode(bytes).map(Ok).map_err(|_| MalformedRmw)
+}
+
+fn decode_collection_result(bytes: &[u8]) -> Result<Result<CollectionReply, CollectionError>, MalformedRmw> {
+    Ok(match bytes {
+        [ERROR, ERROR_WRONG_TYPE] => Err(CollectionError::WrongType),
+        [ERROR, ERROR_INVALID_OPTIONS] => Err(CollectionError::InvalidOptions),
+        [ERROR, ERROR_TEXT, text @ ..] => {
+            Err(CollectionError::Text(String::from_utf8(text.to_vec()).map_err(|_| MalformedRmw)?.into()))
+        }
+        _ => Ok(CollectionReply::decode(bytes).map_err(|_| MalformedRmw)?),
+    })
 }
 
 impl RmwError {
