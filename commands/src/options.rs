@@ -53,7 +53,7 @@ impl TimeFormat {
     /// `PXAT`, `PEXPIREAT`.
     pub const AT_MILLIS: TimeFormat = TimeFormat { is_seconds: false, is_relative: false };
 
-    fn from_option(option: &[u8]) -> Option<TimeFormat> {
+    pub(crate) fn from_option(option: &[u8]) -> Option<TimeFormat> {
         [
             ("ex", TimeFormat::SECONDS),
             ("px", TimeFormat::MILLIS),

@@ -14,7 +14,7 @@ use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use crate::options::integer;
 use crate::replace::replace;
 use crate::spec::key_spec::key;
-use crate::spec::{CommandSpec, Group, Handler, Traits};
+use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, Traits};
 use crate::value::{collection_of, exists};
 
 #[rustfmt::skip]
@@ -22,6 +22,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Generic.command("restore", -4, Handler::Keys(|cx, args| Box::pin(restore(cx, args))))
         .flags("write denyoom").acl("keyspace dangerous").key_specs(&[key("OW update")])
         .with(Traits::SIGNALS).events('g', |log| log.recreated("restore"))
+        .expiry(ExpiryArgument::MillisUnlessZero(2))
         .arguments("key ttl:integer serialized-value:string [REPLACE] [ABSTTL] [IDLETIME seconds:integer] [FREQ frequency:integer]")
         .since("2.6.0").complexity("O(N log N) for a collection of N elements; O(B) for a string of B bytes")
         .summary("Load a payload in Redis's DUMP format into a key"),
@@ -33,6 +34,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Server.command("restore-asking", -4, Handler::Keys(|cx, args| Box::pin(restore(cx, args))))
         .flags("write denyoom asking").acl("keyspace dangerous").key_specs(&[key("OW update")])
         .with(Traits::SIGNALS).events('g', |log| log.recreated("restore"))
+        .expiry(ExpiryArgument::MillisUnlessZero(2))
         .arguments("key ttl:integer serialized-value:string [REPLACE] [ABSTTL] [IDLETIME seconds:integer] [FREQ frequency:integer]")
         .since("3.0.0").complexity("O(N log N) for a collection of N elements; O(B) for a string of B bytes")
         .summary("Same as RESTORE; Redis Cluster sends this form when it runs MIGRATE"),

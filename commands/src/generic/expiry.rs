@@ -7,28 +7,32 @@ use crate::error::CommandResult;
 use crate::operation::Rmw;
 use crate::options::{self, TimeFormat};
 use crate::spec::key_spec::key;
-use crate::spec::{CommandSpec, Group, Handler, KeyEnv, KeyOp, KeyResult};
+use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, KeyEnv, KeyOp, KeyResult};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Generic.command("expire", -3,
         Handler::Key(|args, env| expire(args, env, TimeFormat::SECONDS, "expire")))
         .flags("write fast").key_specs(&[key("RW update")]).events('g', |log| log.expiry_changed())
+        .expiry(ExpiryArgument::Seconds(2))
         .arguments("key seconds:integer [condition:<NX|XX|GT|LT>]").since("1.0.0")
         .summary("Schedule a key for deletion a number of seconds from now"),
     Group::Generic.command("pexpire", -3,
         Handler::Key(|args, env| expire(args, env, TimeFormat::MILLIS, "pexpire")))
         .flags("write fast").key_specs(&[key("RW update")]).events('g', |log| log.expiry_changed())
+        .expiry(ExpiryArgument::Millis(2))
         .arguments("key milliseconds:integer [condition:<NX|XX|GT|LT>]").since("2.6.0")
         .summary("Schedule a key for deletion a number of milliseconds from now"),
     Group::Generic.command("expireat", -3,
         Handler::Key(|args, env| expire(args, env, TimeFormat::AT_SECONDS, "expireat")))
         .flags("write fast").key_specs(&[key("RW update")]).events('g', |log| log.expiry_changed())
+        .expiry(ExpiryArgument::Seconds(2))
         .arguments("key unix-time-seconds:unix-time [condition:<NX|XX|GT|LT>]").since("1.2.0")
         .summary("Schedule a key for deletion at an absolute time, in seconds since 1970"),
     Group::Generic.command("pexpireat", -3,
         Handler::Key(|args, env| expire(args, env, TimeFormat::AT_MILLIS, "pexpireat")))
         .flags("write fast").key_specs(&[key("RW update")]).events('g', |log| log.expiry_changed())
+        .expiry(ExpiryArgument::Millis(2))
         .arguments("key unix-time-milliseconds:unix-time [condition:<NX|XX|GT|LT>]").since("2.6.0")
         .summary("Schedule a key for deletion at an absolute time, in milliseconds since 1970"),
     Group::Generic.command("expiretime", 2, Handler::Key(|_, _| {

@@ -10,8 +10,8 @@ use gyre_storage::ElementKind;
 use super::events::{EventLog, EventSpec};
 use super::key_spec::KeySpec;
 use super::{
-    Categories, CommandSpec, Deprecation, Flags, Group, HELP_SUMMARY, Handler, KeyFlags, ServerCommand,
-    Traits,
+    Categories, CommandSpec, Deprecation, ExpiryArgument, Flags, Group, HELP_SUMMARY, Handler, KeyFlags,
+    ServerCommand, Traits,
 };
 use crate::collection::{ElementAccess, NameArgs};
 
@@ -28,6 +28,7 @@ impl Group {
             tips: &[],
             keys: &[],
             variable_key_flags: None,
+            expiry: None,
             traits: Traits::empty(),
             events: None,
             group: self,
@@ -88,6 +89,10 @@ impl CommandSpec {
 
     pub(crate) const fn variable_key_flags(self, flags_of: fn(Args<'_>) -> KeyFlags) -> Self {
         Self { variable_key_flags: Some(flags_of), ..self }
+    }
+
+    pub(crate) const fn expiry(self, argument: ExpiryArgument) -> Self {
+        Self { expiry: Some(argument), ..self }
     }
 
     pub(crate) const fn with(self, traits: Traits) -> Self {

@@ -6,6 +6,7 @@
 mod builder;
 mod event_classes;
 pub mod events;
+mod expiry_argument;
 mod flags;
 mod handler;
 pub(crate) mod key_spec;
@@ -20,6 +21,7 @@ use events::EventSpec;
 use key_spec::KeySpec;
 
 pub use event_classes::KeyEvents;
+pub(crate) use expiry_argument::ExpiryArgument;
 pub use flags::{Categories, Flags, KeyFlags};
 pub use handler::{Handler, KeyEnv, KeyOp, KeyResult, ReadReply};
 pub use server_command::ServerCommand;
@@ -49,6 +51,7 @@ pub struct CommandSpec {
     pub(crate) keys: &'static [KeySpec],
     /// Computes the key flags of a request, if its options decide whether the key is read or written.
     variable_key_flags: Option<fn(Args<'_>) -> KeyFlags>,
+    expiry: Option<ExpiryArgument>,
     traits: Traits,
     /// The keyspace events that the command causes, if any.
     pub(crate) events: Option<EventSpec>,
@@ -198,6 +201,11 @@ impl CommandSpec {
     /// The argument that names another database in which the request writes its last key, if any.
     pub fn target_db_argument<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
         (self.events?.target_db)(args)
+    }
+
+    /// The index of the argument that holds an expiry time or a TTL, if any, and its unit in milliseconds.
+    pub fn expiry_argument(&self, args: Args<'_>) -> Option<(usize, u64)> {
+        self.expiry?.find(args)
     }
 
     /// All of the command's ACL categories. As in Redis, most follow from the flags.

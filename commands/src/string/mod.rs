@@ -13,7 +13,7 @@ use crate::error::{CommandError, CommandResult};
 use crate::operation::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use crate::options::{self, SetOptions, TimeFormat};
 use crate::spec::key_spec::key;
-use crate::spec::{CommandSpec, Group, Handler, KeyEnv, KeyFlags, KeyOp, KeyResult};
+use crate::spec::{CommandSpec, ExpiryArgument, Group, Handler, KeyEnv, KeyFlags, KeyOp, KeyResult};
 use crate::value::with_string;
 
 #[rustfmt::skip]
@@ -24,6 +24,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::String.command("set", -3, Handler::Key(set))
         .flags("write denyoom").key_specs(&[key("RW access update variable_flags")])
         .variable_key_flags(set_key_flags).events('$', |log| log.strings_set(log.has_option(3, "KEEPTTL")))
+        .expiry(ExpiryArgument::InOptions(3))
         .arguments("key value [condition:<NX|XX>] [GET] [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|KEEPTTL>]")
         .since("1.0.0")
         .summary("Write a string, replacing whatever the key holds; options add a condition or an expiry"),
@@ -34,11 +35,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::String.command("setex", 4,
         Handler::Key(|args, env| setex(args, env, TimeFormat::SECONDS, "setex")))
         .flags("write denyoom").key_specs(&[key("OW update")]).events('$', |log| log.strings_set(false))
+        .expiry(ExpiryArgument::Seconds(2))
         .arguments("key seconds:integer value").since("2.0.0").deprecated("2.6.12", "`SET ... EX`")
         .summary("Write a string that expires after a number of seconds"),
     Group::String.command("psetex", 4,
         Handler::Key(|args, env| setex(args, env, TimeFormat::MILLIS, "psetex")))
         .flags("write denyoom").key_specs(&[key("OW update")]).events('$', |log| log.strings_set(false))
+        .expiry(ExpiryArgument::Millis(2))
         .arguments("key milliseconds:integer value").since("2.6.0").deprecated("2.6.12", "`SET ... PX`")
         .summary("Write a string that expires after a number of milliseconds"),
     Group::String.command("getset", 3, Handler::Key(getset))
@@ -52,6 +55,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Read a string and delete its key in one atomic step"),
     Group::String.command("getex", -2, Handler::Key(getex))
         .flags("write fast").key_specs(&[key("RW access update")]).events('g', |log| log.expiry_changed())
+        .expiry(ExpiryArgument::InOptions(2))
         .arguments("key [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|PERSIST>]")
         .since("6.2.0")
         .summary("Read a string, and in the same step change or cancel its expiry"),

@@ -16,7 +16,6 @@ use std::collections::HashSet;
 use std::io::BufRead;
 use std::path::Path;
 
-use gyre_commands::args::is_keyword;
 use gyre_commands::{CommandSpec, KeyFlags, ServerCommand, Traits, table};
 use gyre_protocol::{Args, OwnedArgs};
 use gyre_rdb::{AofReader, Error};
@@ -274,26 +273,14 @@ fn fails_in_redis_too(error: &ServerError) -> bool {
 /// postponed too, because the options `GT` and `LT` compare the new expiry with the key's current expiry,
 /// which is already postponed.
 fn postpone_expiry_argument(argv: &mut [Vec<u8>]) {
-    let [name, arguments @ ..] = argv else { return };
-    let postpone = |arg: &mut Vec<u8>, unit_ms: u64| {
+    let command: OwnedArgs = argv.iter().collect();
+    if let Some(spec) = table::find_by_args(command.args())
+        && let Some((index, unit_ms)) = spec.expiry_argument(command.args())
+        && let Some(time) = argv.get_mut(index)
+    {
         // A negative time is in the past, so treat it as 0.
-        let expiry_ms = parse_number(arg).unwrap_or(0).saturating_mul(unit_ms);
-        *arg = (postponed_expiry_ms(expiry_ms) / unit_ms).to_string().into_bytes();
-    };
-    match (name.to_ascii_lowercase().as_slice(), arguments) {
-        (b"pexpireat" | b"pexpire" | b"psetex", [_, time, ..]) => postpone(time, 1),
-        (b"expireat" | b"expire" | b"setex", [_, time, ..]) => postpone(time, 1_000),
-        (b"set", [_, _, options @ ..]) | (b"getex", [_, options @ ..]) => {
-            for (keyword, unit_ms) in [("pxat", 1), ("exat", 1_000), ("px", 1), ("ex", 1_000)] {
-                if let Some(index) = options.iter().position(|option| is_keyword(option, keyword))
-                    && let Some(time) = options.get_mut(index + 1)
-                {
-                    postpone(time, unit_ms);
-                }
-            }
-        }
-        (b"restore" | b"restore-asking", [_, time, ..]) if parse_number(time) != Some(0) => postpone(time, 1),
-        _ => {}
+        let expiry_ms = parse_number(time).unwrap_or(0).saturating_mul(unit_ms);
+        *time = (postponed_expiry_ms(expiry_ms) / unit_ms).to_string().into_bytes();
     }
 }
 
@@ -314,6 +301,8 @@ mod tests {
         for (line, expected) in [
             ("SET k v", "SET k v"),
             ("SET k v PX 5", "SET k v PX 31536000000005"),
+            ("SET k ex PX 1 PX 5", "SET k ex PX 1 PX 31536000000005"),
+            ("GETEX k EX 1", "GETEX k EX 31536000001"),
             ("EXPIRE k 1 GT", "EXPIRE k 31536000001 GT"),
             ("SETEX k 1 v", "SETEX k 31536000001 v"),
             ("RESTORE k 7 d", "RESTORE k 31536000000007 d"),
