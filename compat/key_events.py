@@ -32,10 +32,9 @@ EVENT_CLASSES = [b"AnE", b"AnE", b"AnE", b"AnE", b"gE", b"nE", b"$lzE", b"shtE",
 ABORTED = b"EXEC aborted"
 # Redis counts these commands as writes even if they change nothing, so only Redis aborts.
 ABORT_ONLY_IN_REDIS = {b"LTRIM", b"PFCOUNT", b"PFMERGE"}
-# Redis does not count a change of a stream's metadata or consumer groups as a write, so only Gyre aborts.
-ABORT_ONLY_IN_GYRE = {b"XACK", b"XAUTOCLAIM", b"XCLAIM", b"XGROUP", b"XREADGROUP", b"XSETID"}
-# Gyre rewrites the string even if no bit changes.
-WRITE_ONLY_IN_GYRE = {b"SETBIT", b"BITFIELD"}
+# Redis does not count a change of a string's encoding, or of a stream's metadata or consumer groups, as a
+# write, so only Gyre aborts.
+ABORT_ONLY_IN_GYRE = {b"BITFIELD", b"SETBIT", b"XACK", b"XAUTOCLAIM", b"XCLAIM", b"XGROUP", b"XREADGROUP", b"XSETID"}
 
 
 def main():
@@ -76,9 +75,7 @@ def is_known_difference(name, redis_effects, gyre_effects):
     """Whether the side effects of the command `name` differ in one of the known ways."""
     if name in ABORT_ONLY_IN_REDIS:
         return redis_effects == [ABORTED, *gyre_effects]
-    if name in ABORT_ONLY_IN_GYRE:
-        return gyre_effects == [ABORTED, *redis_effects]
-    return name in WRITE_ONLY_IN_GYRE and ABORTED not in redis_effects
+    return name in ABORT_ONLY_IN_GYRE and gyre_effects == [ABORTED, *redis_effects]
 
 
 class Observer:

@@ -5,7 +5,7 @@
 //! A *class* is a letter of `notify-keyspace-events`, such as `l` for lists.
 
 use gyre_protocol::Args;
-use gyre_storage::{Elements, Record, UnixMillis};
+use gyre_storage::{EMBSTR_BYTES_MAX, Elements, Record, UnixMillis, ValueView};
 
 use super::event_classes::KeyEvents;
 
@@ -62,6 +62,18 @@ pub struct KeyChange<'a> {
 impl KeyChange<'_> {
     fn is_changed(&self, now: UnixMillis) -> bool {
         self.before.digest() != self.after.digest() && (self.before.is_live(now) || self.after.is_live(now))
+    }
+
+    /// Whether the key holds the same string as before, and that string is short enough to have several encodings.
+    fn has_same_short_string(&self, now: UnixMillis) -> bool {
+        self.after.text(now).is_some_and(|after| {
+            after.len() <= EMBSTR_BYTES_MAX
+                && self
+                    .before
+                    .view(now)
+                    .and_then(ValueView::text)
+                    .is_some_and(|before| *before == *after.get(0..after.len()))
+        })
     }
 
     /// Whether `count` is higher after the command than before.
@@ -150,6 +162,13 @@ impl<'a> EventLog<'a> {
             if key.after.expiry(now).is_some() && !keeps_expiry {
                 self.push(GENERIC, "expire", key);
             }
+        }
+    }
+
+    /// The command has set bits of a string. If that has changed only the string's encoding, there is no event.
+    pub fn bits_set(&mut self) {
+        if !self.keys.iter().any(|key| key.has_same_short_string(self.now)) {
+            self.updated("setbit");
         }
     }
 
