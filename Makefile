@@ -33,6 +33,8 @@ FAULTS = bit_rot::a_single_node clocks:: disk::deleting_keys frozen::a_frozen_no
 # the same data and network formats. The formats have changed since version 1.0.0, so `make upgrade` will not
 # work until 2.0.0 has been released.
 RELEASED ?= 1.0.0
+# Options of the differential test that make commands take other execution paths.
+DIFFERENTIAL_VARIANTS = "--tracking" "--notifications KEAn" "--tracking --notifications KEAn" "--notifications Ex"
 
 # RocksDB is compiled separately from the workspace (see scripts/rocksdb/Cargo.toml). This command prefix
 # builds RocksDB if necessary, and tells Cargo to link the resulting library.
@@ -75,6 +77,8 @@ nightly-compat: build ## test every client library through every node and during
 	python3 compat/run.py --binary $(GYRE) --entries $(ENTRIES)
 	python3 compat/rebalancing.py --binary $(GYRE)
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
+	for variant in $(DIFFERENTIAL_VARIANTS); do \
+		python3 compat/differential.py --binary $(GYRE) --seed new --rounds 1500 $$variant || exit 1; done
 	for server in $$(scripts/newer-references.sh); do \
 		python3 compat/differential.py --binary $(GYRE) --redis $$server || exit 1; done
 
@@ -124,6 +128,8 @@ faults: build ## run every fault scenario, including the long ones, and print th
 
 compat: build ## compare Gyre's replies with those of redis-server, and test existing Redis clients against a three-node cluster
 	python3 compat/differential.py --binary $(GYRE)
+	for variant in $(DIFFERENTIAL_VARIANTS); do \
+		python3 compat/differential.py --binary $(GYRE) --rounds 30 $$variant || exit 1; done
 	for server in $$(scripts/newer-references.sh redis-server=7.2.11); do \
 		python3 compat/key_events.py --binary $(GYRE) --redis $$server || exit 1; done
 	python3 compat/dumps.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh | sed 's/^/--redis /')

@@ -17,6 +17,7 @@ import random
 import re
 import signal
 import sys
+import threading
 import time
 
 sys.dont_write_bytecode = True
@@ -31,6 +32,7 @@ from harness.servers import GyreCluster, RedisReference  # noqa: E402
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 CASES_PATH = os.path.join(ROOT, "compat", "differential.txt")
 COMMANDS_PER_ROUND = 60
+OK = b"+OK\r\n"
 # At the end of a round that `random_round` generates, these commands read every key in each of `DATABASES`.
 READ_COMMANDS = [(b"TYPE",), (b"GET",), (b"OBJECT", b"ENCODING"), (b"PEXPIRETIME",), (b"HGETALL",), (b"SMEMBERS",)]
 DATABASES = [b"0", b"1", b"2"]
@@ -38,11 +40,19 @@ DATABASES = [b"0", b"1", b"2"]
 
 def main():
     """Runs all checks, and returns the exit status."""
-    options = parse_arguments()
+    options = parse_arguments(has_variants=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # stop the servers on SIGTERM too
     print(f"seed {options.seed}", flush=True)
     with GyreCluster(options.binary, nodes=options.nodes) as gyre, RedisReference(options.redis, 0) as redis:
         pair = ServerPair(redis.standalone, gyre.addresses[0])
+        # Redis gets the same subscribers, because they affect the replies to PUBSUB.
+        if options.notifications:
+            assert pair.gyre.pipeline([["CONFIG", "SET", "notify-keyspace-events", options.notifications]]) == [OK]
+            start_subscriber(redis.standalone, "PSUBSCRIBE", "__key*")
+            start_subscriber(gyre.addresses[0], "PSUBSCRIBE", "__key*")
+        if options.tracking:
+            start_subscriber(redis.standalone, "SUBSCRIBE", "__redis__:invalidate")
+            pair.invalidation_client_id = start_subscriber(gyre.addresses[0], "SUBSCRIBE", "__redis__:invalidate")
         differences = check_cases(pair) + check_arity(pair) + check_random(pair, options)
     for text in differences:
         print(text)
@@ -50,8 +60,21 @@ def main():
     return 1 if differences else 0
 
 
-def parse_arguments():
-    """Parses the command line."""
+def start_subscriber(address, *command):
+    """Subscribes with `command` on a new connection, which discards its messages. Returns its client ID."""
+    subscriber = RawResp(address, timeout_s=None)
+    client_id, _ = subscriber.pipeline([["CLIENT", "ID"], command])
+
+    def discard_messages():
+        while subscriber.socket.recv(1 << 16):
+            pass
+
+    threading.Thread(target=discard_messages, daemon=True).start()
+    return int(client_id[1:])
+
+
+def parse_arguments(has_variants=False):
+    """Parses the command line. `has_variants` adds the options that change how Gyre executes commands."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default_binary, help="gyre binary (default: %(default)s)")
@@ -60,6 +83,9 @@ def parse_arguments():
     parser.add_argument("--seed", default="1", help="seed for the random commands, or `new` for a random seed (default: 1)")
     parser.add_argument("--rounds", type=int, default=225, help="rounds of random commands (default: %(default)s)")
     parser.add_argument("--find", type=int, default=1, help="stop after this many differences (default: %(default)s)")
+    if has_variants:
+        parser.add_argument("--notifications", metavar="CLASSES", help="set Gyre's notify-keyspace-events, for example to KEA")
+        parser.add_argument("--tracking", action="store_true", help="enable CLIENT TRACKING on the connection to Gyre")
     options = parser.parse_args()
     options.seed = random.randrange(1 << 32) if options.seed == "new" else int(options.seed)
     return options
@@ -70,6 +96,7 @@ class ServerPair:
 
     def __init__(self, redis_address, gyre_address):
         self.redis, self.gyre = RawResp(redis_address), RawResp(gyre_address)
+        self.invalidation_client_id = None
         self.is_newer_than_7_0 = b"redis_version:7.0" not in self.redis.pipeline([[b"INFO", b"server"]])[0]
 
     def first_difference(self, commands, protocol):
@@ -77,6 +104,9 @@ class ServerPair:
         `(index of the command, Redis's reply, Gyre's reply)`, or `None` if there is no difference. `protocol`
         is the RESP version.
         """
+        if self.invalidation_client_id is not None:
+            # An earlier sequence may have disabled tracking, for example with RESET.
+            assert self.gyre.pipeline([["CLIENT", "TRACKING", "ON", "REDIRECT", self.invalidation_client_id]]) == [OK]
         commands = [[b"HELLO", protocol], [b"SELECT", b"0"], [b"FLUSHALL"], *commands]
         replies = zip(commands, send_commands(self.redis, commands), send_commands(self.gyre, commands), strict=True)
         for index, (command, redis_reply, gyre_reply) in enumerate(replies):
