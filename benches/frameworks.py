@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares Gyre with redis-server on application workloads: transactions, scripts, a job queue and pub/sub.
+"""Compares Gyre with redis-server on larger transactions and scripts, a job queue and pub/sub.
 
 Each round runs every case (workload) on each system in turn, so that other load on the machine affects all
 systems equally. Each measurement starts when the servers are idle. For each case and system, the script

@@ -27,11 +27,11 @@ COMMANDS = {
 
 
 @functools.cache
-def build_client():
-    """Compiles paced.c once, into a temporary directory that is deleted at exit. Returns that directory."""
+def build_client(name):
+    """Compiles the C program `name` once, into a temporary directory that is deleted at exit. Returns that directory."""
     directory = tempfile.TemporaryDirectory(prefix="gyre-bench-")
-    source = os.path.join(os.path.dirname(__file__), "paced.c")
-    subprocess.run(["cc", "-O2", "-Wall", "-o", os.path.join(directory.name, "paced"), source], check=True)
+    source = os.path.join(os.path.dirname(__file__), f"{name}.c")
+    subprocess.run(["cc", "-O2", "-Wall", "-o", os.path.join(directory.name, name), source], check=True)
     return directory
 
 
@@ -42,7 +42,7 @@ def run_test(ports, pids, test, rate, seconds, key_count):
     that the processes `pids` used per request.
     """
     request_count, request = round(rate * seconds), client.encode_command(*COMMANDS[test].split()).decode()
-    command = [os.path.join(build_client().name, "paced"), *map(str, (round(rate), request_count, key_count, request, *ports))]
+    command = [os.path.join(build_client("paced").name, "paced"), *map(str, (round(rate), request_count, key_count, request, *ports))]
     cpu_before = measure.cpu_seconds(pids)
     latencies = map(float, subprocess.check_output(command, timeout=measure.RUN_TIMEOUT_SECONDS).split())
     cpu_us = (measure.cpu_seconds(pids) - cpu_before) / request_count * 1e6

@@ -13,7 +13,7 @@ import tempfile
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 sys.path.insert(0, os.path.join(ROOT, "compat"))
 
-from harness.resp import wait_until  # noqa: E402
+from harness.resp import Resp, wait_until  # noqa: E402
 from harness.servers import GyreCluster, Process, free_ports, responds_to_ping  # noqa: E402
 
 from . import ycsb  # noqa: E402
@@ -41,6 +41,8 @@ class Redis:
     tests = TESTS
     # Additional options for redis-benchmark.
     client_flags = ()
+    # A command that applications.py sends after each batch of writes.
+    after_writes = ()
     # The system's name on the command line, and its label in reports.
     name, title = "redis", "Redis"
     program = "redis-server"
@@ -48,12 +50,14 @@ class Redis:
     conda_package = None
     server_flags = ("--save", "", "--appendonly", "yes", "--appendfsync", "everysec")
 
-    def __init__(self, _binary):
+    def __init__(self, _binary, extra_flags=()):
+        self.server_flags += extra_flags
         if self.conda_package:
             installer = os.path.join(ROOT, "scripts", "newer-references.sh")
             self.program = subprocess.check_output([installer, self.conda_package], text=True).strip() or self.program
         self.directory = tempfile.mkdtemp(prefix="gyre-bench-redis-")
-        self.port = free_ports(1)[0]
+        self.ports = free_ports(1)
+        self.port = self.ports[0]
         try:
             self.start()
         except BaseException:
@@ -90,6 +94,36 @@ class Valkey(Redis):
     program, conda_package = "valkey-server", "valkey-server=9.1.0"
 
 
+class ReplicatedValkey(Valkey):
+    """A Valkey primary with two replicas. `WAIT 1` is its closest equivalent of a quorum write."""
+
+    name, title = "replicated", "Valkey, 2 replicas, WAIT 1"
+    after_writes = ("WAIT", 1, 0)
+
+    def __init__(self, binary):
+        self.replicas = []
+        super().__init__(binary, ("--repl-diskless-sync-delay", "0"))
+        try:
+            for _ in range(2):
+                self.replicas.append(Valkey(binary, ("--replicaof", "127.0.0.1", str(self.port))))
+            with Resp(f"127.0.0.1:{self.port}") as primary:
+                wait_until("both replicas are online", lambda: primary.call("INFO", "replication").count(b"online") == 2, READY_TIMEOUT_SECONDS)
+        except BaseException:
+            self.stop()
+            raise
+
+    @property
+    def pids(self):
+        """The PIDs of all three servers."""
+        return [server.process.child.pid for server in (self, *self.replicas)]
+
+    def stop(self):
+        """Stops all three servers and deletes their data."""
+        for replica in self.replicas:
+            replica.stop()
+        super().stop()
+
+
 class Kvrocks(Redis):
     """Kvrocks, a Redis-compatible server that stores its data in RocksDB, as Gyre does.
 
@@ -102,18 +136,26 @@ class Kvrocks(Redis):
     tests = ("set", "get")
 
 
+class KvrocksLargeCache(Kvrocks):
+    """Kvrocks with a block cache that holds the whole data set."""
+
+    title = "Kvrocks"
+    server_flags = ("--workers", "2", "--rocksdb.block_cache_size", "2048")
+
+
 class Gyre:
-    """A Gyre cluster. Clients connect to its first node. Every node is started with `server_flags`."""
+    """A Gyre cluster. `port` is that of its first node. Every node is started with `server_flags`."""
 
     tests = TESTS
     client_flags = ()
+    after_writes = ()
     node_count = 1
     server_flags = ()
 
     def __init__(self, binary):
         self.cluster = GyreCluster(binary, self.node_count, ["--appendfsync", "everysec", *self.server_flags])
         self.cluster.__enter__()
-        self.port = self.cluster.ports[0]
+        self.ports, self.port = self.cluster.ports, self.cluster.ports[0]
 
     @property
     def pids(self):
