@@ -49,6 +49,9 @@ pub const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 pub const MERGE_TOPOLOGY: &[u8] = b"merge-topology";
 /// The name of the RPC that asks whether a node is still waiting for a transaction. An empty reply means no.
 pub const IS_AWAITED: &[u8] = b"is-awaited";
+/// The name of the RPC that makes a key's primary publish a pending `expired` event. The arguments are the key
+/// and its database.
+pub const NOTIFY_IF_EXPIRED: &[u8] = b"notify-if-expired";
 
 /// A client's place in a wait queue on this node or another one. Dropping the guard removes the client from
 /// the queue.
@@ -73,6 +76,7 @@ pub async fn wait_for_key<'a>(
     let Some(primary) = primary.filter(|primary| *primary != node.id) else {
         return Either::Left(wait_locally(cx.worker(), key_ref, condition, waiting_since).await);
     };
+    cx.worker().remote_wait_count().update(|count| count + 1);
     let guard = RemoteWaitGuard { worker: cx.worker(), primary, key: key_ref, waiter_id: rand::random() };
     let numbers = [guard.waiter_id, u64::from(db), condition.kind as u64, waiting_since.0];
     if call(cx.worker(), primary, &[WAIT_IN_QUEUE, key], numbers.into_iter().chain(condition.last_seen_entry))
@@ -96,6 +100,7 @@ pub struct RemoteWaitGuard<'a> {
 
 impl Drop for RemoteWaitGuard<'_> {
     fn drop(&mut self) {
+        self.worker.remote_wait_count().update(|count| count - 1);
         let (worker, primary, waiter_id) = (Rc::clone(self.worker), self.primary, self.waiter_id);
         let (db, key) = (self.key.db, self.key.key.to_vec());
         tokio::task::spawn_local(async move {
