@@ -190,7 +190,7 @@ mod tests {
             batching: Batching::Contended,
             is_pinned: true,
             deferral_count: 3,
-            ..Request::new(u64::MAX, options, vec![Rc::new(transaction); transaction_count])
+            ..Request::new(u64::MAX, options, std::iter::repeat_n(Rc::new(transaction), transaction_count))
         }
     }
 
