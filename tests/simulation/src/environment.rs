@@ -116,10 +116,12 @@ pub(crate) struct Env {
 
 impl Env {
     pub(crate) fn new(plan: &RunPlan, topology: Arc<Topology>) -> Env {
+        let mut network = Network::new(plan.node_count, plan.network_conditions.clone());
+        network.may_duplicate_claims = plan.transactions.is_none();
         Env {
             queue: Queue::new(),
             random: Random::new(plan.seed),
-            network: Network::new(plan.node_count, plan.network_conditions.clone()),
+            network,
             journal: Journal::new(plan),
             handoff: HandoffChecker::default(),
             receipts: ReceiptChecker::default(),
