@@ -76,6 +76,24 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
     Ok(RmwEffect { row, reply: replies.pop().ok_or(RmwError::WrongType)??, sibling_alert: None })
 }
 
+/// Like [`apply`], within a transaction. `EXPIRE` then stores an integer in a single register row, which is
+/// cheaper. That is safe because the rows of a transaction never take effect after a later write.
+pub fn apply_in_transaction(
+    rmw: &Rmw<'_>,
+    record: &Record,
+    now: UnixMillis,
+    actor: u64,
+) -> Result<RmwEffect, RmwError> {
+    let mut effect = apply(rmw, record, now, actor)?;
+    if let (&Rmw::Expire { at, .. }, Some(row @ NewRow { cell: Cell::Patch, .. })) = (rmw, &mut effect.row)
+        && record.elements().is_none()
+        && let Ok(number) = counter::current_value(record, now)
+    {
+        *row = NewRow::register(number.to_string().into_bytes(), record.encoding(now), Some(at), now);
+    }
+    Ok(effect)
+}
+
 /// Applies the parts of an [`Rmw::Chain`], and merges their rows.
 fn apply_chain(
     [first, second]: &[Rmw<'_>; 2],
@@ -103,7 +121,7 @@ fn apply_chain(
         (Some(row), Some(NewRow { cell: Cell::Patch, .. })) => Some(match (row.cell, &row.body) {
             (Cell::Patch, NewBody::Value(patch, _)) => row_from_patch(Patch::with_expiry(patch, expiry)),
             (Cell::Register, _) => NewRow { expiry, ..row },
-            _ => unreachable!("the expiry of a counter is written in a register row"),
+            _ => unreachable!("an increment does not start a chain"),
         }),
         // Any other second row is a register row, which supersedes the first row.
         (first_row, second_row) => second_row.or(first_row),

@@ -120,6 +120,7 @@ proptest! {
     ) {
         let [setup @ .., first, next] = &lines[..] else { unreachable!() };
         let (first, second, next) = (&rmw_of(first), &rmw_of(ending), &rmw_of(next));
+        prop_assume!(Rmw::decode(first).unwrap().may_start_chain());
         let mut separate = Record::ABSENT;
         setup.iter().for_each(|line| drop(run(&mut separate, &rmw_of(line), SETUP_TIME)));
         let mut chained = separate.clone();
@@ -138,7 +139,9 @@ proptest! {
 
 #[test]
 fn every_chain_round_trips() {
-    for first in WRITES.concat().into_iter().map(rmw_of) {
+    for first in
+        WRITES.concat().into_iter().map(rmw_of).filter(|rmw| Rmw::decode(rmw).unwrap().may_start_chain())
+    {
         for second in ENDINGS.iter().map(|line| rmw_of(line)) {
             let chain = Rmw::Chain { first: &first, second: &second };
             assert_eq!(Rmw::decode(&encode(chain)), Ok(chain));
@@ -148,17 +151,23 @@ fn every_chain_round_trips() {
 
 #[test]
 fn a_truncated_nested_or_invalid_chain_is_rejected() {
-    let (add, expire) = (&rmw_of("INCR k"), &rmw_of("PEXPIREAT k 5000"));
-    let chain = &encode(Rmw::Chain { first: add, second: expire });
+    let (pop, expire) = (&rmw_of("LPOP k"), &rmw_of("PEXPIREAT k 5000"));
+    let chain = &encode(Rmw::Chain { first: pop, second: expire });
     assert!((0..chain.len()).all(|length| Rmw::decode(&chain[..length]).is_err()));
     let mut context = Vec::new();
     CausalContext::default().encode(&mut context);
     let with_context = &encode(Rmw::DeleteSiblings { context: &context });
     assert!(Rmw::decode(with_context).is_ok());
     let (empty, padded) = (&Vec::new(), &[&expire[..], &[0]].concat());
-    for (first, second) in
-        [(chain, expire), (add, chain), (add, add), (with_context, expire), (add, empty), (add, padded)]
-    {
+    for (first, second) in [
+        (chain, expire),
+        (pop, chain),
+        (pop, pop),
+        (with_context, expire),
+        (&rmw_of("INCR k"), expire),
+        (pop, empty),
+        (pop, padded),
+    ] {
         assert!(Rmw::decode(&encode(Rmw::Chain { first, second })).is_err(), "{first:?} {second:?}");
     }
 }
@@ -177,5 +186,23 @@ fn the_reply_of_a_chain_round_trips_unless_it_is_truncated_or_nested() {
         assert!((0..bytes.len()).all(|length| RmwReply::decode(&bytes[..length]).is_err()));
         RmwReply::Chain(Box::new(Ok(reply)), 0).encode(&mut nested);
         assert!(RmwReply::decode(&nested).is_err());
+    }
+}
+
+#[test]
+fn a_change_of_the_expiry_that_arrives_late_keeps_the_increments_that_it_has_not_seen() {
+    let (rejected_set, expire) = (&rmw_of("SET k 0 NX"), &rmw_of("PEXPIREAT k 5000"));
+    let chain = encode(Rmw::Chain { first: rejected_set, second: expire });
+    for setup in ["INCR k", "GETSET k 1", "SET k 1 NX PXAT 7000"] {
+        for late in [expire, &chain, &rmw_of("PERSIST k"), &rmw_of("GETEX k PXAT 5000")] {
+            let mut majority = Record::ABSENT;
+            run(&mut majority, &rmw_of(setup), SETUP_TIME).unwrap();
+            let mut minority = majority.clone();
+            run(&mut minority, late, SETUP_TIME).unwrap();
+            run(&mut majority, &rmw_of("INCR k"), NOW).unwrap();
+            let mut merged = majority.merge(&minority);
+            assert_eq!(run(&mut merged, &rmw_of("INCR k"), NOW), Ok(RmwReply::Integer(3)), "{setup}");
+            assert_eq!(merged.expiry(NOW), minority.expiry(NOW));
+        }
     }
 }

@@ -32,6 +32,8 @@ pub struct RmwChain {
     key_hash: u64,
     levels: Levels,
     is_collection: bool,
+    /// Whether a further command may follow.
+    is_open: bool,
     /// One encoded [`Rmw`], or two.
     encoded: Vec<u8>,
     /// Where the second one starts.
@@ -56,6 +58,7 @@ impl RmwChain {
             key_hash: key.hash64(),
             levels,
             is_collection,
+            is_open: rmw.may_start_chain(),
             encoded,
             second_offset: None,
         }
@@ -72,12 +75,12 @@ impl RmwChain {
         let has_capacity = self.encoded.len() < CHAIN_BYTES_MAX
             && self.key.key().key.len() <= limits::COLLECTION_KEY_BYTES_MAX;
         match step {
-            _ if levels != self.levels || self.second_offset.is_some() || !has_capacity => return false,
+            _ if levels != self.levels || !self.is_open || !has_capacity => return false,
             RmwStep::Collection(args) if self.is_collection => {
                 put_command(&mut self.encoded, args.arg(0), args.from(2).iter());
             }
             RmwStep::Rmw(rmw) if rmw.may_end_chain() => {
-                self.second_offset = Some(self.encoded.len());
+                (self.second_offset, self.is_open) = (Some(self.encoded.len()), false);
                 rmw.encode(&mut self.encoded);
             }
             _ => return false,

@@ -323,9 +323,7 @@ impl RmwOp {
             // The row of that CAS may be stored only on other replicas, and the next increment must not
             // overwrite it. Add 2 to the writer ID, because transactions already use the writer ID plus 1 for
             // their counter cell.
-            RmwBuf::Add(_) | RmwBuf::ChainedAdd(_) if self.acceptors.is_some() => {
-                cx.env.writer_id(cx.key.slot()).wrapping_add(2)
-            }
+            RmwBuf::Add(_) if self.acceptors.is_some() => cx.env.writer_id(cx.key.slot()).wrapping_add(2),
             _ => config.actor.current(),
         };
         let effect = if self.group.is_empty() {

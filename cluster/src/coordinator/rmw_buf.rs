@@ -17,8 +17,6 @@ const OTHER_FIELDS_BYTES: usize = 16;
 pub(crate) enum RmwBuf {
     /// An increment of a counter by this amount.
     Add(i64),
-    /// An encoded chain that starts with an increment.
-    ChainedAdd(Vec<u8>),
     /// An encoded write or deletion of siblings, which has a causal context.
     WithContext(Vec<u8>),
     /// Encoded commands on a collection, or a chain that starts with them.
@@ -35,7 +33,6 @@ impl RmwBuf {
         let mut encoded = Vec::with_capacity(OTHER_FIELDS_BYTES + rmw.payload_len());
         rmw.encode(&mut encoded);
         match rmw.chained().map_or(*rmw, |[first, _]| first) {
-            Rmw::Add { .. } => RmwBuf::ChainedAdd(encoded),
             Rmw::Collection { .. } => RmwBuf::Collection(encoded),
             _ if rmw.has_context() => RmwBuf::WithContext(encoded),
             _ => RmwBuf::Other(encoded),
@@ -45,10 +42,9 @@ impl RmwBuf {
     pub(crate) fn as_rmw(&self) -> Rmw<'_> {
         match self {
             RmwBuf::Add(delta) => Rmw::Add { delta: *delta },
-            RmwBuf::ChainedAdd(encoded)
-            | RmwBuf::WithContext(encoded)
-            | RmwBuf::Collection(encoded)
-            | RmwBuf::Other(encoded) => Rmw::decode(encoded).expect("the buffer holds a valid encoded RMW"),
+            RmwBuf::WithContext(encoded) | RmwBuf::Collection(encoded) | RmwBuf::Other(encoded) => {
+                Rmw::decode(encoded).expect("the buffer holds a valid encoded RMW")
+            }
         }
     }
 

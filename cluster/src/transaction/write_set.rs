@@ -150,7 +150,8 @@ impl WriteSet {
             _ => env.actor,
         };
         let detached = entry.current.elements().map(|_| entry.current.clone().detach_from_cache());
-        let effect = rmw::apply(rmw, detached.as_ref().unwrap_or(&entry.current), env.now, actor)?;
+        let effect =
+            rmw::apply_in_transaction(rmw, detached.as_ref().unwrap_or(&entry.current), env.now, actor)?;
         drop(detached);
         if let Some(row) = effect.row {
             let repeated_name_bytes = self.repeated_name_bytes + limits::check_row(key, &row)?;

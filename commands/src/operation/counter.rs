@@ -32,7 +32,7 @@ pub(crate) fn add_all(
 }
 
 /// The key's current value as an integer, or 0 if the key does not exist.
-fn current_value(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
+pub(crate) fn current_value(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
     match record.view(now) {
         None => Ok(0),
         Some(ValueView::Integer(number)) => Ok(number),

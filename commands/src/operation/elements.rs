@@ -75,8 +75,8 @@ pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
     if !changed_ids.contains(&ElementId::EXPIRY) {
         patch.set_expiry(None);
     }
-    // Mark the expired value in the register as obsolete.
-    if record.register().is_some() {
+    // Mark the expired value in the register and the counter cells as obsolete.
+    if record.register().is_some() || record.has_counters() {
         patch.put(ElementId::REWRITTEN, b"", b"");
     }
 }

@@ -1,6 +1,6 @@
 //! The commands that change a string's expiry: EXPIRE, PERSIST and GETEX.
 
-use gyre_storage::{Patch, UnixMillis};
+use gyre_storage::{Patch, UnixMillis, parse_integer};
 
 use super::{ExpireCondition, ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, row_from_patch};
 
@@ -21,16 +21,21 @@ pub(super) fn expire(
     RmwEffect::write(row_with_expiry(live_value, Some(at), now), RmwReply::Integer(1))
 }
 
-/// The row that sets the expiry of `live_value` to `at`. For a string longer than
+/// The row that sets the expiry of `live_value` to `at`. For an integer, or a string longer than
 /// [`EXPIRY_REWRITE_BYTES_MAX`], the row holds only the expiry, unless the key has siblings.
+///
+/// A new register row would supersede the counter cells of an integer. If it reached only one replica at
+/// first, it would later undo the increments that the other replicas have acknowledged in the meantime.
 ///
 /// A HyperLogLog in the dense encoding, which Gyre's PFADD produces, is longer than that limit, so its value
 /// is not written again either. This matters because writing the value again would discard the items that
 /// other nodes are concurrently adding with PFADD.
 fn row_with_expiry(live_value: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis) -> NewRow {
+    let keeps_value =
+        live_value.value.len() > EXPIRY_REWRITE_BYTES_MAX || parse_integer(&live_value.value).is_some();
     match at {
         Some(at) if at <= now => NewRow::tombstone(),
-        _ if live_value.value.len() > EXPIRY_REWRITE_BYTES_MAX && !live_value.has_siblings => expiry_row(at),
+        _ if keeps_value && !live_value.has_siblings => expiry_row(at),
         _ => NewRow::register(live_value.value.into_owned(), live_value.encoding, at, now),
     }
 }

@@ -175,7 +175,7 @@ pub enum Rmw<'a> {
         /// The commands, each encoded by [`put_command`].
         commands: &'a [u8],
     },
-    /// Two encoded RMWs that run in order and write one row. `first` is neither a chain nor has a context, and
+    /// Two encoded RMWs that run in order and write one row. `first` [may start](Rmw::may_start_chain) and
     /// `second` [may end a chain](Rmw::may_end_chain). Replies with [`RmwReply::Chain`].
     Chain { first: &'a [u8], second: &'a [u8] },
     /// VC.SET: writes a value that replaces the siblings that the context *covers*, that is, the siblings
@@ -196,7 +196,12 @@ pub enum Rmw<'a> {
 }
 
 impl<'a> Rmw<'a> {
-    /// Whether the RMW's row can be merged with the row of any RMW before it.
+    /// Whether the RMW's row can also carry an expiry, which counter cells and sibling cells cannot.
+    pub fn may_start_chain(&self) -> bool {
+        !matches!(self, Rmw::Add { .. } | Rmw::Chain { .. }) && !self.has_context()
+    }
+
+    /// Whether the RMW's row can be merged with the row of an RMW that may start a chain.
     pub fn may_end_chain(&self) -> bool {
         matches!(self, Rmw::Expire { .. } | Rmw::Persist | Rmw::Delete)
     }
@@ -358,7 +363,7 @@ pub struct NewRow {
 
 impl NewRow {
     /// A register row that holds `value`, or a tombstone if `expiry` has passed at `now`.
-    fn register(
+    pub(crate) fn register(
         value: Vec<u8>,
         encoding: Option<StringEncoding>,
         expiry: Option<UnixMillis>,

@@ -159,7 +159,7 @@ impl<'a> Rmw<'a> {
             CHAIN => {
                 let length = usize::from(reader.u8()?);
                 let (second, first) = reader.take_remaining().split_at_checked(length).ok_or(MalformedRmw)?;
-                if Rmw::decode(reject_chain(first)?)?.has_context()
+                if !Rmw::decode(reject_chain(first)?)?.may_start_chain()
                     || !Rmw::decode(reject_chain(second)?)?.may_end_chain()
                 {
                     return Err(MalformedRmw);

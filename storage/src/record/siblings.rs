@@ -190,7 +190,7 @@ impl Record {
             && !state.set.version_vector().covers(dot)
             && let Some(value) = self.plain_view(now)
         {
-            let expiry = if self.has_string() { self.string_expiry() } else { None };
+            let expiry = if self.has_plain_value() { self.string_expiry() } else { None };
             siblings.push(LiveSibling { dot, expiry, value });
         }
         siblings.sort_unstable_by_key(|sibling| std::cmp::Reverse(sibling.dot));
@@ -229,10 +229,7 @@ impl Record {
         let state = self.sibling_state();
         let has_expired = |expiry: Option<UnixMillis>| expiry.is_some_and(|at| at.0 <= gc_watermark.millis());
         let is_plain_value_dead = match state.plain_dot {
-            Some(dot) => {
-                state.set.version_vector().covers(dot)
-                    || self.register().is_some_and(|register| has_expired(register.expiry))
-            }
+            Some(dot) => state.set.version_vector().covers(dot) || has_expired(self.string_expiry()),
             None => true,
         };
         is_plain_value_dead

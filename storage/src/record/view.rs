@@ -110,6 +110,11 @@ impl Record {
         has_value && !elements.is_rewritten() || elements.has_string()
     }
 
+    /// Whether the key holds a string or a counter, which may have expired. Siblings are not considered.
+    pub(super) fn has_plain_value(&self) -> bool {
+        self.has_string() || self.active_counters().next().is_some()
+    }
+
     /// The string's most recently set expiry. An expiry that was set or removed after the register row was
     /// written is stored in an element, and overrides the register's expiry.
     pub(super) fn string_expiry(&self) -> Option<UnixMillis> {
@@ -225,7 +230,7 @@ impl Record {
         if self.has_sibling_cells() {
             return self.siblings(now).first().and_then(|sibling| sibling.expiry);
         }
-        if self.has_string() && !self.has_expired(now) { self.string_expiry() } else { None }
+        if self.has_plain_value() && !self.has_expired(now) { self.string_expiry() } else { None }
     }
 }
 

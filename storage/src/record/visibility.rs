@@ -74,7 +74,7 @@ impl Record {
         };
         let is_deleted = match self.string_expiry() {
             Some(_) => has_expired,
-            None => !self.has_string() && self.active_counters().next().is_none(),
+            None => !self.has_plain_value(),
         };
         // A counter cell whose base is newer than the register keeps the key alive. Such a base is the flush
         // version of a `FLUSHDB` that came after the register row.

@@ -25,11 +25,11 @@ use gyre_executor::{ClientOptions, Request, Transaction};
 use gyre_protocol::{Reply, Resp};
 use gyre_storage::{KeyRef, Record, UnixMillis, Version};
 
+pub(crate) use host::ForwardedRequest;
 pub(crate) use invariants::TransactionChecker;
 use invariants::TransactionStatus;
 use pipeline::{CommitPoint, Pipeline, Step};
 use program::{Observations, Program};
-pub(crate) use workers::ForwardedRequest;
 use workers::TaskWorkers;
 
 use crate::checkers::ensure;

@@ -103,7 +103,7 @@ pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
             Cell::Register => false,
             Cell::Counter { actor } => superseded_actors.contains(&actor),
             Cell::Siblings { actor } => record.sibling_cells().all(|cell| cell.actor != actor),
-            Cell::Element { id: ElementId::EXPIRY } => live_collection.is_none(),
+            Cell::Element { id: ElementId::EXPIRY } => live_collection.is_none() && !record.has_counters(),
             Cell::Element { id: element_id } => {
                 element_id.kind == gyre_storage::ElementKind::Metadata || row.body == Body::Tombstone
             }

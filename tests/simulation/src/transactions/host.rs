@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
-use gyre_cluster::coordinator::{Coordinator, ReadMode, Shell, Tag};
+use gyre_cluster::coordinator::{Coordinator, LinkId, ReadMode, Shell, Tag};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::level::Level;
 use gyre_cluster::message::{Message, RequestId};
@@ -26,7 +26,6 @@ use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, Store};
 
 use super::commands::run_transaction;
-use super::workers::{ForwardedRequest, PendingOperation};
 use crate::environment::Env;
 use crate::event::WorkerEvent;
 use crate::mutation::Mutation;
@@ -48,6 +47,21 @@ type Effect = Box<dyn FnOnce(&mut World)>;
 
 /// The transactions that an attempt has run, in order, each with the ID of its request.
 type Executed = RefCell<Vec<(u64, Transaction)>>;
+
+/// A `RunTransaction` message that a worker has received.
+pub(crate) struct ForwardedRequest {
+    pub(crate) address: WorkerAddress,
+    pub(crate) link: LinkId,
+    pub(crate) id: RequestId,
+    pub(crate) bytes: Vec<u8>,
+}
+
+/// An operation of a coordinator for which a task waits.
+pub(super) struct PendingOperation {
+    pub(super) node: usize,
+    pub(super) started_at: Micros,
+    pub(super) sender: oneshot::Sender<Outcome>,
+}
 
 /// A task's handle to its worker.
 #[derive(Clone)]

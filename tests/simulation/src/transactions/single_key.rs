@@ -6,7 +6,7 @@ use gyre_commands::rmw::{RmwReply, STRING_BYTES_MAX, key_view};
 use gyre_commands::spec::KeyEvents;
 use gyre_commands::value::value_reply;
 use gyre_commands::{CommandSpec, Flags, KeyEnv, KeyOp};
-use gyre_executor::{KeyAccess, Plan, RmwChain, RmwStep};
+use gyre_executor::{Host, KeyAccess, Plan, RmwChain, RmwStep};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, UnixMillis, Version};
 
@@ -27,8 +27,8 @@ fn rmw_step<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> 
     }
 }
 
-/// Runs the command `line`. If it is a read-modify-write, the command `chained` shares its [`RmwChain`].
-/// Returns the reply to `line`, and the version of a blind write.
+/// Runs the command `line`. If it is a read-modify-write, the command `chained` shares its [`RmwChain`], or
+/// else runs concurrently. Returns the reply to `line`, and the version of a blind write.
 pub(super) async fn run(
     host: &SimHost,
     levels: Levels,
@@ -41,14 +41,13 @@ pub(super) async fn run(
     let outcome = if let Some(step) = rmw_step(command, &args, now) {
         let mut chain = RmwChain::new(key, levels, step);
         if let Some((command, args)) = chained.map(parse_command) {
-            let is_appended = rmw_step(command, &args, now).is_some_and(|step| chain.append(levels, step));
-            assert!(is_appended, "{chained:?} may end a chain");
+            let step = rmw_step(command, &args, now).expect("the chained command is an RMW");
+            if !chain.append(levels, step) {
+                let separate = submit(host.clone(), RmwChain::new(key, levels, step), key_hash);
+                host.spawn(async { drop(separate.await) });
+            }
         }
-        host.execute(move |core, shell, now, tag| {
-            shell.env.receipts.begin(tag, key_hash, now.mono.0);
-            chain.submit(core, shell, now, tag);
-        })
-        .await
+        submit(host.clone(), chain, key_hash).await
     } else if let Plan::Operation(KeyOp::Write { value, expiry }) = plan(command, &args, now) {
         let (name, value) = (key.key.to_vec(), value.to_vec());
         host.execute(move |core, shell, now, tag| {
@@ -65,6 +64,14 @@ pub(super) async fn run(
         Outcome::RmwDone(reply) => (first_reply(reply), None),
         other => (error_of(&other).into(), None),
     }
+}
+
+async fn submit(host: SimHost, chain: RmwChain, key_hash: u64) -> Outcome {
+    host.execute(move |core, shell, now, tag| {
+        shell.env.receipts.begin(tag, key_hash, now.mono.0);
+        chain.submit(core, shell, now, tag);
+    })
+    .await
 }
 
 fn first_reply(reply: RmwReply) -> Reply {

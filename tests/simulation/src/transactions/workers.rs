@@ -4,40 +4,23 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_channel::oneshot;
-use gyre_cluster::coordinator::{LinkId, Tag};
-use gyre_cluster::message::RequestId;
+use gyre_cluster::coordinator::Tag;
 use gyre_cluster::outcome::Outcome;
 use gyre_executor::Executor;
 
 use super::TRANSACTION_TAG_BIT;
-use super::host::SimHost;
+use super::host::{PendingOperation, SimHost};
 use super::tasks::Tasks;
 use crate::network::{WORKERS, WorkerAddress};
 use crate::operations::OPERATION_TIME_MAX;
-use crate::queue::{MS, Micros};
+use crate::queue::MS;
 use crate::world::World;
-
-/// A `RunTransaction` message that a worker has received.
-pub(crate) struct ForwardedRequest {
-    pub(crate) address: WorkerAddress,
-    pub(crate) link: LinkId,
-    pub(crate) id: RequestId,
-    pub(crate) bytes: Vec<u8>,
-}
 
 /// The executor and the tasks of one worker.
 pub(super) struct TaskWorker {
     pub(super) host: SimHost,
     pub(super) executor: Rc<Executor<SimHost>>,
     pub(super) tasks: Tasks,
-}
-
-/// An operation of a coordinator for which a task waits.
-pub(super) struct PendingOperation {
-    pub(super) node: usize,
-    pub(super) started_at: Micros,
-    pub(super) sender: oneshot::Sender<Outcome>,
 }
 
 /// The workers of all running processes.
