@@ -151,7 +151,7 @@ fn every_chain_round_trips() {
 
 #[test]
 fn a_truncated_nested_or_invalid_chain_is_rejected() {
-    let (pop, expire) = (&rmw_of("LPOP k"), &rmw_of("PEXPIREAT k 5000"));
+    let (pop, expire) = (&rmw_of("GETDEL k"), &rmw_of("PEXPIREAT k 5000"));
     let chain = &encode(Rmw::Chain { first: pop, second: expire });
     assert!((0..chain.len()).all(|length| Rmw::decode(&chain[..length]).is_err()));
     let mut context = Vec::new();
