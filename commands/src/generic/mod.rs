@@ -130,9 +130,8 @@ async fn copy(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     if to == (cx.db(), args.get(1)) {
         return Err(SAME_KEY);
     }
-    let record = cx.read(cx.db(), args.get(1)).await?;
     let condition = if options.replace { SetCondition::Always } else { SetCondition::Nx };
-    let is_copied = write_copy(cx, &record, to, condition).await? == TransferOutcome::Done;
+    let is_copied = write_copy(cx, (cx.db(), args.get(1)), to, condition).await? == TransferOutcome::Done;
     Ok(Reply::Integer(i64::from(is_copied)))
 }
 
@@ -141,13 +140,14 @@ fn copy_target_db(args: Args<'_>) -> Option<&[u8]> {
     args.get((3..args.len()).rfind(|&index| args.arg(index).eq_ignore_ascii_case(b"DB"))? + 1)
 }
 
-/// Writes the value in `record` to the key `to`, with the same encoding and expiry.
+/// Writes the value of `from` to the key `to`, with the same encoding and expiry.
 async fn write_copy(
     cx: &dyn DynKeyspace,
-    record: &Record,
+    from: DbKey<'_>,
     to: DbKey<'_>,
     condition: SetCondition,
 ) -> Result<TransferOutcome, CommandError> {
+    let record = &cx.read_summary(from.0, from.1).await?;
     let now = cx.now();
     let expiry = record.expiry(now);
     // A sparse string is stored without its runs of zeros, so the full value can be much larger than its
@@ -164,6 +164,7 @@ async fn write_copy(
             false
         }
         Some(ValueView::Elements(kind)) => {
+            let record = if record.is_summary() { &cx.read(from.0, from.1).await? } else { record };
             let only_if_absent = condition == SetCondition::Nx;
             replace(cx, to, only_if_absent, expiry, contents(record, kind)).await?
         }
@@ -199,8 +200,7 @@ async fn transfer(
     to: DbKey<'_>,
     condition: SetCondition,
 ) -> Result<TransferOutcome, CommandError> {
-    let record = cx.read(from.0, from.1).await?;
-    let result = write_copy(cx, &record, to, condition).await?;
+    let result = write_copy(cx, from, to, condition).await?;
     if result == TransferOutcome::Done {
         cx.rmw(from.0, from.1, &Rmw::Delete).await?;
     }
