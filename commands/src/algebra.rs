@@ -8,8 +8,10 @@ use std::collections::BTreeSet;
 
 use gyre_storage::{Element, ElementId, ElementKind};
 
-use crate::args::{is_keyword, parse_at_least};
+use crate::args::{is_keyword, parse_at_least, parse_element_count};
+use crate::collection::CollectionCommand;
 use crate::key_view::KeyView;
+use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::{all_sources, destination_and_sources};
 use crate::reply::{CollectionError, CollectionReply};
 use crate::spec::key_spec::{counted_keys, key, keys};
@@ -18,18 +20,18 @@ use crate::{KeyPositions, MultiKeyResult};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
-    Group::Set.command("sinter", -2, Handler::combine(all_sources, sinter))
+    Group::Set.command("sinter", -2, Handler::join(Smallest, all_sources, sinter))
         .flags("readonly").key_specs(&[keys(1, -1, 1, "RO access")]).tips(&["nondeterministic_output_order"])
         .arguments("key...").since("1.0.0")
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
         .summary("List the members that all of the sets have in common"),
-    Group::Set.command("sinterstore", -3, Handler::combine(destination_and_sources, sinterstore))
+    Group::Set.command("sinterstore", -3, Handler::join(Smallest, destination_and_sources, sinterstore))
         .flags("write denyoom").key_specs(&[key("RW update"), keys(2, -1, 1, "RO access")])
         .events('s', |log| log.replaced("sinterstore"))
         .arguments("destination:key key...").since("1.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run SINTER, and overwrite the destination key with the result"),
-    Group::Set.command("sintercard", -3, Handler::combine(key_positions_from_numkeys, sintercard))
+    Group::Set.command("sintercard", -3, Handler::join(SmallestUntilLimit, key_positions_from_numkeys, sintercard))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
         .arguments("numkeys:integer key... [LIMIT limit:integer]").since("7.0.0")
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
@@ -44,17 +46,36 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .arguments("destination:key key...").since("1.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run SUNION, and overwrite the destination key with the result"),
-    Group::Set.command("sdiff", -2, Handler::combine(all_sources, sdiff))
+    Group::Set.command("sdiff", -2, Handler::join(FirstAndSmaller, all_sources, sdiff))
         .flags("readonly").key_specs(&[keys(1, -1, 1, "RO access")]).tips(&["nondeterministic_output_order"])
         .arguments("key...").since("1.0.0").complexity("O(N log N) for a total of N members across all keys")
         .summary("List the members of the first set that occur in none of the others"),
-    Group::Set.command("sdiffstore", -3, Handler::combine(destination_and_sources, sdiffstore))
+    Group::Set.command("sdiffstore", -3, Handler::join(FirstAndSmaller, destination_and_sources, sdiffstore))
         .flags("write denyoom").key_specs(&[key("OW update"), keys(2, -1, 1, "RO access")])
         .events('s', |log| log.replaced("sdiffstore"))
         .arguments("destination:key key...").since("1.0.0")
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run SDIFF, and overwrite the destination key with the result"),
 ];
+
+/// `gyre.probe key ids`: the value of each member of a set or sorted set, or nil. `ids` are concatenated raw
+/// element IDs, in little-endian order.
+pub(crate) const PROBE: CollectionCommand = CollectionCommand::internal("gyre.probe", |key, args| {
+    let kind = Source::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
+    let (ids, _) = args.first().ok_or(CollectionError::SYNTAX)?.as_chunks();
+    let members = ids.iter().map(|id| key.get_by_id(ElementId { kind, raw: u128::from_le_bytes(*id) }));
+    let value = |member: &Element| CollectionReply::bytes(member.value());
+    Ok(CollectionReply::Array(members.map(|member| member.map_or(CollectionReply::Nil, value)).collect()))
+});
+
+/// `gyre.ids key start count`: the IDs of a page of members, in the form that [`PROBE`] takes.
+pub(crate) const MEMBER_IDS: CollectionCommand = CollectionCommand::internal("gyre.ids", |key, args| {
+    let kind = Source::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
+    let [start, count] = args else { return Err(CollectionError::SYNTAX) };
+    let members =
+        key.iter(kind, parse_element_count(start)?.min(key.len(kind))).take(parse_element_count(count)?);
+    Ok(CollectionReply::Bytes(members.flat_map(|member| member.id.raw.to_le_bytes()).collect()))
+});
 
 /// `SINTER key …`.
 fn sinter(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {

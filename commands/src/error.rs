@@ -25,6 +25,8 @@ pub enum CommandError {
 }
 
 impl CommandError {
+    pub(crate) const MALFORMED_REPLY: CommandError =
+        CommandError::text("ERR internal error: the key's primary returned a malformed reply");
     /// `ERR syntax error`.
     pub const SYNTAX: CommandError = CommandError::Text(Cow::Borrowed("ERR syntax error"));
     /// `ERR value is not an integer or out of range`.

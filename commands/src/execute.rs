@@ -1,25 +1,15 @@
 //! Runs a data command on a keyspace.
 
 use gyre_protocol::{Args, ArgsIter, OwnedArgs, Reply};
-use gyre_storage::{ElementKind, Record};
 
 use crate::collection::single_result;
+use crate::combine::combine;
 use crate::error::{CommandError, CommandResult, too_many_arguments};
-use crate::footprint::Footprint;
 use crate::gather::sum;
-use crate::key_view::KeyView;
 use crate::keyspace::Keyspace;
-use crate::multi_key::Combiner;
 use crate::operation::{Rmw, put_command};
-use crate::records::Records;
-use crate::replace::replace;
 use crate::spec::{CommandSpec, Flags, Handler, KeyEnv, KeyOp};
-use crate::value::{collection_of, value_reply};
-
-/// A set operation such as `SUNION a a a` may name a key several times, and processes the key's members each
-/// time. The extra members that it processes because of such repetitions are limited to this constant or to
-/// the total number of members in the distinct keys, whichever is greater.
-const REPEATED_MEMBERS_MAX: usize = 4 << 20;
+use crate::value::value_reply;
 
 /// Runs the data command `spec`. `args` must satisfy its arity. The caller provides a transaction if the
 /// command needs one.
@@ -91,50 +81,4 @@ async fn run_on_collection(
     }
     let command = spec.collection_command().expect("the caller has matched a collection handler");
     cx.query(command, key, &Vec::from_iter(args)).await
-}
-
-/// Runs a command that reads several keys and may store its result in a destination key, such as
-/// `SUNIONSTORE`.
-async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedArgs) -> CommandResult {
-    let argv: Vec<&[u8]> = args.from(1).collect();
-    let keys = (command.key_positions)(&argv)?;
-    let sources = argv.get(keys.sources).unwrap_or_default();
-    let output = {
-        let footprint = Footprint::default();
-        footprint.add_values(cx, sources.len() * size_of::<KeyView>())?;
-        let mut records = Records::read(cx, sources.iter().copied(), &footprint).await?;
-        if records.distinct_records().iter().any(Record::is_summary) {
-            if !cx.is_in_transaction() {
-                // A transaction moves to a node that stores the collection.
-                return Ok(cx.run_as_transaction(args).await);
-            }
-            records.replace_summaries(cx, sources).await?;
-        }
-        check_repeated_sources(&records)?;
-        let sources: Vec<KeyView> = records.iter().map(|record| collection_of(record, cx)).collect();
-        (command.run)(&sources, &argv)?
-    };
-    let destination = keys.destination.and_then(|index| argv.get(index).copied());
-    if let (Some(destination), Some(collection)) = (destination, output.new_collection) {
-        replace(cx, (cx.db(), destination), false, None, collection).await?;
-    }
-    Ok(Reply::from(output.reply))
-}
-
-/// Rejects a command that names the same source keys so often that most of its time and memory would be spent
-/// on the repetitions. See [`REPEATED_MEMBERS_MAX`].
-fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
-    let member_count = |record: &Record| {
-        record
-            .elements()
-            .map_or(0, |elements| elements.len(ElementKind::Set) + elements.len(ElementKind::SortedSet))
-    };
-    let distinct_members: usize = records.distinct_records().iter().map(member_count).sum();
-    let repeated_members = records.iter().map(member_count).sum::<usize>() - distinct_members;
-    if repeated_members > distinct_members.max(REPEATED_MEMBERS_MAX) {
-        return Err(CommandError::text(
-            "ERR repeated keys add more than 4194304 members to the input: name each key once",
-        ));
-    }
-    Ok(())
 }

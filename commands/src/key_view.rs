@@ -327,6 +327,12 @@ impl KeyView {
         self.elements.put(id, Some(Element::new(id, UNCOMMITTED, name, value)), existed);
     }
 
+    /// Makes [`KeyView::get_by_id`] find an element that the underlying [summary](Record::is_summary) only counts.
+    /// The element has no name. Such a view must not be iterated or committed.
+    pub(crate) fn add_probed(&mut self, id: ElementId, value: &[u8]) {
+        self.elements.put(id, Some(Element::new(id, UNCOMMITTED, b"", value)), true);
+    }
+
     /// Removes the field or member named `name`. Returns whether it existed.
     pub fn remove(&mut self, kind: ElementKind, name: &[u8]) -> bool {
         self.remove_by_id(ElementId::from_name(kind, name))

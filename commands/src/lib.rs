@@ -10,6 +10,7 @@ mod algebra;
 pub mod args;
 mod bitmap;
 mod collection;
+mod combine;
 mod dump;
 pub mod environment;
 pub mod error;

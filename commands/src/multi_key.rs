@@ -17,6 +17,19 @@ pub struct Combiner {
     /// Finds the positions of the key names in `args`.
     pub key_positions: fn(args: &[&[u8]]) -> Result<KeyPositions, CollectionError>,
     pub run: MultiKeyHandler,
+    pub(crate) scan: SourceScan,
+}
+
+/// The sources that a [`Combiner`] iterates over. In the other sources, it only looks up members by ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SourceScan {
+    All,
+    /// An intersection scans the first of the sources that have the fewest members.
+    Smallest,
+    /// Like `Smallest`, but only counts the members, up to the `LIMIT` that may follow the sources.
+    SmallestUntilLimit,
+    /// A difference scans the first source, and any source that has fewer members.
+    FirstAndSmaller,
 }
 
 /// The positions of the keys among a command's arguments.
@@ -45,6 +58,30 @@ pub struct NewCollection {
 }
 
 impl MultiKeyResult {
+    /// Encodes the result for another node, as the array `reply [kind [name value …]]`.
+    pub(crate) fn pack(self) -> CollectionReply {
+        let mut items = vec![self.reply];
+        if let Some(NewCollection { kind, elements }) = self.new_collection {
+            items.push(CollectionReply::bytes(&[kind as u8]));
+            items.extend(
+                elements.into_iter().flat_map(|(name, value)| [name, value]).map(CollectionReply::Bytes),
+            );
+        }
+        CollectionReply::Array(items)
+    }
+
+    /// Decodes the output of [`MultiKeyResult::pack`].
+    pub(crate) fn unpack(packed: CollectionReply) -> Option<MultiKeyResult> {
+        let CollectionReply::Array(items) = packed else { return None };
+        let mut items = items.into_iter();
+        let reply = items.next()?;
+        let mut next = || if let CollectionReply::Bytes(bytes) = items.next()? { Some(bytes) } else { None };
+        let Some(code) = next() else { return Some(MultiKeyResult::reply_only(reply)) };
+        let kind = ElementKind::from_code(*code.first()?)?;
+        let elements = std::iter::from_fn(|| next().zip(next())).collect();
+        Some(MultiKeyResult { reply, new_collection: Some(NewCollection { kind, elements }) })
+    }
+
     /// A result that consists only of `reply`. Nothing is stored.
     pub(crate) fn reply_only(reply: CollectionReply) -> MultiKeyResult {
         MultiKeyResult { reply, new_collection: None }

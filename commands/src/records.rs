@@ -40,20 +40,6 @@ impl Records {
         Ok(Records { distinct_records, record_indexes })
     }
 
-    /// Replaces each summary with the whole record. `keys` are those that were passed to [`Records::read`].
-    pub(crate) async fn replace_summaries(
-        &mut self,
-        cx: &dyn DynKeyspace,
-        keys: &[&[u8]],
-    ) -> Result<(), CommandError> {
-        for (key, index) in keys.iter().zip(&self.record_indexes) {
-            if let Some(record) = self.distinct_records.get_mut(*index).filter(|record| record.is_summary()) {
-                *record = cx.read(cx.db(), key).await?;
-            }
-        }
-        Ok(())
-    }
-
     /// The record for each key argument, in argument order. A key that was named twice appears twice.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Record> {
         self.record_indexes.iter().filter_map(|index| self.distinct_records.get(*index))

@@ -8,6 +8,7 @@ use super::{KIND, NameAndScore, members_reply, name_and_score};
 use crate::algebra::{Source, diff, intersect, parse_limit};
 use crate::args::{is_keyword, parse_double, parse_i64};
 use crate::key_view::KeyView;
+use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::destination_and_one_source;
 use crate::reply::{CollectionError, CollectionReply};
 use crate::spec::key_spec::{counted_keys, key, keys};
@@ -39,14 +40,14 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run ZUNION, and overwrite the destination key with the result"),
     Group::SortedSet.command("zinter", -3,
-        Handler::combine(|args| key_positions(args, "zinter", None), |keys, args| combine_and_reply(keys, args, Intersection)))
+        Handler::join(Smallest, |args| key_positions(args, "zinter", None), |keys, args| combine_and_reply(keys, args, Intersection)))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
         .arguments("numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]")
         .since("6.2.0")
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
         .summary("List the members that all of the sorted sets have in common, with their scores weighted and aggregated"),
     Group::SortedSet.command("zinterstore", -4,
-        Handler::combine(|args| key_positions(args, "zinterstore", Some(0)), |keys, args| combine_and_store(keys, args, Intersection)))
+        Handler::join(Smallest, |args| key_positions(args, "zinterstore", Some(0)), |keys, args| combine_and_store(keys, args, Intersection)))
         .flags("write denyoom movablekeys").key_specs(&[key("OW update"), counted_keys(2, "RO access")])
         .events('z', |log| log.replaced("zinterstore"))
         .arguments("destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]")
@@ -54,19 +55,19 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .complexity("O(N log N) for a total of N members across all keys, including the destination")
         .summary("Run ZINTER, and overwrite the destination key with the result"),
     Group::SortedSet.command("zintercard", -3,
-        Handler::combine(|args| key_positions(args, "zintercard", None), zintercard))
+        Handler::join(SmallestUntilLimit, |args| key_positions(args, "zintercard", None), zintercard))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
         .arguments("numkeys:integer key... [LIMIT limit:integer]").since("7.0.0")
         .complexity("O(K * M log N) for K keys, with M members in the smallest set and N in the largest")
         .summary("Count the members that all of the sorted sets have in common, and stop counting at LIMIT"),
     Group::SortedSet.command("zdiff", -3,
-        Handler::combine(|args| key_positions(args, "zdiff", None), |keys, args| combine_and_reply(keys, args, Difference)))
+        Handler::join(FirstAndSmaller, |args| key_positions(args, "zdiff", None), |keys, args| combine_and_reply(keys, args, Difference)))
         .flags("readonly movablekeys").key_specs(&[counted_keys(1, "RO access")])
         .arguments("numkeys:integer key... [WITHSCORES]").since("6.2.0")
         .complexity("O(N log N) for a total of N members across all keys")
         .summary("List the members of the first sorted set that occur in none of the others, in score order"),
     Group::SortedSet.command("zdiffstore", -4,
-        Handler::combine(|args| key_positions(args, "zdiffstore", Some(0)), |keys, args| combine_and_store(keys, args, Difference)))
+        Handler::join(FirstAndSmaller, |args| key_positions(args, "zdiffstore", Some(0)), |keys, args| combine_and_store(keys, args, Difference)))
         .flags("write denyoom movablekeys").key_specs(&[key("OW update"), counted_keys(2, "RO access")])
         .events('z', |log| log.replaced("zdiffstore"))
         .arguments("destination:key numkeys:integer key...").since("6.2.0")

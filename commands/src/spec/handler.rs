@@ -8,7 +8,7 @@ use super::server_command::ServerCommand;
 use crate::collection::CollectionHandler;
 use crate::error::{CommandError, CommandResult};
 use crate::keyspace::DynKeyspace;
-use crate::multi_key::{Combiner, KeyPositions, MultiKeyHandler};
+use crate::multi_key::{Combiner, KeyPositions, MultiKeyHandler, SourceScan};
 use crate::operation::{Rmw, RmwReply};
 use crate::reply::CollectionError;
 
@@ -40,7 +40,16 @@ impl Handler {
         key_positions: fn(&[&[u8]]) -> Result<KeyPositions, CollectionError>,
         run: MultiKeyHandler,
     ) -> Handler {
-        Handler::Combine(Combiner { key_positions, run })
+        Handler::join(SourceScan::All, key_positions, run)
+    }
+
+    /// Like [`Handler::combine`], for a handler that iterates over only some of its sources.
+    pub(crate) const fn join(
+        scan: SourceScan,
+        key_positions: fn(&[&[u8]]) -> Result<KeyPositions, CollectionError>,
+        run: MultiKeyHandler,
+    ) -> Handler {
+        Handler::Combine(Combiner { key_positions, run, scan })
     }
 }
 

@@ -25,6 +25,7 @@ use hashbrown::HashMap;
 
 use crate::args::is_keyword;
 use crate::collection::CollectionCommand;
+use crate::reply::CollectionError;
 use crate::spec::Categories;
 use crate::{
     algebra, bitmap, generic, geo, hash, hyperloglog, list, multi_pop, replace, scan, server, set, siblings,
@@ -78,8 +79,19 @@ const SECTIONS: &[&[CommandSpec]] = &[
     server::transactions::COMMANDS,
 ];
 
+/// `gyre.combine key command argument …`: runs a [`Handler::Combine`] whose only source is `key`, and returns
+/// the result instead of storing it.
+pub(crate) const COMBINE: CollectionCommand = CollectionCommand::internal("gyre.combine", |key, args| {
+    let (name, args) = args.split_first().ok_or(CollectionError::SYNTAX)?;
+    let command = lookup(name).and_then(CommandSpec::combiner).ok_or(CollectionError::SYNTAX)?;
+    Ok((command.run)(std::slice::from_ref(key), args)?.pack())
+});
+
 /// The steps of other commands that a primary can run, but clients cannot call.
-const INTERNAL_COMMANDS: [CollectionCommand; 9] = [
+const INTERNAL_COMMANDS: &[CollectionCommand] = &[
+    COMBINE,
+    algebra::PROBE,
+    algebra::MEMBER_IDS,
     replace::REPLACE,
     hyperloglog::MERGE,
     stream::multi_key::READ,
@@ -125,7 +137,7 @@ pub fn find_collection_command(name: &[u8]) -> Option<CollectionCommand> {
 }
 
 pub(crate) fn collection_commands() -> impl Iterator<Item = CollectionCommand> {
-    TABLE.iter().filter_map(CommandSpec::collection_command).chain(INTERNAL_COMMANDS)
+    TABLE.iter().filter_map(CommandSpec::collection_command).chain(INTERNAL_COMMANDS.iter().copied())
 }
 
 #[inline]
