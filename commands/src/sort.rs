@@ -79,7 +79,7 @@ pub struct SortLookup {
 /// The sorted elements that remain after `LIMIT` has been applied, and the `GET` options to apply to them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SortResult {
-    elements: Vec<Vec<u8>>,
+    pub(crate) elements: Vec<Vec<u8>>,
     get_options: Vec<GetOption>,
 }
 
@@ -182,7 +182,17 @@ impl SortOptions {
     }
 
     fn to_result<'a>(&self, elements: impl Iterator<Item = &'a [u8]>) -> SortResult {
-        SortResult { elements: elements.map(<[u8]>::to_vec).collect(), get_options: self.get_options.clone() }
+        self.with_sorted(elements.map(<[u8]>::to_vec).collect())
+    }
+
+    /// The result for `elements`, which are already sorted and limited.
+    pub(crate) fn with_sorted(&self, elements: Vec<Vec<u8>>) -> SortResult {
+        SortResult { elements, get_options: self.get_options.clone() }
+    }
+
+    /// Whether the order depends on other keys.
+    pub(crate) fn has_external_weights(&self) -> bool {
+        matches!(self.by, SortBy::Lookup(_))
     }
 
     /// Sorts `(weight, element)` pairs by the numeric value of the weight, and returns the elements. Elements

@@ -14,6 +14,7 @@ use crate::keyspace::DynKeyspace;
 use crate::multi_key::NewCollection;
 use crate::records::Records;
 use crate::replace::replace;
+use crate::reply::{CollectionError, CollectionReply};
 use crate::sort::{SortLookup, SortOptions};
 use crate::spec::key_spec::{derived_keys, key, key_anywhere_after};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
@@ -44,6 +45,17 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// option.
 const LOOKUPS_PER_BATCH: usize = 512;
 
+/// `gyre.sort key <client|script> option …`: the elements that `SORT` selects, if their order does not depend on
+/// other keys. The caller applies `GET` and `STORE`.
+pub(crate) const SORT_ELEMENTS: CollectionCommand = CollectionCommand::internal("gyre.sort", |key, args| {
+    let (caller, args) = args.split_first().ok_or(CollectionError::SYNTAX)?;
+    let mut options = SortOptions::parse(args, true)?;
+    options.is_for_script = is_keyword(caller, "script");
+    Ok(CollectionReply::Array(
+        options.run(key, &[])?.elements.into_iter().map(CollectionReply::Bytes).collect(),
+    ))
+});
+
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
 async fn sort(cx: &dyn DynKeyspace, args: &OwnedArgs, may_store: bool) -> CommandResult {
     let argv: Vec<&[u8]> = args.from(2).collect();
@@ -55,10 +67,18 @@ async fn sort(cx: &dyn DynKeyspace, args: &OwnedArgs, may_store: bool) -> Comman
         let text = format!("ERR {option} option of SORT denied due to insufficient ACL permissions.");
         return Err(text_error(text));
     }
-    let source = read_collection(cx, args.get(1)).await?;
     let footprint = Footprint::default();
-    footprint.add_values(cx, options.lookups_bytes(&source))?;
-    let sort_result = options.run(&source, &look_up(cx, options.lookups(&source), &footprint).await?)?;
+    let sort_result = if options.has_external_weights() {
+        let source = read_collection(cx, args.get(1)).await?;
+        footprint.add_values(cx, options.lookups_bytes(&source))?;
+        options.run(&source, &look_up(cx, options.lookups(&source), &footprint).await?)?
+    } else {
+        let caller: &[u8] = if options.is_for_script { b"script" } else { b"client" };
+        let reply = cx.query(SORT_ELEMENTS, args.get(1), &[&[caller], &argv[..]].concat()).await?;
+        let Reply::Array(items) = reply else { return Err(CommandError::MALFORMED_REPLY) };
+        let bytes = |item| if let Reply::Bulk(bytes) = item { Some(bytes) } else { None };
+        options.with_sorted(items.into_iter().filter_map(bytes).collect())
+    };
     footprint.add_values(cx, sort_result.bytes_for_get_options())?;
     let get_option_values = look_up(cx, sort_result.lookups(), &footprint).await?;
     let Some(destination) = &options.destination else {

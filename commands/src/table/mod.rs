@@ -92,6 +92,7 @@ const INTERNAL_COMMANDS: &[CollectionCommand] = &[
     COMBINE,
     algebra::PROBE,
     algebra::MEMBER_IDS,
+    generic::sort::SORT_ELEMENTS,
     replace::REPLACE,
     hyperloglog::MERGE,
     stream::multi_key::READ,
