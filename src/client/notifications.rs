@@ -50,7 +50,7 @@ pub async fn run_and_notify(
     let enabled = cx.node().config.load().notify_keyspace_events;
     let Some(spec) = command.enabled_events(enabled) else { return execution.await };
     // These futures are boxed so that they do not enlarge the task of every command.
-    let keys = Box::pin(read_before(cx, keys_of(cx, command, spec, args))).await;
+    let keys = Box::pin(read_before(cx, spec, keys_of(cx, command, spec, args))).await;
     let reply = execution.await;
     if let Some(keys) = keys.filter(|_| !matches!(reply, Reply::Error(_))) {
         Box::pin(notify(cx, spec, args, keys)).await;
@@ -73,7 +73,11 @@ fn keys_of<'a>(
 }
 
 /// Reads `keys` before a command runs. Returns `None` if a read fails.
-async fn read_before<'a>(cx: &CommandContext, keys: Vec<(u8, &'a [u8])>) -> Option<Vec<KeyChange<'a>>> {
+async fn read_before<'a>(
+    cx: &CommandContext,
+    spec: &EventSpec,
+    keys: Vec<(u8, &'a [u8])>,
+) -> Option<Vec<KeyChange<'a>>> {
     if let Some(transaction) = cx.transaction() {
         transaction.preload(cx, keys.iter().map(|&(db, name)| KeyRef::new(db, name))).await;
     }
@@ -83,7 +87,19 @@ async fn read_before<'a>(cx: &CommandContext, keys: Vec<(u8, &'a [u8])>) -> Opti
         if before.expired_at(cx.now()).is_some() {
             request_expired_event(cx, KeyRef::new(db, name)).await;
         }
-        changes.push(KeyChange { db, name, is_repeated, before, after: Record::ABSENT });
+        let count_before = match spec.count {
+            Some(query) => Some(Box::pin(cx.peek_count(KeyRef::new(db, name), &before, query)).await?),
+            None => None,
+        };
+        changes.push(KeyChange {
+            db,
+            name,
+            is_repeated,
+            before,
+            after: Record::ABSENT,
+            count_before,
+            count_after: count_before,
+        });
     }
     Some(changes)
 }
@@ -130,6 +146,9 @@ async fn publish_expired(worker: &Rc<Worker>, shared: &Arc<SharedState>, expired
 async fn notify(cx: &CommandContext, spec: &EventSpec, args: Args<'_>, mut keys: Vec<KeyChange<'_>>) {
     for key in &mut keys {
         let Some(after) = cx.peek(key.db, key.name).await else { return };
+        if let Some(query) = spec.count.filter(|_| after.digest() != key.before.digest()) {
+            key.count_after = Box::pin(cx.peek_count(KeyRef::new(key.db, key.name), &after, query)).await;
+        }
         key.after = after;
     }
     let enabled = cx.node().config.load().notify_keyspace_events;
@@ -309,6 +328,8 @@ mod tests {
             let args: OwnedArgs = line.split(' ').collect();
             let spec = resolve(args.args()).unwrap().enabled_events(KeyEvents::parse("AE").unwrap()).unwrap();
             let keys = [KeyChange {
+                count_before: None,
+                count_after: None,
                 db: 0,
                 name: b"k",
                 is_repeated: false,

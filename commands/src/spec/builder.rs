@@ -13,7 +13,7 @@ use super::{
     Categories, CommandSpec, Deprecation, ExpiryArgument, Flags, Group, HELP_SUMMARY, Handler, KeyFlags,
     ServerCommand, Traits,
 };
-use crate::collection::{ElementAccess, NameArgs};
+use crate::collection::{CollectionCommand, ElementAccess, NameArgs};
 
 impl Group {
     /// A command of this group, in the group's ACL category.
@@ -138,6 +138,12 @@ impl CommandSpec {
     /// Sets [`EventSpec::target_db`].
     pub(crate) const fn target_db(mut self, target_db: for<'a> fn(Args<'a>) -> Option<&'a [u8]>) -> Self {
         self.events.as_mut().expect("`events` must be called first").target_db = target_db;
+        self
+    }
+
+    /// Sets [`EventSpec::count`]. Must follow [`CommandSpec::events`].
+    pub(crate) const fn event_count(mut self, query: &'static CollectionCommand) -> Self {
+        self.events.as_mut().expect("the command has events").count = Some(query);
         self
     }
 }

@@ -8,6 +8,7 @@ use gyre_protocol::Args;
 use gyre_storage::{EMBSTR_BYTES_MAX, Elements, Record, UnixMillis, ValueView};
 
 use super::event_classes::KeyEvents;
+use crate::collection::CollectionCommand;
 
 /// The class of events that apply to any type, such as `del`.
 const GENERIC: char = 'g';
@@ -21,13 +22,15 @@ pub struct EventSpec {
     describe: fn(&mut EventLog<'_>),
     /// Returns the argument that names another database in which the command writes its last key, if any.
     pub target_db: for<'a> fn(Args<'a>) -> Option<&'a [u8]>,
+    /// A query for a count that the events depend on, and that a [summary](Record::is_summary) does not have.
+    pub count: Option<&'static CollectionCommand>,
 }
 
 impl EventSpec {
     /// `describe` adds the events of a successful command to the log. They have the given `class`, except for
     /// `new` and the generic events.
     pub const fn new(class: char, describe: fn(&mut EventLog<'_>)) -> EventSpec {
-        EventSpec { class, describe, target_db: |_| None }
+        EventSpec { class, describe, target_db: |_| None, count: None }
     }
 
     /// Whether the command can cause an event that is `enabled`.
@@ -57,6 +60,9 @@ pub struct KeyChange<'a> {
     pub is_repeated: bool,
     pub before: Record,
     pub after: Record,
+    /// The results of [`EventSpec::count`], if there is such a query.
+    pub count_before: Option<i64>,
+    pub count_after: Option<i64>,
 }
 
 impl KeyChange<'_> {
@@ -215,13 +221,11 @@ impl<'a> EventLog<'a> {
         }
     }
 
-    /// The command has read or claimed entries of streams, which causes an event only for a new consumer.
-    pub fn consumer_used(&mut self, consumer_count: fn(&Elements) -> usize) {
-        for key in self.changed_keys() {
-            if key.has_grown(self.now, consumer_count) {
-                self.push(self.class, "xgroup-createconsumer", key);
-            }
-        }
+    /// The command causes an event only for the keys whose [`EventSpec::count`] it has increased.
+    pub fn count_increased(&mut self, name: &'static str) {
+        self.changed_keys()
+            .filter(|key| key.count_after > key.count_before)
+            .for_each(|key| self.push(self.class, name, key));
     }
 
     fn changed_keys(&self) -> impl Iterator<Item = &'a KeyChange<'a>> + use<'a> {

@@ -31,6 +31,7 @@ mod trim;
 use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
 
 use crate::args::parse_i64;
+use crate::collection::CollectionCommand;
 use crate::key_view::KeyView;
 use crate::reply::{CollectionError, CollectionReply};
 use crate::spec::key_spec::key;
@@ -303,9 +304,10 @@ fn display_name(name: &[u8]) -> String {
 }
 
 /// The total number of consumers in all groups.
-pub fn consumer_count(elements: &Elements) -> usize {
-    state::consumer_count(elements)
-}
+pub(crate) const CONSUMER_COUNT: CollectionCommand =
+    CollectionCommand::internal("gyre.consumers", |key, _| {
+        Ok(CollectionReply::count(state::consumer_count(key)))
+    });
 
 /// The number of entries.
 pub fn length(elements: &Elements) -> usize {

@@ -32,7 +32,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Stream.command("xreadgroup", -7, Handler::Keys(|cx, args| Box::pin(xreadgroup(cx, args))))
         .flags("write blocking movablekeys").key_specs(&[first_half_after("STREAMS", 4, "RO access")])
         .with(Traits::BARRIER).with(Traits::WRITES_READ_ONLY_KEYS)
-        .events('t', |log| log.consumer_used(super::consumer_count))
+        .events('t', |log| log.count_increased("xgroup-createconsumer")).event_count(&super::CONSUMER_COUNT)
         .arguments("GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [NOACK] STREAMS streams:(key... id...)")
         .since("5.0.0")
         .complexity("O(M log N) per stream, for M entries returned and a stream of N entries; rereading adds O(P) for the group's P pending entries")

@@ -31,13 +31,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Summarize or list the entries that were delivered to a group's consumers but not yet acknowledged"),
     spec::Group::Stream.command("xclaim", -6, Handler::NamedCollection(xclaim))
         .flags("write fast").key_specs(&[key("RW update")])
-        .events('t', |log| log.consumer_used(super::consumer_count)).tips(&["nondeterministic_output"])
+        .events('t', |log| log.count_increased("xgroup-createconsumer")).event_count(&super::CONSUMER_COUNT).tips(&["nondeterministic_output"])
         .arguments("key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] [RETRYCOUNT count:integer] [FORCE] [JUSTID] [LASTID lastid]")
         .since("5.0.0").complexity("O(M log N) for M IDs given and N entries")
         .summary("Reassign the named pending entries to another consumer if they have been idle for long enough"),
     spec::Group::Stream.command("xautoclaim", -6, Handler::NamedCollection(xautoclaim))
         .flags("write fast").key_specs(&[key("RW delete")])
-        .events('t', |log| log.consumer_used(super::consumer_count)).tips(&["nondeterministic_output"])
+        .events('t', |log| log.count_increased("xgroup-createconsumer")).event_count(&super::CONSUMER_COUNT).tips(&["nondeterministic_output"])
         .arguments("key group consumer min-idle-time start [COUNT count:integer] [JUSTID]").since("6.2.0")
         .complexity("O(M log N) for N entries, where M is the value of COUNT")
         .summary("Scan a group's pending entries with a cursor, and reassign the idle ones to another consumer"),

@@ -21,7 +21,7 @@
 //! A group's number is the hash of its name, so both sides of a network partition derive the same number.
 //! [`super::pending_list`] describes the pending entries.
 
-use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK, varint};
+use gyre_storage::{Element, ElementId, ElementKind, SHARED_RANK, varint};
 
 use super::delivery_history::DeliveryHistory;
 use super::id::Id;
@@ -373,12 +373,12 @@ impl Consumer {
 }
 
 /// The total number of consumers in all groups.
-pub(super) fn consumer_count(elements: &Elements) -> usize {
+pub(super) fn consumer_count(key: &KeyView) -> usize {
     let is_consumer = |element: &&Element| {
         let raw = element.id.raw;
         raw >> SECTION_SHIFT & 3 == CONSUMERS_SECTION && raw >> GROUP_SHIFT != 0
     };
-    elements.iter(KIND, 0).filter(is_consumer).count()
+    key.iter(KIND, 0).filter(is_consumer).count()
 }
 
 /// Returns whether the stream exists. Fails if the key has another type.

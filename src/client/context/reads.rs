@@ -5,8 +5,11 @@ use gyre_cluster::level::Level;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::rmw::{Rmw, RmwReply};
 use gyre_cluster::tracking::{ClientId, Invalidation};
-use gyre_commands::CommandError;
-use gyre_storage::{ElementId, ElementKind, KeyRef, Projection, Record};
+use gyre_commands::rmw::put_command;
+use gyre_commands::value::collection_of;
+use gyre_commands::{CollectionCommand, CommandError};
+use gyre_protocol::Reply;
+use gyre_storage::{ElementId, KeyRef, Projection, Record};
 
 use super::outcome_error;
 use crate::client::state::CommandContext;
@@ -131,17 +134,27 @@ impl CommandContext {
     /// As [`CommandContext::read_for_digest`], but does not count as a keyspace hit or miss, and does not
     /// track the key for the client. Returns `None` if the read fails.
     pub async fn peek(&self, db: u8, key: &[u8]) -> Option<Record> {
-        let key = KeyRef::new(db, key);
-        let outcome = match self.fetch_summary(key, ReadMode::Versions).await {
-            // Keyspace events depend on the consumers of a stream, which a summary does not have.
-            Outcome::Record(record)
-                if record.is_summary() && record.collection_kind(self.now()) == Some(ElementKind::Stream) =>
-            {
-                self.fetch(key, ReadMode::Versions, self.levels.read_level()).await
-            }
-            outcome => outcome,
-        };
+        let outcome = self.fetch_summary(KeyRef::new(db, key), ReadMode::Versions).await;
         if let Outcome::Record(record) = outcome { Some(record) } else { None }
+    }
+
+    /// Runs `query`, which returns a count, on the `record` that [`CommandContext::peek`] has returned for `key`.
+    pub async fn peek_count(
+        &self,
+        key: KeyRef<'_>,
+        record: &Record,
+        query: &CollectionCommand,
+    ) -> Option<i64> {
+        let reply = if record.is_summary() {
+            let commands = &mut Vec::new();
+            put_command(commands, query.name.as_bytes(), std::iter::empty());
+            Reply::from(
+                self.without_receipts().run_on_primary(key, &Rmw::Collection { commands }).await.ok()?,
+            )
+        } else {
+            Reply::from((query.run)(&mut collection_of(record, self), &[]).ok()?)
+        };
+        if let Reply::Integer(count) = reply { Some(count) } else { None }
     }
 
     async fn fetch_summary(&self, key: KeyRef<'_>, read_mode: ReadMode) -> Outcome {
