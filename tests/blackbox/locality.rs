@@ -29,12 +29,27 @@ const CASES: &[&str] = &[
     "XREADGROUP GROUP g c COUNT 1 STREAMS x# x@ > >; XREADGROUP GROUP none c STREAMS x# x@ > >",
     "ZRANGESTORE top z# 0 1; GEORADIUS z# 10 10 1 m; SINTER numbers s#; SINTERCARD 1 s#",
     "SORT l# ALPHA LIMIT 0 1; SORT_RO numbers GET h*->n",
+    "MULTI; SELECT 0; SADD s# 1 #; SINTER s# numbers s@; SDIFF numbers s# s@; SINTERCARD 3 s# numbers s#; EXEC",
+    "MULTI; SELECT 0; SINTERCARD 2 s# s@ LIMIT 3; ZINTERCARD 3 z# s# z@ LIMIT 9; SINTERCARD 2 numbers s# LIMIT 2; EXEC",
+    "SINTERSTORE out s# s@ numbers; SDIFFSTORE out numbers s# s@; SMEMBERS out; SINTER s# s@ none; SDIFF none s# s@",
+    "MULTI; SELECT 0; ZADD z# 0.1 1 inf #; ZINTER 4 z# s# z@ numbers WEIGHTS 3 0.7 0.1 1e-3 WITHSCORES; EXEC",
+    "MULTI; SELECT 0; ZDIFF 3 numbers z# s@; ZINTERCARD 2 z# numbers; ZINTERSTORE out 2 z# numbers; ZDIFFSTORE out 2 out z@; EXEC",
+    "MULTI; SELECT 0; SUNION s# z@; SDIFF l# s@; SINTER s# x#; ZUNION 2 z# z@ WEIGHTS 1; ZRANGESTORE out l# 0 1; EXEC",
+    "MULTI; SELECT 0; ZRANGESTORE out z# 0 2; ZRANGE out 0 -1 WITHSCORES; ZRANGESTORE out z# 1 0; EXISTS out; EXEC",
+    "MULTI; SELECT 0; GEOADD z# 10 10 p; GEORADIUS z# 10 10 1 km WITHCOORD; GEORADIUSBYMEMBER z# p 1 m STORE out; EXEC",
+    "MULTI; SELECT 0; GEOSEARCHSTORE out z# FROMLONLAT 10 10 BYRADIUS 1 km STOREDIST; ZSCORE out p; EXEC",
+    "MULTI; SELECT 0; SORT l# BY nosort LIMIT 1 2; SORT z# ALPHA DESC LIMIT 0 2 STORE out; LRANGE out 0 -1; SORT h#; EXEC",
+    "MULTI; SELECT 1; SET l# v; SELECT 0; COPY l# s@; RENAMENX l# l@; MOVE l# 1; EXEC",
     "CLIENT TRACKING ON; HGET h# n; LLEN l#; TTL z#; EXISTS s# s@; CLIENT TRACKING OFF",
+    "CONFIG SET notify-keyspace-events KA; MULTI; SELECT 0; XDEL x# 7-999; XREADGROUP GROUP g d COUNT 1 STREAMS x# >; EXEC",
     "CONFIG SET notify-keyspace-events KA; MULTI; SELECT 0; LPOP l#; EXEC; CONFIG SET notify-keyspace-events K",
 ];
 /// Pipelines whose replies differ between clusters.
-const NONDETERMINISTIC_CASES: &[&str] =
-    &["SRANDMEMBER s#; HRANDFIELD h# 2; ZRANDMEMBER z#", "MEMORY USAGE h#"];
+const NONDETERMINISTIC_CASES: &[&str] = &[
+    "SRANDMEMBER s#; HRANDFIELD h# 2; ZRANDMEMBER z#",
+    "MEMORY USAGE h#",
+    "CONFIG SET notify-keyspace-events KA; MULTI; SELECT 0; XADD x# * f v; EXEC; CONFIG SET notify-keyspace-events K",
+];
 /// These run last, because they destroy the collections.
 const DESTRUCTIVE_CASES: &[&str] = &["ZRANGESTORE h# z# 0 1; ZCARD h#", "DEL l# s# z# x#"];
 
@@ -112,7 +127,50 @@ fn transactions_on_remote_collections_are_isolated_and_read_their_own_writes() {
         // Both transactions switch to the whole record after they have written.
         let replies = exec(&mut client, "SADD s0 new; SDIFF s0 s1; SREM s0 new");
         assert_eq!(replies[1], Reply::Array(vec![Reply::bulk("new")]));
+        let counts =
+            exec(&mut client, "SINTERSTORE out s2 s3; ZINTERCARD 2 z2 s4; COPY s1 copy REPLACE; SCARD copy");
+        assert_eq!(counts, [1_000, 1_000, 1, 1_000].map(Reply::Integer));
         exec(&mut client, &["LMOVE l0 l0 LEFT RIGHT"; ELEMENT_COUNT / 5].join("; "));
     }
     assert_eq!(cluster.client(0).run("LRANGE l0 0 -1"), cluster.client(0).run("LRANGE l1 0 -1"));
+}
+
+#[test]
+fn writes_to_a_remote_stream_publish_their_events() {
+    let cluster = start_filled(5);
+    let mut subscriber = cluster.client(0);
+    assert_eq!(subscriber.run("CONFIG SET notify-keyspace-events Kt"), Reply::ok());
+    subscriber.run("SUBSCRIBE __keyspace@0__:x0");
+    for (node, mut client) in cluster.clients().into_iter().enumerate() {
+        let read = "XREADGROUP GROUP g c# COUNT 1 STREAMS x0 >";
+        let commands =
+            format!("MULTI; SELECT 0; {read}; {read}; XADD x0 * f v; XADD x0 MAXLEN 1000 * f v; EXEC");
+        client.pipeline(&lines_of(&commands, node));
+        for event in ["xgroup-createconsumer", "xadd", "xadd", "xtrim"] {
+            assert_eq!(subscriber.receive().unwrap().array()[2], Reply::bulk(event), "node {node}");
+        }
+    }
+}
+
+#[test]
+fn xread_and_sort_read_their_keys_from_one_snapshot() {
+    let cluster = Cluster::start(5);
+    let (mut writer, mut readers) = (cluster.client(0), cluster.clients());
+    writer.run("RPUSH ids 0 1");
+    let mut write = move |round| {
+        let commands = "MULTI; XADD x0 MAXLEN 1 #-1 f v; XADD x1 MAXLEN 1 #-1 f v; MSET n0 # n1 #; EXEC";
+        assert_eq!(writer.pipeline(&lines_of(commands, round)).pop().unwrap().array().len(), 3);
+    };
+    write(0);
+    std::thread::scope(|scope| {
+        let writes = scope.spawn(|| (1..200).for_each(write));
+        while !writes.is_finished() {
+            for reader in &mut readers {
+                let streams = reader.run("XREAD STREAMS x0 x1 0 0").array();
+                assert_eq!(streams[0].clone().array()[1], streams[1].clone().array()[1]);
+                let values = reader.run("SORT ids GET n*").array();
+                assert_eq!(values[0], values[1]);
+            }
+        }
+    });
 }
