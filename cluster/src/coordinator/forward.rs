@@ -152,6 +152,13 @@ impl Operation for ForwardOp {
 }
 
 impl Coordinator {
+    /// Whether clients must wait because this coordinator has too many forwarded RMWs in flight. All peers may
+    /// forward to the same primary, so each gets an equal share of half of that primary's limit of operations.
+    pub fn is_forwarding_share_full(&self) -> bool {
+        let peer_count = self.env.ring.members().len().saturating_sub(1);
+        self.operations.forwarded_count() * peer_count * 2 >= self.env.config.operations_max
+    }
+
     /// Called when the link to `peer` has broken. Prevents the RMWs that were forwarded to `peer` from being
     /// sent to another replica. If one of them has crashed the peer, it would crash the next replica too.
     pub(super) fn forbid_failover(&mut self, peer: NodeId) {

@@ -277,12 +277,18 @@ pub(crate) struct Operations {
     generation: u32,
     /// How many of the operations have reported their outcome and continue in the background.
     background_count: usize,
+    /// How many of the operations are RMWs that this node has forwarded to their primaries.
+    forwarded_count: usize,
 }
 
 impl Operations {
     /// The number of operations that have not reported their outcome.
     pub(crate) fn unfinished_count(&self) -> usize {
         self.slab.len() - self.background_count
+    }
+
+    pub(crate) fn forwarded_count(&self) -> usize {
+        self.forwarded_count
     }
 
     /// The generation of the most recently started operation. Generations increase until they wrap around.
@@ -314,6 +320,7 @@ impl Operations {
     ) {
         let (generation, key) = (op.generation, KeyBuf::of(key));
         let (is_in_background, needs_new_timer) = (false, false);
+        self.forwarded_count += usize::from(matches!(operation, AnyOperation::Forward(_)));
         self.slab.insert(InFlight {
             generation,
             is_in_background,
@@ -343,6 +350,7 @@ impl Operations {
     pub(crate) fn remove(&mut self, op: OpId) -> Option<InFlight> {
         self.get(op)?;
         let in_flight = self.slab.try_remove(op.index as usize)?;
+        self.forwarded_count -= usize::from(matches!(in_flight.operation, AnyOperation::Forward(_)));
         self.background_count -= usize::from(in_flight.is_in_background);
         Some(in_flight)
     }

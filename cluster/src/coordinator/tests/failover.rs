@@ -228,3 +228,18 @@ fn a_primary_that_needs_fallbacks_for_a_quorum_declines_a_command_that_may_fail_
     harness.receive_from(6, forwarded_rmw(false, harness.now.wall));
     assert!(harness.responses().len() == 1 && !harness.shell.sent.is_empty(), "fallbacks are used");
 }
+
+#[test]
+fn all_peers_together_forward_at_most_half_of_the_operations_that_a_primary_accepts() {
+    // The harness has a limit of 8 operations.
+    for (node_count, share) in [(3, 2), (5, 1)] {
+        let mut harness = Harness::with_nodes(node_count, |replicas| replicas[0] == NodeId(2));
+        for _ in 0..share {
+            assert!(!harness.core.is_forwarding_share_full());
+            harness.rmw(&APPEND, (QUORUM, QUORUM));
+        }
+        assert!(harness.core.is_forwarding_share_full());
+        harness.disconnect(2);
+        assert!(!harness.core.is_forwarding_share_full());
+    }
+}
