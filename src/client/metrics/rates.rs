@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use gyre_commands::{ServerCommand, table};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -79,16 +80,17 @@ impl Sample {
         let rate = |count: u64| count as f64 / self.taken_at.duration_since(earlier.taken_at).as_secs_f64();
         let cpu_ms = |sample: &Sample| sample.process.user_millis + sample.process.system_millis;
         // Exclude `GYRE OVERVIEW`, so that monitoring does not show up as traffic.
-        let changed_commands = self.commands.iter().zip(&earlier.commands);
+        let changed_commands = self.commands.iter().zip(&earlier.commands).zip(table::all());
         let changed_commands = changed_commands
-            .filter(|(current, earlier)| current != earlier && current.name != "gyre|overview");
-        let commands =
-            changed_commands.map(|(current, earlier)| current.since(earlier)).map(|stats| CommandTraffic {
+            .filter(|((current, earlier), spec)| current != earlier && !spec.is(ServerCommand::GyreOverview));
+        let commands = changed_commands.map(|((current, earlier), _)| current.since(earlier)).map(|stats| {
+            CommandTraffic {
                 name: stats.name.into(),
                 per_second: rate(stats.calls + stats.rejected),
                 errors_per_second: rate(stats.failed + stats.rejected),
                 durations: stats.latency,
-            });
+            }
+        });
         NodeRates {
             cpu_percent: rate(cpu_ms(self).saturating_sub(cpu_ms(earlier))) / 10.0,
             memory_bytes: self.process.resident_bytes,
