@@ -167,7 +167,9 @@ fn crypto_provider() -> Arc<CryptoProvider> {
 /// options, OpenSSL often produces a certificate of an older version. Returns an empty string for other
 /// errors.
 fn hint(error: &Error) -> &'static str {
-    if error.to_string().contains("UnsupportedCertVersion") {
+    if let Error::InvalidCertificate(CertificateError::Other(cause)) = error
+        && matches!(cause.0.downcast_ref(), Some(webpki::Error::UnsupportedCertVersion))
+    {
         " (the certificate must be X.509 version 3; pass -extfile to `openssl x509 -req`)"
     } else {
         ""

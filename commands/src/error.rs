@@ -143,26 +143,56 @@ pub fn too_many_arguments(container: &[u8], name: &[u8]) -> CommandError {
     ))
 }
 
-/// The RESP error codes that decide whether a blocked command keeps waiting.
+/// The kinds of RESP errors that a blocked command or a CLI command reacts to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorCode {
     WrongType,
     /// The command had no effect, and may succeed later.
     Unavailable,
+    BusyKey,
+    NoAuth,
+    NoPerm,
+    WrongPass,
+    /// See [`Failure::Overloaded`].
+    Overloaded,
+    NotANumber,
+    UnknownCommand,
+    /// Any other error with the code `ERR`.
+    Generic,
     Other,
 }
 
 impl ErrorCode {
     /// Decodes the code of an error that is only available in RESP, such as the reply of a transaction.
     pub fn decode(message: &str) -> ErrorCode {
-        match message.split(' ').next() {
-            Some("WRONGTYPE") => ErrorCode::WrongType,
-            Some("UNAVAILABLE") => ErrorCode::Unavailable,
+        let number_errors = [RmwError::NotAnInteger, RmwError::NotAFloat];
+        match message.split_once(' ').unwrap_or((message, "")) {
+            ("WRONGTYPE", _) => ErrorCode::WrongType,
+            ("UNAVAILABLE", _) => ErrorCode::Unavailable,
+            ("BUSYKEY", _) => ErrorCode::BusyKey,
+            ("NOAUTH", _) => ErrorCode::NoAuth,
+            ("NOPERM", _) => ErrorCode::NoPerm,
+            ("WRONGPASS", _) => ErrorCode::WrongPass,
+            // These errors share one code on the wire, so only their messages identify them.
+            ("ERR", _) if message == Failure::Overloaded.to_string() => ErrorCode::Overloaded,
+            ("ERR", _) if number_errors.iter().any(|error| message == error.to_string()) => {
+                ErrorCode::NotANumber
+            }
+            ("ERR", detail) if detail.starts_with("unknown command") => ErrorCode::UnknownCommand,
+            ("ERR", _) => ErrorCode::Generic,
             _ => ErrorCode::Other,
         }
     }
+
+    /// Like [`ErrorCode::decode`], for an error that a client library has split. An I/O error has no `code`.
+    pub fn from_parts(code: Option<&str>, detail: Option<&str>) -> ErrorCode {
+        code.map_or(ErrorCode::Other, |code| {
+            ErrorCode::decode(&format!("{code} {}", detail.unwrap_or_default()))
+        })
+    }
 }
 
+/// Distinguishes only the errors after which a blocked command keeps waiting.
 impl From<&CommandError> for ErrorCode {
     fn from(error: &CommandError) -> ErrorCode {
         match error {

@@ -3,17 +3,21 @@
 //! such as `gyre repair`. Each command takes a parameter `target`, which is the [`NodeClient`] for the node
 //! to query.
 
+use std::error::Error;
 use std::io::{self, Write};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use comfy_table::Table;
 use comfy_table::presets::NOTHING;
+use gyre_commands::error::ErrorCode;
 use redis::{
     ClientTlsConfig, ConnectionAddr, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
     TlsCertificates, Value,
 };
 use serde_json::{Map, Value as Json};
+use tokio_rustls::rustls::{self, InvalidMessage};
 
 pub mod hot;
 pub mod repair;
@@ -71,7 +75,7 @@ impl ClientTlsOptions {
 pub enum CliError {
     /// The node is unreachable or returned an error.
     #[error("{host}:{port}: {reason}")]
-    Node { host: String, port: u16, reason: String },
+    Node { host: String, port: u16, code: ErrorCode, reason: String },
     /// If one more node stopped, some keys could become unavailable for reads or writes.
     #[error("it is not safe to stop a node now: {reason}")]
     CannotStop { reason: String },
@@ -146,28 +150,35 @@ impl NodeClient {
 
     /// Converts `error` to a [`CliError`] that includes the node's address.
     pub fn error(&self, error: &redis::RedisError) -> CliError {
-        let reason = explain_error(&error.to_string());
-        CliError::Node { host: self.host.clone(), port: self.port, reason }
+        let reason = explain_error(error);
+        CliError::Node { host: self.host.clone(), port: self.port, code: error_code(error), reason }
     }
 }
 
+/// Decodes the error code of a server's reply.
+pub fn error_code(error: &redis::RedisError) -> ErrorCode {
+    ErrorCode::from_parts(error.code(), error.detail())
+}
+
 /// Replaces a well-known error with a message that names its cause or remedy.
-fn explain_error(error: &str) -> String {
-    let explanation = match error {
-        error if error.contains("NOAUTH") => {
-            "the node requires a password: use --password or set REDISCLI_AUTH"
+fn explain_error(error: &redis::RedisError) -> String {
+    let source = error.source().and_then(|source| source.downcast_ref::<Arc<dyn Error + Send + Sync>>());
+    let io_error = source.and_then(|source| source.downcast_ref::<io::Error>());
+    let tls_error = io_error.and_then(|error| error.get_ref()?.downcast_ref::<rustls::Error>());
+    let explanation = match error_code(error) {
+        ErrorCode::NoAuth => "the node requires a password: use --password or set REDISCLI_AUTH",
+        ErrorCode::WrongPass => "the password is wrong",
+        _ if error.is_timeout() => "the node did not reply in time",
+        _ if tls_error == Some(&InvalidMessage::InvalidContentType.into()) => "that port does not use TLS",
+        // A TLS port replies with an alert record, which is not valid RESP.
+        _ if error.kind() == redis::ErrorKind::Parse => {
+            "the reply is not RESP; if that port requires TLS, use --tls"
         }
-        error if error.contains("WRONGPASS") => "the password is wrong",
-        error if error.contains("Resource temporarily unavailable") => "the node did not reply in time",
-        error if error.contains("InvalidContentType") => "that port does not use TLS",
-        // The RESP parser has failed on a byte with the value 21, which is the first byte of a TLS alert
-        // record.
-        error if error.contains("Unexpected `21`") => "that port requires TLS: use --tls",
-        error if error.contains("unexpected end of file") => {
+        _ if io_error.is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof) => {
             "the connection was closed: either the node has stopped, or that port is its peer port rather \
              than its client port"
         }
-        error => return error.to_string(),
+        _ => return error.to_string(),
     };
     explanation.to_string()
 }
@@ -428,11 +439,20 @@ mod tests {
 
     #[test]
     fn well_known_errors_are_explained_with_a_remedy() {
-        assert!(explain_error("\"NOAUTH\": HELLO must be called with …").contains("--password"));
-        assert!(explain_error("unexpected end of file").contains("peer port"));
-        assert!(explain_error("Resource temporarily unavailable (os error 11)").contains("in time"));
-        assert!(explain_error("received corrupt message of type InvalidContentType").contains("TLS"));
-        assert_eq!(explain_error("Connection refused"), "Connection refused");
+        let explain_reply = |reply: &[u8]| {
+            explain_error(&redis::parse_redis_value(reply).and_then(Value::extract_error).unwrap_err())
+        };
+        assert!(explain_reply(b"-NOAUTH HELLO must be called\r\n").contains("--password"));
+        assert!(!explain_reply(b"-ERR no node is named NOAUTH\r\n").contains("--password"));
+        assert!(explain_reply(b"").contains("peer port"));
+        assert!(explain_reply(&[21, 3, 3]).contains("--tls"));
+        let explain = |error: io::Error| explain_error(&error.into());
+        assert!(explain(io::ErrorKind::WouldBlock.into()).contains("in time"));
+        assert!(
+            explain(io::Error::other(rustls::Error::from(InvalidMessage::InvalidContentType)))
+                .contains("TLS")
+        );
+        assert_eq!(explain(io::Error::other("Connection refused")), "Connection refused");
     }
 
     fn node(address: &str, up: bool, state: &str) -> Value {

@@ -1,7 +1,9 @@
 //! Checks whether a node that `gyre dev` has started is ready, based on its reply to `CLUSTER INFO`.
 
+use gyre_commands::error::ErrorCode;
+
 use super::certificates::DevCertificates;
-use crate::operator::status::NodeClient;
+use crate::operator::status::{CliError, NodeClient};
 
 /// Checks that the local node on `port` is ready to serve requests, and that its `CLUSTER INFO` reports at
 /// least `expected_nodes` known nodes. If the node is not ready, the error gives the reason.
@@ -14,7 +16,7 @@ pub(super) fn check(port: u16, tls: Option<&DevCertificates>, expected_nodes: us
             check_cluster_info(&text, expected_nodes)
         }
         // The node responds but requires a password, so nothing more can be checked. Treat it as ready.
-        Err(error) if error.to_string().contains("NOAUTH") => Ok(()),
+        Err(CliError::Node { code: ErrorCode::NoAuth, .. }) => Ok(()),
         Err(error) => Err(error.to_string()),
     }
 }

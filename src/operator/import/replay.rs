@@ -16,6 +16,7 @@ use std::collections::HashSet;
 use std::io::BufRead;
 use std::path::Path;
 
+use gyre_commands::error::ErrorCode;
 use gyre_commands::{CommandSpec, KeyFlags, ServerCommand, Traits, table};
 use gyre_protocol::{Args, OwnedArgs};
 use gyre_rdb::{AofReader, Error};
@@ -266,7 +267,7 @@ fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete_keys: &HashSet<(u64,
 /// Whether `error` was caused by the type or content of the key's value. Redis rejects such a command too,
 /// and leaves the key unchanged, so the value on the staging node is still correct.
 fn fails_in_redis_too(error: &ServerError) -> bool {
-    error.code() == "WRONGTYPE" || sink::error_text(error).starts_with("value is not")
+    matches!(sink::error_code(error), ErrorCode::WrongType | ErrorCode::NotANumber)
 }
 
 /// If the command `argv` has an expiry time or a TTL among its arguments, postpones it. TTLs must be

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use gyre_commands::error::ErrorCode;
 use gyre_rdb::restore;
 use indicatif::ProgressBar;
 use redis::{
@@ -20,7 +21,7 @@ use redis::{
 
 use super::sink::{IO_TIMEOUT, ImportValue, Sink, load_library};
 use super::{ImportError, TransferSummary, progress_bar};
-use crate::operator::status::NodeClient;
+use crate::operator::status::{NodeClient, error_code};
 
 /// Timeout for connecting. Without it, a TLS connection to a port that does not use TLS would hang: the
 /// server treats the TLS handshake as an incomplete request, and waits indefinitely for the rest.
@@ -195,7 +196,8 @@ pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisEr
         // The previous database was the last one only if `SELECT` fails with `ERR` or `NOPERM`, and `INFO`
         // lists no keys in this or a later database. Any other failure, such as `BUSY`, is a real error.
         let is_past_last =
-            matches!(error.code(), Some("ERR" | "NOPERM")) && counts.range(db..).next().is_none();
+            matches!(error_code(&error), ErrorCode::Generic | ErrorCode::UnknownCommand | ErrorCode::NoPerm)
+                && counts.range(db..).next().is_none();
         if db == 0 || !is_past_last {
             return Err(error);
         }
@@ -242,9 +244,7 @@ fn masters(
 pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, RedisError> {
     let libraries_reply =
         match redis::cmd("FUNCTION").arg("LIST").arg("WITHCODE").query::<Vec<Value>>(connection) {
-            Err(error) if error.detail().is_some_and(|text| text.starts_with("unknown command")) => {
-                Vec::new()
-            }
+            Err(error) if error_code(&error) == ErrorCode::UnknownCommand => Vec::new(),
             other => other?,
         };
     let code = |library: &Value| {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use gyre_commands::error::ErrorCode;
 use redis::{Cmd, ConnectionLike, ServerError, Value};
 
 use super::{ImportError, TransferSummary};
@@ -239,7 +240,9 @@ impl BatchWriter {
         let mut summary = lock(&self.summary);
         for (key, reply) in batch.keys.iter().zip(&replies) {
             match reply {
-                Value::ServerError(error) if error.code() == "BUSYKEY" => summary.keys_skipped += 1,
+                Value::ServerError(error) if error_code(error) == ErrorCode::BusyKey => {
+                    summary.keys_skipped += 1
+                }
                 Value::ServerError(error) => summary.record_key_failure(batch.db, key, &error_text(error)),
                 Value::Nil => summary.keys_skipped += 1,
                 _ => summary.keys_written += 1,
@@ -251,8 +254,12 @@ impl BatchWriter {
 
 /// Whether the error is permanent, so that a retry would fail in the same way.
 pub(super) fn is_permanent(error: &ServerError) -> bool {
-    let is_transient = error.details().is_some_and(|details| details.contains("try again"));
-    matches!(error.code(), "ERR" | "ResponseError" | "BUSYKEY" | "WRONGTYPE" | "NOPERM") && !is_transient
+    use ErrorCode::{BusyKey, Generic, NoPerm, NotANumber, UnknownCommand, WrongType};
+    matches!(error_code(error), BusyKey | Generic | NoPerm | NotANumber | UnknownCommand | WrongType)
+}
+
+pub(super) fn error_code(error: &ServerError) -> ErrorCode {
+    ErrorCode::from_parts(Some(error.code()), error.details())
 }
 
 /// The server's error message.
@@ -263,6 +270,22 @@ pub(super) fn error_text(error: &ServerError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_transient_errors_are_retried() {
+        for (message, code, expected) in [
+            ("ERR too many operations in flight, try again", ErrorCode::Overloaded, false),
+            ("TIMEOUT needed 2 acknowledged 1", ErrorCode::Other, false),
+            ("ERR unknown command 'try again'", ErrorCode::UnknownCommand, true),
+            ("ERR value is not a valid float", ErrorCode::NotANumber, true),
+            ("ERR syntax error", ErrorCode::Generic, true),
+            ("NOPERM", ErrorCode::NoPerm, true),
+        ] {
+            let reply = redis::parse_redis_value(format!("-{message}\r\n").as_bytes());
+            let Ok(Value::ServerError(error)) = reply else { panic!("{reply:?}") };
+            assert_eq!((error_code(&error), is_permanent(&error)), (code, expected), "{message}");
+        }
+    }
 
     #[test]
     fn keys_are_written_with_idempotent_commands() {

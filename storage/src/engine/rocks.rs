@@ -540,6 +540,7 @@ fn storage_error(error: rocksdb::Error) -> StorageError {
     classify_error(&error.kind(), error.into_string())
 }
 
+/// RocksDB's C API returns errors only as text. A full disk and a held lock both have the kind `IOError`.
 fn classify_error(kind: &ErrorKind, detail: String) -> StorageError {
     match kind {
         ErrorKind::Corruption => StorageError::corrupt(detail),
