@@ -30,11 +30,10 @@ EVENT_CLASSES = [b"AnE", b"AnE", b"AnE", b"AnE", b"gE", b"nE", b"$lzE", b"shtE",
 # The known differences, which docs/pubsub.md and docs/transactions.md list. The differences of each set are
 # accepted in one direction only.
 ABORTED = b"EXEC aborted"
-# Redis counts these commands as writes even if they change nothing, so only Redis aborts.
-ABORT_ONLY_IN_REDIS = {b"LTRIM", b"PFCOUNT", b"PFMERGE"}
-# Redis does not count a change of a string's encoding, or of a stream's metadata or consumer groups, as a
-# write, so only Gyre aborts.
-ABORT_ONLY_IN_GYRE = {b"BITFIELD", b"SETBIT", b"XACK", b"XAUTOCLAIM", b"XCLAIM", b"XGROUP", b"XREADGROUP", b"XSETID"}
+# Redis caches the count in the value. Gyre has no such cache, so only Redis aborts.
+ABORT_ONLY_IN_REDIS = {b"PFCOUNT"}
+# Redis does not count a change of a string's encoding or of a stream's last ID as a write, so only Gyre aborts.
+ABORT_ONLY_IN_GYRE = {b"BITFIELD", b"SETBIT", b"XSETID"}
 
 
 def main():

@@ -68,7 +68,11 @@ fn pfadd(key: &mut KeyView, elements: &[&[u8]]) -> Result<CollectionReply, Colle
 /// source keys. Merges `encoded_sketches`, the string values of those keys, into the destination key.
 fn merge_sketches(key: &mut KeyView, encoded_sketches: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let source_union = union(encoded_sketches)?;
-    key.add_to_sketch(|sketch| sketch.merge(&source_union))?;
+    key.add_to_sketch(|sketch| {
+        sketch.merge(&source_union);
+        // As in Redis, the key counts as written even if no register has changed.
+        true
+    })?;
     Ok(CollectionReply::Ok)
 }
 

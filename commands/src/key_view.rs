@@ -90,6 +90,8 @@ pub struct KeyView {
     original_expiry: Option<UnixMillis>,
     /// The new expiry, if it was changed. `Some(None)` means that the expiry was removed.
     new_expiry: Option<Option<UnixMillis>>,
+    /// See [`KeyView::touch`].
+    is_touched: bool,
 }
 
 impl KeyView {
@@ -97,7 +99,7 @@ impl KeyView {
     /// key's record if the key holds a string.
     pub fn new(elements: Elements, string: Option<Record>, env: CommandEnv) -> KeyView {
         let (original_expiry, elements) = (elements.expiry(), Overlay::new(elements));
-        KeyView { elements, string, env, original_expiry, new_expiry: None }
+        KeyView { elements, string, env, original_expiry, new_expiry: None, is_touched: false }
     }
 
     /// Converts the changes to a [`Patch`], which is replicated as a unit and stored atomically. The patch is
@@ -129,7 +131,16 @@ impl KeyView {
             patch.set_expiry(expires_at);
         }
         stream_watermarks.iter().for_each(|watermark| patch.trim_stream(watermark));
+        if self.is_touched && patch.is_empty() {
+            patch.delete(ElementId::UNUSED);
+        }
         patch
+    }
+
+    /// Makes an existing key count as written for `WATCH`, even if nothing changes. Rewriting an element instead
+    /// could undo a concurrent deletion of that element.
+    pub fn touch(&mut self) {
+        self.is_touched |= !self.is_absent();
     }
 
     /// The new trim watermarks that can replace a stream's tombstones. There are none unless this view

@@ -1,6 +1,6 @@
 //! Detects whether a key has changed between `WATCH` and `EXEC`.
 
-use gyre_storage::{Hlc, Record, UnixMillis, Version};
+use gyre_storage::{ElementKind, Hlc, Record, UnixMillis, Version};
 
 /// The assumed upper bound on the clock skew between nodes.
 const CLOCK_SKEW_MAX_MS: u64 = 2_000;
@@ -29,7 +29,7 @@ impl WatchedKey {
         WatchedKey {
             db,
             key: key.to_vec(),
-            digest: record.digest(),
+            digest: record.digest_without_groups(),
             change_threshold,
             existed: record.is_live(now),
         }
@@ -48,11 +48,13 @@ impl WatchedKey {
         // A key that did not exist is not changed by a flush, or by the purge of its tombstone.
         let is_still_absent =
             !self.existed && (record.is_absent() || record.newest_version() == flush_version);
-        is_still_absent
-            || record.digest() == self.digest
-                && record
-                    .elements()
-                    .is_none_or(|elements| elements.newest_version().hlc <= self.change_threshold)
+        // A stream's newest row may belong to a consumer group. A stream needs no threshold, because every
+        // `XADD` rewrites its header, and so changes the digest even if the entry is removed again.
+        let has_newer_element = record.collection_kind(now) != Some(ElementKind::Stream)
+            && record
+                .elements()
+                .is_some_and(|elements| elements.newest_version().hlc > self.change_threshold);
+        is_still_absent || record.digest_without_groups() == self.digest && !has_newer_element
     }
 }
 

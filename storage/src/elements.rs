@@ -71,6 +71,8 @@ pub struct Elements {
     expiry_override: Option<(Version, Option<StoredExpiry>)>,
     /// Sum of the hashes of the live elements.
     hash_sum: u64,
+    /// The part of `hash_sum` that belongs to a stream's consumer groups.
+    group_hash_sum: u64,
     /// The greatest version of any row.
     newest_version: Version,
     /// No row has a version below this one.
@@ -236,7 +238,10 @@ impl Elements {
         if let Some(count) = self.live_counts.get_mut(removed_element.id.kind as usize) {
             *count -= 1;
         }
-        self.hash_sum = self.hash_sum.wrapping_sub(hash_element(removed_element.id, removed_element.version));
+        self.add_hash(
+            removed_element.id,
+            hash_element(removed_element.id, removed_element.version).wrapping_neg(),
+        );
         self.bytes -= ELEMENT_OVERHEAD_BYTES + removed_element.content.len();
         if removed_element.id.kind == ElementKind::SortedSet
             && let Some(by_score) = self.by_score.get_mut()
@@ -250,8 +255,15 @@ impl Elements {
         if let Some(count) = self.live_counts.get_mut(id.kind as usize) {
             *count += 1;
         }
-        self.hash_sum = self.hash_sum.wrapping_add(hash_element(id, version));
+        self.add_hash(id, hash_element(id, version));
         self.bytes += ELEMENT_OVERHEAD_BYTES + content.len();
+    }
+
+    fn add_hash(&mut self, id: ElementId, hash: u64) {
+        self.hash_sum = self.hash_sum.wrapping_add(hash);
+        if id.is_in_consumer_group() {
+            self.group_hash_sum = self.group_hash_sum.wrapping_add(hash);
+        }
     }
 
     /// Adds a row to the counts and the digest without storing it. This is used to
@@ -370,6 +382,15 @@ impl Elements {
     /// As long as any element is live, the digest need not include tombstones. A replica that has missed a
     /// deletion still has the deleted element, so its digest differs anyway.
     pub fn digest(&self) -> u64 {
+        self.digest_of(self.hash_sum)
+    }
+
+    /// Like [`Elements::digest`], but ignores a stream's consumer groups.
+    pub(crate) fn digest_without_groups(&self) -> u64 {
+        self.digest_of(self.hash_sum.wrapping_sub(self.group_hash_sum))
+    }
+
+    fn digest_of(&self, hash_sum: u64) -> u64 {
         if self.live_counts == [0; ElementKind::COUNT] && self.omitted_kinds == 0 {
             return if self.is_empty() {
                 0
@@ -377,11 +398,8 @@ impl Elements {
                 mix(mix(1, self.newest_version.hlc.0), self.newest_version.node)
             };
         }
-        let hash_sum = if self.omitted_kinds == 0 {
-            self.hash_sum
-        } else {
-            mix(self.hash_sum, self.omitted_kinds.into())
-        };
+        let hash_sum =
+            if self.omitted_kinds == 0 { hash_sum } else { mix(hash_sum, self.omitted_kinds.into()) };
         self.expiry_override.map_or(hash_sum, |(version, _)| mix(mix(hash_sum, version.hlc.0), version.node))
     }
 

@@ -386,6 +386,15 @@ impl Record {
     /// lack these cells, because a write such as `SET` puts its register row in the row cache without reading
     /// the key's other cells.
     pub fn digest(&self) -> u64 {
+        self.digest_with(Elements::digest)
+    }
+
+    /// Like [`Record::digest`], but ignores a stream's consumer groups, as `WATCH` does.
+    pub fn digest_without_groups(&self) -> u64 {
+        self.digest_with(Elements::digest_without_groups)
+    }
+
+    fn digest_with(&self, digest_elements: impl FnOnce(&Elements) -> u64) -> u64 {
         let base = self.base();
         let digest = self
             .counters()
@@ -397,7 +406,7 @@ impl Record {
         let digest = self.sibling_cells().fold(digest, |digest, cell| {
             mix(mix(mix(digest, !cell.actor), cell.version.hlc.0), cell.version.node)
         });
-        match self.elements().map_or(0, Elements::digest) {
+        match self.elements().map_or(0, digest_elements) {
             0 => digest,
             // The expiry sweeper freed the value before a write that extended its expiry arrived. Make the
             // digest differ from that of replicas that still have the value, so that repair restores the

@@ -289,6 +289,43 @@ fn a_disconnected_blocked_client_pops_nothing_and_its_pipeline_is_dropped() {
 }
 
 #[test]
+fn watch_counts_the_same_commands_as_writes_as_redis_on_every_node() {
+    const STREAM: &str = "XADD k 1 f v;XGROUP CREATE k g 0";
+    let cases = [
+        (STREAM, "XREADGROUP GROUP g c STREAMS k >;XACK k g 1;XGROUP CREATE k h 0", false),
+        (STREAM, "XGROUP DESTROY k g", false),
+        (STREAM, "XADD k 2 f v;XDEL k 2", true),
+        (STREAM, "XTRIM k MAXLEN 0", true),
+        (STREAM, "EXPIRE k 100;PERSIST k", true),
+        ("XGROUP CREATE k g 0 MKSTREAM", "XADD k MAXLEN 0 * f v", true),
+        ("DEL k", "LTRIM k 0 -1", false),
+        ("RPUSH k a;LTRIM k 0 -1", "LTRIM k 0 -1", true),
+        ("RPUSH k a;LTRIM k 0 -1", "MULTI;LTRIM k 0 -1;EXEC", true),
+        ("RPUSH k a;LTRIM k 0 -1", "LREM k 0 b", false),
+        ("PFADD k a", "PFMERGE k", true),
+        ("SETRANGE k 0 a", "SETRANGE k 0 a", true),
+        ("SETRANGE k 99999 a", "SETRANGE k 99999 a", true),
+        ("SETRANGE k 99999 a;SETRANGE k 99999 a", "STRLEN k", false),
+    ];
+    // One of the four nodes is no replica of the key.
+    let cluster = Cluster::start(4);
+    let mut writer = cluster.client(0);
+    let mut write = |lines: &str| {
+        lines.split(';').for_each(|line| assert!(!matches!(writer.run(line), Reply::Error(_)), "{line}"));
+    };
+    write("CONSISTENCY ALL");
+    for mut watcher in (0..4).map(|node| cluster.client(node)) {
+        for (setup, change, aborts) in cases {
+            write(&format!("DEL k;{setup}"));
+            assert_eq!(watcher.run("WATCH k"), Reply::ok());
+            write(change);
+            assert_eq!(watcher.run("MULTI"), Reply::ok());
+            assert_eq!(watcher.run("EXEC") != Reply::Array(Vec::new()), aborts, "{setup}, then {change}");
+        }
+    }
+}
+
+#[test]
 fn watch_detects_a_push_even_if_the_element_is_popped_again() {
     let cluster = Cluster::start(3);
     let (mut watcher, mut writer) = (cluster.client(0), cluster.client(1));

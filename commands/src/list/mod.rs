@@ -192,6 +192,7 @@ fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collectio
     let range = parse_index_range(key, args)?;
     let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
     let ids: Vec<ElementId> = left.chain(right).map(|element| element.id).collect();
+    key.touch();
     key.remove_all(ids);
     Ok(CollectionReply::Ok)
 }

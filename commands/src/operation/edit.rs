@@ -28,6 +28,8 @@ pub(super) struct StringEditor<'a> {
     /// plain string that is long enough to be edited in chunks.
     whole_value: Option<LiveValue<'a>>,
     key_exists: bool,
+    /// Whether an edit writes a row even if it changes no byte.
+    always_writes: bool,
     now: UnixMillis,
 }
 
@@ -38,7 +40,12 @@ impl<'a> StringEditor<'a> {
         let plain_string = record.text(now).or_else(|| is_absent.then(ChunkedString::default));
         let is_short = plain_string.is_none_or(|plain_string| plain_string.len() <= UNCHUNKED_BYTES_MAX);
         let whole_value = if is_short { LiveValue::from_record(record, now) } else { None };
-        StringEditor { record, plain_string, whole_value, key_exists, now }
+        StringEditor { record, plain_string, whole_value, key_exists, always_writes: false, now }
+    }
+
+    /// For APPEND and SETRANGE, which Redis counts as writes even if they change no byte.
+    pub(super) fn always_writing(self) -> StringEditor<'a> {
+        StringEditor { always_writes: true, ..self }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -79,7 +86,8 @@ impl<'a> StringEditor<'a> {
         string.extend_from_slice(current);
         string.resize(length, 0);
         let result = write(&mut string, &|offset| offset);
-        let is_unchanged = whole_value.is_none_or(LiveValue::is_raw) && string == current;
+        let is_unchanged =
+            !self.always_writes && whole_value.is_none_or(LiveValue::is_raw) && string == current;
         (
             (!is_unchanged)
                 .then(|| LiveValue::row_with_value(whole_value, string, Some(StringEncoding::Raw), self.now)),
@@ -126,7 +134,10 @@ impl<'a> StringEditor<'a> {
             is_any_chunk_modified |= is_modified;
         }
         if !is_any_chunk_modified {
-            return (None, result);
+            // Rewriting a chunk instead could undo a concurrent edit of that chunk.
+            let mut touch = Patch::default();
+            touch.delete(ElementId::UNUSED);
+            return (self.always_writes.then_some(touch), result);
         }
         if self.record.has_expired(self.now) {
             elements::clear_expired(&mut patch, self.record);

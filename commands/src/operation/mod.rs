@@ -513,9 +513,11 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
     }
     let editor = || StringEditor::new(record, now);
     let live_value = match *rmw {
-        Rmw::Append { value, bytes_max } => return edit::append(&editor(), value, bytes_max),
+        Rmw::Append { value, bytes_max } => {
+            return edit::append(&editor().always_writing(), value, bytes_max);
+        }
         Rmw::SetRange { offset, value, bytes_max } => {
-            return edit::set_range(&editor(), offset, value, bytes_max);
+            return edit::set_range(&editor().always_writing(), offset, value, bytes_max);
         }
         Rmw::SetBit { offset, bit } => return edit::set_bit(&editor(), offset, bit),
         Rmw::BitField { subcommands } => {

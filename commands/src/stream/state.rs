@@ -29,7 +29,7 @@ use crate::{CollectionError, KeyView};
 
 pub(super) const KIND: ElementKind = ElementKind::Stream;
 
-pub(super) const GROUP_SHIFT: u32 = 86;
+pub(super) const GROUP_SHIFT: u32 = ElementId::GROUP_SHIFT;
 pub(super) const SECTION_SHIFT: u32 = 84;
 pub(super) const RANK_BITS: u32 = 4;
 const CONSUMERS_SECTION: u128 = 1;

@@ -68,7 +68,8 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("readonly fast").key_specs(&[key("RO")]).arguments("key").since("2.2.0")
         .summary("Report how many bytes a string has"),
     Group::String.command("setrange", 4, Handler::Key(setrange))
-        .flags("write denyoom").key_specs(&[key("RW update")]).events('$', |log| log.updated("setrange"))
+        .flags("write denyoom").key_specs(&[key("RW update")])
+        .events('$', |log| if !log.arg_is(3, "") { log.touched("setrange") })
         .arguments("key offset:integer value").since("2.2.0")
         .complexity("O(B) for a string of B bytes; a string longer than 64 KiB is split into 4 KiB chunks on its first update, after which an update rewrites only the affected chunks")
         .summary("Write bytes into a string, starting at an offset, and pad the string with zeros as needed"),

@@ -70,6 +70,12 @@ impl ElementId {
     /// The ID of the row that holds the collection's expiry.
     pub const EXPIRY: ElementId = ElementId { kind: ElementKind::Metadata, raw: 0 };
 
+    /// An ID that no element has. A tombstone at this ID advances the key's newest version and deletes nothing.
+    pub const UNUSED: ElementId = ElementId { kind: ElementKind::Hash, raw: 0 };
+
+    /// The position of the consumer group's number in an ID of [`ElementKind::Stream`]. The number 0 is no group.
+    pub const GROUP_SHIFT: u32 = 86;
+
     /// The smallest ID.
     pub const FIRST: ElementId = ElementId::EXPIRY;
 
@@ -79,6 +85,11 @@ impl ElementId {
         let hash = blake3::hash(name);
         let (first_bytes, _) = hash.as_bytes().split_first_chunk::<16>().unwrap_or((&[0; 16], &[]));
         ElementId { kind, raw: u128::from_be_bytes(*first_bytes) }
+    }
+
+    /// Whether the element is a stream's consumer group, or a consumer or pending entry of such a group.
+    pub(super) fn is_in_consumer_group(self) -> bool {
+        self.kind == ElementKind::Stream && self.raw >> ElementId::GROUP_SHIFT != 0
     }
 
     /// Appends the order-preserving encoding of the ID.

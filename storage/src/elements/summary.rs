@@ -11,7 +11,8 @@ impl Elements {
     }
 
     pub(crate) fn put_totals(&self, out: &mut Vec<u8>) {
-        let totals = [self.hash_sum, self.newest_version.hlc.0, self.newest_version.node, self.bytes as u64];
+        let Version { hlc, node } = self.newest_version;
+        let totals = [self.hash_sum, self.group_hash_sum, hlc.0, node, self.bytes as u64];
         let counts = self.live_counts.map(|count| count as u64);
         totals.into_iter().chain(counts).for_each(|number| varint::put(out, number));
     }
@@ -23,7 +24,7 @@ impl Elements {
             (number, bytes) = varint::take(bytes)?;
             Some(number)
         };
-        (self.hash_sum, self.omitted_kinds) = (next()?, 0);
+        (self.hash_sum, self.group_hash_sum, self.omitted_kinds) = (next()?, next()?, 0);
         self.newest_version = Version { hlc: Hlc(next()?), node: next()? };
         self.bytes = isize::try_from(next()?).ok()?.cast_unsigned();
         for count in &mut self.live_counts {
