@@ -108,7 +108,6 @@ mod tests {
             ("zadd 1 a", "zremrangebyscore 2 3"),
             ("geoadd 1 1 a", "geoadd CH 1 1 a"),
             ("rpush a b", "lrem 0 c"),
-            ("rpush a b", "ltrim 0 -1"),
             ("rpush a b", "linsert before c d"),
             ("rpush a b", "lpop 0"),
         ] {

@@ -221,8 +221,8 @@ fn string_encodings_match_redis() {
             None
         );
     }
-    // Nothing is written if neither the value nor its encoding changes.
-    assert_eq!([run(edits[0], &raw).row, run(edits[2], &raw).row], [None, None]);
+    // As in Redis, an empty APPEND counts as a write, and a SETBIT that changes nothing does not.
+    assert!(run(edits[0], &raw).row.is_some() && run(edits[2], &raw).row.is_none());
     assert_eq!(
         record_after(append(b"17"), &Record::ABSENT).0.encoding(NOW),
         None,

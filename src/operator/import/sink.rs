@@ -241,7 +241,7 @@ impl BatchWriter {
         for (key, reply) in batch.keys.iter().zip(&replies) {
             match reply {
                 Value::ServerError(error) if error_code(error) == ErrorCode::BusyKey => {
-                    summary.keys_skipped += 1
+                    summary.keys_skipped += 1;
                 }
                 Value::ServerError(error) => summary.record_key_failure(batch.db, key, &error_text(error)),
                 Value::Nil => summary.keys_skipped += 1,
