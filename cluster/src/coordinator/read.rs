@@ -510,9 +510,11 @@ impl ReadRound {
 
     /// The error to report for a read that has timed out or can no longer reach its quorum.
     pub(crate) fn failure(&self) -> Failure {
-        if self.is_collection_too_large {
-            return Failure::LargeCollection;
-        }
+        if self.is_collection_too_large { Failure::LargeCollection } else { self.final_failure() }
+    }
+
+    /// Like [`ReadRound::failure`], for a caller that has no time left to retry with another projection.
+    pub(crate) fn final_failure(&self) -> Failure {
         if self.is_transaction_in_doubt {
             return Failure::BlockedByIntent;
         }

@@ -90,7 +90,7 @@ impl Operation for RmwOp {
             _ => None,
         };
         let action = match (read, &self.write_round) {
-            (Some(read), _) => Action::fail(read.failure()),
+            (Some(read), _) => Action::fail(read.final_failure()),
             (None, Some(write)) => write.failure_action(),
             (None, None) => Action::time_out(self.write_quorum().needed(), 0),
         };

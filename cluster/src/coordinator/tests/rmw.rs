@@ -5,7 +5,7 @@ use super::{ALL, Harness, PEER_REQUEST_ID, QUORUM, timeout, unavailable, value};
 use crate::level::QuorumMode;
 use crate::message::{Levels, Message, Reason};
 use crate::node::NodeId;
-use crate::outcome::Outcome;
+use crate::outcome::{Failure, Outcome};
 use crate::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition, put_command};
 
 use gyre_storage::{
@@ -285,4 +285,14 @@ fn an_rmw_narrows_its_read_to_the_elements_that_it_names_if_replicas_of_a_large_
     let requests = harness.pending_requests(2);
     let [(_, Message::Digest { key, .. })] = &requests[..] else { panic!("{requests:?}") };
     assert!(matches!(key.projection, Projection::Elements(_)), "{key:?}");
+}
+
+#[test]
+fn an_rmw_reports_a_timeout_if_one_replica_declines_a_large_collection_and_the_other_does_not_reply() {
+    let mut harness = Harness::new();
+    let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    [2, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &value(1, b"other")));
+    harness.reply(2, |_, request| Message::Failed { request, reason: Reason::LargeCollection });
+    harness.advance_ms(2_000);
+    assert!(matches!(harness.outcome(tag), Outcome::Failed(Failure::Timeout { .. })));
 }
