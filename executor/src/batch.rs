@@ -17,8 +17,9 @@ use crate::request::{Batching, Request};
 
 /// A batch that keeps conflicting is retried for at least this long.
 const RETRY_DURATION_MIN: Duration = Duration::from_secs(2);
-/// A batch that keeps conflicting gets at least this many attempts, however long they take.
-const ATTEMPTS_MIN: usize = 4;
+/// A batch that keeps conflicting gets at least this many attempts, however long they take. The coordinator
+/// needs several conflicts to escalate from priority claims to backpressure on blind writes.
+const ATTEMPTS_MIN: usize = 10;
 /// After this many conflicts, a batch that has read stale data reads from [all replicas](ReadSource).
 const CONFLICTS_BEFORE_READ_ALL: usize = 2;
 /// An attempt starts no further transaction once it has run for this long.
@@ -132,7 +133,7 @@ impl<H: Host> Batch<'_, H> {
         let (host, mut commit_count) = (self.host.clone(), 0);
         let started_at = host.time().mono;
         while !self.entries.is_empty() {
-            let may_move = self.entries.iter().any(|entry| entry.request.may_move());
+            let may_move = self.may_move();
             let attempt =
                 Rc::new(Attempt::new(host.time(), self.levels.read_level(), self.read_source, may_move));
             if self.batching != Batching::ByReplicas || self.entries.len() == 1 {
@@ -167,18 +168,25 @@ impl<H: Host> Batch<'_, H> {
         BatchResult::Done
     }
 
+    /// Whether a large collection on another node interrupts the batch, so that the request that needs it can
+    /// move there. A contended batch is not interrupted if any of its requests must stay: the requests would then
+    /// run one at a time, while all other contended requests wait.
+    fn may_move(&self) -> bool {
+        let mut requests = self.entries.iter().map(|entry| &entry.request);
+        if self.batching == Batching::Contended {
+            requests.all(Request::may_move)
+        } else {
+            requests.any(Request::may_move)
+        }
+    }
+
     /// Runs the transactions in order, until the attempt is interrupted or has reached its limits.
     async fn execute(&mut self, attempt: &Rc<Attempt<H::AttemptState>>) {
         for entry in self.entries.iter_mut() {
             entry.replies.clear();
             entry.queued_memory = None;
         }
-        if self.read_source != ReadSource::OneReplica {
-            attempt.preload(&self.host, self.written_keys.iter().map(KeyBuf::key)).await;
-        }
-        if transaction_count(self.entries) > 1 {
-            attempt.preload(&self.host, self.entries.iter().flat_map(|entry| entry.request.keys())).await;
-        }
+        self.preload(attempt).await;
         let (mut now, mut reply_bytes, mut is_full) = (self.host.time(), 0, false);
         let started_at = now.mono;
         for Entry { host, request, replies, stop_reply, .. } in self.entries.iter_mut() {
@@ -196,6 +204,20 @@ impl<H: Host> Batch<'_, H> {
                 is_full = now.mono.since(started_at) > ATTEMPT_DURATION_MAX
                     || reply_bytes + attempt.write_set.borrow().written_bytes() > ATTEMPT_BYTES_MAX;
             }
+        }
+    }
+
+    /// Reads the keys that the batch is expected to access, concurrently. With one round trip after another, a
+    /// conflict would be more likely, and a retry could outlast its priority claim.
+    ///
+    /// The first attempt of a single command or script reads on demand, because it may not need all its keys.
+    async fn preload(&self, attempt: &Attempt<H::AttemptState>) {
+        let transactions = self.entries.iter().flat_map(|entry| &entry.request.transactions);
+        let has_several_commands =
+            transactions.flat_map(|transaction| transaction.commands()).nth(1).is_some();
+        if has_several_commands || self.retry_id.is_some() {
+            let declared_keys = self.entries.iter().flat_map(|entry| entry.request.keys());
+            attempt.preload(&self.host, declared_keys.chain(self.written_keys.iter().map(KeyBuf::key))).await;
         }
     }
 

@@ -6,6 +6,7 @@
 //! at the commit is what isolates transactions.
 
 use std::cell::RefCell;
+use std::cmp::Reverse;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -146,6 +147,8 @@ impl<H: Host> Executor<H> {
     /// Starts the ready requests whose keys are not claimed, and defers the others.
     fn start_batches(self: &Rc<Self>) {
         let (mut classes, mut index_by_class) = (Vec::<(BatchClass, Vec<Entry<H>>)>::new(), HashMap::new());
+        // Otherwise a series of batches could keep reclaiming the keys for which a request has been waiting.
+        self.ready.borrow_mut().sort_by_key(|entry| Reverse(entry.request.deferral_count));
         for entry in self.ready.take() {
             let class = class_of(&entry);
             let index = *index_by_class.entry(class).or_insert(classes.len());
@@ -267,6 +270,14 @@ impl<H: Host> Executor<H> {
     async fn run_batch(self: &Rc<Self>, mut entries: Vec<Entry<H>>) -> Vec<(Entry<H>, Option<NodeId>)> {
         let result = batch::run(&mut entries).await;
         let (is_single, mut moves) = (batch::transaction_count(&entries) == 1, Vec::new());
+        let should_split = match result {
+            BatchResult::Done => false,
+            BatchResult::TooSlow | BatchResult::Failed(_) => !is_single,
+            // Requests with the same first key would only form the same batch again.
+            BatchResult::Conflict(_) | BatchResult::RemoteCollection(_) => {
+                entries.array_windows().any(|[a, b]| a.request.keys().next() != b.request.keys().next())
+            }
+        };
         for mut entry in entries {
             let request = &mut entry.request;
             let quorum_mode = request.options.levels.quorum_mode;
@@ -275,12 +286,15 @@ impl<H: Host> Executor<H> {
                 BatchResult::Done => entry.finish(),
                 BatchResult::Failed(error) if is_single => entry.fail(error.clone()),
                 BatchResult::RemoteCollection(key) if is_single => {
-                    (request.is_pinned, request.batching) = (true, Batching::ByReplicas);
+                    request.is_pinned = true;
+                    if request.batching == Batching::ByKey {
+                        request.batching = Batching::ByReplicas;
+                    }
                     let node = entry.host.inspect(|core| core.primary_of(key.key(), quorum_mode));
                     moves.push((entry, node));
                 }
                 // Separate the requests, so that those that are not the cause can commit.
-                _ if !is_single && request.batching == Batching::ByReplicas => {
+                _ if should_split && request.batching == Batching::ByReplicas => {
                     request.batching = Batching::ByKey;
                     self.enqueue(entry);
                 }
