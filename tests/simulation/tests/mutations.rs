@@ -104,8 +104,9 @@ fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
         // keys to have different replicas.
         let nodes = match mutation {
             Mutation::ReadsDoNotWait => Some(8),
-            // These bugs need a fault on particular replicas of a key, which is more likely in a small cluster.
-            Mutation::OldPrimaryAccepted | Mutation::IntentLostInCrash => Some(3),
+            // This bug needs a failover. In a small cluster, a link that stalls is more likely to be a link
+            // to a key's primary.
+            Mutation::OldPrimaryAccepted => Some(3),
             _ => None,
         };
         let base_options =
