@@ -20,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gyre_storage::Version;
+use gyre_storage::{Hlc, Version};
 
 use super::context::{Context, Environment};
 use crate::message::Message;
@@ -30,8 +30,7 @@ use crate::time::MonoMicros;
 /// Once an operation has [failed](Priority::failure_count) this many times, its claim also delays the replies
 /// to blind writes.
 const FAILURES_BEFORE_BACKPRESSURE: u32 = 3;
-/// The maximum number of keys in a claim. A claim must fit in one frame of the peer protocol, or the message
-/// that releases the claim could arrive before the claim itself.
+/// The maximum number of keys in a claim. A claim of this size fits in one frame of the peer protocol.
 const CLAIMED_KEYS_MAX: usize = 16_384;
 
 /// The ID that an operation claims, as if it were a key hash, to delay the replies to blind writes of the
@@ -74,15 +73,16 @@ impl Priority {
                 keys_by_node.entry(node).or_default().extend(&ids);
             }
         }
+        let sent_at = cx.env.new_version(cx.now).hlc;
         for (node, mut key_hashes) in keys_by_node {
             key_hashes.truncate(CLAIMED_KEYS_MAX);
             if !key_hashes.is_empty() {
                 self.claimed_on.push(node);
             }
             if cx.is_self(node) {
-                cx.env.record_claim(cx.now.mono, self.rank, key_hashes);
+                cx.env.record_claim(cx.now.mono, self.rank, sent_at, key_hashes);
             } else {
-                cx.send(node, &Message::Priority { started_at: self.rank.hlc, key_hashes });
+                cx.send(node, &Message::Priority { started_at: self.rank.hlc, sent_at, key_hashes });
             }
         }
     }
@@ -96,9 +96,23 @@ impl Priority {
 }
 
 impl Environment {
-    /// Replaces the claim that the operation with `rank` has on this node.
-    pub(super) fn record_claim(&mut self, now: MonoMicros, rank: Version, key_hashes: Vec<u64>) {
-        self.config.transactions.set_claim(rank, key_hashes, now + self.config.stall_timeout);
+    /// Replaces the claim that the operation with `rank` has on this node by the one sent at `sent_at`.
+    ///
+    /// A delayed or duplicated message must not restore a released claim. The table remembers a release for
+    /// the lifetime of a claim, and a message that has been delayed for longer than that claims nothing.
+    pub(super) fn record_claim(
+        &mut self,
+        now: MonoMicros,
+        rank: Version,
+        sent_at: Hlc,
+        mut key_hashes: Vec<u64>,
+    ) {
+        let lifetime = self.config.stall_timeout;
+        let delay_ms = self.clock.latest().millis().saturating_sub(sent_at.millis());
+        if u128::from(delay_ms) >= lifetime.as_millis() {
+            key_hashes.clear();
+        }
+        self.config.transactions.set_claim(rank, sent_at, key_hashes, now + lifetime);
         self.schedule_recovery_check(now);
     }
 

@@ -75,8 +75,13 @@ impl Coordinator {
                 self.serve_read(shell, now, completion(request, PeerReplyKind::DigestReply), key, level);
             }
             Message::Failover { key_hash, requested_at } => shell.record_failover(key_hash, requested_at),
-            Message::Priority { started_at, key_hashes } => {
-                self.env.record_claim(now.mono, Version { hlc: started_at, node: from.0 }, key_hashes);
+            Message::Priority { started_at, sent_at, key_hashes } => {
+                self.env.record_claim(
+                    now.mono,
+                    Version { hlc: started_at, node: from.0 },
+                    sent_at,
+                    key_hashes,
+                );
             }
             Message::Rmw {
                 request,

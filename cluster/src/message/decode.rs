@@ -156,9 +156,11 @@ impl<'a> Reader<'a> {
                 receipt: self.receipt()?,
                 result: self.rmw_result()?,
             },
-            kind::PRIORITY => {
-                Message::Priority { started_at: Hlc(self.u64()?), key_hashes: self.key_hashes()? }
-            }
+            kind::PRIORITY => Message::Priority {
+                started_at: Hlc(self.u64()?),
+                sent_at: Hlc(self.u64()?),
+                key_hashes: self.key_hashes()?,
+            },
             kind::FAILOVER => Message::Failover { key_hash: self.u64()?, requested_at: Hlc(self.u64()?) },
             kind::CLOSING => Message::Closing,
             kind::IN_PROGRESS => Message::InProgress { request: self.request()? },

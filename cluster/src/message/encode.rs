@@ -110,9 +110,10 @@ impl Message<'_> {
                 put_u64(out, *key_hash);
                 put_u64(out, requested_at.0);
             }
-            Message::Priority { started_at, key_hashes } => {
+            Message::Priority { started_at, sent_at, key_hashes } => {
                 out.push(kind::PRIORITY);
                 put_u64(out, started_at.0);
+                put_u64(out, sent_at.0);
                 key_hashes.iter().for_each(|key_hash| put_u64(out, *key_hash));
             }
             Message::Closing => out.push(kind::CLOSING),

@@ -339,9 +339,9 @@ pub enum Message<'a> {
     /// Not answered.
     Failover { key_hash: u64, requested_at: Hlc },
     /// An operation on the sender, identified by `started_at`, has lost a conflict and claims priority on
-    /// these keys. Replaces the operation's previous claim, so an empty list releases that claim. Not
-    /// answered.
-    Priority { started_at: Hlc, key_hashes: Vec<u64> },
+    /// these keys. Replaces any claim that the operation has sent before `sent_at`, so an empty list releases
+    /// that claim. Not answered.
+    Priority { started_at: Hlc, sent_at: Hlc, key_hashes: Vec<u64> },
     /// The sender is closing this link gracefully. It has not started, and never will start, any
     /// [`Message::Rmw`] that it has not answered yet.
     Closing,

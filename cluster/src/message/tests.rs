@@ -170,9 +170,11 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
         12 => Message::Failed { request, reason: Reason::Storage },
         13 if *flag => Message::Failed { request, reason: Reason::DiskFull { needed: *db, with_space: 1 } },
         13 => Message::Failed { request, reason: Reason::Unavailable { needed: *db, alive: 1 } },
-        14 if expiry.is_none() => {
-            Message::Priority { started_at: Hlc(*id), key_hashes: vec![*number; usize::from(*db % 3)] }
-        }
+        14 if expiry.is_none() => Message::Priority {
+            started_at: Hlc(*id),
+            sent_at: Hlc(*number),
+            key_hashes: vec![*number; usize::from(*db % 3)],
+        },
         14 if *flag => Message::Failover { key_hash: *number, requested_at: Hlc(*id) },
         15 if *flag => Message::Closing,
         14 => Message::Failed { request, reason: Reason::Timeout { needed: 2, acked: *db } },

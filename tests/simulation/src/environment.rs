@@ -116,8 +116,7 @@ pub(crate) struct Env {
 
 impl Env {
     pub(crate) fn new(plan: &RunPlan, topology: Arc<Topology>) -> Env {
-        let mut network = Network::new(plan.node_count, plan.network_conditions.clone());
-        network.may_duplicate_claims = plan.transactions.is_none();
+        let network = Network::new(plan.node_count, plan.network_conditions.clone());
         Env {
             queue: Queue::new(),
             random: Random::new(plan.seed),

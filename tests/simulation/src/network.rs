@@ -160,9 +160,6 @@ impl ControlTraffic {
 
 /// All links and their current faults.
 pub(crate) struct Network {
-    /// Whether priority claims may be duplicated. A late duplicate restores a claim that was released, which
-    /// cannot happen over TCP, and blocks transactions until the claim expires.
-    pub(crate) may_duplicate_claims: bool,
     pub(crate) control_traffic: ControlTraffic,
     pub(crate) nodes: usize,
     pub(crate) conditions: NetworkConditions,
@@ -179,7 +176,6 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn new(nodes: usize, conditions: NetworkConditions) -> Network {
         Network {
-            may_duplicate_claims: true,
             control_traffic: ControlTraffic::default(),
             nodes,
             conditions,
@@ -214,7 +210,6 @@ impl Network {
         let may_duplicate = match message {
             Message::Paxos { step, .. } => matches!(step, PaxosRequest::Decide(_)),
             Message::Rmw { .. } | Message::Cas { .. } | Message::RunTransaction { .. } => false,
-            Message::Priority { .. } => self.may_duplicate_claims,
             Message::StoreHint { .. } | Message::Prepare { .. } => false,
             _ => true,
         };

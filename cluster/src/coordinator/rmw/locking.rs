@@ -83,15 +83,14 @@ impl RmwOp {
             && cx.now.mono + cx.env.config.request_timeout < cx.deadline + YIELD_TIME_MAX
     }
 
-    /// [Claims priority](crate::coordinator::priority) on the other replicas. On this node, the key's lock
-    /// queue already serves writers in order.
+    /// [Claims priority](crate::coordinator::priority) on the key's replicas. These include this node, or its
+    /// transactions would hold the key's lock for a round trip, only to be rejected by the other replicas.
     pub(super) fn claim_priority(&mut self, cx: &mut Context<'_>) {
-        let (local_node, key_hash) = (cx.env.config.node, cx.key.hash64());
-        let other_replicas = self.replicas.live_owner_nodes().filter(|&node| node != local_node);
+        let key_hash = cx.key.hash64();
         let hlc = Hlc(self.version.hlc.0.saturating_sub(Hlc::from_millis(CLAIM_BACKDATING_MS).0));
         self.priority.begin_attempt(Version { hlc, ..self.version });
         self.priority.failure_count += 1;
-        self.priority.claim(cx, other_replicas.map(|node| (node, key_hash)));
+        self.priority.claim(cx, self.replicas.live_owner_nodes().map(|node| (node, key_hash)));
     }
 
     /// Releases the key's lock, if it is held.

@@ -23,9 +23,14 @@ fn priority_messages(harness: &Harness) -> Vec<(u64, bool)> {
 }
 
 fn receive_priority_message(harness: &mut Harness, from: u64, is_claim: bool) {
+    let sent_at = harness.core.env.new_version(harness.now).hlc;
+    receive_priority_message_sent_at(harness, from, is_claim, sent_at);
+}
+
+fn receive_priority_message_sent_at(harness: &mut Harness, from: u64, is_claim: bool, sent_at: Hlc) {
     let key_hash = KeyRef::new(0, harness.key.as_bytes()).hash64();
     let key_hashes = Vec::from_iter(is_claim.then_some(key_hash));
-    harness.receive_from(from, Message::Priority { started_at: Hlc(4), key_hashes });
+    harness.receive_from(from, Message::Priority { started_at: Hlc(4), sent_at, key_hashes });
 }
 
 /// Asks this node to prepare a transaction that writes the harness's key. Returns whether the node rejects
@@ -131,7 +136,8 @@ fn an_rmw_yields_to_an_older_claim_without_holding_the_lock() {
 fn a_transaction_does_not_yield_to_a_younger_claim() {
     let mut harness = Harness::new();
     let key_hashes = vec![KeyRef::new(0, harness.key.as_bytes()).hash64()];
-    harness.receive_from(3, Message::Priority { started_at: Hlc(6), key_hashes });
+    let sent_at = harness.core.env.new_version(harness.now).hlc;
+    harness.receive_from(3, Message::Priority { started_at: Hlc(6), sent_at, key_hashes });
     assert!(!rejects_transaction(&mut harness));
 }
 
@@ -168,4 +174,27 @@ fn an_rmw_yields_to_a_claim_only_briefly() {
     harness.rmw(&SET_NX, (QUORUM, QUORUM));
     harness.advance_ms(200);
     assert!(matches!(harness.pending_requests(2)[..], [(_, Message::Cas { .. })]));
+}
+
+#[test]
+fn a_duplicated_message_does_not_restore_a_released_claim() {
+    for delay_ms in [0, 900, 5_000] {
+        let mut harness = Harness::new();
+        let sent_at = harness.core.env.new_version(harness.now).hlc;
+        receive_priority_message_sent_at(&mut harness, 3, true, sent_at);
+        receive_priority_message(&mut harness, 3, false);
+        harness.advance_ms(delay_ms);
+        harness.core.env.new_version(harness.now);
+        receive_priority_message_sent_at(&mut harness, 3, true, sent_at);
+        assert!(!rejects_transaction(&mut harness), "after {delay_ms} ms");
+    }
+}
+
+#[test]
+fn a_transaction_on_the_primary_yields_to_a_rejected_rmw_without_a_round_trip() {
+    let mut harness = Harness::new();
+    harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    [2, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &value(1, b"other")));
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    harness.expect_aborted(tag);
 }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use gyre_storage::Version;
+use gyre_storage::{Hlc, Version};
 use hashbrown::HashTable;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -49,13 +49,21 @@ pub(super) struct TableState {
     blocked_keys: HashTable<(u64, TransactionId, bool)>,
     /// The hashes of the reserved keys.
     reserved_keys: BTreeSet<u64>,
-    /// The priority claims, indexed by the *rank* (the original timestamp) of the claiming operation. Each
-    /// value holds the hashes of the claimed keys, and the time at which the claim expires.
-    claims: BTreeMap<Version, (Vec<u64>, MonoMicros)>,
+    /// The priority claims, indexed by the *rank* (the original timestamp) of the claiming operation.
+    claims: BTreeMap<Version, Claim>,
     /// The index of `claims`: the expiry time for each combination of a key's hash and a rank.
     claimed_keys: BTreeMap<(u64, Version), MonoMicros>,
     /// How many entries were ever inserted.
     pub(super) inserted_count: u64,
+}
+
+/// The latest priority claim of one operation.
+#[derive(Debug)]
+struct Claim {
+    sent_at: Hlc,
+    /// Empty if the claim has been released.
+    key_hashes: Vec<u64>,
+    expires_at: MonoMicros,
 }
 
 /// A node's state for one transaction.
@@ -214,23 +222,30 @@ impl TransactionTable {
     }
 
     /// Replaces the priority claim of the operation with `rank` by a claim on `key_hashes`. An empty list
-    /// releases the claim.
-    pub(crate) fn set_claim(&self, rank: Version, key_hashes: Vec<u64>, expires_at: MonoMicros) {
+    /// releases the claim. Does nothing unless `sent_at` is later than that of the current claim.
+    pub(crate) fn set_claim(
+        &self,
+        rank: Version,
+        sent_at: Hlc,
+        key_hashes: Vec<u64>,
+        expires_at: MonoMicros,
+    ) {
         let mut state = self.lock();
+        if state.claims.get(&rank).is_some_and(|claim| claim.sent_at >= sent_at) {
+            return;
+        }
         self.remove_claim(&mut state, rank);
         for &hash in &key_hashes {
             if state.claimed_keys.insert((hash, rank), expires_at).is_none() {
                 self.bucket(hash).fetch_add(1, Ordering::SeqCst);
             }
         }
-        if !key_hashes.is_empty() {
-            state.claims.insert(rank, (key_hashes, expires_at));
-        }
+        state.claims.insert(rank, Claim { sent_at, key_hashes, expires_at });
     }
 
     /// Removes the priority claims that have expired. Returns whether any claims remain.
     pub(super) fn expire_claims(&self, state: &mut TableState, now: MonoMicros) -> bool {
-        let expired = state.claims.iter().filter(|(_, (_, expires_at))| *expires_at <= now);
+        let expired = state.claims.iter().filter(|(_, claim)| claim.expires_at <= now);
         for rank in Vec::from_iter(expired.map(|(rank, _)| *rank)) {
             self.remove_claim(state, rank);
         }
@@ -238,7 +253,7 @@ impl TransactionTable {
     }
 
     fn remove_claim(&self, state: &mut TableState, rank: Version) {
-        for hash in state.claims.remove(&rank).into_iter().flat_map(|(key_hashes, _)| key_hashes) {
+        for hash in state.claims.remove(&rank).into_iter().flat_map(|claim| claim.key_hashes) {
             if state.claimed_keys.remove(&(hash, rank)).is_some() {
                 self.bucket(hash).fetch_sub(1, Ordering::SeqCst);
             }
