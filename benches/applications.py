@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Compares Gyre with Redis, Valkey and Kvrocks on what applications send: locks, sessions, rate limits, queues.
+"""Compares Gyre with Redis, Valkey and Kvrocks on application workloads: locks, sessions, rate limits, queues.
 
 Each round runs a workload of side/workloads.py on each system in turn, so that other load on the machine affects
-all systems equally. The table shows medians. A unit that receives an error reply does not count. A workload that
-enables a feature alternates with its baseline, and the table also shows the ratio of the two.
+all systems equally. The table shows medians. Throughput is counted in units: groups of commands that an application
+sends together. A unit that receives an error reply does not count. A workload that enables a feature, such as
+tracking, alternates with a baseline without that feature, and the table also shows the ratio of the two.
 """
 
 import argparse

@@ -35,7 +35,7 @@ def expiry_events(port):
 
 @contextlib.contextmanager
 def tracking_client(port):
-    """Keeps one client connected that tracks a key."""
+    """Keeps a connection open that has client tracking enabled and has read one key."""
     with client.connect(port) as connection, connection.makefile("rb") as replies:
         connection.sendall(b"HELLO 3\r\nCLIENT TRACKING ON\r\nGET tracked\r\n")
         while (line := replies.readline()) != b"_\r\n":
@@ -55,7 +55,7 @@ def loaded_script(port):
 
 @dataclasses.dataclass
 class Workload:
-    """A *unit* of commands that an application sends together."""
+    """Repeats one *unit*: a group of commands that an application sends together."""
 
     key_count: int
     # The commands, separated by semicolons. The word `LIMITER` stands for that script.
