@@ -12,7 +12,7 @@ use crate::reply::{CollectionError, CollectionReply};
 /// The handler of a command on a single collection. `args` are normally the arguments after the key.
 ///
 /// All changes that the handler makes to the view are replicated as one row. If the compare-and-set of that
-/// row fails, the handler runs again, so it must depend only on its arguments and on the view.
+/// row fails, the handler runs again, so its result must depend only on its arguments and on the view.
 pub type CollectionHandler = fn(&mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError>;
 
 /// A command that an [`Rmw::Collection`](crate::rmw::Rmw::Collection) can name. It is derived from a command
@@ -27,7 +27,8 @@ pub struct CollectionCommand {
 }
 
 impl CollectionCommand {
-    /// A step of another command. A primary finds it by `name`, in the command table or among the internal commands.
+    /// Declares an internal step of another command. A primary looks it up by `name`, in the command table or
+    /// among the internal commands.
     pub(crate) const fn internal(name: &'static str, run: CollectionHandler) -> Self {
         Self { name, run, elements: ElementAccess::Any, may_add_data: false }
     }
@@ -45,7 +46,8 @@ pub(crate) const SEED: CollectionCommand = CollectionCommand::internal("gyre.see
     Ok(CollectionReply::Ok)
 });
 
-/// The elements that a command may access. This decides how it runs on a large collection that is on disk.
+/// The elements that a command may access. This determines how the command runs on a large collection that is
+/// on disk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ElementAccess {
     Any,

@@ -39,7 +39,8 @@ pub(crate) async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedA
         if !records.distinct_records().iter().any(Record::is_summary) {
             (command.run)(&Vec::from_iter(records.iter().map(|record| collection_of(record, cx))), &argv)?
         } else if !cx.is_in_transaction() {
-            // A transaction moves to a node that stores the collection.
+            // Run as a transaction, so that the executor moves the command to a node that stores the
+            // collection.
             return Ok(cx.run_as_transaction(args).await);
         } else if let [source] = sources {
             let reply = query_primary(cx, COMBINE, source, &Vec::from_iter(args.from(0))).await?;
@@ -79,8 +80,9 @@ fn placeholder(cx: &impl Keyspace, record: &Record) -> KeyView {
     view
 }
 
-/// The views of the sets or sorted sets `keys`. Fetches the sources that the handler scans. The view of any other
-/// remote source has the right length, but only the members that are also in the *outer* source of the join.
+/// Returns views of the sets or sorted sets `keys`, and fetches the sources that the handler scans. The view
+/// of any other remote source reports its true length, but contains only the members that are also in the
+/// *outer* source: the smallest source of an intersection, or the first source of a difference.
 async fn semi_join(
     cx: &impl Keyspace,
     scan: SourceScan,
@@ -130,8 +132,8 @@ async fn semi_join(
     Ok(views)
 }
 
-/// The size of the intersection of `keys`, up to `limit`. Reads the smallest source in pages of doubling size,
-/// and transfers only the IDs of members.
+/// The size of the intersection of `keys`, up to `limit`. Reads the smallest source in pages of doubling
+/// size, and transfers only the IDs of members.
 async fn count_intersection(
     cx: &impl Keyspace,
     keys: &[&[u8]],

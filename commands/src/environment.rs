@@ -1,4 +1,4 @@
-//! The services that a data command needs from its host, apart from access to keys.
+//! The services that a data command needs from the server or the simulation, apart from access to keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,8 @@ pub struct Wait<'a> {
     pub timeout: Option<Duration>,
 }
 
-/// The environment of one executing command. The default methods describe a host that has no ACLs, scripts or
-/// row cache, and that never blocks.
+/// The environment of one executing command. The default methods describe an environment that has no ACLs,
+/// scripts or row cache, and that never blocks.
 pub trait Environment {
     /// The selected database.
     fn db(&self) -> u8;
@@ -74,8 +74,8 @@ pub trait Environment {
     }
 
     /// Serves a blocking request: runs `attempt` until it returns a reply, and waits for the keys between
-    /// attempts. Makes only one attempt without a [`Wait`] or within a transaction. Returns `None` on
-    /// timeout.
+    /// attempts. Makes only one attempt if there is no [`Wait`], or if the command is part of a transaction.
+    /// Returns `None` on timeout.
     fn serve_blocking<'a>(
         &'a self,
         _request: &'a OwnedArgs,

@@ -165,7 +165,7 @@ pub enum ErrorCode {
 }
 
 impl ErrorCode {
-    /// Decodes the code of an error that is only available in RESP, such as the reply of a transaction.
+    /// Classifies an error that is available only as a RESP message, such as the reply of a transaction.
     pub fn decode(message: &str) -> ErrorCode {
         let number_errors = [RmwError::NotAnInteger, RmwError::NotAFloat];
         match message.split_once(' ').unwrap_or((message, "")) {
@@ -186,7 +186,8 @@ impl ErrorCode {
         }
     }
 
-    /// Like [`ErrorCode::decode`], for an error that a client library has split. An I/O error has no `code`.
+    /// Like [`ErrorCode::decode`], for an error that a client library has split into code and detail. An I/O
+    /// error has no `code`.
     pub fn from_parts(code: Option<&str>, detail: Option<&str>) -> ErrorCode {
         code.map_or(ErrorCode::Other, |code| {
             ErrorCode::decode(&format!("{code} {}", detail.unwrap_or_default()))

@@ -45,7 +45,7 @@ async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_
         KeyOp::Read { needs_value: true, reply } => reply(&cx.read_summary(db, key).await?, args, cx.now()),
         KeyOp::Read { needs_value: false, reply } => reply(&cx.read_metadata(db, key).await?, args, cx.now()),
         KeyOp::Write { value, expiry } => {
-            // A transaction turns an expired value into a tombstone itself.
+            // In a transaction, the write set turns an expired value into a tombstone.
             let is_deletion = expiry.is_some_and(|at| at <= cx.now()) && !cx.is_in_transaction();
             cx.write(db, key, (!is_deletion).then_some(value), expiry).await.map(|()| Reply::Ok)
         }

@@ -137,8 +137,8 @@ impl KeyView {
         patch
     }
 
-    /// Makes an existing key count as written for `WATCH`, even if nothing changes. Rewriting an element instead
-    /// could undo a concurrent deletion of that element.
+    /// Makes an existing key count as written for `WATCH`, even if nothing changes. No element is rewritten,
+    /// because that could undo a concurrent deletion of the element.
     pub fn touch(&mut self) {
         self.is_touched |= !self.is_absent();
     }
@@ -338,8 +338,9 @@ impl KeyView {
         self.elements.put(id, Some(Element::new(id, UNCOMMITTED, name, value)), existed);
     }
 
-    /// Makes [`KeyView::get_by_id`] find an element that the underlying [summary](Record::is_summary) only counts.
-    /// The element has no name. Such a view must not be iterated or committed.
+    /// Adds an element that the underlying [summary](Record::is_summary) counts but does not contain, so that
+    /// [`KeyView::get_by_id`] finds it. The element has no name, so the view must not be iterated or
+    /// committed afterward.
     pub(crate) fn add_probed(&mut self, id: ElementId, value: &[u8]) {
         self.elements.put(id, Some(Element::new(id, UNCOMMITTED, b"", value)), true);
     }

@@ -14,8 +14,8 @@ use crate::operation::{Rmw, RmwReply, key_view, put_command};
 /// A key and its value.
 pub type Pair<'a> = (&'a [u8], &'a [u8]);
 
-/// The keys of the cluster or of a transaction, at the client's consistency levels. Methods without a `db`
-/// parameter use the selected database.
+/// Reads and writes keys at the client's consistency levels, either directly or within a transaction. Methods
+/// without a `db` parameter use the selected database.
 #[expect(async_fn_in_trait, reason = "a command stays on one thread, so its futures need not be `Send`")]
 pub trait Keyspace: Environment + Sized {
     /// Reads the record of `key`.
@@ -38,13 +38,13 @@ pub trait Keyspace: Environment + Sized {
         Keyspace::read(self, db, key).await
     }
 
-    /// Like [`Keyspace::read`], but the result need only have the key's existence, type and expiry.
+    /// Like [`Keyspace::read`], but the caller may rely only on the key's existence, type and expiry.
     async fn read_metadata(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         Keyspace::read(self, db, key).await
     }
 
-    /// Like [`Keyspace::read_metadata`], but does not count as an access by the client. `None` if the read
-    /// fails.
+    /// Like [`Keyspace::read_metadata`], but does not count as an access by the client. Returns `None` if the
+    /// read fails.
     async fn peek(&self, db: u8, key: &[u8]) -> Option<Record> {
         Keyspace::read(self, db, key).await.ok()
     }
@@ -65,8 +65,8 @@ pub trait Keyspace: Environment + Sized {
     }
 
     /// Reads the distinct `keys`, and returns their records in the same order. Adds the records to
-    /// `footprint`, except in a transaction, which counts its reads itself. Like [`Keyspace::read_summary`], may
-    /// return summaries.
+    /// `footprint`, except in a transaction, which counts its reads itself. Like [`Keyspace::read_summary`],
+    /// may return summaries.
     async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {
         let records = gather(keys, async |key| {
             let record = Keyspace::read(self, self.db(), key).await?;

@@ -1,8 +1,8 @@
 //! Redis's commands: the spec of every command, and the handler of every data command.
 //!
-//! A data command is one [`CommandSpec`] and one [`Handler`], side by side in the module for its type. The
-//! [`table`] indexes the specs, and [`execute()`] runs a data command on a [`Keyspace`]. Handlers change keys
-//! through blind writes and the read-modify-writes of [`rmw`].
+//! A data command consists of a [`CommandSpec`] and a [`Handler`], both declared in the module for its data
+//! type. The [`table`] indexes the specs, and [`execute()`] runs a data command on a [`Keyspace`]. Handlers
+//! change keys through blind writes and the read-modify-writes of [`rmw`].
 //!
 //! The crate is pure: keys, time, randomness and waiting all come from the caller's [`Keyspace`].
 

@@ -24,7 +24,7 @@ pub struct Combiner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SourceScan {
     All,
-    /// An intersection scans the first of the sources that have the fewest members.
+    /// An intersection scans the source with the fewest members, or the first such source if there is a tie.
     Smallest,
     /// Like `Smallest`, but only counts the members, up to the `LIMIT` that may follow the sources.
     SmallestUntilLimit,

@@ -1,5 +1,4 @@
-//! Commands that pop from the first non-empty one of several lists or sorted sets, and may wait for an
-//! element.
+//! Commands that take several lists or sorted sets, and pop from the first that is not empty. Some can block.
 
 use std::time::Duration;
 
@@ -76,7 +75,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Like ZMPOP, but wait up to a timeout while all of the keys are empty"),
 ];
 
-/// A type of collection that has two ends.
+/// Describes how to pop from either end of a list or a sorted set.
 #[derive(Clone, Copy)]
 struct Ends {
     kind: ElementKind,

@@ -8,7 +8,8 @@ use crate::error::CommandError;
 use crate::footprint::Footprint;
 use crate::keyspace::DynKeyspace;
 
-/// The records of a command's keys. A large collection on another node is only a [summary](Record::is_summary).
+/// The records of a command's keys. A large collection on another node is represented by its
+/// [summary](Record::is_summary).
 pub(crate) struct Records {
     /// One record per key, in the order in which the keys are first named.
     distinct_records: Vec<Record>,

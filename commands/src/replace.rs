@@ -71,7 +71,8 @@ fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Colle
 /// Replaces the value of a key with `collection`. `to` consists of the database number and the key. If
 /// `only_if_absent` is true and the key exists, leaves the key unchanged and returns `false`.
 ///
-/// Replacing a string takes two writes. Outside a transaction, it fails with `WRONGTYPE` and has no effect.
+/// Replacing a string takes two writes, so it requires a transaction. Without one, the call fails with
+/// `WRONGTYPE` and has no effect.
 pub(crate) async fn replace(
     cx: &dyn DynKeyspace,
     to: (u8, &[u8]),

@@ -76,8 +76,9 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
     Ok(RmwEffect { row, reply: replies.pop().ok_or(RmwError::WrongType)??, sibling_alert: None })
 }
 
-/// Like [`apply`], within a transaction. `EXPIRE` then stores an integer in a single register row, which is
-/// cheaper. That is safe because the rows of a transaction never take effect after a later write.
+/// Like [`apply`], but within a transaction. `EXPIRE` on an integer then stores the value and the expiry in
+/// one register row, which is cheaper. That is safe because the rows of a transaction never take effect after
+/// a later write.
 pub fn apply_in_transaction(
     rmw: &Rmw<'_>,
     record: &Record,

@@ -185,7 +185,7 @@ impl SortOptions {
         self.with_sorted(elements.map(<[u8]>::to_vec).collect())
     }
 
-    /// The result for `elements`, which are already sorted and limited.
+    /// The result for `elements`, to which sorting and `LIMIT` have already been applied.
     pub(crate) fn with_sorted(&self, elements: Vec<Vec<u8>>) -> SortResult {
         SortResult { elements, get_options: self.get_options.clone() }
     }

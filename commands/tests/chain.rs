@@ -35,7 +35,8 @@ const WRITES: &[&[&str]] = &[
     &["XADD k * a 1", "XTRIM k MAXLEN 0"],
     &["PFADD k", "PFADD k a", "PFADD k b c", "APPEND k a"],
 ];
-/// The commands that may end a chain. During the setup, the first one leaves a key that has expired by [`NOW`].
+/// The commands that may end a chain. If the first one is used in a test's setup, the key has expired by
+/// [`NOW`].
 const ENDINGS: &[&str] = &[
     "PEXPIREAT k 500",
     "PEXPIREAT k 5000",

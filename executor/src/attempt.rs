@@ -1,8 +1,8 @@
 //! One attempt to run a batch of transactions.
 //!
-//! Commands run optimistically, and buffer their writes in the attempt's *write set*, where later commands see
-//! them. If the commit finds that a key has changed since it was read, the commands run again in a new attempt,
-//! so they must have no visible effect before the commit.
+//! Commands run optimistically, and buffer their writes in the attempt's *write set*, where later commands
+//! see them. If the commit finds that a key has changed since it was read, the commands run again in a new
+//! attempt, so they must have no visible effect before the commit.
 
 mod remote;
 
@@ -28,7 +28,7 @@ pub use remote::{REMOTE_KEY_MARKER, fetch_summary, serve_remote_key};
 
 /// An attempt yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(5);
-/// Within one command, an attempt reads the clock once per this many accesses to keys.
+/// The number of key accesses after which an attempt checks the clock within a command.
 const ACCESSES_PER_CLOCK_CHECK: usize = 16;
 /// The maximum number of reads that an attempt has in flight.
 const READS_IN_FLIGHT_MAX: usize = 128;
@@ -54,16 +54,19 @@ pub trait KeyAccess {
     /// Runs [`Coordinator::read`].
     fn read_replicas(&self, key: KeyRef<'_>, level: Level) -> impl Future<Output = Outcome>;
 
-    /// Has `node` pass `request` to [`serve_remote_key`]. Returns `None` if there is no response.
+    /// Sends `request` to `node`, which passes it to [`serve_remote_key`]. Returns `None` if there is no
+    /// response.
     fn call(&self, node: NodeId, request: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>>;
 
     /// Lets the worker serve other clients.
     fn yield_now(&self) -> impl Future<Output = ()>;
 
-    /// Charges `record`, which stays in the read set, to the memory budget. The error is the client's reply.
+    /// Charges `record`, which stays in the read set, to the memory budget. On failure, returns the error
+    /// reply for the client.
     fn charge_read(&self, state: &Self::AttemptState, key: KeyRef<'_>, record: &Record) -> Result<(), Reply>;
 
-    /// Like [`KeyAccess::charge_read`], for a buffer that has changed its size from `old_bytes` to `new_bytes`.
+    /// Like [`KeyAccess::charge_read`], for a buffer that has changed its size from `old_bytes` to
+    /// `new_bytes`.
     fn charge_resize(
         &self,
         state: &Self::AttemptState,
@@ -72,22 +75,23 @@ pub trait KeyAccess {
     ) -> Result<(), Reply>;
 }
 
-/// From where an attempt reads its keys.
+/// Where an attempt reads its keys from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadSource {
     /// From one replica, preferably the local one. The other replicas validate the reads at the commit.
     OneReplica,
     /// At the client's consistency level.
     ClientLevel,
-    /// Like `ClientLevel`, after a read at ALL that repairs every replica. A replica that is behind on one key
-    /// rejects the whole commit, and a quorum read might never repair it.
+    /// Like `ClientLevel`, after a read at ALL that repairs every replica. A replica that is behind on one
+    /// key rejects the whole commit, and a quorum read might never repair it.
     AllReplicas,
 }
 
 /// Why an attempt must not commit.
 #[derive(Clone, Debug)]
 pub(crate) enum Interruption {
-    /// A read has failed or a limit was exceeded. The transaction that has caused it receives this error.
+    /// A read has failed or a limit was exceeded. The transaction that caused the failure receives this
+    /// error.
     Failed(Reply),
     /// The running transaction has timed out, or its script was killed. It does not run again.
     Stopped,
@@ -151,8 +155,8 @@ impl<S: Default> Attempt<S> {
     /// Reads `key`, including the attempt's own writes. The outcome is a record or a failure.
     ///
     /// For a large collection on another node, [`Projection::NO_ELEMENTS`] returns a
-    /// [summary](Record::encode_summary), [`Projection::Whole`] fetches the record, and any other projection fails
-    /// with [`Failure::LargeCollection`]. The caller can then run its query through [`Attempt::rmw`].
+    /// [summary](Record::encode_summary), [`Projection::Whole`] fetches the record, and any other projection
+    /// fails with [`Failure::LargeCollection`]. The caller can then run its query through [`Attempt::rmw`].
     pub async fn read(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> Outcome {
         if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
             return Outcome::Failed(INTERRUPTED);
@@ -282,7 +286,8 @@ impl<S: Default> Attempt<S> {
         !self.is_interrupted()
     }
 
-    /// Tries to add `key` to the read set from this node's memory. Returns whether the key can now be accessed.
+    /// Tries to add `key` to the read set from this node's memory. Returns whether the key can now be
+    /// accessed.
     fn try_read_locally(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
         if !self.is_interrupted() && self.write_set.borrow().get(key).is_none() {
             if self.read_source != ReadSource::OneReplica || !host.inspect(|core| core.is_replica_of(key)) {
@@ -360,8 +365,8 @@ impl<S: Default> Attempt<S> {
         self.interrupt(Interruption::StaleRead);
     }
 
-    /// Whether none of the `watched` keys has changed. A change that only a single replica shows may be a stale
-    /// read, so in that case the batch also [runs again](Attempt::retry).
+    /// Whether none of the `watched` keys has changed. If the attempt reads from only one replica, an
+    /// apparent change may be a stale read, so the batch is also [retried](Attempt::retry).
     pub async fn are_unchanged(
         &self,
         host: &impl KeyAccess<AttemptState = S>,

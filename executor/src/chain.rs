@@ -1,7 +1,7 @@
 //! Combines a connection's pipelined commands on one key into one read-modify-write.
 //!
-//! The commands must take effect in order, so separately each would wait for the reply to the previous one.
-//! Combined, they stay in order whichever node acts as the primary, and cost one round trip.
+//! The commands must take effect in order. If they ran separately, each would have to wait for the reply to
+//! the previous one. As one *chain*, they cost one round trip, and stay in order even if the primary changes.
 
 use gyre_cluster::coordinator::{Coordinator, Shell, Tag};
 use gyre_cluster::key::KeyBuf;
@@ -25,7 +25,8 @@ pub enum RmwStep<'a> {
 }
 
 /// One read-modify-write or any number of commands on a collection, optionally followed by a command that
-/// [may end a chain](Rmw::may_end_chain), such as `EXPIRE`. These are the sequences that always yield one row.
+/// [may end a chain](Rmw::may_end_chain), such as `EXPIRE`. These are the sequences that always yield one
+/// row.
 #[derive(Debug)]
 pub struct RmwChain {
     key: KeyBuf,
@@ -34,9 +35,9 @@ pub struct RmwChain {
     is_collection: bool,
     /// Whether a further command may follow.
     is_open: bool,
-    /// One encoded [`Rmw`], or two.
+    /// One or two encoded [`Rmw`]s.
     encoded: Vec<u8>,
-    /// Where the second one starts.
+    /// The offset of the second RMW in `encoded`.
     second_offset: Option<usize>,
 }
 
@@ -71,7 +72,8 @@ impl RmwChain {
 
     /// Appends `step`, which has the given `levels`. Returns `false` if it must run separately.
     pub fn append(&mut self, levels: Levels, step: RmwStep<'_>) -> bool {
-        // The limits on key names reject a whole row, so a command that may exceed them runs alone.
+        // A row that exceeds the limits on key names is rejected as a whole, which would fail the entire
+        // chain. A command that may exceed them therefore runs alone.
         let has_capacity = self.encoded.len() < CHAIN_BYTES_MAX
             && self.key.key().key.len() <= limits::COLLECTION_KEY_BYTES_MAX;
         match step {

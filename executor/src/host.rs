@@ -18,7 +18,7 @@ use crate::request::{Request, Transaction};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Destination {
     Node(NodeId),
-    /// The worker of this node that has this index.
+    /// The worker with this index on the local node.
     Worker(usize),
 }
 
@@ -31,8 +31,8 @@ pub struct Commit {
     pub retry_id: Option<RequestId>,
 }
 
-/// One client's handle to the worker on which its request runs. A batch does its reads and its commit through
-/// the handle of its first request.
+/// One client's handle to the worker on which its request runs. A batch reads and commits through the handle
+/// of its first request.
 pub trait Host: KeyAccess + Clone + 'static {
     /// Runs `task` on this worker, after the tasks that are ready now.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
@@ -40,7 +40,8 @@ pub trait Host: KeyAccess + Clone + 'static {
     /// Waits for `duration`.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
 
-    /// Checks the watched keys of `transaction`, which is part of `request`, and runs its commands in `attempt`.
+    /// Checks the watched keys of `transaction`, which is part of `request`, and runs its commands in
+    /// `attempt`.
     fn run(
         &self,
         attempt: &Rc<Attempt<Self::AttemptState>>,
@@ -51,21 +52,23 @@ pub trait Host: KeyAccess + Clone + 'static {
     /// Runs `commit`, and returns its outcome and the receipt that `WAIT` needs.
     fn commit(&self, commit: Commit) -> impl Future<Output = (Outcome, Option<Receipt>)>;
 
-    /// Runs [`Coordinator::release_retry_locks`](gyre_cluster::coordinator::Coordinator::release_retry_locks).
+    /// Runs
+    /// [`Coordinator::release_retry_locks`](gyre_cluster::coordinator::Coordinator::release_retry_locks).
     fn release_retry_locks(&self, retry_id: RequestId);
 
     /// Adds `receipt` to the receipts of the client's writes.
     fn add_receipt(&self, receipt: Receipt);
 
-    /// Performs the side effects of `attempt`, which has committed `written_keys`. An error replaces the replies.
+    /// Performs the side effects of `attempt`, which has committed `written_keys`. If this fails, the error
+    /// replaces the replies of the attempt's transactions.
     fn after_commit(
         &self,
         attempt: &Attempt<Self::AttemptState>,
         written_keys: &[KeyBuf],
     ) -> impl Future<Output = Result<(), Reply>>;
 
-    /// Has `destination` pass `request` to [`Executor::run_here`](crate::Executor::run_here), and returns the
-    /// result. If there is no response, returns an error reply for every transaction.
+    /// Runs `request` through [`Executor::run_here`](crate::Executor::run_here) at `destination`, and returns
+    /// the replies. If there is no response, returns an error reply for every transaction.
     fn forward(&self, destination: Destination, request: &Request) -> impl Future<Output = Vec<Reply>>;
 
     /// Asks `node` whether it is [still waiting](crate::AwaitedTransactions) for the request `id`. Returns

@@ -1,6 +1,6 @@
-//! The executor of data commands. A [`Plan`] says whether a command is a single operation of the coordinator or a
-//! transaction, as are `EXEC`, scripts, and commands on several keys. Pipelined read-modify-writes of one key
-//! form an [`RmwChain`].
+//! The executor of data commands. A [`Plan`] says whether a command runs as a single coordinator operation or
+//! as a transaction. `EXEC`, scripts, and commands on several keys are transactions. Pipelined
+//! read-modify-writes of one key form an [`RmwChain`].
 //!
 //! A [`Request`] holds the consecutive [`Transaction`]s that one connection has pipelined. The [`Executor`]
 //! routes it to a node that stores its keys. There, the requests that are ready at the same time form a

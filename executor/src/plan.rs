@@ -18,7 +18,7 @@ pub enum Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// The plan for `command` with `args`, while the keyspace events `enabled` are published.
+    /// Chooses the plan for `command` with `args`, given the `enabled` keyspace events.
     ///
     /// # Errors
     /// The arguments of a single operation are invalid.
@@ -40,9 +40,9 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Whether `command` with `args` must run as a transaction: it is a script, accesses several keys, consists of
-/// several steps, or can cause one of the `enabled` keyspace events. For a blocking command, the result applies
-/// to each attempt, which accesses one key at a time however many keys the command names.
+/// Whether `command` with `args` must run as a transaction: it is a script, accesses several keys, consists
+/// of several steps, or can cause one of the `enabled` keyspace events. For a blocking command, the result
+/// applies to each attempt, which accesses one key at a time however many keys the command names.
 pub fn needs_transaction(command: &CommandSpec, args: Args<'_>, enabled: KeyEvents) -> bool {
     command.runs_script()
         || command.has(Traits::MULTI_STEP)
@@ -50,7 +50,7 @@ pub fn needs_transaction(command: &CommandSpec, args: Args<'_>, enabled: KeyEven
         || command.enabled_events(enabled).is_some() && !command.flags.contains(Flags::NO_MULTI)
 }
 
-/// Whether `command` counts as blocking. `XREAD`, the only read-only one that can block, does so only with `BLOCK`.
+/// Whether `command` may block. `XREAD` is the only read-only blocking command, and blocks only with `BLOCK`.
 fn may_block(command: &CommandSpec, args: Args<'_>) -> bool {
     let has_block_option = || {
         StreamReadRequest::parse(&Vec::from_iter(args.from(1)), false)

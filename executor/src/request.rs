@@ -1,4 +1,4 @@
-//! What a client asks the executor to run.
+//! The requests and transactions that clients submit to the executor.
 
 use std::rc::Rc;
 
@@ -29,12 +29,13 @@ pub struct Transaction {
 }
 
 bitflags::bitflags! {
-    /// What a transaction needs, beyond reading its declared keys.
+    /// What a transaction needs, beyond reading its *declared keys*: the keys that its arguments name.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Requirements: u8 {
         /// It may write.
         const WRITE = 1;
-        /// It keeps its position in the pipeline, because it can access undeclared keys or wake another client.
+        /// It keeps its position in the pipeline, because it can access undeclared keys or wake another
+        /// client.
         const ORDER = 1 << 1;
         /// It uses the client's connection, and therefore runs on that connection's worker.
         const CONNECTION = 1 << 2;
@@ -124,14 +125,15 @@ pub struct ClientOptions {
     pub needs_changed_keys: bool,
 }
 
-/// With which other requests a request may share a batch.
+/// Determines which requests may share a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Batching {
-    /// With all whose first key has the same replicas.
+    /// Requests whose first keys have the same replicas.
     ByReplicas,
-    /// Only with those that have the same first key, because it or its earlier batch is large, slow or failing.
+    /// Only requests with the same first key. Used if a request is large or needs its connection, or if its
+    /// previous batch was slow, conflicted or failed.
     ByKey,
-    /// With all other requests that have conflicted. A node runs one such batch at a time.
+    /// All requests that have conflicted. A node runs one such batch at a time.
     Contended,
 }
 
@@ -147,9 +149,10 @@ pub struct Request {
     /// `None` as long as the request has not left the client's node.
     pub(crate) forwarded_by: Option<ForwardedBy>,
     pub(crate) batching: Batching,
-    /// Whether the request has been moved to a large collection that it accesses. It then stays on that node.
+    /// Whether the request has been moved to the primary of a large collection that it accesses. It then
+    /// stays on that node.
     pub(crate) is_pinned: bool,
-    /// How often the request has waited for another batch, or moved to the worker that runs that batch.
+    /// How many times the request has waited for another batch, or moved to the worker that runs that batch.
     pub(crate) deferral_count: u8,
 }
 

@@ -13,9 +13,9 @@ use crate::request::{ClientOptions, Request, Requirements, Transaction};
 /// Transactions that run in order, as indexes into their request.
 pub(crate) type Partition = SmallVec<[usize; 4]>;
 
-/// Splits `request` into partitions that may run concurrently. If all transactions are independent and the keys of
-/// each have one primary, there is one partition per primary, and no two partitions share a key. Otherwise all
-/// transactions form one partition.
+/// Splits `request` into partitions that may run concurrently. If the request writes, no transaction watches
+/// keys or requires [`Requirements::ORDER`], and each transaction's keys have a common primary, there is one
+/// partition per primary, and no two partitions share a key. Otherwise all transactions form one partition.
 pub(crate) fn partition(core: &Coordinator, request: &Request) -> SmallVec<[Partition; 1]> {
     let single_partition = || SmallVec::from([Partition::from_iter(0..request.transactions.len())]);
     if request.transactions.len() == 1 || request.requires(Requirements::ORDER) || request.is_read_only() {
@@ -35,10 +35,11 @@ pub(crate) fn partition(core: &Coordinator, request: &Request) -> SmallVec<[Part
     partitions.into_iter().map(|(_, partition)| partition).collect()
 }
 
-/// Shortens `request` to the transactions at its start that can run on one node, and returns that node.
+/// Truncates `request` to the longest prefix of transactions that can run on one node, and returns that node.
 ///
-/// Read-only transactions run on the client's node. A single transaction runs on the primary of its first key.
-/// Several run on a node that stores all their keys: their common primary, or else the one with the lowest ID.
+/// Read-only requests run on the client's node. A single transaction runs on the primary of its first key.
+/// Several transactions run on the common primary of their keys, or else on the node with the lowest ID that
+/// stores all those keys.
 pub(crate) fn route(core: &Coordinator, request: &mut Request) -> NodeId {
     if request.is_read_only() || !request.may_move() {
         return core.node();

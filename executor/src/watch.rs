@@ -48,8 +48,9 @@ impl WatchedKey {
         // A key that did not exist is not changed by a flush, or by the purge of its tombstone.
         let is_still_absent =
             !self.existed && (record.is_absent() || record.newest_version() == flush_version);
-        // A stream's newest row may belong to a consumer group. A stream needs no threshold, because every
-        // `XADD` rewrites its header, and so changes the digest even if the entry is removed again.
+        // Streams are exempt, because their newest row may belong to a consumer group. The digest is enough
+        // for them: every `XADD` rewrites the header, which changes the digest even if the entry is removed
+        // again.
         let has_newer_element = record.collection_kind(now) != Some(ElementKind::Stream)
             && record
                 .elements()

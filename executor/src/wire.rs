@@ -25,7 +25,7 @@ use crate::watch::WatchedKey;
 /// The first byte of an encoded request. No RESP request starts with it.
 const REQUEST_MARKER: u8 = 0;
 
-/// Encodes `request`, which must not need its connection.
+/// Encodes `request`, which must not require the client's connection.
 pub fn encode_request(request: &Request) -> Vec<u8> {
     let (options, out) = (&request.options, &mut Vec::with_capacity(request.memory_bytes()));
     out.push(REQUEST_MARKER);
@@ -133,8 +133,8 @@ pub fn put_replies(out: &mut Vec<u8>, replies: &[Reply], resp: Resp) {
     }
 }
 
-/// Reads the replies to `request` from the rest of `reader`. Errors and nulls are decoded, because metrics and
-/// blocking commands examine them. Any other reply stays encoded, as a [`Reply::Raw`].
+/// Reads the replies to `request` from the rest of `reader`. Errors and nulls are decoded, because metrics
+/// and blocking commands examine them. Any other reply stays encoded, as a [`Reply::Raw`].
 ///
 /// # Errors
 /// [`Malformed`] unless there is at least one reply, and at most one for each transaction.

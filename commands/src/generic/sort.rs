@@ -40,13 +40,12 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Like SORT, but without STORE"),
 ];
 
-/// The maximum number of lookups that are performed at a time.
-/// A *lookup* reads a string or a hash field whose name is derived from the pattern of a `BY` or `GET`
-/// option.
+/// The maximum number of concurrent lookups. A *lookup* reads a string or a hash field whose name is derived
+/// from the pattern of a `BY` or `GET` option.
 const LOOKUPS_PER_BATCH: usize = 512;
 
-/// `gyre.sort key <client|script> option …`: the elements that `SORT` selects, if their order does not depend on
-/// other keys. The caller applies `GET` and `STORE`.
+/// `gyre.sort key <client|script> option …`: the elements that `SORT` selects, if their order does not depend
+/// on other keys. The caller applies `GET` and `STORE`.
 pub(crate) const SORT_ELEMENTS: CollectionCommand = CollectionCommand::internal("gyre.sort", |key, args| {
     let (caller, args) = args.split_first().ok_or(CollectionError::SYNTAX)?;
     let mut options = SortOptions::parse(args, true)?;

@@ -43,7 +43,7 @@ impl<'a> StringEditor<'a> {
         StringEditor { record, plain_string, whole_value, key_exists, always_writes: false, now }
     }
 
-    /// For APPEND and SETRANGE, which Redis counts as writes even if they change no byte.
+    /// Makes every edit write a row. Redis counts APPEND and SETRANGE as writes even if they change no byte.
     pub(super) fn always_writing(self) -> StringEditor<'a> {
         StringEditor { always_writes: true, ..self }
     }
@@ -134,7 +134,7 @@ impl<'a> StringEditor<'a> {
             is_any_chunk_modified |= is_modified;
         }
         if !is_any_chunk_modified {
-            // Rewriting a chunk instead could undo a concurrent edit of that chunk.
+            // Write a tombstone that deletes nothing. Rewriting a chunk could undo a concurrent edit of it.
             let mut touch = Patch::default();
             touch.delete(ElementId::UNUSED);
             return (self.always_writes.then_some(touch), result);

@@ -175,8 +175,8 @@ pub enum Rmw<'a> {
         /// The commands, each encoded by [`put_command`].
         commands: &'a [u8],
     },
-    /// Two encoded RMWs that run in order and write one row. `first` [may start](Rmw::may_start_chain) and
-    /// `second` [may end a chain](Rmw::may_end_chain). Replies with [`RmwReply::Chain`].
+    /// Two encoded RMWs that run in order and write one row. `first` must satisfy [`Rmw::may_start_chain`],
+    /// and `second` must satisfy [`Rmw::may_end_chain`]. Replies with [`RmwReply::Chain`].
     Chain { first: &'a [u8], second: &'a [u8] },
     /// VC.SET: writes a value that replaces the siblings that the context *covers*, that is, the siblings
     /// that the client has seen. Replies with `Done`.
@@ -196,12 +196,14 @@ pub enum Rmw<'a> {
 }
 
 impl<'a> Rmw<'a> {
-    /// Whether the RMW's row can also carry an expiry, which counter cells and sibling cells cannot.
+    /// Whether the RMW can be the first part of an [`Rmw::Chain`]. Its row must be able to carry an expiry,
+    /// which counter cells and sibling cells cannot.
     pub fn may_start_chain(&self) -> bool {
         !matches!(self, Rmw::Add { .. } | Rmw::Chain { .. }) && !self.has_context()
     }
 
-    /// Whether the RMW's row can be merged with the row of an RMW that may start a chain.
+    /// Whether the RMW can be the second part of an [`Rmw::Chain`], whose row is merged with that of the
+    /// first.
     pub fn may_end_chain(&self) -> bool {
         matches!(self, Rmw::Expire { .. } | Rmw::Persist | Rmw::Delete)
     }

@@ -1,4 +1,4 @@
-//! The notation for specs: a constructor on [`Group`], followed by one call for each field of [`CommandSpec`]
+//! The builder for specs: a constructor on [`Group`], followed by one call for each field of [`CommandSpec`]
 //! that differs from its default.
 //!
 //! Lists of specs are exempt from rustfmt, so that related calls can share a line. By convention, the calls

@@ -22,7 +22,8 @@ pub struct EventSpec {
     describe: fn(&mut EventLog<'_>),
     /// Returns the argument that names another database in which the command writes its last key, if any.
     pub target_db: for<'a> fn(Args<'a>) -> Option<&'a [u8]>,
-    /// A query for a count that the events depend on, and that a [summary](Record::is_summary) does not have.
+    /// A query that returns a count on which the events depend. It is needed if a
+    /// [summary](Record::is_summary) does not include that count.
     pub count: Option<&'static CollectionCommand>,
 }
 
@@ -60,7 +61,7 @@ pub struct KeyChange<'a> {
     pub is_repeated: bool,
     pub before: Record,
     pub after: Record,
-    /// The results of [`EventSpec::count`], if there is such a query.
+    /// The results of [`EventSpec::count`] before and after the command, if there is such a query.
     pub count_before: Option<i64>,
     pub count_after: Option<i64>,
 }
@@ -70,7 +71,8 @@ impl KeyChange<'_> {
         self.before.digest() != self.after.digest() && (self.before.is_live(now) || self.after.is_live(now))
     }
 
-    /// Whether the key holds the same string as before, and that string is short enough to have several encodings.
+    /// Whether the key holds the same string as before, and that string is short enough to have several
+    /// encodings.
     fn has_same_short_string(&self, now: UnixMillis) -> bool {
         self.after.text(now).is_some_and(|after| {
             after.len() <= EMBSTR_BYTES_MAX
@@ -171,7 +173,8 @@ impl<'a> EventLog<'a> {
         }
     }
 
-    /// The command has set bits of a string. If that has changed only the string's encoding, there is no event.
+    /// The command has set bits of a string. If that has changed only the string's encoding, there is no
+    /// event.
     pub fn bits_set(&mut self) {
         if !self.keys.iter().any(|key| key.has_same_short_string(self.now)) {
             self.updated("setbit");

@@ -4,7 +4,7 @@ use gyre_protocol::Args;
 
 use crate::options::TimeFormat;
 
-/// Where a command takes an expiry time or a TTL. Each variant holds an argument index.
+/// The position of the expiry time or TTL in a command's arguments. Each variant holds an argument index.
 #[derive(Clone, Copy)]
 pub(crate) enum ExpiryArgument {
     Seconds(usize),

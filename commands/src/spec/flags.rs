@@ -1,6 +1,6 @@
 //! Command flags, ACL categories and key flags, with the names and in the order that `COMMAND` reports.
 
-/// Defines a set of bit flags that converts from and to Redis's names.
+/// Defines a set of bit flags that converts to and from Redis's names.
 macro_rules! named_flags {
     ($(#[$doc:meta])* $set:ident { $($flag:ident = $bit:literal,)* }) => {
         bitflags::bitflags! {

@@ -171,12 +171,12 @@ impl CommandSpec {
         !self.keys.is_empty()
     }
 
-    /// Whether the command belongs to a container.
+    /// Whether this is a subcommand, such as `CONFIG GET`.
     pub fn is_subcommand(&self) -> bool {
         self.name.contains('|')
     }
 
-    /// The identity of the command, if the server implements it.
+    /// The [`ServerCommand`] variant of this command, if the server implements it.
     pub fn server_command(&self) -> Option<ServerCommand> {
         if let Handler::Server(command) = self.handler { Some(command) } else { None }
     }
@@ -191,7 +191,7 @@ impl CommandSpec {
         if let Handler::Combine(combiner) = self.handler { Some(combiner) } else { None }
     }
 
-    /// The command as a primary runs it, if it is a function of a single collection.
+    /// The form in which a primary runs the command, if the command is a function of a single collection.
     pub fn collection_command(&self) -> Option<CollectionCommand> {
         let (Handler::Collection(run) | Handler::NamedCollection(run)) = self.handler else { return None };
         let may_add_data = self.flags.contains(Flags::DENYOOM);

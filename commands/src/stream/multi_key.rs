@@ -39,9 +39,9 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Deliver new entries to one consumer of a group, or reread the entries that the consumer has not acknowledged"),
 ];
 
-/// The step of `XREAD` on one stream.
+/// Runs `XREAD` on one of its streams.
 pub(crate) const READ: CollectionCommand = CollectionCommand::internal("xread", read::xread);
-/// The step of `XREADGROUP` on one stream.
+/// Runs `XREADGROUP` on one of its streams.
 pub(crate) const DELIVER: CollectionCommand = CollectionCommand::internal("xreadgroup", read::xreadgroup);
 /// Validates the start argument of `XREAD`, and replies with it as an ID.
 pub(crate) const RESOLVE_START: CollectionCommand =

@@ -1,5 +1,5 @@
-//! Accesses a large collection that this node does not store, by RPCs to its primary. The RPCs have no effect, so
-//! if one fails, the caller reads the whole record instead.
+//! Accesses a large collection that this node does not store, by RPCs to its primary. The RPCs have no side
+//! effects, so if one fails, the caller reads the whole record instead.
 //!
 //! ```text
 //! request = 1 u8 | level u8 | db u8 | length, key | evaluation request, or nothing to request a summary
@@ -15,10 +15,11 @@ use gyre_storage::{KeyRef, Projection, Record};
 
 use super::{Attempt, Interruption, KeyAccess, ReadSource};
 
-/// The first byte of a request for [`serve_remote_key`]. No RESP request or forwarded transaction starts with it.
+/// The first byte of a request for [`serve_remote_key`]. No RESP request or forwarded transaction starts with
+/// it.
 pub const REMOTE_KEY_MARKER: u8 = 1;
 
-/// Has the primary of `key` read the key at `level`, and return its [summary](Record::encode_summary).
+/// Asks the primary of `key` to read the key at `level` and return its [summary](Record::encode_summary).
 pub async fn fetch_summary(host: &impl KeyAccess, key: KeyRef<'_>, level: Level) -> Option<Record> {
     Record::decode_summary(&call_primary(host, key, level, &[]).await?)
 }
@@ -47,7 +48,7 @@ pub async fn serve_remote_key(host: &impl KeyAccess, request: &[u8]) -> Option<V
 }
 
 impl<S: Default> Attempt<S> {
-    /// Adds a summary of `key` to the read set, or else the whole record.
+    /// Adds a summary of `key` to the read set. Falls back to the whole record if there is no usable summary.
     pub(super) async fn add_remote_key(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) {
         if self.read_source == ReadSource::AllReplicas {
             fetch_summary(host, key, Level::strict(Consistency::All)).await;
@@ -60,7 +61,8 @@ impl<S: Default> Attempt<S> {
         }
     }
 
-    /// Reads the whole record of `key` into the read set. Returns `false` if the attempt has been interrupted.
+    /// Reads the whole record of `key` into the read set. Returns `false` if the attempt has been
+    /// interrupted.
     pub(super) async fn fetch_whole(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
         match host.read_replicas(key.with_projection(Projection::Whole), self.level()).await {
             Outcome::Record(record) => {
