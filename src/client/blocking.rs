@@ -1,4 +1,4 @@
-//! Waits on behalf of blocking commands, such as `BLPOP`.
+//! Suspends blocking commands, such as `BLPOP`, until they can be served.
 //!
 //! A command first runs in its non-blocking form. If that finds nothing, the client joins a wait queue on the
 //! primary of each key ([`crate::worker::wait_queues`]), and retries when it is woken. Commands in a
@@ -38,8 +38,8 @@ const WAIT_BYTES_PER_KEY: usize = 1_280;
 const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 
 /// Makes one attempt to serve `request` without blocking, and returns `None` if there is nothing to read. If
-/// the command [needs a transaction](gyre_executor::needs_transaction), submits `request` as one, in
-/// which the command's handler runs again and calls `attempt`.
+/// the command [needs a transaction](gyre_executor::needs_transaction), submits `request` to the executor.
+/// The command's handler then runs again inside the transaction, and calls `attempt` there.
 pub async fn try_once(
     cx: &CommandContext,
     request: &OwnedArgs,

@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::net::{SendProgress, SocketSender, StreamWriter};
 use crate::worker::Worker;
 
-/// A reply is held back for later replies of the same pipeline for at most this long.
+/// The maximum time for which a reply is delayed, so that it can be sent with later replies of its pipeline.
 const HOLD_DURATION_MAX: Duration = Duration::from_millis(50);
 
 impl Connection {
@@ -177,7 +177,7 @@ async fn send_remaining(worker: Rc<Worker>, connection: Rc<Connection>) {
     connection.sender.is_blocked.set(false);
 }
 
-/// Sends the replies that `connection` is holding back after [`HOLD_DURATION_MAX`].
+/// Waits for [`HOLD_DURATION_MAX`], and then sends the replies that `connection` has delayed.
 async fn flush_after_delay(worker: Rc<Worker>, connection: Weak<Connection>) {
     tokio::time::sleep(HOLD_DURATION_MAX).await;
     let Some(connection) = connection.upgrade() else { return };

@@ -58,7 +58,8 @@ impl Connections {
         self.table.borrow().all()
     }
 
-    /// Lets a task `complete` commands of the session at `index`, unless the connection has been removed.
+    /// Calls `complete` with the session at `index`, so that a task can complete its commands. Does nothing
+    /// if the connection has been removed.
     pub fn with_session(
         &self,
         worker: &Rc<Worker>,

@@ -1,8 +1,8 @@
 //! Serves client connections: parses requests, executes their commands and sends the replies.
 //!
 //! [`service`] reads each socket and drives its [`session`], which parses requests, looks up each command,
-//! and starts it according to its [plan](gyre_executor::Plan). The [`pipeline`] keeps the replies in order until
-//! the [`connection`] sends them at the end of the event-loop iteration. [`http`] serves HTTP clients.
+//! and starts it according to its [plan](gyre_executor::Plan). The [`pipeline`] keeps the replies in order
+//! until the [`connection`] sends them at the end of the event-loop iteration. [`http`] serves HTTP clients.
 //!
 //! The modules are declared in layers, lowest first. No module imports from a later layer. Where execution is
 //! recursive, a lower layer calls a trait that [`transaction`] implements: a script runs commands through
@@ -51,7 +51,7 @@ mod handlers;
 pub mod monitoring;
 mod rpc_server;
 
-// The executor's host.
+// The server's implementation of `gyre_executor::Host`.
 mod transaction;
 
 // Dispatch and completion of requests.

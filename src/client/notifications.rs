@@ -1,9 +1,10 @@
 //! Publishes keyspace notifications.
 //!
-//! The [events of a command](gyre_commands::spec::events) are derived from its keys before and after it. A command that can
-//! cause an enabled event runs as a transaction, so that concurrent writes do not affect that comparison. The
-//! node that runs the transaction publishes the events after the commit. The `expired` event of a key is
-//! published by the key's primary, which deduplicates it with the store's [`gyre_storage::ExpiryLog`].
+//! The [events of a command](gyre_commands::spec::events) are derived by comparing its keys before and after
+//! it runs. A command that can cause an enabled event runs as a transaction, so that concurrent writes do not
+//! affect that comparison. The node that runs the transaction publishes the events after the commit. The
+//! `expired` event of a key is published by the key's primary, which deduplicates it with the store's
+//! [`gyre_storage::ExpiryLog`].
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -195,7 +196,8 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topolo
         let _ = tokio::time::timeout(interval, topology_changed.notified()).await;
         let now = worker.now().wall;
         let since = std::mem::replace(&mut checked_until, now);
-        // The watermark lags by one poll, because a commit logs a key only after its write has become visible.
+        // The watermark lags by one poll, because a commit logs a key only after its write has become
+        // visible.
         watermark = if publishes_events { since } else { now };
         let mut resume_from = Some(ExpiryCursor::at(since));
         if !needs_polling && !worker.node().store.is_change_log_polled() {
@@ -214,7 +216,8 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topolo
             }
         }
         for expired in expiry_log.take_overwritten() {
-            // A write whose timestamp is ahead of the local clock may have replaced a key that was still live.
+            // A write whose timestamp is ahead of the local clock may have replaced a key that was still
+            // live.
             if expired.expiry <= worker.now().wall {
                 publish_expired(&worker, &shared, &expired).await;
             }
@@ -226,8 +229,9 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topolo
     }
 }
 
-/// Reads one batch of the keys that have come within [`EXPIRY_LOOKAHEAD_MS`] of their expiry between `since`
-/// and `now`. A commit detects that it overwrites an expired key only if the key is in the row cache.
+/// Loads into the row cache one batch of the keys that have come within [`EXPIRY_LOOKAHEAD_MS`] of their
+/// expiry between `since` and `now`. A commit detects that it overwrites an expired key only if the key is
+/// cached.
 fn cache_expiring_keys(store: &Store, since: UnixMillis, now: UnixMillis) -> Result<(), StorageError> {
     let [from, until] = [since, now].map(|time| UnixMillis(time.0 + EXPIRY_LOOKAHEAD_MS));
     let (entries, _) = store.due_entries_after(ExpiryCursor::at(from), until, EXPIRED_BATCH_MAX)?;

@@ -61,7 +61,7 @@ const OUTPUT_CHUNK_BYTES: usize = 512 << 10;
 
 /// An initial capacity that is enough for the replies to `MULTI` and a few queued commands.
 const IMMEDIATE_REPLY_BYTES: usize = 64;
-/// Replies are held back for later replies only until they have this size.
+/// Delayed replies are sent once their total size reaches this limit.
 const COALESCED_BYTES_MAX: usize = 64 << 10;
 
 /// How a command accesses its key.
@@ -86,8 +86,8 @@ pub enum Access {
     /// Accesses several keys, no key, or all keys. It starts only after all earlier commands of the
     /// connection have completed, and all later commands wait until it has completed.
     Barrier,
-    /// Like `Barrier`, for a transaction that does not use the connection. Consecutive transactions are passed to
-    /// the executor together, which keeps their order, and the next `MULTI` need not wait for them.
+    /// Like `Barrier`, for a transaction that does not use the connection. Consecutive transactions are
+    /// passed to the executor together, which keeps their order, and the next `MULTI` need not wait for them.
     Transaction,
 }
 
@@ -127,7 +127,7 @@ struct ReplySlot {
     reply: Vec<u8>,
 }
 
-/// A request that is needed when its outcome arrives: to compute the reply of a read, or to invalidate the
+/// A request that is kept until its outcome arrives, to compute the reply of a read, or to invalidate the
 /// client-side cache entries of a written key.
 pub struct RetainedRequest {
     pub db: u8,
@@ -221,8 +221,8 @@ impl Pipeline {
         self.slot_mut(previous).expect("the command is in flight").next_in_chain = Some(next);
     }
 
-    /// The command with the number `sequence`, if it is in flight, and the command that is [linked](Self::link)
-    /// after it.
+    /// The command with the number `sequence`, if it is in flight, and the command that is
+    /// [linked](Self::link) after it.
     pub fn pending(&mut self, sequence: u32) -> Option<(PendingCommand, Option<u32>)> {
         self.slot_mut(sequence).and_then(|slot| Some((slot.pending?, slot.next_in_chain)))
     }
@@ -236,9 +236,9 @@ impl Pipeline {
         self.is_coalescing = self.in_flight == 0 && self.out.is_empty();
     }
 
-    /// Whether to delay the ready replies. Requests that have arrived together are answered together, as in Redis,
-    /// which saves system calls on both sides. Further input, a push message, or a command that may block ends
-    /// the delay.
+    /// Whether to delay the ready replies. The replies to requests that arrived together are sent together,
+    /// as in Redis, which saves system calls on both sides. Further input, a push message, or a command that
+    /// may block ends the delay.
     pub fn should_hold_output(&self) -> bool {
         self.is_coalescing && self.in_flight > 0 && self.unsent_bytes() < COALESCED_BYTES_MAX
     }
@@ -355,8 +355,8 @@ impl Pipeline {
         self.in_flight == 0 || self.may_join(self.next_sequence(), key_hash, access)
     }
 
-    /// Like [`Pipeline::may_start`], for a command that joins the chain or the transactions that start at
-    /// `first_sequence`, and so need only wait for the commands before them.
+    /// Like [`Pipeline::may_start`], for a command that joins an RMW chain or a sequence of transactions that
+    /// starts at `first_sequence`. The command waits only for the commands before `first_sequence`.
     pub fn may_join(&self, first_sequence: u32, key_hash: u64, access: Access) -> bool {
         let is_exclusive = |access| matches!(access, Access::Barrier | Access::Transaction);
         let earlier_slots =

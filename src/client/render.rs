@@ -14,7 +14,7 @@ pub enum ReplyShape {
     Ok,
     /// The value of a record, or null.
     Value,
-    /// The result of this function of the record that was read.
+    /// The reply that this function computes from the record that was read.
     Read(ReadReply),
     /// The converted reply of a read-modify-write. `returns_value` says whether it holds the key's old value.
     Rmw { reply: fn(RmwReply) -> Reply, returns_value: bool },
@@ -27,8 +27,8 @@ pub enum ReplyShape {
 }
 
 impl ReplyShape {
-    /// Whether no memory need be set aside for the reply, because it contains no stored values, or because the
-    /// executor limits the size of the replies that it produces at a time.
+    /// Whether the reply needs no memory reservation, either because it contains no stored values, or because
+    /// the executor limits the total size of the replies that it produces at once.
     pub fn is_bounded(self) -> bool {
         matches!(
             self,

@@ -49,8 +49,8 @@ pub const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 pub const MERGE_TOPOLOGY: &[u8] = b"merge-topology";
 /// The name of the RPC that asks whether a node is still waiting for a transaction. An empty reply means no.
 pub const IS_AWAITED: &[u8] = b"is-awaited";
-/// The name of the RPC that makes a key's primary publish a pending `expired` event. The arguments are the key
-/// and its database.
+/// The name of the RPC that makes a key's primary publish a pending `expired` event. The arguments are the
+/// key and its database.
 pub const NOTIFY_IF_EXPIRED: &[u8] = b"notify-if-expired";
 
 /// A client's place in a wait queue on this node or another one. Dropping the guard removes the client from

@@ -198,7 +198,7 @@ impl Session {
         let env = KeyEnv { now: tick.now.wall, string_bytes_max: tick.config.proto_max_bulk_len as u64 };
         let request = |db| KeyRequest { command, args, key: KeyRef::new(db, args.arg(1)) };
         match Plan::of(command, args, &env, tick.config.notify_keyspace_events) {
-            // A task registers the keys that a client with a client-side cache reads.
+            // With client tracking, the command runs in a task, which registers the keys that it reads.
             _ if self.settings.tracking.is_some() => self.start_handler(command, args, tick),
             Ok(Plan::Operation(operation)) => {
                 self.start_operation(request(self.settings.db), operation, tick)
@@ -218,7 +218,8 @@ impl Session {
         }
     }
 
-    /// Publishes a message, in a task only if it [must wait](channels::try_publish) for something.
+    /// Publishes a message. Spawns a task only if the message cannot be
+    /// [published immediately](channels::try_publish).
     fn publish(
         &mut self,
         command: &'static CommandSpec,
@@ -226,7 +227,8 @@ impl Session {
         kind: SubscriptionKind,
         tick: &mut Tick<'_>,
     ) -> Dispatch {
-        // Tasks start in the order in which they are spawned, so a task publishes after queued subscriptions.
+        // Queued subscription changes must take effect first. A task ensures that, because tasks start in the
+        // order in which they are spawned.
         if self.pipeline.in_flight() == 0
             && self.connections.queued_subscription_changes.get() == 0
             && let Some(count) =

@@ -152,7 +152,7 @@ impl SessionSettings {
         self.db != 0 && self.db_selected_by == Some(self.user.id)
     }
 
-    /// The options of the transactions that the connection starts now on `node`.
+    /// The options for a transaction that the connection starts on `node`, given its current settings.
     pub fn client_options(&self, node: &Node) -> ClientOptions {
         ClientOptions {
             db: self.db,

@@ -60,7 +60,7 @@ pub struct SharedState {
     /// Pub/sub messages that are queued for the clients of each worker.
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
-    /// The keys of the running batches of transactions.
+    /// The keys that running transaction batches have claimed.
     pub key_claims: Arc<KeyClaims>,
     /// The transactions that this node has forwarded, and is waiting for.
     pub awaited_transactions: Arc<AwaitedTransactions>,
@@ -114,7 +114,7 @@ impl SharedState {
 pub struct InvalidationBarrier(pub(super) Option<watch::Receiver<()>>);
 
 impl InvalidationBarrier {
-    /// Whether there is nothing left to wait for.
+    /// Whether [`Self::wait_until_sent`] would return immediately.
     pub fn is_passed(&self) -> bool {
         self.0.as_ref().is_none_or(|receiver| receiver.has_changed().is_err())
     }

@@ -1,7 +1,9 @@
-//! The state of a worker's connections and running commands. The layers above implement their behavior.
+//! The state of a worker's connections and running commands. Higher layers of [`super`] implement their
+//! behavior.
 //!
-//! These types share a module because they own each other: [`Connections`] holds each [`Connection`] with its
-//! [`Session`], a session creates a [`CommandContext`] for each task, and both refer back to `Connections`.
+//! These types share a module because they refer to each other: [`Connections`] holds each [`Connection`]
+//! with its [`Session`], a session creates a [`CommandContext`] for each task, and both refer back to
+//! `Connections`.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
@@ -49,7 +51,6 @@ pub struct Connections {
     /// Wakes the task that polls for expired keys, if this worker runs it.
     pub(super) expiry_poll_wakeup: Rc<Notify>,
     pub http: HttpState,
-    /// Runs transactions.
     pub executor: Rc<Executor<CommandContext>>,
     /// The Lua interpreters that run scripts.
     pub interpreters: Interpreters,
@@ -161,7 +162,7 @@ pub enum WaitingFor {
     Commands,
     /// Space in the reply buffer. The wait can be long: some clients read only after sending all requests.
     ReplyCapacity,
-    /// Capacity in the outgoing queues to peers, or for more operations that await their replies (backpressure).
+    /// Capacity in the send queues to peers, or in the coordinator for more operations (backpressure).
     PeerCapacity,
 }
 
@@ -339,8 +340,8 @@ pub struct CommandEffects {
     /// The receipts of the command's writes, which tell `WAIT` how many nodes have acknowledged each write.
     /// They are collected here only if the client's connection is not on this worker.
     pub(super) acknowledgments: RefCell<Acknowledgments>,
-    /// The keys that the client's transactions may have changed, each with its database. They are invalidated on
-    /// the client's node after the commit.
+    /// The keys that the client's transactions may have changed, each with its database. They are invalidated
+    /// on the client's node after the commit.
     pub(super) changed_keys: RefCell<BTreeSet<(u8, Vec<u8>)>>,
 }
 

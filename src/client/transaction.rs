@@ -1,4 +1,4 @@
-//! Connects [`gyre_executor`] to the server: runs the commands of its requests, commits and forwards them.
+//! Connects [`gyre_executor`] to the server: runs commands, commits batches, and forwards requests.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -33,14 +33,14 @@ use crate::client::{channels, handlers, notifications, rpc};
 use crate::worker::Worker;
 use crate::worker::clients::RequestOrigin;
 
-/// While a forwarded request runs, the node that forwarded it is told at this interval that it is in progress.
+/// The interval between keepalives, which tell a forwarding node that its request is still running.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 const TIMED_OUT: &str =
     "ERR the transaction exceeded script-timeout-ms and was stopped; it has written nothing";
 
 impl AttemptState {
-    /// Publishes the queued messages in order, at most once. Later transactions on the same keys wait meanwhile,
-    /// so the messages that a request has not published within `script-timeout-ms` are dropped.
+    /// Publishes the queued messages in order, at most once. This blocks later transactions on the same keys,
+    /// so a request's remaining messages are dropped after `script-timeout-ms`.
     async fn publish_messages(&self, cx: &CommandContext) {
         for request_messages in self.messages.take().chunk_by(|one, next| one.txn_id == next.txn_id) {
             let (started_at, timeout) = (Instant::now(), cx.node().config.load().script_timeout());
@@ -241,8 +241,8 @@ impl Host for CommandContext {
 }
 
 impl Connections {
-    /// Runs the [`Request`] or [`RpcRequest`] in `bytes`, and sends the response to `origin`, which is the peer
-    /// or worker that forwarded it. The response to a malformed request is empty.
+    /// Runs the [`Request`] or [`RpcRequest`] in `bytes`, and sends the response to `origin`, which is the
+    /// peer or worker that forwarded it. The response to a malformed request is empty.
     pub(super) fn run_forwarded_request(
         self: Rc<Self>,
         worker: &Rc<Worker>,
@@ -289,8 +289,8 @@ fn respond(worker: &Rc<Worker>, origin: RequestOrigin, response: Vec<u8>) {
     }
 }
 
-/// Runs a forwarded request. If this node does not know the request's ACL user, it first reloads the ACL users,
-/// because the user may have been created only just now.
+/// Runs a forwarded request. If this node does not know the request's ACL user, it first reloads the ACL
+/// users, because the user may have been created only just now.
 async fn run_forwarded(cx: &CommandContext, request: Request) -> Vec<Reply> {
     let users = &cx.shared().users;
     if cx.user().is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {

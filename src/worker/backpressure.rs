@@ -15,8 +15,8 @@ use crate::worker::shell::full_record_request_link;
 /// reaches a second, higher limit, which happens if small requests themselves have filled the queue.
 pub const LARGE_REQUEST_BYTES: usize = 16 << 10;
 
-/// Clients wait once the coordinator has reached its limit of operations divided by this number. The rest is
-/// reserved for commands that have already started, and for the requests of peers.
+/// Clients wait once the operations in flight reach the coordinator's limit divided by this number. The
+/// remaining capacity is reserved for commands that have already started, and for requests from peers.
 const CLIENT_OPERATIONS_DIVISOR: usize = 4;
 
 /// Tasks that wait for send queue capacity.
@@ -31,15 +31,15 @@ pub struct BackpressureQueue {
 }
 
 impl Worker {
-    /// Whether `core`, which is this worker's coordinator, has capacity for new requests of clients.
+    /// Whether `core`, which is this worker's coordinator, has capacity for new client requests.
     pub fn admits_requests(&self, core: &Coordinator) -> bool {
         let is_saturated = &self.backpressure.is_coordinator_saturated;
         is_saturated.set(is_saturated.get() || self.is_busy(core));
         !is_saturated.get()
     }
 
-    /// The number of operations in which blocked clients wait for a key on another node. They cause no
-    /// backpressure, because it would hold back the writes that end them.
+    /// The number of operations in which blocked clients wait for a key on another node. They do not count
+    /// toward backpressure, which could otherwise delay the writes that unblock those clients.
     pub fn remote_wait_count(&self) -> &Cell<usize> {
         &self.backpressure.remote_wait_count
     }

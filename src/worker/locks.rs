@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 /// The number of stripes.
 const STRIPES: usize = 64;
-/// An empty stripe keeps its memory for at most this many keys.
+/// The maximum capacity, in keys, that a stripe keeps allocated while it is empty.
 const IDLE_STRIPE_KEYS_MAX: usize = 112;
 
 /// An operation that waits for a key lock, identified by the index of its worker and by its ID in that

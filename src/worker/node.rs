@@ -224,7 +224,7 @@ impl Node {
         self.start_instant.elapsed()
     }
 
-    /// Converts a monotonic time from [`Node::now`].
+    /// Converts a monotonic time from [`Node::now`] to an `Instant`.
     pub fn instant_of(&self, time: MonoMicros) -> Instant {
         self.start_instant + Duration::from_micros(time.0)
     }

@@ -50,7 +50,8 @@ impl Worker {
         }
     }
 
-    /// Commits the iteration's rows early if there are many, while their keys are still in the CPU cache.
+    /// If many rows are pending, commits them before the end of the event-loop iteration, while their keys
+    /// are still in the CPU cache.
     pub fn commit_if_many_rows(self: &Rc<Self>) {
         if self.state.borrow().shell.batch_entries.len() >= EARLY_COMMIT_ROWS_MIN {
             self.step(commit);

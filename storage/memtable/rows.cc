@@ -89,8 +89,8 @@ class RowsIterator final : public MemTableRep::Iterator {
     return memtable_key != nullptr ? rocksdb::GetLengthPrefixedSlice(memtable_key) : internal_key;
   }
 
-  // Starts to load the entry after the current one. Entries lie in the order of their insertion, so a flush
-  // would otherwise wait for a CPU cache miss at each of them.
+  // Prefetches the entry after the current one. Entries are laid out in insertion order, so a flush would
+  // otherwise incur a CPU cache miss for each of them.
   void PrefetchSuccessor() const {
     const Node* next = node_ != nullptr ? node_->next.load(std::memory_order_acquire) : nullptr;
     size_t bucket = bucket_;

@@ -1,8 +1,8 @@
 //! Lets a node report each expiry exactly once, even if the key is overwritten immediately afterward.
 //!
 //! A poll of the expiry index finds only the expired keys that have not been written since. Commits add the
-//! others to this log. An expiry can be found both ways, so it must be [claimed](ExpiryLog::claim) before it
-//! is reported.
+//! overwritten ones to this log. An expiry can be found both ways, so it must be [claimed](ExpiryLog::claim)
+//! before it is reported.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,7 +69,8 @@ impl ExpiryLog {
         std::mem::take(&mut state.overwritten)
     }
 
-    /// Records that `row` has replaced its key's `previous` expiry. Takes no lock unless that time had passed.
+    /// Logs the key of `row` if its `previous` expiry had passed when `row` was written. Takes no lock
+    /// otherwise.
     pub(crate) fn record_write(&self, row: &Row<'_>, previous: EffectiveExpiry) {
         if let Some(expiry_ms) = previous.expires_at()
             && expiry_ms <= row.version.hlc.millis()

@@ -127,7 +127,8 @@ pub fn murmur3_128(bytes: &[u8]) -> u128 {
 static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
 fn crc16(bytes: &[u8]) -> u16 {
-    // The library is slow on a partial block. Leading zeros do not change this CRC, so they fill the first block.
+    // The `crc` crate is slow on partial blocks, so pad the first block with leading zeros, which do not
+    // change this CRC.
     let (head, blocks) = bytes.as_rchunks::<16>();
     let mut digest = CRC16.digest();
     digest.update(&head.iter().fold(0_u128, |block, &byte| block << 8 | u128::from(byte)).to_be_bytes());

@@ -1,4 +1,4 @@
-//! Pipelined and concurrent commands share commits, and keep their meaning when they do.
+//! Tests that pipelined and concurrent commands share commits, and that this does not change their results.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -16,7 +16,8 @@ fn operation_count(http_ports: &[u16]) -> u64 {
     data_counters.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
 }
 
-/// Repeats the commands in `unit`, which are separated by `|`, and replaces `#` with the number of the repetition.
+/// Repeats the commands in `unit`, which are separated by `|`, and replaces `#` with the number of the
+/// repetition.
 fn repeat(unit: &str, count: usize) -> Vec<String> {
     let commands = |index: usize| unit.split('|').map(move |line| line.replace('#', &index.to_string()));
     (0..count).flat_map(commands).collect()

@@ -1,4 +1,4 @@
-//! Commands go to the data: on five nodes, no command transfers a large collection of which it needs only a part.
+//! Tests data locality on five nodes: no command transfers a whole large collection if it needs only a part.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use crate::support::{Client, Cluster, Reply};
 
 const ELEMENT_COUNT: usize = 1_000;
 const ELEMENT_BYTES: usize = 200;
-/// There are this many collections of each type, so that no node stores all of them.
+/// The number of collections of each type. It is large enough that no node stores all of them.
 const KEY_COUNT: usize = 5;
 
 /// Pipelines, in which `#` and `@` stand for two different key numbers.
@@ -124,7 +124,7 @@ fn transactions_on_remote_collections_are_isolated_and_read_their_own_writes() {
         assert_eq!(client.run("HGET h0 n"), Reply::bulk("100"));
         let samples = exec(&mut client, &["SRANDMEMBER s0"; 5].join("; "));
         assert!(BTreeSet::from_iter(samples).len() > 1);
-        // Both transactions switch to the whole record after they have written.
+        // Both transactions fetch a whole remote collection after they have buffered writes.
         let replies = exec(&mut client, "SADD s0 new; SDIFF s0 s1; SREM s0 new");
         assert_eq!(replies[1], Reply::Array(vec![Reply::bulk("new")]));
         let counts =

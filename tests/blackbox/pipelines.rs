@@ -233,14 +233,16 @@ fn clients_wait_instead_of_failing_when_they_exceed_the_limit_of_operations() {
     for client in &mut clients {
         assert_eq!(client.run("SET k v"), Reply::ok());
     }
-    // The node finds all requests at once, and cannot complete any while its peers are frozen.
+    // The node receives all requests at once when it resumes, and cannot complete any while its peers are
+    // frozen.
     cluster.nodes.iter().for_each(Node::freeze_and_wait);
     for (index, client) in clients.iter_mut().enumerate() {
         let requests = (0..DEPTH).flat_map(|key| encode_line(&format!("SET {index}:{key} v")));
         client.send_raw(&Vec::from_iter(requests)).unwrap();
     }
     cluster.nodes[0].thaw();
-    // The reply shows that the node has started all requests. With backpressure, it times out instead.
+    // A reply to this PING shows that the node has started all requests. With backpressure, the PING times
+    // out.
     let mut last = Client::connect_with_timeout(cluster.nodes[0].address(), Duration::from_secs(1)).unwrap();
     let _ = last.try_run("PING");
     cluster.nodes.iter().for_each(Node::thaw);

@@ -459,7 +459,6 @@ fn an_overwritten_key_causes_one_expired_event_ahead_of_the_event_of_the_write()
         ("Kx", "INCR #", &["expired"]),
         ("Kx", "HSET # f v", &["expired"]),
         ("Kx$", "SET # v", &["set", "expired", "set"]),
-        // A transaction with watched keys runs on the client's node, which need not be the primary.
         ("Kxh", "WATCH other;MULTI;HSET # f v;EXEC", &["hset", "expired", "hset"]),
     ] {
         assert_eq!(client.run(&format!("CONFIG SET notify-keyspace-events {classes}")), Reply::ok());

@@ -307,7 +307,7 @@ fn watch_counts_the_same_commands_as_writes_as_redis_on_every_node() {
         ("SETRANGE k 99999 a", "SETRANGE k 99999 a", true),
         ("SETRANGE k 99999 a;SETRANGE k 99999 a", "STRLEN k", false),
     ];
-    // One of the four nodes is no replica of the key.
+    // One of the four nodes is not a replica of the key.
     let cluster = Cluster::start(4);
     let mut writer = cluster.client(0);
     let mut write = |lines: &str| {

@@ -11,7 +11,7 @@ use std::fs;
 use crate::checkout_root;
 use crate::imports::{Crate, Dependency};
 
-/// The directories that still have cycles, each with the modules on them. This list may only shrink.
+/// The directories that still have cycles, each with the modules involved. This list may only shrink.
 const CYCLIC_DIRECTORIES: &[(&str, &str)] = &[
     ("cluster/src/control", "api bootstrap"),
     (
@@ -42,7 +42,7 @@ const CYCLIC_DIRECTORIES: &[(&str, &str)] = &[
     ),
     ("tests/simulation/src/checkers", "key linearizability"),
 ];
-/// The crates that may have no entry in [`CYCLIC_DIRECTORIES`].
+/// The crates that must not have an entry in [`CYCLIC_DIRECTORIES`].
 const ACYCLIC_CRATES: &[&str] = &["src", "commands/src", "executor/src"];
 
 /// The modules of `src/` in dependency order. Each inner slice is a *layer*, and no module may depend on a
@@ -150,7 +150,7 @@ fn workspace_cycles() -> BTreeMap<String, Vec<Dependency>> {
         .collect()
 }
 
-/// The dependencies from whose target a path leads back to the dependent.
+/// The `dependencies` that are part of a cycle.
 fn on_cycles(dependencies: &[Dependency]) -> Vec<Dependency> {
     let leads_back = |start: &&Dependency| {
         let (mut reached, mut pending) = (BTreeSet::new(), vec![&start.module]);

@@ -71,8 +71,8 @@ impl Crate {
         directories
     }
 
-    /// The module that `path` names in `scope`, or that defines the named item. Returns `None` if the path starts
-    /// with another crate or a local item.
+    /// The module that `path` names in `scope`, or that defines the named item. Returns `None` if the path
+    /// starts with another crate or a local item.
     fn defining_module(&self, scope: &[String], path: &[String], reexports_left: usize) -> Option<ItemPath> {
         let mut module = scope.to_vec();
         for (index, name) in path.iter().enumerate() {
@@ -141,8 +141,8 @@ impl Crate {
     }
 }
 
-/// Parses the path or group at the start of `tokens`, which continues `path`, and returns the remaining tokens.
-/// Adds each complete path to `paths`, with the name under which `use` imports it.
+/// Parses the path or group at the start of `tokens`, which continues `path`, and returns the remaining
+/// tokens. Adds each complete path to `paths`, with the name under which `use` imports it.
 fn parse_paths<'a>(
     mut tokens: &'a [Token<'a>],
     mut path: ItemPath,

@@ -222,7 +222,7 @@ pub trait Shell {
     /// uncommitted rows.
     fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record>;
 
-    /// A hint that the keys of the first few `parts` are about to be validated.
+    /// Prefetches the keys of the first few `parts` into the CPU cache, before they are validated.
     fn prefetch(&self, parts: &[TransactionPart]) {
         let _ = parts;
     }

@@ -97,10 +97,10 @@ pub struct Intent {
 }
 
 impl Intent {
-    /// Whether a participant locks the keys before it validates them. The first attempt of a read-only transaction
-    /// takes no locks: all its reads precede all its validations, so if a majority of each key's replicas has the
-    /// same record and no intent to write it, there was a moment at which all records were current. A retry
-    /// takes the locks so that writers cannot starve it.
+    /// Whether a participant locks the keys before it validates them. The first attempt of a read-only
+    /// transaction needs no locks, because all its reads precede all its validations. If a majority of each
+    /// key's replicas still has the record that was read, and no intent to write it, then all records were
+    /// current at the same moment. A retry takes the locks so that writers cannot starve it.
     pub(crate) fn needs_locks(&self) -> bool {
         self.members.is_some() || self.started_at != self.id.0.hlc
     }

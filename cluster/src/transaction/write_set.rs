@@ -32,7 +32,7 @@ pub struct WriteSet {
     /// The `FLUSHDB` and `FLUSHALL` commands that the transaction has executed, oldest first, with at most
     /// one for each range of databases. Each has a *flush version*, and deletes all rows up to that version.
     flushes: Vec<(DatabaseRange, Version)>,
-    /// Whether any key is or was remote.
+    /// Whether any key is or was a [remote key](remote).
     has_remote_keys: bool,
 }
 
@@ -41,13 +41,14 @@ struct Entry {
     key: KeyBuf,
     /// The digest of the record as the transaction first read it.
     read_digest: u64,
-    /// That record, once `current` differs from it.
+    /// The record as the transaction first read it. `None` until `current` differs from it.
     original: Option<Record>,
     /// The record with the transaction's own rows applied.
     current: Record,
     /// The rows that the transaction has written.
     written_rows: Record,
-    /// `Some` for a remote key, whose `current` is a summary: what further evaluations may cost.
+    /// For a remote key, the remaining budget for evaluations on a replica. If this is `Some`, `current` is
+    /// only a summary.
     remote_budget_bytes: Option<usize>,
 }
 

@@ -1,8 +1,8 @@
 //! This node's copy of the ACL users.
 //!
 //! The users are stored as the fields of one replicated hash, in a database that no client can select. This
-//! module holds a node's copy of that hash, and [`crate::client::acl_refresh`] keeps the copy up to date. Until the node
-//! has a copy, no user exists, not even `default`, so every login fails.
+//! module holds a node's copy of that hash, and [`crate::client::acl_refresh`] keeps the copy up to date.
+//! Until the node has a copy, no user exists, not even `default`, so every login fails.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -64,7 +64,8 @@ pub async fn watch(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// `EXEC`, if it fails or its transaction uses the connection. The session starts all others itself.
+/// Handles an `EXEC` that is rejected, whose transaction uses the connection, or whose client has enabled
+/// tracking. The session submits any other `EXEC` directly to the executor.
 pub async fn exec(cx: &CommandContext) -> CommandResult {
     let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
     let queued_transaction = connection.session.borrow_mut().running_exec.take();

@@ -20,8 +20,8 @@ impl CommandContext {
         self.read_at_level(KeyRef::new(db, key), ReadMode::Record, self.levels.read_level()).await
     }
 
-    /// As [`CommandContext::read`], but returns a [summary](Record::encode_summary) of a large collection that this
-    /// node does not store.
+    /// As [`CommandContext::read`], but returns a [summary](Record::encode_summary) of a large collection
+    /// that this node does not store.
     pub async fn read_summary(&self, key: KeyRef<'_>, read_mode: ReadMode) -> Result<Record, CommandError> {
         let tracking_handle = self.caches_key(key).then(|| self.begin_tracking(key));
         let outcome = self.fetch_summary(key, read_mode).await;
@@ -29,8 +29,8 @@ impl CommandContext {
         self.count_lookup(outcome)
     }
 
-    /// As [`CommandContext::read_summary`], but the result may also omit the value of a long string. The result
-    /// still has the same digest as the complete record.
+    /// As [`CommandContext::read_summary`], but the result may also omit the value of a long string. The
+    /// result still has the same digest as the complete record.
     pub async fn read_for_digest(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         self.read_summary(KeyRef::new(db, key), ReadMode::Versions).await
     }
@@ -65,7 +65,7 @@ impl CommandContext {
         let result =
             self.read_at_level(key.with_projection(Projection::WholeIfReady), read_mode, level).await;
         let Err(CommandError::Cluster(Failure::LargeCollection)) = result else { return result };
-        // A transaction cannot validate a projection, so it has the primary run the command.
+        // A transaction cannot validate a partial read, so the command must run on the primary instead.
         let element_ids = element_ids().filter(|ids| ids.is_empty() || self.transaction.is_none());
         let Some(element_ids) = element_ids else { return result };
         let mut bytes = Vec::new();
@@ -87,7 +87,8 @@ impl CommandContext {
         let tracking_handle = self.caches_key(key).then(|| self.begin_tracking(key));
         let outcome = self.fetch(key, read_mode, level).await;
         if tracking_handle.is_some() && matches!(outcome, Outcome::Failed(Failure::LargeCollection)) {
-            // The caller reads the key in another way, so this failure must not invalidate the client's cache.
+            // The caller falls back to another kind of read, so this failure must not invalidate the client's
+            // cache.
             self.finish_tracking(key, tracking_handle, &Box::pin(self.fetch_summary(key, read_mode)).await);
         } else {
             self.finish_tracking(key, tracking_handle, &outcome);
@@ -100,7 +101,8 @@ impl CommandContext {
         let tracking_handle = self.caches_key(key).then(|| self.begin_tracking(key));
         let result = self.without_receipts().run_on_primary(key, rmw).await;
         if tracking_handle.is_some() {
-            // The tracking table needs the key's expiry. If the collection is gone, the result is already stale.
+            // The tracking table needs the key's expiry. If the collection is gone, the result is already
+            // stale.
             let outcome = match Box::pin(self.fetch_summary(key, ReadMode::Versions)).await {
                 Outcome::Record(record) if record.collection_kind(self.now()).is_some() => {
                     Outcome::Record(record)
@@ -138,7 +140,8 @@ impl CommandContext {
         if let Outcome::Record(record) = outcome { Some(record) } else { None }
     }
 
-    /// Runs `query`, which returns a count, on the `record` that [`CommandContext::peek`] has returned for `key`.
+    /// Runs `query`, which returns a count, on the `record` that [`CommandContext::peek`] has returned for
+    /// `key`.
     pub async fn peek_count(
         &self,
         key: KeyRef<'_>,

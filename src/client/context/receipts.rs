@@ -50,7 +50,8 @@ impl CommandContext {
         }
     }
 
-    /// Adds the [effects](Self::encode_effects) at the start of `response` to this context, and returns the rest.
+    /// Adds the [effects](Self::encode_effects) at the start of `response` to this context, and returns the
+    /// rest.
     pub fn merge_effects<'a>(&self, response: &'a [u8]) -> Result<&'a [u8], Malformed> {
         let (acknowledgments, rest) = Acknowledgments::decode(response)?;
         self.add_receipts(acknowledgments.receipts());

@@ -27,11 +27,12 @@ pub enum ScriptRequest {
     /// Kills all running scripts. The reply is one byte if any script was running, and empty otherwise.
     KillAll,
     /// Kills the scripts of an abandoned transaction, which is one whose client has disconnected. A script is
-    /// killed only if it has run for at least [`SLOW_AFTER`](crate::client::script_state::running::SLOW_AFTER).
+    /// killed only if it has run for at least
+    /// [`SLOW_AFTER`](crate::client::script_state::running::SLOW_AFTER).
     KillAbandoned { txn_id: u64 },
-    /// Asks for the [longest-running](crate::client::script_state::running::RunningScripts::longest_running) script. The reply is
-    /// the number of milliseconds since the script started, as 8 big-endian bytes, followed by the script's
-    /// name.
+    /// Asks for the [longest-running](crate::client::script_state::running::RunningScripts::longest_running)
+    /// script. The reply is the number of milliseconds since the script started, as 8 big-endian bytes,
+    /// followed by the script's name.
     LongestRunning,
 }
 

@@ -43,8 +43,8 @@ impl Interpreters {
 
 /// Runs `call` until it ends. `execute` runs each command that the script calls.
 ///
-/// A script that is [stopped](crate::client::script_state::running::StopReason) ends with an error, and the writes that it has made
-/// in the transaction of `cx` are discarded.
+/// A script that is [stopped](crate::client::script_state::running::StopReason) ends with an error, and the
+/// writes that it has made in the transaction of `cx` are discarded.
 ///
 /// # Errors
 /// Fails if no interpreter could be created.

@@ -21,8 +21,9 @@ const MISSING_REPLY: CommandError =
     CommandError::text("ERR internal error: the key's primary returned no reply for this command");
 
 impl Session {
-    /// Handles the `outcome` of the coordinator's operation for the command with the number `sequence`, and for
-    /// the commands that are chained to it. For a write, `receipt` tells `WAIT` how many nodes have acknowledged it.
+    /// Handles the `outcome` of the coordinator's operation for the command with the number `sequence`, and
+    /// for the commands that are chained to it. For a write, `receipt` tells `WAIT` how many nodes have
+    /// acknowledged it.
     pub fn complete(
         &mut self,
         sequence: u32,
@@ -80,7 +81,8 @@ impl Session {
         self.complete_on_collection(sequence, &result, tick);
     }
 
-    /// Runs a read of a large collection again as a task, which can read a part of it, or move to its primary.
+    /// Retries a read of a large collection in a task, which can read a part of the collection or run the
+    /// command on the key's primary.
     fn read_in_task(
         &self,
         sequence: u32,
@@ -124,7 +126,8 @@ impl Session {
         });
     }
 
-    /// Completes the commands of a chain that `result` answers, starting at `sequence`. Returns the next one.
+    /// Completes the chained commands whose replies are in `result`, starting at `sequence`. Returns the
+    /// sequence number of the chain's next command, if any.
     fn complete_rmw(
         &mut self,
         sequence: u32,
@@ -277,7 +280,7 @@ impl CommandContext {
         });
     }
 
-    /// Like [`CommandContext::complete`], for several replies that the client does not cache.
+    /// Like [`CommandContext::complete`], but for several replies that the client does not cache.
     pub fn complete_all(&self, replies: impl Iterator<Item = (u32, Reply)>) {
         self.connections.with_session(&self.worker, self.connection_index, |session, tick| {
             replies.for_each(|(sequence, reply)| session.complete_reply(sequence, &reply, tick));

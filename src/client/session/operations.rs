@@ -140,7 +140,8 @@ impl Session {
         Dispatch::Handled
     }
 
-    /// Appends `step` to the open chain of its key. Returns `false` if there is none, or `step` cannot follow it.
+    /// Appends `step` to the open chain of its key. Returns `false` if there is none, or `step` cannot follow
+    /// it.
     fn append_to_chain(
         &mut self,
         request: KeyRequest<'_>,

@@ -1,4 +1,5 @@
-//! Starts the commands that run in async tasks: transactions, and commands that consist of several operations.
+//! Starts the commands that run in async tasks: transactions, and commands that consist of several
+//! operations.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,9 +17,10 @@ use crate::client::submit::{submit, submit_one};
 use crate::client::{handlers, transaction};
 use crate::worker::Tick;
 
-/// How often pipelined transactions check whether the client has read enough of its earlier replies.
+/// The interval at which pipelined transactions check whether the client has read enough of its earlier
+/// replies.
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// A request accepts no further transaction once its arguments take this much memory.
+/// An [`OpenRequest`] accepts no further transaction once its arguments take this much memory.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 impl Session {
@@ -28,7 +30,7 @@ impl Session {
             && !self.queue.transaction.requirements.contains(Requirements::CONNECTION)
     }
 
-    /// Adds `command`, or the queued commands if it is `EXEC`, to the open request as one transaction.
+    /// Adds `command`, or the queued commands if it is `EXEC`, to the [`OpenRequest`] as one transaction.
     pub(super) fn start_transaction(
         &mut self,
         command: &'static CommandSpec,

@@ -70,10 +70,12 @@ impl ElementId {
     /// The ID of the row that holds the collection's expiry.
     pub const EXPIRY: ElementId = ElementId { kind: ElementKind::Metadata, raw: 0 };
 
-    /// An ID that no element has. A tombstone at this ID advances the key's newest version and deletes nothing.
+    /// An ID that no element has. A tombstone at this ID advances the key's newest version and deletes
+    /// nothing.
     pub const UNUSED: ElementId = ElementId { kind: ElementKind::Hash, raw: 0 };
 
-    /// The position of the consumer group's number in an ID of [`ElementKind::Stream`]. The number 0 is no group.
+    /// The bit offset of the consumer group's number in an ID of [`ElementKind::Stream`]. The number is 0 if
+    /// the element belongs to no group.
     pub const GROUP_SHIFT: u32 = 86;
 
     /// The smallest ID.

@@ -53,7 +53,8 @@ impl Patch {
         patch
     }
 
-    /// A copy of the patch `encoded` that sets the collection's expiry to `expiry`, whether or not `encoded` sets it.
+    /// Returns a copy of the patch `encoded` that sets the collection's expiry to `expiry`, replacing any
+    /// expiry that `encoded` sets.
     ///
     /// # Panics
     /// If `encoded` is malformed.

@@ -6,8 +6,8 @@ use crate::key::Projection;
 use crate::varint;
 
 impl Record {
-    /// Encodes a *summary*: a record without the collection's elements, but with the same digest, newest version,
-    /// type, expiry, element counts and size. Returns `None` if the key has a string.
+    /// Encodes a *summary*: a record without the collection's elements, but with the same digest, newest
+    /// version, type, expiry, element counts and size. Returns `None` if the key has a string.
     pub fn encode_summary(&self) -> Option<Vec<u8>> {
         if self.has_string() {
             return None;
@@ -19,7 +19,8 @@ impl Record {
         Some(out)
     }
 
-    /// Decodes a summary, which must not be stored, merged or iterated. Returns `None` if `bytes` is malformed.
+    /// Decodes a summary, which must not be stored, merged or iterated. Returns `None` if `bytes` is
+    /// malformed.
     pub fn decode_summary(bytes: &[u8]) -> Option<Record> {
         let (length, bytes) = varint::take(bytes)?;
         let (projection, totals) = bytes.split_at_checked(usize::try_from(length).ok()?)?;
@@ -28,7 +29,7 @@ impl Record {
         Some(projection.with_elements(elements))
     }
 
-    /// Whether this is a summary that lacks live elements.
+    /// Whether this is a [summary](Record::encode_summary) that omits at least one live element.
     pub fn is_summary(&self) -> bool {
         self.elements().is_some_and(Elements::is_summary)
     }

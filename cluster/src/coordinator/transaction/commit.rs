@@ -181,8 +181,8 @@ pub(crate) struct CommitOp {
     /// because the transaction only reads or its write level is ONE.
     members: Option<TransactionMembers>,
     participants: BTreeMap<NodeId, ParticipantState>,
-    /// The participants of a read-only transaction that are not needed for a majority. As in a hedged read, they
-    /// are asked only if another participant is slow or rejects the transaction.
+    /// The participants of a read-only transaction that are not needed for a majority. As in a hedged read,
+    /// they are asked only if another participant is slow or rejects the transaction.
     spare_participants: Vec<NodeId>,
     /// The participants that had prepared when *commit* was proposed, including those that stopped replying
     /// after they had prepared. The nodes keep their Paxos records, which hold the decision, until all of

@@ -36,7 +36,7 @@ pub(super) enum Validation {
     Failed(Reason),
 }
 
-/// Prefetches the next few `parts`, if `index` is at the start of such a group.
+/// Prefetches the keys of the next `PREFETCH_KEYS_MAX` parts, if `index` is a multiple of that number.
 pub(super) fn prefetch(cx: &Context<'_>, parts: &[TransactionPart], index: usize) {
     if index.is_multiple_of(PREFETCH_KEYS_MAX) {
         cx.shell.prefetch(parts.get(index..).unwrap_or_default());

@@ -1,7 +1,8 @@
 //! *Remote keys*: large collections of which a write set holds only a [summary](Record::encode_summary).
 //!
-//! A replica *evaluates* each RMW on such a key (function shipping). It applies the transaction's earlier rows and
-//! the RMW to a copy of its record, and returns the reply and the new rows. It stores nothing and keeps no state.
+//! A replica *evaluates* each RMW on such a key (function shipping). It applies the transaction's earlier
+//! rows and the RMW to a copy of its record, and returns the reply and the new rows. It stores nothing and
+//! keeps no state.
 //!
 //! ```text
 //! request  = digest | now | actor | writer ID | version | length, earlier rows | RMW
@@ -14,9 +15,9 @@ use super::{Entry, WriteSet, WriteSetEnv};
 use crate::rmw::{Rmw, RmwError, RmwReply, limits};
 use crate::wire::{Malformed, Reader, put_length_prefixed};
 
-/// The cost of a round trip, as a number of transferred bytes.
+/// The estimated cost of a round trip, expressed as an equivalent number of transferred bytes.
 const ROUND_TRIP_BYTES: usize = 1 << 10;
-/// The evaluations on a key may cost this much, even if the collection is smaller.
+/// The minimum budget for the evaluations on one key. It applies to collections smaller than this.
 const EVALUATION_BUDGET_BYTES_MIN: usize = 16 << 10;
 
 const CHANGED: u8 = 0;
@@ -67,8 +68,9 @@ impl WriteSet {
         is_unchanged
     }
 
-    /// The request for [`WriteSet::evaluate`]. Every request repeats the earlier rows, so returns `None` once the
-    /// evaluations on `key` have cost as much as fetching the collection (the ski rental rule).
+    /// Encodes a request for [`WriteSet::evaluate`]. Every request repeats the transaction's earlier rows.
+    /// Returns `None` once the evaluations on `key` have cost as much as fetching the collection would (the
+    /// break-even rule of the ski rental problem).
     pub fn evaluation_request(
         &mut self,
         key: KeyRef<'_>,
@@ -95,7 +97,7 @@ impl WriteSet {
         let (digest, now, actor, writer_id) =
             (reader.u64()?, UnixMillis(reader.u64()?), reader.u64()?, reader.u64()?);
         let version = Version { hlc: Hlc(reader.u64()?), node: reader.u64()? };
-        // A digest does not cover the tombstones of elements, which the new rows must supersede.
+        // Check the version too: the new rows must supersede element tombstones, which the digest omits.
         if record.digest() != digest || record.newest_version() >= version {
             return Ok(vec![CHANGED]);
         }

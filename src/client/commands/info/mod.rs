@@ -35,7 +35,7 @@ pub async fn info(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let needs_key_counts = sections.contains(&Section::Keyspace);
     // Many clients send `INFO` when they connect, so it must reply quickly. If the counts do not arrive in
     // time, the keyspace section lists no databases. A client that asks only for that section, as
-    // `gyre import` does, depends on the counts, and waits for them.
+    // `gyre import` does, depends on the counts, so `INFO` then waits for them.
     let counts = async { if needs_key_counts { cx.count_keys(&SlotSet::all()).await.ok() } else { None } };
     let timeout = if sections == [Section::Keyspace] { Duration::MAX } else { KEY_COUNT_TIMEOUT };
     let counts = tokio::time::timeout(timeout, counts).await.ok().flatten().unwrap_or_default();

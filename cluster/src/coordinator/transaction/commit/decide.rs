@@ -56,8 +56,8 @@ impl CommitOp {
         }
     }
 
-    /// Sets aside as many participants as every key's majority can do without. Each coordinator starts with the
-    /// node after itself, which spreads the load.
+    /// Marks as many participants as possible as spare, while the rest still form a majority for every key.
+    /// Each coordinator starts with the node after itself, which spreads the load.
     fn choose_spare_participants(&mut self, local_node: NodeId) {
         let nodes = self.participants.range(local_node..).chain(self.participants.range(..local_node));
         for node in Vec::from_iter(nodes.map(|(node, _)| *node).filter(|node| *node != local_node)) {
