@@ -10,10 +10,10 @@ use gyre_storage::{ElementKind, KeyRef, UnixMillis};
 use crate::error::{CommandError, CommandResult};
 
 /// One attempt to serve a blocking command. Its result is `None` if there is nothing to read yet.
-pub type AttemptFuture<'a> = LocalBoxFuture<'a, Result<Option<Reply>, CommandError>>;
+pub type TryServeFuture<'a> = LocalBoxFuture<'a, Result<Option<Reply>, CommandError>>;
 
 /// Starts an attempt to serve a blocking command.
-pub type Attempt<'a> = &'a dyn Fn() -> AttemptFuture<'a>;
+pub type TryServe<'a> = &'a dyn Fn() -> TryServeFuture<'a>;
 
 /// What a blocking command waits for.
 #[derive(Clone, Copy, Debug)]
@@ -80,8 +80,8 @@ pub trait Environment {
         &'a self,
         _request: &'a OwnedArgs,
         _wait: Option<Wait<'a>>,
-        attempt: Attempt<'a>,
-    ) -> AttemptFuture<'a> {
+        attempt: TryServe<'a>,
+    ) -> TryServeFuture<'a> {
         attempt()
     }
 

@@ -77,15 +77,16 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 
 /// Describes how to pop from either end of a list or a sorted set.
 #[derive(Clone, Copy)]
-struct Ends {
+struct PopCommands {
     kind: ElementKind,
     /// For each end, its keyword and the command that pops from it.
     pops: [(&'static str, &'static [u8]); 2],
 }
 
-const LIST: Ends = Ends { kind: ElementKind::List, pops: [("left", b"lpop"), ("right", b"rpop")] };
-const SORTED_SET: Ends =
-    Ends { kind: ElementKind::SortedSet, pops: [("min", b"zpopmin"), ("max", b"zpopmax")] };
+const LIST: PopCommands =
+    PopCommands { kind: ElementKind::List, pops: [("left", b"lpop"), ("right", b"rpop")] };
+const SORTED_SET: PopCommands =
+    PopCommands { kind: ElementKind::SortedSet, pops: [("min", b"zpopmin"), ("max", b"zpopmax")] };
 
 /// `BLPOP key … timeout`, `BRPOP`, `BZPOPMIN`, `BZPOPMAX`: returns the key and the element popped from it.
 async fn blocking_pop(
@@ -118,7 +119,7 @@ async fn blocking_pop(
 }
 
 /// `LMPOP numkeys key … LEFT|RIGHT [COUNT count]` and `ZMPOP numkeys key … MIN|MAX [COUNT count]`.
-async fn mpop(cx: &dyn DynKeyspace, args: Args<'_>, ends: Ends) -> CommandResult {
+async fn mpop(cx: &dyn DynKeyspace, args: Args<'_>, ends: PopCommands) -> CommandResult {
     let numkeys =
         integer(args.arg(1)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
     let numkeys = numkeys.ok_or(CommandError::text("ERR numkeys should be greater than 0"))?;
@@ -152,7 +153,7 @@ async fn mpop(cx: &dyn DynKeyspace, args: Args<'_>, ends: Ends) -> CommandResult
 }
 
 /// `BLMPOP` and `BZMPOP`, which take a timeout followed by the arguments of [`mpop`].
-async fn blocking_mpop(cx: &dyn DynKeyspace, args: &OwnedArgs, ends: Ends) -> CommandResult {
+async fn blocking_mpop(cx: &dyn DynKeyspace, args: &OwnedArgs, ends: PopCommands) -> CommandResult {
     let timeout = parse_timeout(args.get(1))?;
     let keys =
         Vec::from_iter(const { counted_keys(2, "") }.indexes(args.args()).map(|index| args.get(index)));

@@ -38,7 +38,7 @@ const RESERVED_KEYS_MAX: usize = 1_024;
 const INTERRUPTED: Failure = Failure::TransactionAborted;
 
 /// What an [`Attempt`] needs from its worker.
-pub trait KeyAccess {
+pub trait AttemptHost {
     /// The host's own state for one attempt, which is dropped with the attempt.
     type AttemptState: Default;
 
@@ -65,7 +65,7 @@ pub trait KeyAccess {
     /// reply for the client.
     fn charge_read(&self, state: &Self::AttemptState, key: KeyRef<'_>, record: &Record) -> Result<(), Reply>;
 
-    /// Like [`KeyAccess::charge_read`], for a buffer that has changed its size from `old_bytes` to
+    /// Like [`AttemptHost::charge_read`], for a buffer that has changed its size from `old_bytes` to
     /// `new_bytes`.
     fn charge_resize(
         &self,
@@ -103,7 +103,7 @@ pub(crate) enum Interruption {
     RemoteKeyChanged,
 }
 
-/// The state of one attempt. `S` is the host's [`KeyAccess::AttemptState`].
+/// The state of one attempt. `S` is the host's [`AttemptHost::AttemptState`].
 pub struct Attempt<S> {
     /// The buffered writes, together with the *read set*: the records that the attempt has read.
     pub write_set: RefCell<WriteSet>,
@@ -145,7 +145,7 @@ impl<S: Default> Attempt<S> {
     }
 
     /// Lets the worker serve other clients, if the attempt has used up its time slice at `now`.
-    pub async fn yield_if_due(&self, host: &impl KeyAccess, now: MonoMicros) {
+    pub async fn yield_if_due(&self, host: &impl AttemptHost, now: MonoMicros) {
         if now.since(self.slice_started_at.get()) >= TIME_SLICE {
             host.yield_now().await;
             self.slice_started_at.set(host.time().mono);
@@ -157,7 +157,7 @@ impl<S: Default> Attempt<S> {
     /// For a large collection on another node, [`Projection::NO_ELEMENTS`] returns a
     /// [summary](Record::encode_summary), [`Projection::Whole`] fetches the record, and any other projection
     /// fails with [`Failure::LargeCollection`]. The caller can then run its query through [`Attempt::rmw`].
-    pub async fn read(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> Outcome {
+    pub async fn read(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) -> Outcome {
         if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
             return Outcome::Failed(INTERRUPTED);
         }
@@ -182,7 +182,7 @@ impl<S: Default> Attempt<S> {
     /// The attempt has been interrupted.
     pub async fn read_many(
         &self,
-        host: &impl KeyAccess<AttemptState = S>,
+        host: &impl AttemptHost<AttemptState = S>,
         keys: &[KeyRef<'_>],
     ) -> Result<Vec<Record>, Failure> {
         let mut records = Vec::with_capacity(keys.len());
@@ -201,7 +201,7 @@ impl<S: Default> Attempt<S> {
     /// [`Coordinator::read_modify_write`].
     pub async fn rmw(
         &self,
-        host: &impl KeyAccess<AttemptState = S>,
+        host: &impl AttemptHost<AttemptState = S>,
         key: KeyRef<'_>,
         rmw: &Rmw<'_>,
     ) -> Outcome {
@@ -230,7 +230,7 @@ impl<S: Default> Attempt<S> {
     #[inline]
     fn update<R>(
         &self,
-        host: &impl KeyAccess<AttemptState = S>,
+        host: &impl AttemptHost<AttemptState = S>,
         key: KeyRef<'_>,
         change: impl FnOnce(&mut WriteSet, &WriteSetEnv<'_>) -> R,
     ) -> Option<R> {
@@ -249,7 +249,7 @@ impl<S: Default> Attempt<S> {
     /// separately for a CPU cache miss, the disk or another node. A failure interrupts the attempt.
     pub async fn preload(
         &self,
-        host: &impl KeyAccess<AttemptState = S>,
+        host: &impl AttemptHost<AttemptState = S>,
         keys: impl Iterator<Item = KeyRef<'_>>,
     ) {
         let keys = Vec::from_iter(keys.filter(|key| self.write_set.borrow().get(*key).is_none()));
@@ -270,7 +270,7 @@ impl<S: Default> Attempt<S> {
     }
 
     /// Whether `key` can be accessed without waiting or yielding.
-    fn is_ready(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
+    fn is_ready(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) -> bool {
         self.access_count.update(|count| count + 1);
         let must_yield = self.access_count.get().is_multiple_of(ACCESSES_PER_CLOCK_CHECK)
             && host.time().mono.since(self.slice_started_at.get()) >= TIME_SLICE;
@@ -278,7 +278,7 @@ impl<S: Default> Attempt<S> {
     }
 
     /// Adds `key` to the read set. Returns `false` if the attempt has been interrupted.
-    async fn load(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
+    async fn load(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) -> bool {
         self.yield_if_due(host, host.time().mono).await;
         if self.write_set.borrow().get(key).is_none() {
             self.fetch(host, key).await;
@@ -288,7 +288,7 @@ impl<S: Default> Attempt<S> {
 
     /// Tries to add `key` to the read set from this node's memory. Returns whether the key can now be
     /// accessed.
-    fn try_read_locally(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
+    fn try_read_locally(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) -> bool {
         if !self.is_interrupted() && self.write_set.borrow().get(key).is_none() {
             if self.read_source != ReadSource::OneReplica || !host.inspect(|core| core.is_replica_of(key)) {
                 return false;
@@ -301,7 +301,7 @@ impl<S: Default> Attempt<S> {
         !self.is_interrupted()
     }
 
-    fn add_to_read_set(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>, record: Record) {
+    fn add_to_read_set(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>, record: Record) {
         match host.charge_read(&self.state, key, &record) {
             Ok(()) => self.write_set.borrow_mut().add_to_read_set(key, record),
             Err(error) => self.abort(error),
@@ -309,7 +309,7 @@ impl<S: Default> Attempt<S> {
     }
 
     /// Reads `key` through the coordinator, and either adds it to the read set or interrupts the attempt.
-    async fn fetch(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) {
+    async fn fetch(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) {
         if self.is_interrupted() {
             return;
         }
@@ -367,9 +367,9 @@ impl<S: Default> Attempt<S> {
 
     /// Whether none of the `watched` keys has changed. If the attempt reads from only one replica, an
     /// apparent change may be a stale read, so the batch is also [retried](Attempt::retry).
-    pub async fn are_unchanged(
+    pub async fn check_watched_keys(
         &self,
-        host: &impl KeyAccess<AttemptState = S>,
+        host: &impl AttemptHost<AttemptState = S>,
         watched: &[WatchedKey],
     ) -> bool {
         for key in watched {

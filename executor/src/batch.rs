@@ -12,7 +12,7 @@ use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_protocol::Reply;
 
 use crate::attempt::{Attempt, Interruption, ReadSource};
-use crate::host::{Commit, Host};
+use crate::host::{CommitRequest, Host};
 use crate::request::{Batching, Request};
 
 /// A batch that keeps conflicting is retried for at least this long.
@@ -106,7 +106,7 @@ pub(crate) async fn run<H: Host>(entries: &mut Vec<Entry<H>>) -> BatchResult {
     let result = batch.run().await;
     if let retry_id @ Some(_) = batch.retry_id {
         // An empty commit releases the locks that the last attempt has kept.
-        batch.host.commit(Commit { parts: Vec::new(), levels, has_fresh_reads: true, retry_id }).await;
+        batch.host.commit(CommitRequest { parts: Vec::new(), levels, has_fresh_reads: true, retry_id }).await;
     }
     if !matches!(result, BatchResult::Done) {
         entries.iter_mut().for_each(|entry| entry.replies = Vec::new());
@@ -260,7 +260,7 @@ impl<H: Host> Batch<'_, H> {
             (Outcome::Committed, None)
         } else {
             let has_fresh_reads = self.read_source != ReadSource::OneReplica;
-            self.host.commit(Commit { parts, levels: self.levels, has_fresh_reads, retry_id }).await
+            self.host.commit(CommitRequest { parts, levels: self.levels, has_fresh_reads, retry_id }).await
         };
         if let Some(receipt) = receipt.filter(|_| is_complete) {
             let writers = self

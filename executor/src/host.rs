@@ -11,7 +11,7 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::transaction::TransactionPart;
 use gyre_protocol::Reply;
 
-use crate::attempt::{Attempt, KeyAccess};
+use crate::attempt::{Attempt, AttemptHost};
 use crate::request::{Request, Transaction};
 
 /// Where a request is forwarded.
@@ -24,7 +24,7 @@ pub enum Destination {
 
 /// The arguments of [`Coordinator::commit`](gyre_cluster::coordinator::Coordinator::commit).
 #[derive(Debug)]
-pub struct Commit {
+pub struct CommitRequest {
     pub parts: Vec<TransactionPart>,
     pub levels: Levels,
     pub has_fresh_reads: bool,
@@ -33,7 +33,7 @@ pub struct Commit {
 
 /// One client's handle to the worker on which its request runs. A batch reads and commits through the handle
 /// of its first request.
-pub trait Host: KeyAccess + Clone + 'static {
+pub trait Host: AttemptHost + Clone + 'static {
     /// Runs `task` on this worker, after the tasks that are ready now.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 
@@ -50,7 +50,7 @@ pub trait Host: KeyAccess + Clone + 'static {
     ) -> impl Future<Output = Reply>;
 
     /// Runs `commit`, and returns its outcome and the receipt that `WAIT` needs.
-    fn commit(&self, commit: Commit) -> impl Future<Output = (Outcome, Option<Receipt>)>;
+    fn commit(&self, commit: CommitRequest) -> impl Future<Output = (Outcome, Option<Receipt>)>;
 
     /// Runs
     /// [`Coordinator::release_retry_locks`](gyre_cluster::coordinator::Coordinator::release_retry_locks).

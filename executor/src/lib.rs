@@ -1,4 +1,4 @@
-//! The executor of data commands. A [`Plan`] says whether a command runs as a single coordinator operation or
+//! The executor of data commands. An [`ExecutionPlan`] says whether a command runs as a single coordinator operation or
 //! as a transaction. `EXEC`, scripts, and commands on several keys are transactions. Pipelined
 //! read-modify-writes of one key form an [`RmwChain`].
 //!
@@ -23,11 +23,11 @@ mod scheduler;
 mod watch;
 pub mod wire;
 
-pub use attempt::{Attempt, KeyAccess, REMOTE_KEY_MARKER, fetch_summary, serve_remote_key};
+pub use attempt::{Attempt, AttemptHost, REMOTE_KEY_MARKER, fetch_summary, serve_remote_key};
 pub use chain::{RmwChain, RmwStep};
 pub use forwarding::{AwaitedTransactions, ForwardedBy};
-pub use host::{Commit, Destination, Host};
-pub use plan::{Plan, needs_transaction};
+pub use host::{CommitRequest, Destination, Host};
+pub use plan::{ExecutionPlan, needs_transaction};
 pub use request::{ClientOptions, Request, Requirements, Transaction};
-pub use scheduler::{Executor, KeyClaims};
+pub use scheduler::{Executor, KeyLatches};
 pub use watch::WatchedKey;

@@ -6,7 +6,7 @@ use gyre_commands::{CommandError, CommandSpec, Flags, Handler, KeyEnv, KeyOp, Tr
 use gyre_protocol::Args;
 
 /// How a command outside `MULTI` runs.
-pub enum Plan<'a> {
+pub enum ExecutionPlan<'a> {
     /// As one quorum read, blind write or compare-and-set of the key in argument 1.
     Operation(KeyOp<'a>),
     /// As one quorum read or compare-and-set of the collection in argument 1.
@@ -17,7 +17,7 @@ pub enum Plan<'a> {
     Handler,
 }
 
-impl<'a> Plan<'a> {
+impl<'a> ExecutionPlan<'a> {
     /// Chooses the plan for `command` with `args`, given the `enabled` keyspace events.
     ///
     /// # Errors
@@ -28,14 +28,18 @@ impl<'a> Plan<'a> {
         args: Args<'a>,
         env: &KeyEnv,
         enabled: KeyEvents,
-    ) -> Result<Plan<'a>, CommandError> {
+    ) -> Result<ExecutionPlan<'a>, CommandError> {
         let has_events = command.enabled_events(enabled).is_some();
         Ok(match command.handler {
-            Handler::Key(operation) if !has_events => Plan::Operation(operation(args, env)?),
-            Handler::EachKey(operation) if !has_events && args.len() == 2 => Plan::Operation(operation()),
-            Handler::Collection(_) if !has_events => Plan::Collection,
-            _ if !may_block(command, args) && needs_transaction(command, args, enabled) => Plan::Transaction,
-            _ => Plan::Handler,
+            Handler::Key(operation) if !has_events => ExecutionPlan::Operation(operation(args, env)?),
+            Handler::EachKey(operation) if !has_events && args.len() == 2 => {
+                ExecutionPlan::Operation(operation())
+            }
+            Handler::Collection(_) if !has_events => ExecutionPlan::Collection,
+            _ if !may_block(command, args) && needs_transaction(command, args, enabled) => {
+                ExecutionPlan::Transaction
+            }
+            _ => ExecutionPlan::Handler,
         })
     }
 }

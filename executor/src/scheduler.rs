@@ -1,8 +1,8 @@
 //! Forms the batches of one worker, and decides what happens to the requests of a batch that did not commit.
 //!
-//! A running batch *claims* the declared keys of its requests. A later request that needs a claimed key waits
+//! A running batch *latches* the declared keys of its requests. A later request that needs a latched key waits
 //! for that batch, on that batch's worker, and then shares the next batch with the other waiting requests. Many
-//! requests for one key therefore cost one commit per round trip. Claims only avoid conflicts: the validation
+//! requests for one key therefore cost one commit per round trip. Latches only avoid conflicts: the validation
 //! at the commit is what isolates transactions.
 
 use std::cell::RefCell;
@@ -30,31 +30,31 @@ use crate::routing::{self, Partition};
 /// A batch accepts no further request once its requests have declared this many keys. The records of
 /// a larger batch would leave the CPU cache before they are validated.
 const BATCH_KEYS_MAX: usize = 256;
-/// The maximum number of keys that one request claims.
-const CLAIMED_KEYS_MAX: usize = 1_024;
+/// The maximum number of keys that one request latches.
+const LATCHED_KEYS_MAX: usize = 1_024;
 /// A request that takes more memory than this does not share a batch with requests for other keys.
 const SHARED_REQUEST_BYTES_MAX: usize = 128 << 10;
 /// A request that has been deferred this often stays on its worker, and waits only for its first key. A request
-/// with many keys could otherwise always find one of them claimed.
+/// with many keys could otherwise always find one of them latched.
 const DEFERRALS_MAX: u8 = 8;
 
 /// A batch with fewer keys than this waits for the running batch of its class, to share the next commit.
 const SMALL_BATCH_KEYS: usize = 32;
 /// A running batch delays requests for other keys by at most this long.
-const CLASS_CLAIM_DURATION: Duration = Duration::from_millis(2);
+const CLASS_LATCH_DURATION: Duration = Duration::from_millis(2);
 
-/// For the hash of each claimed key, the index of the worker that runs the batch. A node's workers share it.
+/// For the hash of each latched key, the index of the worker that runs the batch. A node's workers share it.
 #[derive(Default)]
-pub struct KeyClaims(Mutex<HashMap<u64, usize>>);
+pub struct KeyLatches(Mutex<HashMap<u64, usize>>);
 
 /// The executor of one worker.
 pub struct Executor<H: Host> {
     worker_index: usize,
-    claims: Arc<KeyClaims>,
+    latches: Arc<KeyLatches>,
     awaited: Arc<AwaitedTransactions>,
     /// The requests for the next batches. If there are any, a task has been spawned to form those batches.
     ready: RefCell<Vec<Entry<H>>>,
-    /// The requests that wait for a claim of this worker, in their order of arrival.
+    /// The requests that wait for a latch of this worker, in their order of arrival.
     waiting: RefCell<HashMap<u64, Vec<Entry<H>>>>,
     /// For each class that has just started a batch, the requests that wait for that batch.
     waiting_by_class: RefCell<HashMap<BatchClass, Vec<Entry<H>>>>,
@@ -71,11 +71,11 @@ struct BatchClass {
 }
 
 impl<H: Host> Executor<H> {
-    /// Creates the executor of the worker `worker_index`. All workers of a node share `claims` and `awaited`.
-    pub fn new(worker_index: usize, claims: Arc<KeyClaims>, awaited: Arc<AwaitedTransactions>) -> Rc<Self> {
+    /// Creates the executor of the worker `worker_index`. All workers of a node share `latches` and `awaited`.
+    pub fn new(worker_index: usize, latches: Arc<KeyLatches>, awaited: Arc<AwaitedTransactions>) -> Rc<Self> {
         Rc::new(Executor {
             worker_index,
-            claims,
+            latches,
             awaited,
             ready: RefCell::default(),
             waiting: RefCell::default(),
@@ -144,10 +144,10 @@ impl<H: Host> Executor<H> {
         self.ready.borrow_mut().push(entry);
     }
 
-    /// Starts the ready requests whose keys are not claimed, and defers the others.
+    /// Starts the ready requests whose keys are not latched, and defers the others.
     fn start_batches(self: &Rc<Self>) {
         let (mut classes, mut index_by_class) = (Vec::<(BatchClass, Vec<Entry<H>>)>::new(), HashMap::new());
-        // Otherwise a series of batches could keep reclaiming the keys for which a request has been waiting.
+        // Otherwise a series of batches could keep latching the keys for which a request has been waiting.
         self.ready.borrow_mut().sort_by_key(|entry| Reverse(entry.request.deferral_count));
         for entry in self.ready.take() {
             let class = class_of(&entry);
@@ -157,7 +157,7 @@ impl<H: Host> Executor<H> {
                 None => classes.push((class, vec![entry])),
             }
         }
-        let claims = &mut *self.claims.0.lock();
+        let latches = &mut *self.latches.0.lock();
         for (class, mut entries) in classes {
             if let Some(waiting) = self.waiting_by_class.borrow_mut().get_mut(&class) {
                 waiting.append(&mut entries);
@@ -168,31 +168,32 @@ impl<H: Host> Executor<H> {
             }
             let (mut batch, mut key_count) = (Vec::with_capacity(entries.len()), 0);
             for entry in entries {
-                if let Some((claim, owner)) = self.blocking_claim(claims, &entry.request) {
-                    self.defer(entry, claim, owner);
+                if let Some((latch, owner)) = self.blocking_latch(latches, &entry.request) {
+                    self.defer(entry, latch, owner);
                     continue;
                 }
                 key_count += entry.request.key_count();
                 batch.push(entry);
                 if key_count >= BATCH_KEYS_MAX {
-                    self.start_batch(claims, class, std::mem::take(&mut batch));
+                    self.start_batch(latches, class, std::mem::take(&mut batch));
                     key_count = 0;
                 }
             }
-            self.start_batch(claims, class, batch);
+            self.start_batch(latches, class, batch);
         }
     }
 
-    /// A claim for which `request` must wait, and the worker that holds it.
-    fn blocking_claim(&self, claims: &HashMap<u64, usize>, request: &Request) -> Option<(u64, usize)> {
+    /// A latch for which `request` must wait, and the worker that holds it.
+    fn blocking_latch(&self, latches: &HashMap<u64, usize>, request: &Request) -> Option<(u64, usize)> {
         let may_defer = request.deferral_count < DEFERRALS_MAX;
         let count = if may_defer && request.batching == Batching::ByReplicas { usize::MAX } else { 1 };
         let may_change_worker = may_defer && !request.requires(Requirements::CONNECTION);
-        let mut held = claims_of(request).take(count).filter_map(|claim| Some((claim, *claims.get(&claim)?)));
+        let mut held =
+            latches_of(request).take(count).filter_map(|latch| Some((latch, *latches.get(&latch)?)));
         held.find(|&(_, owner)| owner == self.worker_index || may_change_worker)
     }
 
-    fn defer(&self, mut entry: Entry<H>, claim: u64, owner: usize) {
+    fn defer(&self, mut entry: Entry<H>, latch: u64, owner: usize) {
         entry.request.deferral_count = entry.request.deferral_count.saturating_add(1);
         if owner != self.worker_index {
             return entry.host.clone().spawn(async move {
@@ -206,29 +207,29 @@ impl<H: Host> Executor<H> {
                 return entry.fail(error);
             }
         }
-        self.waiting.borrow_mut().entry(claim).or_default().push(entry);
+        self.waiting.borrow_mut().entry(latch).or_default().push(entry);
     }
 
     fn start_batch(
         self: &Rc<Self>,
-        claims: &mut HashMap<u64, usize>,
+        latches: &mut HashMap<u64, usize>,
         class: BatchClass,
         entries: Vec<Entry<H>>,
     ) {
         let Some(host) = entries.first().map(|first| first.host.clone()) else { return };
-        let wanted_claims = entries.iter().flat_map(|entry| claims_of(&entry.request));
-        let own_claims = Vec::from_iter(
-            wanted_claims.filter(|claim| claims.try_insert(*claim, self.worker_index).is_ok()),
+        let wanted_latches = entries.iter().flat_map(|entry| latches_of(&entry.request));
+        let own_latches = Vec::from_iter(
+            wanted_latches.filter(|latch| latches.try_insert(*latch, self.worker_index).is_ok()),
         );
         let executor = Rc::clone(self);
-        let claims_class = class.batching == Batching::ByReplicas
+        let latches_class = class.batching == Batching::ByReplicas
             && !class.is_read_only
             && self.waiting_by_class.borrow_mut().try_insert(class, Vec::new()).is_ok();
         host.clone().spawn(async move {
             let batch = pin!(executor.run_batch(entries));
             let moves =
-                if claims_class { executor.hold_class(&host, class, batch).await } else { batch.await };
-            executor.release(&own_claims);
+                if latches_class { executor.hold_class(&host, class, batch).await } else { batch.await };
+            executor.release(&own_latches);
             join_all(moves.into_iter().map(|(entry, node)| executor.move_to(entry, node))).await;
         });
     }
@@ -240,7 +241,7 @@ impl<H: Host> Executor<H> {
         class: BatchClass,
         batch: impl Future<Output = T> + Unpin,
     ) -> T {
-        let timeout = pin!(host.sleep(CLASS_CLAIM_DURATION));
+        let timeout = pin!(host.sleep(CLASS_LATCH_DURATION));
         let first = select(batch, timeout).await;
         self.waiting_by_class
             .borrow_mut()
@@ -254,14 +255,14 @@ impl<H: Host> Executor<H> {
         }
     }
 
-    fn release(self: &Rc<Self>, own_claims: &[u64]) {
-        let mut claims = self.claims.0.lock();
-        own_claims.iter().for_each(|claim| assert_eq!(claims.remove(claim), Some(self.worker_index)));
-        drop(claims);
+    fn release(self: &Rc<Self>, own_latches: &[u64]) {
+        let mut latches = self.latches.0.lock();
+        own_latches.iter().for_each(|latch| assert_eq!(latches.remove(latch), Some(self.worker_index)));
+        drop(latches);
         let waiting = &mut *self.waiting.borrow_mut();
-        own_claims
+        own_latches
             .iter()
-            .filter_map(|claim| waiting.remove(claim))
+            .filter_map(|latch| waiting.remove(latch))
             .flatten()
             .for_each(|entry| self.enqueue(entry));
     }
@@ -342,16 +343,16 @@ fn class_of<H: Host>(Entry { host, request, .. }: &Entry<H>) -> BatchClass {
     BatchClass { levels: request.levels(), batching: request.batching, is_read_only, id }
 }
 
-/// What `request` claims. The first claim of a contended request stands for all contended requests with its
-/// levels. A read-only request claims nothing until it has conflicted.
-fn claims_of(request: &Request) -> impl Iterator<Item = u64> {
+/// What `request` latches. The first latch of a contended request stands for all contended requests with its
+/// levels. A read-only request latches nothing until it has conflicted.
+fn latches_of(request: &Request) -> impl Iterator<Item = u64> {
     let (levels, is_contended) = (request.levels(), request.batching == Batching::Contended);
     let levels_id = u16::from_le_bytes([levels.read_level().to_byte(), levels.write_level().to_byte()]);
     let key_count = match request.batching {
-        Batching::Contended => CLAIMED_KEYS_MAX,
+        Batching::Contended => LATCHED_KEYS_MAX,
         _ if request.is_read_only() => 0,
         Batching::ByKey => 1,
-        Batching::ByReplicas => CLAIMED_KEYS_MAX,
+        Batching::ByReplicas => LATCHED_KEYS_MAX,
     };
     is_contended
         .then_some(levels_id.into())

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select_all;
-use gyre_commands::environment::{Attempt, Environment, Wait};
+use gyre_commands::environment::{Environment, TryServe, Wait};
 use gyre_commands::error::ErrorCode;
 use gyre_commands::footprint::Footprint;
 use gyre_commands::stream::NEWEST_ENTRY;
@@ -43,7 +43,7 @@ const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked v
 pub async fn try_once(
     cx: &CommandContext,
     request: &OwnedArgs,
-    attempt: Attempt<'_>,
+    attempt: TryServe<'_>,
 ) -> Result<Option<Reply>, CommandError> {
     let (args, enabled_events) = (request.args(), cx.node().config.load().notify_keyspace_events);
     let needs_transaction = |command| gyre_executor::needs_transaction(command, args, enabled_events);
@@ -67,7 +67,7 @@ pub async fn wait(
     cx: &CommandContext,
     request: &OwnedArgs,
     Wait { keys, kind, timeout }: Wait<'_>,
-    attempt: Attempt<'_>,
+    attempt: TryServe<'_>,
 ) -> Result<Option<Reply>, CommandError> {
     let footprint = Footprint::default();
     if cx.transaction().is_none() {

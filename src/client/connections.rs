@@ -24,7 +24,7 @@ impl Connections {
             metrics: shared.metrics.worker(worker_index),
             executor: Executor::new(
                 worker_index,
-                Arc::clone(&shared.key_claims),
+                Arc::clone(&shared.key_latches),
                 Arc::clone(&shared.awaited_transactions),
             ),
             shared,

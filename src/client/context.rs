@@ -82,7 +82,7 @@ impl CommandContext {
             transaction: None,
             is_from_script: false,
             user: Cell::new(None),
-            txn_id: 0,
+            request_id: 0,
             needs_changed_keys: false,
         }
     }
@@ -99,13 +99,13 @@ impl CommandContext {
 
     /// A copy of this context for a command that runs in `transaction`, as part of `request`.
     pub fn within_transaction(&self, transaction: Rc<Attempt>, request: &Request) -> CommandContext {
-        let (txn_id, needs_changed_keys) = (request.id, request.options.needs_changed_keys);
-        CommandContext { transaction: Some(transaction), txn_id, needs_changed_keys, ..self.clone() }
+        let (request_id, needs_changed_keys) = (request.id, request.options.needs_changed_keys);
+        CommandContext { transaction: Some(transaction), request_id, needs_changed_keys, ..self.clone() }
     }
 
     /// The ID of the transaction request that the command is part of, or 0 outside a transaction.
-    pub fn txn_id(&self) -> u64 {
-        self.txn_id
+    pub fn request_id(&self) -> u64 {
+        self.request_id
     }
 
     /// A copy of this context for commands that a script calls. Such commands cannot change the connection's
@@ -424,8 +424,8 @@ impl AttemptState {
     /// not fit in the memory budget.
     pub fn queue_message(&self, cx: &CommandContext, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
         if self.footprint.add_value(cx, size_of::<PendingMessage>() + channel.len() + message.len()).is_ok() {
-            let (txn_id, channel, message) = (cx.txn_id(), channel.to_vec(), message.to_vec());
-            self.messages.borrow_mut().push(PendingMessage { txn_id, kind, channel, message });
+            let (request_id, channel, message) = (cx.request_id(), channel.to_vec(), message.to_vec());
+            self.messages.borrow_mut().push(PendingMessage { request_id, kind, channel, message });
         }
     }
 }

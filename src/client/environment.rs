@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::LocalBoxFuture;
 use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::tracking::UNKNOWN_VERSION;
-use gyre_commands::environment::{Attempt, AttemptFuture, Wait};
+use gyre_commands::environment::{TryServe, TryServeFuture, Wait};
 use gyre_commands::footprint::Footprint;
 use gyre_commands::gather::gather;
 use gyre_commands::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
@@ -87,8 +87,8 @@ impl Environment for CommandContext {
         &'a self,
         request: &'a OwnedArgs,
         wait: Option<Wait<'a>>,
-        attempt: Attempt<'a>,
-    ) -> AttemptFuture<'a> {
+        attempt: TryServe<'a>,
+    ) -> TryServeFuture<'a> {
         match wait {
             Some(wait) => Box::pin(blocking::wait(self, request, wait, attempt)),
             None => Box::pin(blocking::try_once(self, request, attempt)),

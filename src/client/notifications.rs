@@ -15,7 +15,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_commands::CommandSpec;
 use gyre_commands::options::parse_database;
-use gyre_commands::spec::events::{EventSpec, KeyChange};
+use gyre_commands::spec::events::{EventSpec, KeyTransition};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{
     Cell, ElementId, ExpiredKey, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
@@ -78,7 +78,7 @@ async fn read_before<'a>(
     cx: &CommandContext,
     spec: &EventSpec,
     keys: Vec<(u8, &'a [u8])>,
-) -> Option<Vec<KeyChange<'a>>> {
+) -> Option<Vec<KeyTransition<'a>>> {
     if let Some(transaction) = cx.transaction() {
         transaction.preload(cx, keys.iter().map(|&(db, name)| KeyRef::new(db, name))).await;
     }
@@ -92,7 +92,7 @@ async fn read_before<'a>(
             Some(query) => Some(Box::pin(cx.peek_count(KeyRef::new(db, name), &before, query)).await?),
             None => None,
         };
-        changes.push(KeyChange {
+        changes.push(KeyTransition {
             db,
             name,
             is_repeated,
@@ -144,7 +144,7 @@ async fn publish_expired(worker: &Rc<Worker>, shared: &Arc<SharedState>, expired
 }
 
 /// Reads `keys` again after a command has succeeded, and publishes its events.
-async fn notify(cx: &CommandContext, spec: &EventSpec, args: Args<'_>, mut keys: Vec<KeyChange<'_>>) {
+async fn notify(cx: &CommandContext, spec: &EventSpec, args: Args<'_>, mut keys: Vec<KeyTransition<'_>>) {
     for key in &mut keys {
         let Some(after) = cx.peek(key.db, key.name).await else { return };
         if let Some(query) = spec.count.filter(|_| after.digest() != key.before.digest()) {
@@ -331,7 +331,7 @@ mod tests {
         ] {
             let args: OwnedArgs = line.split(' ').collect();
             let spec = resolve(args.args()).unwrap().enabled_events(KeyEvents::parse("AE").unwrap()).unwrap();
-            let keys = [KeyChange {
+            let keys = [KeyTransition {
                 count_before: None,
                 count_after: None,
                 db: 0,

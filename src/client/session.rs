@@ -15,7 +15,7 @@ use gyre_cluster::coordinator::Tag;
 use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_cluster::time::MonoMicros;
 use gyre_commands::{CommandResult, CommandSpec, Flags, Handler, KeyEnv, ServerCommand, Traits, table};
-use gyre_executor::{Plan, Transaction};
+use gyre_executor::{ExecutionPlan, Transaction};
 use gyre_protocol::{Args, Limits, Parsed, Parser, ProtocolError, Reply, Resp, Writer, is_http_keyword};
 use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX};
 
@@ -53,7 +53,7 @@ impl Session {
     pub fn process_requests(&mut self, tick: &mut Tick<'_>) {
         let has_capacity =
             tick.shell.outboxes.has_capacity(tick.now.mono, false) && tick.worker.admits_requests(tick.core);
-        self.waiting_for = (!has_capacity).then_some(WaitingFor::PeerCapacity);
+        self.waiting_for = (!has_capacity).then_some(WaitingFor::Backpressure);
         self.missing_bytes = 0;
         let mut parser = std::mem::take(&mut self.parser);
         let mut buffer = std::mem::take(&mut self.buffer);
@@ -127,7 +127,7 @@ impl Session {
     /// Dispatches the large `request`, which `parser` has just parsed, unless the queues to peers are full.
     fn dispatch_large(&mut self, request: Bytes, parser: &Parser, tick: &mut Tick<'_>) {
         if !tick.shell.outboxes.has_capacity(tick.now.mono, true) {
-            self.waiting_for = Some(WaitingFor::PeerCapacity);
+            self.waiting_for = Some(WaitingFor::Backpressure);
         } else {
             tick.shell.outboxes.shared_buffers.register(request.clone());
             if let Dispatch::MustWait = self.dispatch_monitored(parser.args(&request), tick) {
@@ -197,15 +197,15 @@ impl Session {
         }
         let env = KeyEnv { now: tick.now.wall, string_bytes_max: tick.config.proto_max_bulk_len as u64 };
         let request = |db| KeyRequest { command, args, key: KeyRef::new(db, args.arg(1)) };
-        match Plan::of(command, args, &env, tick.config.notify_keyspace_events) {
+        match ExecutionPlan::of(command, args, &env, tick.config.notify_keyspace_events) {
             // With client tracking, the command runs in a task, which registers the keys that it reads.
             _ if self.settings.tracking.is_some() => self.start_handler(command, args, tick),
-            Ok(Plan::Operation(operation)) => {
+            Ok(ExecutionPlan::Operation(operation)) => {
                 self.start_operation(request(self.settings.db), operation, tick)
             }
-            Ok(Plan::Collection) => self.start_on_collection(request(self.settings.db), tick),
-            Ok(Plan::Transaction) => self.start_transaction(command, args, tick),
-            Ok(Plan::Handler) => match command.server_command() {
+            Ok(ExecutionPlan::Collection) => self.start_on_collection(request(self.settings.db), tick),
+            Ok(ExecutionPlan::Transaction) => self.start_transaction(command, args, tick),
+            Ok(ExecutionPlan::Handler) => match command.server_command() {
                 Some(ServerCommand::Exec) if self.is_exec_forwardable() => {
                     self.start_transaction(command, args, tick)
                 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gyre_cluster::pubsub::PubSubRouter;
 use gyre_cluster::tracking::TrackingTable;
-use gyre_executor::{AwaitedTransactions, KeyClaims};
+use gyre_executor::{AwaitedTransactions, KeyLatches};
 use gyre_protocol::MemoryBudget;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -61,7 +61,7 @@ pub struct SharedState {
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
     /// The keys that running transaction batches have claimed.
-    pub key_claims: Arc<KeyClaims>,
+    pub key_latches: Arc<KeyLatches>,
     /// The transactions that this node has forwarded, and is waiting for.
     pub awaited_transactions: Arc<AwaitedTransactions>,
 }
@@ -97,7 +97,7 @@ impl SharedState {
             pubsub: Mutex::default(),
             delivery_queues: DeliveryQueues::new(worker_count),
             scripts: Scripts::default(),
-            key_claims: Arc::default(),
+            key_latches: Arc::default(),
             awaited_transactions: Arc::default(),
         }
     }
@@ -115,7 +115,7 @@ pub struct InvalidationBarrier(pub(super) Option<watch::Receiver<()>>);
 
 impl InvalidationBarrier {
     /// Whether [`Self::wait_until_sent`] would return immediately.
-    pub fn is_passed(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.0.as_ref().is_none_or(|receiver| receiver.has_changed().is_err())
     }
 

@@ -163,7 +163,7 @@ pub enum WaitingFor {
     /// Space in the reply buffer. The wait can be long: some clients read only after sending all requests.
     ReplyCapacity,
     /// Capacity in the send queues to peers, or in the coordinator for more operations (backpressure).
-    PeerCapacity,
+    Backpressure,
 }
 
 impl Session {
@@ -215,9 +215,9 @@ impl Session {
         self.waiting_for.is_some()
     }
 
-    /// Whether the next request is waiting for [`WaitingFor::PeerCapacity`].
+    /// Whether the next request is waiting for [`WaitingFor::Backpressure`].
     pub fn waits_for_peer_capacity(&self) -> bool {
-        self.waiting_for == Some(WaitingFor::PeerCapacity)
+        self.waiting_for == Some(WaitingFor::Backpressure)
     }
 
     /// Whether the next request was waiting for space in the reply buffer, and there is space now.
@@ -326,7 +326,7 @@ pub struct CommandContext {
     pub(super) user: Cell<Option<UserId>>,
     /// The ID of the [`Request`] that the
     /// command is part of, or 0 outside a transaction.
-    pub(super) txn_id: u64,
+    pub(super) request_id: u64,
     /// Whether the transaction collects the keys that it changes.
     pub(super) needs_changed_keys: bool,
 }
@@ -361,7 +361,7 @@ pub struct AttemptState {
 /// A pub/sub message that is published after the commit.
 pub struct PendingMessage {
     /// The ID of the request that has produced the message.
-    pub(super) txn_id: u64,
+    pub(super) request_id: u64,
     pub(super) kind: SubscriptionKind,
     pub(super) channel: Vec<u8>,
     pub(super) message: Vec<u8>,

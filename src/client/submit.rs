@@ -58,8 +58,8 @@ async fn stop_when_abandoned(cx: &CommandContext, txn: &Request) -> Infallible {
 }
 
 /// Waits until the client has disconnected, and then keeps asking all nodes to stop the scripts of the
-/// transaction `txn_id`.
-async fn watch_client(cx: &CommandContext, txn_id: u64) {
+/// transaction `request_id`.
+async fn watch_client(cx: &CommandContext, request_id: u64) {
     let disconnect_watch = cx.connection().map(|connection| connection.watch_for_disconnect());
     while cx.connection().is_some_and(|connection| !connection.has_disconnected()) {
         tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
@@ -68,7 +68,7 @@ async fn watch_client(cx: &CommandContext, txn_id: u64) {
     loop {
         // Send the request repeatedly, because the transaction may not have started its script yet, or may
         // run another script next.
-        ScriptRequest::KillAbandoned { txn_id }.broadcast(cx).await;
+        ScriptRequest::KillAbandoned { request_id }.broadcast(cx).await;
         tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
     }
 }

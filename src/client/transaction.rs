@@ -14,7 +14,7 @@ use gyre_cluster::time::Now;
 use gyre_cluster::wire::{Malformed, Reader};
 use gyre_commands::{CommandError, CommandSpec};
 use gyre_executor::{
-    Commit, Destination, Host, KeyAccess, REMOTE_KEY_MARKER, Request, Requirements, Transaction,
+    AttemptHost, CommitRequest, Destination, Host, REMOTE_KEY_MARKER, Request, Requirements, Transaction,
     serve_remote_key, wire,
 };
 use gyre_protocol::{OwnedArgs, Reply};
@@ -42,7 +42,7 @@ impl AttemptState {
     /// Publishes the queued messages in order, at most once. This blocks later transactions on the same keys,
     /// so a request's remaining messages are dropped after `script-timeout-ms`.
     async fn publish_messages(&self, cx: &CommandContext) {
-        for request_messages in self.messages.take().chunk_by(|one, next| one.txn_id == next.txn_id) {
+        for request_messages in self.messages.take().chunk_by(|one, next| one.request_id == next.request_id) {
             let (started_at, timeout) = (Instant::now(), cx.node().config.load().script_timeout());
             for PendingMessage { kind, channel, message, .. } in request_messages {
                 if started_at.elapsed() >= timeout {
@@ -74,7 +74,7 @@ pub async fn run_command(cx: &CommandContext, command: &CommandSpec, arguments: 
 
 /// Checks the watched keys of `transaction`, and runs its commands in `attempt`, which `cx` belongs to.
 async fn run_commands(cx: &CommandContext, attempt: &Attempt, transaction: &Transaction) -> Reply {
-    if !attempt.are_unchanged(cx, &transaction.watched).await {
+    if !attempt.check_watched_keys(cx, &transaction.watched).await {
         return Reply::NullArray;
     }
     let origin = if transaction.is_exec { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
@@ -106,7 +106,7 @@ impl RunCommand for CommandContext {
     }
 }
 
-impl KeyAccess for CommandContext {
+impl AttemptHost for CommandContext {
     type AttemptState = AttemptState;
 
     fn time(&self) -> Now {
@@ -176,8 +176,8 @@ impl Host for CommandContext {
         reply
     }
 
-    fn commit(&self, commit: Commit) -> impl Future<Output = (Outcome, Option<Receipt>)> {
-        let Commit { parts, levels, has_fresh_reads, retry_id } = commit;
+    fn commit(&self, commit: CommitRequest) -> impl Future<Output = (Outcome, Option<Receipt>)> {
+        let CommitRequest { parts, levels, has_fresh_reads, retry_id } = commit;
         let outcome = self.worker().execute(|core, shell, now, tag| {
             core.commit(shell, now, tag, parts, levels, has_fresh_reads, retry_id);
         });

@@ -47,7 +47,7 @@ impl Worker {
     fn is_busy(&self, core: &Coordinator) -> bool {
         let limit = core.operations_max() / CLIENT_OPERATIONS_DIVISOR;
         core.unfinished_operations() >= limit + self.remote_wait_count().get()
-            || core.is_forwarding_share_full()
+            || core.is_at_forwarding_limit()
     }
 
     /// Waits until a value of `bytes` bytes may be sent to peers.

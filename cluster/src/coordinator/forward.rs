@@ -154,7 +154,7 @@ impl Operation for ForwardOp {
 impl Coordinator {
     /// Whether clients must wait because this coordinator has too many forwarded RMWs in flight. All peers
     /// may forward to the same primary, so half of a primary's operation limit is divided equally among them.
-    pub fn is_forwarding_share_full(&self) -> bool {
+    pub fn is_at_forwarding_limit(&self) -> bool {
         let peer_count = self.env.ring.members().len().saturating_sub(1);
         self.operations.forwarded_count() * peer_count * 2 >= self.env.config.operations_max
     }

@@ -44,7 +44,7 @@ impl EventSpec {
     pub fn events<'a>(
         &self,
         args: Args<'a>,
-        keys: &'a [KeyChange<'a>],
+        keys: &'a [KeyTransition<'a>],
         now: UnixMillis,
     ) -> Vec<KeyEvent<'a>> {
         let mut log = EventLog { args, keys, now, class: self.class, events: Vec::new() };
@@ -54,7 +54,7 @@ impl EventSpec {
 }
 
 /// A key of a command, before and after the command.
-pub struct KeyChange<'a> {
+pub struct KeyTransition<'a> {
     pub db: u8,
     pub name: &'a [u8],
     /// Whether an earlier argument names the same key.
@@ -66,7 +66,7 @@ pub struct KeyChange<'a> {
     pub count_after: Option<i64>,
 }
 
-impl KeyChange<'_> {
+impl KeyTransition<'_> {
     fn is_changed(&self, now: UnixMillis) -> bool {
         self.before.digest() != self.after.digest() && (self.before.is_live(now) || self.after.is_live(now))
     }
@@ -97,13 +97,13 @@ impl KeyChange<'_> {
 pub struct KeyEvent<'a> {
     pub class: char,
     pub name: &'static str,
-    pub key: &'a KeyChange<'a>,
+    pub key: &'a KeyTransition<'a>,
 }
 
 /// Collects the events of one command. Unless a method says otherwise, it ignores unchanged keys.
 pub struct EventLog<'a> {
     args: Args<'a>,
-    keys: &'a [KeyChange<'a>],
+    keys: &'a [KeyTransition<'a>],
     now: UnixMillis,
     class: char,
     events: Vec<KeyEvent<'a>>,
@@ -231,16 +231,16 @@ impl<'a> EventLog<'a> {
             .for_each(|key| self.push(self.class, name, key));
     }
 
-    fn changed_keys(&self) -> impl Iterator<Item = &'a KeyChange<'a>> + use<'a> {
+    fn changed_keys(&self) -> impl Iterator<Item = &'a KeyTransition<'a>> + use<'a> {
         let now = self.now;
         self.keys.iter().filter(move |key| !key.is_repeated && key.is_changed(now))
     }
 
-    fn source_and_destination(&self) -> Option<(&'a KeyChange<'a>, &'a KeyChange<'a>)> {
+    fn source_and_destination(&self) -> Option<(&'a KeyTransition<'a>, &'a KeyTransition<'a>)> {
         self.keys.first().filter(|source| source.is_changed(self.now)).zip(self.keys.last())
     }
 
-    fn push_update(&mut self, key: &'a KeyChange<'a>, name: &'static str) {
+    fn push_update(&mut self, key: &'a KeyTransition<'a>, name: &'static str) {
         if !key.before.is_live(self.now) && !key.is_repeated {
             self.push(NEW_KEY, "new", key);
         }
@@ -250,11 +250,11 @@ impl<'a> EventLog<'a> {
         }
     }
 
-    fn push_replacement(&mut self, key: &'a KeyChange<'a>, name: &'static str) {
+    fn push_replacement(&mut self, key: &'a KeyTransition<'a>, name: &'static str) {
         if key.after.is_live(self.now) { self.push_update(key, name) } else { self.push(GENERIC, "del", key) }
     }
 
-    fn push(&mut self, class: char, name: &'static str, key: &'a KeyChange<'a>) {
+    fn push(&mut self, class: char, name: &'static str, key: &'a KeyTransition<'a>) {
         self.events.push(KeyEvent { class, name, key });
     }
 }

@@ -13,18 +13,23 @@ use gyre_cluster::wire::{Reader, put_length_prefixed};
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Projection, Record};
 
-use super::{Attempt, Interruption, KeyAccess, ReadSource};
+use super::{Attempt, AttemptHost, Interruption, ReadSource};
 
 /// The first byte of a request for [`serve_remote_key`]. No RESP request or forwarded transaction starts with
 /// it.
 pub const REMOTE_KEY_MARKER: u8 = 1;
 
 /// Asks the primary of `key` to read the key at `level` and return its [summary](Record::encode_summary).
-pub async fn fetch_summary(host: &impl KeyAccess, key: KeyRef<'_>, level: Level) -> Option<Record> {
+pub async fn fetch_summary(host: &impl AttemptHost, key: KeyRef<'_>, level: Level) -> Option<Record> {
     Record::decode_summary(&call_primary(host, key, level, &[]).await?)
 }
 
-async fn call_primary(host: &impl KeyAccess, key: KeyRef<'_>, level: Level, body: &[u8]) -> Option<Vec<u8>> {
+async fn call_primary(
+    host: &impl AttemptHost,
+    key: KeyRef<'_>,
+    level: Level,
+    body: &[u8],
+) -> Option<Vec<u8>> {
     let primary =
         host.inspect(|core| core.primary_of(key, level.quorum_mode).filter(|node| *node != core.node()))?;
     let mut request = vec![REMOTE_KEY_MARKER, level.to_byte(), key.db];
@@ -33,8 +38,8 @@ async fn call_primary(host: &impl KeyAccess, key: KeyRef<'_>, level: Level, body
     host.call(primary, request).await
 }
 
-/// Serves the `request` of a [`KeyAccess::call`]. If the result is `None`, the host sends an empty response.
-pub async fn serve_remote_key(host: &impl KeyAccess, request: &[u8]) -> Option<Vec<u8>> {
+/// Serves the `request` of an [`AttemptHost::call`]. If the result is `None`, the host sends an empty response.
+pub async fn serve_remote_key(host: &impl AttemptHost, request: &[u8]) -> Option<Vec<u8>> {
     let [REMOTE_KEY_MARKER, level, db, rest @ ..] = request else { return None };
     let mut reader = Reader::new(rest);
     let key = KeyRef::new(*db, reader.length_prefixed().ok()?);
@@ -49,7 +54,7 @@ pub async fn serve_remote_key(host: &impl KeyAccess, request: &[u8]) -> Option<V
 
 impl<S: Default> Attempt<S> {
     /// Adds a summary of `key` to the read set. Falls back to the whole record if there is no usable summary.
-    pub(super) async fn add_remote_key(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) {
+    pub(super) async fn add_remote_key(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) {
         if self.read_source == ReadSource::AllReplicas {
             fetch_summary(host, key, Level::strict(Consistency::All)).await;
         }
@@ -63,7 +68,11 @@ impl<S: Default> Attempt<S> {
 
     /// Reads the whole record of `key` into the read set. Returns `false` if the attempt has been
     /// interrupted.
-    pub(super) async fn fetch_whole(&self, host: &impl KeyAccess<AttemptState = S>, key: KeyRef<'_>) -> bool {
+    pub(super) async fn fetch_whole(
+        &self,
+        host: &impl AttemptHost<AttemptState = S>,
+        key: KeyRef<'_>,
+    ) -> bool {
         match host.read_replicas(key.with_projection(Projection::Whole), self.level()).await {
             Outcome::Record(record) => {
                 self.add_to_read_set(host, key, record.clone());
@@ -81,7 +90,7 @@ impl<S: Default> Attempt<S> {
     /// Like [`Attempt::rmw`], for a remote key. Returns `None` if the attempt has been interrupted.
     pub(super) async fn rmw_remotely(
         &self,
-        host: &impl KeyAccess<AttemptState = S>,
+        host: &impl AttemptHost<AttemptState = S>,
         key: KeyRef<'_>,
         rmw: &Rmw<'_>,
     ) -> Option<Result<RmwReply, RmwError>> {

@@ -42,7 +42,7 @@ pub struct RunningScript {
     /// The name of the function that FCALL has called; `None` for a plain script.
     function_name: Option<String>,
     /// The ID of the `Request` that the script is part of.
-    txn_id: u64,
+    request_id: u64,
     /// When that request started. In an `EXEC`, the time of the earlier commands thus counts too.
     pub started_at: Instant,
     /// Any thread can set this to stop the script. The script stops the next time that it is resumed.
@@ -74,17 +74,22 @@ impl Drop for Registration<'_> {
 }
 
 impl RunningScripts {
-    /// Records that the script or function in `code` is running, as part of the transaction `txn_id`, which
+    /// Records that the script or function in `code` is running, as part of the transaction `request_id`, which
     /// began at `started_at`.
-    pub fn register(&self, code: &ScriptCode, txn_id: u64, started_at: Instant) -> Registration<'_> {
+    pub fn register(&self, code: &ScriptCode, request_id: u64, started_at: Instant) -> Registration<'_> {
         let (sha, function_name) = match code {
             ScriptCode::Script(source) | ScriptCode::CompileOnly(source) | ScriptCode::Library(source) => {
                 (source.sha(), None)
             }
             ScriptCode::Function { library, name } => (library.sha(), Some(name.clone())),
         };
-        let script =
-            Arc::new(RunningScript { sha, function_name, txn_id, started_at, stop_reason: OnceLock::new() });
+        let script = Arc::new(RunningScript {
+            sha,
+            function_name,
+            request_id,
+            started_at,
+            stop_reason: OnceLock::new(),
+        });
         Registration { running_scripts: self, index: self.0.lock().insert(Arc::clone(&script)), script }
     }
 
@@ -95,12 +100,12 @@ impl RunningScripts {
         !running_scripts.is_empty()
     }
 
-    /// Stops the script of the transaction `txn_id`, provided that the script has run for at least
+    /// Stops the script of the transaction `request_id`, provided that the script has run for at least
     /// [`SLOW_AFTER`]. This is called when the transaction is abandoned, which means that its client has
     /// disconnected.
-    pub fn kill_abandoned(&self, txn_id: u64) {
+    pub fn kill_abandoned(&self, request_id: u64) {
         for (_, script) in &*self.0.lock() {
-            if script.txn_id == txn_id && script.started_at.elapsed() >= SLOW_AFTER {
+            if script.request_id == request_id && script.started_at.elapsed() >= SLOW_AFTER {
                 _ = script.stop_reason.set(StopReason::ClientDisconnected);
             }
         }

@@ -29,7 +29,7 @@ pub enum ScriptRequest {
     /// Kills the scripts of an abandoned transaction, which is one whose client has disconnected. A script is
     /// killed only if it has run for at least
     /// [`SLOW_AFTER`](crate::client::script_state::running::SLOW_AFTER).
-    KillAbandoned { txn_id: u64 },
+    KillAbandoned { request_id: u64 },
     /// Asks for the [longest-running](crate::client::script_state::running::RunningScripts::longest_running)
     /// script. The reply is the number of milliseconds since the script started, as 8 big-endian bytes,
     /// followed by the script's name.
@@ -50,7 +50,7 @@ impl ScriptRequest {
                 (b"fetch", sha_hex.as_bytes(), flushed_at.0)
             }
             Self::KillAll => (b"kill-all", b"", 0),
-            Self::KillAbandoned { txn_id } => (b"kill-abandoned", b"", *txn_id),
+            Self::KillAbandoned { request_id } => (b"kill-abandoned", b"", *request_id),
             Self::LongestRunning => (b"longest", b"", 0),
         };
         rpc::call(worker, node, &[Self::RPC_NAME, kind, payload], [number]).await
@@ -63,7 +63,7 @@ impl ScriptRequest {
             b"cache" => Some(Self::Cache { source: ScriptSource::new(payload), flushed_at: Hlc(number) }),
             b"fetch" => Some(Self::Fetch { sha: Sha::parse(payload)?, flushed_at: Hlc(number) }),
             b"kill-all" => Some(Self::KillAll),
-            b"kill-abandoned" => Some(Self::KillAbandoned { txn_id: number }),
+            b"kill-abandoned" => Some(Self::KillAbandoned { request_id: number }),
             b"longest" => Some(Self::LongestRunning),
             _ => None,
         }
@@ -82,8 +82,8 @@ impl ScriptRequest {
                 cache.get(*sha).map_or_else(Vec::new, |source| source.text().to_vec())
             }
             Self::KillAll => Vec::from_iter(scripts.running.kill_all().then_some(1)),
-            Self::KillAbandoned { txn_id } => {
-                scripts.running.kill_abandoned(*txn_id);
+            Self::KillAbandoned { request_id } => {
+                scripts.running.kill_abandoned(*request_id);
                 Vec::new()
             }
             Self::LongestRunning => {

@@ -57,7 +57,7 @@ pub async fn run_to_completion(
     let started_at = cx
         .transaction()
         .map_or_else(Instant::now, |transaction| cx.node().instant_of(transaction.started_at().mono));
-    let registration = cx.shared().scripts.running.register(&call.code, cx.txn_id(), started_at);
+    let registration = cx.shared().scripts.running.register(&call.code, cx.request_id(), started_at);
     let script = &*registration.script;
     let _permit = interpreters.permits.acquire().await;
     let mut execution = interpreters.take(cx)?.begin(call);

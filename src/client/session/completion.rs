@@ -114,7 +114,7 @@ impl Session {
             tracking::invalidate(tick.worker, &self.connections.shared, Some(self.settings.id), |table| {
                 table.on_writes([change].into_iter())
             });
-        if barrier.is_passed() {
+        if barrier.is_complete() {
             return self.complete(sequence, outcome, None, tick);
         }
         let (worker, connections, index) = (Rc::clone(tick.worker), Rc::clone(&self.connections), self.index);

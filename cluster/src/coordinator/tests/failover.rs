@@ -235,11 +235,11 @@ fn all_peers_together_forward_at_most_half_of_the_operations_that_a_primary_acce
     for (node_count, share) in [(3, 2), (5, 1)] {
         let mut harness = Harness::with_nodes(node_count, |replicas| replicas[0] == NodeId(2));
         for _ in 0..share {
-            assert!(!harness.core.is_forwarding_share_full());
+            assert!(!harness.core.is_at_forwarding_limit());
             harness.rmw(&APPEND, (QUORUM, QUORUM));
         }
-        assert!(harness.core.is_forwarding_share_full());
+        assert!(harness.core.is_at_forwarding_limit());
         harness.disconnect(2);
-        assert!(!harness.core.is_forwarding_share_full());
+        assert!(!harness.core.is_at_forwarding_limit());
     }
 }

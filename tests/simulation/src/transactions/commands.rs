@@ -7,14 +7,14 @@ use futures_util::future::LocalBoxFuture;
 use gyre_cluster::outcome::Outcome;
 use gyre_commands::rmw::{ExpiryChange, Rmw, RmwReply, STRING_BYTES_MAX, SetCondition};
 use gyre_commands::{CommandError, CommandResult, Environment, Keyspace, execute};
-use gyre_executor::{Attempt, KeyAccess, Transaction};
+use gyre_executor::{Attempt, AttemptHost, Transaction};
 use gyre_protocol::{MemoryBudget, OwnedArgs, Reply};
 use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis};
 
 use super::program::{integer_in, parse_command};
 
 /// The keys as the commands of one attempt see them.
-struct AttemptKeyspace<'a, H: KeyAccess> {
+struct AttemptKeyspace<'a, H: AttemptHost> {
     host: &'a H,
     attempt: &'a Attempt<H::AttemptState>,
     memory_budget: Arc<MemoryBudget>,
@@ -22,7 +22,7 @@ struct AttemptKeyspace<'a, H: KeyAccess> {
 
 /// Runs `transaction` in `attempt`. Any error aborts the transaction, because only the cluster can make a
 /// command of this workload fail.
-pub(super) async fn run_transaction<H: KeyAccess>(
+pub(super) async fn run_transaction<H: AttemptHost>(
     host: &H,
     attempt: &Attempt<H::AttemptState>,
     transaction: &Transaction,
@@ -48,7 +48,7 @@ pub(super) async fn run_transaction<H: KeyAccess>(
     Reply::Array(replies)
 }
 
-impl<H: KeyAccess> AttemptKeyspace<'_, H> {
+impl<H: AttemptHost> AttemptKeyspace<'_, H> {
     async fn run_script(&self, args: &OwnedArgs) -> CommandResult {
         let args = Vec::from_iter(args.from(1).map(|arg| str::from_utf8(arg).expect("arguments are text")));
         match args[..] {
@@ -85,7 +85,7 @@ pub(super) fn error_of(outcome: &Outcome) -> CommandError {
     }
 }
 
-impl<H: KeyAccess> Keyspace for AttemptKeyspace<'_, H> {
+impl<H: AttemptHost> Keyspace for AttemptKeyspace<'_, H> {
     async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         match self.attempt.read(self.host, KeyRef::new(db, key)).await {
             Outcome::Record(record) => Ok(record),
@@ -129,7 +129,7 @@ impl<H: KeyAccess> Keyspace for AttemptKeyspace<'_, H> {
     }
 }
 
-impl<H: KeyAccess> Environment for AttemptKeyspace<'_, H> {
+impl<H: AttemptHost> Environment for AttemptKeyspace<'_, H> {
     fn db(&self) -> u8 {
         0
     }

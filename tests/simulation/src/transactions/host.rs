@@ -19,8 +19,8 @@ use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::Now;
 use gyre_cluster::wire::Reader;
 use gyre_executor::{
-    Attempt, AwaitedTransactions, Commit, Destination, Executor, Host, KeyAccess, REMOTE_KEY_MARKER, Request,
-    Transaction, serve_remote_key, wire,
+    Attempt, AttemptHost, AwaitedTransactions, CommitRequest, Destination, Executor, Host, REMOTE_KEY_MARKER,
+    Request, Transaction, serve_remote_key, wire,
 };
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, Store};
@@ -195,7 +195,7 @@ impl SimHost {
     }
 }
 
-impl KeyAccess for SimHost {
+impl AttemptHost for SimHost {
     type AttemptState = Executed;
 
     fn time(&self) -> Now {
@@ -270,8 +270,9 @@ impl Host for SimHost {
     }
 
     /// Returns no receipt, because the shell passes it directly to the receipt checker.
-    async fn commit(&self, commit: Commit) -> (Outcome, Option<Receipt>) {
-        let (Commit { parts, levels, has_fresh_reads, retry_id }, started_at) = (commit, self.time().mono.0);
+    async fn commit(&self, commit: CommitRequest) -> (Outcome, Option<Receipt>) {
+        let (CommitRequest { parts, levels, has_fresh_reads, retry_id }, started_at) =
+            (commit, self.time().mono.0);
         let outcome = self.execute(move |core, shell, now, tag| {
             let _ = shell.store.persist_clock(shell.hlc.latest());
             let written = parts.iter().filter(|part| !part.rows.is_absent());

@@ -1,4 +1,4 @@
-//! Runs a single-key command outside a transaction, according to the executor's [`Plan`].
+//! Runs a single-key command outside a transaction, according to the executor's [`ExecutionPlan`].
 
 use gyre_cluster::message::Levels;
 use gyre_cluster::outcome::Outcome;
@@ -6,7 +6,7 @@ use gyre_commands::rmw::{RmwReply, STRING_BYTES_MAX, key_view};
 use gyre_commands::spec::KeyEvents;
 use gyre_commands::value::value_reply;
 use gyre_commands::{CommandSpec, Flags, KeyEnv, KeyOp};
-use gyre_executor::{Host, KeyAccess, Plan, RmwChain, RmwStep};
+use gyre_executor::{AttemptHost, ExecutionPlan, Host, RmwChain, RmwStep};
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, UnixMillis, Version};
 
@@ -14,15 +14,17 @@ use super::commands::error_of;
 use super::host::SimHost;
 use super::program::parse_command;
 
-fn plan<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> Plan<'a> {
+fn plan<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> ExecutionPlan<'a> {
     let env = KeyEnv { now, string_bytes_max: STRING_BYTES_MAX };
-    Plan::of(command, args.args(), &env, KeyEvents::default()).expect("the arguments are valid")
+    ExecutionPlan::of(command, args.args(), &env, KeyEvents::default()).expect("the arguments are valid")
 }
 
 fn rmw_step<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> Option<RmwStep<'a>> {
     match plan(command, args, now) {
-        Plan::Operation(KeyOp::Rmw { rmw, .. }) => Some(RmwStep::Rmw(rmw)),
-        Plan::Collection if command.flags.contains(Flags::WRITE) => Some(RmwStep::Collection(args.args())),
+        ExecutionPlan::Operation(KeyOp::Rmw { rmw, .. }) => Some(RmwStep::Rmw(rmw)),
+        ExecutionPlan::Collection if command.flags.contains(Flags::WRITE) => {
+            Some(RmwStep::Collection(args.args()))
+        }
         _ => None,
     }
 }
@@ -48,7 +50,7 @@ pub(super) async fn run(
             }
         }
         submit(host.clone(), chain, key_hash).await
-    } else if let Plan::Operation(KeyOp::Write { value, expiry }) = plan(command, &args, now) {
+    } else if let ExecutionPlan::Operation(KeyOp::Write { value, expiry }) = plan(command, &args, now) {
         let (name, value) = (key.key.to_vec(), value.to_vec());
         host.execute(move |core, shell, now, tag| {
             shell.env.receipts.begin(tag, key_hash, now.mono.0);
