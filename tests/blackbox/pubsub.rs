@@ -459,6 +459,8 @@ fn an_overwritten_key_causes_one_expired_event_ahead_of_the_event_of_the_write()
         ("Kx", "INCR #", &["expired"]),
         ("Kx", "HSET # f v", &["expired"]),
         ("Kx$", "SET # v", &["set", "expired", "set"]),
+        // A transaction with SELECT runs on the client's node, which need not be the primary.
+        ("Kxh", "MULTI;SELECT 0;HSET # f v;EXEC", &["hset", "expired", "hset"]),
         ("Kxh", "WATCH other;MULTI;HSET # f v;EXEC", &["hset", "expired", "hset"]),
     ] {
         assert_eq!(client.run(&format!("CONFIG SET notify-keyspace-events {classes}")), Reply::ok());
