@@ -1,9 +1,11 @@
 //! Chooses how a command is replicated.
 
+use gyre_commands::rmw::{Rmw, SetCondition};
 use gyre_commands::spec::KeyEvents;
 use gyre_commands::stream::StreamReadRequest;
 use gyre_commands::{CommandError, CommandSpec, Flags, Handler, KeyEnv, KeyOp, Traits};
 use gyre_protocol::Args;
+use gyre_storage::parse_integer;
 
 /// How a command outside `MULTI` runs.
 pub enum ExecutionPlan<'a> {
@@ -31,7 +33,10 @@ impl<'a> ExecutionPlan<'a> {
     ) -> Result<ExecutionPlan<'a>, CommandError> {
         let has_events = command.enabled_events(enabled).is_some();
         Ok(match command.handler {
-            Handler::Key(operation) if !has_events => ExecutionPlan::Operation(operation(args, env)?),
+            Handler::Key(operation) if !has_events => match operation(args, env)? {
+                KeyOp::Rmw { rmw, .. } if conditionally_resets_counter(&rmw) => ExecutionPlan::Transaction,
+                operation => ExecutionPlan::Operation(operation),
+            },
             Handler::EachKey(operation) if !has_events && args.len() == 2 => {
                 ExecutionPlan::Operation(operation())
             }
@@ -41,6 +46,20 @@ impl<'a> ExecutionPlan<'a> {
             }
             _ => ExecutionPlan::Handler,
         })
+    }
+}
+
+/// Whether `rmw` replaces a key's value by a number, in a way that depends on the old value. Other clients may be
+/// incrementing such a key.
+///
+/// A compare-and-set that is interrupted can leave its row on a single replica. Counter cells do not supersede
+/// that row, so when it reached the other replicas, it would discard the increments that they have acknowledged
+/// since. A transaction's rows are applied only after a majority has prepared them.
+fn conditionally_resets_counter(rmw: &Rmw<'_>) -> bool {
+    match rmw {
+        Rmw::Set { condition: SetCondition::Nx, value, .. } => parse_integer(value).is_some(),
+        Rmw::AddFloat { .. } => true,
+        _ => false,
     }
 }
 
@@ -62,4 +81,31 @@ fn may_block(command: &CommandSpec, args: Args<'_>) -> bool {
     };
     command.flags.contains(Flags::BLOCKING)
         && (!command.flags.contains(Flags::READONLY) || has_block_option())
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_commands::table;
+    use gyre_protocol::OwnedArgs;
+    use gyre_storage::UnixMillis;
+
+    use super::*;
+
+    fn is_transaction(line: &str) -> bool {
+        let args = OwnedArgs::from_slices(Vec::from_iter(line.split(' ').map(str::as_bytes)).into_iter());
+        let env = KeyEnv { now: UnixMillis(1), string_bytes_max: 100 };
+        let plan =
+            ExecutionPlan::of(table::resolve(args.args()).unwrap(), args.args(), &env, KeyEvents::default());
+        matches!(plan.unwrap(), ExecutionPlan::Transaction)
+    }
+
+    #[test]
+    fn a_conditional_reset_of_a_counter_runs_as_a_transaction() {
+        for line in ["SETNX k 0", "SET k -5 NX EX 60", "MSETNX k 0", "INCRBYFLOAT k 1"] {
+            assert!(is_transaction(line), "{line}");
+        }
+        for line in ["SET k token NX", "SET k 0", "SET k 0 XX", "INCR k"] {
+            assert!(!is_transaction(line), "{line}");
+        }
+    }
 }

@@ -53,7 +53,8 @@ fn pipelined_scripts_run_in_order_even_if_they_declare_different_keys() {
 fn a_pipeline_has_the_same_replies_as_its_commands_one_at_a_time() {
     let cluster = Cluster::start(3);
     let lines = repeat(
-        "SET l# 1 NX|DEL l#|DEL l#|HSET h# f 1|EXPIRE h# 900|HINCRBY h# f 2|PERSIST h#|INCR h#|EXPIRE h# 900 XX|\
+        "SET l# 1 NX|DEL l#|\
+         SET l# x NX|DEL l#|DEL l#|HSET h# f 1|EXPIRE h# 900|HINCRBY h# f 2|PERSIST h#|INCR h#|EXPIRE h# 900 XX|\
          MULTI|INCR n|LPUSH n x|EXEC|INCR n|MSET n # l# 2|MGET n l#|HDEL h# f|EXPIRE h# 900|EXISTS h# l#",
         30,
     );

@@ -83,6 +83,8 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
 fn exactly_one_concurrent_set_nx_succeeds() {
     const KEYS: usize = 40;
     let cluster = Cluster::start(3);
+    // With a numeric token, the command runs as a transaction, and otherwise as a compare-and-set.
+    let token = |client: usize| if client < 2 { client.to_string() } else { format!("client-{client}") };
     let acquired_keys: Vec<Vec<usize>> = thread::scope(|scope| {
         let clients = cluster.clients().into_iter().chain(cluster.clients());
         let threads: Vec<_> = clients
@@ -90,7 +92,7 @@ fn exactly_one_concurrent_set_nx_succeeds() {
             .map(|(client_number, mut client)| {
                 scope.spawn(move || {
                     let try_acquire = |key: &usize| {
-                        client.run(&format!("SET lock:{key} {client_number} NX")) == Reply::ok()
+                        client.run(&format!("SET lock:{key} {} NX", token(client_number))) == Reply::ok()
                     };
                     (0..KEYS).filter(try_acquire).collect()
                 })
@@ -103,7 +105,7 @@ fn exactly_one_concurrent_set_nx_succeeds() {
         let winning_clients: Vec<usize> =
             (0..6).filter(|client_number| acquired_keys[*client_number].contains(&key)).collect();
         assert_eq!(winning_clients.len(), 1, "lock:{key} was acquired by the clients {winning_clients:?}");
-        assert_eq!(client.run(&format!("GET lock:{key}")), Reply::bulk(&winning_clients[0].to_string()));
+        assert_eq!(client.run(&format!("GET lock:{key}")), Reply::bulk(&token(winning_clients[0])));
     }
 }
 

@@ -98,7 +98,9 @@ impl Lock {
     /// Tries once to acquire the lock, and releases it if that succeeds. Returns the connection, or `None` if
     /// it is no longer usable.
     fn acquire_and_release(&self, mut connection: Client, client_id: u64) -> Option<Client> {
-        match connection.try_run(&format!("SET lock {client_id} NX PX {LOCK_TTL_MS}")) {
+        // With a numeric token, the command runs as a transaction, and otherwise as a compare-and-set.
+        let prefix = if client_id.is_multiple_of(3) { "" } else { "client-" };
+        match connection.try_run(&format!("SET lock {prefix}{client_id} NX PX {LOCK_TTL_MS}")) {
             Ok(Reply::Null) => {
                 thread::sleep(Duration::from_millis(2));
                 return Some(connection);
