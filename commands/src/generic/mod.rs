@@ -24,13 +24,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write").key_specs(&[keys(1, -1, 1, "RM delete")]).events('g', |log| log.replaced("del"))
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
         .arguments("key...").since("1.0.0")
-        .complexity("O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction")
+        .complexity("O(1) for one key, whatever it holds; O(K log K) for K keys, which are deleted in one transaction")
         .summary("Replace keys with tombstones, atomically, and report how many of them existed"),
     Group::Generic.command("unlink", -2, Handler::EachKey(|| KeyOp::rmw(Rmw::Delete)))
         .flags("write fast").key_specs(&[keys(1, -1, 1, "RM delete")]).events('g', |log| log.replaced("del"))
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
         .arguments("key...").since("4.0.0")
-        .complexity("O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction")
+        .complexity("O(1) for one key, whatever it holds; O(K log K) for K keys, which are deleted in one transaction")
         .summary("Same as DEL; in Gyre, both commands free the space later, in the background"),
     Group::Generic.command("exists", -2, Handler::EachKey(|| KeyOp::read_metadata(count_existing)))
         .flags("readonly fast").key_specs(&[keys(1, -1, 1, "RO")])

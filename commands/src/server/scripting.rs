@@ -9,37 +9,37 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("noscript stale skip_monitor no_mandatory_keys movablekeys")
         .key_specs(&[counted_keys(2, "RW access update")]).with(Traits::BARRIER)
         .arguments("script numkeys [key...] [arg...]").since("2.6.0")
-        .complexity("The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries")
+        .complexity("The cost of the script and its commands, plus O(K log K) for K keys; conflicts cause retries")
         .summary("Run Lua source code as one transaction, which may access keys in any slots"),
     Group::Scripting.command("evalsha", -3, Handler::Server(ServerCommand::Evalsha))
         .flags("noscript stale skip_monitor no_mandatory_keys movablekeys")
         .key_specs(&[counted_keys(2, "RW access update")]).with(Traits::BARRIER)
         .arguments("sha1 numkeys [key...] [arg...]").since("2.6.0")
-        .complexity("The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries")
+        .complexity("The cost of the script and its commands, plus O(K log K) for K keys; conflicts cause retries")
         .summary("Like EVAL, but identify the script by its SHA-1; the script must have been sent earlier with SCRIPT LOAD or EVAL"),
     Group::Scripting.command("eval_ro", -3, Handler::Server(ServerCommand::EvalRo))
         .flags("readonly noscript stale skip_monitor no_mandatory_keys movablekeys")
         .key_specs(&[counted_keys(2, "RO access")]).with(Traits::BARRIER)
         .arguments("script numkeys [key...] [arg...]").since("7.0.0")
-        .complexity("The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries")
+        .complexity("The cost of the script and its commands, plus O(K log K) for K keys; conflicts cause retries")
         .summary("Like EVAL, but reject any write that the script attempts"),
     Group::Scripting.command("evalsha_ro", -3, Handler::Server(ServerCommand::EvalshaRo))
         .flags("readonly noscript stale skip_monitor no_mandatory_keys movablekeys")
         .key_specs(&[counted_keys(2, "RO access")]).with(Traits::BARRIER)
         .arguments("sha1 numkeys [key...] [arg...]").since("7.0.0")
-        .complexity("The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries")
+        .complexity("The cost of the script and its commands, plus O(K log K) for K keys; conflicts cause retries")
         .summary("Like EVALSHA, but reject any write that the script attempts"),
     Group::Scripting.command("fcall", -3, Handler::Server(ServerCommand::Fcall))
         .flags("noscript stale skip_monitor no_mandatory_keys movablekeys")
         .key_specs(&[counted_keys(2, "RW access update")]).with(Traits::BARRIER)
         .arguments("function numkeys [key...] [arg...]").since("7.0.0")
-        .complexity("The cost of the function and its commands, plus O(K^2) for K keys; conflicts cause retries")
+        .complexity("The cost of the function and its commands, plus O(K log K) for K keys; conflicts cause retries")
         .summary("Run a Lua function from a loaded library as one transaction, which may access keys in any slots"),
     Group::Scripting.command("fcall_ro", -3, Handler::Server(ServerCommand::FcallRo))
         .flags("readonly noscript stale skip_monitor no_mandatory_keys movablekeys")
         .key_specs(&[counted_keys(2, "RO access")]).with(Traits::BARRIER)
         .arguments("function numkeys [key...] [arg...]").since("7.0.0")
-        .complexity("The cost of the function and its commands, plus O(K^2) for K keys; conflicts cause retries")
+        .complexity("The cost of the function and its commands, plus O(K log K) for K keys; conflicts cause retries")
         .summary("Like FCALL, but only for functions that have the no-writes flag"),
     Group::Scripting.container("function").since("7.0.0")
         .summary("Manage the Lua libraries that FCALL uses"),

@@ -13,7 +13,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Transactions.command("exec", 1, Handler::Server(ServerCommand::Exec))
         .flags("noscript loading stale skip_slowlog").with(Traits::SKIPS_MULTI_QUEUE)
         .since("1.2.0")
-        .complexity("The cost of the queued commands, plus O(K^2) for K keys; conflicts cause retries")
+        .complexity("The cost of the queued commands, plus O(K log K) for K keys; conflicts cause retries")
         .summary("Commit the queued commands atomically, even if their keys are on different nodes"),
     Group::Transactions.command("discard", 1, Handler::Server(ServerCommand::Discard))
         .flags("noscript loading stale fast allow_busy").with(Traits::SKIPS_MULTI_QUEUE)

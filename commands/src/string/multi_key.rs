@@ -26,13 +26,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .events('$', |log| log.strings_set(false))
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .arguments("data:(key value)...").since("1.0.1")
-        .complexity("O(K^2) for K keys, which are written in one transaction")
+        .complexity("O(K log K) for K keys, which are written in one transaction")
         .summary("Write several strings in one transaction, even if they are on different nodes"),
     Group::String.command("msetnx", -3, Handler::Keys(|cx, args| Box::pin(msetnx(cx, args))))
         .flags("write denyoom").key_specs(&[keys(1, -1, 2, "OW insert")]).with(Traits::MULTI_STEP)
         .events('$', |log| log.strings_set(false))
         .arguments("data:(key value)...").since("1.0.1")
-        .complexity("O(K^2) for K keys, which are written in one transaction")
+        .complexity("O(K log K) for K keys, which are written in one transaction")
         .summary("Like MSET, but write nothing if any of the keys already exists"),
 ];
 
