@@ -66,6 +66,12 @@ impl Session {
                 self.dispatch_large(request, &parser, tick);
                 continue;
             }
+            // A barrier, such as `ACL SETUSER`, `CONFIG SET` or `SUBSCRIBE`, may change the permissions and
+            // limits that apply to the next request, so that request is not even parsed yet.
+            if !buffer.is_empty() && self.pipeline.has_barrier() {
+                self.waiting_for = Some(WaitingFor::Commands);
+                break;
+            }
             let parsed = match self.parsed_request_bytes.take() {
                 Some(consumed) => Ok(Parsed::Request { consumed }),
                 None => parser.parse(&buffer, &self.request_limits(tick.config)),
@@ -152,6 +158,7 @@ impl Session {
 
     /// Starts one request or replies to it at once, unless it must wait.
     pub(super) fn dispatch(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
+        debug_assert!(!self.pipeline.has_barrier() && !self.is_changing_subscriptions);
         let command = match table::resolve(args) {
             Ok(command) => command,
             Err(_) if is_http_keyword(args.arg(0)) => {
@@ -168,9 +175,6 @@ impl Session {
         };
         if let Some(error) = self.admission_error(command, args, tick) {
             return self.reject_command(command, &error);
-        }
-        if self.is_changing_subscriptions {
-            return Dispatch::MustWait;
         }
         if self.settings.resp == Resp::Two
             && self.settings.is_subscriber()
@@ -213,7 +217,6 @@ impl Session {
                 Some(ServerCommand::Spublish) => self.publish(command, args, SubscriptionKind::Shard, tick),
                 _ => self.start_handler(command, args, tick),
             },
-            Err(_) if self.pipeline.has_barrier() => Dispatch::MustWait,
             Err(error) => self.reply_now(command, &error.into(), tick),
         }
     }
@@ -270,10 +273,8 @@ impl Session {
     /// A command that affects only its connection need not wait for single-key commands, which use a copy of
     /// the settings. But it waits for a transaction, which reads and may change the settings as it runs.
     fn may_run_immediately(&self, command: &CommandSpec) -> bool {
-        if command.is(ServerCommand::Multi) {
-            return !self.pipeline.has_barrier();
-        }
-        self.pipeline.may_start(0, if command.is_connection_local() { Access::Read } else { Access::Barrier })
+        let access = if command.is_connection_local() { Access::Read } else { Access::Barrier };
+        command.is(ServerCommand::Multi) || self.pipeline.may_start(0, access)
     }
 
     /// Rejects a known command that this client may not run now.

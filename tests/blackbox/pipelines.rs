@@ -1,5 +1,5 @@
 //! A client that sends very long pipelines or reads slowly receives every reply, and the server's memory use
-//! stays bounded.
+//! stays bounded. Each command is checked against the state that the earlier commands have left.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -249,4 +249,39 @@ fn clients_wait_instead_of_failing_when_they_exceed_the_limit_of_operations() {
     for client in &mut clients {
         (0..DEPTH).for_each(|_| assert_eq!(client.receive().unwrap(), Reply::ok()));
     }
+}
+
+/// Sends the commands in `lines`, which are separated by semicolons, at once. Returns the last reply.
+fn last_reply(client: &mut Client, lines: &str) -> Reply {
+    client.pipeline(&Vec::from_iter(lines.split(';').map(String::from))).pop().unwrap()
+}
+
+#[test]
+fn a_change_of_permissions_applies_to_the_next_pipelined_command() {
+    let cluster = Cluster::start(1);
+    let client = &mut cluster.client(0);
+    assert_eq!(last_reply(client, "ACL SETUSER app on >p ~* +@all; AUTH app p"), Reply::ok());
+    for (revoke, grant) in [
+        ("ACL SETUSER app -set", "ACL SETUSER app +set"),
+        ("ACL SETUSER app resetkeys", "ACL SETUSER app allkeys"),
+        ("MULTI; ACL SETUSER app -set; EXEC", "MULTI; ACL SETUSER app +set; EXEC"),
+        ("ACL SETUSER app -set", "MULTI; AUTH default p; EXEC"),
+        ("AUTH app p", "HELLO 2 AUTH default p"),
+    ] {
+        let rejection = last_reply(client, &format!("{revoke}; SET k v"));
+        assert!(rejection.error().starts_with("NOPERM"), "{revoke}: {rejection:?}");
+        assert_eq!(last_reply(client, &format!("{grant}; SET k v")), Reply::ok(), "{grant}");
+    }
+    client.send_raw(b"AUTH app p\r\nACL DELUSER app\r\nDEL k\r\n").unwrap();
+    assert_eq!([client.receive().unwrap(), client.receive().unwrap()], [Reply::ok(), Reply::Integer(1)]);
+    assert!(client.receive().is_err());
+    assert_eq!(cluster.client(0).run("GET k"), Reply::bulk("v"));
+}
+
+#[test]
+fn a_change_of_the_request_size_limit_applies_to_the_next_pipelined_command() {
+    let cluster = Cluster::start_with(1, &["--proto-max-bulk-len", "1mb"]);
+    let client = &mut cluster.client(0);
+    let lines = format!("CONFIG SET proto-max-bulk-len 4mb; SET k {}", "v".repeat(2 << 20));
+    assert_eq!(last_reply(client, &lines), Reply::ok());
 }
