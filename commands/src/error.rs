@@ -127,7 +127,7 @@ pub enum Failure {
     )]
     BlockedByIntent,
     /// The node has reached its limit of operations in flight. Nothing was sent.
-    #[error("ERR too many operations in flight, try again")]
+    #[error("OVERLOADED too many operations in flight, try again")]
     Overloaded,
 }
 
@@ -175,8 +175,8 @@ impl ErrorCode {
             ("NOAUTH", _) => ErrorCode::NoAuth,
             ("NOPERM", _) => ErrorCode::NoPerm,
             ("WRONGPASS", _) => ErrorCode::WrongPass,
-            // These errors share one code on the wire, so only their messages identify them.
-            ("ERR", _) if message == Failure::Overloaded.to_string() => ErrorCode::Overloaded,
+            ("OVERLOADED", _) => ErrorCode::Overloaded,
+            // Redis gives these errors the same code, so only their messages identify them.
             ("ERR", _) if number_errors.iter().any(|error| message == error.to_string()) => {
                 ErrorCode::NotANumber
             }

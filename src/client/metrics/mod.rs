@@ -46,6 +46,7 @@ const SERVER_ERROR_CODES: &[&str] = &[
     "NOSCRIPT",
     "NOTBUSY",
     "OOM",
+    "OVERLOADED",
     "TIMEOUT",
     "UNAVAILABLE",
     "UNBLOCKED",

@@ -269,12 +269,15 @@ pub(super) fn error_text(error: &ServerError) -> String {
 
 #[cfg(test)]
 mod tests {
+    use gyre_commands::error::Failure;
+
     use super::*;
 
     #[test]
     fn only_transient_errors_are_retried() {
         for (message, code, expected) in [
-            ("ERR too many operations in flight, try again", ErrorCode::Overloaded, false),
+            (&*Failure::Overloaded.to_string(), ErrorCode::Overloaded, false),
+            ("OVERLOADED with any message", ErrorCode::Overloaded, false),
             ("TIMEOUT needed 2 acknowledged 1", ErrorCode::Other, false),
             ("ERR unknown command 'try again'", ErrorCode::UnknownCommand, true),
             ("ERR value is not a valid float", ErrorCode::NotANumber, true),
