@@ -81,8 +81,8 @@ pub struct Worker {
 pub struct OutcomeFuture(oneshot::Receiver<(Outcome, Option<Receipt>)>);
 
 /// The outcome if the sending half of an [`OutcomeFuture`]'s channel is dropped, which happens only when the
-/// worker stops.
-const OUTCOME_IF_STOPPED: Outcome = Outcome::Failed(Failure::Overloaded);
+/// worker stops. The operation may already have taken effect.
+const OUTCOME_IF_STOPPED: Outcome = Outcome::Failed(Failure::Timeout { needed: 1, acked: 0 });
 
 impl OutcomeFuture {
     /// Waits for the outcome of a write, and for its receipt, which describes how far the write has been
