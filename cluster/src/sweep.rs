@@ -66,7 +66,7 @@ pub struct SweepStatus {
     pub lag_ms: u64,
 }
 
-/// The expiry sweeper of one node. See the [module](self).
+/// The expiry sweeper of one node. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Sweeper {
     interval: Duration,

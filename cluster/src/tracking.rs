@@ -82,7 +82,7 @@ pub struct WriteNotifications {
     pub is_up_to_date: bool,
 }
 
-/// The tracking table of one node. See the [module](self).
+/// The tracking table of one node. See the [module documentation](self).
 #[derive(Debug, Default)]
 pub struct TrackingTable {
     /// The tracked entries, keyed by [`KeyRef::hash64`] and client.

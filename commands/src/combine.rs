@@ -1,4 +1,5 @@
-//! Runs a [`Combiner`], and transfers only the parts of large remote collections that it reads.
+//! Runs the commands that combine collections, such as `SINTER`. If a large source is stored on other nodes,
+//! only the members that the command needs are fetched.
 
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{ElementId, ElementKind, Record};
@@ -22,7 +23,7 @@ use crate::value::collection_of;
 /// time. The extra members that it processes because of such repetitions are limited to this constant or to
 /// the total number of members in the distinct keys, whichever is greater.
 const REPEATED_MEMBERS_MAX: usize = 4 << 20;
-/// The maximum number of members that one [`PROBE`] looks up. Each takes 16 bytes.
+/// The maximum number of members that one [`PROBE`] looks up. The request holds a 16-byte ID per member.
 const PROBE_MEMBERS_MAX: usize = 16 << 10;
 
 /// Runs a command that reads several keys and may store its result in a destination key, such as
@@ -39,8 +40,8 @@ pub(crate) async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedA
         if !records.distinct_records().iter().any(Record::is_summary) {
             (command.run)(&Vec::from_iter(records.iter().map(|record| collection_of(record, cx))), &argv)?
         } else if !cx.is_in_transaction() {
-            // Run as a transaction, so that the executor moves the command to a node that stores the
-            // collection.
+            // At least one source is large and remote, so only its summary was read. Run as a transaction,
+            // which the executor moves to a node that stores such a source.
             return Ok(cx.run_as_transaction(args).await);
         } else if let [source] = sources {
             let reply = query_primary(cx, COMBINE, source, &Vec::from_iter(args.from(0))).await?;
@@ -72,7 +73,7 @@ async fn query_primary(
     single_result(cx.read_on_primary(key, &Rmw::Collection { commands }).await?)
 }
 
-/// A view with the type of `record`, and at most one element.
+/// Replaces `record` in the dry run. The view has the same type, and one dummy element if it is a collection.
 fn placeholder(cx: &impl Keyspace, record: &Record) -> KeyView {
     let Some(kind) = record.collection_kind(cx.now()) else { return collection_of(record, cx) };
     let mut view = collection_of(&Record::ABSENT, cx);
@@ -80,9 +81,10 @@ fn placeholder(cx: &impl Keyspace, record: &Record) -> KeyView {
     view
 }
 
-/// Returns views of the sets or sorted sets `keys`, and fetches the sources that the handler scans. The view
-/// of any other remote source reports its true length, but contains only the members that are also in the
-/// *outer* source: the smallest source of an intersection, or the first source of a difference.
+/// Returns views of the sets or sorted sets `keys`. Sources that the command iterates over are fetched in
+/// full. For a remote source in which it only looks up members, the view reports the true length, but contains
+/// only the members that are also in the *outer* source, which is
+/// the smallest source of an intersection, or the first source of a difference.
 async fn semi_join(
     cx: &impl Keyspace,
     scan: SourceScan,
@@ -92,7 +94,7 @@ async fn semi_join(
 ) -> Result<Vec<KeyView>, CommandError> {
     let kind_of = |record: &Record| record.collection_kind(cx.now()).unwrap_or(ElementKind::Set);
     let len = |record: &Record| member_count(cx, record);
-    let whole = async |key: &[u8], record: &Record| {
+    let full_view = async |key: &[u8], record: &Record| {
         let record = if record.is_summary() { &cx.read(cx.db(), key).await? } else { record };
         Ok::<_, CommandError>(collection_of(record, cx))
     };
@@ -104,14 +106,14 @@ async fn semi_join(
         SourceScan::All | SourceScan::FirstAndSmaller => sources().next(),
     };
     let (outer_key, outer_record) = outer.expect("one of the sources is a summary");
-    let (outer, mut views) = (whole(outer_key, outer_record).await?, Vec::with_capacity(keys.len()));
+    let (outer, mut views) = (full_view(outer_key, outer_record).await?, Vec::with_capacity(keys.len()));
     for (key, record) in sources() {
         if !record.is_summary()
             || scan == SourceScan::All
             || key == outer_key
             || len(record) < len(outer_record)
         {
-            views.push(whole(key, record).await?);
+            views.push(full_view(key, record).await?);
             continue;
         }
         let mut view = collection_of(record, cx);

@@ -1,7 +1,7 @@
 //! Chooses how a command is replicated.
 
 use gyre_commands::rmw::{Rmw, SetCondition};
-use gyre_commands::spec::KeyEvents;
+use gyre_commands::spec::NotificationFlags;
 use gyre_commands::stream::StreamReadRequest;
 use gyre_commands::{CommandError, CommandSpec, Flags, Handler, KeyEnv, KeyOp, Traits};
 use gyre_protocol::Args;
@@ -29,7 +29,7 @@ impl<'a> ExecutionPlan<'a> {
         command: &CommandSpec,
         args: Args<'a>,
         env: &KeyEnv,
-        enabled: KeyEvents,
+        enabled: NotificationFlags,
     ) -> Result<ExecutionPlan<'a>, CommandError> {
         let has_events = command.enabled_events(enabled).is_some();
         Ok(match command.handler {
@@ -66,7 +66,7 @@ fn conditionally_resets_counter(rmw: &Rmw<'_>) -> bool {
 /// Whether `command` with `args` must run as a transaction: it is a script, accesses several keys, consists
 /// of several steps, or can cause one of the `enabled` keyspace events. For a blocking command, the result
 /// applies to each attempt, which accesses one key at a time however many keys the command names.
-pub fn needs_transaction(command: &CommandSpec, args: Args<'_>, enabled: KeyEvents) -> bool {
+pub fn needs_transaction(command: &CommandSpec, args: Args<'_>, enabled: NotificationFlags) -> bool {
     command.runs_script()
         || command.has(Traits::MULTI_STEP)
         || command.is_data_command() && !may_block(command, args) && command.keys(args).nth(1).is_some()
@@ -94,8 +94,12 @@ mod tests {
     fn is_transaction(line: &str) -> bool {
         let args = OwnedArgs::from_slices(Vec::from_iter(line.split(' ').map(str::as_bytes)).into_iter());
         let env = KeyEnv { now: UnixMillis(1), string_bytes_max: 100 };
-        let plan =
-            ExecutionPlan::of(table::resolve(args.args()).unwrap(), args.args(), &env, KeyEvents::default());
+        let plan = ExecutionPlan::of(
+            table::resolve(args.args()).unwrap(),
+            args.args(),
+            &env,
+            NotificationFlags::default(),
+        );
         matches!(plan.unwrap(), ExecutionPlan::Transaction)
     }
 

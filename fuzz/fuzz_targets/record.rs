@@ -11,21 +11,21 @@ use gyre_storage::{KeyRef, Record};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let (mut key, key_ref) = (Key::default(), KeyRef::new(0, KEY));
+    let (mut state, key) = (Key::default(), KeyRef::new(0, KEY));
     for bytes in parts(input) {
         match Message::decode(bytes) {
             Ok(Message::Apply { row, .. } | Message::Cas { row, .. }) => {
-                black_box(key.0.covers(&row));
-                key.0.add(&row);
+                black_box(state.0.covers(&row));
+                state.0.add(&row);
             }
             Ok(Message::Found { record, .. } | Message::MergeRows { record, .. }) => {
-                black_box(record.rows_missing_in(&key.0, key_ref).count());
-                record.for_each_row(key_ref, |row| drop(black_box(Record::from_row(row))));
-                key.0 = key.0.merge(&record);
+                black_box(record.rows_missing_in(&state.0, key).count());
+                record.for_each_row(key, |row| drop(black_box(Record::from_row(row))));
+                state.0 = state.0.merge(&record);
             }
-            Ok(Message::Rmw { rmw, .. }) => drop(key.apply_rmw(&rmw)),
+            Ok(Message::Rmw { rmw, .. }) => drop(state.apply_rmw(&rmw)),
             _ => break,
         }
     }
-    key.exercise_read_paths();
+    state.exercise_read_paths();
 });

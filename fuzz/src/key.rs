@@ -39,7 +39,7 @@ impl Key {
         // The new row's timestamp. For a sibling write, it is also the event number that identifies the write
         // in the dotted version vector.
         let timestamp = newest_version_in_context(rmw, &self.0).ok()?.hlc.0.checked_add(1)?;
-        let effect = if rmw.has_context() {
+        let effect = if rmw.has_causal_context() {
             apply_in_context(rmw, &self.0, NOW, Dot { event: timestamp, actor: ACTOR }).ok()?
         } else {
             apply(rmw, &self.0, NOW, ACTOR).ok()?

@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use crate::client::shared::SharedState;
 use crate::client::state::CommandContext;
 use crate::client::{channels, rpc};
-use crate::config::KeyEvents;
+use crate::config::NotificationFlags;
 use crate::worker::Worker;
 use crate::worker::disk::blocking;
 
@@ -167,7 +167,11 @@ async fn notify(cx: &CommandContext, spec: &EventSpec, args: Args<'_>, mut keys:
 
 /// The channel and payload of each message that announces `event`. The letters `K` and `E` of
 /// `notify-keyspace-events` enable the keyspace channel and the keyevent channel, respectively.
-fn event_messages(enabled: KeyEvents, (db, key): (u8, &[u8]), event: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn event_messages(
+    enabled: NotificationFlags,
+    (db, key): (u8, &[u8]),
+    event: &str,
+) -> Vec<(Vec<u8>, Vec<u8>)> {
     let keyspace_channel = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
     let keyevent_channel = format!("__keyevent@{db}__:{event}").into_bytes();
     let messages = [('K', keyspace_channel, event.as_bytes()), ('E', keyevent_channel, key)].into_iter();
@@ -330,7 +334,10 @@ mod tests {
             ("ZADD k XX INCR 1 a", &first_value, &second_value, "z:zincr "),
         ] {
             let args: OwnedArgs = line.split(' ').collect();
-            let spec = resolve(args.args()).unwrap().enabled_events(KeyEvents::parse("AE").unwrap()).unwrap();
+            let spec = resolve(args.args())
+                .unwrap()
+                .enabled_events(NotificationFlags::parse("AE").unwrap())
+                .unwrap();
             let keys = [KeyTransition {
                 count_before: None,
                 count_after: None,

@@ -40,7 +40,7 @@ use gyre_storage::FsyncPolicy;
 
 pub use addresses::Addresses;
 pub use error::ConfigError;
-pub use gyre_commands::spec::KeyEvents;
+pub use gyre_commands::spec::NotificationFlags;
 pub use rules::{peer_bind, protected_mode_denies};
 pub use value::{ClientMode, LogFormat, LogLevel, OutputLimit, OutputLimits, SecretString, TlsClientAuth};
 
@@ -163,7 +163,7 @@ pub struct Config {
     /// Maximum number of client-side cache entries that this node tracks.
     pub tracking_table_max_keys: usize,
     /// The keyspace notifications to publish.
-    pub notify_keyspace_events: KeyEvents,
+    pub notify_keyspace_events: NotificationFlags,
     /// Minimum time for which a tombstone is kept. Even after that time, tombstone GC removes it only once
     /// all replicas have confirmed that they have it. `None` unless set explicitly; see
     /// [`Config::tombstone_grace_seconds()`].
@@ -284,7 +284,7 @@ impl Default for Config {
             ttl_sweep_interval_seconds: SWEEP_INTERVAL_DEFAULT.as_secs(),
             tracking_staleness_ms: u64::try_from(STALENESS_DEFAULT.as_millis()).unwrap_or(u64::MAX),
             tracking_table_max_keys: 1_000_000,
-            notify_keyspace_events: KeyEvents::default(),
+            notify_keyspace_events: NotificationFlags::default(),
             tombstone_grace_seconds: None,
             phi_threshold: 8.0,
             gossip_interval_ms: 1_000,

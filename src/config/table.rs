@@ -13,7 +13,7 @@ use super::memory::MEMORY_BYTES_MIN;
 pub use super::setting::Setting;
 use super::setting::SettingScope;
 use super::value::{ClientMode, LogFormat, LogLevel, SecretString, TlsClientAuth, endpoint, size, yes_no};
-use super::{Addresses, Config, KeyEvents, PEER_PORT_OFFSET};
+use super::{Addresses, Config, NotificationFlags, PEER_PORT_OFFSET};
 
 /// Looks up a setting by name, ignoring case.
 pub fn find(name: &str) -> Option<&'static Setting> {
@@ -196,7 +196,7 @@ pub static SETTINGS: &[Setting] = &[
         "Maximum number of client-side cache entries that this node tracks", tracking_table_max_keys, show,
         |text| integer_in_range(text, 1, 1_000_000_000)),
     plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnKE" Cluster,
-        "Keyspace notifications to publish, given as Redis's flag letters", notify_keyspace_events, show, KeyEvents::parse),
+        "Keyspace notifications to publish, given as Redis's flag letters", notify_keyspace_events, show, NotificationFlags::parse),
     plain!("hint-window" "SECONDS" "a number of seconds" Node,
         "How long a node may be down before other nodes stop storing hints (markers for writes that it \
          missed) for it; capped at half of tombstone-grace",

@@ -28,7 +28,7 @@ impl Worker {
     pub(super) async fn run_tick_loop(self: Rc<Self>) {
         loop {
             self.tick_wakeup.notified().await;
-            // The iteration may already have been ended early by `end_tick_at_rmw_limit`.
+            // The iteration may already have been ended early by `end_tick_if_rmw_limit_reached`.
             if self.is_tick_end_scheduled.get() {
                 self.end_tick();
             }
@@ -44,7 +44,7 @@ impl Worker {
 
     /// Ends the current iteration early if it has started many read-modify-writes, so that peers can work on
     /// them while this worker reads the remaining input.
-    pub fn end_tick_at_rmw_limit(self: &Rc<Self>) {
+    pub fn end_tick_if_rmw_limit_reached(self: &Rc<Self>) {
         if self.state.borrow().shell.should_end_tick_early() {
             self.end_tick();
         }

@@ -200,7 +200,7 @@ fn a_select_in_an_aborted_run_of_a_transaction_has_no_effect() {
 }
 
 #[test]
-fn a_client_that_loses_access_to_its_database_during_an_exec_can_no_longer_use_that_database() {
+fn revoking_select_during_an_exec_ends_access_to_the_selected_database() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     // A transaction without `SELECT` runs on the primary of the key `first`, so at least two of the three

@@ -196,7 +196,7 @@ fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
     cluster.nodes[2].restart();
     cluster.nodes[2].wait_for_log("DOWN FOR LONGER THAN tombstone-grace");
     cluster.wait_until_ready();
-    cluster.nodes[0].wait_for_log("must rejoin empty");
+    cluster.nodes[0].wait_for_log("must rejoin with an empty store");
     let old_stores = std::fs::read_dir(cluster.nodes[2].store_dir().parent().unwrap()).unwrap();
     let old_stores = old_stores
         .filter(|entry| entry.as_ref().unwrap().file_name().to_string_lossy().starts_with("store.expired-"));

@@ -1,4 +1,7 @@
 //! Store maintenance: counts keys, salvages corrupt files, and reclaims space on a full disk.
+//!
+//! Each periodic task returns the time of its next run. A task that has started a job returns `NEVER`, and is
+//! scheduled again when the job completes.
 
 use std::time::Duration;
 

@@ -279,13 +279,13 @@ impl<'a> Context<'a> {
         self.env.is_alive(node) && self.shell.send(node, message)
     }
 
-    /// Schedules a call of [`on_slow`](super::operation::Operation::on_slow) in a few milliseconds, so that a
+    /// Schedules a call of [`on_timer`](super::operation::Operation::on_timer) in a few milliseconds, so that a
     /// waiting operation can check its state again.
     pub(crate) fn poll_soon(&mut self) {
         self.env.timers.polls.push_back((self.now.mono, self.op));
     }
 
-    /// Schedules a call of [`on_slow`](super::operation::Operation::on_slow), with a delay equal to the 99th
+    /// Schedules a call of [`on_timer`](super::operation::Operation::on_timer), with a delay equal to the 99th
     /// percentile of recent reply latencies.
     pub(crate) fn schedule_hedge(&mut self) {
         let micros = self.env.latency.p99().unwrap_or(HEDGE_DELAY_US_DEFAULT);

@@ -11,9 +11,12 @@ use crate::ring::PREFERENCE_LIST_LEN_MAX;
 /// A request for a key's lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockRequest {
-    /// The request's rank: a lower rank means a higher priority. Transactions come first, oldest first.
-    /// Single-key read-modify-writes (RMWs) follow, ordered by their primary's index in the key's preference
-    /// list. The rank is represented as a [`Version`], whose `node` field is the RMW's primary or the
+    /// The request's rank: a lower rank means a higher priority. It decides only whether a request may wait;
+    /// waiters get the lock in FIFO order. Older transactions outrank younger ones, and all transactions
+    /// outrank single-key read-modify-writes (RMWs). If two nodes both act as a key's primary, the RMW of the
+    /// one that is earlier in the preference list has priority.
+    ///
+    /// The rank is represented as a [`Version`], whose `node` field is the RMW's primary or the
     /// transaction's coordinator.
     pub rank: Version,
     pub wait_policy: WaitPolicy,
@@ -39,8 +42,8 @@ pub enum WaitPolicy {
     BehindLowerPriority,
     /// Like `BehindLowerPriority`, but the request may also wait if the holder and all waiters come from the
     /// same node as the request itself. Only a transaction uses this policy. The transaction's coordinator
-    /// locked the same keys locally before sending the request, so that coordinator's earlier operations on
-    /// those keys have already been decided, and are about to release the lock.
+    /// locked the same keys locally before sending the request. Its earlier operations on those keys have
+    /// therefore been decided, and are about to release the lock.
     BehindLowerPriorityOrSameNode,
 }
 

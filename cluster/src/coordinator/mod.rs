@@ -335,7 +335,7 @@ impl Coordinator {
     pub fn tick(&mut self, shell: &mut dyn Shell, now: Now) {
         while let Some((op, timer_kind)) = self.pop_due_timer(now) {
             match timer_kind {
-                TimerKind::HedgeOrPoll => self.drive(shell, now, op, |operation, cx| operation.on_slow(cx)),
+                TimerKind::HedgeOrPoll => self.drive(shell, now, op, |operation, cx| operation.on_timer(cx)),
                 TimerKind::Deadline => self.drive(shell, now, op, |operation, cx| operation.on_deadline(cx)),
             }
         }

@@ -55,7 +55,7 @@ pub(crate) trait Operation {
 
     /// Called when a timer other than the deadline fires: either the replicas that were contacted first are
     /// taking longer than usual to reply, or the operation has asked to [poll](Context::poll_soon) again.
-    fn on_slow(&mut self, _: &mut Context<'_>) -> Action {
+    fn on_timer(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
 

@@ -111,7 +111,9 @@ impl Coordinator {
         } else {
             None
         };
-        let uses_cas = !rmw.has_context();
+        // Sibling writes do not use a CAS. Other RMWs may rely on fallback nodes only once the missing replicas
+        // are known to be down.
+        let uses_cas = !rmw.has_causal_context();
         let fallback_error =
             || self.env.premature_fallback_error(&replicas, levels, now.mono).filter(|_| uses_cas);
         if let Some(failure) = self.overload_error().or_else(fallback_error) {
@@ -194,11 +196,11 @@ impl Environment {
         rmw: &Rmw<'_>,
         levels: Levels,
     ) -> Option<Replicas> {
-        let replicas = self.replicas_in_current_ring(key, rmw, levels);
+        let replicas = self.try_replicas_as_primary(key, rmw, levels);
         let Some(former_ring) = self.former_ring.take_if(|_| replicas.is_none()) else { return replicas };
         let ring = std::mem::replace(&mut self.ring, former_ring);
         let are_all_writable = std::mem::replace(&mut self.peers.are_all_writable, false);
-        let replicas = self.replicas_in_current_ring(key, rmw, levels);
+        let replicas = self.try_replicas_as_primary(key, rmw, levels);
         self.former_ring = Some(std::mem::replace(&mut self.ring, ring));
         self.peers.are_all_writable = are_all_writable;
         replicas
@@ -206,7 +208,7 @@ impl Environment {
 
     /// Like `replicas_as_primary`, but considers only `self.ring`. To try the previous ring, the caller
     /// temporarily stores that ring in `self.ring`.
-    fn replicas_in_current_ring(&self, key: KeyRef<'_>, rmw: &Rmw<'_>, levels: Levels) -> Option<Replicas> {
+    fn try_replicas_as_primary(&self, key: KeyRef<'_>, rmw: &Rmw<'_>, levels: Levels) -> Option<Replicas> {
         let local = self.config.node;
         let (mut replicas, _) = self.rmw_replicas(key, rmw, levels);
         if self.has_full_disk(local) {

@@ -92,7 +92,7 @@ impl Operation for ReadRound {
         self.advance(cx).map_or(Action::Wait, |result| Action::Finish(to_outcome(result)))
     }
 
-    fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
+    fn on_timer(&mut self, cx: &mut Context<'_>) -> Action {
         self.hedge(cx);
         self.advance(cx).map_or(Action::Wait, |result| Action::Finish(to_outcome(result)))
     }

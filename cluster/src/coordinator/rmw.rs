@@ -448,7 +448,7 @@ impl RmwOp {
         cx: &mut Context<'_>,
         record: &Record,
     ) -> Result<(RmwEffect, Version), RmwError> {
-        if !self.rmw.as_rmw().has_context() {
+        if !self.rmw.as_rmw().has_causal_context() {
             let effect = self.compute_effect(cx, record)?;
             return Ok((effect, cx.env.new_version_after(cx.now, record.newest_version())));
         }

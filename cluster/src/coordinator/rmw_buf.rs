@@ -34,7 +34,7 @@ impl RmwBuf {
         rmw.encode(&mut encoded);
         match rmw.chained().map_or(*rmw, |[first, _]| first) {
             Rmw::Collection { .. } => RmwBuf::Collection(encoded),
-            _ if rmw.has_context() => RmwBuf::WithContext(encoded),
+            _ if rmw.has_causal_context() => RmwBuf::WithContext(encoded),
             _ => RmwBuf::Other(encoded),
         }
     }

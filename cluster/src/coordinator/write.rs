@@ -205,7 +205,7 @@ impl Operation for WriteOp {
         self.advance(cx)
     }
 
-    fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
+    fn on_timer(&mut self, cx: &mut Context<'_>) -> Action {
         self.advance(cx)
     }
 

@@ -180,7 +180,7 @@ struct RepairMark {
     first_read_at: MonoMicros,
 }
 
-/// The anti-entropy state machine of one node. See the [module](self).
+/// The anti-entropy state machine of one node. See the [module documentation](self).
 #[derive(Debug)]
 pub struct Repair {
     config: RepairConfig,

@@ -86,7 +86,7 @@ struct Downtime {
     duration: Duration,
 }
 
-/// How long this node has observed each member to be down. See the [module](self).
+/// How long this node has observed each member to be down. See the [module documentation](self).
 #[derive(Debug)]
 pub struct DowntimeTracker {
     node: NodeId,
@@ -210,7 +210,7 @@ impl DowntimeTracker {
     }
 }
 
-/// Whether the member that `vote` names may expire under the rules in the [module](self) documentation.
+/// Whether the member that `vote` names may expire under the rules in the [module documentation](self).
 /// `vote` is this node's own vote, so only the votes of the other members are checked. The caller checks that
 /// the voters are a majority.
 fn may_expire(

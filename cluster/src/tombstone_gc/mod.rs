@@ -87,7 +87,7 @@ struct SlotState {
     watermark: GcWatermark,
     /// When `watermark.confirmed` last changed, by this node's hybrid logical clock.
     confirmed_advanced_at: Hlc,
-    /// The highest `confirmed` watermark for which this node has settled (phase 3 in the [module](self)).
+    /// The highest `confirmed` watermark for which this node has settled (phase 3 in the [module documentation](self)).
     settled: Hlc,
     /// The watermark up to which all dead rows have been removed from disk.
     removed_up_to: Hlc,
@@ -117,7 +117,7 @@ struct CheckCycle {
     oldest_watermark: Option<Hlc>,
 }
 
-/// The tombstone GC state machine of one node. See the [module](self).
+/// The tombstone GC state machine of one node. See the [module documentation](self).
 #[derive(Debug)]
 pub struct TombstoneGc {
     node: NodeId,

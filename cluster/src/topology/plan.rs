@@ -51,8 +51,8 @@ pub enum TransitionPhase {
     /// The new owners copy the data of the slots that they will own. Requests still go to the old owners
     /// only.
     Streaming,
-    /// Each request needs a joint quorum of the old and the new owners. Meanwhile, the new owners copy the
-    /// rows that they still lack.
+    /// Each request needs a quorum of the slot's old replicas and a quorum of its new replicas. Meanwhile, the
+    /// new owners copy the rows that they still lack.
     Joint,
 }
 
@@ -90,7 +90,7 @@ impl Default for Rings {
     }
 }
 
-/// The layout of the ring and the state of any transition, as decided for one epoch. See the [module](self).
+/// The layout of the ring and the state of any transition, as decided for one epoch. See the [module documentation](self).
 /// Plans are ordered by epoch. Paxos decides only one plan for each epoch, so plans with the same epoch are
 /// equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -165,7 +165,7 @@ pub enum TransitionEffect {
     Propose(Plan),
 }
 
-/// One node's ring transition state machine. See the [module](self).
+/// One node's ring transition state machine. See the [module documentation](self).
 #[derive(Debug)]
 pub struct TransitionCore {
     /// The epoch of the current plan.

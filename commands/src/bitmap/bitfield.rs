@@ -41,49 +41,53 @@ const BITFIELD_RO_NEEDS_GET: CommandError =
 /// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET|INCRBY type offset value …]`. If all
 /// subcommands are `GET`, the command runs as a plain read rather than as a read-modify-write.
 async fn bitfield(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
-    let steps = parse(args, cx.string_bytes_max())?;
-    if steps.iter().all(|step| step.action == BitAction::Get) {
-        return read_fields(cx, args.get(1), &steps).await;
+    let subcommands = parse(args, cx.string_bytes_max())?;
+    if subcommands.iter().all(|subcommand| subcommand.action == BitAction::Get) {
+        return read_fields(cx, args.get(1), &subcommands).await;
     }
     let footprint = Footprint::default();
-    footprint.add_values(cx, memory_to_rewrite_chunks(&steps))?;
-    let mut encoded_steps = Vec::new();
-    steps.iter().for_each(|step| step.encode(&mut encoded_steps));
-    rmw(cx, args.get(1), Rmw::BitField { subcommands: &encoded_steps }).await
+    footprint.add_values(cx, memory_to_rewrite_chunks(&subcommands))?;
+    let mut encoded_subcommands = Vec::new();
+    subcommands.iter().for_each(|subcommand| subcommand.encode(&mut encoded_subcommands));
+    rmw(cx, args.get(1), Rmw::BitField { subcommands: &encoded_subcommands }).await
 }
 
-/// The number of bytes to count against the memory budget for executing `steps`. A step is one `GET`, `SET`
-/// or `INCRBY` subcommand. A string is edited in chunks of [`CHUNK_BYTES`], and every chunk that a step
+/// The number of bytes to count against the memory budget for executing `subcommands`.
+/// A string is edited in chunks of [`CHUNK_BYTES`], and every chunk that a subcommand
 /// touches is rewritten in full.
-fn memory_to_rewrite_chunks(steps: &[BitSubcommand]) -> usize {
+fn memory_to_rewrite_chunks(subcommands: &[BitSubcommand]) -> usize {
     /// There are three copies of a rewritten chunk in memory: in the buffer in which it is edited, in the new
     /// row, and in the key's record.
     const COPIES: usize = 3;
     let chunk_index_of = |bit: u64| bit / 8 / CHUNK_BYTES as u64;
-    let first_and_last_bits =
-        steps.iter().flat_map(|step| [step.field.offset, step.field.offset + u64::from(step.field.bits) - 1]);
+    let first_and_last_bits = subcommands.iter().flat_map(|subcommand| {
+        [subcommand.field.offset, subcommand.field.offset + u64::from(subcommand.field.bits) - 1]
+    });
     first_and_last_bits.map(chunk_index_of).collect::<BTreeSet<u64>>().len() * CHUNK_BYTES * COPIES
 }
 
 /// `BITFIELD_RO key [GET type offset …]`.
 async fn bitfield_ro(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
-    let steps = parse(args, cx.string_bytes_max())?;
-    if steps.iter().any(|step| step.action != BitAction::Get) {
+    let subcommands = parse(args, cx.string_bytes_max())?;
+    if subcommands.iter().any(|subcommand| subcommand.action != BitAction::Get) {
         return Err(BITFIELD_RO_NEEDS_GET);
     }
-    read_fields(cx, args.get(1), &steps).await
+    read_fields(cx, args.get(1), &subcommands).await
 }
 
-async fn read_fields(cx: &dyn DynKeyspace, key: &[u8], steps: &[BitSubcommand]) -> CommandResult {
+async fn read_fields(cx: &dyn DynKeyspace, key: &[u8], subcommands: &[BitSubcommand]) -> CommandResult {
+    // Only a collection is summarized. A string is read in full.
     with_string(&cx.read_summary(cx.db(), key).await?, cx.now(), |text| {
         let text = text.unwrap_or_default();
-        Reply::Array(steps.iter().map(|step| Reply::Integer(step.field.get_chunked(text))).collect())
+        Reply::Array(
+            subcommands.iter().map(|subcommand| Reply::Integer(subcommand.field.get_chunked(text))).collect(),
+        )
     })
 }
 
 /// Parses the subcommands. Their offsets must lie within a string of `bytes_max` bytes.
 fn parse(args: &OwnedArgs, bytes_max: u64) -> Result<Vec<BitSubcommand>, CommandError> {
-    let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
+    let (mut subcommands, mut overflow) = (Vec::new(), Overflow::Wrap);
     let mut remaining_args = args.from(2);
     while let Some(keyword) = remaining_args.next() {
         let (action, argument_count) = match remaining_args.len() {
@@ -99,9 +103,9 @@ fn parse(args: &OwnedArgs, bytes_max: u64) -> Result<Vec<BitSubcommand>, Command
         let field = parse_field(&mut remaining_args, bytes_max)?;
         let operand =
             if argument_count == 3 { integer(remaining_args.next().unwrap_or_default())? } else { 0 };
-        steps.push(BitSubcommand { field, action, overflow, operand });
+        subcommands.push(BitSubcommand { field, action, overflow, operand });
     }
-    Ok(steps)
+    Ok(subcommands)
 }
 
 fn parse_overflow(keyword: &[u8]) -> Result<Overflow, CommandError> {
@@ -162,13 +166,16 @@ mod tests {
 
     #[test]
     fn an_overflow_option_applies_only_to_the_subcommands_after_it() {
-        let steps = parse_line("incrby i8 #2 -1 OVERFLOW sat SET u63 3 7 get i64 0").unwrap();
+        let subcommands = parse_line("incrby i8 #2 -1 OVERFLOW sat SET u63 3 7 get i64 0").unwrap();
         let field = BitField { is_signed: true, bits: 8, offset: 16 };
-        let first_step =
+        let first_subcommand =
             BitSubcommand { field, action: BitAction::Add, overflow: Overflow::Wrap, operand: -1 };
-        assert_eq!(steps[0], first_step);
-        assert_eq!((steps[1].overflow, steps[1].operand), (Overflow::Saturate, 7));
-        assert_eq!((steps[2].action, steps[2].field.bits, steps.len()), (BitAction::Get, 64, 3));
+        assert_eq!(subcommands[0], first_subcommand);
+        assert_eq!((subcommands[1].overflow, subcommands[1].operand), (Overflow::Saturate, 7));
+        assert_eq!(
+            (subcommands[2].action, subcommands[2].field.bits, subcommands.len()),
+            (BitAction::Get, 64, 3)
+        );
         assert_eq!(parse_line(""), Ok(vec![]));
     }
 

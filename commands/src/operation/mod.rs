@@ -199,7 +199,7 @@ impl<'a> Rmw<'a> {
     /// Whether the RMW can be the first part of an [`Rmw::Chain`]. Its row must be able to carry an expiry,
     /// which counter cells and sibling cells cannot.
     pub fn may_start_chain(&self) -> bool {
-        !matches!(self, Rmw::Add { .. } | Rmw::Chain { .. }) && !self.has_context()
+        !matches!(self, Rmw::Add { .. } | Rmw::Chain { .. }) && !self.has_causal_context()
     }
 
     /// Whether the RMW can be the second part of an [`Rmw::Chain`], whose row is merged with that of the
@@ -242,7 +242,7 @@ impl<'a> Rmw<'a> {
     }
 
     /// Whether the RMW has a causal context, and therefore writes the actor's sibling cell.
-    pub fn has_context(&self) -> bool {
+    pub fn has_causal_context(&self) -> bool {
         matches!(self, Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. })
     }
 
@@ -433,7 +433,7 @@ impl RmwEffect {
     }
 }
 
-/// Like `apply`, for an RMW that [has a causal context](Rmw::has_context).
+/// Like `apply`, for an RMW that [has a causal context](Rmw::has_causal_context).
 ///
 /// `dot` identifies the write. It holds the ID of the actor that runs the RMW, and the timestamp of the new
 /// row's version. That version must be greater than [`newest_version_in_context`] and than every version that

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// Redis's flag letters in display order: the event classes, followed by the channel types `K` (keyspace) and
-/// `E` (keyevent). A letter's index in this string is the number of its bit in [`KeyEvents`].
+/// `E` (keyevent). A letter's index in this string is the number of its bit in [`NotificationFlags`].
 const LETTERS: &str = "g$lshzxetdnKE";
 /// The alias `A` ("all") stands for this many letters at the start of [`LETTERS`].
 const ALIAS_LETTER_COUNT: usize = 10;
@@ -12,16 +12,18 @@ const CHANNEL_BITS: u16 = 0b11 << 11;
 
 /// A set of event classes and of the channel types (keyspace, keyevent) on which they are published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeyEvents(u16);
+pub struct NotificationFlags(u16);
 
-impl KeyEvents {
+impl NotificationFlags {
     /// Parses Redis's flag letters, in any order. Key miss events (`m`) are not supported.
-    pub fn parse(text: &str) -> Option<KeyEvents> {
+    pub fn parse(text: &str) -> Option<NotificationFlags> {
         let bit = |letter| match letter {
             'A' => Some((1 << ALIAS_LETTER_COUNT) - 1),
             _ => LETTERS.find(letter).map(|index| 1 << index),
         };
-        text.chars().try_fold(KeyEvents(0), |KeyEvents(bits), letter| Some(KeyEvents(bits | bit(letter)?)))
+        text.chars().try_fold(NotificationFlags(0), |NotificationFlags(bits), letter| {
+            Some(NotificationFlags(bits | bit(letter)?))
+        })
     }
 
     /// Whether the event class or channel type with this letter is enabled.
@@ -36,7 +38,7 @@ impl KeyEvents {
     }
 }
 
-impl fmt::Display for KeyEvents {
+impl fmt::Display for NotificationFlags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let has_alias_classes = LETTERS.chars().take(ALIAS_LETTER_COUNT).all(|letter| self.contains(letter));
         let letters = LETTERS
@@ -56,14 +58,14 @@ mod tests {
         for (text, expected) in
             [("", ""), ("gKE", "gKE"), ("$lshzxeKE", "$lshzxeKE"), ("KA", "AK"), ("EnAg", "AnE")]
         {
-            assert_eq!(KeyEvents::parse(text).unwrap().to_string(), expected);
+            assert_eq!(NotificationFlags::parse(text).unwrap().to_string(), expected);
         }
-        assert_eq!((KeyEvents::parse("Km"), KeyEvents::parse("K E")), (None, None));
-        let events = KeyEvents::parse("El").unwrap();
+        assert_eq!((NotificationFlags::parse("Km"), NotificationFlags::parse("K E")), (None, None));
+        let events = NotificationFlags::parse("El").unwrap();
         assert!(
             events.is_enabled() && events.contains('l') && !events.contains('K') && !events.contains('s')
         );
-        assert!(!KeyEvents::parse("An").unwrap().is_enabled(), "neither K nor E is set");
-        assert!(KeyEvents::parse("K").unwrap().is_enabled());
+        assert!(!NotificationFlags::parse("An").unwrap().is_enabled(), "neither K nor E is set");
+        assert!(NotificationFlags::parse("K").unwrap().is_enabled());
     }
 }

@@ -7,7 +7,7 @@
 use gyre_protocol::Args;
 use gyre_storage::{EMBSTR_BYTES_MAX, Elements, Record, UnixMillis, ValueView};
 
-use super::event_classes::KeyEvents;
+use super::event_classes::NotificationFlags;
 use crate::collection::CollectionCommand;
 
 /// The class of events that apply to any type, such as `del`.
@@ -35,7 +35,7 @@ impl EventSpec {
     }
 
     /// Whether the command can cause an event that is `enabled`.
-    pub fn is_enabled(&self, enabled: KeyEvents) -> bool {
+    pub fn is_enabled(&self, enabled: NotificationFlags) -> bool {
         enabled.is_enabled()
             && [self.class, GENERIC, NEW_KEY].into_iter().any(|class| enabled.contains(class))
     }

@@ -20,7 +20,7 @@ use crate::multi_key::Combiner;
 use events::EventSpec;
 use key_spec::KeySpec;
 
-pub use event_classes::KeyEvents;
+pub use event_classes::NotificationFlags;
 pub(crate) use expiry_argument::ExpiryArgument;
 pub use flags::{Categories, Flags, KeyFlags};
 pub use handler::{Handler, KeyEnv, KeyOp, KeyResult, ReadReply};
@@ -146,7 +146,7 @@ impl CommandSpec {
     }
 
     /// The command's keyspace events, if any of them can be among the `enabled` ones.
-    pub fn enabled_events(&self, enabled: KeyEvents) -> Option<&EventSpec> {
+    pub fn enabled_events(&self, enabled: NotificationFlags) -> Option<&EventSpec> {
         self.events.as_ref().filter(|events| events.is_enabled(enabled))
     }
 

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::spec::KeyEvents;
+use crate::spec::NotificationFlags;
 
 #[test]
 fn subcommands_follow_their_container_and_are_named_after_it() {
@@ -125,6 +125,6 @@ fn every_command_that_writes_a_key_declares_its_events() {
 
 #[test]
 fn expiry_and_eviction_events_add_no_work_to_any_command() {
-    let enabled = KeyEvents::parse("KExe").unwrap();
+    let enabled = NotificationFlags::parse("KExe").unwrap();
     assert!(all().iter().all(|command| command.enabled_events(enabled).is_none()));
 }

@@ -21,7 +21,7 @@ use crate::worker::Worker;
 use crate::worker::control_plane::DialTarget;
 use crate::worker::links::error::ConnectError;
 use crate::worker::links::handshake;
-use crate::worker::links::receive::{LinkDirection, read_frames};
+use crate::worker::links::receive::{LinkKind, read_frames};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial reconnect delay, which doubles up to [`RETRY_DELAY_MAX`].
@@ -189,7 +189,7 @@ async fn connect_and_serve(
     if worker.node().peers.record_connected(id, peer.identity.instance_id) {
         tracing::info!(peer = %id, address, "peer is up");
     }
-    let reason = read_frames(worker, reader, leftover_bytes, &peer, LinkDirection::Outbound(link_id)).await;
+    let reason = read_frames(worker, reader, leftover_bytes, &peer, LinkKind::Outbound(link_id)).await;
     link.close();
     let was_current_link = worker.step(|tick| {
         tick.shell.outboxes.remove_id(link_id);

@@ -32,7 +32,7 @@ use crate::worker::{Tick, Worker};
 /// Minimum free buffer space for each read.
 const READ_BYTES_MIN: usize = 64 << 10;
 /// How long a connection from an expired member (a node that was down for longer than `tombstone-grace`) is
-/// kept open, so that the member can report that it has rejoined empty, that is, with an empty store.
+/// kept open, so that the member can report that it has rejoined with an empty store, that is, with an empty store.
 const EXPIRED_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -41,9 +41,9 @@ thread_local! {
     static OTHER_USER_LOG_LIMITER: RefCell<LogLimiter> = RefCell::default();
 }
 
-/// The direction in which a link was established.
+/// Which side has opened a link, and whether the peer may use it for requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LinkDirection {
+pub enum LinkKind {
     /// This node has opened the link, and sends its requests and replies on it. The peer replies on this link
     /// only while it has no outbound link of its own to this worker.
     Outbound(LinkId),
@@ -108,7 +108,7 @@ async fn serve(
     let from = peer.identity.node;
     let link = Link::to_peer(&peer, writer, &worker.node().peers);
     let link_id = worker.step(|tick| tick.shell.outboxes.assign_id(Rc::clone(&link)));
-    let reason = read_frames(&worker, reader, leftover_bytes, &peer, LinkDirection::Inbound(link_id)).await;
+    let reason = read_frames(&worker, reader, leftover_bytes, &peer, LinkKind::Inbound(link_id)).await;
     tracing::debug!(peer = %peer.identity.node, reason, "an inbound peer connection has closed");
     // Send the queued messages before closing, so that a peer whose messages were rejected for clock skew
     // still receives the reply to its `Ping`. The peer needs this node's time, which is in that reply, to
@@ -129,7 +129,7 @@ async fn serve(
 }
 
 /// Sends this node's topology to an expired member, so that the member learns that it has expired. Then waits
-/// briefly in case the member sends back a topology which shows that it has already rejoined empty.
+/// briefly in case the member sends back a topology which shows that it has already rejoined with an empty store.
 async fn notify_expired_member(
     worker: &Rc<Worker>,
     stream: NetStream,
@@ -140,7 +140,7 @@ async fn notify_expired_member(
     tracing::warn!(
         peer = %from,
         "rejected a peer that was down for longer than tombstone-grace; the peer was notified that it \
-         must rejoin empty"
+         must rejoin with an empty store"
     );
     let (reader, writer) = stream.split();
     let link = Link::to_peer(peer, writer, &worker.node().peers);
@@ -149,7 +149,7 @@ async fn notify_expired_member(
         link.push(&message, worker.node().clock.latest(), &mut SharedBuffers::default());
         link.flush();
     }
-    let read_future = read_frames(worker, reader, leftover_bytes, peer, LinkDirection::ExpiredMember);
+    let read_future = read_frames(worker, reader, leftover_bytes, peer, LinkKind::ExpiredMember);
     // A timeout is not an error: the peer connects again after the link is closed, whether or not it has
     // rejoined.
     let _ = tokio::time::timeout(EXPIRED_MEMBER_TIMEOUT, read_future).await;
@@ -162,7 +162,7 @@ pub async fn read_frames(
     mut reader: StreamReader,
     mut buffer: BytesMut,
     peer: &AuthenticatedPeer,
-    direction: LinkDirection,
+    link_kind: LinkKind,
 ) -> String {
     let mut reassembler = Reassembler::new(FrameLimits::default());
     let remote_end = RemoteEnd::of(peer);
@@ -172,9 +172,9 @@ pub async fn read_frames(
                 if tick.shell.outboxes.record_progress(remote_end, tick.now.mono) {
                     tick.core.on_peer_activity(remote_end.node);
                 }
-                process_frames(tick, &mut reassembler, &buffer, peer, direction)
+                process_frames(tick, &mut reassembler, &buffer, peer, link_kind)
             });
-            worker.end_tick_at_rmw_limit();
+            worker.end_tick_if_rmw_limit_reached();
             match result {
                 Ok((consumed, needed)) => {
                     buffer.advance(consumed);
@@ -199,7 +199,7 @@ fn process_frames(
     reassembler: &mut Reassembler,
     buffer: &[u8],
     peer: &AuthenticatedPeer,
-    direction: LinkDirection,
+    link_kind: LinkKind,
 ) -> Result<(usize, usize), String> {
     let mut consumed = 0;
     let mut batch = Vec::with_capacity(PREFETCH_KEYS_MAX);
@@ -221,12 +221,13 @@ fn process_frames(
                 Err(error) => result = Some(Err(error.to_string())),
             }
         }
-        process_messages(tick, &batch, peer, direction)?;
+        process_messages(tick, &batch, peer, link_kind)?;
         batch.clear();
         if let Some((kind, hlc, payload)) = large_message {
             tick.shell.outboxes.shared_buffers.register(payload.clone());
             let incoming = IncomingMessage { kind, hlc, payload: Cow::Borrowed(&payload) };
-            process_messages(tick, &[incoming], peer, direction)?;
+            process_messages(tick, &[incoming], peer, link_kind)?;
+            // Release the buffer by replacing it with an empty one.
             tick.shell.outboxes.shared_buffers.register(Bytes::new());
         }
         if let Some(result) = result {
@@ -244,7 +245,7 @@ fn process_messages(
     tick: &mut Tick<'_>,
     batch: &[IncomingMessage<'_>],
     peer: &AuthenticatedPeer,
-    direction: LinkDirection,
+    link_kind: LinkKind,
 ) -> Result<(), String> {
     let messages: Vec<_> = batch.iter().map(|incoming| Message::decode(&incoming.payload)).collect();
     let keys_to_read = messages.iter().filter_map(|message| message.as_ref().ok()?.key_to_read());
@@ -255,7 +256,7 @@ fn process_messages(
     });
     tick.node.store.prefetch_for_write(keys_to_write);
     for (incoming, message) in batch.iter().zip(messages) {
-        process_message(tick, incoming, message, peer, direction)?;
+        process_message(tick, incoming, message, peer, link_kind)?;
     }
     Ok(())
 }
@@ -265,14 +266,14 @@ fn process_message(
     incoming: &IncomingMessage<'_>,
     message: Result<Message<'_>, DecodeError>,
     peer: &AuthenticatedPeer,
-    direction: LinkDirection,
+    link_kind: LinkKind,
 ) -> Result<(), String> {
     let from = peer.identity.node;
-    if direction == LinkDirection::ExpiredMember {
+    if link_kind == LinkKind::ExpiredMember {
         return process_expired_member_message(tick, incoming, message.as_ref().ok(), peer);
     }
     if incoming.kind == MESSAGE_FRAME && Message::is_ping_or_pong(&incoming.payload) {
-        return process_clock_message(tick, incoming, message, peer, direction);
+        return process_clock_message(tick, incoming, message, peer, link_kind);
     }
     if let Err(skew) = tick.node.clock.observe(incoming.hlc, tick.now.wall) {
         tick.node.clock_rejections.fetch_add(1, Ordering::Relaxed);
@@ -291,7 +292,7 @@ fn process_message(
             }
         }
         Ok(Message::Rpc { request, bytes }) => {
-            if let LinkDirection::Outbound(link) | LinkDirection::Inbound(link) = direction {
+            if let LinkKind::Outbound(link) | LinkKind::Inbound(link) = link_kind {
                 let clients = tick.worker.clients();
                 clients
                     .handle_pubsub_message(tick, (from, link), request, bytes)
@@ -299,7 +300,7 @@ fn process_message(
             }
         }
         Ok(Message::RunTransaction { request, bytes }) => {
-            if let LinkDirection::Outbound(link) | LinkDirection::Inbound(link) = direction {
+            if let LinkKind::Outbound(link) | LinkKind::Inbound(link) = link_kind {
                 tick.worker.clients().run_transaction(
                     tick.worker,
                     RequestOrigin::Peer { link, request },
@@ -307,15 +308,13 @@ fn process_message(
                 );
             }
         }
-        Ok(message) => match direction {
-            LinkDirection::Outbound(link) | LinkDirection::Inbound(link)
-                if is_for_control_plane(&message) =>
-            {
+        Ok(message) => match link_kind {
+            LinkKind::Outbound(link) | LinkKind::Inbound(link) if is_for_control_plane(&message) => {
                 let mut bytes = Vec::new();
                 message.encode(&mut bytes);
                 tick.node.on_control_plane(move |plane| plane.receive(from, link, &bytes));
             }
-            LinkDirection::Outbound(link) | LinkDirection::Inbound(link) => {
+            LinkKind::Outbound(link) | LinkKind::Inbound(link) => {
                 if let Message::MergeRows { record, .. } = &message
                     && record.is_register_only()
                     && record.encoded().len() >= LARGE_VALUE_BYTES
@@ -325,7 +324,7 @@ fn process_message(
                 }
                 tick.core.receive(tick.shell, tick.now, from, link, message);
             }
-            LinkDirection::ExpiredMember => {}
+            LinkKind::ExpiredMember => {}
         },
         // Ignore a message of an unknown kind. A peer that runs a newer release may send one during a rolling
         // upgrade.
@@ -350,7 +349,7 @@ fn is_for_control_plane(message: &Message<'_>) -> bool {
 }
 
 /// Handles a message from an expired member. Ignores the message unless it carries the member's topology.
-/// Once the member has rejoined empty, returns an error so that the caller closes the link.
+/// Once the member has rejoined with an empty store, returns an error so that the caller closes the link.
 fn process_expired_member_message(
     tick: &mut Tick<'_>,
     incoming: &IncomingMessage<'_>,
@@ -365,7 +364,7 @@ fn process_expired_member_message(
     if tick.node.is_expired_member(peer.identity.node, peer.identity.incarnation) {
         Ok(())
     } else {
-        Err("the peer has rejoined empty".into())
+        Err("the peer has rejoined with an empty store".into())
     }
 }
 
@@ -377,7 +376,7 @@ fn process_clock_message(
     incoming: &IncomingMessage<'_>,
     message: Result<Message<'_>, DecodeError>,
     peer: &AuthenticatedPeer,
-    direction: LinkDirection,
+    link_kind: LinkKind,
 ) -> Result<(), String> {
     match message.map_err(|error| error.to_string())? {
         Message::Pong { nonce, reading } => {
@@ -388,7 +387,7 @@ fn process_clock_message(
             }
         }
         Message::Ping { nonce } => {
-            if let LinkDirection::Inbound(link) = direction {
+            if let LinkKind::Inbound(link) = link_kind {
                 let clock = &tick.node.clock;
                 let reading = clock.reading(tick.node.now().mono, wall_us());
                 let pong = Message::Pong { nonce, reading: Some(reading) };

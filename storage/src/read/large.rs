@@ -167,7 +167,8 @@ impl<'a> LargeKeyReader<'a> {
 }
 
 /// Whether the element applies to the whole key. Such an element holds the key's expiry or a trim watermark,
-/// or is the [`ElementId::REWRITTEN`] marker, which says that the register's value must be ignored.
+/// or is the [`ElementId::REWRITTEN`] marker, which says that the value has been rewritten as elements, so
+/// that the register's value is obsolete.
 fn applies_to_whole_key(id: ElementId) -> bool {
     id.kind == ElementKind::Metadata || id == ElementId::REWRITTEN
 }

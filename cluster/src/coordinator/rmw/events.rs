@@ -67,7 +67,7 @@ impl Operation for RmwOp {
         self.finalize(cx, action)
     }
 
-    fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
+    fn on_timer(&mut self, cx: &mut Context<'_>) -> Action {
         if matches!(self.phase, RmwPhase::Yielding) {
             let action = self.lock(cx);
             return self.finalize(cx, action);

@@ -36,7 +36,7 @@ impl RmwOp {
         self.resolve_attempts < RESOLVE_ATTEMPTS_MAX && self.cas.as_ref().is_some_and(|cas| cas.may_repeat())
     }
 
-    /// Reserves the key and starts the quorum read (steps 1 and 2 of the [module](self) documentation).
+    /// Reserves the key and starts the quorum read (steps 1 and 2 of the [module documentation](self)).
     pub(super) fn resolve(&mut self, cx: &mut Context<'_>) -> Action {
         if !std::mem::replace(&mut self.is_reserved, true) {
             cx.env.config.transactions.reserve(cx.key.hash64());

@@ -448,7 +448,7 @@ impl Operation for CommitOp {
     }
 
     /// Called periodically while replies are outstanding.
-    fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
+    fn on_timer(&mut self, cx: &mut Context<'_>) -> Action {
         match self.phase {
             Phase::Aborted => return Action::Wait,
             Phase::Applying(decided_at) => self.handle_stragglers(cx, decided_at),

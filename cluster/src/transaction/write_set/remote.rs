@@ -102,8 +102,10 @@ impl WriteSet {
             return Ok(vec![CHANGED]);
         }
         add_rows(&mut record, key, &read_rows(reader)?);
-        let rmw =
-            Rmw::decode(reader.take_remaining()).ok().filter(|rmw| !rmw.has_context()).ok_or(Malformed)?;
+        let rmw = Rmw::decode(reader.take_remaining())
+            .ok()
+            .filter(|rmw| !rmw.has_causal_context())
+            .ok_or(Malformed)?;
         let mut copy = WriteSet::default();
         copy.add_to_read_set(key, record);
         let reply = match copy.apply_rmw(

@@ -273,7 +273,7 @@ struct SingleWriter {
 impl SingleWriter {
     fn run(&mut self, rmw: &Rmw<'_>, actor: u64) -> RmwEffect {
         let event = newest_version_in_context(rmw, &self.record).unwrap().hlc.0 + 1;
-        let effect = if rmw.has_context() {
+        let effect = if rmw.has_causal_context() {
             apply_in_context(rmw, &self.record, NOW, Dot { event, actor }).unwrap()
         } else {
             apply(rmw, &self.record, NOW, actor).unwrap()

@@ -3,7 +3,7 @@
 use gyre_cluster::message::Levels;
 use gyre_cluster::outcome::Outcome;
 use gyre_commands::rmw::{RmwReply, STRING_BYTES_MAX, key_view};
-use gyre_commands::spec::KeyEvents;
+use gyre_commands::spec::NotificationFlags;
 use gyre_commands::value::value_reply;
 use gyre_commands::{CommandSpec, Flags, KeyEnv, KeyOp};
 use gyre_executor::{AttemptHost, ExecutionPlan, Host, RmwChain, RmwStep};
@@ -16,7 +16,8 @@ use super::program::parse_command;
 
 fn plan<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> ExecutionPlan<'a> {
     let env = KeyEnv { now, string_bytes_max: STRING_BYTES_MAX };
-    ExecutionPlan::of(command, args.args(), &env, KeyEvents::default()).expect("the arguments are valid")
+    ExecutionPlan::of(command, args.args(), &env, NotificationFlags::default())
+        .expect("the arguments are valid")
 }
 
 fn rmw_step<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> Option<RmwStep<'a>> {

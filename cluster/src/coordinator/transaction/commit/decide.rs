@@ -216,7 +216,7 @@ impl CommitOp {
             ) => ParticipantState::Applied,
             (ParticipantState::Voting, VOTE_ROUND, _) => ParticipantState::Prepared,
             // The participant is still persisting the result of another Paxos request, sent by a node that is
-            // recovering this transaction. The next call of `on_slow` resends the decision.
+            // recovering this transaction. The next call of `on_timer` resends the decision.
             (ParticipantState::Applying, DECIDE_ROUND, ResponseBody::Failed(Reason::Busy)) => {
                 self.participants.insert(node, ParticipantState::Prepared);
                 return;
