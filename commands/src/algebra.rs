@@ -58,8 +58,10 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .summary("Run SDIFF, and overwrite the destination key with the result"),
 ];
 
-/// `gyre.probe key ids`: the value of each member of a set or sorted set, or nil. `ids` are concatenated raw
-/// element IDs, in little-endian order.
+/// The internal command `gyre.probe key ids`, which tests membership in a set or sorted set without
+/// transferring the collection. `ids` is a concatenation of 16-byte little-endian element IDs (hashes of
+/// member names). For each ID, the reply has the member's value (its encoded score, or an empty string in a
+/// set), or nil if there is no such member.
 pub(crate) const PROBE: CollectionCommand = CollectionCommand::internal("gyre.probe", |key, args| {
     let kind = Source::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
     let (ids, _) = args.first().ok_or(CollectionError::SYNTAX)?.as_chunks();
@@ -68,7 +70,8 @@ pub(crate) const PROBE: CollectionCommand = CollectionCommand::internal("gyre.pr
     Ok(CollectionReply::Array(members.map(|member| member.map_or(CollectionReply::Nil, value)).collect()))
 });
 
-/// `gyre.ids key start count`: the IDs of a page of members, in the form that [`PROBE`] takes.
+/// The internal command `gyre.ids key start count`: returns the IDs of up to `count` members, from index
+/// `start` on, in the form that [`PROBE`] takes.
 pub(crate) const MEMBER_IDS: CollectionCommand = CollectionCommand::internal("gyre.ids", |key, args| {
     let kind = Source::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
     let [start, count] = args else { return Err(CollectionError::SYNTAX) };
@@ -215,6 +218,7 @@ pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Eleme
     let excluded_ids: BTreeSet<u128> =
         smaller_sources.into_iter().flat_map(Source::iter).map(|element| element.id.raw).collect();
     first_source.into_iter().flat_map(Source::iter).filter(move |element| {
+        // The braces copy `raw`, because a field of a packed struct cannot be borrowed.
         !excluded_ids.contains(&{ element.id.raw })
             && larger_sources.iter().all(|source| source.get(element).is_none())
     })

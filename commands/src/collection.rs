@@ -1,4 +1,8 @@
-//! Commands on a single collection, in the form in which a coordinator or a primary runs them.
+//! The interface of commands on a single collection, such as `HSET` or `LRANGE`.
+//!
+//! Such a command is a pure function of its arguments and a `KeyView`, which holds the key's elements and
+//! buffers changes to them. The coordinator can therefore run a read itself, and send a write to the key's
+//! primary as a command name and arguments.
 
 use gyre_protocol::Reply;
 use gyre_storage::{ElementId, ElementKind};
@@ -15,14 +19,14 @@ use crate::reply::{CollectionError, CollectionReply};
 /// row fails, the handler runs again, so its result must depend only on its arguments and on the view.
 pub type CollectionHandler = fn(&mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError>;
 
-/// A command that an [`Rmw::Collection`](crate::rmw::Rmw::Collection) can name. It is derived from a command
-/// spec, unless it is an internal step of another command.
+/// A command that can be sent to a primary, by name, in an [`Rmw::Collection`](crate::rmw::Rmw::Collection).
+/// It is either a client command, derived from its `CommandSpec`, or an internal step of another command.
 #[derive(Clone, Copy, Debug)]
 pub struct CollectionCommand {
     pub name: &'static str,
     pub run: CollectionHandler,
     pub(crate) elements: ElementAccess,
-    /// Whether the command is rejected when the disk is full.
+    /// Whether the command may add data, and is therefore rejected when the disk is full.
     pub may_add_data: bool,
 }
 
@@ -38,7 +42,8 @@ impl CollectionCommand {
     }
 }
 
-/// Sets the random seed of the next command. The primary's own seed changes only once per millisecond, so
+/// The internal command `gyre.seed`, which precedes a read such as `SRANDMEMBER` that is sent to the primary,
+/// and sets its random seed. The default seed of an unchanged key changes only once per millisecond, so
 /// consecutive reads would otherwise pick the same elements.
 pub(crate) const SEED: CollectionCommand = CollectionCommand::internal("gyre.seed", |key, args| {
     let seed = args.first().and_then(|seed| seed.first_chunk()).ok_or(CollectionError::SYNTAX)?;
@@ -50,8 +55,9 @@ pub(crate) const SEED: CollectionCommand = CollectionCommand::internal("gyre.see
 /// on disk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ElementAccess {
+    /// Any element, so the whole collection must be loaded.
     Any,
-    /// Elements that are picked at random.
+    /// Like `Any`, but the command picks elements at random, so it also needs a seed.
     Random,
     /// Only the fields or members that the arguments name, so the rest of the collection need not be loaded.
     Named(ElementKind, NameArgs),

@@ -1,5 +1,8 @@
-//! Runs the commands that combine collections, such as `SINTER`. If a large source is stored on other nodes,
-//! only the members that the command needs are fetched.
+//! Runs the commands that combine collections, such as `SINTER`. Their input keys are called *sources*.
+//!
+//! If a large source is stored on other nodes, reading it returns only a *summary*: a record with the
+//! collection's type and length, but without its elements. This module then fetches only the members that the
+//! command needs.
 
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{ElementId, ElementKind, Record};
@@ -44,6 +47,7 @@ pub(crate) async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedA
             // which the executor moves to a node that stores such a source.
             return Ok(cx.run_as_transaction(args).await);
         } else if let [source] = sources {
+            // The only source is remote, so its primary runs the whole command and returns the result.
             let reply = query_primary(cx, COMBINE, source, &Vec::from_iter(args.from(0))).await?;
             MultiKeyResult::unpack(reply).ok_or(CommandError::MALFORMED_REPLY)?
         } else {
@@ -63,6 +67,7 @@ pub(crate) async fn combine(cx: &impl Keyspace, command: Combiner, args: &OwnedA
     Ok(Reply::from(output.reply))
 }
 
+/// Runs the read-only `command` on the primary of `key`.
 async fn query_primary(
     cx: &impl Keyspace,
     command: CollectionCommand,
@@ -73,7 +78,8 @@ async fn query_primary(
     single_result(cx.read_on_primary(key, &Rmw::Collection { commands }).await?)
 }
 
-/// Replaces `record` in the dry run. The view has the same type, and one dummy element if it is a collection.
+/// The view that represents `record` in the dry run of `combine`. It has the same type as `record`, and one
+/// dummy element if that type is a collection.
 fn placeholder(cx: &impl Keyspace, record: &Record) -> KeyView {
     let Some(kind) = record.collection_kind(cx.now()) else { return collection_of(record, cx) };
     let mut view = collection_of(&Record::ABSENT, cx);
@@ -82,9 +88,9 @@ fn placeholder(cx: &impl Keyspace, record: &Record) -> KeyView {
 }
 
 /// Returns views of the sets or sorted sets `keys`. Sources that the command iterates over are fetched in
-/// full. For a remote source in which it only looks up members, the view reports the true length, but contains
-/// only the members that are also in the *outer* source, which is
-/// the smallest source of an intersection, or the first source of a difference.
+/// full. For a remote source in which it only looks up members, the view reports the true length, but
+/// contains only the members that are also in the *outer* source, which is the smallest source of an
+/// intersection, or the first source of a difference.
 async fn semi_join(
     cx: &impl Keyspace,
     scan: SourceScan,

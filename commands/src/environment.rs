@@ -1,4 +1,5 @@
-//! The services that a data command needs from the server or the simulation, apart from access to keys.
+//! The services that a data command (one that reads or writes keys) needs from the server or the simulation:
+//! time, randomness, limits, transactions and blocking. The `Keyspace` trait adds access to the keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,8 @@ pub trait Environment {
     /// A new seed for a read-only command that picks random elements.
     fn random_seed(&self) -> u64;
 
-    /// The ID of the cluster. A causal context is valid only in the cluster that issued it.
+    /// The ID of the cluster. A causal context (the version token that `VC.GET` returns) is valid only in the
+    /// cluster that issued it.
     fn cluster_id(&self) -> u128;
 
     /// The maximum length of a string, in bytes.
@@ -58,7 +60,9 @@ pub trait Environment {
     /// Runs `request` as a new transaction, and returns its reply. Never called within a transaction.
     fn run_as_transaction<'a>(&'a self, request: &'a OwnedArgs) -> LocalBoxFuture<'a, Reply>;
 
-    /// Whether this node is a replica of the key, and has a row cache of at least the given size.
+    /// Whether this node is a replica of the key, and has a row cache of at least the given size. If so, a
+    /// collection that is read from the key is assumed to share its memory with the cache, and its size is
+    /// not counted against the memory budget.
     fn may_cache(&self, _key: KeyRef<'_>, _bytes: usize) -> bool {
         false
     }
@@ -68,7 +72,8 @@ pub trait Environment {
         false
     }
 
-    /// Whether the user may run the request even if it reads keys that it does not name.
+    /// Whether the user's ACL rules allow the request to read any key. `SORT` needs this for `BY` and `GET`,
+    /// which read keys that the request does not name.
     fn may_read_all_keys(&self, _request: Args<'_>) -> bool {
         true
     }

@@ -74,7 +74,8 @@ impl From<CollectionError> for CommandError {
     }
 }
 
-/// Why an operation failed. The variants differ in what the caller may do next.
+/// Why the cluster could not complete a read, write or transaction. The variants differ in what the caller
+/// may do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     /// Too few replicas are alive. Nothing was sent, so it is safe to retry, later or on another node.
@@ -145,7 +146,8 @@ pub fn too_many_arguments(container: &[u8], name: &[u8]) -> CommandError {
     ))
 }
 
-/// The kinds of RESP errors that a blocked command or a CLI command reacts to.
+/// A classification of error replies, for callers that handle some errors specially: blocking commands such
+/// as `BLPOP`, and the `gyre` command-line tools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorCode {
     WrongType,
@@ -157,6 +159,7 @@ pub enum ErrorCode {
     WrongPass,
     /// See [`Failure::Overloaded`].
     Overloaded,
+    /// A value or an argument is not a valid integer or float.
     NotANumber,
     UnknownCommand,
     /// Any other error with the code `ERR`.

@@ -1,4 +1,5 @@
-//! Runs a data command on a keyspace.
+//! Dispatches a data command (one that reads or writes keys) to its handler, and performs the reads and
+//! writes that the handler requests on a `Keyspace`.
 
 use gyre_protocol::{Args, ArgsIter, OwnedArgs, Reply};
 
@@ -11,8 +12,8 @@ use crate::operation::{Rmw, put_command};
 use crate::spec::{CommandSpec, Flags, Handler, KeyEnv, KeyOp};
 use crate::value::value_reply;
 
-/// Runs the data command `spec`. `args` must satisfy its arity. The caller provides a transaction if the
-/// command needs one.
+/// Runs the data command `spec`. `args` must satisfy its arity. If the command needs a transaction to be
+/// atomic, `cx` must already be in one.
 ///
 /// # Panics
 /// If the handler is [`Handler::Server`] or [`Handler::Subcommands`].
@@ -26,6 +27,7 @@ pub async fn execute(cx: &impl Keyspace, spec: &CommandSpec, args: &OwnedArgs) -
         Handler::EachKey(plan) => run_on_each_key(cx, plan(), args.args()).await,
         Handler::Collection(_) => run_on_collection(cx, spec, args.get(1), args.from(2)).await,
         Handler::NamedCollection(_) => {
+            // The index of the key. This kind of handler also receives the key's name, for error messages.
             let index = if spec.is_subcommand() { 2 } else { 1 };
             match run_on_collection(cx, spec, args.get(index), args.from(index)).await {
                 Err(CommandError::InvalidOptions) => Err(too_many_arguments(args.get(0), args.get(1))),
@@ -45,7 +47,7 @@ async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_
         KeyOp::Read { needs_value: true, reply } => reply(&cx.read_summary(db, key).await?, args, cx.now()),
         KeyOp::Read { needs_value: false, reply } => reply(&cx.read_metadata(db, key).await?, args, cx.now()),
         KeyOp::Write { value, expiry } => {
-            // In a transaction, the write set turns an expired value into a tombstone.
+            // An expiry in the past deletes the key. In a transaction, the write set makes that conversion.
             let is_deletion = expiry.is_some_and(|at| at <= cx.now()) && !cx.is_in_transaction();
             cx.write(db, key, (!is_deletion).then_some(value), expiry).await.map(|()| Reply::Ok)
         }
@@ -53,6 +55,8 @@ async fn run_key_op(cx: &impl Keyspace, key: &[u8], op: KeyOp<'_>, args: Args<'_
     }
 }
 
+/// Runs `op` on every key in `args` and sums the replies. As in Redis, `EXISTS a a` counts the key twice, but
+/// `DEL a a` counts it once.
 async fn run_on_each_key(cx: &impl Keyspace, op: KeyOp<'_>, args: Args<'_>) -> CommandResult {
     let mut names = Vec::from_iter(args.from(1));
     if let KeyOp::Rmw { .. } = op {
@@ -66,7 +70,7 @@ async fn run_on_each_key(cx: &impl Keyspace, op: KeyOp<'_>, args: Args<'_>) -> C
     total.await.map(Reply::Integer)
 }
 
-/// Runs a write on the key's primary, and a read-only command on this node.
+/// Runs a collection command: a write on the key's primary, and a read normally on this node.
 async fn run_on_collection(
     cx: &impl Keyspace,
     spec: &CommandSpec,

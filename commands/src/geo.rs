@@ -138,7 +138,7 @@ fn geohash(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collect
     key.check_kind(KIND)?;
     let text = |point: Point| {
         // Scores cover latitudes only up to about ±85°, whereas standard geohashes cover ±90°, so the
-        // position must be encoded again.
+        // position must be encoded again. The shift pads the 52 bits to 11 digits of 5 bits.
         let bits = encode_geohash(point, 90.0) << 3;
         let digit =
             |index: u32| BASE32_DIGITS.get(usize::try_from(bits >> (50 - 5 * index) & 31).ok()?).copied();
@@ -181,7 +181,7 @@ fn run_geosearch(
     search.run(key)
 }
 
-/// `GEORADIUS key longitude latitude radius unit [options]`.
+/// `GEORADIUS_RO key longitude latitude radius unit [options]`.
 fn georadius(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     Ok(search_from_point(key, args, false)?.reply)
 }
@@ -203,7 +203,7 @@ fn search_from_point(
     search.run(key)
 }
 
-/// `GEORADIUSBYMEMBER key member radius unit [options]`.
+/// `GEORADIUSBYMEMBER_RO key member radius unit [options]`.
 fn georadiusbymember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     Ok(search_from_member(key, args, false)?.reply)
 }

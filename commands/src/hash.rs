@@ -1,4 +1,5 @@
-//! Hash commands.
+//! Hash commands, such as `HSET` and `HGET`. Each field is a separately versioned element. A handler works on
+//! a `KeyView`, which holds the key's elements and buffers changes to them.
 
 use gyre_storage::{Element, ElementKind};
 
@@ -127,6 +128,7 @@ pub(crate) fn hget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply,
 fn hmget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let fields: Vec<Option<&Element>> = args.iter().map(|field| key.get(KIND, field)).collect();
+    // Naming a large field many times could otherwise produce a reply far larger than the hash.
     check_repetitions(fields.iter().copied().flatten(), |field| field.value().len())?;
     Ok(CollectionReply::Array(
         fields.into_iter().map(|field| field.map_or(CollectionReply::Nil, value_reply)).collect(),

@@ -64,8 +64,8 @@ fn pfadd(key: &mut KeyView, elements: &[&[u8]]) -> Result<CollectionReply, Colle
     Ok(CollectionReply::Integer(is_changed.into()))
 }
 
-/// The internal command `gyre.pfmerge`, which `PFMERGE` runs on its destination key after it has read the
-/// source keys. Merges `encoded_sketches`, the string values of those keys, into the destination key.
+/// The internal command `gyre.pfmerge`, which merges `encoded_sketches` into the key. `PFMERGE` runs it on
+/// the destination key, and passes the union of the source keys.
 fn merge_sketches(key: &mut KeyView, encoded_sketches: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let source_union = union(encoded_sketches)?;
     key.add_to_sketch(|sketch| {
@@ -94,6 +94,7 @@ fn union(encoded_sketches: &[&[u8]]) -> Result<HyperLogLog, CollectionError> {
 fn register_and_rank(element: &[u8]) -> (usize, u8) {
     let hash = murmur(element);
     let index = usize::try_from(hash & ((1 << INDEX_BITS) - 1)).unwrap_or_default();
+    // The extra 1 bit limits the rank if all remaining bits are zero.
     let rank = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() + 1;
     (index, u8::try_from(rank).unwrap_or_default())
 }

@@ -1,4 +1,5 @@
-//! The interface through which data commands read and write keys.
+//! The interface through which command handlers read and write keys. Its implementations hide replication and
+//! transactions, so the same handler runs inside and outside `MULTI`.
 
 use futures_util::future::LocalBoxFuture;
 use gyre_protocol::Reply;
@@ -33,7 +34,9 @@ pub trait Keyspace: Environment + Sized {
     /// Runs a read-modify-write on the key's primary.
     async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError>;
 
-    /// Like [`Keyspace::read`], but may return a [summary](Record::encode_summary) of a collection.
+    /// Like [`Keyspace::read`], but for a large collection, may return only a
+    /// [summary](Record::encode_summary), which has the type, expiry and length, but no elements. A string is
+    /// always read in full.
     async fn read_summary(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         Keyspace::read(self, db, key).await
     }
@@ -43,14 +46,15 @@ pub trait Keyspace: Environment + Sized {
         Keyspace::read(self, db, key).await
     }
 
-    /// Like [`Keyspace::read_metadata`], but does not count as an access by the client. Returns `None` if the
-    /// read fails.
+    /// Like [`Keyspace::read_metadata`], but does not count as a keyspace hit or miss, and does not track the
+    /// key for client-side caching. Returns `None` if the read fails.
     async fn peek(&self, db: u8, key: &[u8]) -> Option<Record> {
         Keyspace::read(self, db, key).await.ok()
     }
 
-    /// Like [`Keyspace::read`], but for a large collection on disk, may read only the elements with the given
-    /// IDs, or fail with [`Failure::LargeCollection`] if the IDs are `None`.
+    /// Like [`Keyspace::read`], but for a large collection that is not in memory, may read only the elements
+    /// with the given IDs. Fails with [`Failure::LargeCollection`] if such a partial read is needed but not
+    /// possible, for example because the IDs are `None`.
     async fn read_elements(
         &self,
         key: &[u8],
@@ -64,9 +68,9 @@ pub trait Keyspace: Environment + Sized {
         Keyspace::rmw(self, self.db(), key, rmw).await
     }
 
-    /// Reads the distinct `keys`, and returns their records in the same order. Adds the records to
-    /// `footprint`, except in a transaction, which counts its reads itself. Like [`Keyspace::read_summary`],
-    /// may return summaries.
+    /// Reads `keys`, which must be distinct, and returns their records in the same order. Counts their memory
+    /// in `footprint`, except in a transaction, which counts its reads itself. Like
+    /// [`Keyspace::read_summary`], may return summaries.
     async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {
         let records = gather(keys, async |key| {
             let record = Keyspace::read(self, self.db(), key).await?;
@@ -89,7 +93,8 @@ pub trait Keyspace: Environment + Sized {
     /// Runs the read-only `command` on the collection at `key`.
     async fn query(&self, command: CollectionCommand, key: &[u8], args: &[&[u8]]) -> CommandResult {
         let record = match self.read_elements(key, || command.elements.named_ids(args)).await {
-            // The primary waits until the collection is loaded.
+            // Instead of fetching the collection, run the command on the primary, which loads it if
+            // necessary.
             Err(CommandError::Cluster(Failure::LargeCollection)) => {
                 let commands = &mut Vec::new();
                 if let ElementAccess::Random = command.elements {

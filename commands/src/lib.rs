@@ -1,4 +1,6 @@
-//! Redis's commands: the spec of every command, and the handler of every data command.
+//! The Redis commands that Gyre implements. This crate has the *spec* of every command (its arity, flags, key
+//! positions and documentation), and the handler of every *data command*, such as `GET` or `HSET`. The server
+//! handles the commands that need the state of a connection or a node, such as `CLIENT` or `INFO`.
 //!
 //! A data command consists of a [`CommandSpec`] and a [`Handler`], both declared in the module for its data
 //! type. The [`table`] indexes the specs, and [`execute()`] runs a data command on a [`Keyspace`]. Handlers

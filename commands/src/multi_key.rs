@@ -1,4 +1,5 @@
-//! Multi-key commands: how to find their key arguments, and the types of their results.
+//! The interface of commands that compute a result from *source* collections and may store it at a
+//! *destination* key, such as `SUNIONSTORE`. The `combine` module runs these commands.
 
 use std::ops::Range;
 
@@ -20,7 +21,8 @@ pub struct Combiner {
     pub(crate) scan: SourceScan,
 }
 
-/// The sources that a [`Combiner`] iterates over. In the other sources, it only looks up members by ID.
+/// The sources that a [`Combiner`] iterates over. In the other sources, it only looks up members by ID. Those
+/// sources therefore need not be fetched in full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SourceScan {
     All,

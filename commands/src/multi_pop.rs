@@ -1,4 +1,5 @@
-//! Commands that take several lists or sorted sets, and pop from the first that is not empty. Some can block.
+//! Commands that pop from the first non-empty one of several lists or sorted sets: `LMPOP`, `ZMPOP`, and the
+//! blocking pops such as `BLPOP`.
 
 use std::time::Duration;
 
@@ -89,6 +90,7 @@ const SORTED_SET: PopCommands =
     PopCommands { kind: ElementKind::SortedSet, pops: [("min", b"zpopmin"), ("max", b"zpopmax")] };
 
 /// `BLPOP key … timeout`, `BRPOP`, `BZPOPMIN`, `BZPOPMAX`: returns the key and the element popped from it.
+/// `name` is the non-blocking command to try on each key, such as `lpop`.
 async fn blocking_pop(
     cx: &dyn DynKeyspace,
     args: &OwnedArgs,
@@ -158,6 +160,7 @@ async fn blocking_mpop(cx: &dyn DynKeyspace, args: &OwnedArgs, ends: PopCommands
     let keys =
         Vec::from_iter(const { counted_keys(2, "") }.indexes(args.args()).map(|index| args.get(index)));
     let attempt = async || {
+        // Skip one argument, so that the timeout is at index 0, where `mpop` expects the command name.
         Ok(Some(mpop(cx, args.args().from(1), ends).await?).filter(|reply| *reply != Reply::NullArray))
     };
     let wait = Some(Wait { keys: &keys, kind: ends.kind, timeout });

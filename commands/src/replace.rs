@@ -95,7 +95,8 @@ pub(crate) async fn replace(
     let args = replace_args(only_if_absent, expiry, collection);
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     if cx.is_in_transaction() && !only_if_absent {
-        // One tombstone deletes a value of any type and size. `REPLACE` would write one for each old element.
+        // Delete the old value first, which takes one tombstone whatever its type and size. `REPLACE` alone
+        // would reject a string, and would write a tombstone for each element of a collection.
         cx.rmw(to.0, to.1, &Rmw::Delete).await?;
     }
     let result = write_in_db(cx, to.0, to.1, REPLACE.name.as_bytes(), &args).await?;

@@ -1,4 +1,5 @@
-//! Replies and errors of collection commands.
+//! Replies and errors of commands on collections, such as hashes and lists. These replies have a binary
+//! encoding, in which a key's primary sends them to the coordinator. The coordinator converts them to RESP.
 
 use std::borrow::Cow;
 

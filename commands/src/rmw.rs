@@ -18,8 +18,9 @@ const TYPICAL_ARG_COUNT: usize = 16;
 pub(crate) const UNKNOWN_COMMAND: CollectionError =
     CollectionError::text("ERR the key's primary does not support this command");
 
-/// Limits the total size of the replies in one group commit. Once the replies exceed this size, the remaining
-/// commands of the group are rejected.
+/// Limits the total size of the replies in one *group commit*: the waiting RMWs on a key that `apply_all`
+/// combines into one row. Once the replies exceed this size, the remaining commands of the group are
+/// rejected.
 const GROUP_REPLY_BYTES_MAX: usize = 256 << 20;
 
 const GROUP_REPLIES_TOO_LARGE: CollectionError = CollectionError::text(
@@ -30,6 +31,7 @@ impl Rmw<'_> {
     /// The IDs of the elements that the RMW reads from a collection; `None` if it needs all elements.
     pub fn element_ids(&self) -> Option<Vec<ElementId>> {
         if let Some([first, second]) = self.chained() {
+            // `second` needs either no elements or all of them, so it never adds IDs.
             return second.element_ids().and(first.element_ids());
         }
         match self {
@@ -77,8 +79,9 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
 }
 
 /// Like [`apply`], but within a transaction. `EXPIRE` on an integer then stores the value and the expiry in
-/// one register row, which is cheaper. That is safe because the rows of a transaction never take effect after
-/// a later write.
+/// one register row, which is cheaper than a separate expiry row. Outside a transaction, such a row could
+/// reach a replica late and undo increments that were acknowledged in the meantime. The rows of a transaction
+/// never take effect after a later write.
 pub fn apply_in_transaction(
     rmw: &Rmw<'_>,
     record: &Record,
@@ -102,6 +105,7 @@ fn apply_chain(
     now: UnixMillis,
     actor: u64,
 ) -> Result<RmwEffect, RmwError> {
+    // A temporary version for the first row. It exceeds every stored version, so `second` sees that row.
     const UNCOMMITTED: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
     let (first_row, first_reply) = match apply(first, record, now, actor) {
         Ok(RmwEffect { row, reply, .. }) => (row, Ok(reply)),

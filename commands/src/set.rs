@@ -1,4 +1,4 @@
-//! Set commands.
+//! The commands on a single set, and `SMOVE`. Union, intersection and difference are in `algebra.rs`.
 
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{Element, ElementKind};
@@ -142,6 +142,7 @@ fn srandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Col
 /// `SMOVE source destination member`.
 async fn smove(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let (from, to, member) = (args.get(1), args.get(2), args.get(3));
+    // Only existence and type are checked here, so a summary (a record without its elements) is enough.
     let source = collection_of(&cx.read_summary(cx.db(), from).await?, cx);
     if source.is_absent() {
         return Ok(Reply::Integer(0));

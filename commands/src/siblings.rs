@@ -1,8 +1,8 @@
-//! Commands on siblings, the concurrently written values of a key: VC.GET, VC.SET, VC.DEL.
+//! Commands on siblings, the concurrently written values of a key: `VC.GET`, `VC.SET`, `VC.DEL`.
 //!
-//! VC.GET returns a causal context along with the values. The client treats the context as an opaque string,
-//! and passes it to VC.SET or VC.DEL to indicate which values it has seen. An empty context means that the
-//! client has seen no values.
+//! `VC.GET` returns a causal context along with the values. The client treats the context as an opaque
+//! string, and passes it to `VC.SET` or `VC.DEL` to indicate which values it has seen. An empty context means
+//! that the client has seen no values.
 
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::{KeyRef, Record, UnixMillis};
@@ -24,8 +24,8 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .arguments("key").since("1.0.0").complexity("O(N) for N siblings")
         .summary("Read all concurrent values (siblings) of a key, and their causal context"),
     // A write with a causal context needs a *dot*, which identifies the write in the key's dotted version
-    // vector. Only the key's primary can assign a dot, so the write cannot be buffered in a transaction.
-    // The flags `noscript` and `no_multi` therefore forbid the command in scripts and after MULTI.
+    // vector. Only the key's primary can assign a dot, so the write cannot be buffered in a transaction. The
+    // flags `noscript` and `no_multi` therefore forbid the command in scripts and after `MULTI`.
     Group::Gyre.command("vc.set", -4, Handler::Keys(|cx, args| Box::pin(set(cx, args))))
         .flags("write denyoom noscript no_multi").acl("string").key_specs(&[key("RW update")])
         .events('$', |log| log.strings_set(false))
@@ -47,6 +47,7 @@ async fn get(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     if record.collection_kind(cx.now()).is_some() {
         return Err(CommandError::WRONG_TYPE);
     }
+    // A sparse string is stored without its runs of zeros. Reserve the memory for expanding it.
     let _expansion = Footprint::for_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let context_text = CausalContext::of(&record).token(cx.cluster_id(), KeyRef::new(cx.db(), key));
     Ok(Reply::Array(vec![Reply::text(context_text), Reply::Array(sibling_values(&record, cx.now()))]))

@@ -36,7 +36,7 @@ pub fn value_bytes(record: &Record, now: UnixMillis) -> usize {
     }
 }
 
-/// The name that TYPE returns for a collection of this kind, or for a string if `kind` is `None`.
+/// The name that `TYPE` returns for a collection of this kind, or for a string if `kind` is `None`.
 pub fn type_name(kind: Option<ElementKind>) -> &'static str {
     match kind {
         Some(ElementKind::Hash) => "hash",
@@ -84,17 +84,18 @@ pub async fn read_collection(cx: &dyn DynKeyspace, key: &[u8]) -> Result<KeyView
 
 /// The collection in `record`, for read-only use.
 pub fn collection_of(record: &Record, cx: &dyn Environment) -> KeyView {
-    // The last argument is the actor ID. Nothing is written, so any ID will do. A random ID is used because
-    // the ID is also mixed into the random seed of commands such as `SRANDMEMBER`.
+    // The last argument is the actor ID, which identifies the writer. Nothing is written, so any ID will do.
+    // A random ID is used because the ID is also mixed into the random seed of commands such as
+    // `SRANDMEMBER`.
     crate::operation::key_view(record, cx.now(), cx.random_seed())
 }
 
-/// Runs the command `name` on the primary of `key`.
+/// Runs the collection command `name`, such as `sadd`, as a read-modify-write of `key`.
 pub async fn write(cx: &dyn DynKeyspace, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
     write_in_db(cx, cx.db(), key, name, args).await.map(Reply::from)
 }
 
-/// Runs the command `name` on the primary of `key` in database `db`.
+/// Like `write`, for a key in database `db`.
 pub async fn write_in_db(
     cx: &dyn DynKeyspace,
     db: u8,

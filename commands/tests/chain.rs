@@ -1,4 +1,6 @@
-//! Tests that an [`Rmw::Chain`] is equivalent to its two parts, and tests its encoding.
+//! Tests [`Rmw::Chain`], which combines two read-modify-writes (RMWs) of one key, such as `HSET` and
+//! `EXPIRE`, into one. A chain must behave like its two parts run in order, and must survive encoding and
+//! decoding.
 #![cfg(test)]
 
 use gyre_commands::rmw::context::CausalContext;
@@ -85,7 +87,7 @@ fn run(record: &mut Record, encoded: &[u8], now: UnixMillis) -> Result<RmwReply,
     Ok(effect.reply)
 }
 
-/// Checks that clients see no difference, at `now` or after any of the expiry times.
+/// Checks that clients see no difference between the two records, at `now` or after any of the expiry times.
 fn check_same_state(chained: &Record, separate: &Record, now: UnixMillis) -> Result<(), TestCaseError> {
     for at in [0, 5_000, 7_000, 9_000].map(|at| UnixMillis(at).max(now)) {
         prop_assert_eq!(
@@ -196,6 +198,7 @@ fn a_change_of_the_expiry_that_arrives_late_keeps_the_increments_that_it_has_not
     let chain = encode(Rmw::Chain { first: rejected_set, second: expire });
     for setup in ["INCR k", "GETSET k 1", "SET k 1 NX PXAT 7000"] {
         for late in [expire, &chain, &rmw_of("PERSIST k"), &rmw_of("GETEX k PXAT 5000")] {
+            // `majority` and `minority` are the key's records on the two sides of a network partition.
             let mut majority = Record::ABSENT;
             run(&mut majority, &rmw_of(setup), SETUP_TIME).unwrap();
             let mut minority = majority.clone();

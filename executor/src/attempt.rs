@@ -3,6 +3,9 @@
 //! Commands run optimistically, and buffer their writes in the attempt's *write set*, where later commands
 //! see them. If the commit finds that a key has changed since it was read, the commands run again in a new
 //! attempt, so they must have no visible effect before the commit.
+//!
+//! The *read set* holds the records that the attempt has read. An attempt is *interrupted* once it is known
+//! that it must not commit. The *host* is the worker or simulation that performs the attempt's I/O.
 
 mod remote;
 
@@ -28,7 +31,7 @@ pub use remote::{REMOTE_KEY_MARKER, fetch_summary, serve_remote_key};
 
 /// An attempt yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(5);
-/// The number of key accesses after which an attempt checks the clock within a command.
+/// Within a command, an attempt checks whether its time slice has ended once per this many key accesses.
 const ACCESSES_PER_CLOCK_CHECK: usize = 16;
 /// The maximum number of reads that an attempt has in flight.
 const READS_IN_FLIGHT_MAX: usize = 128;
@@ -61,8 +64,8 @@ pub trait AttemptHost {
     /// Lets the worker serve other clients.
     fn yield_now(&self) -> impl Future<Output = ()>;
 
-    /// Charges `record`, which stays in the read set, to the memory budget. On failure, returns the error
-    /// reply for the client.
+    /// Charges `record`, which stays in the read set, to the node's memory budget for requests. On failure,
+    /// returns the error reply for the client.
     fn charge_read(&self, state: &Self::AttemptState, key: KeyRef<'_>, record: &Record) -> Result<(), Reply>;
 
     /// Like [`AttemptHost::charge_read`], for a buffer that has changed its size from `old_bytes` to
@@ -99,7 +102,7 @@ pub(crate) enum Interruption {
     StaleRead,
     /// The attempt needs this large collection, which this node does not store.
     RemoteCollection(KeyBuf),
-    /// A collection on another node has changed between two accesses by the attempt.
+    /// A collection that the attempt accesses by RPC has changed between two accesses.
     RemoteKeyChanged,
 }
 
@@ -112,7 +115,8 @@ pub struct Attempt<S> {
     started_at: Cell<Now>,
     read_level: Level,
     read_source: ReadSource,
-    /// Whether the batch can still move to another node.
+    /// Whether a large collection that this node does not store interrupts the attempt, so that the request
+    /// can move to the collection's primary. Otherwise the attempt accesses the collection by RPC.
     may_move: bool,
     pub(crate) interruption: RefCell<Option<Interruption>>,
     /// When the attempt started, or last yielded to the event loop.
@@ -135,6 +139,8 @@ impl<S: Default> Attempt<S> {
         }
     }
 
+    /// Sets the time that the next transaction's commands see. The wall time never goes backward within an
+    /// attempt.
     pub(crate) fn begin_transaction(&self, now: Now) {
         self.started_at.set(Now { wall: now.wall.max(self.started_at().wall), ..now });
     }
@@ -154,9 +160,10 @@ impl<S: Default> Attempt<S> {
 
     /// Reads `key`, including the attempt's own writes. The outcome is a record or a failure.
     ///
-    /// For a large collection on another node, [`Projection::NO_ELEMENTS`] returns a
-    /// [summary](Record::encode_summary), [`Projection::Whole`] fetches the record, and any other projection
-    /// fails with [`Failure::LargeCollection`]. The caller can then run its query through [`Attempt::rmw`].
+    /// For a large collection on another node, the result depends on `key.projection`, the requested part of
+    /// the record: [`Projection::NO_ELEMENTS`] returns a [summary](Record::encode_summary) without the
+    /// elements, [`Projection::Whole`] fetches the record, and any other projection fails with
+    /// [`Failure::LargeCollection`]. The caller can then run its query through [`Attempt::rmw`].
     pub async fn read(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) -> Outcome {
         if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
             return Outcome::Failed(INTERRUPTED);
@@ -208,6 +215,7 @@ impl<S: Default> Attempt<S> {
         if !self.is_ready(host, key) && !Box::pin(self.load(host, key)).await {
             return Outcome::Failed(INTERRUPTED);
         }
+        // New rows need versions, which a node assigns only after it has checked its clock against its peers.
         if !host.inspect(Coordinator::is_clock_trusted) {
             self.abort(Reply::error(Failure::ClockUnverified.to_string()));
             return Outcome::Failed(INTERRUPTED);
@@ -226,7 +234,8 @@ impl<S: Default> Attempt<S> {
         Outcome::Failed(INTERRUPTED)
     }
 
-    /// Runs `change`, which may write `key`. Aborts and returns `None` if its rows exceed the memory budget.
+    /// Calls `change`, which may add rows for `key` to the write set. If those rows exceed the memory budget,
+    /// aborts the transaction and returns `None`.
     #[inline]
     fn update<R>(
         &self,
@@ -269,7 +278,7 @@ impl<S: Default> Attempt<S> {
         }
     }
 
-    /// Whether `key` can be accessed without waiting or yielding.
+    /// Whether `key` can be accessed without waiting or yielding. If so, the key is now in the read set.
     fn is_ready(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) -> bool {
         self.access_count.update(|count| count + 1);
         let must_yield = self.access_count.get().is_multiple_of(ACCESSES_PER_CLOCK_CHECK)
@@ -316,7 +325,8 @@ impl<S: Default> Attempt<S> {
         let is_local = host.inspect(|core| core.is_replica_of(key));
         let key = key.with_projection(if is_local { Projection::Whole } else { Projection::WholeIfReady });
         if self.read_source == ReadSource::AllReplicas {
-            // This read fails if a replica is down, which is harmless: the commit cannot use that replica.
+            // This read serves only to trigger read repair. It fails if a replica is down, which is harmless:
+            // the commit cannot use that replica.
             host.read_replicas(key, Level::strict(Consistency::All)).await;
         }
         match host.read_replicas(key, self.level()).await {
@@ -360,7 +370,7 @@ impl<S: Default> Attempt<S> {
         self.interruption.replace(Some(Interruption::Stopped));
     }
 
-    /// Runs the batch again, with reads at the client's consistency level.
+    /// Interrupts the attempt, so that the batch runs again with reads at the client's consistency level.
     pub fn retry(&self) {
         self.interrupt(Interruption::StaleRead);
     }

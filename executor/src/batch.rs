@@ -1,4 +1,9 @@
-//! Runs a batch of requests on one write set, commits it, and retries it.
+//! Group commit of transactions. A *batch* is a list of requests, each of which holds the pipelined
+//! transactions of one client. An *attempt* runs them in order, buffers their writes in one write set, and
+//! commits them together. If it fails, the batch is either retried here or returned to the scheduler.
+//!
+//! A batch is *contended* if its requests have conflicted in an earlier batch. A batch that keeps conflicting
+//! makes a *priority claim* on its keys, so that other writers wait for it.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -26,20 +31,21 @@ const CONFLICTS_BEFORE_READ_ALL: usize = 2;
 const ATTEMPT_DURATION_MAX: Duration = Duration::from_millis(10);
 /// An attempt starts no further transaction once its rows and replies have this size.
 const ATTEMPT_BYTES_MAX: usize = 1 << 20;
-/// If the commands of requests with different keys take longer than this, the batch is given up, so that one
-/// slow transaction does not delay unrelated clients.
+/// If the commands of requests with different keys take longer than this, the batch is canceled and split, so
+/// that one slow transaction does not delay unrelated clients.
 const SHARED_DURATION_MAX: Duration = Duration::from_millis(50);
 
 const TOO_MANY_CONFLICTS: &str =
     "UNAVAILABLE the transaction kept conflicting with concurrent writes to its keys: try again";
 
-/// A request that has been admitted to a worker.
+/// A request that is queued or running on this worker, with the channel for its replies.
 pub(crate) struct Entry<H: Host> {
     pub(crate) host: H,
     pub(crate) request: Request,
     /// The replies of the latest attempt, for the transactions that it has run.
     pub(crate) replies: Vec<Reply>,
-    /// The reply of a stopped transaction. That transaction and the later ones have been removed from `request`.
+    /// The reply of a *stopped* transaction: one that has timed out, or whose script was killed. That
+    /// transaction and the later ones have been removed from `request`.
     stop_reply: Option<Reply>,
     /// Charges the request's arguments to the memory budget while the request waits for another batch.
     pub(crate) queued_memory: Option<Box<H::AttemptState>>,
@@ -51,7 +57,7 @@ impl<H: Host> Entry<H> {
         Entry { host, request, replies: Vec::new(), stop_reply: None, queued_memory: None, sender }
     }
 
-    /// Leaves all transactions but the first for the client's next request.
+    /// Removes all transactions but the first. They get no reply, so `Executor::submit` submits them again.
     pub(crate) fn keep_first_transaction(&mut self) {
         if self.request.transactions.len() > 1 {
             self.request.transactions.truncate(1);
@@ -81,7 +87,7 @@ pub(crate) enum BatchResult {
     Done,
     /// The batch has [taken too long](SHARED_DURATION_MAX).
     TooSlow,
-    /// The batch, which is not contended yet, has conflicted while it tried to write these keys.
+    /// The batch has conflicted while it tried to write these keys. A contended batch retries instead.
     Conflict(Vec<KeyBuf>),
     /// At least one transaction fails with this error.
     Failed(Reply),
@@ -89,7 +95,8 @@ pub(crate) enum BatchResult {
     RemoteCollection(KeyBuf),
 }
 
-/// Runs `entries`, which have the same levels and the same [`Batching`]. An entry that ends early is removed.
+/// Runs `entries`, which have the same consistency levels and the same [`Batching`]. An entry that ends early
+/// is removed.
 pub(crate) async fn run<H: Host>(entries: &mut Vec<Entry<H>>) -> BatchResult {
     let first = entries.first().expect("a batch is not empty");
     let (host, levels, batching) = (first.host.clone(), first.request.levels(), first.request.batching);
@@ -169,8 +176,8 @@ impl<H: Host> Batch<'_, H> {
     }
 
     /// Whether a large collection on another node interrupts the batch, so that the request that needs it can
-    /// move there. A contended batch is not interrupted if any of its requests must stay: the requests would then
-    /// run one at a time, while all other contended requests wait.
+    /// move there. A contended batch is not interrupted if any of its requests must stay: the requests would
+    /// then run one at a time, while all other contended requests wait.
     fn may_move(&self) -> bool {
         let mut requests = self.entries.iter().map(|entry| &entry.request);
         if self.batching == Batching::Contended {
@@ -207,8 +214,8 @@ impl<H: Host> Batch<'_, H> {
         }
     }
 
-    /// Reads the keys that the batch is expected to access, concurrently. With one round trip after another, a
-    /// conflict would be more likely, and a retry could outlast its priority claim.
+    /// Reads the keys that the batch is expected to access, concurrently. Sequential reads would take longer,
+    /// so a conflict would be more likely, and a retry could outlast its priority claim.
     ///
     /// The first attempt of a single command or script reads on demand, because it may not need all its keys.
     async fn preload(&self, attempt: &Attempt<H::AttemptState>) {
@@ -230,8 +237,9 @@ impl<H: Host> Batch<'_, H> {
         self.entries.extract_if(.., |entry| entry.request.transactions.is_empty()).for_each(Entry::finish);
     }
 
-    /// Fails the delayed requests for which the client's node is [no longer waiting](crate::forwarding), or
-    /// cannot be asked. Returns whether there were any, in which case the attempt must be discarded.
+    /// Fails the forwarded requests that were delayed, and for which the client's node is [no longer
+    /// waiting](crate::forwarding), or cannot be asked. Returns whether there were any, in which case the
+    /// attempt must be discarded.
     async fn remove_abandoned_entries(&mut self) -> bool {
         let (host, now) = (&self.host, self.host.time().wall);
         let checks = self.entries.iter().filter(|entry| !entry.replies.is_empty()).filter_map(|entry| {
@@ -248,8 +256,9 @@ impl<H: Host> Batch<'_, H> {
 
     /// Commits `attempt`. Returns `None` if the batch must run again.
     ///
-    /// Unless the attempt `is_complete`, only validates its reads. The conflict that this finds gives the next
-    /// attempt its priority, without which a frequently written remote key would starve the batch.
+    /// `is_complete` is false if the attempt was interrupted because a collection on another node changed.
+    /// The commit then writes nothing, and only validates the reads. The resulting conflict lets the next
+    /// attempt claim priority, without which frequent writes to that collection would starve the batch.
     async fn commit(&mut self, attempt: &Attempt<H::AttemptState>, is_complete: bool) -> Option<BatchResult> {
         self.written_keys = attempt.write_set.borrow().written_keys().map(|(key, ..)| key.clone()).collect();
         if !is_complete {
@@ -297,6 +306,7 @@ impl<H: Host> Batch<'_, H> {
         })
     }
 
+    /// Where the next attempt reads from, after an attempt that may have read stale data.
     fn fresh_read_source(&self) -> ReadSource {
         if self.conflict_count < CONFLICTS_BEFORE_READ_ALL {
             ReadSource::ClientLevel

@@ -20,13 +20,13 @@ const SPARE_BYTES: usize = 64;
 #[derive(Clone, Copy, Debug)]
 pub enum RmwStep<'a> {
     Rmw(Rmw<'a>),
-    /// The whole request of a command on a collection.
+    /// A command on a collection, as its full argument list, including the command's name and the key.
     Collection(Args<'a>),
 }
 
 /// One read-modify-write or any number of commands on a collection, optionally followed by a command that
 /// [may end a chain](Rmw::may_end_chain), such as `EXPIRE`. These are the sequences that always yield one
-/// row.
+/// row, so that one compare-and-set can commit them.
 #[derive(Debug)]
 pub struct RmwChain {
     key: KeyBuf,
@@ -70,7 +70,7 @@ impl RmwChain {
         self.key_hash == key.hash64() && self.key.key() == key
     }
 
-    /// Appends `step`, which has the given `levels`. Returns `false` if it must run separately.
+    /// Appends `step`, which has the given consistency `levels`. Returns `false` if it must run separately.
     pub fn append(&mut self, levels: Levels, step: RmwStep<'_>) -> bool {
         // A row that exceeds the limits on key names is rejected as a whole, which would fail the entire
         // chain. A command that may exceed them therefore runs alone.

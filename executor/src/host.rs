@@ -1,4 +1,6 @@
-//! The executor's interface to its environment.
+//! The `Host` trait, through which the transaction executor spawns tasks, runs commands, commits, and
+//! contacts other nodes. The executor performs no I/O itself. The server and the simulation each implement
+//! the trait.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,9 +27,12 @@ pub enum Destination {
 /// The arguments of [`Coordinator::commit`](gyre_cluster::coordinator::Coordinator::commit).
 #[derive(Debug)]
 pub struct CommitRequest {
+    /// For each key, the digest of the record that was read, and the rows to write.
     pub parts: Vec<TransactionPart>,
     pub levels: Levels,
+    /// Whether all keys were read at the client's consistency level, rather than from a single replica.
     pub has_fresh_reads: bool,
+    /// For a retry, the ID from the previous attempt's `Outcome::Aborted`.
     pub retry_id: Option<RequestId>,
 }
 
@@ -49,18 +54,18 @@ pub trait Host: AttemptHost + Clone + 'static {
         transaction: &Transaction,
     ) -> impl Future<Output = Reply>;
 
-    /// Runs `commit`, and returns its outcome and the receipt that `WAIT` needs.
+    /// Runs `commit`, and returns its outcome and its *receipt*, which tells `WAIT` how many nodes have
+    /// acknowledged the write.
     fn commit(&self, commit: CommitRequest) -> impl Future<Output = (Outcome, Option<Receipt>)>;
 
-    /// Runs
-    /// [`Coordinator::release_retry_locks`](gyre_cluster::coordinator::Coordinator::release_retry_locks).
+    /// Releases the key locks that an aborted attempt has kept for its retry. The retry keeps its priority.
     fn release_retry_locks(&self, retry_id: RequestId);
 
     /// Adds `receipt` to the receipts of the client's writes.
     fn add_receipt(&self, receipt: Receipt);
 
-    /// Performs the side effects of `attempt`, which has committed `written_keys`. If this fails, the error
-    /// replaces the replies of the attempt's transactions.
+    /// Performs the side effects of `attempt`, such as publishing messages, after it has committed
+    /// `written_keys`. If this fails, the error replaces the replies of the attempt's transactions.
     fn after_commit(
         &self,
         attempt: &Attempt<Self::AttemptState>,
@@ -71,7 +76,7 @@ pub trait Host: AttemptHost + Clone + 'static {
     /// the replies. If there is no response, returns an error reply for every transaction.
     fn forward(&self, destination: Destination, request: &Request) -> impl Future<Output = Vec<Reply>>;
 
-    /// Asks `node` whether it is [still waiting](crate::AwaitedTransactions) for the request `id`. Returns
-    /// `false` if the node does not reply.
+    /// Asks `node` whether it is [still waiting](crate::AwaitedTransactions) for the request whose `part_id`
+    /// is `id`. Returns `false` if the node does not reply.
     fn is_awaited(&self, node: NodeId, id: u64) -> impl Future<Output = bool>;
 }

@@ -1,4 +1,5 @@
-//! Chooses how a command is replicated.
+//! Chooses whether a command runs as a single-key operation (a quorum read, blind write or compare-and-set)
+//! or as a transaction.
 
 use gyre_commands::rmw::{Rmw, SetCondition};
 use gyre_commands::spec::NotificationFlags;
@@ -31,6 +32,8 @@ impl<'a> ExecutionPlan<'a> {
         env: &KeyEnv,
         enabled: NotificationFlags,
     ) -> Result<ExecutionPlan<'a>, CommandError> {
+        // Keyspace events are derived from a key's state before and after the command, which requires a
+        // transaction.
         let has_events = command.enabled_events(enabled).is_some();
         Ok(match command.handler {
             Handler::Key(operation) if !has_events => match operation(args, env)? {
@@ -49,12 +52,13 @@ impl<'a> ExecutionPlan<'a> {
     }
 }
 
-/// Whether `rmw` replaces a key's value by a number, in a way that depends on the old value. Other clients may be
-/// incrementing such a key.
+/// Whether `rmw` is `SET NX` with an integer, or `INCRBYFLOAT`. Both read the key and may then overwrite it
+/// with a number, while other clients may be incrementing it. They must run as transactions.
 ///
-/// A compare-and-set that is interrupted can leave its row on a single replica. Counter cells do not supersede
-/// that row, so when it reached the other replicas, it would discard the increments that they have acknowledged
-/// since. A transaction's rows are applied only after a majority has prepared them.
+/// A compare-and-set that is interrupted can leave its row on a single replica. Later increments are stored
+/// in separate cells and do not supersede that row, so when repair copied it to the other replicas, it would
+/// discard the increments that they have acknowledged since. A transaction's rows are applied only after a
+/// majority has prepared them.
 fn conditionally_resets_counter(rmw: &Rmw<'_>) -> bool {
     match rmw {
         Rmw::Set { condition: SetCondition::Nx, value, .. } => parse_integer(value).is_some(),

@@ -1,4 +1,6 @@
-//! The requests and transactions that clients submit to the executor.
+//! The input of the executor. A `Transaction` is an `EXEC`, a script, or another command that needs an atomic
+//! commit. A `Request` holds the consecutive transactions that one connection has pipelined. Requests that
+//! run and commit together form a *batch*.
 
 use std::rc::Rc;
 
@@ -34,8 +36,8 @@ bitflags::bitflags! {
     pub struct Requirements: u8 {
         /// It may write.
         const WRITE = 1;
-        /// It keeps its position in the pipeline, because it can access undeclared keys or wake another
-        /// client.
+        /// It must not be reordered with the connection's other transactions, because it can access
+        /// undeclared keys or wake another client.
         const ORDER = 1 << 1;
         /// It uses the client's connection, and therefore runs on that connection's worker.
         const CONNECTION = 1 << 2;
@@ -76,9 +78,10 @@ impl Transaction {
         let command_index = self.commands.len();
         for (argument_index, _) in command.keys(arguments.args()) {
             let name = arguments.get(argument_index);
-            // The commands of a short transaction usually all name the same key.
+            // The commands of a short transaction usually all name the same key, so skip consecutive repeats.
             let previous = self.keys.last().filter(|previous| previous.command_index < command_index);
             if previous.is_none_or(|previous| self.name_of(previous) != name) {
+                // The ring position does not depend on the database number.
                 let ring_position = KeyRef::new(0, name).position;
                 self.keys.push(DeclaredKey { command_index, argument_index, ring_position });
             }
@@ -133,7 +136,8 @@ pub(crate) enum Batching {
     /// Only requests with the same first key. Used if a request is large or needs its connection, or if its
     /// previous batch was slow, conflicted or failed.
     ByKey,
-    /// All requests that have conflicted. A node runs one such batch at a time.
+    /// All requests that have conflicted. A node runs one such batch at a time for each combination of
+    /// consistency levels.
     Contended,
 }
 
@@ -142,11 +146,13 @@ pub(crate) enum Batching {
 pub struct Request {
     /// A random ID that identifies the request on whichever node it runs.
     pub id: u64,
-    /// A request may be run in several parts, which share `id`. This ID is different for each part.
+    /// Identifies one part of a request. The executor may split a request's transactions into several parts,
+    /// for example to run them on different nodes. Each part is a `Request` with the same `id`.
     pub(crate) part_id: u64,
     pub options: ClientOptions,
     pub transactions: SmallVec<[Rc<Transaction>; 1]>,
-    /// `None` as long as the request has not left the client's node.
+    /// The client's node, and when it forwarded the request. `None` as long as the request has not left the
+    /// client's node.
     pub(crate) forwarded_by: Option<ForwardedBy>,
     pub(crate) batching: Batching,
     /// Whether the request has been moved to the primary of a large collection that it accesses. It then
@@ -190,7 +196,8 @@ impl Request {
         !self.is_pinned && !self.requires(Requirements::CONNECTION)
     }
 
-    /// The levels at which the request commits. The client's write level does not affect a read-only request.
+    /// The consistency levels at which the request commits. The client's write level does not affect a
+    /// read-only request.
     pub(crate) fn levels(&self) -> Levels {
         let levels = self.options.levels;
         if self.is_read_only() { Levels { write: levels.read, ..levels } } else { levels }

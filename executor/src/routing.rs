@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use crate::request::{ClientOptions, Request, Requirements, Transaction};
 
-/// Transactions that run in order, as indexes into their request.
+/// A subset of a request's transactions that must run in order, as indexes into `Request::transactions`.
 pub(crate) type Partition = SmallVec<[usize; 4]>;
 
 /// Splits `request` into partitions that may run concurrently. If the request writes, no transaction watches
@@ -37,9 +37,9 @@ pub(crate) fn partition(core: &Coordinator, request: &Request) -> SmallVec<[Part
 
 /// Truncates `request` to the longest prefix of transactions that can run on one node, and returns that node.
 ///
-/// Read-only requests run on the client's node. A single transaction runs on the primary of its first key.
-/// Several transactions run on the common primary of their keys, or else on the node with the lowest ID that
-/// stores all those keys.
+/// Requests that are read-only or need their connection run on the client's node. A single transaction runs
+/// on the primary of its first key. Several transactions run on the common primary of their keys, or else on
+/// the node with the lowest ID that stores all those keys.
 pub(crate) fn route(core: &Coordinator, request: &mut Request) -> NodeId {
     if request.is_read_only() || !request.may_move() {
         return core.node();
@@ -56,8 +56,8 @@ pub(crate) fn route(core: &Coordinator, request: &mut Request) -> NodeId {
     node.or(first_primary).unwrap_or(core.node())
 }
 
-/// Counts the leading `transactions` whose keys are all stored on some live replica of `first_key`. Also
-/// returns the lowest ID of such a replica.
+/// Counts the leading `transactions` whose keys are all stored on one and the same live replica of
+/// `first_key`. Also returns the lowest ID of such a replica.
 fn colocated_prefix(
     core: &Coordinator,
     first_key: KeyRef<'_>,

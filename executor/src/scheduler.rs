@@ -1,9 +1,11 @@
-//! Forms the batches of one worker, and decides what happens to the requests of a batch that did not commit.
+//! Schedules the transactions of one worker. A *request* holds the pipelined transactions of one client. The
+//! scheduler groups requests into *batches*, each of which shares one commit. If a batch does not commit, the
+//! scheduler splits it, or moves its requests to another node.
 //!
-//! A running batch *latches* the declared keys of its requests. A later request that needs a latched key waits
-//! for that batch, on that batch's worker, and then shares the next batch with the other waiting requests. Many
-//! requests for one key therefore cost one commit per round trip. Latches only avoid conflicts: the validation
-//! at the commit is what isolates transactions.
+//! A running batch holds a *latch* (a node-local advisory lock) on the keys that its requests name. A later
+//! request that needs a latched key is *deferred*: it waits for that batch, on that batch's worker, and then
+//! shares the next batch with the other waiting requests. Many requests for one key therefore cost one commit
+//! per round trip. Latches only avoid conflicts: the validation at the commit is what isolates transactions.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -27,20 +29,21 @@ use crate::host::{Destination, Host};
 use crate::request::{Batching, Request, Requirements};
 use crate::routing::{self, Partition};
 
-/// A batch accepts no further request once its requests have declared this many keys. The records of
-/// a larger batch would leave the CPU cache before they are validated.
+/// A batch accepts no further request once its requests name this many keys. The records of a larger batch
+/// would be evicted from the CPU cache before they are validated.
 const BATCH_KEYS_MAX: usize = 256;
 /// The maximum number of keys that one request latches.
 const LATCHED_KEYS_MAX: usize = 1_024;
 /// A request that takes more memory than this does not share a batch with requests for other keys.
 const SHARED_REQUEST_BYTES_MAX: usize = 128 << 10;
-/// A request that has been deferred this often stays on its worker, and waits only for its first key. A request
-/// with many keys could otherwise always find one of them latched.
+/// A request that has been deferred this often stays on its worker, and waits only for its first key. A
+/// request with many keys could otherwise always find one of them latched.
 const DEFERRALS_MAX: u8 = 8;
 
-/// A batch with fewer keys than this waits for the running batch of its class, to share the next commit.
+/// A batch with fewer keys than this waits for the running batch of its `BatchClass`, so that more requests
+/// share the next commit.
 const SMALL_BATCH_KEYS: usize = 32;
-/// A running batch delays requests for other keys by at most this long.
+/// The maximum time for which a small batch waits for the running batch of its class.
 const CLASS_LATCH_DURATION: Duration = Duration::from_millis(2);
 
 /// For the hash of each latched key, the index of the worker that runs the batch. A node's workers share it.
@@ -60,7 +63,7 @@ pub struct Executor<H: Host> {
     waiting_by_class: RefCell<HashMap<BatchClass, Vec<Entry<H>>>>,
 }
 
-/// What the requests of a batch have in common.
+/// The key by which requests are grouped: only requests of the same *class* may share a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct BatchClass {
     levels: Levels,
@@ -71,7 +74,8 @@ struct BatchClass {
 }
 
 impl<H: Host> Executor<H> {
-    /// Creates the executor of the worker `worker_index`. All workers of a node share `latches` and `awaited`.
+    /// Creates the executor of the worker `worker_index`. All workers of a node share `latches` and
+    /// `awaited`.
     pub fn new(worker_index: usize, latches: Arc<KeyLatches>, awaited: Arc<AwaitedTransactions>) -> Rc<Self> {
         Rc::new(Executor {
             worker_index,
@@ -83,9 +87,10 @@ impl<H: Host> Executor<H> {
         })
     }
 
-    /// Runs all transactions of `request`, which a client of this worker has sent. Whenever some have finished,
-    /// calls `deliver` with their indexes in `request` and their replies. Transactions that must follow them
-    /// start once `deliver` has returned, which lets the caller limit the memory of unsent replies.
+    /// Runs all transactions of `request`, which a client of this worker has sent. Whenever some have
+    /// finished, calls `deliver` with their indexes in `request` and their replies. Transactions that must
+    /// follow them start once `deliver` has returned, which lets the caller limit the memory of unsent
+    /// replies.
     pub async fn submit(
         self: &Rc<Self>,
         host: &H,
@@ -104,7 +109,8 @@ impl<H: Host> Executor<H> {
                 assert!(!replies.is_empty(), "a request runs at least its first transaction");
                 let finished;
                 (finished, remaining) = remaining.split_at(replies.len());
-                // Whatever has cut this part short would probably cut the next one short too.
+                // A part may run only its first few transactions. The next part would probably end as early,
+                // so limit its size, to avoid sending the same transactions many times.
                 window = 2 * finished.len();
                 deliver(finished, replies).await;
             }
@@ -120,13 +126,15 @@ impl<H: Host> Executor<H> {
         if node == local_node {
             return self.run_here(host, request).await;
         }
+        // A delayed request commits only if the client's node confirms that it is still waiting for the
+        // reply.
         let _awaited = request.forwarded_by.is_none().then(|| self.awaited.insert(request.part_id));
         request.forwarded_by.get_or_insert_with(|| ForwardedBy { node: local_node, at: host.time().wall });
         host.forward(Destination::Node(node), &request).await
     }
 
-    /// Runs `request`, which has been routed to this node. Returns the replies of its first transactions, and at
-    /// least one. The other transactions have had no effect, and must be submitted again.
+    /// Runs `request`, which has been routed to this node. Returns the replies for a non-empty prefix of its
+    /// transactions. The other transactions have had no effect, and must be submitted again.
     pub async fn run_here(self: &Rc<Self>, host: &H, mut request: Request) -> Vec<Reply> {
         if request.requires(Requirements::CONNECTION) || request.memory_bytes() > SHARED_REQUEST_BYTES_MAX {
             request.batching = request.batching.max(Batching::ByKey);
@@ -147,7 +155,8 @@ impl<H: Host> Executor<H> {
     /// Starts the ready requests whose keys are not latched, and defers the others.
     fn start_batches(self: &Rc<Self>) {
         let (mut classes, mut index_by_class) = (Vec::<(BatchClass, Vec<Entry<H>>)>::new(), HashMap::new());
-        // Otherwise a series of batches could keep latching the keys for which a request has been waiting.
+        // Start with the requests that were deferred most often. Otherwise a series of batches could keep
+        // latching the keys for which a request has been waiting.
         self.ready.borrow_mut().sort_by_key(|entry| Reverse(entry.request.deferral_count));
         for entry in self.ready.take() {
             let class = class_of(&entry);
@@ -193,6 +202,7 @@ impl<H: Host> Executor<H> {
         held.find(|&(_, owner)| owner == self.worker_index || may_change_worker)
     }
 
+    /// Queues `entry` until `latch` is released, or forwards it to `owner` if that is another worker.
     fn defer(&self, mut entry: Entry<H>, latch: u64, owner: usize) {
         entry.request.deferral_count = entry.request.deferral_count.saturating_add(1);
         if owner != self.worker_index {
@@ -210,6 +220,8 @@ impl<H: Host> Executor<H> {
         self.waiting.borrow_mut().entry(latch).or_default().push(entry);
     }
 
+    /// Takes those latches of `entries` that are free, and spawns a task that runs the batch and then
+    /// releases them.
     fn start_batch(
         self: &Rc<Self>,
         latches: &mut HashMap<u64, usize>,
@@ -234,7 +246,8 @@ impl<H: Host> Executor<H> {
         });
     }
 
-    /// Waits for `batch`, and releases the requests of its `class` once it has ended or has run for too long.
+    /// Waits for `batch`, and requeues the waiting requests of its `class` once the batch has ended or has
+    /// run for too long.
     async fn hold_class<T>(
         self: &Rc<Self>,
         host: &H,
@@ -301,7 +314,8 @@ impl<H: Host> Executor<H> {
                 }
                 BatchResult::Conflict(written_keys) => {
                     (request.batching, request.deferral_count) = (Batching::Contended, 0);
-                    // Conflicting requests are likely to agree on the lowest ID among their keys' primaries.
+                    // Move to the node with the lowest ID among the keys' primaries. Requests that conflict
+                    // with each other are likely to choose the same node, where they can share a batch.
                     let keys = written_keys
                         .iter()
                         .map(KeyBuf::key)
@@ -336,6 +350,7 @@ fn class_of<H: Host>(Entry { host, request, .. }: &Entry<H>) -> BatchClass {
         (_, None) => request.id,
         (Batching::ByKey, Some(key)) => key.hash64(),
         (Batching::ByReplicas, Some(key)) => {
+            // The sum of the node IDs serves as an order-independent hash of the replica set.
             host.inspect(|core| core.replicas_of(key).iter().fold(0, |id: u64, node| id.wrapping_add(node.0)))
         }
     };
@@ -343,8 +358,9 @@ fn class_of<H: Host>(Entry { host, request, .. }: &Entry<H>) -> BatchClass {
     BatchClass { levels: request.levels(), batching: request.batching, is_read_only, id }
 }
 
-/// What `request` latches. The first latch of a contended request stands for all contended requests with its
-/// levels. A read-only request latches nothing until it has conflicted.
+/// The latches that `request` needs, which are normally key hashes. Contended requests (those that have
+/// conflicted) with the same consistency levels also share one extra latch, which comes first and makes their
+/// batches run one at a time. A read-only request latches nothing until it has conflicted.
 fn latches_of(request: &Request) -> impl Iterator<Item = u64> {
     let (levels, is_contended) = (request.levels(), request.batching == Batching::Contended);
     let levels_id = u16::from_le_bytes([levels.read_level().to_byte(), levels.write_level().to_byte()]);

@@ -1,4 +1,5 @@
-//! The encoding of forwarded requests and of their replies. Counts and lengths are varints.
+//! The wire format of transaction requests that are forwarded to another node or worker, and of their
+//! replies. Braces mean repetition. Counts and lengths are varints unless a type is given.
 //!
 //! ```text
 //! request     = 0 u8 | id u64 | part_id u64 | options | routing state | { transaction }

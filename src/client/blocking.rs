@@ -31,8 +31,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
-/// Half the memory that waiting for one key takes, excluding the key's name. The memory budget counts each
-/// value twice.
+/// The bytes that are charged to the node's memory budget for waiting on one key, excluding the key's name.
+/// This is half the actual size, because `Footprint::add_values` charges each byte twice.
 const WAIT_BYTES_PER_KEY: usize = 1_280;
 
 const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
@@ -73,6 +73,7 @@ pub async fn wait(
     if cx.transaction().is_none() {
         footprint.add_values(cx, keys.iter().map(|key| WAIT_BYTES_PER_KEY + key.len()).sum())?;
     }
+    // This timestamp determines the client's position in the wait queues, and stays the same across retries.
     let waiting_since = cx.node().clock.mark(cx.now());
     if let Some(reply) = try_once(cx, request, attempt).await? {
         return Ok(Some(reply));
@@ -85,6 +86,7 @@ pub async fn wait(
     // Keep reading from the socket while the client is blocked, because only a read detects a disconnect.
     connection.wake_reader();
     let attempt = async || {
+        // The user's ACL rules may have changed during the wait.
         cx.authorize(CommandOrigin::TopLevel, request.args()).map_err(Denial::into_error)?;
         try_once(cx, request, attempt).await
     };
@@ -150,8 +152,9 @@ pub async fn wait(
             _ => return result,
         }
     }
-    // Do not retry, because a popped element would be lost: the client would not receive the reply. Close the
-    // connection, since the replies to later requests would not arrive either.
+    // The client has disconnected, or the node is stopping. Do not retry, because a popped element would be
+    // lost: the client would not receive the reply. Close the connection, since the replies to later requests
+    // would not arrive either.
     connection.session.borrow_mut().start_closing();
     Ok(None)
 }

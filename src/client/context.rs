@@ -72,6 +72,7 @@ impl CommandContext {
         CommandContext {
             worker,
             connections,
+            // No connection has this index.
             connection_index: u32::MAX,
             client_id: 0,
             db: Cell::new(db),
@@ -245,7 +246,8 @@ impl CommandContext {
         }
     }
 
-    /// Runs a read-modify-write on the key's primary, at the connection's consistency levels.
+    /// Runs a read-modify-write on the key's primary, at the connection's consistency levels. Within a
+    /// transaction, buffers the write until the commit instead.
     pub async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
         let key = KeyRef::new(db, key);
         let reply = self.run_on_primary(key, rmw).await?;
@@ -294,6 +296,7 @@ impl CommandContext {
     fn begin_tracking(&self, key: KeyRef<'_>) -> ClientId {
         let handle = self.client_handle();
         let entries_max = self.node().config.load().tracking_table_max_keys;
+        // If the table is full, `begin_read` evicts another entry, which must be invalidated.
         tracking::invalidate(&self.worker, self.shared(), None, |tracking_table| {
             Vec::from_iter(tracking_table.begin_read(key, handle, entries_max))
         });
@@ -396,6 +399,7 @@ impl CommandContext {
     /// The command's connection; `None` if it has closed or is not on this worker.
     pub fn connection(&self) -> Option<Rc<Connection>> {
         let connection = self.connections.get(self.connection_index)?;
+        // The index may have been reused for a newer connection.
         let is_same_client = connection.session.borrow().settings.id == self.client_id;
         is_same_client.then_some(connection)
     }

@@ -1,4 +1,5 @@
-//! Connects the data commands of [`gyre_commands`] to the cluster, through a [`CommandContext`].
+//! Implements `Environment` and `Keyspace` for [`CommandContext`]. The handlers in [`gyre_commands`] perform
+//! no I/O themselves, and use these traits to access the node's settings and to read and write keys.
 
 use std::sync::Arc;
 
@@ -146,6 +147,8 @@ impl Keyspace for CommandContext {
 
     async fn read_many(&self, keys: &[&[u8]], footprint: &Footprint) -> Result<Vec<Record>, CommandError> {
         let keys = Vec::from_iter(keys.iter().map(|key| KeyRef::new(self.db(), key)));
+        // A transaction's bulk read does not register keys for `CLIENT TRACKING`, so caching clients cannot
+        // use it.
         if let Some(transaction) = self.transaction().filter(|_| !self.is_result_cached()) {
             let (records, now) = (transaction.read_many(self, &keys).await?, self.now());
             records.iter().for_each(|record| self.connections().metrics.count_lookup(record.is_live(now)));
@@ -153,6 +156,7 @@ impl Keyspace for CommandContext {
         }
         let records = gather(keys, async |key| {
             let record = self.read_summary(key, ReadMode::Record).await?;
+            // A transaction charges its own reads to the memory budget.
             if self.transaction().is_none() && !record.is_summary() {
                 footprint.add_read(self, key, &record)?;
             }

@@ -1,4 +1,5 @@
-//! Maps each [`ServerCommand`] to its handler. [`gyre_commands`] implements the data commands.
+//! Maps each [`ServerCommand`] to its handler. Server commands, such as `CLIENT`, `CONFIG` and `EVAL`, need
+//! the state of the connection or the node. [`gyre_commands`] implements the data commands, such as `GET`.
 
 use futures_util::future::LocalBoxFuture;
 use gyre_cluster::pubsub::SubscriptionKind;
@@ -15,7 +16,7 @@ use crate::client::context::ImmediateContext;
 use crate::client::monitoring::{self, monitor};
 use crate::client::state::CommandContext;
 
-/// How the server runs one of its own commands.
+/// How a server command runs.
 #[derive(Clone, Copy)]
 pub enum ServerHandler {
     /// Runs synchronously when the request is parsed. It may read or change the state of the connection or
@@ -34,16 +35,18 @@ pub fn runs_as_task(command: &CommandSpec) -> bool {
     }
 }
 
-/// Runs any command in the current task.
+/// Runs a server command or a data command in the current task.
 pub async fn run(cx: &CommandContext, command: &CommandSpec, args: &OwnedArgs) -> CommandResult {
     match command.handler {
         Handler::Server(command) => match server_handler(command) {
             ServerHandler::Task(run) => run(cx, args).await,
             ServerHandler::Immediate(run) => {
                 let reply = cx.with_immediate_context(|cx| run(cx, args.args()).unwrap_or_else(Reply::from));
+                // `reply` is `None` only if the node is stopping.
                 Ok(reply.unwrap_or(Reply::Null))
             }
         },
+        // A container command, such as `CLIENT`, was sent without a subcommand.
         Handler::Subcommands => Ok(table::wrong_arity(command)),
         _ => gyre_commands::execute(cx, command, args).await,
     }

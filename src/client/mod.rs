@@ -1,8 +1,9 @@
 //! Serves client connections: parses requests, executes their commands and sends the replies.
 //!
 //! [`service`] reads each socket and drives its [`session`], which parses requests, looks up each command,
-//! and starts it according to its [plan](gyre_executor::ExecutionPlan). The [`pipeline`] keeps the replies in order
-//! until the [`connection`] sends them at the end of the event-loop iteration. [`http`] serves HTTP clients.
+//! and starts it according to its [execution plan](gyre_executor::ExecutionPlan). The [`pipeline`] keeps the
+//! replies in order until the [`connection`] sends them at the end of the event-loop iteration. [`http`]
+//! serves HTTP clients.
 //!
 //! The modules are declared in layers, lowest first. No module imports from a later layer. Where execution is
 //! recursive, a lower layer calls a trait that [`transaction`] implements: a script runs commands through

@@ -1,4 +1,5 @@
-//! Publishes keyspace notifications.
+//! Publishes keyspace notifications. As in Redis, the letters of `notify-keyspace-events` enable classes of
+//! events, such as `x` for `expired` and `e` for `evicted`.
 //!
 //! The [events of a command](gyre_commands::spec::events) are derived by comparing its keys before and after
 //! it runs. A command that can cause an enabled event runs as a transaction, so that concurrent writes do not
@@ -67,6 +68,7 @@ fn keys_of<'a>(
     args: Args<'a>,
 ) -> Vec<(u8, &'a [u8])> {
     let mut keys = Vec::from_iter(command.keys(args).map(|(index, _)| (cx.db(), args.arg(index))));
+    // `MOVE` and `COPY ... DB` write their last key in another database.
     let target_db =
         (spec.target_db)(args).and_then(|db| parse_database(db, cx.node().config.load().databases).ok());
     keys.extend(target_db.zip(keys.last().map(|&(_, name)| name)));
@@ -88,6 +90,7 @@ async fn read_before<'a>(
         if before.expired_at(cx.now()).is_some() {
             request_expired_event(cx, KeyRef::new(db, name)).await;
         }
+        // Some events depend on a count that `peek` may omit, so it takes a separate query.
         let count_before = match spec.count {
             Some(query) => Some(Box::pin(cx.peek_count(KeyRef::new(db, name), &before, query)).await?),
             None => None,
@@ -105,7 +108,8 @@ async fn read_before<'a>(
     Some(changes)
 }
 
-/// Makes the primary of `key` publish the key's `expired` event now, ahead of the events of a command.
+/// Makes the primary of `key` publish the key's `expired` event now, so that it precedes the events of the
+/// command that has found the key expired.
 async fn request_expired_event(cx: &CommandContext, key: KeyRef<'_>) {
     if !cx.node().config.load().notify_keyspace_events.contains('x') {
         return;
@@ -200,8 +204,8 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topolo
         let _ = tokio::time::timeout(interval, topology_changed.notified()).await;
         let now = worker.now().wall;
         let since = std::mem::replace(&mut checked_until, now);
-        // The watermark lags by one poll, because a commit logs a key only after its write has become
-        // visible.
+        // The log treats expiries up to the watermark as already published. The watermark lags by one poll,
+        // because a commit logs an overwritten key only after the write has become visible.
         watermark = if publishes_events { since } else { now };
         let mut resume_from = Some(ExpiryCursor::at(since));
         if !needs_polling && !worker.node().store.is_change_log_polled() {
@@ -219,6 +223,7 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>, topolo
                 publish_expired(&worker, &shared, &expired).await;
             }
         }
+        // The poll above misses keys that were overwritten just after they expired.
         for expired in expiry_log.take_overwritten() {
             // A write whose timestamp is ahead of the local clock may have replaced a key that was still
             // live.

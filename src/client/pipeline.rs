@@ -1,5 +1,7 @@
 //! Keeps a connection's replies in request order, although its commands may complete in any order.
 //!
+//! Each command in flight has a *sequence number*, which gives its position in the order of replies.
+//!
 //! A connection may have many commands in flight, so that they run in parallel across the cluster. Three
 //! rules limit this. Commands on the same key wait for each other unless their order cannot matter
 //! ([`Access::may_overlap_with`]). A command that names several keys or no key runs alone. A write that can
@@ -61,7 +63,8 @@ const OUTPUT_CHUNK_BYTES: usize = 512 << 10;
 
 /// An initial capacity that is enough for the replies to `MULTI` and a few queued commands.
 const IMMEDIATE_REPLY_BYTES: usize = 64;
-/// Delayed replies are sent once their total size reaches this limit.
+/// Replies that are held back to be sent together (see `should_hold_output`) are sent once their total size
+/// reaches this limit.
 const COALESCED_BYTES_MAX: usize = 64 << 10;
 
 /// How a command accesses its key.
@@ -86,8 +89,9 @@ pub enum Access {
     /// Accesses several keys, no key, or all keys. It starts only after all earlier commands of the
     /// connection have completed, and all later commands wait until it has completed.
     Barrier,
-    /// Like `Barrier`, for a transaction that does not use the connection. Consecutive transactions are
-    /// passed to the executor together, which keeps their order, and the next `MULTI` need not wait for them.
+    /// Like `Barrier`, but for a transaction that does not use the connection's state. Consecutive
+    /// transactions need not wait for each other here: they are passed together to the executor, which orders
+    /// them. The next `MULTI` need not wait for them either.
     Transaction,
 }
 
@@ -119,7 +123,8 @@ struct ReplySlot {
     pending: Option<PendingCommand>,
     /// The coordinator's operation, if the command is a blind write.
     write: Option<OpId>,
-    /// The sequence number of the next command that shares this command's read-modify-write.
+    /// The sequence number of the next command in this command's *chain*: pipelined commands on one key that
+    /// run as a single read-modify-write (RMW).
     next_in_chain: Option<u32>,
     retained: Option<Box<RetainedRequest>>,
     /// The actual or expected size of the reply.
@@ -216,7 +221,7 @@ impl Pipeline {
         self.slot_mut(sequence)?.retained.take()
     }
 
-    /// Records that the command `next` follows the command `previous` in the same read-modify-write.
+    /// Records that the command `next` follows the command `previous` in the same RMW chain.
     pub fn link(&mut self, previous: u32, next: u32) {
         self.slot_mut(previous).expect("the command is in flight").next_in_chain = Some(next);
     }
@@ -231,14 +236,15 @@ impl Pipeline {
         self.reply_slots.get_mut(sequence.wrapping_sub(self.head_sequence) as usize)
     }
 
-    /// Called when more requests have arrived.
+    /// Called when more requests have arrived. If the connection was idle, starts holding back replies (see
+    /// `should_hold_output`). Otherwise stops holding them back.
     pub fn on_input(&mut self) {
         self.is_coalescing = self.in_flight == 0 && self.out.is_empty();
     }
 
-    /// Whether to delay the ready replies. The replies to requests that arrived together are sent together,
-    /// as in Redis, which saves system calls on both sides. Further input, a push message, or a command that
-    /// may block ends the delay.
+    /// Whether to hold back the replies that are ready. The replies to requests that arrived together are
+    /// sent together, as in Redis, which saves system calls on both sides. The delay ends on further input, a
+    /// push message, a command that may block, or the connection's flush timer.
     pub fn should_hold_output(&self) -> bool {
         self.is_coalescing && self.in_flight > 0 && self.unsent_bytes() < COALESCED_BYTES_MAX
     }
@@ -369,7 +375,8 @@ impl Pipeline {
             })
     }
 
-    /// Whether a command with [`Access::Barrier`] is in flight.
+    /// Whether a command with [`Access::Barrier`] is in flight. A barrier runs alone, so it can only be the
+    /// oldest command.
     pub fn has_barrier(&self) -> bool {
         self.reply_slots
             .front()
@@ -377,12 +384,15 @@ impl Pipeline {
             .is_some_and(|oldest| oldest.access == Access::Barrier)
     }
 
-    /// Whether `command`, which can [wake another client](Traits::SIGNALS), may write its key now: no other
-    /// kind of command is still writing another key. Writes of the same key keep their order anyway.
+    /// Whether `command`, which can [wake another client](Traits::SIGNALS), may start now. It waits for
+    /// earlier writes to other keys, so that the woken client sees them: an `LPUSH` of a job waits for the
+    /// `HSET` of the job's data. It does not wait for earlier calls of the same command. Writes of the same
+    /// key keep their order anyway.
     pub fn may_signal(&self, command: &CommandSpec, key_hash: u64) -> bool {
         let is_same_command = |earlier: &PendingCommand| earlier.command.index() == command.index();
         let in_flight = self.reply_slots.iter().rev().filter_map(|slot| slot.pending.as_ref());
-        // The same command on the same key has already passed this check for all commands before it.
+        // Stop at an earlier call of the same command on the same key, which has already passed this check
+        // for all commands before it.
         in_flight.take_while(|earlier| !is_same_command(earlier) || earlier.key_hash != key_hash).all(
             |earlier| {
                 matches!(earlier.access, Access::Read | Access::DiskRead)
@@ -406,6 +416,7 @@ impl Pipeline {
         let bytes = if pending.shape.is_bounded() { 0 } else { self.expected_reply_bytes };
         self.reply_slot_bytes += bytes;
         self.reply_slots.push_back(ReplySlot { pending: Some(pending), bytes, ..ReplySlot::default() });
+        // A command with a `Custom` reply runs in a task and may block, so do not hold back replies for it.
         self.is_coalescing &= !matches!(pending.shape, ReplyShape::Custom);
         self.in_flight += 1;
         sequence
@@ -436,6 +447,7 @@ impl Pipeline {
         record: &Record,
         now: UnixMillis,
     ) -> Option<(&'static CommandSpec, u64)> {
+        // If a long string is the next reply to send, queue it without copying it.
         let oldest_command = self.reply_slots.front().and_then(|slot| slot.pending.as_ref());
         if sequence == self.head_sequence
             && oldest_command.is_some_and(|oldest_command| !oldest_command.is_suppressed)

@@ -1,4 +1,5 @@
-//! Decodes and executes the [RPCs](super::rpc) of other nodes.
+//! Decodes and executes the [RPCs](super::rpc) that other nodes send on behalf of their clients, for example
+//! to block on a key or to reload the ACL users.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,13 +21,13 @@ use crate::client::{monitoring, notifications};
 use crate::worker::Worker;
 use crate::worker::wait_queues::WaitCondition;
 
-/// When a client of another node is woken, it keeps its place in the wait queue, so that later clients do not
-/// overtake it while it retries its command. After the retry, the client's node cancels the wait. If no
-/// cancellation arrives, for example because that node has crashed, the client loses its place after this
-/// time.
+/// A client that blocks on a key, as with `BLPOP`, waits in a queue on the key's primary. When a client of
+/// another node is woken, it keeps its place in that queue, so that later clients do not overtake it while it
+/// retries its command. After the retry, the client's node cancels the wait. If no cancellation arrives, for
+/// example because that node has crashed, the client loses its place after this time.
 const WOKEN_WAITER_GRACE: Duration = Duration::from_millis(50);
 
-/// A decoded RPC from another node.
+/// A decoded RPC from another node. The constants in `rpc.rs` that name the RPCs describe their purposes.
 pub(super) enum RpcRequest {
     Wait { waiter_id: u64, db: u8, key: Vec<u8>, condition: WaitCondition, waiting_since: Hlc },
     CancelWait { waiter_id: u64 },
@@ -41,7 +42,8 @@ pub(super) enum RpcRequest {
 }
 
 impl RpcRequest {
-    /// Decodes a request that `call` has sent. Returns `None` if the bytes are not a valid RPC.
+    /// Decodes a request that `rpc::call` has sent as a RESP command. Returns `None` if it is not a valid
+    /// RPC.
     pub fn decode(bytes: &[u8]) -> Option<RpcRequest> {
         let mut parser = Parser::new();
         let Parsed::Request { .. } = parser.parse(bytes, &Limits::DEFAULT).ok()? else { return None };
@@ -95,6 +97,7 @@ impl RpcRequest {
             RpcRequest::RefreshUsers => _ = refresh(worker, &shared.users).await,
             RpcRequest::MergeTopology { topology, from } => worker.node().merge_topology(from, &topology),
             RpcRequest::IsAwaited { id } => {
+                // Reply with one byte if this node still awaits the forwarded request, or else with none.
                 return Vec::from_iter(shared.awaited_transactions.contains(id).then_some(1));
             }
             RpcRequest::GetUsers => {

@@ -1,5 +1,6 @@
-//! Implements the worker's [`Clients`] interface: accepts connections, reads their requests, and passes the
-//! worker's events to them.
+//! Connects a worker's event loop to its client connections, by implementing [`Clients`]. Accepts
+//! connections, reads their requests, and delivers command outcomes, cache invalidations and pub/sub messages
+//! to them.
 
 use std::future::poll_fn;
 use std::io;
@@ -107,6 +108,7 @@ impl Connections {
         let session = connection.session.borrow();
         let handle = tracking::client_handle(worker.index, connection.index, session.settings.id);
         session.entry.unblock(UnblockReason::Disconnected);
+        // Remove the prefixes that the client has registered with `CLIENT TRACKING ... BCAST`.
         self.shared.tracking_table.lock().set_prefixes(handle, Vec::new());
         if session.settings.is_subscriber() {
             worker.step(|tick| channels::unsubscribe_all(tick, &self.shared, handle));
@@ -167,6 +169,7 @@ impl Clients for Connections {
     fn users_changed(&self, worker: &Rc<Worker>) {
         for connection in self.all() {
             let session = &mut *connection.session.borrow_mut();
+            // The connection stays open unless its user was deleted or has lost a permission that it needs.
             if session.refresh_user(&worker.config()) {
                 continue;
             }
@@ -278,6 +281,7 @@ impl Clients for Connections {
 
     fn topology_changed(&self, worker: &Rc<Worker>) {
         worker.step(|tick| self.sync_with_ring(tick));
+        // The topology includes the cluster-wide settings, so `expired` events may have been enabled.
         self.expiry_poll_wakeup.notify_one();
     }
 

@@ -1,7 +1,8 @@
 //! Parses the requests of a client connection, dispatches them, and collects their replies.
 //!
 //! A [`Session`] does no I/O. [`Session::process_requests`] starts the requests in the read buffer until one
-//! has to wait. Each request gets a sequence number, so that its outcome can be matched to it later.
+//! has to wait. Each request gets a sequence number, so that its outcome can be matched to it later. The
+//! `tick` parameters give access to the time, the coordinator (`core`) and its I/O (`shell`).
 
 mod completion;
 mod input;
@@ -66,8 +67,9 @@ impl Session {
                 self.dispatch_large(request, &parser, tick);
                 continue;
             }
-            // A barrier, such as `ACL SETUSER`, `CONFIG SET` or `SUBSCRIBE`, may change the permissions and
-            // limits that apply to the next request, so that request is not even parsed yet.
+            // A *barrier* is a command that runs alone on its connection, such as `ACL SETUSER`, `CONFIG SET`
+            // or `SUBSCRIBE`. It may change the permissions and limits that apply to the next request, so
+            // that request is not even parsed yet.
             if !buffer.is_empty() && self.pipeline.has_barrier() {
                 self.waiting_for = Some(WaitingFor::Commands);
                 break;
@@ -106,6 +108,7 @@ impl Session {
         self.parser = parser;
         self.buffer = buffer;
         self.release_input(tick.now.mono);
+        // Start the read-modify-writes and transactions that the loop has collected for batching.
         self.submit_chains(tick);
         self.submit_transactions();
     }
@@ -135,6 +138,7 @@ impl Session {
         if !tick.shell.outboxes.has_capacity(tick.now.mono, true) {
             self.waiting_for = Some(WaitingFor::Backpressure);
         } else {
+            // Let messages to peers refer to the request's buffer instead of copying from it.
             tick.shell.outboxes.shared_buffers.register(request.clone());
             if let Dispatch::MustWait = self.dispatch_monitored(parser.args(&request), tick) {
                 self.waiting_for = Some(WaitingFor::Commands);
@@ -194,6 +198,7 @@ impl Session {
         if self.settings.multi.is_some() && !command.has(Traits::SKIPS_MULTI_QUEUE) {
             return self.queue(command, args, tick);
         }
+        // A write that can wake another client, such as `LPUSH`, waits for earlier writes.
         if command.has(Traits::SIGNALS)
             && !self.pipeline.may_signal(command, KeyRef::new(self.settings.db, args.arg(1)).hash64())
         {
@@ -272,6 +277,7 @@ impl Session {
     /// commands, because it might change settings that they use, or read the slow log before they are logged.
     /// A command that affects only its connection need not wait for single-key commands, which use a copy of
     /// the settings. But it waits for a transaction, which reads and may change the settings as it runs.
+    /// `MULTI` never waits, so that pipelined transactions can be batched.
     fn may_run_immediately(&self, command: &CommandSpec) -> bool {
         let access = if command.is_connection_local() { Access::Read } else { Access::Barrier };
         command.is(ServerCommand::Multi) || self.pipeline.may_start(0, access)
@@ -341,6 +347,7 @@ impl Session {
             let handle = tracking::client_handle(tick.worker.index, self.index, self.settings.id);
             channels::unsubscribe_all(tick, &self.connections.shared, handle);
         }
+        // Handlers such as `DISCARD` and `UNWATCH` change only the settings, so update the queue to match.
         if self.settings.multi.is_none_or(|multi| multi.command_count == 0) {
             self.queue.transaction = Transaction::default();
         }

@@ -64,7 +64,7 @@ impl MultiState {
 pub struct MultiQueue {
     /// The commands that were queued since MULTI.
     pub transaction: Transaction,
-    /// Keys that must not change.
+    /// The keys of `WATCH`. If any of them has changed, `EXEC` runs no command.
     pub watched: Vec<WatchedKey>,
     /// Charges `watched` to the node's memory budget.
     pub watched_memory: Footprint,
@@ -207,7 +207,7 @@ pub enum AuthState {
     Unrestricted,
 }
 
-/// A client's tracking options.
+/// A client's options for client-side caching (`CLIENT TRACKING`).
 #[derive(Clone, Debug)]
 pub struct ClientTracking {
     pub mode: TrackingMode,

@@ -1,5 +1,5 @@
-//! The state of a worker's connections and running commands. Higher layers of [`super`] implement their
-//! behavior.
+//! The data types for a worker's client connections and running commands. Most of their methods are in other
+//! modules of [`super`].
 //!
 //! These types share a module because they refer to each other: [`Connections`] holds each [`Connection`]
 //! with its [`Session`], a session creates a [`CommandContext`] for each task, and both refer back to
@@ -86,12 +86,13 @@ pub struct Connection {
     pub session: RefCell<Session>,
     /// Whether the connection is on the worker's list of connections that have output to flush.
     pub needs_flush: Cell<bool>,
-    /// Whether a timer is running that will send the replies that are being held back.
+    /// Whether a timer is running that limits how long replies are held back to be sent together.
     pub(super) has_flush_timer: Cell<bool>,
     /// Whether the connection is on the worker's list of connections whose next request is waiting for free
     /// space in the send queues to peers.
     pub is_waiting_for_peers: Cell<bool>,
     pub(super) sender: SocketSender,
+    /// Wakes the task that reads the socket, after it has paused because the session accepted no input.
     pub(super) reader_wakeup: Notify,
     pub(super) output_tracker: RefCell<OutputLimitTracker>,
 }
@@ -105,7 +106,8 @@ pub struct OutputLimitTracker {
 
 /// One client connection, without its socket.
 pub struct Session {
-    /// The session's index in the worker's connection table. It is also part of each [tag](Session::tag).
+    /// The session's index in the worker's connection table. It is also part of each [tag](Session::tag), the
+    /// ID under which the coordinator reports a command's outcome.
     pub(super) index: u32,
     pub settings: SessionSettings,
     /// The session's entry in the client registry, which other workers can read.
@@ -282,7 +284,8 @@ impl Session {
     }
 }
 
-/// Commands on one key that have entered the pipeline, but have not been passed to the coordinator yet.
+/// Commands on one key that have entered the pipeline, but have not been passed to the coordinator yet. They
+/// will run as a single read-modify-write (a *chain*).
 pub struct OpenChain {
     pub(super) chain: RmwChain,
     pub(super) first_sequence: u32,
@@ -295,8 +298,10 @@ pub struct OpenRequest {
     pub(super) request: Request,
     /// The sequence number of each transaction.
     pub(super) sequences: SmallVec<[u32; 4]>,
+    /// The estimated memory use of the transactions.
     pub(super) bytes: usize,
-    /// How many commands were in flight after the last transaction was added.
+    /// The number of commands in flight just after the last transaction was added. If the pipeline's count
+    /// differs, another command has started since, so no further transaction may join.
     pub(super) in_flight: usize,
 }
 
@@ -324,10 +329,9 @@ pub struct CommandContext {
     /// The user that runs the command, or `None` if the command needs no authorization because the node
     /// itself issued it. The user's ACL rules are looked up again for each permission check.
     pub(super) user: Cell<Option<UserId>>,
-    /// The ID of the [`Request`] that the
-    /// command is part of, or 0 outside a transaction.
+    /// The ID of the [`Request`] that the command is part of, or 0 outside a transaction.
     pub(super) request_id: u64,
-    /// Whether the transaction collects the keys that it changes.
+    /// Whether the transaction collects the keys that it changes, to invalidate client-side caches.
     pub(super) needs_changed_keys: bool,
 }
 
@@ -345,10 +349,10 @@ pub struct CommandEffects {
     pub(super) changed_keys: RefCell<BTreeSet<(u8, Vec<u8>)>>,
 }
 
-/// An attempt to run a batch of transactions on this node.
+/// One optimistic execution of a batch of transactions on this node. Each retry is a new attempt.
 pub type Attempt = gyre_executor::Attempt<AttemptState>;
 
-/// What the server keeps for each [`Attempt`].
+/// The server-specific state of an [`Attempt`].
 #[derive(Default)]
 pub struct AttemptState {
     /// Charges the read set, write set, replies and pub/sub messages to the node's memory budget.

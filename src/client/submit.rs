@@ -16,8 +16,9 @@ use crate::client::state::CommandContext;
 /// has disconnected. The checks begin once the transaction has run for [`SLOW_AFTER`].
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Runs `request` for the client of `cx`, as [`gyre_executor::Executor::submit`] does. This node's clients
-/// receive their invalidations before `deliver` is called.
+/// Runs the transactions in `request` for the client of `cx`, using [`gyre_executor::Executor::submit`].
+/// Whenever some have finished, invalidates their changed keys in the caches of this node's clients, and then
+/// calls `deliver` with their indexes in `request` and their replies.
 pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncFn(&[usize], Vec<Reply>)) {
     let deliver = async |indexes: &[usize], replies| {
         cx.invalidate_changed_keys().await;
@@ -33,6 +34,7 @@ pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncF
 /// Runs one `transaction` for the client of `cx`, and returns its reply.
 pub async fn submit_one(cx: &CommandContext, mut transaction: Transaction) -> Reply {
     if cx.is_result_cached() {
+        // Run on the client's own worker, so that the reads are tracked for its client-side cache.
         transaction.requirements |= Requirements::CONNECTION;
     }
     let (request, reply) =
@@ -60,6 +62,7 @@ async fn stop_when_abandoned(cx: &CommandContext, txn: &Request) -> Infallible {
 /// Waits until the client has disconnected, and then keeps asking all nodes to stop the scripts of the
 /// transaction `request_id`.
 async fn watch_client(cx: &CommandContext, request_id: u64) {
+    // This guard keeps the connection reading from its socket, because only a read detects a disconnect.
     let disconnect_watch = cx.connection().map(|connection| connection.watch_for_disconnect());
     while cx.connection().is_some_and(|connection| !connection.has_disconnected()) {
         tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;

@@ -1,4 +1,8 @@
-//! Connects [`gyre_executor`] to the server: runs commands, commits batches, and forwards requests.
+//! Provides the I/O for transactions, which [`gyre_executor`] schedules: runs their commands, commits their
+//! writes, and forwards them to other nodes or workers.
+//!
+//! A *request* holds consecutive transactions of one client. Requests that commit together form a *batch*,
+//! and an *attempt* is one optimistic execution of a batch.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -39,8 +43,9 @@ const TIMED_OUT: &str =
     "ERR the transaction exceeded script-timeout-ms and was stopped; it has written nothing";
 
 impl AttemptState {
-    /// Publishes the queued messages in order, at most once. This blocks later transactions on the same keys,
-    /// so a request's remaining messages are dropped after `script-timeout-ms`.
+    /// Publishes the pub/sub messages of a committed attempt, in order and at most once. Later transactions
+    /// on the same keys wait for this, so a request's remaining messages are dropped after
+    /// `script-timeout-ms`.
     async fn publish_messages(&self, cx: &CommandContext) {
         for request_messages in self.messages.take().chunk_by(|one, next| one.request_id == next.request_id) {
             let (started_at, timeout) = (Instant::now(), cx.node().config.load().script_timeout());
@@ -62,7 +67,7 @@ pub async fn run_command(cx: &CommandContext, command: &CommandSpec, arguments: 
     }
     let execution = async {
         handlers::run(cx, command, arguments).await.unwrap_or_else(|error| {
-            // The client takes `UNAVAILABLE` to mean that nothing was written, so nothing may commit.
+            // `UNAVAILABLE` tells the client that nothing was written, so the transaction must not commit.
             if let (CommandError::Cluster(_), Some(attempt)) = (&error, cx.transaction()) {
                 attempt.abort(error.clone().into());
             }
@@ -170,7 +175,8 @@ impl Host for CommandContext {
         let reply =
             run_commands(&self.within_transaction(Rc::clone(attempt), request), attempt, transaction).await;
         if !have_same_rules(user.as_ref(), self.restricted_user().as_ref()) {
-            // Otherwise only the commands before the ACL change might be committed.
+            // The user's ACL rules changed during the transaction. Without a retry, only the commands before
+            // the change might be committed.
             attempt.retry();
         }
         reply
@@ -194,6 +200,7 @@ impl Host for CommandContext {
     }
 
     async fn after_commit(&self, attempt: &Attempt, written_keys: &[KeyBuf]) -> Result<(), Reply> {
+        // Apply the `FLUSHDB` and `FLUSHALL` commands of the committed transactions.
         let flushes = attempt.write_set.borrow().flushes().to_vec();
         let result = self.store_flushes(&flushes).await;
         if written_keys.iter().any(|key| is_users_key(key.key().db, key.key().key)) {
@@ -226,6 +233,7 @@ impl Host for CommandContext {
                 response.await.ok()
             }
         };
+        // A response starts with the receipts for `WAIT` and the changed keys, followed by the replies.
         let decode =
             |response: Vec<u8>| wire::read_replies(&mut Reader::new(self.merge_effects(&response)?), request);
         response.ok_or(Malformed).and_then(decode).unwrap_or_else(|_| {
@@ -263,6 +271,7 @@ impl Connections {
                 respond(cx.worker(), origin, response);
             });
         } else if bytes.starts_with(&[REMOTE_KEY_MARKER]) {
+            // A transaction on another node is accessing a large collection that this node stores.
             let levels = SessionSettings::new(0, &worker.node().config.load()).levels;
             let (cx, request) = (CommandContext::without_connection(worker, self, 0, levels), bytes.to_vec());
             tokio::task::spawn_local(async move {

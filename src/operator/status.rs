@@ -162,6 +162,7 @@ pub fn error_code(error: &redis::RedisError) -> ErrorCode {
 
 /// Replaces a well-known error with a message that names its cause or remedy.
 fn explain_error(error: &redis::RedisError) -> String {
+    // The `redis` crate wraps an I/O error in an `Arc`, and the I/O error may in turn wrap a TLS error.
     let source = error.source().and_then(|source| source.downcast_ref::<Arc<dyn Error + Send + Sync>>());
     let io_error = source.and_then(|source| source.downcast_ref::<io::Error>());
     let tls_error = io_error.and_then(|error| error.get_ref()?.downcast_ref::<rustls::Error>());
@@ -445,6 +446,7 @@ mod tests {
         assert!(explain_reply(b"-NOAUTH HELLO must be called\r\n").contains("--password"));
         assert!(!explain_reply(b"-ERR no node is named NOAUTH\r\n").contains("--password"));
         assert!(explain_reply(b"").contains("peer port"));
+        // These bytes start a TLS alert record.
         assert!(explain_reply(&[21, 3, 3]).contains("--tls"));
         let explain = |error: io::Error| explain_error(&error.into());
         assert!(explain(io::ErrorKind::WouldBlock.into()).contains("in time"));

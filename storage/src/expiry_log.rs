@@ -1,7 +1,9 @@
-//! Lets a node report each expiry exactly once, even if the key is overwritten immediately afterward.
+//! Lets a node publish one `expired` keyspace notification for each expiry, even if the key is overwritten
+//! immediately afterward.
 //!
-//! A poll of the expiry index finds only the expired keys that have not been written since. Commits add the
-//! overwritten ones to this log. An expiry can be found both ways, so it must be [claimed](ExpiryLog::claim)
+//! The node polls the store's index of expiry times, which finds only the expired keys that have not been
+//! written since. A commit that overwrites an expired key adds it to this in-memory log, provided that the
+//! key is in the row cache. An expiry can be found both ways, so it must be [claimed](ExpiryLog::claim)
 //! before it is reported.
 
 use std::collections::BTreeSet;
@@ -27,7 +29,8 @@ pub struct ExpiredKey {
     pub key: Vec<u8>,
 }
 
-/// The recent expiries of a store. The log is disabled until it is given a watermark.
+/// The expiries that are later than the *watermark*: the time up to which all expiries have been reported.
+/// The log is disabled until it is given a watermark.
 #[derive(Debug)]
 pub struct ExpiryLog {
     /// Expiries up to this time count as reported.

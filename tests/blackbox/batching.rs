@@ -8,7 +8,8 @@ use crate::operator::http_get;
 use crate::support::client::encode;
 use crate::support::{Cluster, Reply};
 
-/// The number of operations that the nodes with `http_ports` have coordinated.
+/// The number of operations, other than administrative ones, that the nodes with `http_ports` have
+/// coordinated.
 fn operation_count(http_ports: &[u16]) -> u64 {
     let metrics = String::from_iter(http_ports.iter().map(|&port| http_get(port, "/metrics").unwrap().1));
     let counters = metrics.lines().filter(|line| line.starts_with("gyre_operations_total{"));
@@ -60,6 +61,7 @@ fn a_pipeline_has_the_same_replies_as_its_commands_one_at_a_time() {
     );
     let mut client = cluster.client(0);
     let expected = Vec::from_iter(lines.iter().map(|line| client.run(line)));
+    // Repeat the commands in an empty database.
     client.run("SELECT 1");
     assert_eq!(client.pipeline(&lines), expected);
 }
@@ -88,6 +90,7 @@ fn mget_reads_one_snapshot_while_its_keys_are_written() {
         let values =
             Vec::from_iter(reply.array().into_iter().map(|value| value.text().parse::<i64>().unwrap()));
         assert!(values[1] == values[2] && values[2] == values[3], "{values:?}");
+        // `first` is written before `second`, so in any snapshot it is equal to `second` or one ahead.
         assert!((0..=1).contains(&(values[0] - values[4])), "{values:?}");
     }
 }
@@ -97,7 +100,7 @@ fn an_endless_script_blocks_neither_its_batch_nor_earlier_replies() {
     let cluster = Cluster::start_with(1, &["--workers", "1", "--script-timeout-ms", "600000"]);
     let (mut slow, mut other) = (cluster.client(0), cluster.client(0));
     assert_eq!(slow.run("PING"), other.run("PING"));
-    // The node receives both requests in one event-loop iteration.
+    // Freeze the node, so that it receives both clients' requests in one event-loop iteration.
     cluster.nodes[0].freeze_and_wait();
     let script = encode(&[b"EVAL", b"while true do end", b"1", b"slow"]);
     slow.send_raw(&[encode(&[b"ECHO", b"early"]), script].concat()).unwrap();

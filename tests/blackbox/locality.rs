@@ -1,4 +1,7 @@
 //! Tests data locality on five nodes: no command transfers a whole large collection if it needs only a part.
+//!
+//! A collection is *remote* if the node that runs the command is not one of its replicas. Many transactions
+//! here contain `SELECT 0`, which keeps them on the client's node instead of being forwarded to a replica.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +12,8 @@ const ELEMENT_BYTES: usize = 200;
 /// The number of collections of each type. It is large enough that no node stores all of them.
 const KEY_COUNT: usize = 5;
 
-/// Pipelines, in which `#` and `@` stand for two different key numbers.
+/// The pipelines to test. The keys `l#`, `s#`, `z#`, `h#` and `x#` are a large list, set, sorted set, hash
+/// and stream. `#` and `@` are replaced by two different key numbers.
 const CASES: &[&str] = &[
     "MULTI; HSET job a 1; ZADD z# 1 a; EXEC",
     "MULTI; ZINCRBY z0 1 b; ZINCRBY z1 1 b; ZINCRBY z2 1 b; ZINCRBY z3 1 b; ZINCRBY z4 1 b; EXEC",
@@ -44,7 +48,7 @@ const CASES: &[&str] = &[
     "CONFIG SET notify-keyspace-events KA; MULTI; SELECT 0; XDEL x# 7-999; XREADGROUP GROUP g d COUNT 1 STREAMS x# >; EXEC",
     "CONFIG SET notify-keyspace-events KA; MULTI; SELECT 0; LPOP l#; EXEC; CONFIG SET notify-keyspace-events K",
 ];
-/// Pipelines whose replies differ between clusters.
+/// Pipelines whose replies vary, and so cannot be compared with those of a single-node cluster.
 const NONDETERMINISTIC_CASES: &[&str] = &[
     "SRANDMEMBER s#; HRANDFIELD h# 2; ZRANDMEMBER z#",
     "MEMORY USAGE h#",
@@ -53,6 +57,7 @@ const NONDETERMINISTIC_CASES: &[&str] = &[
 /// These run last, because they destroy the collections.
 const DESTRUCTIVE_CASES: &[&str] = &["ZRANGESTORE h# z# 0 1; ZCARD h#", "DEL l# s# z# x#"];
 
+/// Starts a cluster with `KEY_COUNT` large collections of each type, and the small set `numbers`.
 fn start_filled(node_count: usize) -> Cluster {
     let cluster = Cluster::start(node_count);
     let mut client = cluster.client(0);
@@ -132,6 +137,7 @@ fn transactions_on_remote_collections_are_isolated_and_read_their_own_writes() {
         assert_eq!(counts, [1_000, 1_000, 1, 1_000].map(Reply::Integer));
         exec(&mut client, &["LMOVE l0 l0 LEFT RIGHT"; ELEMENT_COUNT / 5].join("; "));
     }
+    // The five clients have together rotated `l0` by its full length, so it equals `l1` again.
     assert_eq!(cluster.client(0).run("LRANGE l0 0 -1"), cluster.client(0).run("LRANGE l1 0 -1"));
 }
 

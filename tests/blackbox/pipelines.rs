@@ -1,5 +1,6 @@
-//! A client that sends very long pipelines or reads slowly receives every reply, and the server's memory use
-//! stays bounded. Each command is checked against the state that the earlier commands have left.
+//! Tests pipelining. A client that sends very long pipelines or reads slowly receives every reply, and the
+//! server's memory use stays bounded. Pipelined commands follow the ordering rules, and a change of
+//! permissions or limits applies to the very next command.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -203,6 +204,7 @@ fn a_pipelined_push_to_a_job_queue_waits_for_the_earlier_writes_of_the_job_data(
         cluster.nodes[2].thaw();
         let has_failed =
             (0..lines.len()).filter(|_| matches!(producer.receive().unwrap(), Reply::Error(_))).count() > 0;
+        // If the queue exists, the data of all 20 jobs must exist too.
         assert!(matches!(counts, [0, _] | [1, 20]) || has_failed, "{enqueue}: {counts:?}");
     }
 }
@@ -241,8 +243,8 @@ fn clients_wait_instead_of_failing_when_they_exceed_the_limit_of_operations() {
         client.send_raw(&Vec::from_iter(requests)).unwrap();
     }
     cluster.nodes[0].thaw();
-    // A reply to this PING shows that the node has started all requests. With backpressure, the PING times
-    // out.
+    // Give the node time to start as many requests as it will. The result is ignored: the `PING` times out
+    // under backpressure, and otherwise returns once all requests have started.
     let mut last = Client::connect_with_timeout(cluster.nodes[0].address(), Duration::from_secs(1)).unwrap();
     let _ = last.try_run("PING");
     cluster.nodes.iter().for_each(Node::thaw);

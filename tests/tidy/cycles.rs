@@ -78,7 +78,7 @@ fn server_modules_follow_the_dependency_order() {
 
 #[test]
 fn client_modules_follow_the_order_of_their_declarations() {
-    // Each paragraph of `mod` declarations is one layer.
+    // Each group of `mod` declarations between blank lines is one layer.
     let text = fs::read_to_string(checkout_root().join("src/client/mod.rs")).unwrap();
     let layer = |module: &str| text.split("\n\n").position(|layer| layer.contains(&format!("mod {module};")));
     for Dependency { dependent, module, location } in &Crate::read("src").dependencies()["src/client"] {

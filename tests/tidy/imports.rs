@@ -1,4 +1,5 @@
-//! Finds the dependencies between sibling modules, by resolving the paths in a crate's source text.
+//! Finds the dependencies between sibling modules for the checks in `cycles.rs`, by resolving the paths in a
+//! crate's source text.
 //!
 //! A glob import counts as a reference to its module. The names that it imports are not followed.
 
@@ -12,6 +13,7 @@ use crate::{
 /// The longest chain of re-exports that is followed.
 const REEXPORTS_MAX: usize = 8;
 
+/// The segments of a Rust path: `a::b` is `["a", "b"]`.
 type ItemPath = Vec<String>;
 /// A token and its line number.
 type Token<'a> = (&'a str, usize);
@@ -57,6 +59,7 @@ impl Crate {
         let mut directories: BTreeMap<String, Vec<Dependency>> = BTreeMap::new();
         for Reference { scope, path, location } in &self.references {
             let Some(target) = self.defining_module(scope, path, REEXPORTS_MAX) else { continue };
+            // The two paths diverge at a pair of siblings, unless one module contains the other.
             let Some(depth) = scope.iter().zip(&target).position(|(own, other)| own != other) else {
                 continue;
             };
@@ -95,6 +98,7 @@ impl Crate {
         Some(module)
     }
 
+    /// Records the modules, imports and paths in `text`, the source code of `file`.
     fn add_file(&mut self, file: &str, text: &str) {
         let names = file[self.source.len() + 1..].trim_end_matches(".rs").split('/');
         let mut scope: ItemPath =
@@ -141,8 +145,8 @@ impl Crate {
     }
 }
 
-/// Parses the path or group at the start of `tokens`, which continues `path`, and returns the remaining
-/// tokens. Adds each complete path to `paths`, with the name under which `use` imports it.
+/// Parses the path or `{...}` group at the start of `tokens`, and returns the remaining tokens. `path` is the
+/// prefix parsed so far. Adds each complete path to `paths`, with the name under which `use` imports it.
 fn parse_paths<'a>(
     mut tokens: &'a [Token<'a>],
     mut path: ItemPath,

@@ -1,4 +1,10 @@
 //! The read set and write set of a running transaction.
+//!
+//! A transaction runs optimistically: it remembers the digest of each record that it reads, and buffers its
+//! writes here, where its later commands see them. The commit validates the digests and stores the rows.
+//!
+//! A *remote key* is a large collection of which the transaction has fetched only a *summary*: the record
+//! without its elements. See the `remote` module.
 
 mod remote;
 
@@ -47,8 +53,8 @@ struct Entry {
     current: Record,
     /// The rows that the transaction has written.
     written_rows: Record,
-    /// For a remote key, the remaining budget for evaluations on a replica. If this is `Some`, `current` is
-    /// only a summary.
+    /// For a remote key, how many more bytes may be spent on running commands on a replica before the whole
+    /// collection is fetched instead. If this is `Some`, `current` is only a summary.
     remote_budget_bytes: Option<usize>,
 }
 
@@ -108,6 +114,8 @@ impl WriteSet {
         }
         let read_digest = record.digest();
         let (current, original) = match self.flush_version(key.db) {
+            // A purge marker (the placeholder for a garbage-collected key) ignores flush versions. Replace
+            // it, so that later writes get versions above the flush version.
             Some(version) if record.is_purge_marker() => {
                 (Record::ABSENT.apply_flush_version(version), Some(record))
             }
@@ -150,6 +158,7 @@ impl WriteSet {
             Rmw::Add { .. } => env.writer_id.wrapping_add(1),
             _ => env.actor,
         };
+        // If the RMW expands a sparse string, the expanded copy must not stay in the row cache.
         let detached = entry.current.elements().map(|_| entry.current.clone().detach_from_cache());
         let effect =
             rmw::apply_in_transaction(rmw, detached.as_ref().unwrap_or(&entry.current), env.now, actor)?;

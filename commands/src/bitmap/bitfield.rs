@@ -52,9 +52,8 @@ async fn bitfield(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     rmw(cx, args.get(1), Rmw::BitField { subcommands: &encoded_subcommands }).await
 }
 
-/// The number of bytes to count against the memory budget for executing `subcommands`.
-/// A string is edited in chunks of [`CHUNK_BYTES`], and every chunk that a subcommand
-/// touches is rewritten in full.
+/// The number of bytes to count against the memory budget for executing `subcommands`. A string is edited in
+/// chunks of [`CHUNK_BYTES`], and every chunk that a subcommand touches is rewritten in full.
 fn memory_to_rewrite_chunks(subcommands: &[BitSubcommand]) -> usize {
     /// There are three copies of a rewritten chunk in memory: in the buffer in which it is edited, in the new
     /// row, and in the key's record.
@@ -76,7 +75,8 @@ async fn bitfield_ro(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
 }
 
 async fn read_fields(cx: &dyn DynKeyspace, key: &[u8], subcommands: &[BitSubcommand]) -> CommandResult {
-    // Only a collection is summarized. A string is read in full.
+    // `read_summary` returns a string in full, but avoids fetching a large collection only to reply
+    // `WRONGTYPE`.
     with_string(&cx.read_summary(cx.db(), key).await?, cx.now(), |text| {
         let text = text.unwrap_or_default();
         Reply::Array(

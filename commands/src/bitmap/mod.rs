@@ -67,6 +67,7 @@ fn getbit<'a>(args: Args<'a>, env: &KeyEnv) -> KeyResult<'a> {
     // Reject invalid arguments before the key is read.
     options::parse_bit_offset(args.arg(2), env.string_bytes_max)?;
     Ok(KeyOp::read(|record, args, now| {
+        // This closure cannot capture variables, so it parses the offset again. The limit was checked above.
         let offset = options::parse_bit_offset(args.arg(2), u64::MAX)?;
         let byte_index = usize::try_from(offset / 8).unwrap_or(usize::MAX);
         with_string(record, now, |text| {

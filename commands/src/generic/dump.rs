@@ -110,6 +110,7 @@ async fn restore(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
         Err(error) => return Err(error),
     };
     let only_if_absent = !options.may_replace;
+    // A value that has already expired is not stored, but `REPLACE` still deletes the old value.
     if expiry.is_some_and(|at| at <= cx.now()) {
         if only_if_absent && exists(cx, key).await? {
             return Err(KEY_EXISTS);

@@ -75,7 +75,8 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 const NO_SUCH_KEY: CommandError = CommandError::text("ERR no such key");
 const SAME_KEY: CommandError = CommandError::text("ERR source and destination objects are the same");
 
-/// `EXISTS key …`, `TOUCH key …`: how many of the keys exist. A key that is named twice counts twice.
+/// `EXISTS` and `TOUCH` for one key: 1 if it exists, and 0 otherwise. The caller sums the results of all
+/// keys.
 fn count_existing(record: &Record, _: Args<'_>, now: UnixMillis) -> CommandResult {
     Ok(Reply::Integer(record.is_live(now).into()))
 }
@@ -164,6 +165,7 @@ async fn write_copy(
             false
         }
         Some(ValueView::Elements(kind)) => {
+            // For a large collection, `read_summary` may have omitted the elements, which are needed now.
             let record = if record.is_summary() { &cx.read(from.0, from.1).await? } else { record };
             let only_if_absent = condition == SetCondition::Nx;
             replace(cx, to, only_if_absent, expiry, contents(record, kind)).await?

@@ -48,7 +48,8 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Generic.help("object|help").since("6.2.0"),
 ];
 
-/// `OBJECT ENCODING` of a collection.
+/// The internal command `gyre.encoding`: `OBJECT ENCODING` of a collection. It can run on the key's primary,
+/// so that a large collection need not be transferred.
 pub(crate) const ENCODING: CollectionCommand = CollectionCommand::internal("gyre.encoding", |key, _| {
     let encoding = collection_encoding(key);
     Ok(if encoding.is_empty() { CollectionReply::Nil } else { CollectionReply::bytes(encoding.as_bytes()) })
@@ -87,6 +88,7 @@ async fn object(cx: &dyn DynKeyspace, args: &OwnedArgs, subcommand: ObjectSubcom
         return Ok(Reply::Null);
     }
     Ok(match subcommand {
+        // The encoding depends on the elements, which the summary of a large collection omits.
         ObjectSubcommand::Encoding if record.is_summary() && record.collection_kind(now).is_some() => {
             cx.query(ENCODING, args.get(2), &[]).await?
         }
@@ -129,6 +131,7 @@ fn string_encoding(value: &[u8], stored_encoding: Option<StringEncoding>) -> &'s
 }
 
 /// The encoding that Redis would use for these elements, with its default `*-max-listpack-*` settings.
+/// Returns an empty string if the key holds no collection.
 fn collection_encoding(elements: &KeyView) -> &'static str {
     let Some(kind) = ElementKind::TYPES.into_iter().find(|kind| elements.len(*kind) > 0) else { return "" };
     let element_bytes = |element: &Element| element.name().len().max(element.value().len());

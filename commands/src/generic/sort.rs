@@ -1,4 +1,5 @@
-//! `SORT` and `SORT_RO`.
+//! The handlers of `SORT` and `SORT_RO`, which read the keys and store the result. Option parsing and the
+//! sorting itself are in `crate::sort`.
 
 use std::borrow::Cow;
 
@@ -44,8 +45,9 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// from the pattern of a `BY` or `GET` option.
 const LOOKUPS_PER_BATCH: usize = 512;
 
-/// `gyre.sort key <client|script> option …`: the elements that `SORT` selects, if their order does not depend
-/// on other keys. The caller applies `GET` and `STORE`.
+/// The internal command `gyre.sort key <client|script> option …`: returns the elements after sorting and
+/// `LIMIT`. It can run on the key's primary, so it is used only if the order does not depend on other keys.
+/// The caller applies `GET` and `STORE`.
 pub(crate) const SORT_ELEMENTS: CollectionCommand = CollectionCommand::internal("gyre.sort", |key, args| {
     let (caller, args) = args.split_first().ok_or(CollectionError::SYNTAX)?;
     let mut options = SortOptions::parse(args, true)?;
@@ -130,6 +132,7 @@ async fn look_up(
             let value = match field {
                 None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),
                 Some(_) if record.collection_kind(cx.now()) != Some(ElementKind::Hash) => None,
+                // The hash is large and was read without its fields, so fetch only this one.
                 Some(field) if record.is_summary() => {
                     match cx.query(CollectionCommand::internal("hget", hget), key, &[field]).await? {
                         Reply::Bulk(value) => Some(value),

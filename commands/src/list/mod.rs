@@ -1,4 +1,5 @@
-//! List commands.
+//! Commands on a single list, such as `LPUSH` and `LRANGE`. A handler works on a `KeyView`, which holds the
+//! key's elements and buffers changes to them. `LMOVE` is in `moves`, and `BLPOP` is in `multi_pop`.
 
 pub(crate) mod moves;
 
@@ -192,6 +193,7 @@ fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collectio
     let range = parse_index_range(key, args)?;
     let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
     let ids: Vec<ElementId> = left.chain(right).map(|element| element.id).collect();
+    // As in Redis, the key counts as modified for `WATCH` even if no element is removed.
     key.touch();
     key.remove_all(ids);
     Ok(CollectionReply::Ok)

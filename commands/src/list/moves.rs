@@ -1,4 +1,5 @@
-//! Commands that move an element from one list to another.
+//! `LMOVE`, `RPOPLPUSH` and their blocking variants, which move an element from one list to another. A move
+//! consists of a read and two writes, which are atomic because they run in a transaction.
 
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::ElementKind;

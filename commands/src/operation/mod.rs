@@ -4,11 +4,15 @@
 //! `apply`, a pure function that returns the reply and the row to write, if any. The caller assigns the
 //! row's version, which must be greater than every version in the record.
 //!
+//! A key consists of independently versioned *cells*. Its *register* is the cell that holds a string value or
+//! a tombstone. An *actor* is the identity under which a node writes.
+//!
 //! An increment writes the [`Cell::Counter`] of the actor that runs it. That cell holds the sum of the
 //! actor's increments. The key's value is the register's value plus the sums of all actors
 //! ([`Record::view`]). Other writes of a string value normally store a new register row, which supersedes the
 //! counter cells.
 //!
+//! *Siblings* are concurrent values of a key, and a *causal context* identifies those that a client has seen.
 //! An RMW with a causal context writes the [`Cell::Siblings`] of the actor that runs it. All other RMWs treat
 //! the newest sibling as the key's value and write a register row, which replaces all siblings.
 
@@ -175,8 +179,9 @@ pub enum Rmw<'a> {
         /// The commands, each encoded by [`put_command`].
         commands: &'a [u8],
     },
-    /// Two encoded RMWs that run in order and write one row. `first` must satisfy [`Rmw::may_start_chain`],
-    /// and `second` must satisfy [`Rmw::may_end_chain`]. Replies with [`RmwReply::Chain`].
+    /// Two encoded RMWs that run in order and write one row, so that pipelined commands on one key, such as
+    /// `HSET` and `EXPIRE`, take one round trip. `first` must satisfy [`Rmw::may_start_chain`], and `second`
+    /// must satisfy [`Rmw::may_end_chain`]. Replies with [`RmwReply::Chain`].
     Chain { first: &'a [u8], second: &'a [u8] },
     /// VC.SET: writes a value that replaces the siblings that the context *covers*, that is, the siblings
     /// that the client has seen. Replies with `Done`.
@@ -214,7 +219,8 @@ impl<'a> Rmw<'a> {
         Some([first, second].map(|part| Rmw::decode(part).expect("a chain holds valid RMWs")))
     }
 
-    /// Whether `next` may follow this RMW in one group commit, that is, in one call to `apply_all`.
+    /// Whether `next` may follow this RMW in one *group commit*, in which the primary combines several
+    /// waiting RMWs on a key into one row (`apply_all`).
     pub fn may_be_followed_by(&self, next: &Rmw<'_>) -> bool {
         matches!(
             (self, next),
@@ -515,6 +521,7 @@ fn length_reply(bytes: usize) -> RmwReply {
 pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
     let changes_expiry = matches!(rmw, Rmw::Expire { .. } | Rmw::Persist);
     let is_long = || record.text(now).is_some_and(|text| text.len() > expiry::EXPIRY_REWRITE_BYTES_MAX);
+    // A long string's expiry is stored in a separate row, like a collection's, to avoid rewriting the value.
     if record.collection_kind(now).is_some() || changes_expiry && is_long() {
         return elements::apply(rmw, record, now);
     }
@@ -565,6 +572,7 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
     }
 }
 
+/// Wraps `patch`, a set of element updates, in one row, so that the updates are replicated atomically.
 pub(crate) fn row_from_patch(patch: Patch) -> NewRow {
     NewRow { cell: Cell::Patch, body: NewBody::Value(patch.into_bytes().into(), None), expiry: None }
 }

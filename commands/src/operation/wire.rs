@@ -16,6 +16,7 @@ use super::{ExpireCondition, ExpiryChange, Rmw, RmwError, RmwReply, SetCondition
 #[error("malformed read-modify-write")]
 pub struct MalformedRmw;
 
+// The tags of the variants of `Rmw`.
 const SET: u8 = 1;
 const GET_DELETE: u8 = 2;
 const GET_EXPIRE: u8 = 3;
@@ -34,7 +35,7 @@ const DELETE_SIBLINGS: u8 = 15;
 const SET_IF_VERSION: u8 = 16;
 const COLLECTION: u8 = 17;
 const BIT_FIELD: u8 = 18;
-/// The tag of a chain, and of its reply.
+/// The tag of both `Rmw::Chain` (two RMWs that write one row) and `RmwReply::Chain`.
 const CHAIN: u8 = 19;
 
 impl<'a> Rmw<'a> {
@@ -96,6 +97,8 @@ impl<'a> Rmw<'a> {
             Rmw::DeleteSiblings { context } => put_tagged(out, DELETE_SIBLINGS, context),
             Rmw::Collection { commands } => put_tagged(out, COLLECTION, commands),
             Rmw::Chain { first, second } => {
+                // `second` is short, so it is written first, after a one-byte length. `first` extends to the
+                // end.
                 out.push(CHAIN);
                 put_tagged(
                     out,
@@ -174,6 +177,7 @@ impl<'a> Rmw<'a> {
     }
 }
 
+// The tags of the variants of `RmwReply`.
 const DONE: u8 = 1;
 const NIL: u8 = 2;
 const INTEGER: u8 = 3;

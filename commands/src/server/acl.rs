@@ -1,4 +1,5 @@
-//! ACL commands, which manage users and their permissions.
+//! The specs of the `ACL` subcommands, which manage users and their permissions. `src/client/handlers.rs`
+//! maps them to their handlers.
 
 use crate::spec::{CommandSpec, Group, Handler, ServerCommand, Traits};
 

@@ -1,4 +1,5 @@
-//! Server administration commands.
+//! The specs of the server administration commands, such as `INFO`, `CONFIG` and `FLUSHALL`.
+//! `src/client/handlers.rs` maps them to their handlers.
 
 use crate::spec::{CommandSpec, Group, Handler, ServerCommand};
 

@@ -1,4 +1,5 @@
-//! The `CLUSTER` subcommands, for Redis Cluster clients.
+//! The specs of the `CLUSTER` subcommands, for Redis Cluster clients. `src/client/handlers.rs` maps them to
+//! their handlers.
 //!
 //! The *first replica* of a slot is the first node in the slot's preference list. These commands present that
 //! node as the slot's master.

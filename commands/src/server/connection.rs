@@ -1,4 +1,5 @@
-//! Connection commands: authentication, protocol version and per-connection settings.
+//! The specs of the connection commands: authentication, protocol version and per-connection settings.
+//! `src/client/handlers.rs` maps them to their handlers.
 
 use crate::spec::{CommandSpec, Group, Handler, ServerCommand, Traits};
 

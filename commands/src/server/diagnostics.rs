@@ -1,4 +1,5 @@
-//! Diagnostic commands: `MEMORY`, `MONITOR`, `SLOWLOG` and `LATENCY`.
+//! The specs of the diagnostic commands `MONITOR`, `SLOWLOG` and `LATENCY`. `src/client/handlers.rs` maps
+//! them to their handlers.
 
 use crate::spec::{CommandSpec, Group, Handler, ServerCommand, Traits};
 

@@ -1,4 +1,5 @@
-//! Commands that are specific to Gyre.
+//! The specs (command table entries) of the `GYRE` subcommands, which monitor and administer the cluster. The
+//! handlers are in the server crate, under `src/client`.
 
 use crate::spec::key_spec::keys;
 use crate::spec::{CommandSpec, Group, Handler, ServerCommand, Traits};

@@ -1,4 +1,5 @@
-//! Publish/subscribe commands.
+//! The specs (command table entries) of the pub/sub commands. The handlers are in the server crate, under
+//! `src/client`.
 
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler, ServerCommand, Traits};

@@ -1,4 +1,5 @@
-//! Commands that run and manage Lua scripts and functions.
+//! The specs (command table entries) of the commands that run and manage Lua scripts and functions. The
+//! handlers are in the server crate, under `src/client`.
 
 use crate::spec::key_spec::counted_keys;
 use crate::spec::{CommandSpec, Group, Handler, ServerCommand, Traits};

@@ -245,6 +245,7 @@ impl<'a> WeightedSource<'a> {
 fn union<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<NameAndScore<'a>> {
     let mut weighted_members: Vec<(&Element, f64)> =
         sources.iter().copied().flat_map(WeightedSource::members).collect();
+    // A member has the same raw ID in every source, so sorting makes its occurrences adjacent.
     weighted_members.sort_by_key(|(member, _)| member.id.raw);
     weighted_members.dedup_by(|(next, score), (member, aggregated_score)| {
         let is_same_member = next.id.raw == member.id.raw;

@@ -1,4 +1,4 @@
-//! `ZPOPMIN`, `ZPOPMAX` and `ZRANDMEMBER`.
+//! The commands that pop or randomly sample members of a sorted set: `ZPOPMIN`, `ZPOPMAX` and `ZRANDMEMBER`.
 
 use super::{KIND, members_reply, name_and_score};
 use crate::args;

@@ -238,6 +238,7 @@ pub(super) fn select_range<'a>(
         let text = "ERR syntax error, WITHSCORES not supported in combination with BYLEX";
         return Err(CollectionError::text(text));
     }
+    // In a reversed range by score or by name, the client gives the upper bound first.
     let is_swapped = is_reversed && by != RangeBy::Rank;
     let (start, stop) = if is_swapped { (stop, start) } else { (start, stop) };
     let bounds = Bounds::parse(by, start, stop)?;

@@ -1,5 +1,6 @@
-//! The builder for specs: a constructor on [`Group`], followed by one call for each field of [`CommandSpec`]
-//! that differs from its default.
+//! The builder with which commands are declared. A command's *spec* (its entry in the command table) is
+//! written as a constructor on [`Group`], followed by one call for each field of [`CommandSpec`] that differs
+//! from its default.
 //!
 //! Lists of specs are exempt from rustfmt, so that related calls can share a line. By convention, the calls
 //! that affect behavior come first, and the documentation last.
@@ -75,10 +76,12 @@ impl Group {
 }
 
 impl CommandSpec {
+    /// Sets Redis's command flags from their space-separated `names`.
     pub(crate) const fn flags(self, names: &str) -> Self {
         Self { flags: Flags::parse(names), ..self }
     }
 
+    /// Replaces the group's default ACL category with the space-separated `names`.
     pub(crate) const fn acl(self, names: &str) -> Self {
         Self { categories: Categories::parse(names), ..self }
     }
@@ -99,14 +102,19 @@ impl CommandSpec {
         Self { traits: self.traits.union(traits), ..self }
     }
 
+    /// Declares that the command accesses only the fields or members that its arguments name, so the rest of
+    /// a large collection need not be loaded.
     pub(crate) const fn named_elements(self, kind: ElementKind, names: NameArgs) -> Self {
         Self { elements: ElementAccess::Named(kind, names), ..self }
     }
 
+    /// Declares that the command reads randomly chosen elements, as `SRANDMEMBER` does.
     pub(crate) const fn random_elements(self) -> Self {
         Self { elements: ElementAccess::Random, ..self }
     }
 
+    /// Declares the command's keyspace events. `class` is their letter in `notify-keyspace-events`, and
+    /// `describe` generates them after the command has succeeded.
     pub(crate) const fn events(self, class: char, describe: fn(&mut EventLog<'_>)) -> Self {
         Self { events: Some(EventSpec::new(class, describe)), ..self }
     }
@@ -135,7 +143,7 @@ impl CommandSpec {
         Self { deprecated: Some(Deprecation { since, replaced_by }), ..self }
     }
 
-    /// Sets [`EventSpec::target_db`].
+    /// Sets [`EventSpec::target_db`]. Must follow `events`.
     pub(crate) const fn target_db(mut self, target_db: for<'a> fn(Args<'a>) -> Option<&'a [u8]>) -> Self {
         self.events.as_mut().expect("`events` must be called first").target_db = target_db;
         self

@@ -20,10 +20,12 @@ const NEW_KEY: char = 'n';
 pub struct EventSpec {
     class: char,
     describe: fn(&mut EventLog<'_>),
-    /// Returns the argument that names another database in which the command writes its last key, if any.
+    /// For a command that can write to another database (`MOVE`, `COPY`), returns the argument that holds the
+    /// number of that database, if any. It applies to the command's last key.
     pub target_db: for<'a> fn(Args<'a>) -> Option<&'a [u8]>,
-    /// A query that returns a count on which the events depend. It is needed if a
-    /// [summary](Record::is_summary) does not include that count.
+    /// A query for a count on which the events depend, such as the number of a stream's consumers. The query
+    /// is needed because the key's record may be only a [summary](Record::is_summary), which omits the
+    /// elements.
     pub count: Option<&'static CollectionCommand>,
 }
 
@@ -71,8 +73,8 @@ impl KeyTransition<'_> {
         self.before.digest() != self.after.digest() && (self.before.is_live(now) || self.after.is_live(now))
     }
 
-    /// Whether the key holds the same string as before, and that string is short enough to have several
-    /// encodings.
+    /// Whether the key holds the same string as before, and that string is short enough that its encoding (as
+    /// in `OBJECT ENCODING`) is not always `raw`.
     fn has_same_short_string(&self, now: UnixMillis) -> bool {
         self.after.text(now).is_some_and(|after| {
             after.len() <= EMBSTR_BYTES_MAX
@@ -115,7 +117,7 @@ impl<'a> EventLog<'a> {
         self.args.arg(index).eq_ignore_ascii_case(keyword.as_bytes())
     }
 
-    /// Whether `keyword` follows the keys, which start at the argument `first_key`.
+    /// Whether `keyword` follows the keys, which start at argument index `first_key`.
     pub fn follows_keys(&self, first_key: usize, keyword: &str) -> bool {
         self.arg_is(first_key + self.keys.len(), keyword)
     }
@@ -133,12 +135,14 @@ impl<'a> EventLog<'a> {
             .is_some_and(|index| self.arg_is(index, keyword))
     }
 
-    /// The command has modified its keys in place. A collection that has become empty also causes `del`.
+    /// Emits the event `name` for each key that was modified in place. Also emits `new` for a key that was
+    /// created, and `del` for a collection that has become empty.
     pub fn updated(&mut self, name: &'static str) {
         self.changed_keys().for_each(|key| self.push_update(key, name));
     }
 
-    /// Like [`EventLog::updated`] for the first key, but even if an existing key is unchanged.
+    /// Like [`EventLog::updated`] for the first key, but emits the event even if the key is unchanged,
+    /// provided that it exists.
     pub fn touched(&mut self, name: &'static str) {
         if let Some(key) =
             self.keys.first().filter(|key| key.before.is_live(self.now) || key.after.is_live(self.now))
@@ -147,12 +151,13 @@ impl<'a> EventLog<'a> {
         }
     }
 
-    /// The command has replaced the values of its keys. A key that no longer exists causes only `del`.
+    /// Emits the event `name` for each key whose value was replaced, or only `del` if the key no longer
+    /// exists.
     pub fn replaced(&mut self, name: &'static str) {
         self.changed_keys().for_each(|key| self.push_replacement(key, name));
     }
 
-    /// Like [`EventLog::replaced`], but even a key that existed counts as new.
+    /// Like [`EventLog::replaced`], but emits `new` even for a key that already existed.
     pub fn recreated(&mut self, name: &'static str) {
         for key in self.changed_keys() {
             if key.before.is_live(self.now) && key.after.is_live(self.now) {
@@ -162,7 +167,8 @@ impl<'a> EventLog<'a> {
         }
     }
 
-    /// The command has set strings, possibly with an expiry. A key that is named twice is set twice.
+    /// Emits `set` for each key, followed by `expire` if the command has given the key an expiry.
+    /// `keeps_expiry` stands for `KEEPTTL`. A key that is named twice gets these events twice.
     pub fn strings_set(&mut self, keeps_expiry: bool) {
         let now = self.now;
         for key in self.keys.iter().filter(|key| key.is_changed(now)) {
@@ -173,15 +179,14 @@ impl<'a> EventLog<'a> {
         }
     }
 
-    /// The command has set bits of a string. If that has changed only the string's encoding, there is no
-    /// event.
+    /// Emits `setbit`, unless the command has changed only the string's encoding.
     pub fn bits_set(&mut self) {
         if !self.keys.iter().any(|key| key.has_same_short_string(self.now)) {
             self.updated("setbit");
         }
     }
 
-    /// The command has set or removed the expiry of its key.
+    /// Emits `expire` or `persist`, or `del` if an expiry in the past has deleted the key.
     pub fn expiry_changed(&mut self) {
         for key in self.changed_keys() {
             self.push_replacement(
@@ -191,7 +196,8 @@ impl<'a> EventLog<'a> {
         }
     }
 
-    /// The command has moved the value of its first key to its last key.
+    /// Emits the events of a command, such as `RENAME`, that has moved the value of its first key to its last
+    /// key.
     pub fn key_moved(&mut self, source_event: &'static str, destination_event: &'static str) {
         let Some((source, destination)) = self.source_and_destination() else { return };
         self.push(NEW_KEY, "new", destination);
@@ -199,22 +205,24 @@ impl<'a> EventLog<'a> {
         self.push(self.class, destination_event, destination);
     }
 
-    /// The command has moved an element from one end of a list to one end of another.
+    /// Emits the events of a command, such as `LMOVE`, that has moved an element from one end of a list to
+    /// one end of another.
     pub fn element_moved(&mut self, is_from_left: bool, is_to_left: bool) {
         let [source, destination] = self.keys else { return };
-        // Rotating a list may leave it as it was.
+        // Do not skip unchanged keys: rotating a list may leave it unchanged, but still causes events.
         if source.before.is_live(self.now) {
             self.push_update(destination, if is_to_left { "lpush" } else { "rpush" });
             self.push_update(source, if is_from_left { "lpop" } else { "rpop" });
         }
     }
 
-    /// The command has moved a member from one set to another.
+    /// Emits the events of `SMOVE`: `srem` for the source, and `sadd` for the destination.
     pub fn member_moved(&mut self) {
         self.changed_keys().zip(["srem", "sadd"]).for_each(|(key, name)| self.push_update(key, name));
     }
 
-    /// The command has added an entry to a stream, and may have trimmed the stream.
+    /// Emits `xadd`, followed by `xtrim` if the stream's `length` has not grown, which means that it was
+    /// trimmed.
     pub fn entry_added(&mut self, length: fn(&Elements) -> usize) {
         for key in self.changed_keys() {
             self.push_update(key, "xadd");
@@ -224,7 +232,7 @@ impl<'a> EventLog<'a> {
         }
     }
 
-    /// The command causes an event only for the keys whose [`EventSpec::count`] it has increased.
+    /// Emits the event `name` for each key whose [`EventSpec::count`] has increased.
     pub fn count_increased(&mut self, name: &'static str) {
         self.changed_keys()
             .filter(|key| key.count_after > key.count_before)

@@ -42,8 +42,9 @@ named_flags! {
 }
 
 named_flags! {
-    /// The first four flags say whether a command reads (`RO`), modifies (`RW`), overwrites (`OW`) or removes
-    /// (`RM`) a key. The next four say what it does with the data. The last three describe the key spec.
+    /// The flags of Redis's key specifications. The first four say whether a command reads (`RO`), modifies
+    /// (`RW`), overwrites (`OW`) or removes (`RM`) a key. The next four say what it does with the data. The
+    /// last three describe the key spec.
     KeyFlags {
         RO = 0, RW = 1, OW = 2, RM = 3, ACCESS = 4, UPDATE = 5, INSERT = 6, DELETE = 7, NOT_KEY = 8,
         INCOMPLETE = 9, VARIABLE_FLAGS = 10,
@@ -55,6 +56,7 @@ fn redis_name(name: &str) -> String {
     if name.len() == 2 { name.to_owned() } else { name.to_ascii_lowercase() }
 }
 
+/// Converts the space-separated flag names in `text` to a bit mask. `names` gives the bit index of each flag.
 #[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
 const fn parse_bits(text: &str, names: &[(&str, u32)]) -> u32 {
     let (mut unparsed, mut bits, mut index) = (text.as_bytes(), 0, 0);

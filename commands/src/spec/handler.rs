@@ -1,4 +1,5 @@
-//! The kinds of command handlers.
+//! The kinds of functions that implement commands. The executor uses the kind of a command's handler to
+//! choose between a quorum read, a blind write, a compare-and-set and a transaction.
 
 use futures_util::future::LocalBoxFuture;
 use gyre_protocol::{Args, OwnedArgs, Reply};
@@ -17,25 +18,29 @@ use crate::reply::CollectionError;
 pub enum Handler {
     /// The command only groups subcommands, as `CONFIG` does. Each subcommand has its own handler.
     Subcommands,
-    /// One operation on the key in argument 1. The function validates the arguments, and does not allocate.
+    /// One operation on the key in argument 1. The function only validates the arguments and returns the
+    /// operation for the caller to run. It does not allocate.
     Key(for<'a> fn(Args<'a>, &KeyEnv) -> KeyResult<'a>),
-    /// The same operation on every argument. The reply is the sum of the integer replies. A key that is named
-    /// twice is read twice, but modified only once.
+    /// The same operation on every argument, as in `DEL`. The reply is the sum of the integer replies. A key
+    /// that is named twice is read twice, but modified only once.
     EachKey(fn() -> KeyOp<'static>),
-    /// A function of the collection in argument 1. With the `write` flag, it runs on the key's primary.
+    /// Reads or modifies the collection whose key is argument 1, as `HSET` does. With the `write` flag, it
+    /// runs on the key's primary.
     Collection(CollectionHandler),
     /// Like `Collection`, but the key may follow a subcommand, and the function receives the key's name as
     /// its first argument, for use in error messages.
     NamedCollection(CollectionHandler),
-    /// A function of several collections, whose result may be stored at a destination key.
+    /// Computes a result from several collections, and may store it at a destination key, as `SUNIONSTORE`
+    /// does.
     Combine(Combiner),
-    /// Any other data command.
+    /// Any other data command. The function performs its own reads and writes through `DynKeyspace`.
     Keys(for<'a> fn(&'a dyn DynKeyspace, &'a OwnedArgs) -> LocalBoxFuture<'a, CommandResult>),
-    /// A command that needs the connection or the node.
+    /// A command that needs the state of the connection or the node. The server crate implements it.
     Server(ServerCommand),
 }
 
 impl Handler {
+    /// A `Combine` handler that iterates over all of its source collections.
     pub(crate) const fn combine(
         key_positions: fn(&[&[u8]]) -> Result<KeyPositions, CollectionError>,
         run: MultiKeyHandler,
@@ -43,7 +48,8 @@ impl Handler {
         Handler::join(SourceScan::All, key_positions, run)
     }
 
-    /// Like [`Handler::combine`], for a handler that iterates over only some of its sources.
+    /// Like [`Handler::combine`], for a handler that iterates over only the sources that `scan` selects, and
+    /// looks up members in the others.
     pub(crate) const fn join(
         scan: SourceScan,
         key_positions: fn(&[&[u8]]) -> Result<KeyPositions, CollectionError>,
@@ -74,7 +80,8 @@ pub enum KeyOp<'a> {
     Get,
     /// Reads the key. Unless `needs_value` is set, `reply` uses only the key's existence, type and expiry.
     Read { needs_value: bool, reply: ReadReply },
-    /// A blind write, which replies `OK`. An expiry in the past deletes the key.
+    /// A blind write (one that does not read the key first), which replies `OK`. An expiry in the past
+    /// deletes the key.
     Write { value: &'a [u8], expiry: Option<UnixMillis> },
     /// A read-modify-write.
     Rmw { rmw: Rmw<'a>, reply: fn(RmwReply) -> Reply },

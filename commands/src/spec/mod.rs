@@ -1,4 +1,5 @@
-//! Command specs. A spec declares a command once, and everything else about the command is derived from it.
+//! Command specs. A *spec* is a command's entry in the command table: its handler, arity, flags, key
+//! positions and documentation. Dispatch, ACL checks and the replies of `COMMAND` are derived from it.
 //!
 //! Names, arity, flags, ACL categories, command tips and key positions are those of Redis 7.2, so that
 //! clients that read `COMMAND` get what they expect.
@@ -37,6 +38,7 @@ pub struct CommandSpec {
     /// The name in lowercase. A subcommand's name includes its container, as in `config|get`.
     pub name: &'static str,
     pub handler: Handler,
+    /// Which elements of a collection the command may access.
     elements: ElementAccess,
     /// The number of arguments, including the names of the command and subcommand. A negative value `-n`
     /// means at least `n`.
@@ -51,7 +53,9 @@ pub struct CommandSpec {
     pub(crate) keys: &'static [KeySpec],
     /// Computes the key flags of a request, if its options decide whether the key is read or written.
     variable_key_flags: Option<fn(Args<'_>) -> KeyFlags>,
+    /// Which argument, if any, holds an expiry time or a TTL.
     expiry: Option<ExpiryArgument>,
+    /// Gyre's own flags, which `COMMAND` does not report.
     traits: Traits,
     /// The keyspace events that the command causes, if any.
     pub(crate) events: Option<EventSpec>,
@@ -140,7 +144,7 @@ impl CommandSpec {
             || self.group == Group::Scripting
     }
 
-    /// Whether the command is EVAL, EVALSHA, FCALL or one of their read-only variants.
+    /// Whether the command is `EVAL`, `EVALSHA`, `FCALL` or one of their read-only variants.
     pub fn runs_script(&self) -> bool {
         self.group == Group::Scripting && !self.keys.is_empty()
     }
@@ -176,7 +180,7 @@ impl CommandSpec {
         self.name.contains('|')
     }
 
-    /// The [`ServerCommand`] variant of this command, if the server implements it.
+    /// The [`ServerCommand`] variant of this command, if its handler is in the server crate.
     pub fn server_command(&self) -> Option<ServerCommand> {
         if let Handler::Server(command) = self.handler { Some(command) } else { None }
     }
@@ -191,19 +195,21 @@ impl CommandSpec {
         if let Handler::Combine(combiner) = self.handler { Some(combiner) } else { None }
     }
 
-    /// The form in which a primary runs the command, if the command is a function of a single collection.
+    /// The parts of the spec that are needed to run the command on a single collection; `None` if the command
+    /// has another kind of handler.
     pub fn collection_command(&self) -> Option<CollectionCommand> {
         let (Handler::Collection(run) | Handler::NamedCollection(run)) = self.handler else { return None };
         let may_add_data = self.flags.contains(Flags::DENYOOM);
         Some(CollectionCommand { name: self.name, run, elements: self.elements, may_add_data })
     }
 
-    /// The argument that names another database in which the request writes its last key, if any.
+    /// The argument that holds the destination database of `MOVE` or `COPY`, if any.
     pub fn target_db_argument<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
         (self.events?.target_db)(args)
     }
 
-    /// The index of the argument that holds an expiry time or a TTL, if any, and its unit in milliseconds.
+    /// The index of the argument that holds an expiry time or a TTL, if any, and the number of milliseconds
+    /// per unit of that argument (1 or 1,000).
     pub fn expiry_argument(&self, args: Args<'_>) -> Option<(usize, u64)> {
         self.expiry?.find(args)
     }

@@ -1,6 +1,7 @@
-//! Identifies the commands that the server implements.
+//! Identifies the commands that are declared in this crate, but whose handlers are in the server crate.
 
-/// A command that needs the connection or the node. `Help` stands for every `HELP` subcommand.
+/// A command that needs the state of the client's connection or of the node. `Help` stands for every `HELP`
+/// subcommand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerCommand {
     AclCat,

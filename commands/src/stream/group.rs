@@ -1,4 +1,5 @@
-//! `XGROUP` subcommands. In each handler, `args` begins with the key's name.
+//! The `XGROUP` subcommands, which manage a stream's consumer groups. In each handler, `args` begins with the
+//! key's name.
 
 use super::display_name;
 use super::id::Id;
@@ -95,6 +96,7 @@ fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
     if !stream_exists && !options.may_create {
         return Err(KEY_REQUIRED);
     }
+    // Repeated options can exceed the maximum argument count. Like Redis, check that only after the key.
     if option_arg_count > 3 {
         return Err(CollectionError::InvalidOptions);
     }
@@ -121,6 +123,7 @@ fn set_id(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
     let [key_name, group, start, options @ ..] = args else { return Err(CollectionError::InvalidOptions) };
     let (option_arg_count, options) = (options.len(), Options::parse(options, false)?);
     let mut group = find(key, key_name, group)?;
+    // Reject a repeated option. Like Redis, do so only after the group has been found.
     if option_arg_count > 2 {
         return Err(CollectionError::InvalidOptions);
     }

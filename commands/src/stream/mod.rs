@@ -133,6 +133,8 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
     ))?;
     let own_header =
         StreamHeader::all(key).find(|(header_rank, _)| *header_rank == rank).unwrap_or_default().1;
+    // An earlier `XADD` with an unknown outcome may have left an entry between these IDs on another replica.
+    // If that is possible, record the range, so that consumer groups do not skip the entry when it arrives.
     gaps::record_gap(key, own_header.last_id, id);
     StreamHeader::update(key, rank, |header| {
         header.last_id = id;
@@ -150,6 +152,7 @@ const XADD_ARITY_ERROR: CollectionError =
 
 /// `XLEN key`.
 fn xlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    // This call only checks the key's type.
     stream_exists(key)?;
     Ok(CollectionReply::count(key.len(ElementKind::StreamEntry)))
 }
@@ -279,6 +282,8 @@ fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
     // stored ID that is greater than `id` must be lowered.
     let ranks_to_lower: Vec<u8> =
         StreamHeader::all(key).filter(|(_, header)| header.last_id > id).map(|(rank, _)| rank).collect();
+    // Clear the ID ranges that `xadd` has recorded for late entries, because new entries may now fall into
+    // them.
     (0..=SHARED_RANK).for_each(|rank| gaps::clear(key, rank));
     ranks_to_lower.into_iter().for_each(|rank| StreamHeader::update(key, rank, |header| header.last_id = id));
     StreamHeader::update(key, key.primary_rank(), |header| {
@@ -303,13 +308,14 @@ fn display_name(name: &[u8]) -> String {
     String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
 }
 
-/// The total number of consumers in all groups.
+/// An internal command that counts the consumers in all groups of a stream. The count shows whether
+/// `XREADGROUP` has created a consumer, which causes a keyspace event.
 pub(crate) const CONSUMER_COUNT: CollectionCommand =
     CollectionCommand::internal("gyre.consumers", |key, _| {
         Ok(CollectionReply::count(state::consumer_count(key)))
     });
 
-/// The number of entries.
+/// The number of stream entries among `elements`, which also include the stream's metadata.
 pub fn length(elements: &Elements) -> usize {
     elements.len(ElementKind::StreamEntry)
 }

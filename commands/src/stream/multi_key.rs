@@ -43,18 +43,19 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 pub(crate) const READ: CollectionCommand = CollectionCommand::internal("xread", read::xread);
 /// Runs `XREADGROUP` on one of its streams.
 pub(crate) const DELIVER: CollectionCommand = CollectionCommand::internal("xreadgroup", read::xreadgroup);
-/// Validates the start argument of `XREAD`, and replies with it as an ID.
+/// Validates the ID argument for one stream of `XREAD`, and replies with the explicit ID that it stands for.
 pub(crate) const RESOLVE_START: CollectionCommand =
     CollectionCommand::internal("gyre.xstart", |key, args| {
         let &[start] = args else { return Err(CollectionError::SYNTAX) };
         Ok(CollectionReply::Bytes(ReadStart::parse(key, start)?.text()))
     });
-/// Runs [`check_group_read`].
+/// Validates one stream of `XREADGROUP` with [`check_group_read`], without delivering any entries.
 pub(crate) const CHECK_GROUP: CollectionCommand = CollectionCommand::internal("gyre.xcheck", |key, args| {
     let &[name, group, start] = args else { return Err(CollectionError::SYNTAX) };
     check_group_read(key, name, group, start).map(|()| CollectionReply::Ok)
 });
-/// Replies with the timestamp in the version of a stream's last entry, or with 0 if the key has no entries.
+/// Replies with the timestamp in the version of a stream's last entry, or with 0 if the key has no entries. A
+/// blocked client waits for this timestamp to change.
 pub const NEWEST_ENTRY: CollectionCommand = CollectionCommand::internal("gyre.xnewest", |key, _| {
     let index = key.len(ElementKind::StreamEntry).checked_sub(1);
     let entry = index.and_then(|index| key.iter(ElementKind::StreamEntry, index).next());
@@ -141,7 +142,8 @@ async fn deliver_once(
     for (key, start) in &request.streams {
         let args = [key, group, consumer, &count, ack_mode, start];
         let entries = match write(cx, key, DELIVER.name.as_bytes(), &args).await {
-            // An error would withhold entries that earlier streams have already marked as delivered.
+            // Entries of earlier streams are already marked as delivered. Return them instead of the error,
+            // or the client would not receive them.
             Err(_) if has_delivered && !cx.is_in_transaction() => break,
             result => result?,
         };

@@ -1,6 +1,6 @@
 //! String commands on several keys, which may be on different nodes: `MGET`, `MSET`, `MSETNX`.
 //!
-//! `MGET` reads each key independently. `MSET` and `MSETNX` run as transactions.
+//! Each of these commands runs as a transaction if it names several keys, and is therefore atomic.
 
 use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::ValueView;
@@ -40,6 +40,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 async fn mget(cx: &dyn DynKeyspace, args: &OwnedArgs) -> CommandResult {
     let footprint = Footprint::default();
     let (records, now) = (Records::read(cx, args.from(1), &footprint).await?, cx.now());
+    // Charge the values to the node's memory budget before they are copied into the reply.
     records.iter().try_for_each(|record| footprint.add_value(cx, string_len(record, now)))?;
     // A key that holds a collection yields null, like a missing key.
     let texts = records.iter().map(|record| record.view(now).and_then(ValueView::text));

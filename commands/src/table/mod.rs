@@ -1,7 +1,7 @@
-//! The command table, which indexes the specs of all commands.
+//! The command table, which collects the *specs* (declarations) of all commands, and finds them by name.
 //!
 //! To add a data command, add its spec and its handler to the file for its type. The test in `docs_page.rs`
-//! then fails, and prints what to add to docs/commands.md.
+//! then fails, and prints what to add to `docs/commands.md`.
 //!
 //! [`resolve`] finds the command for a request and checks its arity. [`introspect`] and [`docs`] build the
 //! replies of `COMMAND` from the table.
@@ -87,7 +87,8 @@ pub(crate) const COMBINE: CollectionCommand = CollectionCommand::internal("gyre.
     Ok((command.run)(std::slice::from_ref(key), args)?.pack())
 });
 
-/// The steps of other commands that a primary can run, but clients cannot call.
+/// The internal commands, which handlers run on a collection as steps of other commands. They are listed here
+/// so that the key's primary can find them by name. Clients cannot call them.
 const INTERNAL_COMMANDS: &[CollectionCommand] = &[
     COMBINE,
     algebra::PROBE,
@@ -105,7 +106,7 @@ const INTERNAL_COMMANDS: &[CollectionCommand] = &[
     crate::collection::SEED,
 ];
 
-/// The maximum length of a command's name, including that of a collection subcommand.
+/// The maximum length of a name that can be looked up, including full names such as `xgroup|createconsumer`.
 const NAME_BYTES_MAX: usize = 24;
 
 /// All commands and subcommands, by index.

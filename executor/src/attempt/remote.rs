@@ -1,5 +1,7 @@
-//! Accesses a large collection that this node does not store, by RPCs to its primary. The RPCs have no side
-//! effects, so if one fails, the caller reads the whole record instead.
+//! Lets a transaction access a *remote key*, a large collection that this node does not store, without
+//! transferring the collection. An RPC asks the key's primary for either a *summary* (the record without its
+//! elements) or an *evaluation* (the result of a read-modify-write, which the primary computes but does not
+//! store). The RPCs have no side effects, so if one fails, the caller reads the whole record instead.
 //!
 //! ```text
 //! request = 1 u8 | level u8 | db u8 | length, key | evaluation request, or nothing to request a summary
@@ -24,6 +26,8 @@ pub async fn fetch_summary(host: &impl AttemptHost, key: KeyRef<'_>, level: Leve
     Record::decode_summary(&call_primary(host, key, level, &[]).await?)
 }
 
+/// Sends an RPC to the primary of `key`. Returns `None` if no other node is the primary, or if it does not
+/// respond.
 async fn call_primary(
     host: &impl AttemptHost,
     key: KeyRef<'_>,
@@ -38,7 +42,8 @@ async fn call_primary(
     host.call(primary, request).await
 }
 
-/// Serves the `request` of an [`AttemptHost::call`]. If the result is `None`, the host sends an empty response.
+/// Serves the `request` of an [`AttemptHost::call`]. If the result is `None`, the host sends an empty
+/// response.
 pub async fn serve_remote_key(host: &impl AttemptHost, request: &[u8]) -> Option<Vec<u8>> {
     let [REMOTE_KEY_MARKER, level, db, rest @ ..] = request else { return None };
     let mut reader = Reader::new(rest);
@@ -56,6 +61,7 @@ impl<S: Default> Attempt<S> {
     /// Adds a summary of `key` to the read set. Falls back to the whole record if there is no usable summary.
     pub(super) async fn add_remote_key(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) {
         if self.read_source == ReadSource::AllReplicas {
+            // This read serves only to trigger read repair on every replica.
             fetch_summary(host, key, Level::strict(Consistency::All)).await;
         }
         let summary = fetch_summary(host, key, self.level()).await;
@@ -87,7 +93,9 @@ impl<S: Default> Attempt<S> {
         !self.is_interrupted()
     }
 
-    /// Like [`Attempt::rmw`], for a remote key. Returns `None` if the attempt has been interrupted.
+    /// Like [`Attempt::rmw`], for a remote key. Fetches the whole record instead if the RPC fails, or if the
+    /// RPCs for this key have already cost as much as fetching it. Returns `None` if the attempt has been
+    /// interrupted.
     pub(super) async fn rmw_remotely(
         &self,
         host: &impl AttemptHost<AttemptState = S>,

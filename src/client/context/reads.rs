@@ -1,4 +1,8 @@
 //! The methods of [`CommandContext`] that read one key, or a part of it.
+//!
+//! A *summary* is a collection's record without its elements. *Tracking* refers to client-side caching
+//! (`CLIENT TRACKING`): the node registers the keys that a client reads, so that it can invalidate them
+//! later.
 
 use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::level::Level;
@@ -71,6 +75,7 @@ impl CommandContext {
         let mut bytes = Vec::new();
         element_ids.into_iter().for_each(|element_id| element_id.put(&mut bytes));
         match self.read_at_level(key.with_projection(Projection::Elements(&bytes)), read_mode, level).await {
+            // The replicas differ in other elements, so read repair needs the whole record.
             Err(CommandError::Cluster(Failure::LargeCollection)) => {
                 self.read_at_level(key, read_mode, level).await
             }
@@ -102,7 +107,7 @@ impl CommandContext {
         let result = self.without_receipts().run_on_primary(key, rmw).await;
         if tracking_handle.is_some() {
             // The tracking table needs the key's expiry. If the collection is gone, the result is already
-            // stale.
+            // stale, so report a failed read, which invalidates the client's cache entry.
             let outcome = match Box::pin(self.fetch_summary(key, ReadMode::Versions)).await {
                 Outcome::Record(record) if record.collection_kind(self.now()).is_some() => {
                     Outcome::Record(record)
@@ -114,6 +119,8 @@ impl CommandContext {
         result
     }
 
+    /// Ends the read that `begin_tracking` has registered. Queues an invalidation if the client must not
+    /// cache the result, for example because the key changed during the read.
     fn finish_tracking(&self, key: KeyRef<'_>, tracking_handle: Option<ClientId>, outcome: &Outcome) {
         if let Some(handle) = tracking_handle {
             let record = if let Outcome::Record(record) = outcome { Some(record) } else { None };
@@ -123,6 +130,7 @@ impl CommandContext {
         }
     }
 
+    /// Converts the outcome of a read into a result, and counts a keyspace hit or miss.
     fn count_lookup(&self, outcome: Outcome) -> Result<Record, CommandError> {
         match outcome {
             Outcome::Record(record) => {
@@ -141,7 +149,7 @@ impl CommandContext {
     }
 
     /// Runs `query`, which returns a count, on the `record` that [`CommandContext::peek`] has returned for
-    /// `key`.
+    /// `key`. If the record is only a summary, runs the query on the key's primary instead.
     pub async fn peek_count(
         &self,
         key: KeyRef<'_>,

@@ -1,5 +1,8 @@
 //! Passes the [receipts](gyre_cluster::receipt) of a command's writes to the client's connection, where
 //! `WAIT` uses them. A receipt states how many nodes have acknowledged a write.
+//!
+//! The response to a forwarded request carries its *effects*: the receipts, and the changed keys that must be
+//! invalidated in client-side caches.
 
 use std::rc::Rc;
 
@@ -62,8 +65,8 @@ impl CommandContext {
         Ok(reader.take_remaining())
     }
 
-    /// Invalidates the keys that the client's transactions have changed. Some of those transactions may not
-    /// have committed yet, so the keys are kept for the next call.
+    /// Invalidates the client-side cache entries for the keys that the client's transactions have changed.
+    /// Some of those transactions may not have committed yet, so the keys are kept for the next call.
     pub async fn invalidate_changed_keys(&self) {
         if self.effects.changed_keys.borrow().is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! Per-second rates of the node's counters.
+//! Computes the node's current CPU usage and per-command request rates from its cumulative counters.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,6 +30,8 @@ pub struct CommandTraffic {
     pub durations: DurationHistogram,
 }
 
+/// The node's load between two samples. `cpu_percent` is 100 for one fully used core, and `memory_bytes` is
+/// the resident set size at the later sample.
 #[derive(Clone)]
 pub struct NodeRates {
     pub(in crate::client) cpu_percent: f64,
@@ -92,6 +94,7 @@ impl Sample {
             }
         });
         NodeRates {
+            // 1,000 ms of CPU time per second is 100%.
             cpu_percent: rate(cpu_ms(self).saturating_sub(cpu_ms(earlier))) / 10.0,
             memory_bytes: self.process.resident_bytes,
             commands: commands.collect(),

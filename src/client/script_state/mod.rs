@@ -1,4 +1,5 @@
-//! The state that outlasts a script: the node's cache, and each worker's interpreters and function libraries.
+//! The Lua scripting state that is kept between calls: the node's script cache and list of running scripts,
+//! and each worker's interpreters and function libraries (`FUNCTION LOAD`).
 
 pub mod cache;
 pub mod running;
@@ -35,7 +36,8 @@ impl Scripts {
 /// A worker's parsed copy of all function libraries, sorted by name.
 #[derive(Default)]
 pub struct Libraries {
-    /// The digest that the record of `LIBRARIES_KEY` had when the libraries were parsed from it.
+    /// The digest that the internal hash of library sources (`LIBRARIES_KEY`) had when this copy was parsed.
+    /// A different digest means that the copy is stale.
     pub(super) digest: u64,
     pub all: Vec<Rc<LoadedLibrary>>,
 }

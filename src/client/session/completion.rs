@@ -1,4 +1,7 @@
 //! Completes a command: writes its reply, and updates the metrics and the slow log.
+//!
+//! Pipelined commands on one key may form a *chain*, which runs as a single read-modify-write. The outcome of
+//! that operation completes all commands of the chain.
 
 use std::rc::Rc;
 
@@ -41,6 +44,7 @@ impl Session {
             (Outcome::Failed(Failure::LargeCollection), Some(request)) if pending.access == Access::Read => {
                 self.read_in_task(sequence, pending.command, *request, tick);
             }
+            // A write's request is retained only if clients of this node use client-side caching.
             (outcome @ (Outcome::Written(_) | Outcome::RmwDone(_)), Some(request)) => {
                 self.invalidate_and_complete(sequence, &request, outcome, tick);
             }
@@ -53,6 +57,8 @@ impl Session {
         }
     }
 
+    /// Completes a read with the reply that its command computes from `record`. Every command except `GET`
+    /// needs the arguments in `request` for that.
     fn complete_read(
         &mut self,
         sequence: u32,
@@ -100,7 +106,7 @@ impl Session {
         });
     }
 
-    /// Completes a write once this node's clients that cache its key have been sent their invalidations.
+    /// Sends invalidations to this node's clients that cache the written key, and then completes the write.
     fn invalidate_and_complete(
         &mut self,
         sequence: u32,

@@ -1,5 +1,9 @@
-//! Starts the commands that are a single operation of the coordinator: a read, a blind write, or a
-//! read-modify-write. They need no task.
+//! Starts the commands that need only one coordinator operation, and therefore no async task: a read, a blind
+//! write, or a read-modify-write (RMW).
+//!
+//! Pipelined commands on one key, such as `HSET` and `EXPIRE`, can be combined into a *chain*, which runs as
+//! a single RMW in one round trip. A chain is *open* to further commands until the session has started all
+//! the buffered requests that it can.
 
 use gyre_cluster::coordinator::ReadMode;
 use gyre_commands::rmw::Rmw;
@@ -45,7 +49,8 @@ impl Session {
         }
     }
 
-    /// Starts a command on a collection.
+    /// Starts a command on a collection. A cheap (`FAST`) read joins the key's open chain if possible,
+    /// instead of waiting for that chain to complete.
     pub(super) fn start_on_collection(&mut self, request: KeyRequest<'_>, tick: &mut Tick<'_>) -> Dispatch {
         let (step, flags) = (RmwStep::Collection(request.args), request.command.flags);
         if flags.contains(Flags::WRITE) {
@@ -71,10 +76,14 @@ impl Session {
             return Dispatch::MustWait;
         }
         let sequence = self.begin(command, args, key.hash64(), Access::Read, shape, tick);
+        // Avoid loading or transferring a whole large collection: such a read fails, and is retried in a
+        // task. The arguments are kept for that retry and for computing the reply. A `GET` on one of the
+        // key's replicas skips both steps.
         if !matches!(shape, ReplyShape::Value) || !tick.core.is_replica_of(key) {
             key = key.with_projection(Projection::WholeIfReady);
             self.retain(args.to_owned());
         }
+        // If the coordinator reads the local replica, `last_read` gives an estimate of the reply's size.
         tick.shell.last_read = LocalReadResult::NoRead;
         tick.core.read(
             tick.shell,
@@ -106,6 +115,7 @@ impl Session {
         // An expiry time in the past deletes the key, as in Redis.
         let value = Some(value).filter(|_| expiry.is_none_or(|expiry_time| expiry_time > tick.now.wall));
         let (tag, level) = (self.tag(sequence), self.settings.levels.write_level());
+        // `order_writes` keeps an earlier write that is resent with a new version from overwriting this one.
         if let Some(write) = tick.core.write(tick.shell, tick.now, tag, key, value, expiry, level) {
             self.pipeline
                 .writes_in_flight(key.hash64())
@@ -153,7 +163,8 @@ impl Session {
         let Some(open) = self.open_chains.iter_mut().rfind(|open| open.chain.has_key(key)) else {
             return false;
         };
-        // Earlier increments of the key may still be in flight.
+        // A chain that starts with an increment may overlap with earlier increments of the key, but `step`
+        // must wait for them.
         if !self.pipeline.may_join(open.first_sequence, key.hash64(), Access::Rmw)
             || !open.chain.append(self.settings.levels, step)
         {
@@ -191,6 +202,7 @@ impl Session {
         }
         let sequence = self.begin(command, args, key.hash64(), access, shape, tick);
         if tick.node.are_keys_tracked() {
+            // Keep the command name and the key, to invalidate client-side caches when the write completes.
             self.retain(OwnedArgs::from_slices(args.iter().take(2)));
         }
         Some(sequence)

@@ -1,5 +1,8 @@
 //! Starts the commands that run in async tasks: transactions, and commands that consist of several
 //! operations.
+//!
+//! Consecutive pipelined transactions are collected in the session's *open request*, and are passed to the
+//! executor together so that they can share a commit.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,7 +27,8 @@ const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 impl Session {
-    /// Whether an `EXEC` would now start a transaction that does not need the connection.
+    /// Whether an `EXEC` would now start a transaction that can run on another node: the `MULTI` block is
+    /// valid, and no queued command needs the connection's state, as `SELECT` does.
     pub(super) fn is_exec_forwardable(&self) -> bool {
         self.settings.multi.is_some_and(|multi| !multi.is_aborted)
             && !self.queue.transaction.requirements.contains(Requirements::CONNECTION)
@@ -38,6 +42,7 @@ impl Session {
         tick: &mut Tick<'_>,
     ) -> Dispatch {
         let (options, in_flight) = (self.settings.client_options(tick.node), self.pipeline.in_flight());
+        // If `in_flight` has changed, another command has started since the last transaction was added.
         let may_extend = |open: &OpenRequest| {
             open.in_flight == in_flight && open.request.options == options && open.bytes < REQUEST_BYTES_MAX
         };
@@ -88,6 +93,7 @@ impl Session {
                 cx.complete_all(
                     indexes.iter().filter_map(|&index| sequences.get(index).copied()).zip(replies),
                 );
+                // Backpressure: the transactions that must follow these start only when this closure returns.
                 while indexes.len() < sequences.len()
                     && cx
                         .connection()
@@ -116,6 +122,7 @@ impl Session {
         self.is_changing_subscriptions =
             command.has(Traits::CHANGES_SUBSCRIPTIONS) || command.is(ServerCommand::ClientTracking);
         if command.has(Traits::CHANGES_SUBSCRIPTIONS) {
+            // Subscription changes are confirmed even if `CLIENT REPLY` has turned replies off.
             self.pipeline.force_reply();
             self.connections.queued_subscription_changes.update(|count| count + 1);
         }

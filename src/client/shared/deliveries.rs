@@ -59,6 +59,7 @@ impl DeliveryQueues {
         self.dropped_count.load(Ordering::Relaxed)
     }
 
+    /// Whether publishers must wait for the queues to drain.
     pub fn is_congested(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) > QUEUED_BYTES_HIGH_WATERMARK
     }

@@ -1,4 +1,5 @@
-//! Buffers the `MONITOR` lines of this node until the node of each monitoring client fetches them.
+//! Buffers this node's output for `MONITOR`. A *monitor* is a client that has run that command, on any node.
+//! The monitor's node polls all nodes for their buffered lines.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -66,6 +67,7 @@ impl Monitors {
         }
     }
 
+    /// Appends `line` to every monitor's buffer, and frees the buffers of monitors whose polls have stopped.
     pub fn add_line(&self, line: &[u8], now: MonoMicros) {
         let mut buffers = self.buffers.lock();
         buffers.retain(|_, buffer| now.since(buffer.last_poll) < IDLE_TIMEOUT);
@@ -88,6 +90,7 @@ pub fn format_line(unix_us: u64, db: u8, client: impl Display, args: &[Vec<u8>])
         line.extend(b" \"");
         for byte in arg {
             match byte {
+                // Unlike `escape_ascii`, Redis does not escape single quotes.
                 b'\'' => line.push(*byte),
                 _ => line.extend(byte.escape_ascii()),
             }

@@ -1,4 +1,4 @@
-//! The reasons why a link to a peer cannot be established.
+//! The errors that can occur while establishing a *link*: a connection to another node of the cluster.
 
 use std::io;
 
@@ -29,6 +29,7 @@ pub enum ConnectError {
     #[error("already connected to node {0}")]
     AlreadyConnected(NodeId),
     /// A peer has seen an incarnation number of this node that is not recorded in this node's data directory.
+    /// An *incarnation number* identifies one start of a node, so the directory must be an outdated copy.
     #[error("this node is running on a stale copy of its data directory")]
     StaleDataDirectory,
     /// The peer is not authenticated and runs as another Unix user. Accepting it would let that user bypass

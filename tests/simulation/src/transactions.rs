@@ -4,6 +4,9 @@
 //!
 //! Each transaction must be atomic under any fault. `transactions/invariants.rs` checks this and the other
 //! invariants.
+//!
+//! A client has one *request* in progress at a time. It consists of *steps*: either one single-key command,
+//! or one or more pipelined transactions. A step's `Program` determines its commands.
 
 mod commands;
 mod host;
@@ -68,24 +71,27 @@ pub(crate) struct TransactionSettings {
 pub(crate) struct TransactionWorkload {
     last_id: u64,
     commit_count: u64,
-    /// The requests in progress, by ID. The transactions of a request have consecutive IDs that start at its ID.
+    /// The requests in progress, by ID. A request's steps have consecutive IDs, starting at the request's ID.
     in_progress: BTreeMap<u64, Pipeline>,
     workers: TaskWorkers,
     pub(crate) checker: TransactionChecker,
 }
 
 impl TransactionWorkload {
-    /// Finds `transaction`, unless its request has ended. The transactions of a request are distinct.
+    /// Finds the step that runs `transaction`, unless its request has ended. The match is unique, because a
+    /// request never contains two equal transactions.
     fn step_mut(&mut self, request_id: u64, transaction: &Transaction) -> Option<&mut Step> {
         self.in_progress.get_mut(&request_id)?.steps.iter_mut().find(|step| *step.transaction == *transaction)
     }
 
+    /// Records that `transaction` may commit from now on, even if its client receives no reply.
     fn allow_effect(&mut self, request_id: u64, transaction: &Transaction) {
         if let Some(step) = self.step_mut(request_id, transaction) {
             step.may_have_effect = true;
         }
     }
 
+    /// Records the position of `transaction` in the commit order. Fails if it has already committed.
     fn record_commit(
         &mut self,
         request_id: u64,
@@ -185,6 +191,8 @@ impl World {
             self.mark_visible_transfers(account);
         }
         let (key, levels) = (program::key_name(program.keys()[0]), self.levels());
+        // Sometimes pipeline an expiry change after the command, to test that both can run as one
+        // read-modify-write.
         let chained = match self.env.random.below(8) {
             0 => Some(format!("EXPIRE {key} {TTL_SECONDS}")),
             1 => Some(format!("PERSIST {key}")),
@@ -231,7 +239,8 @@ impl World {
         self.plan.transactions.is_some_and(|settings| settings.is_serializable)
     }
 
-    /// Handles the reply to the step `index` of a request. `version` is that of a blind write.
+    /// Handles the reply to the step `index` of a request. For a blind write, `version` is the written
+    /// version.
     fn handle_reply(&mut self, request_id: u64, index: usize, reply: &Reply, version: Option<Version>) {
         let pipeline = self.transactions.in_progress.get_mut(&request_id).expect("a step has one reply");
         let step = &mut pipeline.steps[index];
@@ -283,6 +292,7 @@ impl World {
         self.env.queue.after(delay, Event::ClientStep { client });
     }
 
+    /// Checks the latency, the status and the observed values of a step that has just ended.
     fn check_step(
         &mut self,
         pipeline: &Pipeline,

@@ -8,7 +8,9 @@
 //!
 //! The table also lists the *reserved* keys. A primary reserves a key while the outcome of its
 //! compare-and-set on that key is unknown, so that no other write of the key is accepted in the meantime.
-//! Finally, it lists the keys on which operations have [claimed priority](crate::coordinator::priority).
+//!
+//! Finally, the table lists the [priority claims](crate::coordinator::priority). After a conflict, an
+//! operation claims its keys so that younger operations yield to it, which prevents starvation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -60,6 +62,7 @@ pub(super) struct TableState {
 /// The latest priority claim of one operation.
 #[derive(Debug)]
 struct Claim {
+    /// When the claim was sent. It prevents a delayed message from replacing a newer claim or release.
     sent_at: Hlc,
     /// Empty if the claim has been released.
     key_hashes: Vec<u64>,

@@ -1,12 +1,16 @@
-//! *Remote keys*: large collections of which a write set holds only a [summary](Record::encode_summary).
+//! Lets a transaction use a large collection on another node without fetching its elements. For such a
+//! *remote key*, the write set holds only a [summary](Record::encode_summary): the record's digest, newest
+//! version, type, expiry, element counts and size.
 //!
-//! A replica *evaluates* each RMW on such a key (function shipping). It applies the transaction's earlier
-//! rows and the RMW to a copy of its record, and returns the reply and the new rows. It stores nothing and
-//! keeps no state.
+//! A replica *evaluates* each read-modify-write (RMW) on such a key (function shipping). It applies the
+//! transaction's earlier rows and the RMW to a copy of its record, and returns the reply and the new rows. It
+//! stores nothing and keeps no state.
 //!
 //! ```text
 //! request  = digest | now | actor | writer ID | version | length, earlier rows | RMW
-//! response = CHANGED | REJECTED, error code | DONE, repeated name bytes | length, summary | length, rows | reply
+//! response = CHANGED
+//!         or REJECTED | error code
+//!         or DONE | repeated name bytes | length, summary | length, rows | reply
 //! ```
 
 use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
@@ -17,9 +21,10 @@ use crate::wire::{Malformed, Reader, put_length_prefixed};
 
 /// The estimated cost of a round trip, expressed as an equivalent number of transferred bytes.
 const ROUND_TRIP_BYTES: usize = 1 << 10;
-/// The minimum budget for the evaluations on one key. It applies to collections smaller than this.
+/// The evaluations on a key may cost as many bytes as its collection has, or this many if that is more.
 const EVALUATION_BUDGET_BYTES_MIN: usize = 16 << 10;
 
+// The first byte of a response.
 const CHANGED: u8 = 0;
 const REJECTED: u8 = 1;
 const DONE: u8 = 2;
@@ -70,7 +75,7 @@ impl WriteSet {
 
     /// Encodes a request for [`WriteSet::evaluate`]. Every request repeats the transaction's earlier rows.
     /// Returns `None` once the evaluations on `key` have cost as much as fetching the collection would (the
-    /// break-even rule of the ski rental problem).
+    /// break-even rule of the ski rental problem). The caller must then fetch the whole record.
     pub fn evaluation_request(
         &mut self,
         key: KeyRef<'_>,
@@ -91,7 +96,7 @@ impl WriteSet {
     /// Evaluates `request` on a replica's `record` of `key`, and returns the response.
     ///
     /// # Errors
-    /// The request is malformed, or it creates a string, which has no summary.
+    /// If the request is malformed, or if the RMW creates a string, which has no summary.
     pub fn evaluate(key: KeyRef<'_>, mut record: Record, request: &[u8]) -> Result<Vec<u8>, Malformed> {
         let reader = &mut Reader::new(request);
         let (digest, now, actor, writer_id) =
@@ -128,7 +133,7 @@ impl WriteSet {
     /// Buffers the rows in `response`, which [`WriteSet::evaluate`] has returned.
     ///
     /// # Errors
-    /// The response is malformed. The write set is then unchanged.
+    /// If the response is malformed. The write set is then unchanged.
     pub fn apply_evaluation(&mut self, key: KeyRef<'_>, response: &[u8]) -> Result<Evaluation, Malformed> {
         let reader = &mut match response {
             [CHANGED] => return Ok(Evaluation::Changed),
@@ -149,6 +154,8 @@ impl WriteSet {
             debug_assert!(entry.remote_budget_bytes.is_some(), "a write is the only access to its key");
             let old_bytes = entry.written_rows.bytes();
             add_rows(&mut entry.written_rows, key, &rows);
+            // If the RMW has deleted the collection, the summary is the whole record, so the key is no longer
+            // remote.
             entry.remote_budget_bytes = entry.remote_budget_bytes.filter(|_| summary.elements().is_some());
             entry.original.get_or_insert(std::mem::replace(&mut entry.current, summary));
             self.written_bytes = entry.written_rows.bytes() + self.written_bytes - old_bytes;

@@ -1,5 +1,5 @@
-//! Runs the commands of a transaction with their production handlers. There is no Lua interpreter: the body
-//! of an `EVAL` names one of the scripts in [`AttemptKeyspace::run_script`].
+//! Runs the commands of a simulated transaction with their production handlers. The simulation has no Lua
+//! interpreter: the body of an `EVAL` names one of the scripts in [`AttemptKeyspace::run_script`].
 
 use std::sync::Arc;
 
@@ -13,15 +13,16 @@ use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis};
 
 use super::program::{integer_in, parse_command};
 
-/// The keys as the commands of one attempt see them.
+/// Gives commands access to the keys within one *attempt*: an optimistic execution of a batch of
+/// transactions, whose writes are buffered until the commit.
 struct AttemptKeyspace<'a, H: AttemptHost> {
     host: &'a H,
     attempt: &'a Attempt<H::AttemptState>,
     memory_budget: Arc<MemoryBudget>,
 }
 
-/// Runs `transaction` in `attempt`. Any error aborts the transaction, because only the cluster can make a
-/// command of this workload fail.
+/// Runs `transaction` in `attempt`. Any error aborts the transaction: the workload's commands are all valid,
+/// so an error can only be a cluster failure, such as a timeout.
 pub(super) async fn run_transaction<H: AttemptHost>(
     host: &H,
     attempt: &Attempt<H::AttemptState>,
@@ -49,6 +50,7 @@ pub(super) async fn run_transaction<H: AttemptHost>(
 }
 
 impl<H: AttemptHost> AttemptKeyspace<'_, H> {
+    /// Emulates `EVAL <script name> 1 <key> <argument>`.
     async fn run_script(&self, args: &OwnedArgs) -> CommandResult {
         let args = Vec::from_iter(args.from(1).map(|arg| str::from_utf8(arg).expect("arguments are text")));
         match args[..] {
@@ -58,7 +60,7 @@ impl<H: AttemptHost> AttemptKeyspace<'_, H> {
                 self.call(format!("SET {key} {sum}")).await?;
                 Ok(Reply::Integer(sum))
             }
-            // Replies with the versions that it has read and written.
+            // Sets the key, and replies with its old and new versions so that lost updates can be detected.
             ["overwrite", _, key, value] => {
                 let read = self.read(0, key.as_bytes()).await?.newest_version();
                 self.call(format!("SET {key} {value}")).await?;

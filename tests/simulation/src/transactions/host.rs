@@ -1,4 +1,5 @@
-//! The simulation's [`Host`], which mirrors the server's in `src/client/transaction.rs`.
+//! Gives the production transaction executor simulated time, storage and networking, by implementing
+//! [`Host`]. The server's implementation is in `src/client/transaction.rs`.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Deref;
@@ -39,13 +40,14 @@ use crate::world::World;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The time that a yield or a message between two workers takes.
 const TICK: Duration = Duration::from_micros(50);
-/// The prefix of the RPC behind [`Host::is_awaited`].
+/// The prefix of the RPC that asks whether a node still awaits a forwarded request ([`Host::is_awaited`]).
 const IS_AWAITED: &[u8] = b"is-awaited";
 
-/// A task cannot borrow the world, so it queues its changes. They are applied as soon as its poll returns.
+/// A deferred change to the `World`, the state of the whole simulation. A task cannot borrow that state, so
+/// it queues its changes, which are applied as soon as its poll returns.
 type Effect = Box<dyn FnOnce(&mut World)>;
 
-/// The transactions that an attempt has run, in order, each with the ID of its request.
+/// The transactions that an attempt (one execution of a batch) has run, in order, each with its request's ID.
 type Executed = RefCell<Vec<(u64, Transaction)>>;
 
 /// A `RunTransaction` message that a worker has received.
@@ -67,7 +69,7 @@ pub(super) struct PendingOperation {
 #[derive(Clone)]
 pub(super) struct SimHost(Rc<HostState>);
 
-/// What the tasks of one worker share.
+/// The state that the tasks of one worker share.
 pub(super) struct HostState {
     pub(super) address: WorkerAddress,
     pub(super) now: Cell<Now>,
@@ -75,8 +77,10 @@ pub(super) struct HostState {
     core: Rc<RefCell<Coordinator>>,
     store: Arc<Store>,
     awaited: Arc<AwaitedTransactions>,
+    /// The bug that is planted in this run to test the checkers, if any.
     mutation: Option<Mutation>,
-    /// The start of the commit that has ended last. [`Host::after_commit`] reads it within the same poll.
+    /// The start time of the most recently completed commit. [`Host::after_commit`] reads it within the same
+    /// poll, before another commit can overwrite it.
     commit_started_at: Cell<Micros>,
 }
 
@@ -113,6 +117,7 @@ impl SimHost {
         self.effects.borrow_mut().push(Box::new(effect));
     }
 
+    /// Queues a call to this worker's coordinator.
     fn step(&self, call: impl FnOnce(&mut Coordinator, &mut SimShell<'_>, Now) + 'static) {
         let WorkerAddress { node, worker } = self.address;
         self.effect(move |world| {
@@ -269,11 +274,14 @@ impl Host for SimHost {
         reply
     }
 
-    /// Returns no receipt, because the shell passes it directly to the receipt checker.
+    /// Returns no receipt (the acknowledgment count for `WAIT`), because `SimShell` passes receipts directly
+    /// to their checker.
     async fn commit(&self, commit: CommitRequest) -> (Outcome, Option<Receipt>) {
         let (CommitRequest { parts, levels, has_fresh_reads, retry_id }, started_at) =
             (commit, self.time().mono.0);
         let outcome = self.execute(move |core, shell, now, tag| {
+            // Persist an upper bound of the clock, so that a restarted process cannot reuse the rows'
+            // versions.
             let _ = shell.store.persist_clock(shell.hlc.latest());
             let written = parts.iter().filter(|part| !part.rows.is_absent());
             let rows = written.map(|part| (part.key().hash64(), part.rows.newest_version()));

@@ -1,4 +1,4 @@
-//! A client's request in progress, and the check that its transactions take effect in order.
+//! Tracks a simulated client's pipelined transactions, and checks that they take effect in order.
 
 use std::rc::Rc;
 
@@ -23,7 +23,8 @@ pub(super) struct Step {
     pub(super) id: u64,
     pub(super) program: Program,
     pub(super) transaction: Rc<Transaction>,
-    /// Whether the step has run to its end in some attempt, or has left the client's node.
+    /// Whether the step may commit even if the client receives no reply. Set when a single-key command
+    /// starts, and when a transaction has run all its commands or has been forwarded to another node.
     pub(super) may_have_effect: bool,
     pub(super) commit: Option<CommitPoint>,
     /// `None` while the step is in progress.
@@ -34,7 +35,8 @@ pub(super) struct Step {
 /// The successful commit of a transaction.
 #[derive(Clone, Copy)]
 pub(super) struct CommitPoint {
-    /// The position among all committed transactions. Those of one batch are in their order of execution.
+    /// The transaction's position in the commit order of the whole run. Transactions that share a commit are
+    /// numbered in their order of execution.
     pub(super) position: u64,
     pub(super) started_at: Micros,
 }
@@ -59,7 +61,8 @@ impl Step {
             || self.program.keys().iter().any(|key| later.program.keys().contains(key))
     }
 
-    /// Whether this step has seen the transfer `other`; `None` if its reply does not tell.
+    /// Whether this step has read the effect of the money transfer `other`. Returns `None` if `other` is not
+    /// a transfer, or if this step has not read the accounts.
     fn has_seen(&self, other: &Step) -> Option<bool> {
         let Program::Transfer { from, .. } = other.program else { return None };
         Some(self.observed.accounts.get(from)?.1.contains(&other.id))
@@ -67,8 +70,9 @@ impl Step {
 }
 
 impl Pipeline {
-    /// Checks that two acknowledged transactions have committed in order if they share a key or if one of them
-    /// requires [`Requirements::ORDER`]. In a serializable run, their replies must show that order too.
+    /// Checks that any two acknowledged transactions have committed in pipeline order if they share a key or
+    /// if one of them has [`Requirements::ORDER`]. In a serializable run, their replies must show that order
+    /// too.
     pub(super) fn check_order(&self, is_serializable: bool) -> Result<(), String> {
         let done = Vec::from_iter(self.steps.iter().filter(|step| step.is_done()));
         for (index, later) in done.iter().enumerate() {

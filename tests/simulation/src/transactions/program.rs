@@ -33,7 +33,7 @@ pub(super) const KEY_COUNT: usize = SEQUENCE_KEY + 1;
 /// The maximum number of jobs that clients push in one run.
 const JOBS_MAX: usize = 150;
 
-/// What a client asks a node to run: a transaction, or a single-key command.
+/// The work that a client sends to a node: a transaction, or a single-key command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Program {
     /// Transfers money from one account to another, and adds the transfer's ID to the ledgers of both.
@@ -108,6 +108,7 @@ impl Program {
     pub(super) fn pick(random: &mut Random, job_count: usize) -> Program {
         let amount = 1 + random.below(100) as i64;
         let account = random.index(ACCOUNT_COUNT);
+        // The width of each range is the program's relative frequency.
         match random.below(184) {
             176.. => Program::ReadStringLedgers,
             170.. => Program::IncrementSequenceInMulti,
@@ -214,6 +215,7 @@ impl Program {
     /// What the client learns from the program's `reply`, which must not be an error.
     pub(super) fn observe(self, reply: &Reply) -> Observations {
         let items = match reply {
+            // The reply of a forwarded transaction is still RESP-encoded.
             Reply::Raw(bytes) => return self.observe(&decode_reply(&mut bytes.as_slice())),
             Reply::Array(items) => items.as_slice(),
             single => std::slice::from_ref(single),

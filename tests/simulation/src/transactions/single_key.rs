@@ -1,4 +1,5 @@
-//! Runs a single-key command outside a transaction, according to the executor's [`ExecutionPlan`].
+//! Runs a simulated client's single-key command outside a transaction. As in the server, its
+//! [`ExecutionPlan`] selects a read, a blind write or a read-modify-write (RMW).
 
 use gyre_cluster::message::Levels;
 use gyre_cluster::outcome::Outcome;
@@ -30,8 +31,10 @@ fn rmw_step<'a>(command: &CommandSpec, args: &'a OwnedArgs, now: UnixMillis) -> 
     }
 }
 
-/// Runs the command `line`. If it is a read-modify-write, the command `chained` shares its [`RmwChain`], or
-/// else runs concurrently. Returns the reply to `line`, and the version of a blind write.
+/// Runs the command `line`. Returns its reply and, for a blind write, the written version.
+///
+/// `chained` is a second command on the same key, which is ignored unless `line` is an RMW. The two run as a
+/// single RMW (an [`RmwChain`]) if they can be combined, and concurrently otherwise.
 pub(super) async fn run(
     host: &SimHost,
     levels: Levels,
@@ -77,6 +80,7 @@ async fn submit(host: SimHost, chain: RmwChain, key_hash: u64) -> Outcome {
     .await
 }
 
+/// The reply to the first command of a chain.
 fn first_reply(reply: RmwReply) -> Reply {
     match reply {
         RmwReply::Chain(first, _) => first_reply(first.expect("the key has the right type")),

@@ -1,4 +1,4 @@
-//! A deterministic task poller, which stands in for the async runtime of one worker.
+//! A minimal deterministic async runtime, which replaces Tokio on each simulated worker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

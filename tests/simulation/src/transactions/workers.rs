@@ -1,4 +1,5 @@
-//! Runs the production executor on each simulated worker, and wakes its tasks.
+//! Runs the production transaction executor on each simulated worker: polls its async tasks, and passes the
+//! outcomes of coordinator operations to them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -32,7 +33,8 @@ pub(super) struct TaskWorkers {
 }
 
 impl TaskWorkers {
-    /// Registers `operation`, and returns its tag.
+    /// Registers `operation`, and returns its tag: the ID under which the coordinator will report its
+    /// outcome.
     pub(super) fn register(&mut self, operation: PendingOperation) -> Tag {
         self.operation_count += 1;
         let tag = Tag(TRANSACTION_TAG_BIT | self.operation_count);
@@ -55,8 +57,9 @@ impl World {
         &mut workers[worker]
     }
 
-    /// Polls one ready task of a node that is not paused, and applies its effects. Returns `false` if there is
-    /// no such task.
+    /// Spawns a task for each request that has arrived from a peer. Then polls one ready task of a node that
+    /// is not paused, and applies the changes that the task has queued. Returns `false` if there is no such
+    /// task.
     pub(crate) fn poll_next_task(&mut self) -> bool {
         for request in std::mem::take(&mut self.env.forwarded_requests) {
             let TaskWorker { host, executor, tasks } = self.task_worker(request.address);
@@ -81,14 +84,15 @@ impl World {
         else {
             return self.record_if_violation(Err(format!("{tag:x?} ended a second time, with {outcome:?}")));
         };
-        // Keepalives extend the deadline of a forwarded request. Its own operations are checked here too.
+        // A forwarded request is exempt from the time limit, because keepalives extend its deadline. The
+        // operations that it starts on the other node are still checked.
         let (elapsed, is_forwarded) =
             (self.env.queue.now() - started_at, matches!(outcome, Outcome::RpcReplies(_)));
         if elapsed > 2 * OPERATION_TIME_MAX && self.resumed_at[node] < started_at && !is_forwarded {
             self.record_if_violation(Err(format!("{tag:x?} took {} ms: {outcome:?}", elapsed / MS)));
         }
         self.report.transaction_retries += u64::from(matches!(outcome, Outcome::Aborted { .. }));
-        // The executor cancels the reads of a batch that is too slow.
+        // The receiver may be gone, because the executor cancels the reads of a batch that is too slow.
         let _ = sender.send(outcome);
     }
 }

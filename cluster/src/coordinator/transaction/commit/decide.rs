@@ -1,6 +1,9 @@
-//! The coordinator's side of the prepare phase and of Paxos ballot zero, the ballot in which the coordinator
-//! proposes *commit*. The [parent module](super) describes the protocol and defines *part*, *participant* and
-//! *acceptor*.
+//! Decides whether a transaction commits: the coordinator's side of the prepare phase and of Paxos ballot
+//! zero, the ballot in which the coordinator proposes *commit*.
+//!
+//! A *part* is the transaction's read and writes of one key. The *participants* are the nodes that are asked
+//! to prepare, and the *acceptors* are those that vote on the outcome. The [parent module](super) describes
+//! the protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,11 +41,13 @@ impl CommitOp {
         }
         self.send_prepare(cx, &intent_without_parts, Vec::from_iter(self.participants.keys().copied()));
         if self.participants.keys().any(|&node| node != local_node) {
+            // `on_timer` asks the spare participants and skips unresponsive ones.
             cx.poll_soon();
         }
         self.advance(cx)
     }
 
+    /// The fields of the intent that are the same for all participants.
     fn intent_without_parts(&self) -> Intent {
         let bytes: usize =
             self.written_parts().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
@@ -56,8 +61,9 @@ impl CommitOp {
         }
     }
 
-    /// Marks as many participants as possible as spare, while the rest still form a majority for every key.
-    /// Each coordinator starts with the node after itself, which spreads the load.
+    /// For a read-only transaction, marks as many participants as possible as *spare*, while the rest still
+    /// form a majority for every key. A spare is asked only if another participant is slow or rejects the
+    /// transaction. Each coordinator starts with the node after itself, which spreads the load.
     fn choose_spare_participants(&mut self, local_node: NodeId) {
         let nodes = self.participants.range(local_node..).chain(self.participants.range(..local_node));
         for node in Vec::from_iter(nodes.map(|(node, _)| *node).filter(|node| *node != local_node)) {
@@ -92,6 +98,7 @@ impl CommitOp {
         let mut shared_encoding = None;
         for node in nodes {
             let reply = if node == local_node {
+                // This node has already validated its keys. It *abstains* if it could not read them.
                 Some(if self.is_abstaining {
                     ResponseBody::Failed(Reason::Storage)
                 } else {
@@ -172,6 +179,7 @@ impl CommitOp {
         let local_node = cx.env.config.node;
         let mut parts = Vec::with_capacity(self.parts.len());
         parts.extend(self.parts_of(local_node).filter(|_| !self.is_abstaining).cloned());
+        // If no other node takes part and the rows fit in one atomic batch, the intent need not be logged.
         let commits_in_one_batch =
             members.nodes == [local_node] && !parts.iter().any(|part| cx.env.is_large(part));
         let unlogged_encoding = (!parts.is_empty() && !commits_in_one_batch)
@@ -347,6 +355,8 @@ impl CommitOp {
             (ResponseBody::Voted(PaxosReply::Decided(Decision::Commit)), Some(Decision::Commit)) => {
                 let (from, body) =
                     (cx.env.config.node, ResponseBody::Voted(PaxosReply::Decided(Decision::Commit)));
+                // This node has applied the rows. `record_reply` counts that reply only in the state
+                // `Voting`.
                 self.participants.entry(from).and_modify(|state| *state = ParticipantState::Voting);
                 self.record_reply(cx, &Response { from, round: VOTE_ROUND, body });
                 self.begin_apply(cx)
@@ -397,6 +407,7 @@ impl CommitOp {
         self.advance(cx)
     }
 
+    /// Acts on the decision if there is one, and otherwise waits for more votes or for recovery.
     pub(super) fn advance_proposing(&mut self, cx: &mut Context<'_>) -> Action {
         let Phase::Proposing(proposer) = &mut self.phase else {
             unreachable!("only called in the proposing phase")
@@ -419,6 +430,7 @@ impl CommitOp {
             }
             NextStep::Decided(Decision::Abort) => self.retry_with_fresh_reads(cx),
             NextStep::Failed => {
+                // Ballot zero cannot reach a majority, so recovery must decide with a higher ballot.
                 cx.env.expedite_recovery(cx.now.mono, self.id, Duration::ZERO);
                 Action::Wait
             }
