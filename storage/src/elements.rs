@@ -506,7 +506,23 @@ impl Elements {
 
     /// All rows, in the form that [`Elements::put`] accepts.
     pub fn rows(&self) -> impl Iterator<Item = (ElementId, Version, Option<&[u8]>)> {
-        let live = self.live.iter_from(0);
+        self.rows_to_compare(None)
+    }
+
+    /// Like [`Elements::rows`], but may omit live elements that `other` has in the same version. Two replicas
+    /// share most of their elements, and a merge join skips those much faster than a lookup of each.
+    pub(crate) fn rows_to_compare<'a>(
+        &'a self,
+        other: Option<&'a Elements>,
+    ) -> impl Iterator<Item = (ElementId, Version, Option<&'a [u8]>)> {
+        // If `other` is much larger, the lookups cost less than a scan of it.
+        let other = other.filter(|other| other.live.len() / 2 <= self.live.len());
+        let mut others = other.map(|other| other.live.iter_from(0).peekable());
+        let live = self.live.iter_from(0).filter(move |element| {
+            let Some(others) = &mut others else { return true };
+            while others.next_if(|other| other.id < element.id).is_some() {}
+            others.peek().is_none_or(|other| (other.id, other.version) != (element.id, element.version))
+        });
         let live = live.map(|element| (element.id, element.version, Some(&*element.content)));
         self.metadata_rows()
             .chain(live)

@@ -41,6 +41,8 @@ pub(super) fn decode_elements(bytes: &[u8]) -> Option<Record> {
     }
     let (record, mut elements) = (Record::decode(head).ok()?, Elements::default());
     elements.add_omitted_kinds(*omitted_kinds);
+    // Most records from peers are only merged, so the load is never ended: the score index is built on first use.
+    elements.begin_bulk_load();
     while !rest.is_empty() {
         let (fixed_fields, tail) = rest.split_at_checked(FIXED_BYTES)?;
         let (&kind, raw_id) = fixed_fields.split_first()?;

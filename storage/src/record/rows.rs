@@ -10,6 +10,15 @@ impl Record {
     /// Every row of the record. A record does not store its key, so the caller passes the `key` to put in the
     /// rows.
     pub fn rows<'a>(&'a self, key: KeyRef<'a>) -> impl Iterator<Item = Row<'a>> + 'a {
+        self.rows_to_compare(None, key)
+    }
+
+    /// Like [`Record::rows`], but may omit the elements that `other` has too.
+    fn rows_to_compare<'a>(
+        &'a self,
+        other: Option<&'a Elements>,
+        key: KeyRef<'a>,
+    ) -> impl Iterator<Item = Row<'a>> + 'a {
         let register = self.register().filter(|r| r.version > Version::ZERO).map(|r| Row {
             key,
             cell: Cell::Register,
@@ -31,14 +40,14 @@ impl Record {
             expiry: None,
             body: Body::Siblings { base: cell.base, set: cell.set },
         });
-        let elements =
-            self.elements().into_iter().flat_map(Elements::rows).map(move |(id, version, content)| Row {
-                key,
-                cell: Cell::Element { id },
-                version,
-                expiry: None,
-                body: content.map_or(Body::Tombstone, Body::Value),
-            });
+        let elements = self.elements().into_iter().flat_map(move |elements| elements.rows_to_compare(other));
+        let elements = elements.map(move |(id, version, content)| Row {
+            key,
+            cell: Cell::Element { id },
+            version,
+            expiry: None,
+            body: content.map_or(Body::Tombstone, Body::Value),
+        });
         register.into_iter().chain(counters).chain(siblings).chain(elements)
     }
 
@@ -63,7 +72,7 @@ impl Record {
         key: KeyRef<'a>,
     ) -> impl Iterator<Item = Row<'a>> + 'a {
         let (base, sibling_base) = (self.base(), self.sibling_base());
-        self.rows(key).filter(move |row| {
+        self.rows_to_compare(other.elements(), key).filter(move |row| {
             let is_superseded = match row.body {
                 Body::Counter { base: row_base, .. } => row_base < base,
                 Body::Siblings { base: row_base, .. } => row_base < sibling_base,
