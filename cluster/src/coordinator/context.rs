@@ -8,6 +8,7 @@ use gyre_storage::{Hlc, KeyRef, Record, Slot, Version};
 use hashbrown::HashTable;
 
 use super::peers::Peers;
+use super::read::LargeFetch;
 use super::replicas::Replicas;
 use super::shell::{CompletionTag, OpId, ReadMode, Shell};
 use super::statistics::Statistics;
@@ -124,6 +125,8 @@ pub(crate) struct Environment {
     /// For each key hash, the RMW that most recently began to wait for the key's lock. Later RMWs of the key
     /// may join that RMW in a group commit.
     pub(crate) joinable_groups: HashTable<(u64, OpId)>,
+    /// The reads that are fetching diverged copies of a large record. At most one does so for each key.
+    pub(crate) large_fetches: Vec<LargeFetch>,
     /// The outcomes of RMWs whose group commit has finished, until they are reported to the requesters.
     pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
 }
@@ -152,6 +155,7 @@ impl Environment {
             statistics: Statistics::default(),
             transaction_state: WorkerTransactionState::default(),
             joinable_groups: HashTable::new(),
+            large_fetches: Vec::new(),
             group_outcomes: Vec::new(),
         };
         env.update_live();

@@ -26,6 +26,7 @@ mod repair;
 use gyre_storage::{KeyRef, Record};
 
 use self::digest_retry::DigestRetries;
+pub(crate) use self::digest_retry::LargeFetch;
 pub(super) use self::repair::{apply_rows, send_repair};
 use super::Coordinator;
 use super::context::Context;
@@ -373,6 +374,12 @@ impl ReadRound {
 
     /// Advances the read as far as the replies received so far allow. Returns `Some` when the read has ended.
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
+        let result = self.advance_phases(cx)?;
+        cx.env.large_fetches.retain(|fetch| fetch.op != cx.op);
+        Some(result)
+    }
+
+    fn advance_phases(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
         if self.is_collection_too_large && self.replicas.owner_index_of(cx.env.config.node).is_none() {
             // This node has no copy of the large collection, and the remaining replicas would decline to send
             // theirs too.

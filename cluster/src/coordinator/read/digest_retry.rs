@@ -6,11 +6,16 @@
 //! are already on their way to the replica that lacks them, although a slow disk may delay them. The read
 //! therefore keeps requesting digests for as long as they change, first without delay and then with a short
 //! pause between retries. If the digests stop changing but still differ, the records have really diverged.
+//!
+//! Even then, only one of a worker's reads of the key fetches the records. The others keep requesting digests,
+//! which match once that read has repaired the replicas. A node that has just restarted would otherwise fetch
+//! and merge the same collection once for each client.
 
 use gyre_storage::Elements;
 
 use super::{ReadRound, ReplicaReply};
 use crate::coordinator::context::Context;
+use crate::coordinator::shell::OpId;
 use crate::coordinator::timers::POLL_INTERVAL;
 use crate::ring::PREFERENCE_LIST_LEN_MAX;
 use crate::time::MonoMicros;
@@ -28,10 +33,21 @@ pub(super) struct DigestRetries {
     count: u8,
     /// Set when a timer fires, to make `retry_digests` check whether the current pause is over.
     pub(super) has_timer_fired: bool,
+    /// Whether another read was fetching the records when the latest digests were requested. Its repair may
+    /// since have removed the difference.
+    may_be_outdated: bool,
     /// When the last pause began.
     paused_at: Option<MonoMicros>,
     /// Each replica's most recent digest, as saved by `save_digests` at the end of a pause.
     digests: [Option<u64>; PREFERENCE_LIST_LEN_MAX],
+}
+
+/// A read that is fetching the diverged copies of a large record.
+#[derive(Debug)]
+pub(crate) struct LargeFetch {
+    pub(super) op: OpId,
+    key_hash: u64,
+    started_at: MonoMicros,
 }
 
 impl ReadRound {
@@ -45,7 +61,7 @@ impl ReadRound {
         let Some(local) = local.filter(|&index| self.replies.get(index).is_some_and(is_large)) else {
             return false;
         };
-        if self.has_found_divergence || self.depends_on_fallback_rows() {
+        if self.depends_on_fallback_rows() || self.has_found_divergence && self.try_begin_fetch(cx) {
             return false;
         }
         if std::mem::take(&mut self.digest_retries.has_timer_fired) {
@@ -58,13 +74,16 @@ impl ReadRound {
                 now >= self.started_at + cx.env.config.request_timeout / RETRY_TIME_DIVISOR;
             if paused_at.is_some() && (!has_changed || is_time_limit_reached) {
                 self.has_found_divergence = true;
-                return false;
+                if self.try_begin_fetch(cx) {
+                    return false;
+                }
             }
             self.digest_retries.paused_at = Some(now);
         } else if self.digest_retries.count >= IMMEDIATE_RETRIES_MAX {
             return true;
         }
         self.digest_retries.count = self.digest_retries.count.saturating_add(1);
+        self.digest_retries.may_be_outdated = is_being_fetched(cx);
         self.round = self.round.wrapping_add(1);
         self.replies = Default::default();
         self.request_record(cx, local);
@@ -74,6 +93,17 @@ impl ReadRound {
         }
         cx.poll_soon();
         true
+    }
+
+    /// Returns whether this read may fetch the records: either no other read is fetching them, or this read has
+    /// reached the time limit for digest retries.
+    fn try_begin_fetch(&self, cx: &mut Context<'_>) -> bool {
+        let (now, key_hash, time_limit) =
+            (cx.now.mono, cx.key.hash64(), cx.env.config.request_timeout / RETRY_TIME_DIVISOR);
+        cx.env.large_fetches.retain(|fetch| now < fetch.started_at + time_limit);
+        let is_first = !self.digest_retries.may_be_outdated && !is_being_fetched(cx);
+        cx.env.large_fetches.extend(is_first.then_some(LargeFetch { op: cx.op, key_hash, started_at: now }));
+        is_first || now >= self.started_at + time_limit
     }
 
     /// Whether one of the records read so far is a collection that is too large to fetch from a peer.
@@ -121,4 +151,8 @@ impl ReadRound {
         }
         has_changed
     }
+}
+
+fn is_being_fetched(cx: &Context<'_>) -> bool {
+    cx.env.large_fetches.iter().any(|fetch| fetch.key_hash == cx.key.hash64())
 }

@@ -452,3 +452,23 @@ fn large_records_are_fetched_once_their_digests_stop_changing_even_if_the_replyi
     }
     assert!(harness.core.statistics().digest_mismatches > 0);
 }
+
+#[test]
+fn concurrent_reads_fetch_a_diverged_large_record_only_once() {
+    let (mut harness, new) = (Harness::new(), value(2, &[2; 99_999]));
+    harness.shell.record = Some(value(1, &[1; 99_999]));
+    let tags = [(); 5].map(|()| harness.read(QUORUM));
+    for round in 0..12 {
+        if round == 8 {
+            // Until now, the read repair was waiting for the disk.
+            harness.commit_batch();
+            harness.shell.record = Some(new.clone());
+        }
+        harness.advance_ms(11);
+        while !harness.pending_requests(2).is_empty() {
+            harness.reply_as_replica(2, &new);
+        }
+    }
+    assert_eq!(harness.core.statistics().digest_mismatches, 1);
+    assert!(tags.into_iter().all(|tag| harness.outcome(tag) == Outcome::Record(new.clone())));
+}
