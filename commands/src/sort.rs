@@ -1,4 +1,4 @@
-//! `SORT` and `SORT_RO`. Their `BY` and `GET` options refer to other keys, which this crate cannot read. The
+//! `SORT` and `SORT_RO`. Their `BY` and `GET` options refer to other keys, which this module does not read. The
 //! commands therefore run in steps, and the caller reads those keys between the steps:
 //!
 //! 1. [`SortOptions::parse`] parses the arguments.

@@ -120,3 +120,11 @@ fn values_of_64_mib_are_replicated() {
     assert_eq!(reader.run("DEL large"), Reply::Integer(1));
     eventually_equals("no node is marked down", &0, || cluster.nodes[0].down_count());
 }
+
+#[test]
+fn a_blocking_move_replies_with_a_null_array_after_its_timeout() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    client.send_raw(b"BRPOPLPUSH a b 0.01\r\nMULTI\r\nBRPOPLPUSH a b 0\r\nEXEC\r\nQUIT\r\n").unwrap();
+    assert_eq!(client.read_until_close().unwrap(), b"*-1\r\n+OK\r\n+QUEUED\r\n*1\r\n$-1\r\n+OK\r\n");
+}
