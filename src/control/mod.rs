@@ -474,7 +474,8 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
 }
 
 /// Stores `plan` in the topology, unless the topology already has that plan or a newer one. A *plan* is what
-/// the owners decide by Paxos for one epoch: the ring and, during a ring transition, the current step.
+/// the *owners* (the nodes that have tokens on the ring) decide by Paxos for one epoch: the ring and, during
+/// a ring transition, the current step.
 async fn install_plan(node: Arc<Node>, plan: Plan) {
     let (epoch, owners) = (plan.epoch, plan.layout.owners.len());
     let step = plan.phase().map_or("done", TransitionPhase::name);

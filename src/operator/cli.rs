@@ -345,7 +345,7 @@ fn run_repair(matches: &ArgMatches) -> Result<(), CliError> {
 fn topology_command() -> Command {
     let set = transition_command(
         "set",
-        "Change the cluster's replication factor, or one node's share of the data or its rack",
+        "Change the cluster's replication factor, or a node's rack or share of the data",
     )
     .arg(Arg::new("parts").value_name("[NODE] NAME=VALUE").num_args(1..=3).required(true).help(
         "Either rf=N (the replication factor), or a node's ID or address followed by vnodes=N (its \

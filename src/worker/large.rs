@@ -170,7 +170,7 @@ pub async fn store_row(worker: Rc<Worker>, row: LargeRow) {
 /// Commits `batch`, which holds a large entry of the transaction log (the stored intents and votes of
 /// transactions), and reports the result to the coordinator. The commit takes the same lock as the writes of
 /// large rows, so only one large write of either kind runs at a time.
-pub async fn commit_log_entry(worker: Rc<Worker>, completion: CompletionTag, mut batch: Batch) {
+pub async fn commit_transaction_log_entry(worker: Rc<Worker>, completion: CompletionTag, mut batch: Batch) {
     let store = Arc::clone(&worker.node().store);
     let guard = worker.node().large_row_lock.lock().await;
     let result = blocking(move || store.commit_with_backpressure(&mut batch)).await;

@@ -85,8 +85,9 @@ impl Worker {
     /// never assigns a timestamp below that of a write that it has acknowledged.
     ///
     /// A store that rejects all writes after a failure cannot persist the bound. The node then relies on the
-    /// cluster time instead. After the restart, it waits until a majority of the members agrees on the time,
-    /// and it assumes that the agreed time is later than all timestamps that it assigned before the restart.
+    /// cluster time instead. When the node next restarts, it waits until a majority of the members agrees on
+    /// the time, and it assumes that the agreed time is later than all timestamps that it assigned before the
+    /// restart.
     fn persist_clock(&self) {
         if self.control_plane.get().is_some() {
             // The control plane assigns no timestamps, and must not block on the disk.
@@ -156,7 +157,7 @@ impl Worker {
             tokio::task::spawn_local(large::store_row(Rc::clone(self), row));
         }
         for (completion, batch) in large_log_entries {
-            tokio::task::spawn_local(large::commit_log_entry(Rc::clone(self), completion, batch));
+            tokio::task::spawn_local(large::commit_transaction_log_entry(Rc::clone(self), completion, batch));
         }
         for (completion, databases, version) in flush_versions {
             tokio::task::spawn_local(set_flush_version(Rc::clone(self), completion, databases, version));

@@ -1,9 +1,9 @@
-//! Free space monitoring: decides whether the store still accepts rows.
+//! Free space monitoring: decides whether the disk counts as full.
 //!
 //! On a completely full disk, writes fail, and RocksDB cannot flush, compact or even open its database. So
-//! the store rejects rows before that point, whenever the free space is below a *reserve*. The disk then
-//! counts as *full*. Deletions and metadata records need almost no space, and may use the reserve. Memtable
-//! contents count as used space, because they have yet to be flushed.
+//! the disk counts as *full* before that point, whenever the free space is below a *reserve*. Coordinators
+//! then skip this node for writes that add data. Deletions and metadata records need almost no space, and may
+//! use the reserve. Memtable contents count as used space, because they have yet to be flushed.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 /// a reserve is enough for a memtable flush and a compaction.
 const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
-/// After the disk has become full, the store accepts rows again only once the free space exceeds the reserve
-/// by `reserve / HYSTERESIS_DIVISOR`, so that the disk does not alternate between full and not full with each
+/// After the disk has become full, it counts as full until the free space exceeds the reserve by
+/// `reserve / HYSTERESIS_DIVISOR`, so that the disk does not alternate between full and not full with each
 /// memtable flush.
 const HYSTERESIS_DIVISOR: u64 = 4;
 /// If the storage engine has failed because it ran out of space, it is reopened as soon as the free space

@@ -5,8 +5,10 @@
 //! anti-entropy with every other replica has completed. The slot is
 //! [marked for repair](crate::Store::repair_marks), and becomes complete when that mark is removed.
 //!
+//! The set of incomplete slots is stored in the `meta` column family:
+//!
 //! ```text
-//! "storage.incomplete" = 2,048 bytes: one bit per slot, lowest first     in the meta family
+//! "storage.incomplete" = 2,048 bytes: one bit per slot, starting with slot 0
 //! ```
 
 use std::sync::Arc;

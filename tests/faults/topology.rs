@@ -141,6 +141,8 @@ fn a_ring_transition_survives_crashes_of_the_joining_node_and_the_proposer() {
     verify_and_report("kill -9 in each step of a join", &mut cluster, groups).assert_all_succeeded();
 }
 
+/// A node that is down for longer than `replace-after` is *replaced*: it is removed from the ring, and the
+/// remaining nodes re-replicate its data. No new node is added.
 #[test]
 fn a_dead_node_is_replaced_automatically() {
     let flags = [PRODUCTION_TIMEOUTS, &["--replace-after", "10"]].concat();

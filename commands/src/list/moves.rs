@@ -77,8 +77,8 @@ async fn move_element(
     Ok(Reply::Bulk(element))
 }
 
-/// `BLMOVE` and `BRPOPLPUSH`, which take the arguments of the non-blocking command `run`, followed by a
-/// timeout.
+/// `BLMOVE` and `BRPOPLPUSH`, which take the arguments of their non-blocking variant, followed by a timeout.
+/// `run` is the handler of that variant.
 async fn blocking_move(
     cx: &dyn DynKeyspace,
     args: &OwnedArgs,

@@ -41,7 +41,9 @@ pub(super) fn decode_elements(bytes: &[u8]) -> Option<Record> {
     }
     let (record, mut elements) = (Record::decode(head).ok()?, Elements::default());
     elements.add_omitted_kinds(*omitted_kinds);
-    // Most records from peers are only merged, so the load is never ended: the score index is built on first use.
+    // Bulk-load mode defers building the index that orders a sorted set by score. Most records from peers are
+    // only merged and never need that index, so `end_bulk_load` is deliberately not called. The index is
+    // built on first use instead.
     elements.begin_bulk_load();
     while !rest.is_empty() {
         let (fixed_fields, tail) = rest.split_at_checked(FIXED_BYTES)?;

@@ -23,7 +23,7 @@ pub enum Mutation {
     /// replicas on other nodes.
     NoReadRepair,
     /// A replica returns the row that arrived last instead of the one with the greatest version.
-    ArrivalOrder,
+    LastArrivalWins,
     /// A node does not advance its hybrid logical clock to the timestamps of the messages that it receives.
     ClockNotMerged,
     /// A node keeps serving the first record that it read for a key, ignoring later writes.
@@ -127,7 +127,7 @@ impl Mutation {
     pub const ALL: [Mutation; 44] = [
         Mutation::AckBeforeApply,
         Mutation::NoReadRepair,
-        Mutation::ArrivalOrder,
+        Mutation::LastArrivalWins,
         Mutation::ClockNotMerged,
         Mutation::StaleCache,
         Mutation::QuorumOffByOne,
@@ -176,7 +176,7 @@ impl Mutation {
         match self {
             Mutation::AckBeforeApply => "ack-before-apply",
             Mutation::NoReadRepair => "no-read-repair",
-            Mutation::ArrivalOrder => "arrival-order",
+            Mutation::LastArrivalWins => "last-arrival-wins",
             Mutation::ClockNotMerged => "clock-not-merged",
             Mutation::StaleCache => "stale-cache",
             Mutation::QuorumOffByOne => "quorum-off-by-one",
@@ -281,7 +281,7 @@ pub(crate) enum Distortion {
 impl Distortion {
     pub(crate) fn new(mutation: Option<Mutation>) -> Distortion {
         match mutation {
-            Some(Mutation::ArrivalOrder) => Distortion::LastArrivalWins(BTreeMap::new()),
+            Some(Mutation::LastArrivalWins) => Distortion::LastArrivalWins(BTreeMap::new()),
             Some(Mutation::StaleCache) => Distortion::StaleSnapshots(BTreeMap::new()),
             Some(Mutation::TombstonePurgedAlone) => Distortion::OldValuesKept(BTreeMap::new()),
             _ => Distortion::None,

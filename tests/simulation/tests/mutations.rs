@@ -12,7 +12,7 @@ const THREADS: usize = 2;
 const SEED_LIMITS: [(Mutation, u64); 44] = [
     (Mutation::AckBeforeApply, 20),
     (Mutation::NoReadRepair, 30),
-    (Mutation::ArrivalOrder, 10),
+    (Mutation::LastArrivalWins, 10),
     (Mutation::ClockNotMerged, 20),
     (Mutation::StaleCache, 10),
     (Mutation::QuorumOffByOne, 20),

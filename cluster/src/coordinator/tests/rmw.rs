@@ -93,8 +93,9 @@ fn an_rmw_writes_a_newer_version_even_if_the_stored_version_is_in_the_future() {
     let future_record = value((super::WALL_CLOCK.0 + 3_600_000) << 16, b"future");
     harness.shell.record = Some(future_record.clone());
     harness.rmw(&APPEND, LEVELS);
-    // This node's clock is behind the stored version, so this node reads the key from a quorum before it
-    // writes.
+    // The RMW's first version comes from this node's clock, so its row would lose to the stored row. The RMW
+    // therefore retries as it does after a conflict: it runs a quorum read, and then takes a version greater
+    // than any that it has read.
     let peer = harness.shell.sent[0].to.0;
     harness.reply_as_replica(peer, &future_record);
     harness.reply_as_replica(peer, &future_record);
@@ -288,7 +289,7 @@ fn an_rmw_narrows_its_read_to_the_elements_that_it_names_if_replicas_of_a_large_
 }
 
 #[test]
-fn an_rmw_reports_a_timeout_if_one_replica_declines_a_large_collection_and_the_other_does_not_reply() {
+fn an_rmw_reports_a_timeout_if_one_replica_declines_to_send_a_collection_and_the_other_does_not_reply() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
     [2, 3].into_iter().for_each(|node| harness.reply_as_replica(node, &value(1, b"other")));
