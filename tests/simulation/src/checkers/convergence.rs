@@ -97,13 +97,16 @@ pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
     // Replicas may also legitimately differ in the tombstones of elements, in a collection's metadata row,
     // and in the expiry of a collection that has no live elements, so those rows are dropped too.
     let live_collection = record.elements().filter(|elements| elements.kind().is_some());
+    let is_string =
+        record.register().is_some_and(|register| register.value.is_some() || register.expiry.is_some())
+            || record.counters().any(|cell| cell.base >= base);
     let mut builder = gyre_storage::RecordBuilder::default();
     for row in record.rows(key) {
         let is_redundant = match row.cell {
             Cell::Register => false,
             Cell::Counter { actor } => superseded_actors.contains(&actor),
             Cell::Siblings { actor } => record.sibling_cells().all(|cell| cell.actor != actor),
-            Cell::Element { id: ElementId::EXPIRY } => live_collection.is_none() && !record.has_counters(),
+            Cell::Element { id: ElementId::EXPIRY } => live_collection.is_none() && !is_string,
             Cell::Element { id: element_id } => {
                 element_id.kind == gyre_storage::ElementKind::Metadata || row.body == Body::Tombstone
             }
