@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::task::{self, Poll};
 use std::time::Duration;
 
-use gyre_cluster::coordinator::{Coordinator, IDLE_TICK, Tag};
+use gyre_cluster::coordinator::{Coordinator, Tag};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
@@ -229,16 +229,11 @@ impl Worker {
     }
 
     /// The time at which the timer task should next run: soon if requests are held back by backpressure, or
-    /// else at the coordinator's next deadline. Even without a deadline, the task runs every [`IDLE_TICK`],
-    /// so that the coordinator can detect unresponsive peers.
+    /// else when the coordinator's next tick is due.
     fn next_timer_deadline(&self, now: MonoMicros) -> MonoMicros {
-        let deadline = if self.has_backpressured_requests() {
-            Some(now)
-        } else {
-            self.state.borrow().core.next_deadline()
-        };
-        let idle_deadline = now + IDLE_TICK;
-        deadline.map_or(idle_deadline, |deadline| deadline.clamp(now + TIMER_GRANULARITY, idle_deadline))
+        let due_at =
+            if self.has_backpressured_requests() { now } else { self.state.borrow().core.next_tick() };
+        due_at.max(now + TIMER_GRANULARITY)
     }
 
     /// Wakes the timer task if it would otherwise sleep past the next deadline by more than

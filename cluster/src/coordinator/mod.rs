@@ -83,7 +83,6 @@ pub use context::CoordinatorConfig;
 pub use flush::FlushSteps;
 pub use hot_keys::HotKey;
 pub use locks::{LockRequest, LockResult, LockedKey, WaitPolicy};
-pub use peers::IDLE_TICK;
 pub use scan::PREFIX_END;
 pub use shell::{CompletionTag, LinkId, OpId, PeerReplyKind, ReadMode, Shell, Tag};
 pub use statistics::{OperationClass, OutcomeCounts, Statistics};
@@ -362,8 +361,14 @@ impl Coordinator {
     }
 
     /// When [`tick`](Coordinator::tick) is next due. Further inputs may change that time. Calling `tick`
-    /// earlier is harmless, and calling it later only delays the work that is due. Returns `None` when the
-    /// coordinator is idle; one call of `tick` per [`IDLE_TICK`] then suffices.
+    /// earlier is harmless. A much later call makes the coordinator assume that its worker was paused.
+    pub fn next_tick(&self) -> MonoMicros {
+        let idle_check_at = self.env.next_idle_check();
+        self.next_deadline().map_or(idle_check_at, |deadline| deadline.min(idle_check_at))
+    }
+
+    /// Like [`next_tick`](Coordinator::next_tick), but ignores the periodic check of idle links. Returns
+    /// `None` when the coordinator is idle.
     pub fn next_deadline(&self) -> Option<MonoMicros> {
         let env = &self.env;
         [

@@ -35,9 +35,9 @@ use crate::outcome::Failure;
 use crate::ring::bit;
 use crate::time::{MonoMicros, Now};
 
-/// How often an idle worker should call [`Coordinator::tick`], so that it detects unresponsive peers before
-/// it sends them requests.
-pub const IDLE_TICK: Duration = Duration::from_millis(300);
+/// How often an idle worker checks its links, so that it detects unresponsive peers before it sends them
+/// requests.
+pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Links are checked once an operation has been in flight for this long, and then at this interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -147,8 +147,9 @@ impl Environment {
         [for_operations, for_stalls, for_unresponsive_peers].into_iter().flatten().min()
     }
 
-    fn next_idle_check(&self) -> MonoMicros {
-        self.next_check_after(IDLE_TICK, IDLE_LINKS_PER_INTERVAL)
+    /// When the links must be checked next even if the worker is idle.
+    pub(super) fn next_idle_check(&self) -> MonoMicros {
+        self.next_check_after(IDLE_CHECK_INTERVAL, IDLE_LINKS_PER_INTERVAL)
     }
 
     /// The time of the next check. That is normally `interval` after the last check. If this worker has more

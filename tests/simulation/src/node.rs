@@ -11,7 +11,7 @@ use std::sync::Arc;
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::control::ControlInput;
 use gyre_cluster::coordinator::{
-    Coordinator, CoordinatorConfig, IDLE_TICK, LockRequest, LockResult, LockedKey, OpId, TransactionTable,
+    Coordinator, CoordinatorConfig, LockRequest, LockResult, LockedKey, OpId, TransactionTable,
 };
 use gyre_cluster::level::Consistency;
 use gyre_cluster::message::Message;
@@ -352,8 +352,8 @@ impl Node {
         let result = call(core, &mut shell, now);
         env.receipts.refresh(node_id(self.index), worker, core);
         env.link_stalls += core.statistics().times_marked_unresponsive - stalls_before;
-        let idle_tick_at = env.has_idle_ticks.then(|| now.mono + IDLE_TICK);
-        if let Some(deadline) = core.next_deadline().or(idle_tick_at)
+        let tick_at = if env.has_idle_ticks { Some(core.next_tick()) } else { core.next_deadline() };
+        if let Some(deadline) = tick_at
             && wakeup_at.is_none_or(|scheduled_at| scheduled_at > deadline.0)
         {
             *wakeup_at = Some(deadline.0);

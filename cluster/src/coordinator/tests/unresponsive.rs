@@ -7,7 +7,7 @@ use gyre_storage::{KeyRef, Record, UnixMillis};
 
 use super::rmw::SET_NX;
 use super::{Harness, LINK, ONE, QUORUM, REQUESTED_AT, timeout, unavailable, value, version};
-use crate::coordinator::IDLE_TICK;
+use crate::coordinator::peers::IDLE_CHECK_INTERVAL;
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
@@ -83,12 +83,29 @@ fn a_worker_detects_an_unresponsive_peer_even_if_no_operation_is_in_flight() {
     let mut harness = Harness::new();
     assert_eq!(harness.core.next_deadline(), None, "there is nothing to wait for");
     harness.stall_links([2]);
-    let end = harness.now.mono + IDLE_TICK + UNRESPONSIVE_AFTER + CHECK_DELAY_MAX;
+    let end = harness.now.mono + IDLE_CHECK_INTERVAL + UNRESPONSIVE_AFTER + CHECK_DELAY_MAX;
     while harness.now.mono < end {
         let is_idle = harness.core.next_deadline().is_none();
-        harness.advance_ms(if is_idle { u64::try_from(IDLE_TICK.as_millis()).unwrap() } else { TICK_MS });
+        harness.advance_ms(if is_idle {
+            u64::try_from(IDLE_CHECK_INTERVAL.as_millis()).unwrap()
+        } else {
+            TICK_MS
+        });
     }
     assert!(!harness.is_live(2) && harness.is_live(3));
+}
+
+/// A postponed check would look like a pause of the worker, after which stalls are measured from the start.
+#[test]
+fn a_tick_between_two_link_checks_does_not_postpone_the_second_check() {
+    let mut harness = Harness::new();
+    let interval_ms = u64::try_from(IDLE_CHECK_INTERVAL.as_millis()).unwrap();
+    harness.advance_ms(interval_ms);
+    let check_at = harness.now.mono + IDLE_CHECK_INTERVAL;
+    harness.advance_ms(interval_ms - 1);
+    assert_eq!(harness.core.next_tick(), check_at);
+    harness.advance_ms(1);
+    assert_eq!(harness.core.next_tick(), check_at + IDLE_CHECK_INTERVAL);
 }
 
 /// If no peer responds, the peers have not necessarily failed: this node may be cut off from the network, or
