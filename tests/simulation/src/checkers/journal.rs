@@ -386,12 +386,14 @@ fn writer_tag(row: &Row<'_>) -> Option<u64> {
     match (row.cell, row.body) {
         // A patch is a row that changes several elements, such as the chunks of a long string. Its encoding
         // cannot be searched directly: the header of each element may contain any byte, and a marker may be
-        // split between two chunks. So search only the concatenated contents of the elements.
+        // split between two chunks. So search only the concatenated contents of the elements, in the order
+        // of their IDs: the patch that first divides a string into chunks lists the changed chunks first.
         (Cell::Patch, Body::Value(patch)) => {
-            let elements = Patch::decode(patch, row.version)?
-                .into_iter()
-                .filter(|element| element.id.kind != ElementKind::Metadata);
-            let contents: Vec<&[u8]> = elements.filter_map(|element| element.content?.get(1..)).collect();
+            let mut elements = Patch::decode(patch, row.version)?;
+            elements.retain(|element| element.id.kind != ElementKind::Metadata);
+            elements.sort_by_key(|element| element.id);
+            let contents: Vec<&[u8]> =
+                elements.iter().filter_map(|element| element.content?.get(1..)).collect();
             last_marker_tag(&contents.concat())
         }
         (_, Body::Value(value) | Body::ValueWithEncoding(_, value)) => last_marker_tag(value),
