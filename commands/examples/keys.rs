@@ -4,7 +4,7 @@
 
 use std::io::{self, BufRead, Write};
 
-use gyre_commands::{CollectionError, CollectionReply, Combiner, CommandEnv, KeyView, table};
+use gyre_commands::{CollectionError, Combiner, CommandEnv, CommandReply, KeyView, table};
 
 #[path = "../src/testing/keys.rs"]
 mod keys;
@@ -18,7 +18,7 @@ fn main() -> io::Result<()> {
             Some((name, args)) if !name.is_empty() => keys.run(name, args),
             _ => {
                 keys = keys::Keyspace::default();
-                Ok(CollectionReply::Ok)
+                Ok(CommandReply::Ok)
             }
         };
         let text = reply.map_or_else(|error| format!("-{}", error.message()), |reply| format_reply(&reply));
@@ -28,19 +28,19 @@ fn main() -> io::Result<()> {
 }
 
 /// Formats a reply as one line of space-separated values, each prefixed with a RESP type character.
-fn format_reply(reply: &CollectionReply) -> String {
+fn format_reply(reply: &CommandReply) -> String {
     match reply {
-        CollectionReply::Nil | CollectionReply::NilArray => "_".to_owned(),
-        CollectionReply::Ok => "+OK".to_owned(),
-        CollectionReply::Integer(number) => format!(":{number}"),
-        CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes) => {
+        CommandReply::Nil | CommandReply::NilArray => "_".to_owned(),
+        CommandReply::Ok => "+OK".to_owned(),
+        CommandReply::Integer(number) => format!(":{number}"),
+        CommandReply::Bytes(bytes) | CommandReply::Decimal(bytes) => {
             bytes.iter().fold("$".to_owned(), |text, byte| format!("{text}{byte:02x}"))
         }
-        CollectionReply::Double(number) => format!(",{number:e}"),
-        CollectionReply::Array(items)
-        | CollectionReply::Map(items)
-        | CollectionReply::Set(items)
-        | CollectionReply::Pairs(items) => items
+        CommandReply::Double(number) => format!(",{number:e}"),
+        CommandReply::Array(items)
+        | CommandReply::Map(items)
+        | CommandReply::Set(items)
+        | CommandReply::Pairs(items) => items
             .iter()
             .fold(format!("*{}", items.len()), |text, item| format!("{text} {}", format_reply(item))),
     }

@@ -13,7 +13,7 @@ use crate::collection::CollectionCommand;
 use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::{all_sources, destination_and_sources};
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::{counted_keys, key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::{KeyPositions, MultiKeyResult};
@@ -66,8 +66,8 @@ pub(crate) const PROBE: CollectionCommand = CollectionCommand::internal("gyre.pr
     let kind = Source::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
     let (ids, _) = args.first().ok_or(CollectionError::SYNTAX)?.as_chunks();
     let members = ids.iter().map(|id| key.get_by_id(ElementId { kind, raw: u128::from_le_bytes(*id) }));
-    let value = |member: &Element| CollectionReply::bytes(member.value());
-    Ok(CollectionReply::Array(members.map(|member| member.map_or(CollectionReply::Nil, value)).collect()))
+    let value = |member: &Element| CommandReply::bytes(member.value());
+    Ok(CommandReply::Array(members.map(|member| member.map_or(CommandReply::Nil, value)).collect()))
 });
 
 /// The internal command `gyre.ids key start count`: returns the IDs of up to `count` members, from index
@@ -77,7 +77,7 @@ pub(crate) const MEMBER_IDS: CollectionCommand = CollectionCommand::internal("gy
     let [start, count] = args else { return Err(CollectionError::SYNTAX) };
     let members =
         key.iter(kind, parse_element_count(start)?.min(key.len(kind))).take(parse_element_count(count)?);
-    Ok(CollectionReply::Bytes(members.flat_map(|member| member.id.raw.to_le_bytes()).collect()))
+    Ok(CommandReply::Bytes(members.flat_map(|member| member.id.raw.to_le_bytes()).collect()))
 });
 
 /// `SINTER key …`.
@@ -93,7 +93,7 @@ fn sinterstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, Collecti
 /// `SINTERCARD numkeys key … [LIMIT limit]`: the size of the intersection.
 fn sintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
-    Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&set_sources(keys)?).take(limit).count())))
+    Ok(MultiKeyResult::reply_only(CommandReply::count(intersect(&set_sources(keys)?).take(limit).count())))
 }
 
 /// Parses `[LIMIT limit]` into the maximum number of members to count. As in Redis, 0 means no limit.
@@ -132,8 +132,8 @@ fn sdiffstore(keys: &[KeyView], _: &[&[u8]]) -> Result<MultiKeyResult, Collectio
 
 /// A result that replies with `members`, and stores nothing.
 fn reply_with<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
-    MultiKeyResult::reply_only(CollectionReply::Set(
-        members.map(|member| CollectionReply::bytes(member.name())).collect(),
+    MultiKeyResult::reply_only(CommandReply::Set(
+        members.map(|member| CommandReply::bytes(member.name())).collect(),
     ))
 }
 
@@ -243,7 +243,7 @@ mod tests {
 
     fn stored_members(result: MultiKeyResult) -> BTreeSet<u8> {
         let stored = result.new_collection.unwrap().elements;
-        assert_eq!(result.reply, CollectionReply::count(stored.len()));
+        assert_eq!(result.reply, CommandReply::count(stored.len()));
         stored.into_iter().map(|(name, _)| name[0]).collect()
     }
 
@@ -292,7 +292,7 @@ mod tests {
             prop_assert_eq!(stored_members(sunionstore(&keys, &[]).unwrap()), &(&a | &b) | &c);
             prop_assert_eq!(stored_members(sdiffstore(&keys, &[]).unwrap()), &(&a - &b) - &c);
             let args = [&b"3"[..], b"a", b"b", b"c", b"limit", &limit.to_string().into_bytes()];
-            prop_assert_eq!(sintercard(&keys, &args).unwrap().reply, CollectionReply::count(common.len().min(limit)));
+            prop_assert_eq!(sintercard(&keys, &args).unwrap().reply, CommandReply::count(common.len().min(limit)));
             prop_assert_eq!(stored_members(sinterstore(&keys, &[]).unwrap()), common);
         }
     }

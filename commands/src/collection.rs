@@ -11,13 +11,13 @@ use crate::args::is_keyword;
 use crate::error::CommandError;
 use crate::key_view::KeyView;
 use crate::operation::{RmwReply, put_command};
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 
 /// The handler of a command on a single collection. `args` are normally the arguments after the key.
 ///
 /// All changes that the handler makes to the view are replicated as one row. If the compare-and-set of that
 /// row fails, the handler runs again, so its result must depend only on its arguments and on the view.
-pub type CollectionHandler = fn(&mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError>;
+pub type CollectionHandler = fn(&mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError>;
 
 /// A command that can be sent to a primary, by name, in an [`Rmw::Collection`](crate::rmw::Rmw::Collection).
 /// It is either a client command, derived from its `CommandSpec`, or an internal step of another command.
@@ -48,7 +48,7 @@ impl CollectionCommand {
 pub(crate) const SEED: CollectionCommand = CollectionCommand::internal("gyre.seed", |key, args| {
     let seed = args.first().and_then(|seed| seed.first_chunk()).ok_or(CollectionError::SYNTAX)?;
     key.set_random_seed(u64::from_le_bytes(*seed));
-    Ok(CollectionReply::Ok)
+    Ok(CommandReply::Ok)
 });
 
 /// The elements that a command may access. This determines how the command runs on a large collection that is
@@ -107,7 +107,7 @@ pub(crate) fn encode_command(name: &[u8], args: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Extracts the result of a single command from the primary's reply, ignoring a preceding [`SEED`].
-pub(crate) fn single_result(reply: RmwReply) -> Result<CollectionReply, CommandError> {
+pub(crate) fn single_result(reply: RmwReply) -> Result<CommandReply, CommandError> {
     let RmwReply::Replies(results) = reply else { return Err(CommandError::SYNTAX) };
     Ok(results.into_iter().next_back().ok_or(CommandError::SYNTAX)??)
 }

@@ -17,7 +17,7 @@ use crate::multi_key::{Combiner, MultiKeyResult, SourceScan};
 use crate::operation::Rmw;
 use crate::records::Records;
 use crate::replace::replace;
-use crate::reply::CollectionReply;
+use crate::reply::CommandReply;
 use crate::score;
 use crate::table::COMBINE;
 use crate::value::collection_of;
@@ -73,7 +73,7 @@ async fn query_primary(
     command: CollectionCommand,
     key: &[u8],
     args: &[&[u8]],
-) -> Result<CollectionReply, CommandError> {
+) -> Result<CommandReply, CommandError> {
     let commands = &encode_command(command.name.as_bytes(), args);
     single_result(cx.read_on_primary(key, &Rmw::Collection { commands }).await?)
 }
@@ -128,9 +128,9 @@ async fn semi_join(
             let ids = Vec::from_iter(members.clone().flat_map(|member| member.id.raw.to_le_bytes()));
             let reply = query_primary(cx, PROBE, key, &[&ids]).await?;
             footprint.add_values(cx, reply.memory_bytes())?;
-            let CollectionReply::Array(values) = reply else { return Err(CommandError::MALFORMED_REPLY) };
+            let CommandReply::Array(values) = reply else { return Err(CommandError::MALFORMED_REPLY) };
             for (member, value) in members.zip(values) {
-                if let CollectionReply::Bytes(value) = value {
+                if let CommandReply::Bytes(value) = value {
                     view.add_probed(ElementId { kind: kind_of(record), raw: member.id.raw }, &value);
                 }
             }
@@ -162,13 +162,13 @@ async fn count_intersection(
         let page_len = limit.max(start).min(PROBE_MEMBERS_MAX);
         let page = query(MEMBER_IDS, outer, &[start.to_string().as_bytes(), page_len.to_string().as_bytes()])
             .await?;
-        let CollectionReply::Bytes(ids) = page else { return Err(CommandError::MALFORMED_REPLY) };
+        let CommandReply::Bytes(ids) = page else { return Err(CommandError::MALFORMED_REPLY) };
         let mut ids = ids.as_chunks::<{ size_of::<u128>() }>().0.to_vec();
         for source in sources().filter(|(key, _)| *key != outer.0) {
             let reply = query(PROBE, source, &[ids.as_flattened()]).await?;
-            let CollectionReply::Array(values) = reply else { return Err(CommandError::MALFORMED_REPLY) };
+            let CommandReply::Array(values) = reply else { return Err(CommandError::MALFORMED_REPLY) };
             let mut values = values.iter();
-            ids.retain(|_| matches!(values.next(), Some(CollectionReply::Bytes(_))));
+            ids.retain(|_| matches!(values.next(), Some(CommandReply::Bytes(_))));
         }
         (count, start) = (count + ids.len(), start + page_len);
     }

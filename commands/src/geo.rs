@@ -11,7 +11,7 @@ use crate::collection::NameArgs;
 use crate::geohash::{Point, Shape, encode_geohash, truncate_to_u64};
 use crate::key_view::KeyView;
 use crate::multi_key::destination_and_one_source;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::sorted_set::{KIND, ZaddOptions, add_members, name_and_score, store_as_sorted_set};
 use crate::spec::key_spec::{key, key_after, keys};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
@@ -96,7 +96,7 @@ const MEMBER_NOT_FOUND: CollectionError = CollectionError::text("ERR could not d
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member …`: the number of members added, or with `CH` the
 /// number changed.
-fn geoadd(key: &mut KeyView, mut args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geoadd(key: &mut KeyView, mut args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let mut options = ZaddOptions::default();
     while let Some((arg, leftover_args)) = args.split_first() {
         match arg {
@@ -119,7 +119,7 @@ fn geoadd(key: &mut KeyView, mut args: &[&[u8]]) -> Result<CollectionReply, Coll
 }
 
 /// `GEODIST key member1 member2 [unit]`.
-fn geodist(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geodist(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[one, other, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let meters_per_unit = match options {
         [] => 1.0,
@@ -128,13 +128,12 @@ fn geodist(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collect
     };
     key.check_kind(KIND)?;
     let points = position(key, one).zip(position(key, other));
-    Ok(points
-        .map_or(CollectionReply::Nil, |(one, other)| distance_reply(one.distance(other) / meters_per_unit)))
+    Ok(points.map_or(CommandReply::Nil, |(one, other)| distance_reply(one.distance(other) / meters_per_unit)))
 }
 
 /// `GEOHASH key member …`: an 11-character geohash for each member. As in Redis, the last character is always
 /// `0`, because a score has only enough bits for ten characters.
-fn geohash(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geohash(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
     let text = |point: Point| {
         // Scores cover latitudes only up to about ±85°, whereas standard geohashes cover ±90°, so the
@@ -142,23 +141,23 @@ fn geohash(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collect
         let bits = encode_geohash(point, 90.0) << 3;
         let digit =
             |index: u32| BASE32_DIGITS.get(usize::try_from(bits >> (50 - 5 * index) & 31).ok()?).copied();
-        CollectionReply::Bytes((0..10).filter_map(digit).chain([b'0']).collect())
+        CommandReply::Bytes((0..10).filter_map(digit).chain([b'0']).collect())
     };
-    Ok(CollectionReply::Array(
-        args.iter().map(|name| position(key, name).map_or(CollectionReply::Nil, text)).collect(),
+    Ok(CommandReply::Array(
+        args.iter().map(|name| position(key, name).map_or(CommandReply::Nil, text)).collect(),
     ))
 }
 
 /// `GEOPOS key member …`.
-fn geopos(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geopos(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    let pair = |name: &&[u8]| position(key, name).map_or(CollectionReply::NilArray, coordinates_reply);
-    Ok(CollectionReply::Array(args.iter().map(pair).collect()))
+    let pair = |name: &&[u8]| position(key, name).map_or(CommandReply::NilArray, coordinates_reply);
+    Ok(CommandReply::Array(args.iter().map(pair).collect()))
 }
 
 /// `GEOSEARCH key center shape [options]`, where `center` is `FROMMEMBER member` or `FROMLONLAT longitude
 /// latitude`, and `shape` is `BYRADIUS radius unit` or `BYBOX width height unit`.
-fn geosearch(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn geosearch(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     Ok(run_geosearch(key, args, None)?.reply)
 }
 
@@ -182,7 +181,7 @@ fn run_geosearch(
 }
 
 /// `GEORADIUS_RO key longitude latitude radius unit [options]`.
-fn georadius(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn georadius(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     Ok(search_from_point(key, args, false)?.reply)
 }
 
@@ -204,7 +203,7 @@ fn search_from_point(
 }
 
 /// `GEORADIUSBYMEMBER_RO key member radius unit [options]`.
-fn georadiusbymember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn georadiusbymember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     Ok(search_from_member(key, args, false)?.reply)
 }
 
@@ -381,7 +380,7 @@ impl Search {
         }
         let found = self.find(key).into_iter();
         Ok(match self.stored_scores {
-            None => MultiKeyResult::reply_only(CollectionReply::Array(
+            None => MultiKeyResult::reply_only(CommandReply::Array(
                 found.map(|found| self.format_match(found)).collect(),
             )),
             Some(StoredScores::Positions) => {
@@ -430,15 +429,15 @@ impl Search {
         matches
     }
 
-    fn format_match(&self, (member, point, distance): (&Element, Point, f64)) -> CollectionReply {
-        let name = CollectionReply::bytes(member.name());
+    fn format_match(&self, (member, point, distance): (&Element, Point, f64)) -> CommandReply {
+        let name = CommandReply::bytes(member.name());
         let details = [
             self.with_distance.then(|| distance_reply(distance)),
-            self.with_hash.then(|| CollectionReply::Integer(truncate_to_u64(member.score()).cast_signed())),
+            self.with_hash.then(|| CommandReply::Integer(truncate_to_u64(member.score()).cast_signed())),
             self.with_coordinates.then(|| coordinates_reply(point)),
         ];
-        let details: Vec<CollectionReply> = details.into_iter().flatten().collect();
-        if details.is_empty() { name } else { CollectionReply::Array([vec![name], details].concat()) }
+        let details: Vec<CommandReply> = details.into_iter().flatten().collect();
+        if details.is_empty() { name } else { CommandReply::Array([vec![name], details].concat()) }
     }
 }
 
@@ -491,16 +490,16 @@ fn parse_rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(Sha
     ))
 }
 
-fn distance_reply(distance: f64) -> CollectionReply {
-    CollectionReply::Bytes(format!("{distance:.4}").into_bytes())
+fn distance_reply(distance: f64) -> CommandReply {
+    CommandReply::Bytes(format!("{distance:.4}").into_bytes())
 }
 
-fn coordinates_reply(point: Point) -> CollectionReply {
+fn coordinates_reply(point: Point) -> CommandReply {
     let text = |degrees: f64| {
         let text = format!("{degrees:.17}");
-        CollectionReply::Decimal(text.trim_end_matches('0').trim_end_matches('.').as_bytes().to_vec())
+        CommandReply::Decimal(text.trim_end_matches('0').trim_end_matches('.').as_bytes().to_vec())
     };
-    CollectionReply::Array(vec![text(point.longitude), text(point.latitude)])
+    CommandReply::Array(vec![text(point.longitude), text(point.latitude)])
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::extended::Extended;
 use crate::key_view::KeyView;
 use crate::limits::check_repetitions;
 use crate::random::sample_reply;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -91,13 +91,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 const KIND: ElementKind = ElementKind::Hash;
 
 /// `HSET key field value …`: returns the number of fields added.
-fn hset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    put_all(key, args, "ERR wrong number of arguments for 'hset' command").map(CollectionReply::count)
+fn hset(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+    put_all(key, args, "ERR wrong number of arguments for 'hset' command").map(CommandReply::count)
 }
 
 /// `HMSET key field value …`.
-fn hmset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    put_all(key, args, "ERR wrong number of arguments for 'hmset' command").map(|_| CollectionReply::Ok)
+fn hmset(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+    put_all(key, args, "ERR wrong number of arguments for 'hmset' command").map(|_| CommandReply::Ok)
 }
 
 /// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error message to
@@ -112,88 +112,88 @@ fn put_all(key: &mut KeyView, args: &[&[u8]], arity_error: &'static str) -> Resu
 }
 
 /// `HSETNX key field value`: returns whether the field was added. An existing field is left unchanged.
-fn hsetnx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hsetnx(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
     let &[field, value] = args else { return Err(CollectionError::SYNTAX) };
-    Ok(CollectionReply::flag(key.get(KIND, field).is_none() && key.put(KIND, field, value)))
+    Ok(CommandReply::flag(key.get(KIND, field).is_none() && key.put(KIND, field, value)))
 }
 
 /// `HGET key field`.
-pub(crate) fn hget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(crate) fn hget(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(args.first().map_or(CollectionReply::Nil, |field| field_value_reply(key, field)))
+    Ok(args.first().map_or(CommandReply::Nil, |field| field_value_reply(key, field)))
 }
 
 /// `HMGET key field …`.
-fn hmget(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hmget(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
     let fields: Vec<Option<&Element>> = args.iter().map(|field| key.get(KIND, field)).collect();
     // Naming a large field many times could otherwise produce a reply far larger than the hash.
     check_repetitions(fields.iter().copied().flatten(), |field| field.value().len())?;
-    Ok(CollectionReply::Array(
-        fields.into_iter().map(|field| field.map_or(CollectionReply::Nil, value_reply)).collect(),
+    Ok(CommandReply::Array(
+        fields.into_iter().map(|field| field.map_or(CommandReply::Nil, value_reply)).collect(),
     ))
 }
 
-fn field_value_reply(key: &KeyView, field: &[u8]) -> CollectionReply {
-    key.get(KIND, field).map_or(CollectionReply::Nil, value_reply)
+fn field_value_reply(key: &KeyView, field: &[u8]) -> CommandReply {
+    key.get(KIND, field).map_or(CommandReply::Nil, value_reply)
 }
 
 /// `HDEL key field …`: returns the number of fields removed.
-fn hdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::count(args.iter().filter(|field| key.remove(KIND, field)).count()))
+    Ok(CommandReply::count(args.iter().filter(|field| key.remove(KIND, field)).count()))
 }
 
 /// `HEXISTS key field`.
-fn hexists(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hexists(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::flag(args.first().is_some_and(|field| key.get(KIND, field).is_some())))
+    Ok(CommandReply::flag(args.first().is_some_and(|field| key.get(KIND, field).is_some())))
 }
 
 /// `HLEN key`: returns the number of fields.
-fn hlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::count(key.len(KIND)))
+    Ok(CommandReply::count(key.len(KIND)))
 }
 
 /// `HSTRLEN key field`: returns the length of the value in bytes.
-fn hstrlen(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hstrlen(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
     let field = args.first().and_then(|field| key.get(KIND, field));
-    Ok(CollectionReply::count(field.map_or(0, |field| field.value().len())))
+    Ok(CommandReply::count(field.map_or(0, |field| field.value().len())))
 }
 
 /// `HKEYS key`.
-fn hkeys(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hkeys(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::Array(key.iter(KIND, 0).map(name_reply).collect()))
+    Ok(CommandReply::Array(key.iter(KIND, 0).map(name_reply).collect()))
 }
 
 /// `HVALS key`.
-fn hvals(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hvals(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::Array(key.iter(KIND, 0).map(value_reply).collect()))
+    Ok(CommandReply::Array(key.iter(KIND, 0).map(value_reply).collect()))
 }
 
 /// `HGETALL key`.
-fn hgetall(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hgetall(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
     let mut items = Vec::with_capacity(2 * key.len(KIND));
     key.iter(KIND, 0).for_each(|field| items.extend([name_reply(field), value_reply(field)]));
-    Ok(CollectionReply::Map(items))
+    Ok(CommandReply::Map(items))
 }
 
-fn name_reply(field: &Element) -> CollectionReply {
-    CollectionReply::bytes(field.name())
+fn name_reply(field: &Element) -> CommandReply {
+    CommandReply::bytes(field.name())
 }
 
-fn value_reply(field: &Element) -> CollectionReply {
-    CollectionReply::bytes(field.value())
+fn value_reply(field: &Element) -> CommandReply {
+    CommandReply::bytes(field.value())
 }
 
 /// `HINCRBY key field increment`.
-fn hincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
     let increment = parse_i64(increment)?;
     key.check_kind(KIND)?;
@@ -203,11 +203,11 @@ fn hincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collect
     let sum = current_value.checked_add(increment);
     let sum = sum.ok_or(CollectionError::text("ERR increment or decrement would overflow"))?;
     key.put(KIND, field, sum.to_string().as_bytes());
-    Ok(CollectionReply::Integer(sum))
+    Ok(CommandReply::Integer(sum))
 }
 
 /// `HINCRBYFLOAT key field increment`.
-fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
     let increment = Extended::parse(increment).ok_or(CollectionError::NOT_A_FLOAT)?;
     // Adding zero fails only if the increment is infinite, for which Redis has a separate error message.
@@ -222,11 +222,11 @@ fn hincrbyfloat(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Co
         .ok_or(CollectionError::text("ERR increment would produce NaN or Infinity"))?;
     let sum = sum.to_text().into_bytes();
     key.put(KIND, field, &sum);
-    Ok(CollectionReply::Bytes(sum))
+    Ok(CommandReply::Bytes(sum))
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`.
-fn hrandfield(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hrandfield(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     sample_reply(key, KIND, args, "withvalues", value_reply)
 }
 

@@ -14,7 +14,7 @@ use crate::footprint::Footprint;
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::records::Records;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::value::{string_of, write};
@@ -54,26 +54,26 @@ impl From<HyperLogLogError> for CollectionError {
 }
 
 /// `PFADD key [element …]`: 1 if the HyperLogLog was changed or created.
-fn pfadd(key: &mut KeyView, elements: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn pfadd(key: &mut KeyView, elements: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let is_changed = key.add_to_sketch(|sketch| {
         elements
             .iter()
             .map(|element| register_and_rank(element))
             .fold(false, |is_changed, (index, rank)| sketch.raise_register(index, rank) || is_changed)
     })?;
-    Ok(CollectionReply::Integer(is_changed.into()))
+    Ok(CommandReply::Integer(is_changed.into()))
 }
 
 /// The internal command `gyre.pfmerge`, which merges `encoded_sketches` into the key. `PFMERGE` runs it on
 /// the destination key, and passes the union of the source keys.
-fn merge_sketches(key: &mut KeyView, encoded_sketches: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn merge_sketches(key: &mut KeyView, encoded_sketches: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let source_union = union(encoded_sketches)?;
     key.add_to_sketch(|sketch| {
         sketch.merge(&source_union);
         // As in Redis, the key counts as written even if no register has changed.
         true
     })?;
-    Ok(CollectionReply::Ok)
+    Ok(CommandReply::Ok)
 }
 
 /// `PFCOUNT`: the estimated cardinality of the union of the HyperLogLogs in `encoded_sketches`.

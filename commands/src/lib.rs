@@ -63,7 +63,7 @@ pub use key_view::{CommandEnv, End, KeyView, actor};
 pub use keyspace::{DynKeyspace, Keyspace, Pair};
 pub use multi_key::{Combiner, KeyPositions, MultiKeyHandler, MultiKeyResult, NewCollection};
 pub use replace::replace_args;
-pub use reply::{CollectionError, CollectionReply, MalformedReply};
+pub use reply::{CollectionError, CommandReply, MalformedReply};
 pub use sort::{SortLookup, SortOptions, SortResult};
 pub use spec::{CommandSpec, Flags, Handler, KeyEnv, KeyFlags, KeyOp, ServerCommand, Traits};
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use gyre_storage::ElementKind;
 
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 
 /// The handler of a multi-key command. `sources` are the keys that it reads, and `args` are all of the
 /// command's arguments, including the key names.
@@ -46,7 +46,7 @@ pub struct KeyPositions {
 /// The result of a multi-key command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MultiKeyResult {
-    pub reply: CollectionReply,
+    pub reply: CommandReply,
     /// The new value of the destination key, or `None` if the command stores nothing.
     pub new_collection: Option<NewCollection>,
 }
@@ -61,23 +61,23 @@ pub struct NewCollection {
 
 impl MultiKeyResult {
     /// Encodes the result for another node, as the array `reply [kind [name value …]]`.
-    pub(crate) fn pack(self) -> CollectionReply {
+    pub(crate) fn pack(self) -> CommandReply {
         let mut items = vec![self.reply];
         if let Some(NewCollection { kind, elements }) = self.new_collection {
-            items.push(CollectionReply::bytes(&[kind as u8]));
+            items.push(CommandReply::bytes(&[kind as u8]));
             items.extend(
-                elements.into_iter().flat_map(|(name, value)| [name, value]).map(CollectionReply::Bytes),
+                elements.into_iter().flat_map(|(name, value)| [name, value]).map(CommandReply::Bytes),
             );
         }
-        CollectionReply::Array(items)
+        CommandReply::Array(items)
     }
 
     /// Decodes the output of [`MultiKeyResult::pack`].
-    pub(crate) fn unpack(packed: CollectionReply) -> Option<MultiKeyResult> {
-        let CollectionReply::Array(items) = packed else { return None };
+    pub(crate) fn unpack(packed: CommandReply) -> Option<MultiKeyResult> {
+        let CommandReply::Array(items) = packed else { return None };
         let mut items = items.into_iter();
         let reply = items.next()?;
-        let mut next = || if let CollectionReply::Bytes(bytes) = items.next()? { Some(bytes) } else { None };
+        let mut next = || if let CommandReply::Bytes(bytes) = items.next()? { Some(bytes) } else { None };
         let Some(code) = next() else { return Some(MultiKeyResult::reply_only(reply)) };
         let kind = ElementKind::from_code(*code.first()?)?;
         let elements = std::iter::from_fn(|| next().zip(next())).collect();
@@ -85,7 +85,7 @@ impl MultiKeyResult {
     }
 
     /// A result that consists only of `reply`. Nothing is stored.
-    pub(crate) fn reply_only(reply: CollectionReply) -> MultiKeyResult {
+    pub(crate) fn reply_only(reply: CommandReply) -> MultiKeyResult {
         MultiKeyResult { reply, new_collection: None }
     }
 
@@ -96,7 +96,7 @@ impl MultiKeyResult {
     ) -> MultiKeyResult {
         let elements: Vec<_> = elements.collect();
         MultiKeyResult {
-            reply: CollectionReply::count(elements.len()),
+            reply: CommandReply::count(elements.len()),
             new_collection: Some(NewCollection { kind, elements }),
         }
     }

@@ -6,7 +6,7 @@ use gyre_storage::{Element, ElementKind};
 
 use crate::args::{is_keyword, parse_negatable_i64};
 use crate::limits::REPEATED_REPLY_BYTES_MAX;
-use crate::{CollectionError, CollectionReply, KeyView};
+use crate::{CollectionError, CommandReply, KeyView};
 
 const OUT_OF_RANGE: CollectionError = CollectionError::text("ERR value is out of range");
 
@@ -21,13 +21,13 @@ pub(crate) fn sample_reply(
     kind: ElementKind,
     args: &[&[u8]],
     values_option: &str,
-    value_of: fn(&Element) -> CollectionReply,
-) -> Result<CollectionReply, CollectionError> {
+    value_of: fn(&Element) -> CommandReply,
+) -> Result<CommandReply, CollectionError> {
     let Some((count, options)) = args.split_first() else {
         key.check_kind(kind)?;
         return Ok(key
             .random_element(kind)
-            .map_or(CollectionReply::Nil, |element| CollectionReply::bytes(element.name())));
+            .map_or(CommandReply::Nil, |element| CommandReply::bytes(element.name())));
     };
     let count = parse_negatable_i64(count)?;
     let sample_size = count.unsigned_abs();
@@ -46,13 +46,13 @@ pub(crate) fn sample_reply(
         Ok(count) => sample_distinct(key, kind, count),
         Err(_) => sample_with_replacement(key, kind, sample_size, bytes_of)?,
     };
-    let names = sample.iter().map(|element| CollectionReply::bytes(element.name()));
+    let names = sample.iter().map(|element| CommandReply::bytes(element.name()));
     Ok(if includes_values {
-        CollectionReply::Pairs(
-            names.zip(sample.iter().map(value_of)).flat_map(<[CollectionReply; 2]>::from).collect(),
+        CommandReply::Pairs(
+            names.zip(sample.iter().map(value_of)).flat_map(<[CommandReply; 2]>::from).collect(),
         )
     } else {
-        CollectionReply::Array(names.collect())
+        CommandReply::Array(names.collect())
     })
 }
 
@@ -136,10 +136,10 @@ mod tests {
         #[test]
         fn spop_removes_exactly_the_members_it_returns(seed: u32, count in 0usize..60) {
             let mut set = set(seed, 40);
-            let Ok(CollectionReply::Set(popped)) = run(&mut set, &format!("spop {count}")) else { panic!() };
+            let Ok(CommandReply::Set(popped)) = run(&mut set, &format!("spop {count}")) else { panic!() };
             prop_assert_eq!(popped.len() + set.len(ElementKind::Set), 40);
             for member in popped {
-                let CollectionReply::Bytes(name) = member else { panic!() };
+                let CommandReply::Bytes(name) = member else { panic!() };
                 prop_assert!(set.get(ElementKind::Set, &name).is_none());
             }
         }

@@ -11,7 +11,7 @@ use crate::key_view::{End, KeyView};
 use crate::keyspace::DynKeyspace;
 use crate::multi_key::NewCollection;
 use crate::operation::{Rmw, limits};
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::stream;
 use crate::value::write_in_db;
 
@@ -43,11 +43,11 @@ pub fn replace_args(
 /// If `condition` is `nx` and the key exists, the reply is nil. Otherwise, if the key holds a string, the
 /// command fails with `WRONGTYPE`, and the caller must delete the key and retry. In all other cases the reply
 /// is OK.
-fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [condition, expiry, kind, elements @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CollectionError::SYNTAX)?;
     if is_keyword(condition, "nx") && !key.is_absent() {
-        return Ok(CollectionReply::Nil);
+        return Ok(CommandReply::Nil);
     }
     if key.is_string() {
         return Err(CollectionError::WrongType);
@@ -65,7 +65,7 @@ fn overwrite(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Colle
     let expires_at =
         if expiry.is_empty() { None } else { Some(UnixMillis(parse_i64(expiry)?.unsigned_abs())) };
     key.expire(expires_at);
-    Ok(CollectionReply::Ok)
+    Ok(CommandReply::Ok)
 }
 
 /// Replaces the value of a key with `collection`. `to` consists of the database number and the key. If
@@ -100,7 +100,7 @@ pub(crate) async fn replace(
         cx.rmw(to.0, to.1, &Rmw::Delete).await?;
     }
     let result = write_in_db(cx, to.0, to.1, REPLACE.name.as_bytes(), &args).await?;
-    Ok(result == CollectionReply::Ok)
+    Ok(result == CommandReply::Ok)
 }
 
 /// The elements of `record`, in the form that [`replace`] takes.

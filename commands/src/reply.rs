@@ -8,7 +8,7 @@ use gyre_storage::varint;
 
 /// A reply, in RESP3's data model.
 #[derive(Clone, Debug, PartialEq)]
-pub enum CollectionReply {
+pub enum CommandReply {
     /// A null value.
     Nil,
     /// A null array. RESP2 distinguishes it from a null value, but RESP3 does not.
@@ -21,13 +21,13 @@ pub enum CollectionReply {
     /// A longitude or latitude, as text with up to 17 decimal places: a double in RESP3, a bulk string in
     /// RESP2.
     Decimal(Vec<u8>),
-    Array(Vec<CollectionReply>),
+    Array(Vec<CommandReply>),
     /// A map, given as alternating names and values.
-    Map(Vec<CollectionReply>),
-    Set(Vec<CollectionReply>),
+    Map(Vec<CommandReply>),
+    Set(Vec<CommandReply>),
     /// A list of pairs, given as alternating names and values. It is sent as an array of two-element arrays
     /// in RESP3, and as a flat array in RESP2.
-    Pairs(Vec<CollectionReply>),
+    Pairs(Vec<CommandReply>),
 }
 
 /// Why a collection command was rejected.
@@ -64,7 +64,7 @@ impl CollectionError {
     }
 }
 
-/// The error of [`CollectionReply::decode`]: its input is not a valid encoded reply.
+/// The error of [`CommandReply::decode`]: its input is not a valid encoded reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MalformedReply;
 
@@ -72,59 +72,59 @@ pub struct MalformedReply;
 /// only malicious input.
 const DEPTH_MAX: usize = 8;
 
-impl CollectionReply {
+impl CommandReply {
     /// An integer reply whose value is `count`.
-    pub fn count(count: usize) -> CollectionReply {
-        CollectionReply::Integer(i64::try_from(count).unwrap_or(i64::MAX))
+    pub fn count(count: usize) -> CommandReply {
+        CommandReply::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
     /// A bulk string reply with a copy of `bytes`.
-    pub fn bytes(bytes: &[u8]) -> CollectionReply {
-        CollectionReply::Bytes(bytes.to_vec())
+    pub fn bytes(bytes: &[u8]) -> CommandReply {
+        CommandReply::Bytes(bytes.to_vec())
     }
 
     /// An integer reply: 1 if `flag` is true, and 0 otherwise.
-    pub fn flag(flag: bool) -> CollectionReply {
-        CollectionReply::Integer(flag.into())
+    pub fn flag(flag: bool) -> CommandReply {
+        CommandReply::Integer(flag.into())
     }
 
     /// The amount of memory that the reply occupies, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        size_of::<CollectionReply>()
+        size_of::<CommandReply>()
             + match self {
-                CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes) => bytes.len(),
-                CollectionReply::Array(items)
-                | CollectionReply::Map(items)
-                | CollectionReply::Set(items)
-                | CollectionReply::Pairs(items) => items.iter().map(CollectionReply::memory_bytes).sum(),
-                CollectionReply::Nil
-                | CollectionReply::NilArray
-                | CollectionReply::Ok
-                | CollectionReply::Integer(_)
-                | CollectionReply::Double(_) => 0,
+                CommandReply::Bytes(bytes) | CommandReply::Decimal(bytes) => bytes.len(),
+                CommandReply::Array(items)
+                | CommandReply::Map(items)
+                | CommandReply::Set(items)
+                | CommandReply::Pairs(items) => items.iter().map(CommandReply::memory_bytes).sum(),
+                CommandReply::Nil
+                | CommandReply::NilArray
+                | CommandReply::Ok
+                | CommandReply::Integer(_)
+                | CommandReply::Double(_) => 0,
             }
     }
 
     /// Appends the reply to `out`, in the binary format in which nodes send replies to each other.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (code, children) = match self {
-            CollectionReply::Nil => (0, None),
-            CollectionReply::NilArray => (1, None),
-            CollectionReply::Ok => (2, None),
-            CollectionReply::Integer(_) => (3, None),
-            CollectionReply::Bytes(_) => (4, None),
-            CollectionReply::Double(_) => (5, None),
-            CollectionReply::Array(items) => (6, Some(items)),
-            CollectionReply::Map(items) => (7, Some(items)),
-            CollectionReply::Set(items) => (8, Some(items)),
-            CollectionReply::Pairs(items) => (9, Some(items)),
-            CollectionReply::Decimal(_) => (10, None),
+            CommandReply::Nil => (0, None),
+            CommandReply::NilArray => (1, None),
+            CommandReply::Ok => (2, None),
+            CommandReply::Integer(_) => (3, None),
+            CommandReply::Bytes(_) => (4, None),
+            CommandReply::Double(_) => (5, None),
+            CommandReply::Array(items) => (6, Some(items)),
+            CommandReply::Map(items) => (7, Some(items)),
+            CommandReply::Set(items) => (8, Some(items)),
+            CommandReply::Pairs(items) => (9, Some(items)),
+            CommandReply::Decimal(_) => (10, None),
         };
         out.push(code);
         match self {
-            CollectionReply::Integer(number) => out.extend_from_slice(&number.to_le_bytes()),
-            CollectionReply::Double(number) => out.extend_from_slice(&number.to_le_bytes()),
-            CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes) => {
+            CommandReply::Integer(number) => out.extend_from_slice(&number.to_le_bytes()),
+            CommandReply::Double(number) => out.extend_from_slice(&number.to_le_bytes()),
+            CommandReply::Bytes(bytes) | CommandReply::Decimal(bytes) => {
                 varint::put(out, bytes.len() as u64);
                 out.extend_from_slice(bytes);
             }
@@ -136,8 +136,8 @@ impl CollectionReply {
         }
     }
 
-    /// Decodes the output of [`CollectionReply::encode`]. Trailing bytes are an error.
-    pub fn decode(bytes: &[u8]) -> Result<CollectionReply, MalformedReply> {
+    /// Decodes the output of [`CommandReply::encode`]. Trailing bytes are an error.
+    pub fn decode(bytes: &[u8]) -> Result<CommandReply, MalformedReply> {
         let mut input = bytes;
         let reply = take_reply(&mut input, DEPTH_MAX).ok_or(MalformedReply)?;
         if input.is_empty() { Ok(reply) } else { Err(MalformedReply) }
@@ -146,21 +146,21 @@ impl CollectionReply {
 
 /// Decodes one reply from the start of `input`, and advances `input` past the reply. Returns `None` if the
 /// reply is malformed, or is nested more than `levels_left` levels deep.
-fn take_reply(input: &mut &[u8], levels_left: usize) -> Option<CollectionReply> {
+fn take_reply(input: &mut &[u8], levels_left: usize) -> Option<CommandReply> {
     let (&code, remaining_input) = input.split_first()?;
     *input = remaining_input;
     Some(match code {
-        0 => CollectionReply::Nil,
-        1 => CollectionReply::NilArray,
-        2 => CollectionReply::Ok,
-        3 => CollectionReply::Integer(i64::from_le_bytes(take_eight_bytes(input)?)),
+        0 => CommandReply::Nil,
+        1 => CommandReply::NilArray,
+        2 => CommandReply::Ok,
+        3 => CommandReply::Integer(i64::from_le_bytes(take_eight_bytes(input)?)),
         4 | 10 => {
             let length = take_length(input)?;
             let (bytes, remaining_input) = input.split_at_checked(length)?;
             *input = remaining_input;
-            if code == 4 { CollectionReply::bytes(bytes) } else { CollectionReply::Decimal(bytes.to_vec()) }
+            if code == 4 { CommandReply::bytes(bytes) } else { CommandReply::Decimal(bytes.to_vec()) }
         }
-        5 => CollectionReply::Double(f64::from_le_bytes(take_eight_bytes(input)?)),
+        5 => CommandReply::Double(f64::from_le_bytes(take_eight_bytes(input)?)),
         6..=9 => {
             let (length, levels_left) = (take_length(input)?, levels_left.checked_sub(1)?);
             let mut items = Vec::new();
@@ -169,10 +169,10 @@ fn take_reply(input: &mut &[u8], levels_left: usize) -> Option<CollectionReply> 
                 items.push(take_reply(input, levels_left)?);
             }
             match code {
-                6 => CollectionReply::Array(items),
-                7 => CollectionReply::Map(items),
-                8 => CollectionReply::Set(items),
-                _ => CollectionReply::Pairs(items),
+                6 => CommandReply::Array(items),
+                7 => CommandReply::Map(items),
+                8 => CommandReply::Set(items),
+                _ => CommandReply::Pairs(items),
             }
         }
         _ => return None,
@@ -191,28 +191,28 @@ fn take_length(input: &mut &[u8]) -> Option<usize> {
     usize::try_from(length).ok()
 }
 
-impl From<CollectionReply> for Reply {
-    fn from(result: CollectionReply) -> Reply {
+impl From<CommandReply> for Reply {
+    fn from(result: CommandReply) -> Reply {
         let convert_all =
-            |items: Vec<CollectionReply>| items.into_iter().map(Reply::from).collect::<Vec<Reply>>();
+            |items: Vec<CommandReply>| items.into_iter().map(Reply::from).collect::<Vec<Reply>>();
         match result {
-            CollectionReply::Nil => Reply::Null,
-            CollectionReply::NilArray => Reply::NullArray,
-            CollectionReply::Ok => Reply::Ok,
-            CollectionReply::Integer(number) => Reply::Integer(number),
-            CollectionReply::Bytes(bytes) => Reply::Bulk(bytes),
-            CollectionReply::Double(number) => Reply::Double(number),
-            CollectionReply::Decimal(digits) => Reply::Decimal(digits),
-            CollectionReply::Array(items) => Reply::Array(convert_all(items)),
-            CollectionReply::Set(items) => Reply::Set(convert_all(items)),
-            CollectionReply::Map(items) => Reply::Map(pairs(items)),
-            CollectionReply::Pairs(items) => Reply::Pairs(pairs(items)),
+            CommandReply::Nil => Reply::Null,
+            CommandReply::NilArray => Reply::NullArray,
+            CommandReply::Ok => Reply::Ok,
+            CommandReply::Integer(number) => Reply::Integer(number),
+            CommandReply::Bytes(bytes) => Reply::Bulk(bytes),
+            CommandReply::Double(number) => Reply::Double(number),
+            CommandReply::Decimal(digits) => Reply::Decimal(digits),
+            CommandReply::Array(items) => Reply::Array(convert_all(items)),
+            CommandReply::Set(items) => Reply::Set(convert_all(items)),
+            CommandReply::Map(items) => Reply::Map(pairs(items)),
+            CommandReply::Pairs(items) => Reply::Pairs(pairs(items)),
         }
     }
 }
 
 /// Converts `items` into RESP replies, and groups every two consecutive replies into a pair.
-fn pairs(items: Vec<CollectionReply>) -> Vec<(Reply, Reply)> {
+fn pairs(items: Vec<CommandReply>) -> Vec<(Reply, Reply)> {
     let (mut pairs, mut items) = (Vec::with_capacity(items.len() / 2), items.into_iter().map(Reply::from));
     pairs.extend(std::iter::from_fn(|| Some((items.next()?, items.next()?))));
     pairs
@@ -224,23 +224,23 @@ mod tests {
 
     use super::*;
 
-    fn replies() -> impl Strategy<Value = CollectionReply> {
+    fn replies() -> impl Strategy<Value = CommandReply> {
         let leaf = prop_oneof![
-            Just(CollectionReply::Nil),
-            Just(CollectionReply::NilArray),
-            Just(CollectionReply::Ok),
-            any::<i64>().prop_map(CollectionReply::Integer),
-            any::<Vec<u8>>().prop_map(CollectionReply::Bytes),
-            any::<Vec<u8>>().prop_map(CollectionReply::Decimal),
-            (-1e9..1e9).prop_map(CollectionReply::Double),
+            Just(CommandReply::Nil),
+            Just(CommandReply::NilArray),
+            Just(CommandReply::Ok),
+            any::<i64>().prop_map(CommandReply::Integer),
+            any::<Vec<u8>>().prop_map(CommandReply::Bytes),
+            any::<Vec<u8>>().prop_map(CommandReply::Decimal),
+            (-1e9..1e9).prop_map(CommandReply::Double),
         ];
         leaf.prop_recursive(3, 30, 5, |inner| {
             let children = prop::collection::vec(inner, 0..5);
             (children, 0..4).prop_map(|(items, kind)| match kind {
-                0 => CollectionReply::Array(items),
-                1 => CollectionReply::Map(items),
-                2 => CollectionReply::Set(items),
-                _ => CollectionReply::Pairs(items),
+                0 => CommandReply::Array(items),
+                1 => CommandReply::Map(items),
+                2 => CommandReply::Set(items),
+                _ => CommandReply::Pairs(items),
             })
         })
     }
@@ -250,8 +250,8 @@ mod tests {
         fn replies_round_trip_and_decoding_never_panics(reply in replies(), bytes: Vec<u8>) {
             let mut encoded = Vec::new();
             reply.encode(&mut encoded);
-            assert_eq!(CollectionReply::decode(&encoded), Ok(reply));
-            let _ = CollectionReply::decode(&bytes);
+            assert_eq!(CommandReply::decode(&encoded), Ok(reply));
+            let _ = CommandReply::decode(&bytes);
         }
     }
 }

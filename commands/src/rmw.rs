@@ -7,7 +7,7 @@
 use gyre_storage::{Cell, ElementId, Hlc, KeyRef, Patch, Record, UnixMillis, Version, varint};
 
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::table::find_collection_command;
 
 pub use crate::operation::*;
@@ -229,13 +229,13 @@ fn run(bytes: &[u8], key_view: &mut KeyView, reply_bytes: &mut usize) -> RmwRepl
         } else {
             run_one(args, key_view)
         };
-        *reply_bytes += reply.as_ref().map_or(0, CollectionReply::memory_bytes);
+        *reply_bytes += reply.as_ref().map_or(0, CommandReply::memory_bytes);
         replies.push(reply);
     }
     RmwReply::Replies(replies)
 }
 
-fn run_one(args: &[&[u8]], key_view: &mut KeyView) -> Result<CollectionReply, CollectionError> {
+fn run_one(args: &[&[u8]], key_view: &mut KeyView) -> Result<CommandReply, CollectionError> {
     let lookup =
         args.split_first().and_then(|(name, arguments)| Some((find_collection_command(name)?, arguments)));
     let (command, arguments) = lookup.ok_or(UNKNOWN_COMMAND)?;

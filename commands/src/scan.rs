@@ -9,7 +9,7 @@ use gyre_storage::{Element, ElementId, ElementKind};
 use crate::args::{is_keyword, parse_i64};
 use crate::glob::Matcher;
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::score;
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
@@ -42,17 +42,17 @@ const CURSOR_SHIFT: u32 = 128 - 52;
 const INVALID_CURSOR: CollectionError = CollectionError::text("ERR invalid cursor");
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count]`: returns fields and their values.
-fn hscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn hscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     scan(key, ElementKind::Hash, args, |field| Some(field.value().to_vec()))
 }
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`.
-fn sscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn sscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     scan(key, ElementKind::Set, args, |_| None)
 }
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`: returns members and their scores.
-fn zscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zscan(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     scan(key, ElementKind::SortedSet, args, |member| Some(score::text(member.score())))
 }
 
@@ -63,7 +63,7 @@ fn scan(
     kind: ElementKind,
     args: &[&[u8]],
     value_of: fn(&Element) -> Option<Vec<u8>>,
-) -> Result<CollectionReply, CollectionError> {
+) -> Result<CommandReply, CollectionError> {
     let (cursor, options) = args.split_first().ok_or(CollectionError::SYNTAX)?;
     let cursor = parse_cursor(cursor)?;
     key.check_kind(kind)?;
@@ -83,14 +83,14 @@ fn scan(
     {
         (examined_count, last_cursor) = (examined_count + 1, cursor_of(element));
         if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(element.name())) {
-            reply_items.push(CollectionReply::bytes(element.name()));
-            reply_items.extend(value_of(element).map(CollectionReply::Bytes));
+            reply_items.push(CommandReply::bytes(element.name()));
+            reply_items.extend(value_of(element).map(CommandReply::Bytes));
         }
     }
     let next = elements.peek().map_or(0, |next| cursor_of(next));
-    Ok(CollectionReply::Array(vec![
-        CollectionReply::Bytes(next.to_string().into_bytes()),
-        CollectionReply::Array(reply_items),
+    Ok(CommandReply::Array(vec![
+        CommandReply::Bytes(next.to_string().into_bytes()),
+        CommandReply::Array(reply_items),
     ]))
 }
 
@@ -183,13 +183,13 @@ mod tests {
         returned_members: &mut BTreeSet<Vec<u8>>,
     ) -> String {
         let reply = run(set, &format!("sscan {cursor} count {count}"));
-        let Ok(CollectionReply::Array(parts)) = reply else { panic!("{reply:?}") };
-        let [CollectionReply::Bytes(cursor), CollectionReply::Array(members)] = parts.as_slice() else {
+        let Ok(CommandReply::Array(parts)) = reply else { panic!("{reply:?}") };
+        let [CommandReply::Bytes(cursor), CommandReply::Array(members)] = parts.as_slice() else {
             panic!("{parts:?}")
         };
         assert!(members.len() <= count.max(SINGLE_CALL_LEN_MAX));
         returned_members.extend(members.iter().map(|member| match member {
-            CollectionReply::Bytes(name) => name.clone(),
+            CommandReply::Bytes(name) => name.clone(),
             _ => panic!("{member:?}"),
         }));
         String::from_utf8(cursor.clone()).unwrap()

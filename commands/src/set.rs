@@ -9,7 +9,7 @@ use crate::error::CommandResult;
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::random::{sample_distinct, sample_reply};
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::{key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::value::{collection_of, write};
@@ -67,50 +67,50 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 const KIND: ElementKind = ElementKind::Set;
 
 /// `SADD key member …`: returns the number of members added.
-fn sadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn sadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::count(args.iter().filter(|member| key.add(KIND, member)).count()))
+    Ok(CommandReply::count(args.iter().filter(|member| key.add(KIND, member)).count()))
 }
 
 /// `SREM key member …`: returns the number of members removed.
-fn srem(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn srem(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::count(args.iter().filter(|member| key.remove(KIND, member)).count()))
+    Ok(CommandReply::count(args.iter().filter(|member| key.remove(KIND, member)).count()))
 }
 
 /// `SISMEMBER key member`.
-fn sismember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn sismember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::flag(args.first().is_some_and(|member| key.get(KIND, member).is_some())))
+    Ok(CommandReply::flag(args.first().is_some_and(|member| key.get(KIND, member).is_some())))
 }
 
 /// `SMISMEMBER key member …`.
-fn smismember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn smismember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::Array(
-        args.iter().map(|member| CollectionReply::flag(key.get(KIND, member).is_some())).collect(),
+    Ok(CommandReply::Array(
+        args.iter().map(|member| CommandReply::flag(key.get(KIND, member).is_some())).collect(),
     ))
 }
 
 /// `SCARD key`: returns the number of members.
-fn scard(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn scard(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::count(key.len(KIND)))
+    Ok(CommandReply::count(key.len(KIND)))
 }
 
 /// `SMEMBERS key`.
-fn smembers(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn smembers(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::Set(key.iter(KIND, 0).map(name_reply).collect()))
+    Ok(CommandReply::Set(key.iter(KIND, 0).map(name_reply).collect()))
 }
 
 /// `member` as a reply. A set member's string is stored as the name of its element.
-fn name_reply(member: &Element) -> CollectionReply {
-    CollectionReply::bytes(member.name())
+fn name_reply(member: &Element) -> CommandReply {
+    CommandReply::bytes(member.name())
 }
 
 /// `SPOP key [count]`: removes and returns random members.
-fn spop(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn spop(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let count = match args {
         [] => None,
         [count] => Some(args::parse_element_count(count)?),
@@ -123,14 +123,14 @@ fn spop(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
     }
     let mut names = popped.iter().map(name_reply);
     Ok(if count.is_some() {
-        CollectionReply::Set(names.collect())
+        CommandReply::Set(names.collect())
     } else {
-        names.next().unwrap_or(CollectionReply::Nil)
+        names.next().unwrap_or(CommandReply::Nil)
     })
 }
 
 /// `SRANDMEMBER key [count]`.
-fn srandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn srandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     if args.len() > 1 {
         return Err(CollectionError::SYNTAX);
     }

@@ -14,7 +14,7 @@ use gyre_storage::ElementKind;
 
 use crate::args::{self, is_keyword, parse_i64};
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 
 /// The parsed arguments of `SORT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -238,7 +238,7 @@ impl SortResult {
             GetOption::Lookup(pattern) => pattern.lookups_bytes(count, element_bytes),
         });
         bytes.fold(0, |sum: usize, bytes| {
-            sum.saturating_add(bytes).saturating_add(count * size_of::<CollectionReply>())
+            sum.saturating_add(bytes).saturating_add(count * size_of::<CommandReply>())
         })
     }
 
@@ -272,10 +272,10 @@ impl SortResult {
     }
 
     /// [`SortResult::values`] as a reply.
-    pub fn into_reply(self, looked_up_values: Vec<Option<Vec<u8>>>) -> CollectionReply {
+    pub fn into_reply(self, looked_up_values: Vec<Option<Vec<u8>>>) -> CommandReply {
         let values = self.values(looked_up_values).into_iter();
-        CollectionReply::Array(
-            values.map(|value| value.map_or(CollectionReply::Nil, CollectionReply::Bytes)).collect(),
+        CommandReply::Array(
+            values.map(|value| value.map_or(CommandReply::Nil, CommandReply::Bytes)).collect(),
         )
     }
 }

@@ -11,7 +11,7 @@ use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::operation::Rmw;
-use crate::reply::CollectionReply;
+use crate::reply::CommandReply;
 
 /// The string in `record` at `now`. The value of a counter is formatted as decimal text. Returns `None` if
 /// the key does not exist, and a `WRONGTYPE` error if it holds a collection.
@@ -102,7 +102,7 @@ pub async fn write_in_db(
     key: &[u8],
     name: &[u8],
     arguments: &[&[u8]],
-) -> Result<CollectionReply, CommandError> {
+) -> Result<CommandReply, CommandError> {
     let commands = encode_command(name, arguments);
     single_result(cx.rmw(db, key, &Rmw::Collection { commands: &commands }).await?)
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use gyre_cluster::rmw::{RmwError, RmwReply};
-use gyre_commands::CollectionReply;
+use gyre_commands::CommandReply;
 use gyre_commands::spec::ReadReply;
 use gyre_protocol::{Reply, Writer};
 use gyre_storage::{PART_BYTES, Record, UnixMillis, ValueView};
@@ -71,18 +71,18 @@ pub fn write_value(record: &Record, now: UnixMillis, writer: &mut Writer<'_>) {
 
 /// Writes `reply` in RESP. This produces the same bytes as converting `reply` with [`Reply::from`] and
 /// writing the result, but avoids building the intermediate `Reply`.
-pub fn write_collection_reply(reply: &CollectionReply, writer: &mut Writer<'_>) {
+pub fn write_collection_reply(reply: &CommandReply, writer: &mut Writer<'_>) {
     let items = match reply {
-        CollectionReply::Bytes(bytes) => return writer.bulk(bytes),
-        CollectionReply::Array(items) => {
+        CommandReply::Bytes(bytes) => return writer.bulk(bytes),
+        CommandReply::Array(items) => {
             writer.array(items.len());
             items
         }
-        CollectionReply::Set(items) => {
+        CommandReply::Set(items) => {
             writer.set(items.len());
             items
         }
-        CollectionReply::Map(items) => {
+        CommandReply::Map(items) => {
             writer.map(items.len() / 2);
             items
         }
@@ -100,15 +100,11 @@ mod tests {
 
     #[test]
     fn writing_a_collection_reply_directly_gives_the_same_bytes_as_converting_it_first() {
-        let two_items = || vec![CollectionReply::bytes(b"name"), CollectionReply::Double(1.5)];
-        let nested_replies =
-            [CollectionReply::Array, CollectionReply::Set, CollectionReply::Map, CollectionReply::Pairs]
-                .map(|variant| variant(two_items()));
-        let reply = CollectionReply::Array(
-            nested_replies
-                .into_iter()
-                .chain([CollectionReply::Nil, CollectionReply::Map(Vec::new())])
-                .collect(),
+        let two_items = || vec![CommandReply::bytes(b"name"), CommandReply::Double(1.5)];
+        let nested_replies = [CommandReply::Array, CommandReply::Set, CommandReply::Map, CommandReply::Pairs]
+            .map(|variant| variant(two_items()));
+        let reply = CommandReply::Array(
+            nested_replies.into_iter().chain([CommandReply::Nil, CommandReply::Map(Vec::new())]).collect(),
         );
         for resp in [Resp::Two, Resp::Three] {
             let (mut written, mut expected) = (Vec::new(), Vec::new());

@@ -62,7 +62,7 @@ pub(super) fn join(node: &Node, mut topology: Topology, rejoin_incarnation: Opti
             let share = format!("{share_percent:.1} %");
             tracing::info!(
                 members,
-                cluster = format!("{cluster_id:032x}"),
+                cluster_id = format!("{cluster_id:032x}"),
                 share,
                 "this node is a member of the cluster"
             );

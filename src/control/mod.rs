@@ -477,7 +477,7 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
 /// the *owners* (the nodes that have tokens on the ring) decide by Paxos for one epoch: the ring and, during
 /// a ring transition, the current step.
 async fn install_plan(node: Arc<Node>, plan: Plan) {
-    let (epoch, owners) = (plan.epoch, plan.layout.owners.len());
+    let (epoch, nodes_on_ring) = (plan.epoch, plan.layout.owners.len());
     let step = plan.phase().map_or("done", TransitionPhase::name);
     let installation = blocking(move || {
         node.install_topology(|current| {
@@ -489,8 +489,8 @@ async fn install_plan(node: Arc<Node>, plan: Plan) {
         Ok(true) => tracing::info!(
             epoch,
             step,
-            owners,
-            "the owners have decided the next step of the ring transition"
+            nodes_on_ring,
+            "the cluster has agreed on the next step of the ring transition"
         ),
         Ok(false) => {}
         Err(error) => maintenance::log_error(&error, "store the topology"),
@@ -547,12 +547,12 @@ fn log_event(node: &Node, event: &ControlEvent) {
         }
         ControlEvent::PaxosFailed(proposal) => {
             // An owner that has restarted with an empty disk cannot vote.
-            let owners_with_empty_disks =
+            let nodes_with_empty_disks =
                 proposal.rejections.values().filter(|reason| **reason == PaxosRejection::NotAVoter).count();
             tracing::warn!(
-                unresponsive_owners = proposal.unresponsive_acceptors.len(),
-                owners_with_empty_disks,
-                "no majority of the owners is available to decide the next ring transition step: retrying. Start the unresponsive owners; \
+                unresponsive_nodes = proposal.unresponsive_acceptors.len(),
+                nodes_with_empty_disks,
+                "cannot change the ring without a majority of its nodes: retrying. Start the unresponsive nodes; \
                  if they are permanently lost or have restarted with empty disks, see `gyre topology recover`"
             );
         }

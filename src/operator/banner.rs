@@ -11,7 +11,7 @@ pub fn log(node: &Node) {
         version = env!("CARGO_PKG_VERSION"),
         pid = std::process::id(),
         node = %node.id,
-        cluster = config.cluster_name,
+        cluster_name = config.cluster_name,
         client_address = format!("{} port {}", config.bind, config.port),
         tls_port = config.tls_port,
         peer_address = format!("{peers} port {}", config.peer_port),

@@ -65,7 +65,7 @@ fn collect_snapshot(node: &Node, shared: &SharedState) -> MetricsSnapshot {
         },
         store: node.store.stats(),
         hint_counts: node.store.hint_counts(),
-        repair_age_seconds: repair::oldest_unverified_seconds(
+        repair_age_seconds: repair::oldest_unrepaired_seconds(
             &control.repair,
             node.now().wall,
             node.started_at,

@@ -263,7 +263,7 @@ fn status_text(status: &Json) -> String {
     };
     text +=
         &format!("Queried  node {}, uptime {} s\n", field(status, "node"), field(status, "uptime-seconds"));
-    text += &match field(status, "oldest-unverified-seconds").as_str() {
+    text += &match field(status, "oldest-unrepaired-seconds").as_str() {
         "-" => "Anti-entropy: idle, because this node shares no slots with another node\n".to_string(),
         oldest => format!("Oldest unrepaired range: {oldest} s\n"),
     };

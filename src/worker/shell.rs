@@ -145,7 +145,7 @@ pub struct WorkerShell {
     /// Rows whose values are so large that they are stored separately from `batch`, on another thread.
     pub large_rows: Vec<LargeRow>,
     /// Large transaction log entries, each in its own batch.
-    pub large_log_entries: Vec<(CompletionTag, Batch)>,
+    pub large_transaction_log_entries: Vec<(CompletionTag, Batch)>,
     /// The versions of `FLUSHDB` and `FLUSHALL` commands that have yet to be persisted.
     pub flush_versions: Vec<(CompletionTag, DatabaseRange, Version)>,
     /// The send queues to peers.
@@ -171,7 +171,7 @@ impl WorkerShell {
             pending_scans: Vec::new(),
             pending_key_counts: Vec::new(),
             large_rows: Vec::new(),
-            large_log_entries: Vec::new(),
+            large_transaction_log_entries: Vec::new(),
             flush_versions: Vec::new(),
             outboxes: Outboxes::default(),
             waiting_tasks: Slab::new(),
@@ -303,7 +303,7 @@ impl coordinator::Shell for WorkerShell {
         if value.is_some_and(|value| value.len() >= LARGE_VALUE_BYTES) {
             let mut batch = self.node.store.batch();
             batch.put_transaction_entry(key, value);
-            return self.large_log_entries.push((completion, batch));
+            return self.large_transaction_log_entries.push((completion, batch));
         }
         self.batch.put_transaction_entry(key, value);
         self.batch_entries.push(BatchEntry { completion, ..BatchEntry::UNTRACKED });

@@ -116,7 +116,7 @@ impl Worker {
 
     /// Moves this iteration's disk I/O to the blocking thread pool.
     fn spawn_disk_io(self: &Rc<Self>) {
-        let (reads, scans, counts, large_rows, large_log_entries, flush_versions) = {
+        let (reads, scans, counts, large_rows, large_transaction_log_entries, flush_versions) = {
             let shell = &mut self.state.borrow_mut().shell;
             let shell = &mut *shell;
             (
@@ -124,7 +124,7 @@ impl Worker {
                 std::mem::take(&mut shell.pending_scans),
                 std::mem::take(&mut shell.pending_key_counts),
                 std::mem::take(&mut shell.large_rows),
-                std::mem::take(&mut shell.large_log_entries),
+                std::mem::take(&mut shell.large_transaction_log_entries),
                 std::mem::take(&mut shell.flush_versions),
             )
         };
@@ -156,7 +156,7 @@ impl Worker {
         for row in large_rows {
             tokio::task::spawn_local(large::store_row(Rc::clone(self), row));
         }
-        for (completion, batch) in large_log_entries {
+        for (completion, batch) in large_transaction_log_entries {
             tokio::task::spawn_local(large::commit_transaction_log_entry(Rc::clone(self), completion, batch));
         }
         for (completion, databases, version) in flush_versions {

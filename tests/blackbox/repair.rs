@@ -34,7 +34,7 @@ fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
     let status_after = repair(&cluster, 1, &["--all"]);
     let peers = status_after["peers"].as_array().unwrap();
     assert!(
-        peers.iter().all(|peer| peer["oldest-unverified-seconds"].as_u64() < Some(60)),
+        peers.iter().all(|peer| peer["oldest-unrepaired-seconds"].as_u64() < Some(60)),
         "{status_after:#}"
     );
     let completed_sessions = |status: &Value| status["completed"].as_u64().unwrap();
@@ -68,5 +68,5 @@ fn invalid_repair_arguments_are_rejected() {
     assert_eq!(client.run("GYRE REPAIR ALL"), Reply::ok());
     let status =
         eventually("the repair status is available", || Ok::<Reply, ()>(client.run("GYRE REPAIR STATUS")));
-    assert_eq!(status.field("oldest-unverified-seconds"), Some(&Reply::Null));
+    assert_eq!(status.field("oldest-unrepaired-seconds"), Some(&Reply::Null));
 }

@@ -11,7 +11,7 @@ use crate::error::{CommandError, CommandResult};
 use crate::key_view::KeyView;
 use crate::keyspace::DynKeyspace;
 use crate::options::integer;
-use crate::reply::CollectionReply;
+use crate::reply::CommandReply;
 use crate::spec::key_spec::keys;
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::value::collection_of;
@@ -52,7 +52,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// so that a large collection need not be transferred.
 pub(crate) const ENCODING: CollectionCommand = CollectionCommand::internal("gyre.encoding", |key, _| {
     let encoding = collection_encoding(key);
-    Ok(if encoding.is_empty() { CollectionReply::Nil } else { CollectionReply::bytes(encoding.as_bytes()) })
+    Ok(if encoding.is_empty() { CommandReply::Nil } else { CommandReply::bytes(encoding.as_bytes()) })
 });
 
 const FREQUENCY_NOT_TRACKED: CommandError = CommandError::text(

@@ -15,7 +15,7 @@ use crate::keyspace::DynKeyspace;
 use crate::multi_key::NewCollection;
 use crate::records::Records;
 use crate::replace::replace;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::sort::{SortLookup, SortOptions};
 use crate::spec::key_spec::{derived_keys, key, key_anywhere_after};
 use crate::spec::{CommandSpec, Group, Handler, Traits};
@@ -52,9 +52,7 @@ pub(crate) const SORT_ELEMENTS: CollectionCommand = CollectionCommand::internal(
     let (caller, args) = args.split_first().ok_or(CollectionError::SYNTAX)?;
     let mut options = SortOptions::parse(args, true)?;
     options.is_for_script = is_keyword(caller, "script");
-    Ok(CollectionReply::Array(
-        options.run(key, &[])?.elements.into_iter().map(CollectionReply::Bytes).collect(),
-    ))
+    Ok(CommandReply::Array(options.run(key, &[])?.elements.into_iter().map(CommandReply::Bytes).collect()))
 });
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.

@@ -10,7 +10,7 @@ use gyre_storage::{Element, ElementId, ElementKind};
 use crate::args;
 use crate::args::{is_keyword, magnitude, parse_at_least, parse_i64, parse_negatable_i64};
 use crate::key_view::{End, KeyView};
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 
@@ -103,39 +103,39 @@ impl End {
 }
 
 /// `LPUSH key element …`: returns the new length.
-fn lpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     push(key, args, End::Left)
 }
 
 /// `RPUSH key element …`: returns the new length.
-fn rpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn rpush(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     push(key, args, End::Right)
 }
 
 /// `LPUSHX key element …`: `LPUSH`, but only if the list exists.
-fn lpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Left)
 }
 
 /// `RPUSHX key element …`: `RPUSH`, but only if the list exists.
-fn rpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn rpushx(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Right)
 }
 
 /// Pushes each of `elements` onto the given `end` of the list, and returns the new length.
-fn push(key: &mut KeyView, elements: &[&[u8]], end: End) -> Result<CollectionReply, CollectionError> {
+fn push(key: &mut KeyView, elements: &[&[u8]], end: End) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
     elements.iter().for_each(|element| key.push(end, element));
-    Ok(CollectionReply::count(key.len(KIND)))
+    Ok(CommandReply::count(key.len(KIND)))
 }
 
 /// `LPOP key [count]`: returns the removed elements.
-fn lpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     pop(key, args, End::Left, "ERR wrong number of arguments for 'lpop' command")
 }
 
 /// `RPOP key [count]`: returns the removed elements, starting with the last element of the list.
-fn rpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn rpop(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     pop(key, args, End::Right, "ERR wrong number of arguments for 'rpop' command")
 }
 
@@ -145,7 +145,7 @@ fn pop(
     args: &[&[u8]],
     end: End,
     arity_error: &'static str,
-) -> Result<CollectionReply, CollectionError> {
+) -> Result<CommandReply, CollectionError> {
     let count = match args {
         [] => None,
         [count] => Some(args::parse_element_count(count)?),
@@ -153,54 +153,54 @@ fn pop(
     };
     key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
-        return Ok(if count.is_some() { CollectionReply::NilArray } else { CollectionReply::Nil });
+        return Ok(if count.is_some() { CommandReply::NilArray } else { CommandReply::Nil });
     }
     let popped = key.pop(KIND, end, count.unwrap_or(1));
-    let mut values = popped.iter().map(|element| CollectionReply::bytes(element.value()));
+    let mut values = popped.iter().map(|element| CommandReply::bytes(element.value()));
     Ok(match count {
-        Some(_) => CollectionReply::Array(values.collect()),
-        None => values.next().unwrap_or(CollectionReply::Nil),
+        Some(_) => CommandReply::Array(values.collect()),
+        None => values.next().unwrap_or(CommandReply::Nil),
     })
 }
 
 /// `LLEN key`.
-fn llen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn llen(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::count(key.len(KIND)))
+    Ok(CommandReply::count(key.len(KIND)))
 }
 
 /// `LINDEX key index`.
-fn lindex(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lindex(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
-        return Ok(CollectionReply::Nil);
+        return Ok(CommandReply::Nil);
     }
     let &[index] = args else { return Err(CollectionError::SYNTAX) };
     let resolved_index = args::index_to_rank(parse_i64(index)?, key.len(KIND));
     let element = resolved_index.and_then(|resolved_index| key.iter(KIND, resolved_index).next());
-    Ok(element.map_or(CollectionReply::Nil, |element| CollectionReply::bytes(element.value())))
+    Ok(element.map_or(CommandReply::Nil, |element| CommandReply::bytes(element.value())))
 }
 
 /// `LRANGE key start stop`.
-fn lrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let range = parse_index_range(key, args)?;
     let elements = key.iter(KIND, range.start).take(range.len());
-    Ok(CollectionReply::Array(elements.map(|element| CollectionReply::bytes(element.value())).collect()))
+    Ok(CommandReply::Array(elements.map(|element| CommandReply::bytes(element.value())).collect()))
 }
 
 /// `LTRIM key start stop`: keeps only the elements that `LRANGE key start stop` would return.
-fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn ltrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let range = parse_index_range(key, args)?;
     let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
     let ids: Vec<ElementId> = left.chain(right).map(|element| element.id).collect();
     // As in Redis, the key counts as modified for `WATCH` even if no element is removed.
     key.touch();
     key.remove_all(ids);
-    Ok(CollectionReply::Ok)
+    Ok(CommandReply::Ok)
 }
 
 /// `LSET key index element`.
-fn lset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lset(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
         return Err(CollectionError::text("ERR no such key"));
@@ -208,14 +208,14 @@ fn lset(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
     let &[index, element] = args else { return Err(CollectionError::SYNTAX) };
     let resolved_index = args::index_to_rank(parse_i64(index)?, key.len(KIND));
     if resolved_index.is_some_and(|resolved_index| key.set_in_list(resolved_index, element)) {
-        Ok(CollectionReply::Ok)
+        Ok(CommandReply::Ok)
     } else {
         Err(CollectionError::text("ERR index out of range"))
     }
 }
 
 /// `LINSERT key BEFORE|AFTER pivot element`: returns the new length, or -1 if the pivot is not found.
-fn linsert(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn linsert(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[position_keyword, pivot, element] = args else { return Err(CollectionError::SYNTAX) };
     let is_after = is_keyword(position_keyword, "after");
     if !is_after && !is_keyword(position_keyword, "before") {
@@ -224,16 +224,16 @@ fn linsert(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collect
     key.check_kind(KIND)?;
     let pivot_index = key.iter(KIND, 0).position(|candidate| candidate.value() == pivot);
     let Some(pivot_index) = pivot_index else {
-        return Ok(CollectionReply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
+        return Ok(CommandReply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
     };
     key.insert_in_list(pivot_index + usize::from(is_after), element);
-    Ok(CollectionReply::count(key.len(KIND)))
+    Ok(CommandReply::count(key.len(KIND)))
 }
 
 /// `LREM key count element`: removes the first `count` occurrences of `element`. If `count` is negative, it
 /// removes the last `-count` occurrences instead, and if `count` is 0, it removes all occurrences. Returns
 /// the number of elements removed.
-fn lrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[count, element] = args else { return Err(CollectionError::SYNTAX) };
     let count = parse_i64(count)?;
     key.check_kind(KIND)?;
@@ -243,12 +243,12 @@ fn lrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
     let ids: Vec<ElementId> = matching.map(|(_, candidate)| candidate.id).collect();
     let removed_count = ids.len();
     key.remove_all(ids);
-    Ok(CollectionReply::count(removed_count))
+    Ok(CommandReply::count(removed_count))
 }
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the index of an occurrence of
 /// `element` or, with `COUNT`, the indexes of several occurrences.
-fn lpos(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn lpos(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let Some((element, options)) = args.split_first() else { return Err(CollectionError::SYNTAX) };
     let (mut start_rank, mut count, mut max_len) = (1, None, 0);
     for option in options.chunks(2) {
@@ -269,11 +269,11 @@ fn lpos(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
         .take(max_len)
         .filter(|(_, candidate)| candidate.value() == *element)
         .skip(magnitude(start_rank) - 1);
-    let mut indexes = matches.map(|(index, _)| CollectionReply::count(index));
+    let mut indexes = matches.map(|(index, _)| CommandReply::count(index));
     Ok(match count {
-        None => indexes.next().unwrap_or(CollectionReply::Nil),
-        Some(0) => CollectionReply::Array(indexes.collect()),
-        Some(count) => CollectionReply::Array(indexes.take(count).collect()),
+        None => indexes.next().unwrap_or(CommandReply::Nil),
+        Some(0) => CommandReply::Array(indexes.collect()),
+        Some(count) => CommandReply::Array(indexes.take(count).collect()),
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::CollectionReply;
+use crate::CommandReply;
 use gyre_storage::ChunkedString;
 
 use super::edit::{StringEditor, check_length};
@@ -179,13 +179,11 @@ pub(super) fn run(string: &StringEditor<'_>, subcommands: &[BitSubcommand]) -> R
             let start = if range.is_empty() { bytes.len() } else { locate(range.start) };
             let field =
                 BitField { offset: start as u64 * 8 + subcommand.field.offset % 8, ..subcommand.field };
-            BitSubcommand { field, ..*subcommand }
-                .run(bytes)
-                .map_or(CollectionReply::Nil, CollectionReply::Integer)
+            BitSubcommand { field, ..*subcommand }.run(bytes).map_or(CommandReply::Nil, CommandReply::Integer)
         };
         subcommands.iter().zip(&ranges).map(run).collect()
     });
-    let reply = RmwReply::Replies(vec![Ok(CollectionReply::Array(replies))]);
+    let reply = RmwReply::Replies(vec![Ok(CommandReply::Array(replies))]);
     Ok(RmwEffect { row, reply, sibling_alert: None })
 }
 

@@ -119,7 +119,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use crate::rmw::UNKNOWN_COMMAND;
-    use crate::{CollectionError, CollectionReply};
+    use crate::{CollectionError, CommandReply};
     use gyre_storage::siblings::Dot;
     use gyre_storage::{Hlc, KeyRef, ValueView, Version, parse_integer};
     use proptest::prelude::*;
@@ -359,7 +359,7 @@ mod tests {
     }
 
     fn integer(number: i64) -> RmwReply {
-        RmwReply::Replies(vec![Ok(CollectionReply::Integer(number))])
+        RmwReply::Replies(vec![Ok(CommandReply::Integer(number))])
     }
 
     #[test]
@@ -422,7 +422,7 @@ mod tests {
         let effect = apply(&Rmw::Collection { commands: &pfadd_then_sadd }, &Record::ABSENT, now, 1).unwrap();
         assert_eq!(
             effect.reply,
-            RmwReply::Replies(vec![Ok(CollectionReply::Integer(1)), Err(CollectionError::WrongType)])
+            RmwReply::Replies(vec![Ok(CommandReply::Integer(1)), Err(CollectionError::WrongType)])
         );
         let effect = apply(&Rmw::Collection { commands: &add_member }, &sketch, now, 1).unwrap();
         assert_eq!(effect.reply, RmwReply::Replies(vec![Err(CollectionError::WrongType)]));
@@ -439,8 +439,7 @@ mod tests {
             assert!(effect.row.is_none(), "{commands:?}");
             assert_eq!(effect.reply, RmwReply::Replies(vec![Err(UNKNOWN_COMMAND)]), "{commands:?}");
         }
-        let replies =
-            vec![Ok(CollectionReply::Integer(1)), Err(UNKNOWN_COMMAND), Ok(CollectionReply::Integer(0))];
+        let replies = vec![Ok(CommandReply::Integer(1)), Err(UNKNOWN_COMMAND), Ok(CommandReply::Integer(0))];
         assert_eq!(run(b"\x02\x04sadd\x01a\x01\x04nope\x02\x04sadd\x01a").reply, RmwReply::Replies(replies));
     }
 }

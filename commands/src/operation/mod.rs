@@ -43,7 +43,7 @@ use gyre_storage::{
     Body, Cell, EMBSTR_BYTES_MAX, KeyRef, Patch, Record, Row, StringEncoding, UnixMillis, ValueView, Version,
 };
 
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use edit::StringEditor;
 
 pub use elements::{key_view, put_command};
@@ -280,7 +280,7 @@ pub enum RmwReply {
     /// A string value.
     Bytes(Vec<u8>),
     /// The reply or error of each command on a collection. For BITFIELD, this holds a single array reply.
-    Replies(Vec<Result<CollectionReply, CollectionError>>),
+    Replies(Vec<Result<CommandReply, CollectionError>>),
     /// The result of the first RMW of a chain, and the integer reply of the second.
     Chain(Box<Result<RmwReply, RmwError>>, i64),
 }

@@ -1,7 +1,7 @@
 //! Tests of each read-modify-write, including the edge cases of Redis 7.2. A property test also compares
 //! sequences of read-modify-writes with a simple model of a string key.
 
-use crate::CollectionReply;
+use crate::CommandReply;
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, StringEncoding, UnixMillis, Version};
 use proptest::prelude::*;
 
@@ -253,14 +253,11 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
         }
         out
     };
-    let replies = |replies| RmwReply::Replies(vec![Ok(CollectionReply::Array(replies))]);
+    let replies = |replies| RmwReply::Replies(vec![Ok(CommandReply::Array(replies))]);
     let set =
         encode_subcommands(&[(BitAction::Set, 4, 1), (BitAction::Get, 90, 0), (BitAction::Set, 14, 99)]);
     let (record, reply) = record_after(Rmw::BitField { subcommands: &set }, &string(b"\xff", Some(SOON)));
-    assert_eq!(
-        reply,
-        replies(vec![CollectionReply::Integer(15), CollectionReply::Integer(0), CollectionReply::Nil])
-    );
+    assert_eq!(reply, replies(vec![CommandReply::Integer(15), CommandReply::Integer(0), CommandReply::Nil]));
     assert_eq!(
         visible(&record),
         live(b"\xf1\0\0", Some(SOON)),
@@ -268,7 +265,7 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
     );
     let read = encode_subcommands(&[(BitAction::Get, 6, 0)]);
     let effect = run(Rmw::BitField { subcommands: &read }, &record);
-    assert_eq!(effect, RmwEffect::reply_only(replies(vec![CollectionReply::Integer(4)])));
+    assert_eq!(effect, RmwEffect::reply_only(replies(vec![CommandReply::Integer(4)])));
     let out_of_range = encode_subcommands(&[(BitAction::Set, STRING_BYTES_MAX * 8 - 3, 1)]);
     let rejected = apply(&Rmw::BitField { subcommands: &out_of_range }, &Record::ABSENT, NOW, ACTOR);
     assert_eq!(rejected, Err(RmwError::StringTooLong));

@@ -5,7 +5,7 @@
 //! input. A decoded [`Rmw`] borrows from the input, whereas a decoded [`RmwReply`] owns a copy of its
 //! contents.
 
-use crate::{CollectionError, CollectionReply};
+use crate::{CollectionError, CommandReply};
 use gyre_storage::{Hlc, StringEncoding, UnixMillis, Version, varint};
 
 use super::context::CausalContext;
@@ -183,7 +183,7 @@ const NIL: u8 = 2;
 const INTEGER: u8 = 3;
 const BYTES: u8 = 4;
 const REPLIES: u8 = 5;
-/// Marks an error in a list of replies. No encoded [`CollectionReply`] starts with this byte.
+/// Marks an error in a list of replies. No encoded [`CommandReply`] starts with this byte.
 const ERROR: u8 = 0xff;
 // The tags of the variants of `CollectionError`, which follow `ERROR`.
 const ERROR_TEXT: u8 = 0;
@@ -263,14 +263,14 @@ fn encode_collection_error(error: &CollectionError, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_collection_result(bytes: &[u8]) -> Result<Result<CollectionReply, CollectionError>, MalformedRmw> {
+fn decode_collection_result(bytes: &[u8]) -> Result<Result<CommandReply, CollectionError>, MalformedRmw> {
     Ok(match bytes {
         [ERROR, ERROR_WRONG_TYPE] => Err(CollectionError::WrongType),
         [ERROR, ERROR_INVALID_OPTIONS] => Err(CollectionError::InvalidOptions),
         [ERROR, ERROR_TEXT, text @ ..] => {
             Err(CollectionError::Text(String::from_utf8(text.to_vec()).map_err(|_| MalformedRmw)?.into()))
         }
-        _ => Ok(CollectionReply::decode(bytes).map_err(|_| MalformedRmw)?),
+        _ => Ok(CommandReply::decode(bytes).map_err(|_| MalformedRmw)?),
     })
 }
 

@@ -4,7 +4,7 @@ use super::KIND;
 use crate::args::{is_keyword, parse_double};
 use crate::collection::NameArgs;
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 
@@ -45,12 +45,12 @@ pub(crate) struct ZaddOptions {
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member …`: returns the number of members added. With `CH`,
 /// the number also includes updated members. With `INCR`, the reply is the new score instead.
-fn zadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     parse_and_add(key, args, ZaddOptions::default())
 }
 
 /// `ZINCRBY key increment member`: returns the new score.
-fn zincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zincrby(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     parse_and_add(key, args, ZaddOptions { incr: true, ..ZaddOptions::default() })
 }
 
@@ -58,7 +58,7 @@ fn parse_and_add(
     key: &mut KeyView,
     mut args: &[&[u8]],
     mut options: ZaddOptions,
-) -> Result<CollectionReply, CollectionError> {
+) -> Result<CommandReply, CollectionError> {
     while let Some((arg, remaining_args)) = args.split_first() {
         match arg {
             _ if is_keyword(arg, "NX") => options.nx = true,
@@ -98,10 +98,10 @@ pub(crate) fn add_members(
     key: &mut KeyView,
     members: &[(f64, &[u8])],
     options: ZaddOptions,
-) -> Result<CollectionReply, CollectionError> {
+) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
     let ZaddOptions { nx, xx, gt, lt, ch, incr } = options;
-    let (mut added_count, mut updated_count, mut incr_reply) = (0, 0, CollectionReply::Nil);
+    let (mut added_count, mut updated_count, mut incr_reply) = (0, 0, CommandReply::Nil);
     for &(score, name) in members {
         let old_score = key.score(name);
         if nx && old_score.is_some() {
@@ -120,11 +120,11 @@ pub(crate) fn add_members(
             key.set_score(name, score);
             *(if old_score.is_none() { &mut added_count } else { &mut updated_count }) += 1;
         }
-        incr_reply = CollectionReply::Double(score);
+        incr_reply = CommandReply::Double(score);
     }
     Ok(if incr {
         incr_reply
     } else {
-        CollectionReply::Integer(if ch { added_count + updated_count } else { added_count })
+        CommandReply::Integer(if ch { added_count + updated_count } else { added_count })
     })
 }

@@ -10,7 +10,7 @@ use crate::args::{is_keyword, parse_double, parse_i64};
 use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
 use crate::multi_key::destination_and_one_source;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::{counted_keys, key, keys};
 use crate::spec::{CommandSpec, Group, Handler};
 use crate::{KeyPositions, MultiKeyResult, score};
@@ -129,7 +129,7 @@ fn combine_and_store(
 fn zintercard(keys: &[KeyView], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     let sources = to_sources(keys)?;
     let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
-    Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&sources).take(limit).count())))
+    Ok(MultiKeyResult::reply_only(CommandReply::count(intersect(&sources).take(limit).count())))
 }
 
 /// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: returns the size

@@ -10,7 +10,7 @@ use gyre_storage::{Element, ElementKind};
 use crate::args::is_keyword;
 use crate::collection::NameArgs;
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -53,15 +53,15 @@ pub(crate) const KIND: ElementKind = ElementKind::SortedSet;
 pub(crate) type NameAndScore<'a> = (&'a [u8], f64);
 
 /// A reply that lists members, optionally with their scores.
-fn members_reply<'a>(members: impl Iterator<Item = NameAndScore<'a>>, with_scores: bool) -> CollectionReply {
+fn members_reply<'a>(members: impl Iterator<Item = NameAndScore<'a>>, with_scores: bool) -> CommandReply {
     if with_scores {
-        CollectionReply::Pairs(
+        CommandReply::Pairs(
             members
-                .flat_map(|(name, score)| [CollectionReply::bytes(name), CollectionReply::Double(score)])
+                .flat_map(|(name, score)| [CommandReply::bytes(name), CommandReply::Double(score)])
                 .collect(),
         )
     } else {
-        CollectionReply::Array(members.map(|(name, _)| CollectionReply::bytes(name)).collect())
+        CommandReply::Array(members.map(|(name, _)| CommandReply::bytes(name)).collect())
     }
 }
 
@@ -70,33 +70,33 @@ pub(crate) fn name_and_score(member: &Element) -> NameAndScore<'_> {
 }
 
 /// `ZREM key member …`: returns the number of members removed.
-fn zrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zrem(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::count(args.iter().filter(|name| key.remove(KIND, name)).count()))
+    Ok(CommandReply::count(args.iter().filter(|name| key.remove(KIND, name)).count()))
 }
 
 /// `ZSCORE key member`.
-fn zscore(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zscore(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(args.first().and_then(|name| key.score(name)).map_or(CollectionReply::Nil, CollectionReply::Double))
+    Ok(args.first().and_then(|name| key.score(name)).map_or(CommandReply::Nil, CommandReply::Double))
 }
 
 /// `ZMSCORE key member …`.
-fn zmscore(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zmscore(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    let score = |name: &&[u8]| key.score(name).map_or(CollectionReply::Nil, CollectionReply::Double);
-    Ok(CollectionReply::Array(args.iter().map(score).collect()))
+    let score = |name: &&[u8]| key.score(name).map_or(CommandReply::Nil, CommandReply::Double);
+    Ok(CommandReply::Array(args.iter().map(score).collect()))
 }
 
 /// `ZCARD key`.
-fn zcard(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn zcard(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     key.check_kind(KIND)?;
-    Ok(CollectionReply::count(key.len(KIND)))
+    Ok(CommandReply::count(key.len(KIND)))
 }
 
 /// `ZRANK key member [WITHSCORE]`, or `ZREVRANK` if `is_reversed` is true: returns the number of members that
 /// precede `member`. `ZRANK` orders the members by ascending score, and `ZREVRANK` by descending score.
-fn rank(key: &KeyView, args: &[&[u8]], is_reversed: bool) -> Result<CollectionReply, CollectionError> {
+fn rank(key: &KeyView, args: &[&[u8]], is_reversed: bool) -> Result<CommandReply, CollectionError> {
     let (&name, with_score) = match args {
         [name] => (name, false),
         [name, option] if is_keyword(option, "WITHSCORE") => (name, true),
@@ -108,15 +108,12 @@ fn rank(key: &KeyView, args: &[&[u8]], is_reversed: bool) -> Result<CollectionRe
     };
     key.check_kind(KIND)?;
     let Some(score) = key.score(name) else {
-        return Ok(if with_score { CollectionReply::NilArray } else { CollectionReply::Nil });
+        return Ok(if with_score { CommandReply::NilArray } else { CommandReply::Nil });
     };
     let preceding_count = key.score_rank(|other_score, other_name| (other_score, other_name) < (score, name));
-    let rank = CollectionReply::count(if is_reversed {
-        key.len(KIND) - preceding_count - 1
-    } else {
-        preceding_count
-    });
-    Ok(if with_score { CollectionReply::Array(vec![rank, CollectionReply::Double(score)]) } else { rank })
+    let rank =
+        CommandReply::count(if is_reversed { key.len(KIND) - preceding_count - 1 } else { preceding_count });
+    Ok(if with_score { CommandReply::Array(vec![rank, CommandReply::Double(score)]) } else { rank })
 }
 
 #[cfg(test)]

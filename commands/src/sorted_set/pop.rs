@@ -4,7 +4,7 @@ use super::{KIND, members_reply, name_and_score};
 use crate::args;
 use crate::key_view::{End, KeyView};
 use crate::random::sample_reply;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -30,7 +30,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 
 /// `ZPOPMIN key [count]`: removes and returns the members with the lowest scores. If `is_zpopmax` is true,
 /// the command is `ZPOPMAX`, which takes the members with the highest scores instead.
-fn pop(key: &mut KeyView, args: &[&[u8]], is_zpopmax: bool) -> Result<CollectionReply, CollectionError> {
+fn pop(key: &mut KeyView, args: &[&[u8]], is_zpopmax: bool) -> Result<CommandReply, CollectionError> {
     let count = match args {
         [] => None,
         [count] => Some(args::parse_element_count(count)?),
@@ -40,12 +40,12 @@ fn pop(key: &mut KeyView, args: &[&[u8]], is_zpopmax: bool) -> Result<Collection
     let popped = key.pop(KIND, if is_zpopmax { End::Right } else { End::Left }, count.unwrap_or(1));
     Ok(match (members_reply(popped.iter().map(name_and_score), true), count) {
         // Without a count, the member and its score form a flat array.
-        (CollectionReply::Pairs(pair), None) => CollectionReply::Array(pair),
+        (CommandReply::Pairs(pair), None) => CommandReply::Array(pair),
         (pairs, _) => pairs,
     })
 }
 
 /// `ZRANDMEMBER key [count [WITHSCORES]]`.
-fn zrandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    sample_reply(key, KIND, args, "withscores", |member| CollectionReply::Double(member.score()))
+fn zrandmember(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+    sample_reply(key, KIND, args, "withscores", |member| CommandReply::Double(member.score()))
 }

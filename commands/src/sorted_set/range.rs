@@ -8,7 +8,7 @@ use gyre_storage::{Element, ElementId};
 use super::{KIND, members_reply, name_and_score};
 use crate::args::{self, is_keyword, parse_i64, parse_score_bound};
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler};
 
@@ -259,28 +259,28 @@ pub(super) fn select_range<'a>(
 }
 
 /// `ZRANGE`, and the older commands that it replaces, such as `ZREVRANGE` and `ZRANGEBYSCORE`.
-fn zrange(key: &KeyView, args: &[&[u8]], form: RangeForm) -> Result<CollectionReply, CollectionError> {
+fn zrange(key: &KeyView, args: &[&[u8]], form: RangeForm) -> Result<CommandReply, CollectionError> {
     let (members, with_scores) = select_range(key, args, form)?;
     Ok(members_reply(members.into_iter().map(name_and_score), with_scores))
 }
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`. Returns the number of members
 /// removed.
-fn remove(key: &mut KeyView, args: &[&[u8]], by: RangeBy) -> Result<CollectionReply, CollectionError> {
+fn remove(key: &mut KeyView, args: &[&[u8]], by: RangeBy) -> Result<CommandReply, CollectionError> {
     let ranks = ranks(key, args, by)?;
     let ids: Vec<ElementId> =
         key.members_from_rank(ranks.start).take(ranks.len()).map(|member| member.id).collect();
-    Ok(CollectionReply::count(ids.into_iter().filter(|id| key.remove_by_id(*id)).count()))
+    Ok(CommandReply::count(ids.into_iter().filter(|id| key.remove_by_id(*id)).count()))
 }
 
 /// `ZCOUNT key min max`.
-fn zcount(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    Ok(CollectionReply::count(ranks(key, args, RangeBy::Score)?.len()))
+fn zcount(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+    Ok(CommandReply::count(ranks(key, args, RangeBy::Score)?.len()))
 }
 
 /// `ZLEXCOUNT key min max`.
-fn zlexcount(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    Ok(CollectionReply::count(ranks(key, args, RangeBy::Lex)?.len()))
+fn zlexcount(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
+    Ok(CommandReply::count(ranks(key, args, RangeBy::Lex)?.len()))
 }
 
 /// Parses the arguments `start stop`, and returns the ranks of the members in that range.

@@ -10,7 +10,7 @@
 use gyre_storage::{Element, ElementId, ElementKind, varint};
 
 use super::id::Id;
-use crate::{CollectionReply, KeyView};
+use crate::{CommandReply, KeyView};
 
 /// The ID of the element that stores the entry `id`.
 pub(super) fn element_id(id: Id) -> ElementId {
@@ -49,13 +49,13 @@ pub(super) fn fields_and_values(entry: &Element) -> impl Iterator<Item = &[u8]> 
 }
 
 /// The entry's fields and values, as a reply.
-pub(super) fn fields_reply(entry: &Element) -> CollectionReply {
-    CollectionReply::Array(fields_and_values(entry).map(CollectionReply::bytes).collect())
+pub(super) fn fields_reply(entry: &Element) -> CommandReply {
+    CommandReply::Array(fields_and_values(entry).map(CommandReply::bytes).collect())
 }
 
 /// The entry's ID with its fields and values, as a reply.
-pub(super) fn to_reply(entry: &Element) -> CollectionReply {
-    CollectionReply::Array(vec![CollectionReply::Bytes(id_of(entry).text()), fields_reply(entry)])
+pub(super) fn to_reply(entry: &Element) -> CommandReply {
+    CommandReply::Array(vec![CommandReply::Bytes(id_of(entry).text()), fields_reply(entry)])
 }
 
 /// The number of entries whose IDs are lower than `id`.

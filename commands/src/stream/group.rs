@@ -7,7 +7,7 @@ use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use crate::args::{is_keyword, parse_i64};
 use crate::key_view::KeyView;
 use crate::limits::check_stream_name;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::keys;
 use crate::spec::{self, CommandSpec, Handler};
 
@@ -88,7 +88,7 @@ impl Options {
 }
 
 /// `XGROUP CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`.
-fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [_, name, start, options @ ..] = args else { return Err(CollectionError::InvalidOptions) };
     check_stream_name(name)?;
     let (option_arg_count, options) = (options.len(), Options::parse(options, true)?);
@@ -115,11 +115,11 @@ fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
     group.set_start(key, start);
     group.entries_read = options.entries_read;
     group.write(key);
-    Ok(CollectionReply::Ok)
+    Ok(CommandReply::Ok)
 }
 
 /// `XGROUP SETID key group id|$ [ENTRIESREAD count]`.
-fn set_id(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn set_id(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [key_name, group, start, options @ ..] = args else { return Err(CollectionError::InvalidOptions) };
     let (option_arg_count, options) = (options.len(), Options::parse(options, false)?);
     let mut group = find(key, key_name, group)?;
@@ -132,11 +132,11 @@ fn set_id(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
     group.set_start(key, start);
     group.entries_read = options.entries_read;
     group.write(key);
-    Ok(CollectionReply::Ok)
+    Ok(CommandReply::Ok)
 }
 
 /// `XGROUP DESTROY key group`: returns whether the group existed.
-fn destroy(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn destroy(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[_, group] = args else { return Err(CollectionError::InvalidOptions) };
     if !stream_exists(key)? {
         return Err(KEY_REQUIRED);
@@ -145,11 +145,11 @@ fn destroy(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collect
     if let Some(group) = &group {
         group.remove(key);
     }
-    Ok(CollectionReply::flag(group.is_some()))
+    Ok(CommandReply::flag(group.is_some()))
 }
 
 /// `XGROUP CREATECONSUMER key group consumer`: returns whether the consumer was created.
-fn create_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn create_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[key_name, group, consumer] = args else { return Err(CollectionError::InvalidOptions) };
     let group = find(key, key_name, group)?;
     check_stream_name(consumer)?;
@@ -158,16 +158,16 @@ fn create_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply,
         let consumer = Consumer { name: consumer.to_vec(), seen_ms: key.now().0, active_ms: None };
         group.write_consumer(key, &consumer);
     }
-    Ok(CollectionReply::flag(is_new))
+    Ok(CommandReply::flag(is_new))
 }
 
 /// `XGROUP DELCONSUMER key group consumer`: deletes the consumer and its pending entries, and returns the
 /// number of those entries.
-fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[key_name, group, consumer] = args else { return Err(CollectionError::InvalidOptions) };
     let group = find(key, key_name, group)?;
     if group.consumer(key, consumer).is_none() {
-        return Ok(CollectionReply::Integer(0));
+        return Ok(CommandReply::Integer(0));
     }
     let consumer_pending = group.all_pending(key, Id::ZERO).filter(|pending| pending.consumer == consumer);
     let consumer_pending: Vec<Id> = consumer_pending.map(|pending| pending.id).collect();
@@ -175,7 +175,7 @@ fn delete_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply,
         group.acknowledge(key, *id);
     }
     group.remove_consumer(key, consumer);
-    Ok(CollectionReply::count(consumer_pending.len()))
+    Ok(CommandReply::count(consumer_pending.len()))
 }
 
 /// Looks up a group. Fails if the stream or the group does not exist.

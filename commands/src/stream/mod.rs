@@ -33,7 +33,7 @@ use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK};
 use crate::args::parse_i64;
 use crate::collection::CollectionCommand;
 use crate::key_view::KeyView;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 use id::{Id, RequestedId};
@@ -83,7 +83,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 
 /// `XADD key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value …`: returns the ID of
 /// the new entry.
-fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let (mut trim, mut may_create, mut unparsed_args) = (trim::Options::default(), true, args);
     let requested_id = loop {
         match unparsed_args {
@@ -112,7 +112,7 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
         return Err(CollectionError::text("ERR The ID specified in XADD must be greater than 0-0"));
     }
     if !stream_exists(key)? && !may_create {
-        return Ok(CollectionReply::Nil);
+        return Ok(CommandReply::Nil);
     }
     // Read the stream's header before the first write. Reading it requires iterating over the key's elements,
     // and once `key` has uncommitted changes, iterating requires an expensive copy of those elements.
@@ -144,27 +144,27 @@ fn xadd(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
     if let Some(trim) = trim {
         trim.run(key, entries_added.wrapping_add(1));
     }
-    Ok(CollectionReply::Bytes(id.text()))
+    Ok(CommandReply::Bytes(id.text()))
 }
 
 const XADD_ARITY_ERROR: CollectionError =
     CollectionError::text("ERR wrong number of arguments for 'xadd' command");
 
 /// `XLEN key`.
-fn xlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     // This call only checks the key's type.
     stream_exists(key)?;
-    Ok(CollectionReply::count(key.len(ElementKind::StreamEntry)))
+    Ok(CommandReply::count(key.len(ElementKind::StreamEntry)))
 }
 
 /// `XRANGE key start end [COUNT count]`.
-fn xrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [start, end, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     range(key, (start, end), options, false)
 }
 
 /// `XREVRANGE key end start [COUNT count]`.
-fn xrevrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xrevrange(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [end, start, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     range(key, (start, end), options, true)
 }
@@ -175,7 +175,7 @@ fn range(
     (start, end): (&[u8], &[u8]),
     options: &[&[u8]],
     is_reversed: bool,
-) -> Result<CollectionReply, CollectionError> {
+) -> Result<CommandReply, CollectionError> {
     let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
     let mut limit = None;
     for option in options.chunks(2) {
@@ -187,26 +187,26 @@ fn range(
         }
     }
     if !stream_exists(key)? {
-        return Ok(CollectionReply::Array(Vec::new()));
+        return Ok(CommandReply::Array(Vec::new()));
     }
     if limit == Some(0) {
-        return Ok(CollectionReply::NilArray);
+        return Ok(CommandReply::NilArray);
     }
     let (first_index, end_index) = (entry::count_before(key, start), entry::count_through(key, end));
     let count = end_index.saturating_sub(first_index).min(limit.unwrap_or(usize::MAX));
     let start_index = if is_reversed { end_index - count } else { first_index };
-    let mut entries: Vec<CollectionReply> =
+    let mut entries: Vec<CommandReply> =
         key.iter(ElementKind::StreamEntry, start_index).take(count).map(entry::to_reply).collect();
     if is_reversed {
         entries.reverse();
     }
-    Ok(CollectionReply::Array(entries))
+    Ok(CommandReply::Array(entries))
 }
 
 /// `XDEL key id …`: returns the number of entries deleted.
-fn xdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     if !stream_exists(key)? {
-        return Ok(CollectionReply::Integer(0));
+        return Ok(CommandReply::Integer(0));
     }
     let ids: Vec<Id> = args.iter().map(|arg| Id::parse(arg, 0)).collect::<Result<_, _>>()?;
     let deleted_ids: Vec<Id> =
@@ -218,26 +218,24 @@ fn xdel(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collection
     {
         StreamHeader::update(key, key.primary_rank(), |header| header.max_deleted_id = *greatest_id);
     }
-    Ok(CollectionReply::count(deleted_ids.len()))
+    Ok(CommandReply::count(deleted_ids.len()))
 }
 
 /// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`: returns the number of entries removed.
-fn xtrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xtrim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let (mut options, mut unparsed_args) = (trim::Options::default(), args);
     while !unparsed_args.is_empty() {
         unparsed_args = options.parse_option(unparsed_args)?.ok_or(CollectionError::SYNTAX)?;
     }
     let trim = options.finish(true)?;
     if !stream_exists(key)? {
-        return Ok(CollectionReply::Integer(0));
+        return Ok(CommandReply::Integer(0));
     }
-    Ok(CollectionReply::count(
-        trim.map_or(0, |trim| trim.run(key, StreamHeader::aggregate(key).entries_added)),
-    ))
+    Ok(CommandReply::count(trim.map_or(0, |trim| trim.run(key, StreamHeader::aggregate(key).entries_added))))
 }
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.
-fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [id, options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let (id, mut entries_added, mut max_deleted_id) = (Id::parse(id, 0)?, None, Id::ZERO);
     for option in options.chunks(2) {
@@ -298,7 +296,7 @@ fn xsetid(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
             }),
         };
     });
-    Ok(CollectionReply::Ok)
+    Ok(CommandReply::Ok)
 }
 
 const NO_SUCH_KEY: CollectionError = CollectionError::text("ERR no such key");
@@ -312,7 +310,7 @@ fn display_name(name: &[u8]) -> String {
 /// `XREADGROUP` has created a consumer, which causes a keyspace event.
 pub(crate) const CONSUMER_COUNT: CollectionCommand =
     CollectionCommand::internal("gyre.consumers", |key, _| {
-        Ok(CollectionReply::count(state::consumer_count(key)))
+        Ok(CommandReply::count(state::consumer_count(key)))
     });
 
 /// The number of stream entries among `elements`, which also include the stream's metadata.

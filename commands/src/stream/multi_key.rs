@@ -15,7 +15,7 @@ use crate::error::{CommandError, CommandResult, text_error};
 use crate::footprint::Footprint;
 use crate::gather::gather;
 use crate::keyspace::DynKeyspace;
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::first_half_after;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 use crate::value::write;
@@ -40,26 +40,27 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 ];
 
 /// Runs `XREAD` on one of its streams.
-pub(crate) const READ: CollectionCommand = CollectionCommand::internal("xread", read::xread);
+pub(crate) const XREAD_ONE_STREAM: CollectionCommand = CollectionCommand::internal("xread", read::xread);
 /// Runs `XREADGROUP` on one of its streams.
-pub(crate) const DELIVER: CollectionCommand = CollectionCommand::internal("xreadgroup", read::xreadgroup);
+pub(crate) const XREADGROUP_ONE_STREAM: CollectionCommand =
+    CollectionCommand::internal("xreadgroup", read::xreadgroup);
 /// Validates the ID argument for one stream of `XREAD`, and replies with the explicit ID that it stands for.
 pub(crate) const RESOLVE_START: CollectionCommand =
     CollectionCommand::internal("gyre.xstart", |key, args| {
         let &[start] = args else { return Err(CollectionError::SYNTAX) };
-        Ok(CollectionReply::Bytes(ReadStart::parse(key, start)?.text()))
+        Ok(CommandReply::Bytes(ReadStart::parse(key, start)?.text()))
     });
 /// Validates one stream of `XREADGROUP` with [`check_group_read`], without delivering any entries.
 pub(crate) const CHECK_GROUP: CollectionCommand = CollectionCommand::internal("gyre.xcheck", |key, args| {
     let &[name, group, start] = args else { return Err(CollectionError::SYNTAX) };
-    check_group_read(key, name, group, start).map(|()| CollectionReply::Ok)
+    check_group_read(key, name, group, start).map(|()| CommandReply::Ok)
 });
 /// Replies with the timestamp in the version of a stream's last entry, or with 0 if the key has no entries. A
 /// blocked client waits for this timestamp to change.
 pub const NEWEST_ENTRY: CollectionCommand = CollectionCommand::internal("gyre.xnewest", |key, _| {
     let index = key.len(ElementKind::StreamEntry).checked_sub(1);
     let entry = index.and_then(|index| key.iter(ElementKind::StreamEntry, index).next());
-    Ok(CollectionReply::Integer(entry.map_or(0, |entry| entry.version.hlc.0.cast_signed())))
+    Ok(CommandReply::Integer(entry.map_or(0, |entry| entry.version.hlc.0.cast_signed())))
 });
 
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key … id …`.
@@ -109,7 +110,7 @@ async fn read_once(
     let count = request.count.to_string().into_bytes();
     let (streams, footprint) = (request.streams.iter().zip(starts), Footprint::default());
     let entries_by_key = gather(streams, async |((key, _), start)| {
-        let entries = cx.query(READ, key, &[start, &count]).await?;
+        let entries = cx.query(XREAD_ONE_STREAM, key, &[start, &count]).await?;
         footprint.add_value(cx, entries.memory_bytes())?;
         Ok((*key, entries))
     });
@@ -141,7 +142,7 @@ async fn deliver_once(
     let mut has_delivered = false;
     for (key, start) in &request.streams {
         let args = [key, group, consumer, &count, ack_mode, start];
-        let entries = match write(cx, key, DELIVER.name.as_bytes(), &args).await {
+        let entries = match write(cx, key, XREADGROUP_ONE_STREAM.name.as_bytes(), &args).await {
             // Entries of earlier streams are already marked as delivered. Return them instead of the error,
             // or the client would not receive them.
             Err(_) if has_delivered && !cx.is_in_transaction() => break,

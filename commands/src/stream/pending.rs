@@ -13,7 +13,7 @@ use super::state::{Consumer, Group, stream_exists};
 use crate::args::{is_keyword, parse_i64};
 use crate::key_view::KeyView;
 use crate::limits::{check_pending_name_bytes, check_repetitions, check_stream_name, pending_entries_max};
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{self, CommandSpec, Handler};
 
@@ -47,12 +47,12 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 const CANDIDATES_PER_ENTRY: usize = 10;
 
 /// `XACK key group id …`: returns how many of the given entries were pending.
-fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [group, ids @ ..] = args else { return Err(CollectionError::SYNTAX) };
     stream_exists(key)?;
-    let Some(group) = Group::find(key, group) else { return Ok(CollectionReply::Integer(0)) };
+    let Some(group) = Group::find(key, group) else { return Ok(CommandReply::Integer(0)) };
     let ids: Vec<Id> = ids.iter().map(|id| Id::parse(id, 0)).collect::<Result<_, _>>()?;
-    Ok(CollectionReply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
+    Ok(CommandReply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
 }
 
 /// Looks up the consumer group named `group`. `key_name` is used only in the error message.
@@ -71,7 +71,7 @@ fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, Collectio
 }
 
 /// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. `args` begins with the key's name.
-fn xpending(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xpending(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let (key_name, group, range) = match args {
         [key_name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (key_name, group, range),
         _ => return Err(CollectionError::SYNTAX),
@@ -96,45 +96,45 @@ fn xpending(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collec
     };
     let pending_in_range = group.all_pending(key, start).take_while(|pending| pending.id <= end);
     let entries = pending_in_range.filter(matches_filter).take(count).map(|pending| {
-        CollectionReply::Array(vec![
-            CollectionReply::Bytes(pending.id.text()),
-            CollectionReply::bytes(&pending.consumer),
+        CommandReply::Array(vec![
+            CommandReply::Bytes(pending.id.text()),
+            CommandReply::bytes(&pending.consumer),
             integer_reply(pending.idle_ms(key)),
             integer_reply(pending.delivery_count),
         ])
     });
-    Ok(CollectionReply::Array(entries.collect()))
+    Ok(CommandReply::Array(entries.collect()))
 }
 
 /// The summary form of `XPENDING`: the number of pending entries, their lowest and highest ID, and the number
 /// of pending entries of each consumer.
-fn summary(key: &KeyView, group: &Group) -> CollectionReply {
+fn summary(key: &KeyView, group: &Group) -> CommandReply {
     let (mut count, mut id_range, mut by_consumer) = (0, None, BTreeMap::<Vec<u8>, usize>::new());
     for pending in group.all_pending(key, Id::ZERO) {
         count += 1;
         id_range = Some((id_range.map_or(pending.id, |(first, _)| first), pending.id));
         *by_consumer.entry(pending.consumer).or_default() += 1;
     }
-    let id = |id: Option<Id>| id.map_or(CollectionReply::Nil, |id| CollectionReply::Bytes(id.text()));
+    let id = |id: Option<Id>| id.map_or(CommandReply::Nil, |id| CommandReply::Bytes(id.text()));
     let by_consumer = by_consumer.into_iter().map(|(consumer, consumer_count)| {
-        CollectionReply::Array(vec![
-            CollectionReply::Bytes(consumer),
-            CollectionReply::Bytes(consumer_count.to_string().into_bytes()),
+        CommandReply::Array(vec![
+            CommandReply::Bytes(consumer),
+            CommandReply::Bytes(consumer_count.to_string().into_bytes()),
         ])
     });
-    let by_consumer: Vec<CollectionReply> = by_consumer.collect();
+    let by_consumer: Vec<CommandReply> = by_consumer.collect();
     let by_consumer =
-        if by_consumer.is_empty() { CollectionReply::NilArray } else { CollectionReply::Array(by_consumer) };
-    CollectionReply::Array(vec![
-        CollectionReply::count(count),
+        if by_consumer.is_empty() { CommandReply::NilArray } else { CommandReply::Array(by_consumer) };
+    CommandReply::Array(vec![
+        CommandReply::count(count),
         id(id_range.map(|id_range| id_range.0)),
         id(id_range.map(|id_range| id_range.1)),
         by_consumer,
     ])
 }
 
-pub(super) fn integer_reply(number: u64) -> CollectionReply {
-    CollectionReply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
+pub(super) fn integer_reply(number: u64) -> CommandReply {
+    CommandReply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
 /// Looks up or creates the consumer `name`, and sets its `seen-time` (the time of its last request) to now.
@@ -240,7 +240,7 @@ impl ClaimOptions {
         key: &mut KeyView,
         mut pending: PendingEntry,
         consumer: &mut Consumer,
-    ) -> Option<CollectionReply> {
+    ) -> Option<CommandReply> {
         if pending.idle_ms(key) < self.min_idle_ms {
             return None;
         }
@@ -248,12 +248,7 @@ impl ClaimOptions {
     }
 
     /// Transfers `pending` to `consumer`, and returns the reply for that entry.
-    fn assign(
-        &self,
-        key: &mut KeyView,
-        pending: &mut PendingEntry,
-        consumer: &mut Consumer,
-    ) -> CollectionReply {
+    fn assign(&self, key: &mut KeyView, pending: &mut PendingEntry, consumer: &mut Consumer) -> CommandReply {
         let next_delivery_count = pending.delivery_count.saturating_add(u64::from(!self.is_just_id));
         (pending.delivered_ms, pending.delivery_count) =
             (self.delivered_ms, self.retry_count.unwrap_or(next_delivery_count));
@@ -262,14 +257,14 @@ impl ClaimOptions {
         consumer.active_ms = Some(key.now().0);
         match key.get_by_id(element_id(pending.id)).filter(|_| !self.is_just_id) {
             Some(entry) => to_reply(entry),
-            None => CollectionReply::Bytes(pending.id.text()),
+            None => CommandReply::Bytes(pending.id.text()),
         }
     }
 }
 
 /// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID]
 /// [LASTID id]`. `args` begins with the key's name.
-fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [key_name, group, consumer, min_idle, remaining_args @ ..] = args else {
         return Err(CollectionError::SYNTAX);
     };
@@ -282,7 +277,7 @@ fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
     check_pending_name_bytes(ids.iter().map(|_| *consumer))?;
     if !claim_options.is_just_id {
         let reply_bytes = |entry: &Element| {
-            entry.value().len() + fields_and_values(entry).count() * size_of::<CollectionReply>()
+            entry.value().len() + fields_and_values(entry).count() * size_of::<CommandReply>()
         };
         check_repetitions(ids.iter().filter_map(|id| key.get_by_id(element_id(*id))), reply_bytes)?;
     }
@@ -311,13 +306,13 @@ fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Collecti
         }
     }
     group.write_consumer(key, &consumer);
-    Ok(CollectionReply::Array(claimed_entries))
+    Ok(CommandReply::Array(claimed_entries))
 }
 
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`: returns the next cursor, the
 /// claimed entries, and the IDs of pending entries that have been deleted from the stream. `args` begins with
 /// the key's name.
-fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     const INVALID_COUNT: CollectionError = CollectionError::text("ERR COUNT must be > 0");
     let [key_name, group, consumer, min_idle, start, options @ ..] = args else {
         return Err(CollectionError::SYNTAX);
@@ -355,16 +350,16 @@ fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, Coll
         attempts_left -= 1;
         if key.get_by_id(element_id(pending.id)).is_none() {
             group.acknowledge(key, pending.id);
-            deleted_ids.push(CollectionReply::Bytes(pending.id.text()));
+            deleted_ids.push(CommandReply::Bytes(pending.id.text()));
         } else {
             claimed_entries.extend(claim_options.assign_if_idle(key, pending, &mut consumer));
         }
     }
     group.write_consumer(key, &consumer);
     let next = remaining_candidates.peek().map_or(Id::ZERO, |next| next.id);
-    Ok(CollectionReply::Array(vec![
-        CollectionReply::Bytes(next.text()),
-        CollectionReply::Array(claimed_entries),
-        CollectionReply::Array(deleted_ids),
+    Ok(CommandReply::Array(vec![
+        CommandReply::Bytes(next.text()),
+        CommandReply::Array(claimed_entries),
+        CommandReply::Array(deleted_ids),
     ]))
 }

@@ -13,7 +13,7 @@ use super::{display_name, entry, gaps};
 use crate::args::{is_keyword, parse_i64};
 use crate::key_view::KeyView;
 use crate::limits::{check_stream_name, pending_entries_max};
-use crate::reply::{CollectionError, CollectionReply};
+use crate::reply::{CollectionError, CommandReply};
 
 /// A read that returns no entries updates the consumer's `seen-time` (the time of its last request) only if
 /// the stored time is at least this old. A consumer that polls an idle stream therefore rarely causes a
@@ -121,7 +121,7 @@ impl ReadStart {
 }
 
 /// `XREAD` on one stream, with the arguments `start count`. Returns nil if there are no entries.
-pub(super) fn xread(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn xread(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[start, count] = args else { return Err(CollectionError::SYNTAX) };
     let (ReadStart(start), count) = (ReadStart::parse(key, start)?, parse_count(count)?);
     let entries = key.iter(ElementKind::StreamEntry, count_through(key, start)).take(count);
@@ -168,7 +168,7 @@ fn find_group(
 /// `XREADGROUP` on one stream, with the arguments `key group consumer count noack|ack start`. The fifth
 /// argument is `noack` if the client gave the `NOACK` option, and `ack` otherwise. Returns nil if `start` is
 /// `>` and there are no new entries.
-pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[key_name, group, consumer, count, ack_mode, start] = args else {
         return Err(CollectionError::SYNTAX);
     };
@@ -181,7 +181,7 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<Collection
         active_ms: None,
     });
     let reply = match start {
-        Some(start) => CollectionReply::Array(redeliver_pending(key, &group, &consumer.name, start, count)),
+        Some(start) => CommandReply::Array(redeliver_pending(key, &group, &consumer.name, start, count)),
         None => {
             let delivered_entries =
                 deliver_new_entries(key, &mut group, count.min(pending_entries_max(&consumer.name)));
@@ -196,7 +196,7 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<Collection
         }
     };
     if existing_consumer.is_none()
-        || reply != CollectionReply::Nil
+        || reply != CommandReply::Nil
         || now.saturating_sub(consumer.seen_ms) >= SEEN_TIME_UPDATE_INTERVAL_MS
     {
         consumer.seen_ms = now;
@@ -212,7 +212,7 @@ pub(super) fn xreadgroup(key: &mut KeyView, args: &[&[u8]]) -> Result<Collection
 /// preference list is the entry's *rank*, and the group has one *cursor* for each rank. An entry is new if
 /// its ID is above the cursor of its rank (see [`Group::cursors`]), or if it reached this node only after the
 /// cursor had passed its ID (see [`gaps`]).
-fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
+fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Vec<(Id, CommandReply)> {
     let cursors = group.cursors(key);
     let cursor_of = |rank: u8| {
         cursors
@@ -231,7 +231,7 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
         .filter_map(|id| key.get_by_id(entry::element_id(*id)))
         .filter(|entry| !is_after_cursor(entry))
         .take(count);
-    let mut delivered_entries: Vec<(Id, CollectionReply)> =
+    let mut delivered_entries: Vec<(Id, CommandReply)> =
         undelivered_late_entries.map(|entry| (id_of(entry), to_reply(entry))).collect();
     let (late_count, count) = (delivered_entries.len(), count - delivered_entries.len());
     // Then deliver the entries after the cursors.
@@ -267,7 +267,7 @@ fn redeliver_pending(
     consumer: &[u8],
     start: Id,
     count: usize,
-) -> Vec<CollectionReply> {
+) -> Vec<CommandReply> {
     let Some(start) = start.next() else { return Vec::new() };
     let consumer_pending = group.all_pending(key, start).filter(|pending| pending.consumer == consumer);
     let consumer_pending: Vec<PendingEntry> = consumer_pending.take(count).collect();
@@ -278,16 +278,16 @@ fn redeliver_pending(
             (pending.delivered_ms, pending.delivery_count) = (now, pending.delivery_count.saturating_add(1));
             pending.write(key);
         }
-        CollectionReply::Array(vec![
-            CollectionReply::Bytes(pending.id.text()),
-            entry.unwrap_or(CollectionReply::NilArray),
+        CommandReply::Array(vec![
+            CommandReply::Bytes(pending.id.text()),
+            entry.unwrap_or(CommandReply::NilArray),
         ])
     });
     entries.collect()
 }
 
-fn array_or_nil(entries: Vec<CollectionReply>) -> CollectionReply {
-    if entries.is_empty() { CollectionReply::Nil } else { CollectionReply::Array(entries) }
+fn array_or_nil(entries: Vec<CommandReply>) -> CommandReply {
+    if entries.is_empty() { CommandReply::Nil } else { CommandReply::Array(entries) }
 }
 
 /// Parses the maximum number of entries to return. Zero or a negative number means no limit.

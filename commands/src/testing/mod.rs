@@ -2,7 +2,7 @@
 
 mod keys;
 
-use crate::{CollectionError, CollectionReply, KeyView, table};
+use crate::{CollectionError, CommandReply, KeyView, table};
 
 pub(crate) use keys::Keyspace;
 
@@ -30,7 +30,7 @@ pub(crate) fn empty_key_view(random_seed: u32) -> KeyView {
 }
 
 /// Runs the command in `line`, written as `name argument …`, on `key`. The line omits the key's name.
-pub(crate) fn run(key: &mut KeyView, line: &str) -> Result<CollectionReply, CollectionError> {
+pub(crate) fn run(key: &mut KeyView, line: &str) -> Result<CommandReply, CollectionError> {
     let args = split_args(line);
     (table::find_collection_command(args[0]).unwrap().run)(key, &args[1..])
 }
@@ -42,8 +42,8 @@ pub(crate) fn split_args(line: &str) -> Vec<&[u8]> {
 
 /// Formats a reply as text. The items of sets and maps are sorted, so that the text does not depend on their
 /// order.
-pub(crate) fn format_reply(result: Result<CollectionReply, CollectionError>) -> String {
-    let item_texts = |items: Vec<CollectionReply>| {
+pub(crate) fn format_reply(result: Result<CommandReply, CollectionError>) -> String {
+    let item_texts = |items: Vec<CommandReply>| {
         items.into_iter().map(|item| format_reply(Ok(item))).collect::<Vec<String>>()
     };
     let pair_texts = |items| item_texts(items).chunks(2).map(|pair| pair.join(": ")).collect::<Vec<String>>();
@@ -53,20 +53,18 @@ pub(crate) fn format_reply(result: Result<CollectionReply, CollectionError>) -> 
     };
     match result {
         Err(error) => error.message().to_owned(),
-        Ok(CollectionReply::Nil) => "nil".to_owned(),
-        Ok(CollectionReply::NilArray) => "nil array".to_owned(),
-        Ok(CollectionReply::Ok) => "OK".to_owned(),
-        Ok(CollectionReply::Integer(number)) => number.to_string(),
-        Ok(CollectionReply::Double(number)) => number.to_string(),
-        Ok(CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes)) if bytes.is_empty() => {
-            "''".to_owned()
-        }
-        Ok(CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes)) => {
+        Ok(CommandReply::Nil) => "nil".to_owned(),
+        Ok(CommandReply::NilArray) => "nil array".to_owned(),
+        Ok(CommandReply::Ok) => "OK".to_owned(),
+        Ok(CommandReply::Integer(number)) => number.to_string(),
+        Ok(CommandReply::Double(number)) => number.to_string(),
+        Ok(CommandReply::Bytes(bytes) | CommandReply::Decimal(bytes)) if bytes.is_empty() => "''".to_owned(),
+        Ok(CommandReply::Bytes(bytes) | CommandReply::Decimal(bytes)) => {
             String::from_utf8_lossy(&bytes).into_owned()
         }
-        Ok(CollectionReply::Array(items)) => format!("[{}]", item_texts(items).join(" ")),
-        Ok(CollectionReply::Set(items)) => format!("{{{}}}", sorted(item_texts(items)).join(" ")),
-        Ok(CollectionReply::Map(items)) => format!("{{{}}}", sorted(pair_texts(items)).join(", ")),
-        Ok(CollectionReply::Pairs(items)) => format!("[{}]", pair_texts(items).join(", ")),
+        Ok(CommandReply::Array(items)) => format!("[{}]", item_texts(items).join(" ")),
+        Ok(CommandReply::Set(items)) => format!("{{{}}}", sorted(item_texts(items)).join(" ")),
+        Ok(CommandReply::Map(items)) => format!("{{{}}}", sorted(pair_texts(items)).join(", ")),
+        Ok(CommandReply::Pairs(items)) => format!("[{}]", pair_texts(items).join(", ")),
     }
 }

@@ -90,7 +90,7 @@ async fn store_library(cx: &CommandContext, code: &[u8], may_replace: bool) -> R
 pub async fn delete(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let deleted_count = value::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hdel", &[args.get(2)]).await?;
     match deleted_count {
-        gyre_commands::CollectionReply::Integer(1) => Ok(Reply::Ok),
+        gyre_commands::CommandReply::Integer(1) => Ok(Reply::Ok),
         _ => Err(CommandError::text("ERR Library not found")),
     }
 }

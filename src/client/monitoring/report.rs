@@ -88,7 +88,7 @@ impl NodeReport {
             data_bytes: store_stats.engine.table_bytes + store_stats.engine.memtable_bytes,
             disk_free_bytes: store_stats.disk.free_bytes,
             hints: node.store.hint_stats().iter().map(|target| target.keys).sum(),
-            repair_age_seconds: repair::oldest_unverified_seconds(
+            repair_age_seconds: repair::oldest_unrepaired_seconds(
                 &node.control_status.load().repair,
                 now,
                 node.started_at,

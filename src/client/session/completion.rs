@@ -9,7 +9,7 @@ use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::{Invalidation, UNKNOWN_VERSION};
 use gyre_commands::rmw::{RmwError, RmwReply, key_view};
-use gyre_commands::{CollectionError, CollectionReply, CommandError, CommandSpec, Traits, execute};
+use gyre_commands::{CollectionError, CommandError, CommandReply, CommandSpec, Traits, execute};
 use gyre_protocol::{Reply, Resp, Writer};
 use gyre_storage::{KeyRef, Record};
 
@@ -179,7 +179,7 @@ impl Session {
     fn complete_on_collection(
         &mut self,
         sequence: u32,
-        result: &Result<CollectionReply, CollectionError>,
+        result: &Result<CommandReply, CollectionError>,
         tick: &Tick<'_>,
     ) {
         match result {

@@ -133,7 +133,7 @@ fn render_text(status: &Json) -> String {
     };
     let mut text = format!("Node     {}\n", get("node"));
     text += &format!("Repair   runs {interval}, and transfers up to {} records/s\n", get("rate"));
-    let (oldest, slot) = (get("oldest-unverified-seconds"), get("oldest-unverified-slot"));
+    let (oldest, slot) = (get("oldest-unrepaired-seconds"), get("oldest-unrepaired-slot"));
     text += &format!(
         "Slots    the least recently repaired is slot {slot} ({oldest} s ago); {} are marked for repair\n",
         get("marked-slots")
@@ -171,7 +171,7 @@ fn render_text(status: &Json) -> String {
     let rows = peers(status).iter().map(|peer| {
         let initiator =
             if peer.get("initiator").and_then(Json::as_bool) == Some(true) { "local" } else { "peer" };
-        let names = ["address", "state", "slots", "slots-done", "slots-total", "oldest-unverified-seconds"];
+        let names = ["address", "state", "slots", "slots-done", "slots-total", "oldest-unrepaired-seconds"];
         let [address, state, slots, done, total, oldest] = names.map(|name| field(peer, name));
         let [failures, last_error, id] = ["failures", "last-error", "id"].map(|name| field(peer, name));
         [address, state, initiator.to_string(), slots, done, total, oldest, failures, last_error, id]
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     fn status_with_peer_state(state: &str) -> Json {
-        json!({"node": "00ab00ab00ab", "interval-seconds": 600, "rate": 2000, "oldest-unverified-seconds": 61,
+        json!({"node": "00ab00ab00ab", "interval-seconds": 600, "rate": 2000, "oldest-unrepaired-seconds": 61,
             "peers": [{"id": "00cd", "address": "a:1", "state": state, "initiator": true, "slots": 16384,
                 "slots-done": 5, "slots-total": 10, "rows-pulled": 7, "failures": 0, "last-error": null}]})
     }

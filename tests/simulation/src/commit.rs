@@ -65,7 +65,7 @@ impl Node {
                 env.handoff.exempt_row(hint.key, hint.version);
             }
         }
-        process.distortion.record_committed(rows);
+        process.store_bug.record_committed(rows);
         env.commits += 1;
         self.notify_waiters(env, worker, waiters, result);
     }

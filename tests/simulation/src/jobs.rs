@@ -14,7 +14,7 @@ use gyre_storage::{
 };
 
 use crate::environment::Env;
-use crate::mutation::{Distortion, Mutation};
+use crate::mutation::{Mutation, StoreBug};
 use crate::node::{Node, Process, node_id};
 use crate::queue::Micros;
 
@@ -34,7 +34,7 @@ impl Node {
 
 impl Process {
     fn execute_job(&mut self, env: &mut Env, node: usize, wall: UnixMillis, job: StorageJob) -> JobResult {
-        let Process { store, distortion, .. } = self;
+        let Process { store, store_bug, .. } = self;
         match job {
             StorageJob::Sweep(sweep) => {
                 if env.mutation == Some(Mutation::SweepAssignsVersions) {
@@ -68,7 +68,7 @@ impl Process {
                 let replica =
                     InstrumentedStore { store, env: RefCell::new(env), stored_rows: RefCell::default() };
                 let result = work.run(&replica);
-                distortion.record_committed(replica.stored_rows.into_inner());
+                store_bug.record_committed(replica.stored_rows.into_inner());
                 JobResult::RepairStepDone(work_id, result)
             }
             StorageJob::RaiseWatermarks(new_watermarks) => {
@@ -85,7 +85,7 @@ impl Process {
                 for (&(slot, _), step) in slots.iter().zip(steps.iter().flatten()) {
                     env.keys_purged += step.keys_purged as u64;
                     if step.keys_purged > 0 {
-                        distortion.restore_older_rows(store, slot);
+                        store_bug.restore_older_rows(store, slot);
                     }
                 }
                 JobResult::Purged(steps)
@@ -131,11 +131,11 @@ fn purge_by_age(store: &Store, env: &mut Env, wall: UnixMillis) {
     }
 }
 
-impl Distortion {
+impl StoreBug {
     /// Planted bug: restores the older rows of the keys just purged from `slot`, as if tombstone GC had
     /// removed only their tombstones.
     fn restore_older_rows(&mut self, store: &Store, slot: Slot) {
-        let Distortion::OldValuesKept(old_values) = self else { return };
+        let StoreBug::OldValuesKept(old_values) = self else { return };
         for (name, record) in old_values.iter() {
             let key = KeyRef::new(0, name);
             if key.slot() == slot && store.read(key).is_ok_and(|record| record.base().hlc == Hlc::ZERO) {

@@ -73,11 +73,11 @@ pub enum Mutation {
     /// A replica accepts the row of a read-modify-write without the compare-and-set check.
     CasConflictIgnored,
     /// The primary of a read-modify-write stores its row before any other replica has accepted it.
-    PrimaryFirst,
+    StoredBeforeAccepted,
     /// A replica does not record that a read-modify-write (RMW) of a key has begun. If a blind write with an
     /// older version arrives after the RMW has read the key, the replica reports no conflict, so the write is
     /// not resent with a new version. The RMW's result, computed from the old value, then overwrites it.
-    RmwUnmarked,
+    RmwNotRegistered,
     /// After a primary failover, replicas still accept the former primary's write.
     OldPrimaryAccepted,
     /// After a primary failover, the new primary executes the read-modify-write even if it was already
@@ -96,7 +96,7 @@ pub enum Mutation {
     /// The participants of a transaction (the replicas of its keys) prepare it without validating its reads.
     ValidationSkipped,
     /// The coordinator of a transaction applies it before any participant has prepared.
-    CoordinatorFirst,
+    AppliedBeforePrepared,
     /// A replica that holds an intent for a key serves reads of it without waiting for the transaction's
     /// outcome.
     ReadsDoNotWait,
@@ -110,10 +110,10 @@ pub enum Mutation {
     /// When the coordinator of a transaction fails, the transaction's keys stay blocked for five seconds.
     RecoveryDelayed,
     /// Replicas store an increment without the compare-and-set check.
-    IncrementUnchecked,
+    IncrementWithoutCas,
     /// When participants validate a transaction, they do not notice that a counter was incremented after the
     /// transaction read it.
-    IncrementOverlooked,
+    ValidationIgnoresIncrements,
     /// `WAIT` counts a replica that was sent the row of a read-modify-write, but has not acknowledged it.
     WaitOvercounts,
     /// `WAIT` counts a participant that has not applied a transaction yet.
@@ -149,8 +149,8 @@ impl Mutation {
         Mutation::ExpiredMemberKeepsData,
         Mutation::SupersededIgnored,
         Mutation::CasConflictIgnored,
-        Mutation::PrimaryFirst,
-        Mutation::RmwUnmarked,
+        Mutation::StoredBeforeAccepted,
+        Mutation::RmwNotRegistered,
         Mutation::OldPrimaryAccepted,
         Mutation::FailoverRunsTwice,
         Mutation::KeysUnlocked,
@@ -158,14 +158,14 @@ impl Mutation {
         Mutation::RepairSkipsInvalidation,
         Mutation::AcceptanceAssumed,
         Mutation::ValidationSkipped,
-        Mutation::CoordinatorFirst,
+        Mutation::AppliedBeforePrepared,
         Mutation::ReadsDoNotWait,
         Mutation::IntentLostInCrash,
         Mutation::IntentDropped,
         Mutation::RejectionIgnored,
         Mutation::RecoveryDelayed,
-        Mutation::IncrementUnchecked,
-        Mutation::IncrementOverlooked,
+        Mutation::IncrementWithoutCas,
+        Mutation::ValidationIgnoresIncrements,
         Mutation::WaitOvercounts,
         Mutation::WaitCountsIntents,
         Mutation::TimeoutReportedAsAbort,
@@ -198,8 +198,8 @@ impl Mutation {
             Mutation::ExpiredMemberKeepsData => "expired-member-keeps-data",
             Mutation::SupersededIgnored => "superseded-ignored",
             Mutation::CasConflictIgnored => "cas-conflict-ignored",
-            Mutation::PrimaryFirst => "primary-first",
-            Mutation::RmwUnmarked => "rmw-unmarked",
+            Mutation::StoredBeforeAccepted => "stored-before-accepted",
+            Mutation::RmwNotRegistered => "rmw-not-registered",
             Mutation::OldPrimaryAccepted => "old-primary-accepted",
             Mutation::FailoverRunsTwice => "failover-runs-twice",
             Mutation::KeysUnlocked => "keys-unlocked",
@@ -207,14 +207,14 @@ impl Mutation {
             Mutation::RepairSkipsInvalidation => "repair-skips-invalidation",
             Mutation::AcceptanceAssumed => "acceptance-assumed",
             Mutation::ValidationSkipped => "validation-skipped",
-            Mutation::CoordinatorFirst => "coordinator-first",
+            Mutation::AppliedBeforePrepared => "applied-before-prepared",
             Mutation::ReadsDoNotWait => "reads-do-not-wait",
             Mutation::IntentLostInCrash => "intent-lost-in-crash",
             Mutation::IntentDropped => "intent-dropped",
             Mutation::RejectionIgnored => "rejection-ignored",
             Mutation::RecoveryDelayed => "recovery-delayed",
-            Mutation::IncrementUnchecked => "increment-unchecked",
-            Mutation::IncrementOverlooked => "increment-overlooked",
+            Mutation::IncrementWithoutCas => "increment-without-cas",
+            Mutation::ValidationIgnoresIncrements => "validation-ignores-increments",
             Mutation::WaitOvercounts => "wait-overcounts",
             Mutation::WaitCountsIntents => "wait-counts-intents",
             Mutation::TimeoutReportedAsAbort => "timeout-reported-as-abort",
@@ -265,9 +265,9 @@ impl FromStr for Mutation {
     }
 }
 
-/// How a planted bug distorts the behavior of a node's store. Each map is indexed by key name.
-pub(crate) enum Distortion {
-    /// No distortion.
+/// The state of a bug that is planted in a node's store. Each map is indexed by key name.
+pub(crate) enum StoreBug {
+    /// The store works correctly.
     None,
     /// A read returns the row that arrived last for its key, whatever that row's version.
     LastArrivalWins(BTreeMap<Vec<u8>, Record>),
@@ -278,26 +278,26 @@ pub(crate) enum Distortion {
     OldValuesKept(BTreeMap<Vec<u8>, Record>),
 }
 
-impl Distortion {
-    pub(crate) fn new(mutation: Option<Mutation>) -> Distortion {
+impl StoreBug {
+    pub(crate) fn new(mutation: Option<Mutation>) -> StoreBug {
         match mutation {
-            Some(Mutation::LastArrivalWins) => Distortion::LastArrivalWins(BTreeMap::new()),
-            Some(Mutation::StaleCache) => Distortion::StaleSnapshots(BTreeMap::new()),
-            Some(Mutation::TombstonePurgedAlone) => Distortion::OldValuesKept(BTreeMap::new()),
-            _ => Distortion::None,
+            Some(Mutation::LastArrivalWins) => StoreBug::LastArrivalWins(BTreeMap::new()),
+            Some(Mutation::StaleCache) => StoreBug::StaleSnapshots(BTreeMap::new()),
+            Some(Mutation::TombstonePurgedAlone) => StoreBug::OldValuesKept(BTreeMap::new()),
+            _ => StoreBug::None,
         }
     }
 
-    /// Whether a copy of each committed row must be passed to [`Distortion::record_committed`].
+    /// Whether a copy of each committed row must be passed to [`StoreBug::record_committed`].
     pub(crate) fn needs_committed_rows(&self) -> bool {
-        matches!(self, Distortion::LastArrivalWins(_) | Distortion::OldValuesKept(_))
+        matches!(self, StoreBug::LastArrivalWins(_) | StoreBug::OldValuesKept(_))
     }
 
     /// Records committed rows.
     pub(crate) fn record_committed(&mut self, rows: Vec<(Vec<u8>, Record)>) {
         match self {
-            Distortion::LastArrivalWins(last_arrivals) => last_arrivals.extend(rows),
-            Distortion::OldValuesKept(old_values) => {
+            StoreBug::LastArrivalWins(last_arrivals) => last_arrivals.extend(rows),
+            StoreBug::OldValuesKept(old_values) => {
                 let is_value = |record: &Record| {
                     record
                         .register()
@@ -312,11 +312,9 @@ impl Distortion {
     /// The result of a read of `key` when the store holds `record`.
     pub(crate) fn read(&mut self, key: KeyRef<'_>, record: Record) -> Record {
         match self {
-            Distortion::None | Distortion::OldValuesKept(_) => record,
-            Distortion::LastArrivalWins(last_arrivals) => {
-                last_arrivals.get(key.key).cloned().unwrap_or(record)
-            }
-            Distortion::StaleSnapshots(snapshots) => {
+            StoreBug::None | StoreBug::OldValuesKept(_) => record,
+            StoreBug::LastArrivalWins(last_arrivals) => last_arrivals.get(key.key).cloned().unwrap_or(record),
+            StoreBug::StaleSnapshots(snapshots) => {
                 snapshots.entry(key.key.to_vec()).or_insert(record).clone()
             }
         }
@@ -357,7 +355,7 @@ impl Mutation {
         matches!(
             self,
             Mutation::ValidationSkipped
-                | Mutation::CoordinatorFirst
+                | Mutation::AppliedBeforePrepared
                 | Mutation::WaitCountsIntents
                 | Mutation::TimeoutReportedAsAbort
                 | Mutation::ReadsDoNotWait
@@ -365,8 +363,8 @@ impl Mutation {
                 | Mutation::IntentDropped
                 | Mutation::RejectionIgnored
                 | Mutation::RecoveryDelayed
-                | Mutation::IncrementUnchecked
-                | Mutation::IncrementOverlooked
+                | Mutation::IncrementWithoutCas
+                | Mutation::ValidationIgnoresIncrements
         )
     }
 

@@ -31,7 +31,7 @@ use crate::environment::Env;
 use crate::event::{Event, NodeEvent, WorkerEvent};
 use crate::fault::FaultEvent;
 use crate::membership;
-use crate::mutation::{Distortion, Mutation};
+use crate::mutation::{Mutation, StoreBug};
 use crate::network::{LinkIndex, Network, Packet, WORKERS, WorkerAddress};
 use crate::queue::{MS, Micros, SECOND};
 use crate::shell::SimShell;
@@ -87,7 +87,7 @@ pub(crate) struct Process {
     /// [`Mutation::RepairSkipsInvalidation`].
     pub(crate) repaired_key_hashes: BTreeSet<u64>,
     /// How the enabled planted bug (a deliberate defect that tests the checkers) distorts the store.
-    pub(crate) distortion: Distortion,
+    pub(crate) store_bug: StoreBug,
     pub(crate) control: SimControlPlane,
     /// The process's copy of the topology.
     pub(crate) topology: Topology,
@@ -246,7 +246,7 @@ impl Node {
             transactions,
             tracked_keys: TrackingTable::default(),
             repaired_key_hashes: BTreeSet::new(),
-            distortion: Distortion::new(env.mutation),
+            store_bug: StoreBug::new(env.mutation),
             control,
             topology,
             rings,
@@ -330,7 +330,7 @@ impl Node {
     ) -> Option<R> {
         let now = self.now(env.queue.now());
         let address = WorkerAddress { node: self.index, worker };
-        let Process { store, hlc, locks, distortion, workers, .. } = self.process.as_mut()?;
+        let Process { store, hlc, locks, store_bug, workers, .. } = self.process.as_mut()?;
         let Worker { core, pending, wakeup_at } = &mut workers[worker];
         let core = &mut *core.borrow_mut();
         let (generation, disk_slowdown) = (self.generation, self.disk_slowdown);
@@ -342,7 +342,7 @@ impl Node {
             store,
             hlc,
             locks,
-            distortion,
+            store_bug,
             pending,
             disk_slowdown,
             last_version: None,
@@ -440,11 +440,11 @@ impl Node {
             Message::Prepare { request, bytes }
                 if matches!(
                     env.mutation,
-                    Some(Mutation::ValidationSkipped | Mutation::IncrementOverlooked)
+                    Some(Mutation::ValidationSkipped | Mutation::ValidationIgnoresIncrements)
                 ) =>
             {
-                forged_intent =
-                    self.forge_read_digests(bytes, env.mutation == Some(Mutation::IncrementOverlooked));
+                forged_intent = self
+                    .forge_read_digests(bytes, env.mutation == Some(Mutation::ValidationIgnoresIncrements));
                 Message::Prepare { request, bytes: &forged_intent }
             }
             Message::Paxos { request, transaction, step: PaxosRequest::RequestPromise(_), .. }

@@ -20,7 +20,7 @@ use crate::commit::{CommitWaiter, PendingCommit};
 use crate::environment::Env;
 use crate::event::{Event, WorkerEvent};
 use crate::history::Key;
-use crate::mutation::{Distortion, Mutation};
+use crate::mutation::{Mutation, StoreBug};
 use crate::network::{LinkIndex, WorkerAddress};
 use crate::node::{Locks, node_id};
 use crate::queue::{MS, Micros, SECOND};
@@ -41,7 +41,7 @@ pub(crate) struct SimShell<'a> {
     pub(crate) locks: &'a mut Locks,
     /// How the enabled planted bug (a deliberate defect that tests the checkers) changes the store's
     /// behavior.
-    pub(crate) distortion: &'a mut Distortion,
+    pub(crate) store_bug: &'a mut StoreBug,
     /// The batch that this worker will commit next, and the operations that wait for that commit.
     pub(crate) pending: &'a mut PendingCommit,
     /// The factor by which all disk latencies are multiplied.
@@ -65,7 +65,7 @@ impl SimShell<'_> {
     pub(crate) fn read_store(&mut self, key: KeyRef<'_>) -> Option<Record> {
         let record = self.store.read(key).ok()?;
         self.record_stored_version(key, &record);
-        Some(self.distortion.read(key, record))
+        Some(self.store_bug.read(key, record))
     }
 
     /// Records that this node holds `record`, for the checker that verifies the replies to `WAIT`. This is
@@ -105,7 +105,7 @@ impl SimShell<'_> {
         self.env.journal.record_stored(row);
         self.pending.row_ids.push((row.key.hash64(), row.version));
         self.pending.waiters.push(waiter);
-        if self.distortion.needs_committed_rows() {
+        if self.store_bug.needs_committed_rows() {
             self.pending.rows.push((row.key.key.to_vec(), Record::from_row(row)));
         }
     }
@@ -190,11 +190,11 @@ impl Shell for SimShell<'_> {
                 distorted_message = Message::Apply { request, row, hints: HintTargets::NONE };
                 &distorted_message
             }
-            (Message::Cas { row, .. }, Some(Mutation::PrimaryFirst)) => {
+            (Message::Cas { row, .. }, Some(Mutation::StoredBeforeAccepted)) => {
                 self.apply(CompletionTag::Ignored, row);
                 message
             }
-            (Message::Prepare { bytes, .. }, Some(Mutation::CoordinatorFirst)) => {
+            (Message::Prepare { bytes, .. }, Some(Mutation::AppliedBeforePrepared)) => {
                 for part in Intent::decode(bytes).expect("a sent intent is well-formed").parts {
                     part.rows.rows(part.key()).for_each(|row| self.apply(CompletionTag::Ignored, &row));
                 }
@@ -202,7 +202,7 @@ impl Shell for SimShell<'_> {
             }
             (
                 &Message::Cas { request, mode: CasMode::Store, row, .. },
-                Some(Mutation::IncrementUnchecked),
+                Some(Mutation::IncrementWithoutCas),
             ) if matches!(row.cell, Cell::Counter { .. }) => {
                 distorted_message = Message::Apply { request, row, hints: HintTargets::NONE };
                 &distorted_message
@@ -261,7 +261,7 @@ impl Shell for SimShell<'_> {
 
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool {
         self.env.journal.record_reservation(self.address.node, key, version);
-        self.env.mutation == Some(Mutation::RmwUnmarked) || self.store.begin_rmw(key, version)
+        self.env.mutation == Some(Mutation::RmwNotRegistered) || self.store.begin_rmw(key, version)
     }
 
     fn record_unknown_outcome(&mut self, key: KeyRef<'_>, version: Version) {
@@ -335,7 +335,7 @@ impl Shell for SimShell<'_> {
     fn read(&mut self, completion: CompletionTag, key: KeyRef<'_>) -> Option<Record> {
         if let Ok(Some(record)) = self.store.try_read(key) {
             self.record_stored_version(key, &record);
-            return Some(self.distortion.read(key, record));
+            return Some(self.store_bug.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
         self.schedule(delay, WorkerEvent::RecordRead { completion, key: KeyBuf::of(key) });

@@ -9,7 +9,7 @@ use crate::worker::node::Node;
 
 /// The reply to `GYRE REPAIR STATUS`: the anti-entropy settings, the least recently verified slot, this
 /// node's cumulative counters, and a map for each peer. A slot is *verified* each time anti-entropy finishes
-/// comparing this node's copy of the slot with a peer's copy. The fields named `oldest-unverified-…` refer to
+/// comparing this node's copy of the slot with a peer's copy. The fields named `oldest-unrepaired-…` refer to
 /// the slot that has gone the longest without being verified.
 pub fn reply(node: &Node) -> Reply {
     let (control, now, config) = (node.control_status.load(), node.now().wall, node.config.load());
@@ -22,11 +22,11 @@ pub fn reply(node: &Node) -> Reply {
         ("interval-seconds", number(config.repair_interval_seconds)),
         ("rate", number(u64::from(config.repair_rate))),
         (
-            "oldest-unverified-seconds",
-            oldest_unverified_seconds(status, now, node.started_at).map_or(Reply::Null, number),
+            "oldest-unrepaired-seconds",
+            oldest_unrepaired_seconds(status, now, node.started_at).map_or(Reply::Null, number),
         ),
         (
-            "oldest-unverified-slot",
+            "oldest-unrepaired-slot",
             least_recently_verified.map_or(Reply::Null, |(_, slot)| number(u64::from(slot))),
         ),
         ("marked-slots", number(status.marked_slot_count as u64)),
@@ -54,7 +54,7 @@ pub fn reply(node: &Node) -> Reply {
 
 /// Seconds since the least recently verified slot was compared with a peer, or the node's uptime if that slot
 /// has never been compared. `None` if this node shares no slot with a peer.
-pub fn oldest_unverified_seconds(
+pub fn oldest_unrepaired_seconds(
     status: &RepairStatus,
     now: UnixMillis,
     started_at: UnixMillis,
@@ -101,7 +101,7 @@ fn describe_pair(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
         ("last-error", pair.last_error.map_or(Reply::Null, |error| Reply::text(error.to_string()))),
         ("verified-seconds-ago", pair.verified_ms_ago.map_or(Reply::Null, |ms| number(ms / 1_000))),
         (
-            "oldest-unverified-seconds",
+            "oldest-unrepaired-seconds",
             age_seconds(pair.oldest_verified_time.0, now).map_or(Reply::Null, number),
         ),
     ])
@@ -129,11 +129,11 @@ mod tests {
     }
 
     #[test]
-    fn oldest_unverified_seconds_is_the_age_of_the_oldest_verification_or_the_uptime_if_never_verified() {
+    fn oldest_unrepaired_seconds_is_the_age_of_the_oldest_verification_or_the_uptime_if_never_verified() {
         let (now, started_at) = (UnixMillis(100_000), UnixMillis(40_000));
         let unverified_seconds_of = |timestamps: &[Hlc]| {
             let pairs = timestamps.iter().map(|&timestamp| pair(timestamp)).collect();
-            oldest_unverified_seconds(&RepairStatus { pairs, ..RepairStatus::default() }, now, started_at)
+            oldest_unrepaired_seconds(&RepairStatus { pairs, ..RepairStatus::default() }, now, started_at)
         };
         assert_eq!(unverified_seconds_of(&[]), None);
         assert_eq!(unverified_seconds_of(&[Hlc::from_millis(90_000), Hlc::from_millis(70_000)]), Some(30));

@@ -93,7 +93,7 @@ fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
         let owners_left = owners.keys().filter(|id| !lost_ids.contains(id)).count();
         if 2 * owners_left > owners.len() {
             return Err(
-                "a majority of the owners remains: remove the lost nodes one at a time instead, which loses no data".into(),
+                "a majority of the nodes on the ring remains: remove the lost nodes one at a time instead, which loses no data".into(),
             );
         }
         topology

@@ -131,9 +131,9 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.field("peer_port", config.peer_port);
     let control = cx.node.control_status.load();
     let repair = &control.repair;
-    let oldest_unverified_seconds =
-        gyre::repair::oldest_unverified_seconds(repair, cx.now.wall, cx.node.started_at);
-    text.field("repair_oldest_unverified_seconds", oldest_unverified_seconds.unwrap_or(0));
+    let oldest_unrepaired_seconds =
+        gyre::repair::oldest_unrepaired_seconds(repair, cx.now.wall, cx.node.started_at);
+    text.field("repair_oldest_unrepaired_seconds", oldest_unrepaired_seconds.unwrap_or(0));
     text.field("repair_rows_sent", repair.totals.rows_sent);
     text.field("repair_rows_received", repair.totals.rows_received);
     text.field("repair_marked_slots", repair.marked_slot_count);

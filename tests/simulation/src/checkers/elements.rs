@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_cluster::level::Consistency;
-use gyre_commands::CollectionReply;
+use gyre_commands::CommandReply;
 use gyre_storage::{ElementId, ElementKind, Record};
 
 use super::journal::last_marker_tag;
@@ -138,16 +138,16 @@ impl ElementChecker {
     pub(crate) fn record_acknowledgment(
         &mut self,
         operation: &Operation,
-        reply: &CollectionReply,
+        reply: &CommandReply,
         holder_count: usize,
     ) -> Verdict {
         let (member, is_added) = match (operation.action, reply) {
-            (Action::AddMember, CollectionReply::Integer(1))
-            | (Action::Push { .. }, CollectionReply::Integer(1..)) => (operation.tag.0, true),
-            (Action::RemoveMember { added_by }, CollectionReply::Integer(1)) => (added_by.0, false),
-            (Action::RemoveMember { .. }, CollectionReply::Integer(0)) => return Ok(()),
-            (Action::Pop { .. }, CollectionReply::Bytes(value)) => (self.check_pop(operation, value)?, false),
-            (Action::Pop { .. }, CollectionReply::Nil) => {
+            (Action::AddMember, CommandReply::Integer(1))
+            | (Action::Push { .. }, CommandReply::Integer(1..)) => (operation.tag.0, true),
+            (Action::RemoveMember { added_by }, CommandReply::Integer(1)) => (added_by.0, false),
+            (Action::RemoveMember { .. }, CommandReply::Integer(0)) => return Ok(()),
+            (Action::Pop { .. }, CommandReply::Bytes(value)) => (self.check_pop(operation, value)?, false),
+            (Action::Pop { .. }, CommandReply::Nil) => {
                 return self.check_visible_members(operation, &BTreeSet::new());
             }
             _ => return Err(format!("unexpected reply {reply:?}\n{operation}")),
