@@ -96,9 +96,9 @@ pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemoteEnd {
     pub node: NodeId,
-    /// The incarnation number of the remote process, which distinguishes it from earlier and later processes
-    /// of the same node.
-    pub incarnation: u64,
+    /// Distinguishes the remote process from earlier and later processes of the same node. The incarnation
+    /// number cannot do that: a running process raises it on learning that its data is lost or stale.
+    pub instance_id: u128,
     /// The index of the remote worker.
     pub worker: u16,
 }
@@ -106,13 +106,14 @@ pub struct RemoteEnd {
 impl RemoteEnd {
     /// The remote end of a connection whose handshake has authenticated `peer`.
     pub fn of(peer: &AuthenticatedPeer) -> RemoteEnd {
-        RemoteEnd { node: peer.identity.node, incarnation: peer.identity.incarnation, worker: peer.worker }
+        RemoteEnd { node: peer.identity.node, instance_id: peer.identity.instance_id, worker: peer.worker }
     }
 }
 
 /// The send side of an inbound or outbound peer connection.
 pub struct Link {
     remote_end: RemoteEnd,
+    incarnation: u64,
     sender: SocketSender,
     queue: RefCell<Queue>,
     /// Whether the link is on its worker's list of links to flush at the end of the event-loop iteration.
@@ -146,25 +147,22 @@ struct Queue {
 impl Link {
     /// Creates a link to `peer` with an empty queue.
     pub fn to_peer(peer: &AuthenticatedPeer, stream_writer: StreamWriter, peers: &PeerTable) -> Rc<Link> {
-        Link::new(RemoteEnd::of(peer), stream_writer, peers.statistics(peer.identity.node))
-    }
-
-    /// Like [`Link::to_peer`], but takes the remote end and statistics directly.
-    pub fn new(
-        remote_end: RemoteEnd,
-        stream_writer: StreamWriter,
-        statistics: Arc<LinkStatistics>,
-    ) -> Rc<Link> {
         let queue = Queue { frame_writer: FrameWriter::new(FrameLimits::default()), ..Queue::default() };
         Rc::new(Link {
-            remote_end,
+            remote_end: RemoteEnd::of(peer),
+            incarnation: peer.identity.incarnation,
             sender: SocketSender::new(stream_writer),
             queue: RefCell::new(queue),
             is_dirty: Cell::new(false),
             stall_detector: Cell::default(),
             has_become_writable: Cell::new(false),
-            statistics,
+            statistics: peers.statistics(peer.identity.node),
         })
+    }
+
+    /// The incarnation number that the peer had when the link was opened.
+    pub fn incarnation(&self) -> u64 {
+        self.incarnation
     }
 
     /// Queues `message` to be sent with `timestamp`, the current reading of the hybrid logical clock. Drops

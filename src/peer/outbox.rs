@@ -114,9 +114,13 @@ impl Outboxes {
         }
     }
 
-    /// Closes every inbound and outbound link whose remote end satisfies `is_obsolete`.
-    pub fn close_where(&self, is_obsolete: impl Fn(RemoteEnd) -> bool) {
-        self.by_id.all().filter(|link| is_obsolete(link.remote_end())).for_each(|link| link.close());
+    /// Closes every inbound and outbound link for which `is_obsolete` returns `true`, given the peer's ID and
+    /// [incarnation number](Link::incarnation).
+    pub fn close_where(&self, is_obsolete: impl Fn(NodeId, u64) -> bool) {
+        self.by_id
+            .all()
+            .filter(|link| is_obsolete(link.remote_end().node, link.incarnation()))
+            .for_each(|link| link.close());
     }
 
     /// Whether there is an outbound link to `node`.
@@ -267,9 +271,8 @@ fn push(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use gyre_cluster::frame::Reassembler;
+    use gyre_cluster::handshake::{AuthenticatedPeer, NodeIdentity};
     use gyre_cluster::level::Consistency;
     use gyre_cluster::message::HintTargets;
     use gyre_storage::{Body, Cell, KeyRef, Row, Version};
@@ -279,16 +282,32 @@ mod tests {
 
     use super::*;
     use crate::net::NetStream;
+    use crate::peer::table::PeerTable;
 
-    const PEER: RemoteEnd = RemoteEnd { node: NodeId(2), incarnation: 7, worker: 1 };
+    const PEER: RemoteEnd = RemoteEnd { node: NodeId(2), instance_id: 7, worker: 1 };
 
     /// A link to `remote_end`, and the socket at its remote end.
     async fn link_to(remote_end: RemoteEnd) -> (Rc<Link>, TcpStream) {
+        link_to_incarnation(remote_end, 1).await
+    }
+
+    async fn link_to_incarnation(remote_end: RemoteEnd, incarnation: u64) -> (Rc<Link>, TcpStream) {
+        let RemoteEnd { node, instance_id, worker } = remote_end;
+        let identity = NodeIdentity {
+            cluster_name: String::new(),
+            cluster_id: 0,
+            node,
+            incarnation,
+            instance_id,
+            uptime_ms: 0,
+            protocol_versions: (0, 0),
+        };
+        let peer = AuthenticatedPeer { identity, worker, protocol_version: 0, last_seen_incarnation: 0 };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (local, remote) = tokio::join!(TcpStream::connect(address), listener.accept());
         let (_, write) = NetStream::Plain(local.unwrap()).split();
-        (Link::new(remote_end, write, Arc::default()), remote.unwrap().0)
+        (Link::to_peer(&peer, write, &PeerTable::new(NodeId(1), 1)), remote.unwrap().0)
     }
 
     /// Creates an inbound link from [`PEER`] and an outbound link to `outbound_end`. The outbound link is
@@ -329,6 +348,17 @@ mod tests {
         let (outbound, _socket) = link_to(PEER).await;
         outboxes.register_outbound(outbound);
         assert!(outboxes.expects_replies_on(&inbound));
+    }
+
+    /// Otherwise the outbound link would appear stalled forever, although the peer answers every ping.
+    #[tokio::test]
+    async fn replies_count_as_progress_if_the_peer_raised_its_incarnation_between_the_two_handshakes() {
+        let mut outboxes = Outboxes::default();
+        let (outbound, _socket) = link_to_incarnation(PEER, 1).await;
+        let (inbound, _socket) = link_to_incarnation(PEER, 2).await;
+        outboxes.register_outbound(outbound);
+        assert!(outboxes.expects_replies_on(&inbound));
+        assert!(outboxes.record_progress(inbound.remote_end(), MonoMicros(1)));
     }
 
     fn apply_message(value: &[u8]) -> Message<'_> {
@@ -387,7 +417,7 @@ mod tests {
     #[tokio::test]
     async fn replies_use_the_inbound_link_if_the_outbound_link_is_closed_or_has_a_different_remote_end() {
         assert!(!replies_on_outbound_link(RemoteEnd { worker: 2, ..PEER }, true).await);
-        assert!(!replies_on_outbound_link(RemoteEnd { incarnation: 8, ..PEER }, true).await);
+        assert!(!replies_on_outbound_link(RemoteEnd { instance_id: 8, ..PEER }, true).await);
         assert!(!replies_on_outbound_link(RemoteEnd { node: NodeId(3), ..PEER }, true).await);
         assert!(!replies_on_outbound_link(PEER, false).await);
     }

@@ -18,7 +18,6 @@ pub mod receive;
 
 use std::rc::Rc;
 
-use crate::peer::link::RemoteEnd;
 use crate::worker::Worker;
 
 pub use dial::maintain_link;
@@ -31,7 +30,7 @@ pub fn topology_changed(worker: &Rc<Worker>) {
     let topology = worker.node().topology.load_full();
     let Some(topology) = (*topology).as_ref() else { return };
     worker.step(|tick| {
-        tick.shell.outboxes.close_where(|RemoteEnd { node, incarnation, .. }| {
+        tick.shell.outboxes.close_where(|node, incarnation| {
             let latest_incarnation = topology.members.get(&node).map_or(0, |member| member.incarnation);
             incarnation < latest_incarnation || topology.is_expired(node, incarnation)
         });

@@ -32,7 +32,7 @@ use crate::worker::{Tick, Worker};
 /// Minimum free buffer space for each read.
 const READ_BYTES_MIN: usize = 64 << 10;
 /// How long a connection from an expired member (a node that was down for longer than `tombstone-grace`) is
-/// kept open, so that the member can report that it has rejoined with an empty store, that is, with an empty store.
+/// kept open, so that the member can report that it has rejoined with an empty store.
 const EXPIRED_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
