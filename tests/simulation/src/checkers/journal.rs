@@ -55,6 +55,14 @@ struct KeyRows {
     element_ids: BTreeMap<u64, ElementId>,
 }
 
+impl KeyRows {
+    /// Whether an operation has replaced the register's value with elements, at a later version than `version`.
+    fn is_rewritten_since(&self, version: Version) -> bool {
+        let marker = Cell::Element { id: ElementId::REWRITTEN };
+        self.rows.range((marker, version)..).next().is_some_and(|((cell, _), _)| *cell == marker)
+    }
+}
+
 /// The journal of all rows that were created in a run, by key.
 pub(crate) struct Journal {
     keys: Vec<KeyRows>,
@@ -224,8 +232,9 @@ impl Journal {
         }
     }
 
-    /// Checks that a row that a replica receives is in the journal, with the same content. The only change
-    /// allowed is that the expiry sweeper has turned an expired value into a tombstone.
+    /// Checks that a row that a replica receives is in the journal, with the same content. Two changes are
+    /// allowed: the expiry sweeper turns an expired value into a tombstone, and a store omits the value of a
+    /// register that has been copied into chunks.
     pub(crate) fn check_received(&mut self, row: &Row<'_>) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush_tombstone(row)) else { return };
         let entry = self.keys[key].rows.get(&(row.cell, row.version));
@@ -233,7 +242,15 @@ impl Journal {
             matches!(row.body, Body::Tombstone)
                 && entry.expiry_ms.is_some_and(|at| row.expiry == Some(UnixMillis(at)))
         };
-        if entry.is_none_or(|entry| entry.content_hash != content_hash(row) && !is_swept(entry)) {
+        let is_in_chunks = |entry: &JournalEntry| {
+            row.cell == Cell::Register
+                && row.body.bytes().is_some_and(<[u8]>::is_empty)
+                && row.expiry.map(|at| at.0) == entry.expiry_ms
+                && self.keys[key].is_rewritten_since(row.version)
+        };
+        if !entry.is_some_and(|entry| {
+            entry.content_hash == content_hash(row) || is_swept(entry) || is_in_chunks(entry)
+        }) {
             self.record_violation(format!(
                 "found a row that no operation wrote: {row:?} of {}",
                 String::from_utf8_lossy(row.key.key)
