@@ -35,7 +35,7 @@ use local::LocalSubscriptions;
 use remote::RemoteSubscriptions;
 
 /// The limit on the [cost of matching](PubSubRouter::matching_cost) a channel name against all patterns. The
-/// cost is measured in byte comparisons, and this many take about a tenth of a second.
+/// cost is measured in byte comparisons. Matching at this limit takes about 100 ms.
 pub const MATCHING_COST_MAX: usize = 1 << 24;
 
 /// Whether `channel` should be matched against the subscribed patterns: it must be an ordinary channel, and

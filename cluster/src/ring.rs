@@ -27,7 +27,7 @@ mod joint;
 use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::key::murmur3_128;
-use gyre_storage::{SLOTS, Slot, SlotRun};
+use gyre_storage::{SLOTS, Slot, SlotRange};
 
 use crate::node::NodeId;
 
@@ -78,7 +78,7 @@ pub(crate) fn bit(index: usize) -> u8 {
 
 /// An inclusive range of slots, with the preference list of its first slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SlotRange<'a> {
+pub struct ReplicatedRange<'a> {
     /// The first slot.
     pub first: Slot,
     /// The last slot.
@@ -87,11 +87,11 @@ pub struct SlotRange<'a> {
     pub replicas: &'a [NodeId],
 }
 
-impl SlotRange<'_> {
+impl ReplicatedRange<'_> {
     /// The slots of the range.
     #[must_use]
-    pub fn slots(&self) -> SlotRun {
-        SlotRun { first: self.first, last: self.last }
+    pub fn slots(&self) -> SlotRange {
+        SlotRange { first: self.first, last: self.last }
     }
 
     /// The primary of the first slot. In a range from [`Ring::primary_ranges`], all slots have this primary.
@@ -283,7 +283,7 @@ impl Ring {
     /// Divides the slots into the longest possible ranges in which all slots have the same primary, and
     /// returns the ranges in ascending order. Used by `CLUSTER SLOTS` and `CLUSTER NODES`.
     #[must_use]
-    pub fn primary_ranges(&self) -> Vec<SlotRange<'_>> {
+    pub fn primary_ranges(&self) -> Vec<ReplicatedRange<'_>> {
         self.group_slots(|left, right| left.first() == right.first())
     }
 
@@ -293,19 +293,19 @@ impl Ring {
     /// One request can cover a whole range, so these ranges allow scanning all keys with the fewest requests.
     /// There is a single range if the number of members does not exceed the replication factor.
     #[must_use]
-    pub fn replica_set_ranges(&self) -> Vec<SlotRange<'_>> {
+    pub fn replica_set_ranges(&self) -> Vec<ReplicatedRange<'_>> {
         self.group_slots(|left, right| left.iter().all(|node| right.contains(node)))
     }
 
     /// Divides the slots into ranges in which all slots have the same preference list and the same
     /// [owner masks](Ring::owner_masks), in ascending order. Use this method to do work once per range
     /// instead of once per slot.
-    pub fn ranges(&self) -> impl Iterator<Item = SlotRange<'_>> {
+    pub fn ranges(&self) -> impl Iterator<Item = ReplicatedRange<'_>> {
         let mut end: Slot = 0;
         self.list_index.chunk_by(u16::eq).map(move |run| {
             let first = end;
             end += Slot::try_from(run.len()).expect("there is one entry per slot");
-            SlotRange { first, last: end - 1, replicas: self.replicas(first) }
+            ReplicatedRange { first, last: end - 1, replicas: self.replicas(first) }
         })
     }
 
@@ -322,8 +322,11 @@ impl Ring {
 
     /// Groups adjacent slots into ranges. A slot extends the current range if `belongs_to_range` returns true
     /// for the preference list of the range's first slot and the slot's own preference list.
-    fn group_slots(&self, belongs_to_range: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
-        let mut ranges: Vec<SlotRange<'_>> = Vec::new();
+    fn group_slots(
+        &self,
+        belongs_to_range: impl Fn(&[NodeId], &[NodeId]) -> bool,
+    ) -> Vec<ReplicatedRange<'_>> {
+        let mut ranges: Vec<ReplicatedRange<'_>> = Vec::new();
         for next in self.ranges().filter(|range| !range.replicas.is_empty()) {
             match ranges.last_mut() {
                 Some(range) if belongs_to_range(range.replicas, next.replicas) => range.last = next.last,

@@ -3,7 +3,7 @@
 use gyre_rdb::Value;
 use gyre_storage::{Element, ElementKind, UnixMillis};
 
-use crate::limits::{check_pending_name_bytes, check_stream_name};
+use crate::limits::{check_group_or_consumer_name, check_pending_name_bytes};
 use crate::{CollectionError, KeyView, NewCollection, score, stream};
 
 /// The collection in `key` as an RDB value, or `None` if the key holds no collection.
@@ -39,8 +39,8 @@ pub fn to_rdb(key: &KeyView) -> Option<Value> {
 pub fn check_restorable(value: &Value) -> Result<(), CollectionError> {
     let Value::Stream(stream) = value else { return Ok(()) };
     for group in &stream.groups {
-        check_stream_name(&group.name)?;
-        group.consumers.iter().try_for_each(|consumer| check_stream_name(&consumer.name))?;
+        check_group_or_consumer_name(&group.name)?;
+        group.consumers.iter().try_for_each(|consumer| check_group_or_consumer_name(&consumer.name))?;
     }
     let pending_consumers = stream
         .groups

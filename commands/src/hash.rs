@@ -46,7 +46,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .events('h', |log| log.updated("hdel"))
         .arguments("key field...").since("2.0.0")
         .complexity("O(M log N) for M fields given and a hash of N fields")
-        .summary("Drop the named fields, and report how many of them existed"),
+        .summary("Delete the given fields, and report how many of them existed"),
     Group::Hash.command("hexists", 3, Handler::Collection(hexists))
         .flags("readonly fast").key_specs(&[key("RO")]).named_elements(KIND, NameArgs::One(0))
         .arguments("key field").since("2.0.0").complexity("O(log N) for N fields")

@@ -44,7 +44,7 @@ pub(crate) fn check_repetitions<'a>(
 }
 
 /// Checks that the name of a stream's consumer group or consumer is not too long.
-pub(crate) fn check_stream_name(name: &[u8]) -> Result<(), CollectionError> {
+pub(crate) fn check_group_or_consumer_name(name: &[u8]) -> Result<(), CollectionError> {
     if name.len() > STREAM_NAME_BYTES_MAX {
         return Err(CollectionError::text("ERR group or consumer name is too long: the limit is 1024 bytes"));
     }

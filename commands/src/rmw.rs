@@ -75,7 +75,7 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
         return apply_single(rmw, record, now);
     }
     let (row, mut replies) = apply_all(std::slice::from_ref(rmw), record, now, actor);
-    Ok(RmwEffect { row, reply: replies.pop().ok_or(RmwError::WrongType)??, sibling_alert: None })
+    Ok(RmwEffect { row, reply: replies.pop().ok_or(RmwError::WrongType)??, sibling_count_alert: None })
 }
 
 /// Like [`apply`], but within a transaction. `EXPIRE` on an integer then stores the value and the expiry in
@@ -131,7 +131,7 @@ fn apply_chain(
         // Any other second row is a register row, which supersedes the first row.
         (first_row, second_row) => second_row.or(first_row),
     };
-    Ok(RmwEffect { row, reply: RmwReply::Chain(Box::new(first_reply), count), sibling_alert: None })
+    Ok(RmwEffect { row, reply: RmwReply::Chain(Box::new(first_reply), count), sibling_count_alert: None })
 }
 
 /// Like [`apply`], but applies `rmws` in order, and returns one combined row and the reply to each RMW. Each

@@ -21,13 +21,13 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .events('s', |log| log.updated("sadd"))
         .arguments("key member...").since("1.0.0")
         .complexity("O(M log N) for M members given and a set of N members")
-        .summary("Put values into a set, and report how many are new"),
+        .summary("Add members to a set, and report how many are new"),
     Group::Set.command("srem", -3, Handler::Collection(srem))
         .flags("write fast").key_specs(&[key("RW delete")]).named_elements(KIND, NameArgs::All)
         .events('s', |log| log.updated("srem"))
         .arguments("key member...").since("1.0.0")
         .complexity("O(M log N) for M members given and a set of N members")
-        .summary("Take values out of a set, and report how many were present"),
+        .summary("Remove members from a set, and report how many were present"),
     Group::Set.command("sismember", 3, Handler::Collection(sismember))
         .flags("readonly fast").key_specs(&[key("RO")]).named_elements(KIND, NameArgs::One(0))
         .arguments("key member").since("1.0.0").complexity("O(log N) for N members")

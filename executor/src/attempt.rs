@@ -27,7 +27,7 @@ use hashbrown::HashSet;
 
 use crate::watch::WatchedKey;
 
-pub use remote::{REMOTE_KEY_MARKER, fetch_summary, serve_remote_key};
+pub use remote::{REMOTE_KEY_MARKER, fetch_record_summary, serve_remote_key};
 
 /// An attempt yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(5);

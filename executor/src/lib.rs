@@ -5,11 +5,11 @@
 //! A [`Request`] holds the consecutive [`Transaction`]s that one connection has pipelined. The [`Executor`]
 //! routes it to a node that stores its keys. There, the requests that are ready at the same time form a
 //! *batch*. They run one after the other on one write set, without locks, and share one atomic commit, as in
-//! Aria (Lu et al., 2020). Unlike Aria, Gyre validates a batch as a whole, and splits it if it fails.
-//! `docs/decisions/executor.md` gives the reasons and measurements.
+//! Aria (Lu et al., 2020). Unlike Aria, Gyre validates a batch as a whole. If validation fails, Gyre retries
+//! it as smaller batches. `docs/decisions/executor.md` gives the reasons and measurements.
 //!
-//! The crate performs no I/O and has no runtime. Its futures wait only for the [`Host`], which the server and
-//! the simulation implement.
+//! The crate does not depend on an async runtime. All I/O goes through the [`Host`] trait, which the server
+//! and the simulation implement.
 
 mod attempt;
 mod batch;
@@ -23,7 +23,7 @@ mod scheduler;
 mod watch;
 pub mod wire;
 
-pub use attempt::{Attempt, AttemptHost, REMOTE_KEY_MARKER, fetch_summary, serve_remote_key};
+pub use attempt::{Attempt, AttemptHost, REMOTE_KEY_MARKER, fetch_record_summary, serve_remote_key};
 pub use chain::{RmwChain, RmwStep};
 pub use forwarding::{AwaitedTransactions, ForwardedBy};
 pub use host::{CommitRequest, Destination, Host};

@@ -1,5 +1,5 @@
 //! The contexts in which commands run. A [`CommandContext`] lets an asynchronous command read, write and scan
-//! keys through the worker's coordinator. An [`ImmediateContext`] serves commands that reply without waiting.
+//! keys through the worker's coordinator. An [`SyncCommandContext`] serves commands that reply without waiting.
 //! In this file, *caching* and *tracking* refer to client-side caching (`CLIENT TRACKING`).
 
 mod keyspace;
@@ -34,7 +34,7 @@ use crate::worker::Worker;
 use crate::worker::node::Node;
 
 /// The context of an immediate command, which replies without waiting for anything.
-pub struct ImmediateContext<'a> {
+pub struct SyncCommandContext<'a> {
     /// The state of the connection that sent the command.
     pub settings: &'a mut SessionSettings,
     pub node: &'a Node,
@@ -360,15 +360,18 @@ impl CommandContext {
         all_keys
     }
 
-    /// Calls `work` with an [`ImmediateContext`] for this command. If the command has no connection or was
-    /// called by a script, the `ImmediateContext` describes a temporary placeholder connection. Returns
+    /// Calls `work` with an [`SyncCommandContext`] for this command. If the command has no connection or was
+    /// called by a script, the `SyncCommandContext` describes a temporary placeholder connection. Returns
     /// `None` if the node is stopping.
-    pub fn with_immediate_context<R>(&self, work: impl FnOnce(&mut ImmediateContext<'_>) -> R) -> Option<R> {
+    pub fn with_immediate_context<R>(
+        &self,
+        work: impl FnOnce(&mut SyncCommandContext<'_>) -> R,
+    ) -> Option<R> {
         let (node, shared, now) = (self.node(), self.shared(), Now { wall: self.now(), ..self.worker.now() });
         if let Some(connection) = self.connection().filter(|_| !self.is_from_script) {
             let session = &mut *connection.session.borrow_mut();
             let (settings, client) = (&mut session.settings, &*session.entry);
-            let result = work(&mut ImmediateContext { settings, node, shared, client, now });
+            let result = work(&mut SyncCommandContext { settings, node, shared, client, now });
             self.db.set(session.settings.db);
             // Update the user, because an `AUTH` within `MULTI` applies to the commands that follow it.
             self.user.set(Some(session.settings.user.id));
@@ -386,7 +389,7 @@ impl CommandContext {
             now: now.mono,
         };
         let client = &ClientEntry::new(settings.clone(), placeholder_connection);
-        let result = work(&mut ImmediateContext { settings, node, shared, client, now });
+        let result = work(&mut SyncCommandContext { settings, node, shared, client, now });
         self.db.set(settings.db);
         Some(result)
     }

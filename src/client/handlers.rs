@@ -12,7 +12,7 @@ use crate::client::commands::{
     acl, client, cluster, cluster_keys, config, connection, consistency, flush, functions, gyre, info,
     latency, pubsub, replicas, scan, scripting, server, slowlog, transaction, wait,
 };
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 use crate::client::monitoring::{self, monitor};
 use crate::client::state::CommandContext;
 
@@ -21,7 +21,7 @@ use crate::client::state::CommandContext;
 pub enum ServerHandler {
     /// Runs synchronously when the request is parsed. It may read or change the state of the connection or
     /// this node, but contacts no replica.
-    Immediate(fn(&mut ImmediateContext<'_>, Args<'_>) -> CommandResult),
+    Immediate(fn(&mut SyncCommandContext<'_>, Args<'_>) -> CommandResult),
     /// Runs as a task on the worker, and may wait for replicas.
     Task(for<'a> fn(&'a CommandContext, &'a OwnedArgs) -> LocalBoxFuture<'a, CommandResult>),
 }

@@ -21,7 +21,7 @@ use gyre_protocol::{Args, Limits, Parsed, Parser, ProtocolError, Reply, Resp, Wr
 use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX};
 
 use self::operations::KeyRequest;
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 use crate::client::handlers::{self, ServerHandler};
 use crate::client::pipeline::{Access, PendingCommand};
 use crate::client::render::ReplyShape;
@@ -318,7 +318,7 @@ impl Session {
     fn run_immediately(
         &mut self,
         command: &'static CommandSpec,
-        run: fn(&mut ImmediateContext<'_>, Args<'_>) -> CommandResult,
+        run: fn(&mut SyncCommandContext<'_>, Args<'_>) -> CommandResult,
         args: Args<'_>,
         tick: &mut Tick<'_>,
     ) -> Dispatch {
@@ -334,7 +334,7 @@ impl Session {
         // Restart the idle timer first: if the command is RESET (a logout), the login timeout starts now.
         self.mark_active(tick);
         let (was_subscriber, earlier_user_id) = (self.settings.is_subscriber(), self.settings.user.id);
-        let mut cx = ImmediateContext {
+        let mut cx = SyncCommandContext {
             settings: &mut self.settings,
             node: tick.node,
             shared: &self.connections.shared,

@@ -379,11 +379,11 @@ fn ring_text(ring: &Json) -> String {
 fn hints_text(hints: &Json) -> String {
     let (node, bytes, max_bytes) = (field(hints, "node"), field(hints, "bytes"), field(hints, "max-bytes"));
     let mut text =
-        format!("Node     {node}\nSize     the hints use {bytes} bytes; the limit is {max_bytes}\n");
+        format!("Node     {node}\nSize     {bytes} bytes of hints, out of at most {max_bytes} bytes\n");
     let count = |name| field(hints, name);
     text += &format!(
         "Totals   since startup: {} hints stored, {} replayed, {} dropped, {} expired\n\
-         Cleanup  {} fallback copies deleted after delivery\n\n",
+         Cleanup  {} keys held for other nodes were deleted after handoff\n\n",
         count("stored"),
         count("replayed"),
         count("dropped"),

@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 
 use crate::key::{SLOTS, Slot};
 use crate::record::EffectiveExpiry;
-use crate::slots::{SlotRun, SlotSet};
+use crate::slots::{SlotRange, SlotSet};
 use crate::version::{Hlc, UnixMillis, Version};
 
-/// Maximum number of slots that [`KeyCounts::first_live_run`] returns at once. One page of a key listing,
+/// Maximum number of slots that [`KeyCounts::first_nonempty_range`] returns at once. One page of a key listing,
 /// such as `SCAN`, rarely spans more slots.
 const LIVE_SLOTS_MAX: usize = 1_024;
 
@@ -302,12 +302,12 @@ impl KeyCounts {
         (uncounted, inexact)
     }
 
-    /// Begins a recount of the slots in the range `run`.
-    pub(crate) fn begin_recount(&self, run: SlotRun) -> Recount {
+    /// Begins a recount of the slots in `range`.
+    pub(crate) fn begin_recount(&self, range: SlotRange) -> Recount {
         let counts = self.0.lock();
         let change_counter =
             |slot| counts.slots.get(usize::from(slot)).map_or(0, |state| state.change_counter);
-        Recount(run.iter().map(|slot| (slot, change_counter(slot))).collect())
+        Recount(range.iter().map(|slot| (slot, change_counter(slot))).collect())
     }
 
     /// Stores the result of a recount. `now` and `flush_versions` are the time and the flush versions that
@@ -364,9 +364,14 @@ impl KeyCounts {
         counts.databases.iter().map(count_database).collect()
     }
 
-    /// The first contiguous range within `run` whose slots may have live keys of `db`, limited to
+    /// The first contiguous range within `range` whose slots may have live keys of `db`, limited to
     /// [`LIVE_SLOTS_MAX`] slots.
-    pub(crate) fn first_live_run(&self, db: u8, run: SlotRun, now: UnixMillis) -> Option<SlotRun> {
+    pub(crate) fn first_nonempty_range(
+        &self,
+        db: u8,
+        range: SlotRange,
+        now: UnixMillis,
+    ) -> Option<SlotRange> {
         let counts = self.0.lock();
         let slot_counts = counts.databases.get(usize::from(db));
         let may_have_live_keys = |slot: &Slot| {
@@ -374,9 +379,9 @@ impl KeyCounts {
             let keys = slot_count.map_or(0, |slot_count| slot_count.live_at(now).keys);
             keys > 0 || counts.accuracy(*slot, now) != Accuracy::Exact
         };
-        let first = run.iter().find(may_have_live_keys)?;
-        let last = (first..=run.last).take(LIVE_SLOTS_MAX).take_while(may_have_live_keys).last()?;
-        Some(SlotRun { first, last })
+        let first = range.iter().find(may_have_live_keys)?;
+        let last = (first..=range.last).take(LIVE_SLOTS_MAX).take_while(may_have_live_keys).last()?;
+        Some(SlotRange { first, last })
     }
 }
 

@@ -60,7 +60,7 @@ pub use record::{
 };
 pub use row::{ACTOR_ROTATION_STEP, Body, Cell, EMBSTR_BYTES_MAX, Row, StringEncoding, is_same_process};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
-pub use slots::{SlotRun, SlotSet};
+pub use slots::{SlotRange, SlotSet};
 pub use stats::{CorruptionStats, EngineStats, StoreStats};
 pub use store::{
     Checkpoint, ElementsPage, EvictionSample, FORMAT, MeasureRequest, MeasuredPage, PREFETCH_KEYS_MAX,

@@ -20,7 +20,7 @@
 //!    The dead keys' rows may now be removed ([`Store::purge`](crate::Store::purge)).
 //!
 //! ```text
-//! "storage.purge.NNNNN" (slot) = hidden u64 BE | confirmed u64 BE | purged u64 BE      in the meta family
+//! "storage.purge.NNNNN" (slot) = hidden u64 BE | confirmed u64 BE | purged u64 BE   (`meta` column family)
 //! ```
 
 use std::sync::Arc;

@@ -10,22 +10,22 @@ const WORDS: usize = SLOTS as usize / 64;
 /// Length of an encoded set.
 const ENCODED_BYTES: usize = WORDS * size_of::<u64>();
 
-/// A *run*: a contiguous, inclusive range of slots.
+/// A contiguous, inclusive range of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SlotRun {
+pub struct SlotRange {
     pub first: Slot,
     /// The last slot, which is at least `first`.
     pub last: Slot,
 }
 
-impl SlotRun {
+impl SlotRange {
     /// The slots that `range` overlaps; `None` if `range` is empty or extends past the end of the ring.
-    pub fn overlapping(range: PrefixRange) -> Option<SlotRun> {
+    pub fn overlapping(range: PrefixRange) -> Option<SlotRange> {
         if range.from >= range.end || range.end > u64::from(SLOTS) * PREFIXES_PER_SLOT {
             return None;
         }
         let slot = |prefix: u64| Slot::try_from(prefix / PREFIXES_PER_SLOT).ok();
-        Some(SlotRun { first: slot(range.from)?, last: slot(range.end - 1)? })
+        Some(SlotRange { first: slot(range.from)?, last: slot(range.end - 1)? })
     }
 
     /// The position prefixes of the slots.
@@ -56,8 +56,8 @@ impl Default for SlotSet {
 
 impl std::fmt::Debug for SlotSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let runs = self.runs();
-        f.debug_list().entries(runs.iter().map(|run| (run.first, run.last))).finish()
+        let ranges = self.ranges();
+        f.debug_list().entries(ranges.iter().map(|range| (range.first, range.last))).finish()
     }
 }
 
@@ -66,9 +66,9 @@ impl SlotSet {
         SlotSet(Box::new([u64::MAX; WORDS]))
     }
 
-    pub fn from_runs(runs: &[SlotRun]) -> SlotSet {
+    pub fn from_ranges(ranges: &[SlotRange]) -> SlotSet {
         let mut set = SlotSet::default();
-        runs.iter().for_each(|run| set.insert_run(*run));
+        ranges.iter().for_each(|range| set.insert_range(*range));
         set
     }
 
@@ -98,9 +98,9 @@ impl SlotSet {
         }
     }
 
-    /// Adds the slots of `run`.
-    pub fn insert_run(&mut self, run: SlotRun) {
-        let (first, last) = (usize::from(run.first), usize::from(run.last));
+    /// Adds the slots of `range`.
+    pub fn insert_range(&mut self, range: SlotRange) {
+        let (first, last) = (usize::from(range.first), usize::from(range.last));
         for (index, word) in self.0.iter_mut().enumerate().take(last / 64 + 1).skip(first / 64) {
             let (bits_before, bits_after) =
                 (first.saturating_sub(index * 64), (index * 64 + 63).saturating_sub(last));
@@ -122,9 +122,9 @@ impl SlotSet {
         self.0.get(usize::from(slot) / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
     }
 
-    /// Whether the set contains all slots of `run`.
-    pub fn contains_run(&self, run: SlotRun) -> bool {
-        run.last < self.find(run.first, false).unwrap_or(SLOTS)
+    /// Whether the set contains all slots of `range`.
+    pub fn contains_range(&self, range: SlotRange) -> bool {
+        range.last < self.find(range.first, false).unwrap_or(SLOTS)
     }
 
     /// Number of slots.
@@ -160,7 +160,7 @@ impl SlotSet {
     /// The slots at or after `first`, in ascending order. Fast for a sparse set, because it skips the words
     /// of the bitmap that are zero.
     pub fn iter_from(&self, first: Slot) -> impl Iterator<Item = Slot> + '_ {
-        self.runs_from(first).flat_map(|run| run.first..run.last + 1)
+        self.ranges_from(first).flat_map(|range| range.first..range.last + 1)
     }
 
     /// Returns the lowest slot, at or after `first`, that is in the set (if `is_member` is `true`) or is not
@@ -177,17 +177,17 @@ impl SlotSet {
         Slot::try_from(index * 64 + word.trailing_zeros() as usize).ok()
     }
 
-    /// The set as a list of runs in ascending order. Each run is as long as possible.
-    pub fn runs(&self) -> Vec<SlotRun> {
-        self.runs_from(0).collect()
+    /// The set as a list of ranges in ascending order. Each range is as long as possible.
+    pub fn ranges(&self) -> Vec<SlotRange> {
+        self.ranges_from(0).collect()
     }
 
-    fn runs_from(&self, first: Slot) -> impl Iterator<Item = SlotRun> + '_ {
-        let run_from = move |from: Slot| {
+    fn ranges_from(&self, first: Slot) -> impl Iterator<Item = SlotRange> + '_ {
+        let range_from = move |from: Slot| {
             let first = self.find(from, true)?;
-            Some(SlotRun { first, last: self.find(first, false).unwrap_or(SLOTS) - 1 })
+            Some(SlotRange { first, last: self.find(first, false).unwrap_or(SLOTS) - 1 })
         };
-        std::iter::successors(run_from(first), move |run| run_from(run.last + 1))
+        std::iter::successors(range_from(first), move |range| range_from(range.last + 1))
     }
 }
 
@@ -207,21 +207,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn inserting_a_run_adds_exactly_its_slots(first in 0..SLOTS, length in 0u16..300) {
-            let run = SlotRun { first, last: (first + length).min(SLOTS - 1) };
-            let set = SlotSet::from_runs(&[run]);
-            prop_assert!(set == run.iter().collect());
-            let longer_run = SlotRun { last: run.last + 1, ..run };
-            prop_assert!(set.contains_run(run) && !set.contains_run(longer_run));
+        fn inserting_a_range_adds_exactly_its_slots(first in 0..SLOTS, length in 0u16..300) {
+            let range = SlotRange { first, last: (first + length).min(SLOTS - 1) };
+            let set = SlotSet::from_ranges(&[range]);
+            prop_assert!(set == range.iter().collect());
+            let longer_range = SlotRange { last: range.last + 1, ..range };
+            prop_assert!(set.contains_range(range) && !set.contains_range(longer_range));
         }
 
         #[test]
-        fn a_set_round_trips_through_runs_and_bytes(slots in prop::collection::btree_set(0..SLOTS, 0..200)) {
+        fn a_set_round_trips_through_ranges_and_bytes(slots in prop::collection::btree_set(0..SLOTS, 0..200)) {
             let mut set = SlotSet::default();
             slots.iter().for_each(|&slot| set.insert(slot));
             prop_assert_eq!(set.iter().collect::<Vec<_>>(), slots.iter().copied().collect::<Vec<_>>());
-            prop_assert!(SlotSet::from_runs(&set.runs()) == set);
-            prop_assert!(set.runs().windows(2).all(|pair| pair[0].last + 1 < pair[1].first));
+            prop_assert!(SlotSet::from_ranges(&set.ranges()) == set);
+            prop_assert!(set.ranges().windows(2).all(|pair| pair[0].last + 1 < pair[1].first));
             prop_assert!(set.iter_from(1_000).eq(slots.range(1_000..).copied()));
             prop_assert_eq!(set.len(), slots.len());
             prop_assert!(SlotSet::from_bytes(&set.to_bytes()).as_ref() == Some(&set));
@@ -230,15 +230,15 @@ mod tests {
     }
 
     #[test]
-    fn slot_runs_round_trip_through_prefix_ranges() {
+    fn slot_ranges_round_trip_through_prefix_ranges() {
         for (first, last) in [(0, 0), (7, 7), (7, 9), (0, SLOTS - 1)] {
-            let run = SlotRun { first, last };
-            assert_eq!(SlotRun::overlapping(run.prefixes()), Some(run));
+            let range = SlotRange { first, last };
+            assert_eq!(SlotRange::overlapping(range.prefixes()), Some(range));
         }
-        assert_eq!(SlotSet::all().runs(), [SlotRun { first: 0, last: SLOTS - 1 }]);
-        let whole_ring = SlotRun { first: 0, last: SLOTS - 1 }.prefixes();
+        assert_eq!(SlotSet::all().ranges(), [SlotRange { first: 0, last: SLOTS - 1 }]);
+        let whole_ring = SlotRange { first: 0, last: SLOTS - 1 }.prefixes();
         assert_eq!((whole_ring.from, whole_ring.end), (0, crate::scan::PREFIX_END));
-        assert_eq!(SlotRun::overlapping(PrefixRange { from: 5, end: 5 }), None);
-        assert_eq!(SlotRun::overlapping(PrefixRange { from: 5, end: whole_ring.end + 1 }), None);
+        assert_eq!(SlotRange::overlapping(PrefixRange { from: 5, end: 5 }), None);
+        assert_eq!(SlotRange::overlapping(PrefixRange { from: 5, end: whole_ring.end + 1 }), None);
     }
 }

@@ -32,7 +32,7 @@ use crate::read::miss_backoff::MissBackoff;
 use crate::read::{self, IncludeStrings};
 use crate::record::Record;
 use crate::scan::{self, Detail, KeysPage, PageLimits, ScanPage, ScanSpec};
-use crate::slots::SlotRun;
+use crate::slots::SlotRange;
 use crate::stats::StoreStats;
 use crate::timestamp_bounds::TimestampBounds;
 use crate::tree::{MerkleTrees, PrefixRange};
@@ -360,8 +360,8 @@ impl Store {
 
     /// Fails if the prefixes `from..end` overlap an incomplete slot. Call it after reading that range.
     fn check_complete(&self, from: u64, end: u64) -> Result<(), StorageError> {
-        let run = SlotRun::overlapping(PrefixRange { from, end });
-        self.incomplete_slots.check(run.into_iter().flat_map(SlotRun::iter))
+        let range = SlotRange::overlapping(PrefixRange { from, end });
+        self.incomplete_slots.check(range.into_iter().flat_map(SlotRange::iter))
     }
 
     fn apply_flush_version(&self, db: u8, record: Record) -> Record {
@@ -409,15 +409,15 @@ impl Store {
         let mut page = KeysPage::default();
         let mut limits = PageLimits { keys: keys_max, bytes: bytes_max, keys_scanned: SCANNED_KEYS_MAX };
         let (visibility, mut remaining) =
-            (self.visibility(), SlotRun::overlapping(PrefixRange { from, end }));
-        while let Some(run) =
-            remaining.and_then(|remaining| self.key_counts.first_live_run(db, remaining, now))
+            (self.visibility(), SlotRange::overlapping(PrefixRange { from, end }));
+        while let Some(range) =
+            remaining.and_then(|remaining| self.key_counts.first_nonempty_range(db, remaining, now))
         {
-            let PrefixRange { from: run_start, end: run_end } = run.prefixes();
+            let PrefixRange { from: range_start, end: range_end } = range.prefixes();
             let spec = ScanSpec {
                 db: Some(db),
-                from: from.max(run_start),
-                end: end.min(run_end),
+                from: from.max(range_start),
+                end: end.min(range_end),
                 detail: Detail::Expiry(&visibility),
             };
             let engine = self.engine.as_ref();
@@ -425,9 +425,9 @@ impl Store {
             if page.next.is_some() {
                 break;
             }
-            remaining = SlotRun::overlapping(PrefixRange { from: run_end, end });
+            remaining = SlotRange::overlapping(PrefixRange { from: range_end, end });
             if page.keys.len() >= limits.keys || limits.bytes == 0 || limits.keys_scanned == 0 {
-                page.next = remaining.map(|_| run_end);
+                page.next = remaining.map(|_| range_end);
                 break;
             }
         }

@@ -1,7 +1,7 @@
 //! Tests data locality on five nodes: no command transfers a whole large collection if it needs only a part.
 //!
 //! A collection is *remote* if the node that runs the command is not one of its replicas. Many transactions
-//! here contain `SELECT 0`, which keeps them on the client's node instead of being forwarded to a replica.
+//! here contain `SELECT 0`, because such a transaction is never forwarded: it runs on the client's node.
 
 use std::collections::BTreeSet;
 

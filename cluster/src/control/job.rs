@@ -63,8 +63,8 @@ pub enum StorageJob {
     },
     /// Read the *repair marks*: the slots in which another replica may have missed rows, each with the
     /// timestamp of the newest such row.
-    ReadMarks,
-    /// Clear these repair marks (see `ReadMarks`).
+    LoadRepairMarks,
+    /// Clear these repair marks (see `LoadRepairMarks`).
     ClearMarks(Vec<(Slot, Hlc)>),
     /// Delete records that this node held only for other nodes, now that it has sent them to the replicas of
     /// their keys.
@@ -128,8 +128,8 @@ pub enum JobResult {
     HintsExpired(Result<Option<HintExpiryPass>, StorageError>),
     /// Result of [`StorageJob::Repair`].
     RepairStepDone(WorkId, Result<WorkOutput, StorageError>),
-    /// Result of [`StorageJob::ReadMarks`].
-    MarksRead(Result<Vec<(Slot, Hlc)>, StorageError>),
+    /// Result of [`StorageJob::LoadRepairMarks`].
+    RepairMarksLoaded(Result<Vec<(Slot, Hlc)>, StorageError>),
     /// Result of [`StorageJob::SaveVerifiedTimes`].
     VerifiedTimesSaved(Result<(), StorageError>),
     /// Result of [`StorageJob::SaveVote`].
@@ -170,7 +170,7 @@ impl StorageJob {
                 JobResult::HintsExpired(store.expire_hints(pass, older_than, entries_max))
             }
             StorageJob::Repair { work_id, work } => JobResult::RepairStepDone(work_id, work.run(store)),
-            StorageJob::ReadMarks => JobResult::MarksRead(store.repair_marks()),
+            StorageJob::LoadRepairMarks => JobResult::RepairMarksLoaded(store.repair_marks()),
             StorageJob::ClearMarks(marks) => {
                 JobResult::NoFollowUp("clear repair marks", store.clear_repair_marks(&marks))
             }

@@ -398,7 +398,9 @@ impl Control {
             JobResult::HintsRead(..) | JobResult::HintsDeleted(..) | JobResult::HintsExpired(..) => {
                 self.on_hint_job_done(context, job_result, effects);
             }
-            JobResult::RepairStepDone(..) | JobResult::MarksRead(..) | JobResult::VerifiedTimesSaved(..) => {
+            JobResult::RepairStepDone(..)
+            | JobResult::RepairMarksLoaded(..)
+            | JobResult::VerifiedTimesSaved(..) => {
                 self.on_repair_job_done(context, job_result, elapsed, effects);
             }
             JobResult::WatermarksRaised(..) | JobResult::Purged(..) | JobResult::RetentionFloor(..) => {

@@ -175,10 +175,10 @@ impl Control {
                     repair.on_work_done(now, hlc, work_id, output, core_effects);
                 });
             }
-            JobResult::MarksRead(marks) => {
+            JobResult::RepairMarksLoaded(marks) => {
                 let marks = ok_or_log(marks, "read which slots are marked for repair", effects);
                 self.with_repair(context, effects, |repair, now, hlc, core_effects| {
-                    repair.on_marks_read(now, hlc, marks, core_effects);
+                    repair.on_repair_marks_loaded(now, hlc, marks, core_effects);
                 });
             }
             JobResult::VerifiedTimesSaved(result) => {
@@ -224,7 +224,7 @@ impl Control {
             repair::RepairEffect::Work { work_id, work } => {
                 ControlEffect::Job(StorageJob::Repair { work_id, work })
             }
-            repair::RepairEffect::ReadMarks => ControlEffect::Job(StorageJob::ReadMarks),
+            repair::RepairEffect::LoadRepairMarks => ControlEffect::Job(StorageJob::LoadRepairMarks),
             repair::RepairEffect::ClearMarks(marks) => ControlEffect::Job(StorageJob::ClearMarks(marks)),
             repair::RepairEffect::DeleteRecords(records) => {
                 ControlEffect::Job(StorageJob::DeleteRecords(records))

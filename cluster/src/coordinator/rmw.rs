@@ -414,9 +414,9 @@ impl RmwOp {
             Err(rejection) => return Action::Finish(Outcome::Rejected(rejection)),
             Ok(effect) => effect,
         };
-        if let Some(sibling_alert) = effect.sibling_alert {
-            cx.env.statistics.count_sibling_alert(sibling_alert);
-            cx.shell.report_siblings(cx.key, sibling_alert);
+        if let Some(sibling_count_alert) = effect.sibling_count_alert {
+            cx.env.statistics.count_sibling_alert(sibling_count_alert);
+            cx.shell.report_siblings(cx.key, sibling_count_alert);
         }
         let Some(row) = effect.row else { return Action::Finish(Outcome::RmwDone(effect.reply)) };
         if self.acceptors.is_some() {

@@ -265,7 +265,7 @@ pub trait Shell {
 
     /// Reports that `key` has many siblings after a write with a causal context, or that the write has merged
     /// the siblings because there were too many. The shell should alert the operator.
-    fn report_siblings(&mut self, key: KeyRef<'_>, sibling_alert: SiblingAlert) {
-        let _ = (key, sibling_alert);
+    fn report_siblings(&mut self, key: KeyRef<'_>, sibling_count_alert: SiblingAlert) {
+        let _ = (key, sibling_count_alert);
     }
 }

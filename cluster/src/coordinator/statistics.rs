@@ -117,8 +117,8 @@ impl Statistics {
             .unwrap_or_default()
     }
 
-    pub(crate) fn count_sibling_alert(&mut self, sibling_alert: SiblingAlert) {
-        match sibling_alert {
+    pub(crate) fn count_sibling_alert(&mut self, sibling_count_alert: SiblingAlert) {
+        match sibling_count_alert {
             SiblingAlert::Many { .. } => self.writes_with_many_siblings += 1,
             SiblingAlert::OnlyNewestKept { dropped_count } => {
                 self.writes_that_dropped_siblings += 1;

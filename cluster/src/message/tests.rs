@@ -4,7 +4,7 @@
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet, VersionVector};
 use gyre_storage::{
     Body, Cell, ElementKind, Hlc, KeyChange, KeyChanges, KeyCount, KeyRef, KeysPage, LiveKey, Projection,
-    Record, Row, Slot, SlotRun, SlotSet, StringEncoding, UnixMillis, Version,
+    Record, Row, Slot, SlotRange, SlotSet, StringEncoding, UnixMillis, Version,
 };
 use proptest::prelude::*;
 
@@ -198,7 +198,10 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
         }
         19 => {
             let slot = Slot::from(*db);
-            Message::Count { request, slots: SlotSet::from_runs(&[SlotRun { first: slot / 2, last: slot }]) }
+            Message::Count {
+                request,
+                slots: SlotSet::from_ranges(&[SlotRange { first: slot / 2, last: slot }]),
+            }
         }
         20 => {
             let count = KeyCount { keys: *number, expiring: *id, ttl_sum_ms: 3 };

@@ -23,7 +23,7 @@ pub(super) const SLOTS_PER_BLOCK_USIZE: usize = SLOTS_PER_BLOCK as usize;
 
 /// The block order of one pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct BlockOrder {
+pub(super) struct SlotComparisonOrder {
     /// The sum of the two nodes' indexes in the list of members. This pair compares a block in round
     /// `(block + round_offset) % round_count`.
     round_offset: usize,
@@ -31,11 +31,14 @@ pub(super) struct BlockOrder {
     round_count: usize,
 }
 
-impl BlockOrder {
+impl SlotComparisonOrder {
     /// The order for `node` and `peer`. `members` must be in the same order on all nodes.
-    pub(super) fn new(node: NodeId, peer: NodeId, members: &[NodeId]) -> BlockOrder {
+    pub(super) fn new(node: NodeId, peer: NodeId, members: &[NodeId]) -> SlotComparisonOrder {
         let index_of = |id| members.iter().position(|&member| member == id).unwrap_or_default();
-        BlockOrder { round_offset: index_of(node) + index_of(peer), round_count: members.len().max(1) }
+        SlotComparisonOrder {
+            round_offset: index_of(node) + index_of(peer),
+            round_count: members.len().max(1),
+        }
     }
 
     /// Removes and returns the next slots of `remaining`: at most `slots_max`, all from one block.
@@ -73,8 +76,8 @@ mod tests {
 
     use super::*;
 
-    fn block_order(node_count: u64, node: u64, peer: u64) -> BlockOrder {
-        BlockOrder::new(NodeId(node), NodeId(peer), &(0..node_count).map(NodeId).collect::<Vec<_>>())
+    fn block_order(node_count: u64, node: u64, peer: u64) -> SlotComparisonOrder {
+        SlotComparisonOrder::new(NodeId(node), NodeId(peer), &(0..node_count).map(NodeId).collect::<Vec<_>>())
     }
 
     #[test]

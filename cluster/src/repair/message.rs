@@ -48,7 +48,8 @@
 
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
-    BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX, ElementId, Hlc, PREFIX_END, Record, Slot, SlotRun, Version,
+    BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX, ElementId, Hlc, PREFIX_END, Record, Slot, SlotRange,
+    Version,
 };
 
 use super::work::{
@@ -57,9 +58,9 @@ use super::work::{
 };
 use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
 
-/// Maximum number of runs of consecutive slots in a message. Two runs are separated by at least one slot, so
-/// the 16,384 slots form at most 8,192 runs.
-const SLOT_RUNS_MAX: usize = 8_192;
+/// Maximum number of ranges of consecutive slots in a message. Two ranges are separated by at least one slot, so
+/// the 16,384 slots form at most 8,192 ranges.
+const SLOT_RANGES_MAX: usize = 8_192;
 
 /// Why a peer rejected a request. In the error messages, "its" refers to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -106,20 +107,20 @@ pub enum RepairMessage {
         process_id: u64,
         /// When the comparison started: the lower of the two nodes' clocks at that moment.
         clock: Hlc,
-        /// The slots, as ascending runs of consecutive slot numbers.
-        runs: Vec<SlotRun>,
+        /// The slots, as ranges in ascending order.
+        slot_ranges: Vec<SlotRange>,
     },
     /// Asks the receiver to compare these slots with the sender soon. Only one node of each pair, the
     /// *initiator*, starts sessions, so the other node has to ask for one.
     RequestSession {
-        /// The slots, as ascending runs of consecutive slot numbers.
-        runs: Vec<SlotRun>,
+        /// The slots, as ranges in ascending order.
+        slot_ranges: Vec<SlotRange>,
     },
     /// An operator's repair request: the receiver is to compare these slots soon, with every peer that shares
     /// any of them.
     RepairSlots {
-        /// The slots, as ascending runs of consecutive slot numbers.
-        runs: Vec<SlotRun>,
+        /// The slots, as ranges in ascending order.
+        slot_ranges: Vec<SlotRange>,
     },
 }
 
@@ -148,19 +149,19 @@ impl RepairMessage {
                     RepairRejection::Storage => 3,
                 });
             }
-            RepairMessage::Verified { process_id, clock, runs } => {
+            RepairMessage::Verified { process_id, clock, slot_ranges } => {
                 out.push(4);
                 put_u64(out, *process_id);
                 put_u64(out, clock.0);
-                put_runs(out, runs);
+                put_slot_ranges(out, slot_ranges);
             }
-            RepairMessage::RequestSession { runs } => {
+            RepairMessage::RequestSession { slot_ranges } => {
                 out.push(5);
-                put_runs(out, runs);
+                put_slot_ranges(out, slot_ranges);
             }
-            RepairMessage::RepairSlots { runs } => {
+            RepairMessage::RepairSlots { slot_ranges } => {
                 out.push(6);
-                put_runs(out, runs);
+                put_slot_ranges(out, slot_ranges);
             }
         }
     }
@@ -196,10 +197,10 @@ fn read_message(reader: &mut Reader<'_>) -> Result<RepairMessage, Malformed> {
         4 => RepairMessage::Verified {
             process_id: reader.u64()?,
             clock: Hlc(reader.u64()?),
-            runs: read_runs(reader)?,
+            slot_ranges: read_slot_ranges(reader)?,
         },
-        5 => RepairMessage::RequestSession { runs: read_runs(reader)? },
-        6 => RepairMessage::RepairSlots { runs: read_runs(reader)? },
+        5 => RepairMessage::RequestSession { slot_ranges: read_slot_ranges(reader)? },
+        6 => RepairMessage::RepairSlots { slot_ranges: read_slot_ranges(reader)? },
         _ => return Err(Malformed),
     })
 }
@@ -467,23 +468,23 @@ fn read_key_record(reader: &mut Reader<'_>) -> Result<KeyRecord, Malformed> {
     Ok(KeyRecord { db, key, record })
 }
 
-fn put_runs(out: &mut Vec<u8>, runs: &[SlotRun]) {
-    put_count(out, runs.len());
-    for run in runs {
-        out.extend_from_slice(&run.first.to_le_bytes());
-        out.extend_from_slice(&run.last.to_le_bytes());
+fn put_slot_ranges(out: &mut Vec<u8>, slot_ranges: &[SlotRange]) {
+    put_count(out, slot_ranges.len());
+    for range in slot_ranges {
+        out.extend_from_slice(&range.first.to_le_bytes());
+        out.extend_from_slice(&range.last.to_le_bytes());
     }
 }
 
-fn read_runs(reader: &mut Reader<'_>) -> Result<Vec<SlotRun>, Malformed> {
+fn read_slot_ranges(reader: &mut Reader<'_>) -> Result<Vec<SlotRange>, Malformed> {
     let mut min_slot: Slot = 0;
-    reader.list(SLOT_RUNS_MAX, |reader| {
-        let run = SlotRun { first: reader.u16()?, last: reader.u16()? };
-        if run.first < min_slot || run.last < run.first || run.last >= gyre_storage::SLOTS {
+    reader.list(SLOT_RANGES_MAX, |reader| {
+        let range = SlotRange { first: reader.u16()?, last: reader.u16()? };
+        if range.first < min_slot || range.last < range.first || range.last >= gyre_storage::SLOTS {
             return Err(Malformed);
         }
-        min_slot = run.last + 1;
-        Ok(run)
+        min_slot = range.last + 1;
+        Ok(range)
     })
 }
 

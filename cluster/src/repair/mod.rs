@@ -146,8 +146,8 @@ pub enum RepairEffect {
         work_id: WorkId,
         work: RepairWork,
     },
-    /// Read the slots that are marked for repair. Pass the result to [`Repair::on_marks_read`].
-    ReadMarks,
+    /// Read the slots that are marked for repair. Pass the result to [`Repair::on_repair_marks_loaded`].
+    LoadRepairMarks,
     /// Clear these repair marks, each given as its slot and timestamp
     /// ([`Store::clear_repair_marks`](gyre_storage::Store::clear_repair_marks)). No result is expected.
     ClearMarks(Vec<(Slot, Hlc)>),
@@ -172,12 +172,12 @@ pub enum RepairEffect {
 struct RepairMark {
     /// The timestamp of the newest row that some replica has missed. It is stored with the mark.
     missed_hlc: Hlc,
-    /// When this node first read the mark, with its current `missed_hlc`, from the store. `first_read_hlc` is
-    /// that time on the hybrid logical clock, and `first_read_at` is the same time on the monotonic clock.
+    /// When this node first read the mark, with its current `missed_hlc`, from the store. `first_seen_hlc` is
+    /// that time on the hybrid logical clock, and `first_seen_at` is the same time on the monotonic clock.
     /// The rows that caused the mark were stored before then, so any comparison of the slot that starts later
     /// covers them.
-    first_read_hlc: Hlc,
-    first_read_at: MonoMicros,
+    first_seen_hlc: Hlc,
+    first_seen_at: MonoMicros,
 }
 
 /// The anti-entropy state machine of one node. See the [module documentation](self).
@@ -213,7 +213,7 @@ pub struct Repair {
     handoff_paused_until: MonoMicros,
     marks: BTreeMap<Slot, RepairMark>,
     next_marks_read_at: MonoMicros,
-    is_reading_marks: bool,
+    is_loading_repair_marks: bool,
     totals: RepairTotals,
 }
 
@@ -248,7 +248,7 @@ impl Repair {
             handoff_paused_until: now,
             marks: BTreeMap::new(),
             next_marks_read_at: now,
-            is_reading_marks: false,
+            is_loading_repair_marks: false,
             totals: RepairTotals::default(),
         };
         repair.apply_ring(now, ring);
@@ -283,9 +283,9 @@ impl Repair {
         let mut shared_slots_by_peer: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
         self.own_slots = SlotSet::default();
         for range in ring.ranges().filter(|range| range.replicas.contains(&node)) {
-            self.own_slots.insert_run(range.slots());
+            self.own_slots.insert_range(range.slots());
             for &peer in range.replicas.iter().filter(|&&peer| peer != node) {
-                shared_slots_by_peer.entry(peer).or_default().insert_run(range.slots());
+                shared_slots_by_peer.entry(peer).or_default().insert_range(range.slots());
             }
         }
         for pair in self.pairs.values_mut() {
@@ -334,7 +334,7 @@ impl Repair {
         }
         self.serve_queue.drop_requests_of(peer);
         if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| orphan_handoff.involves(peer)) {
-            self.abort_handoff(now);
+            self.abort_orphan_handoff(now);
         }
         self.end_session(now, peer, Some(RepairError::PeerLost), effects);
     }
@@ -366,7 +366,7 @@ impl Repair {
         self.request_repair(slots);
         let replica_count = replicas.len();
         replicas.remove(&self.config.node);
-        let message = RepairMessage::RepairSlots { runs: slots.runs() };
+        let message = RepairMessage::RepairSlots { slot_ranges: slots.ranges() };
         replicas.into_iter().for_each(|replica| self.send(replica, &message, effects));
         replica_count
     }
@@ -399,13 +399,13 @@ impl Repair {
             RepairMessage::Rejected { id, reason } => {
                 self.on_response(now, clock, from, id, Err(reason), effects);
             }
-            RepairMessage::Verified { process_id, clock, runs } => {
+            RepairMessage::Verified { process_id, clock, slot_ranges } => {
                 let Some(pair) = self.pairs.get_mut(&from) else { return Ok(()) };
-                let is_shared = runs.iter().all(|&run| pair.shared_slots.contains_run(run));
+                let is_shared = slot_ranges.iter().all(|&run| pair.shared_slots.contains_range(run));
                 if process_id == self.config.process_id && is_shared {
-                    pair.requested_slots.subtract(&SlotSet::from_runs(&runs));
+                    pair.requested_slots.subtract(&SlotSet::from_ranges(&slot_ranges));
                     pair.last_verified_at = Some(now);
-                    self.verified_times.record(from, &runs, clock);
+                    self.verified_times.record(from, &slot_ranges, clock);
                     self.needs_save = true;
                     if pair.requested_slots.is_empty() {
                         // All requested slots are done. Save the verified times at once: an operator who
@@ -415,14 +415,14 @@ impl Repair {
                     }
                 }
             }
-            RepairMessage::RepairSlots { runs } => {
+            RepairMessage::RepairSlots { slot_ranges } => {
                 if self.ring.contains(from) {
-                    self.request_repair(&SlotSet::from_runs(&runs));
+                    self.request_repair(&SlotSet::from_ranges(&slot_ranges));
                 }
             }
-            RepairMessage::RequestSession { runs } => {
+            RepairMessage::RequestSession { slot_ranges } => {
                 if let Some(pair) = self.pairs.get_mut(&from) {
-                    let mut requested_slots = SlotSet::from_runs(&runs);
+                    let mut requested_slots = SlotSet::from_ranges(&slot_ranges);
                     requested_slots.intersect_with(&pair.shared_slots);
                     pair.request_slots(&requested_slots);
                 }
@@ -451,15 +451,15 @@ impl Repair {
         self.resume_work(now, clock, effects);
     }
 
-    /// Handles the result of [`RepairEffect::ReadMarks`]. `marks` is `None` if the store failed.
-    pub fn on_marks_read(
+    /// Handles the result of [`RepairEffect::LoadRepairMarks`]. `marks` is `None` if the store failed.
+    pub fn on_repair_marks_loaded(
         &mut self,
         now: MonoMicros,
         clock: Hlc,
         marks: Option<Vec<(Slot, Hlc)>>,
         effects: &mut Vec<RepairEffect>,
     ) {
-        self.is_reading_marks = false;
+        self.is_loading_repair_marks = false;
         let Some(marks) = marks else { return };
         let previous_marks = std::mem::take(&mut self.marks);
         let mark = |(slot, missed_hlc): (Slot, Hlc)| {
@@ -469,8 +469,8 @@ impl Repair {
                 slot,
                 unchanged_mark.unwrap_or(RepairMark {
                     missed_hlc,
-                    first_read_hlc: clock,
-                    first_read_at: now,
+                    first_seen_hlc: clock,
+                    first_seen_at: now,
                 }),
             )
         };

@@ -23,7 +23,7 @@
 use std::time::Duration;
 
 use gyre_storage::tree::PrefixRange;
-use gyre_storage::{Hlc, Slot, SlotRun, is_same_process};
+use gyre_storage::{Hlc, Slot, SlotRange, is_same_process};
 
 use super::compare::split_at_page_end;
 use super::transfer::{TransferQueue, remaining_requests};
@@ -99,7 +99,7 @@ impl Repair {
     /// Starts a handoff for the first orphaned slot whose replicas are all up, together with further orphaned
     /// slots that have the same replicas. An orphaned slot is a marked slot that this node does not
     /// replicate.
-    pub(super) fn start_handoff(&mut self, now: MonoMicros) {
+    pub(super) fn start_orphan_handoff(&mut self, now: MonoMicros) {
         if self.orphan_handoff.is_some() || now < self.handoff_paused_until {
             return;
         }
@@ -122,7 +122,7 @@ impl Repair {
             }
         }
         let Some((replicas, slots)) = group else { return };
-        let range = |&(slot, _): &(Slot, Hlc)| SlotRun { first: slot, last: slot }.prefixes();
+        let range = |&(slot, _): &(Slot, Hlc)| SlotRange { first: slot, last: slot }.prefixes();
         self.orphan_handoff = Some(OrphanHandoff {
             unlisted_ranges: slots.iter().map(range).collect(),
             slots,
@@ -136,7 +136,7 @@ impl Repair {
     }
 
     /// Starts the next step, unless one is outstanding.
-    pub(super) fn advance_handoff(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
+    pub(super) fn advance_orphan_handoff(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let Some(handoff) = &mut self.orphan_handoff else { return };
         if !matches!(handoff.step, HandoffStep::Idle) {
             return;
@@ -223,7 +223,7 @@ impl Repair {
             (HandoffStep::MarkSlots { replica_index }, Some(WorkOutput::Marked)) => {
                 self.mark_on_replica(now, replica_index + 1, effects);
             }
-            _ => self.abort_handoff(now),
+            _ => self.abort_orphan_handoff(now),
         }
     }
 
@@ -271,7 +271,7 @@ impl Repair {
     }
 
     /// Aborts the handoff. It restarts from the beginning after a pause.
-    pub(super) fn abort_handoff(&mut self, now: MonoMicros) {
+    pub(super) fn abort_orphan_handoff(&mut self, now: MonoMicros) {
         self.orphan_handoff = None;
         self.handoff_paused_until = now + RETRY_DELAY;
     }

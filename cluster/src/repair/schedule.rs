@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use gyre_storage::{Hlc, Slot, SlotSet};
 
-use super::block_order::BlockOrder;
+use super::block_order::SlotComparisonOrder;
 use super::message::{RepairMessage, RepairRejection};
 use super::pair::{OutstandingStep, Pair};
 use super::session::{NextAction, PORTION_KEYS_MAX, PORTION_KEYS_MIN, RepairError, RepairSession};
@@ -40,12 +40,12 @@ impl Repair {
         self.retransmit_requests(now, effects);
         self.start_due_sessions(now, clock);
         self.request_sessions(now, effects);
-        if now >= self.next_marks_read_at && !self.is_reading_marks {
-            self.is_reading_marks = true;
+        if now >= self.next_marks_read_at && !self.is_loading_repair_marks {
+            self.is_loading_repair_marks = true;
             self.next_marks_read_at = now + MARKS_READ_INTERVAL;
-            effects.push(RepairEffect::ReadMarks);
+            effects.push(RepairEffect::LoadRepairMarks);
         }
-        self.start_handoff(now);
+        self.start_orphan_handoff(now);
         self.resume_work(now, clock, effects);
         self.save_if_due(now, effects);
     }
@@ -64,7 +64,7 @@ impl Repair {
         for peer in peers {
             self.advance_session(now, clock, peer, effects);
         }
-        self.advance_handoff(now, effects);
+        self.advance_orphan_handoff(now, effects);
     }
 
     fn start_due_sessions(&mut self, now: MonoMicros, clock: Hlc) {
@@ -106,7 +106,7 @@ impl Repair {
                 slots.union_with(&due_slots);
             }
             if !slots.is_empty() {
-                let block_order = BlockOrder::new(self.config.node, peer, self.ring.members());
+                let block_order = SlotComparisonOrder::new(self.config.node, peer, self.ring.members());
                 // Random number generators whose seeds differ in only a few bits start with similar numbers,
                 // so different pairs would compare their ranges in a similar order. `fork` avoids that,
                 // because it derives a new generator with a well-mixed seed.
@@ -129,7 +129,8 @@ impl Repair {
         let mut messages = Vec::new();
         for (&peer, pair) in self.pairs.iter_mut().filter(|(_, pair)| is_due(pair)) {
             pair.session_requested_at = Some(now);
-            messages.push((peer, RepairMessage::RequestSession { runs: pair.requested_slots.runs() }));
+            messages
+                .push((peer, RepairMessage::RequestSession { slot_ranges: pair.requested_slots.ranges() }));
         }
         for (peer, message) in messages {
             self.send(peer, &message, effects);
@@ -152,14 +153,18 @@ impl Repair {
                 NextAction::Run { local, remote } => {
                     return self.start_step(now, peer, local, remote, effects);
                 }
-                NextAction::Verified { runs, verified_time, peer_process_id } => {
+                NextAction::Verified { slot_ranges, verified_time, peer_process_id } => {
                     pair.consecutive_failures = 0;
                     pair.last_verified_at = Some(now);
-                    self.verified_times.record(peer, &runs, verified_time);
+                    self.verified_times.record(peer, &slot_ranges, verified_time);
                     self.needs_save = true;
                     self.send(
                         peer,
-                        &RepairMessage::Verified { process_id: peer_process_id, clock: verified_time, runs },
+                        &RepairMessage::Verified {
+                            process_id: peer_process_id,
+                            clock: verified_time,
+                            slot_ranges,
+                        },
                         effects,
                     );
                 }
@@ -302,7 +307,7 @@ impl Repair {
             self.end_session(now, peer, Some(RepairError::TimedOut), effects);
         }
         if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| now >= orphan_handoff.deadline) {
-            self.abort_handoff(now);
+            self.abort_orphan_handoff(now);
         }
     }
 
@@ -320,7 +325,7 @@ impl Repair {
                 self.ring.replicas(slot).iter().filter(|&&replica| replica != self.config.node);
             let unverified_peers: Vec<NodeId> = other_replicas
                 .copied()
-                .filter(|&replica| self.verified_times.get(slot, replica) <= mark.first_read_hlc)
+                .filter(|&replica| self.verified_times.get(slot, replica) <= mark.first_seen_hlc)
                 .collect();
             if unverified_peers.is_empty() {
                 repaired_marks.push((slot, mark.missed_hlc));
@@ -332,7 +337,7 @@ impl Repair {
             for peer in unverified_peers {
                 let is_in_progress =
                     self.pairs.get(&peer).and_then(|pair| pair.session.as_ref()).is_some_and(|session| {
-                        session.started_at > mark.first_read_at && session.has_yet_to_complete(slot)
+                        session.started_at > mark.first_seen_at && session.has_yet_to_complete(slot)
                     });
                 if !is_in_progress {
                     requested_slots_by_peer.entry(peer).or_default().insert(slot);

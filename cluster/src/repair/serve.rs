@@ -83,7 +83,7 @@ impl Repair {
     fn is_authorized(&self, from: NodeId, work: &RepairWork) -> bool {
         match work {
             RepairWork::Merge(_) | RepairWork::Mark(_) => {
-                self.ring.contains(from) && work.is_within_slots(|run| self.own_slots.contains_run(run))
+                self.ring.contains(from) && work.is_within_slots(|run| self.own_slots.contains_range(run))
             }
             RepairWork::Digests(_)
             | RepairWork::Keys(_)
@@ -91,7 +91,7 @@ impl Repair {
             | RepairWork::Elements(_)
             | RepairWork::Fetch(_) => {
                 let pair = self.pairs.get(&from);
-                pair.is_some_and(|pair| work.is_within_slots(|run| pair.shared_slots.contains_run(run)))
+                pair.is_some_and(|pair| work.is_within_slots(|run| pair.shared_slots.contains_range(run)))
             }
         }
     }

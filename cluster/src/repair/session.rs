@@ -19,9 +19,9 @@
 //! time, even if a later portion fails.
 
 use gyre_storage::tree::{PrefixRange, RangeDigest};
-use gyre_storage::{BucketDigests, ElementId, Hlc, Slot, SlotRun, SlotSet};
+use gyre_storage::{BucketDigests, ElementId, Hlc, Slot, SlotRange, SlotSet};
 
-use super::block_order::{BlockOrder, SLOTS_PER_BLOCK_USIZE};
+use super::block_order::{SLOTS_PER_BLOCK_USIZE, SlotComparisonOrder};
 use super::compare::{Batch, RangeTask, batches, difference, split_at_page_end, task_for};
 use super::message::RepairRejection;
 use super::rate_limiter::RateLimiter;
@@ -93,7 +93,7 @@ pub(super) enum NextAction {
     },
     /// These slots are in sync as of `verified_time`. Notify the peer.
     Verified {
-        runs: Vec<SlotRun>,
+        slot_ranges: Vec<SlotRange>,
         /// The start time of the portion. Neither side read any rows of these slots before this time.
         verified_time: Hlc,
         /// The ID of the peer's process.
@@ -181,7 +181,7 @@ struct Portion {
 pub(super) struct RepairSession {
     /// Slots not yet assigned to a portion.
     unstarted_slots: SlotSet,
-    block_order: BlockOrder,
+    block_order: SlotComparisonOrder,
     rng: fastrand::Rng,
     total_slots: usize,
     portion: Option<Portion>,
@@ -201,7 +201,7 @@ impl RepairSession {
     /// `rng` randomizes the order in which the differing ranges of a portion are processed.
     pub(super) fn new(
         slots: SlotSet,
-        block_order: BlockOrder,
+        block_order: SlotComparisonOrder,
         rng: fastrand::Rng,
         portion_keys_target: u64,
         now: MonoMicros,
@@ -301,8 +301,8 @@ impl RepairSession {
             return None;
         }
         let whole_range_task =
-            |run: SlotRun| RangeTask::Split(Split { range: run.prefixes(), subrange_count: 1 });
-        let pending_batches = batches(slots.runs().into_iter().map(whole_range_task));
+            |slots: SlotRange| RangeTask::Split(Split { range: slots.prefixes(), subrange_count: 1 });
+        let pending_batches = batches(slots.ranges().into_iter().map(whole_range_task));
         let (pulls, pushes) = (TransferQueue::default(), TransferQueue::default());
         let (large_keys, element_transfers) = (Vec::new(), Vec::new());
         Some(Portion {
@@ -348,7 +348,7 @@ impl RepairSession {
             usize::try_from(self.portion_keys_target / keys_per_slot).unwrap_or(SLOTS_PER_BLOCK_USIZE);
         self.next_portion_slots = slots.clamp(1, SLOTS_PER_BLOCK_USIZE);
         let verified_time = portion.peer_clock.unwrap_or_default().min(portion.local_clock);
-        NextAction::Verified { runs: portion.slots.runs(), verified_time, peer_process_id }
+        NextAction::Verified { slot_ranges: portion.slots.ranges(), verified_time, peer_process_id }
     }
 
     /// Handles a reply from the peer. `peer_clock` is the time on the peer's clock before the peer read its

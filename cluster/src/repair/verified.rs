@@ -2,8 +2,8 @@
 //! is one verified time for each combination of a slot and a peer. Every row of the slot that this node or
 //! the peer held before that time is now on both nodes.
 //!
-//! The times are persisted as one metadata record, with one entry for each peer and *run* (a range of
-//! adjacent slots that have the same verified time):
+//! The times are persisted as one metadata record, with one entry for each peer and range of
+//! adjacent slots that have the same verified time:
 //!
 //! ```text
 //! record   format u8 = 1 | count u32 × { peer u64 | first slot u16 | last slot u16 | verified time u64 }
@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use gyre_storage::{Hlc, SLOTS, Slot, SlotRun, SlotSet};
+use gyre_storage::{Hlc, SLOTS, Slot, SlotRange, SlotSet};
 
 use crate::node::NodeId;
 use crate::ring::Ring;
@@ -43,26 +43,26 @@ impl SlotVerifiedTimes {
     }
 }
 
-/// The verified times of one node. For each peer, this holds a sorted list of runs of slots, each with its
-/// verified time. Adjacent runs that have the same time are merged.
+/// The verified times of one node. For each peer, this holds a sorted list of ranges of slots, each with its
+/// verified time. Adjacent ranges that have the same time are merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VerifiedTimes(BTreeMap<NodeId, Vec<(SlotRun, Hlc)>>);
+pub struct VerifiedTimes(BTreeMap<NodeId, Vec<(SlotRange, Hlc)>>);
 
 impl VerifiedTimes {
-    /// Records that the slots in `runs` are in sync with `peer` as of `time`.
-    pub fn record(&mut self, peer: NodeId, runs: &[SlotRun], time: Hlc) {
-        let peer_runs = self.0.entry(peer).or_default();
-        for &run in runs {
-            raise_times(peer_runs, run, time);
+    /// Records that the slots in `ranges` are in sync with `peer` as of `time`.
+    pub fn record(&mut self, peer: NodeId, ranges: &[SlotRange], time: Hlc) {
+        let peer_ranges = self.0.entry(peer).or_default();
+        for &range in ranges {
+            raise_times(peer_ranges, range, time);
         }
     }
 
     /// The verified time of `slot` with `peer`, or [`Hlc::ZERO`] if the slot has never been compared with
     /// that peer.
     pub fn get(&self, slot: Slot, peer: NodeId) -> Hlc {
-        let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
-        let index = runs.partition_point(|(run, _)| run.last < slot);
-        runs.get(index).filter(|(run, _)| run.first <= slot).map_or(Hlc::ZERO, |&(_, time)| time)
+        let ranges = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
+        let index = ranges.partition_point(|(range, _)| range.last < slot);
+        ranges.get(index).filter(|(range, _)| range.first <= slot).map_or(Hlc::ZERO, |&(_, time)| time)
     }
 
     /// The verified times of `slot` between `node` and each of the slot's other replicas. Returns `None` if
@@ -75,9 +75,9 @@ impl VerifiedTimes {
 
     /// The slots whose verified time with `peer` is `cutoff` or later.
     pub fn slots_verified_since(&self, peer: NodeId, cutoff: Hlc) -> SlotSet {
-        let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
-        let recent_runs = runs.iter().filter(|(_, time)| *time >= cutoff);
-        SlotSet::from_runs(&recent_runs.map(|&(run, _)| run).collect::<Vec<SlotRun>>())
+        let ranges = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
+        let recent_ranges = ranges.iter().filter(|(_, time)| *time >= cutoff);
+        SlotSet::from_ranges(&recent_ranges.map(|&(range, _)| range).collect::<Vec<SlotRange>>())
     }
 
     /// The oldest verified time with `peer` among `slots`, and the slot that has that time.
@@ -87,25 +87,26 @@ impl VerifiedTimes {
         if let Some(slot) = unverified_slots.iter().next() {
             return Some((Hlc::ZERO, slot));
         }
-        let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
-        let first_requested_slot = |run: SlotRun| run.iter().find(|&slot| slots.contains(slot));
-        runs.iter().filter_map(|&(run, time)| Some((time, first_requested_slot(run)?))).min()
+        let ranges = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
+        let first_requested_slot = |range: SlotRange| range.iter().find(|&slot| slots.contains(slot));
+        ranges.iter().filter_map(|&(range, time)| Some((time, first_requested_slot(range)?))).min()
     }
 
     /// Keeps the verified time for a slot and a peer only if both `node` and that peer are still replicas of
     /// the slot. If they later share the slot again, they must compare it anew.
     pub fn retain_shared_slots(&mut self, ring: &Ring, node: NodeId) {
-        for (&peer, runs) in &mut self.0 {
-            let mut retained_runs = Vec::new();
-            for (slot, time) in runs.iter().flat_map(|&(run, time)| run.iter().map(move |slot| (slot, time)))
+        for (&peer, ranges) in &mut self.0 {
+            let mut retained_ranges = Vec::new();
+            for (slot, time) in
+                ranges.iter().flat_map(|&(range, time)| range.iter().map(move |slot| (slot, time)))
             {
                 if ring.is_replica(node, slot) && ring.is_replica(peer, slot) {
-                    push_run(&mut retained_runs, u32::from(slot), u32::from(slot), time);
+                    push_range(&mut retained_ranges, u32::from(slot), u32::from(slot), time);
                 }
             }
-            *runs = retained_runs;
+            *ranges = retained_ranges;
         }
-        self.0.retain(|_, runs| !runs.is_empty());
+        self.0.retain(|_, ranges| !ranges.is_empty());
     }
 
     /// Encodes the metadata record.
@@ -114,11 +115,11 @@ impl VerifiedTimes {
         let mut out = Vec::with_capacity(5 + count * ENTRY_BYTES);
         out.push(FORMAT);
         out.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes());
-        for (peer, runs) in &self.0 {
-            for (run, time) in runs {
+        for (peer, ranges) in &self.0 {
+            for (range, time) in ranges {
                 out.extend_from_slice(&peer.0.to_le_bytes());
-                out.extend_from_slice(&run.first.to_le_bytes());
-                out.extend_from_slice(&run.last.to_le_bytes());
+                out.extend_from_slice(&range.first.to_le_bytes());
+                out.extend_from_slice(&range.last.to_le_bytes());
                 out.extend_from_slice(&time.0.to_le_bytes());
             }
         }
@@ -135,54 +136,55 @@ impl VerifiedTimes {
         let mut verified = VerifiedTimes::default();
         for _ in 0..count {
             let peer = NodeId(reader.u64()?);
-            let run = SlotRun { first: reader.u16()?, last: reader.u16()? };
-            if run.first > run.last || run.last >= SLOTS {
+            let range = SlotRange { first: reader.u16()?, last: reader.u16()? };
+            if range.first > range.last || range.last >= SLOTS {
                 return Err(Malformed);
             }
-            verified.record(peer, &[run], Hlc(reader.u64()?));
+            verified.record(peer, &[range], Hlc(reader.u64()?));
         }
         reader.expect_end()?;
         Ok(verified)
     }
 }
 
-/// Raises the times of the slots in `run` to at least `time`.
-fn raise_times(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, time: Hlc) {
-    let (first, last) = (u32::from(run.first), u32::from(run.last));
-    // The first slot of `run` that has not been added to `updated_runs` yet.
+/// Raises the times of the slots in `range` to at least `time`.
+fn raise_times(ranges: &mut Vec<(SlotRange, Hlc)>, range: SlotRange, time: Hlc) {
+    let (first, last) = (u32::from(range.first), u32::from(range.last));
+    // The first slot of `range` that has not been added to `updated_ranges` yet.
     let mut next_slot = first;
-    let mut updated_runs = Vec::with_capacity(runs.len() + 2);
-    for (existing_run, existing_time) in std::mem::take(runs) {
-        let (existing_first, existing_last) = (u32::from(existing_run.first), u32::from(existing_run.last));
+    let mut updated_ranges = Vec::with_capacity(ranges.len() + 2);
+    for (existing_range, existing_time) in std::mem::take(ranges) {
+        let (existing_first, existing_last) =
+            (u32::from(existing_range.first), u32::from(existing_range.last));
         if existing_first < first {
-            push_run(&mut updated_runs, existing_first, existing_last.min(first - 1), existing_time);
+            push_range(&mut updated_ranges, existing_first, existing_last.min(first - 1), existing_time);
         }
         if existing_last >= first && next_slot <= last {
             if next_slot < existing_first {
-                push_run(&mut updated_runs, next_slot, last.min(existing_first - 1), time);
+                push_range(&mut updated_ranges, next_slot, last.min(existing_first - 1), time);
                 next_slot = existing_first;
             }
-            push_run(&mut updated_runs, next_slot, last.min(existing_last), existing_time.max(time));
+            push_range(&mut updated_ranges, next_slot, last.min(existing_last), existing_time.max(time));
             next_slot = next_slot.max(last.min(existing_last) + 1);
         }
-        push_run(&mut updated_runs, existing_first.max(last + 1), existing_last, existing_time);
+        push_range(&mut updated_ranges, existing_first.max(last + 1), existing_last, existing_time);
     }
-    push_run(&mut updated_runs, next_slot, last, time);
-    *runs = updated_runs;
+    push_range(&mut updated_ranges, next_slot, last, time);
+    *ranges = updated_ranges;
 }
 
-/// Appends the slots `first..=last` to `runs` with the verified time `time`, unless that range is empty. If
-/// the last run is adjacent and has the same time, extends that run instead.
-fn push_run(runs: &mut Vec<(SlotRun, Hlc)>, first: u32, last: u32, time: Hlc) {
+/// Appends the slots `first..=last` to `ranges` with the verified time `time`, unless that range is empty. If
+/// the last range is adjacent and has the same time, extends that range instead.
+fn push_range(ranges: &mut Vec<(SlotRange, Hlc)>, first: u32, last: u32, time: Hlc) {
     let (Ok(first), Ok(last)) = (Slot::try_from(first), Slot::try_from(last)) else { return };
     if first > last {
         return;
     }
-    match runs.last_mut() {
-        Some((run, run_time)) if *run_time == time && u32::from(run.last) + 1 == u32::from(first) => {
-            run.last = last;
+    match ranges.last_mut() {
+        Some((range, range_time)) if *range_time == time && u32::from(range.last) + 1 == u32::from(first) => {
+            range.last = last;
         }
-        _ => runs.push((SlotRun { first, last }, time)),
+        _ => ranges.push((SlotRange { first, last }, time)),
     }
 }
 
@@ -193,8 +195,8 @@ mod tests {
     use super::*;
     use crate::ring::RingMember;
 
-    fn run(first: Slot, last: Slot) -> SlotRun {
-        SlotRun { first, last }
+    fn range(first: Slot, last: Slot) -> SlotRange {
+        SlotRange { first, last }
     }
 
     fn ring(node_count: u64, replication_factor: usize) -> Ring {
@@ -209,19 +211,19 @@ mod tests {
         ) {
             let mut verified = VerifiedTimes::default();
             for (peer, first, length, time) in updates {
-                verified.record(NodeId(peer), &[run(first, first.saturating_add(length).min(SLOTS - 1))], Hlc(time));
+                verified.record(NodeId(peer), &[range(first, first.saturating_add(length).min(SLOTS - 1))], Hlc(time));
             }
             prop_assert_eq!(VerifiedTimes::decode(&verified.encode()), Ok(verified));
         }
 
         #[test]
-        fn runs_behave_like_a_map_from_slot_to_time(
+        fn ranges_behave_like_a_map_from_slot_to_time(
             updates in prop::collection::vec((0..60u16, 0..20u16, 1..6u64), 0..12),
             cutoff in 0..7u64,
         ) {
             let (mut verified, mut model, peer) = (VerifiedTimes::default(), BTreeMap::new(), NodeId(2));
             for (first, length, time) in updates {
-                verified.record(peer, &[run(first, first + length)], Hlc(time));
+                verified.record(peer, &[range(first, first + length)], Hlc(time));
                 for slot in first..=first + length {
                     let model_time = model.entry(slot).or_insert(Hlc::ZERO);
                     *model_time = Hlc(time).max(*model_time);
@@ -233,14 +235,14 @@ mod tests {
             }
             let recent_slots: Vec<Slot> = model.iter().filter(|(_, time)| **time >= Hlc(cutoff)).map(|(slot, _)| *slot).collect();
             prop_assert_eq!(verified.slots_verified_since(peer, Hlc(cutoff)).iter().collect::<Vec<_>>(), recent_slots);
-            let slots = SlotSet::from_runs(&[run(10, 30)]);
+            let slots = SlotSet::from_ranges(&[range(10, 30)]);
             let oldest = slots.iter().map(|slot| (model_time(slot), slot)).min();
             prop_assert_eq!(verified.oldest(peer, &slots), oldest);
-            let runs = verified.0.get(&peer).cloned().unwrap_or_default();
-            prop_assert!(runs.windows(2).all(|pair| {
+            let ranges = verified.0.get(&peer).cloned().unwrap_or_default();
+            prop_assert!(ranges.windows(2).all(|pair| {
                 let ((a, time), (b, next_time)) = (pair[0], pair[1]);
                 a.last < b.first && (a.last + 1 < b.first || time != next_time)
-            }), "adjacent runs with the same time must be merged: {:?}", runs);
+            }), "adjacent ranges with the same time must be merged: {:?}", ranges);
         }
 
         #[test]
@@ -252,8 +254,8 @@ mod tests {
     #[test]
     fn adjacent_slots_with_equal_times_share_one_entry() {
         let mut verified = VerifiedTimes::default();
-        verified.record(NodeId(2), &[run(0, SLOTS - 1)], Hlc(7));
-        verified.record(NodeId(3), &[run(0, SLOTS - 1)], Hlc(7));
+        verified.record(NodeId(2), &[range(0, SLOTS - 1)], Hlc(7));
+        verified.record(NodeId(3), &[range(0, SLOTS - 1)], Hlc(7));
         assert_eq!(verified.encode().len(), 5 + 2 * ENTRY_BYTES);
     }
 
@@ -261,11 +263,11 @@ mod tests {
     fn verified_times_never_decrease_and_are_zero_for_a_replica_that_was_never_compared() {
         let (ring, node) = (ring(3, 3), NodeId(1));
         let mut verified = VerifiedTimes::default();
-        verified.record(NodeId(2), &[run(5, 9)], Hlc(7));
-        verified.record(NodeId(2), &[run(9, 9)], Hlc(3));
+        verified.record(NodeId(2), &[range(5, 9)], Hlc(7));
+        verified.record(NodeId(2), &[range(9, 9)], Hlc(3));
         assert_eq!((verified.get(9, NodeId(2)), verified.get(4, NodeId(2))), (Hlc(7), Hlc::ZERO));
         assert_eq!(verified.slot(&ring, node, 9).unwrap().min_time(), Hlc::ZERO);
-        verified.record(NodeId(3), &[run(9, 9)], Hlc(5));
+        verified.record(NodeId(3), &[range(9, 9)], Hlc(5));
         assert_eq!(verified.slot(&ring, node, 9).unwrap().min_time(), Hlc(5));
         assert_eq!(verified.slot(&ring, NodeId(4), 9), None, "not a replica");
     }
@@ -278,8 +280,8 @@ mod tests {
         });
         let slot = slot.unwrap();
         let mut verified = VerifiedTimes::default();
-        verified.record(NodeId(2), &[run(slot, slot)], Hlc(7));
-        verified.record(NodeId(3), &[run(slot, slot)], Hlc(7));
+        verified.record(NodeId(2), &[range(slot, slot)], Hlc(7));
+        verified.record(NodeId(3), &[range(slot, slot)], Hlc(7));
         verified.retain_shared_slots(&three_node_ring, NodeId(1));
         assert_eq!([2, 3].map(|peer| verified.get(slot, NodeId(peer))), [Hlc(7), Hlc::ZERO]);
     }

@@ -9,7 +9,7 @@
 use gyre_storage::tree::{KeyState, PrefixRange, RangeDigest};
 use gyre_storage::{
     BucketDiff, BucketDigests, ElementId, ElementsPage, Hlc, KeyRef, Projection, Record, Row, SLOTS, Slot,
-    SlotRun, StorageError, Store, Version,
+    SlotRange, StorageError, Store, Version,
 };
 
 use super::replica::ReplicaStore;
@@ -230,8 +230,8 @@ impl RepairWork {
     }
 
     /// Whether `is_allowed` returns true for every range of slots that the step touches.
-    pub(super) fn is_within_slots(&self, is_allowed: impl Fn(SlotRun) -> bool) -> bool {
-        let is_range_allowed = |range: PrefixRange| SlotRun::overlapping(range).is_some_and(&is_allowed);
+    pub(super) fn is_within_slots(&self, is_allowed: impl Fn(SlotRange) -> bool) -> bool {
+        let is_range_allowed = |range: PrefixRange| SlotRange::overlapping(range).is_some_and(&is_allowed);
         match self {
             RepairWork::Digests(splits) => splits.iter().all(|split| is_range_allowed(split.range)),
             RepairWork::Keys(ranges) => ranges.iter().all(|&range| is_range_allowed(range)),
@@ -268,8 +268,8 @@ pub(super) fn count_rows(entries: &[KeyRecord]) -> u64 {
     entries.iter().map(|entry| entry.record.rows(entry.key()).count() as u64).sum()
 }
 
-fn single_slot(slot: Slot) -> SlotRun {
-    SlotRun { first: slot, last: slot }
+fn single_slot(slot: Slot) -> SlotRange {
+    SlotRange { first: slot, last: slot }
 }
 
 fn list_keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, StorageError> {

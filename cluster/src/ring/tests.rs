@@ -58,7 +58,7 @@ fn every_member_is_primary_for_at_least_one_slot_in_clusters_of_up_to_a_thousand
     for node_count in [1, 2, 3, 6, 12, 50, 300, 1_000] {
         let ring = Ring::build(&members(1, node_count), 3);
         let primaries: BTreeSet<NodeId> =
-            ring.primary_ranges().iter().filter_map(SlotRange::primary).collect();
+            ring.primary_ranges().iter().filter_map(ReplicatedRange::primary).collect();
         assert_eq!(primaries.len() as u64, node_count);
     }
 }

@@ -2,7 +2,7 @@
 //! [parent module](super) explains verified times, retention floors and the three phases of a GC watermark
 //! (`hidden`, `confirmed` and `purged`).
 
-use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRun, Store, Version};
+use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRange, Store, Version};
 
 use super::retention::{NodeAndActor, compute_floor};
 use super::*;
@@ -16,7 +16,7 @@ const GRACE: Duration = Duration::from_secs(600);
 /// The grace period, in milliseconds.
 const GRACE_MS: u64 = 600_000;
 const REPAIR_INTERVAL_MS: u64 = 300_000;
-const ALL_SLOTS: SlotRun = SlotRun { first: 0, last: SLOTS - 1 };
+const ALL_SLOTS: SlotRange = SlotRange { first: 0, last: SLOTS - 1 };
 
 fn ring(node_count: u64, replication_factor: usize) -> Arc<Ring> {
     let member = |id| RingMember::new(NodeId(id), 8);

@@ -1,13 +1,13 @@
 //! Tests of the ring transition state machine: which node proposes which plan, and when it does so. A *plan*
 //! states which nodes own the ring, and the phase of any transition in progress (*streaming*, then *joint*).
 
-use gyre_storage::{SLOTS, SlotRun, Version};
+use gyre_storage::{SLOTS, SlotRange, Version};
 
 use super::*;
 use crate::topology::{Directive, Endpoint, Member};
 
 const REPLACE_AFTER: Duration = Duration::from_secs(3_600);
-const ALL_SLOTS: SlotRun = SlotRun { first: 0, last: SLOTS - 1 };
+const ALL_SLOTS: SlotRange = SlotRange { first: 0, last: SLOTS - 1 };
 
 fn member(id: u64) -> Member {
     Member {

@@ -16,35 +16,35 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write fast").key_specs(&[key("RW update")]).events('g', |log| log.expiry_changed())
         .expiry(ExpiryArgument::Seconds(2))
         .arguments("key seconds:integer [condition:<NX|XX|GT|LT>]").since("1.0.0")
-        .summary("Schedule a key for deletion a number of seconds from now"),
+        .summary("Make a key expire after a number of seconds"),
     Group::Generic.command("pexpire", -3,
         Handler::Key(|args, env| expire(args, env, TimeFormat::MILLIS, "pexpire")))
         .flags("write fast").key_specs(&[key("RW update")]).events('g', |log| log.expiry_changed())
         .expiry(ExpiryArgument::Millis(2))
         .arguments("key milliseconds:integer [condition:<NX|XX|GT|LT>]").since("2.6.0")
-        .summary("Schedule a key for deletion a number of milliseconds from now"),
+        .summary("Make a key expire after a number of milliseconds"),
     Group::Generic.command("expireat", -3,
         Handler::Key(|args, env| expire(args, env, TimeFormat::AT_SECONDS, "expireat")))
         .flags("write fast").key_specs(&[key("RW update")]).events('g', |log| log.expiry_changed())
         .expiry(ExpiryArgument::Seconds(2))
         .arguments("key unix-time-seconds:unix-time [condition:<NX|XX|GT|LT>]").since("1.2.0")
-        .summary("Schedule a key for deletion at an absolute time, in seconds since 1970"),
+        .summary("Make a key expire at a Unix timestamp in seconds"),
     Group::Generic.command("pexpireat", -3,
         Handler::Key(|args, env| expire(args, env, TimeFormat::AT_MILLIS, "pexpireat")))
         .flags("write fast").key_specs(&[key("RW update")]).events('g', |log| log.expiry_changed())
         .expiry(ExpiryArgument::Millis(2))
         .arguments("key unix-time-milliseconds:unix-time [condition:<NX|XX|GT|LT>]").since("2.6.0")
-        .summary("Schedule a key for deletion at an absolute time, in milliseconds since 1970"),
+        .summary("Make a key expire at a Unix timestamp in milliseconds"),
     Group::Generic.command("expiretime", 2, Handler::Key(|_, _| {
         Ok(KeyOp::read_metadata(|record, _, now| ttl(record, now, ExpiryFormat::UnixTimeSeconds)))
     }))
         .flags("readonly fast").key_specs(&[key("RO access")]).arguments("key").since("7.0.0")
-        .summary("Show when a key will be deleted, in seconds since 1970; the reply is -1 if the key has no expiry, and -2 if it does not exist"),
+        .summary("Show when a key expires, as a Unix timestamp in seconds; the reply is -1 if the key has no expiry, and -2 if it does not exist"),
     Group::Generic.command("pexpiretime", 2, Handler::Key(|_, _| {
         Ok(KeyOp::read_metadata(|record, _, now| ttl(record, now, ExpiryFormat::UnixTimeMillis)))
     }))
         .flags("readonly fast").key_specs(&[key("RO access")]).arguments("key").since("7.0.0")
-        .summary("Show when a key will be deleted, in milliseconds since 1970; the reply is -1 if the key has no expiry, and -2 if it does not exist"),
+        .summary("Show when a key expires, as a Unix timestamp in milliseconds; the reply is -1 if the key has no expiry, and -2 if it does not exist"),
     Group::Generic.command("ttl", 2, Handler::Key(|_, _| {
         Ok(KeyOp::read_metadata(|record, _, now| ttl(record, now, ExpiryFormat::RemainingSeconds)))
     }))
@@ -60,7 +60,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::Generic.command("persist", 2, Handler::Key(|_, _| Ok(KeyOp::rmw(Rmw::Persist))))
         .flags("write fast").key_specs(&[key("RW update")]).events('g', |log| log.expiry_changed())
         .arguments("key").since("2.2.0")
-        .summary("Cancel a key's scheduled deletion"),
+        .summary("Clear a key's TTL, so that the key never expires"),
 ];
 
 /// How an expiry is reported.

@@ -44,12 +44,12 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write fast").key_specs(&[key("RW access delete")]).events('l', |log| log.updated("lpop"))
         .arguments("key [count:integer]").since("1.0.0")
         .complexity("O(M log N) for M elements removed and a list of N elements")
-        .summary("Take one value, or up to a given number of values, off the head of a list"),
+        .summary("Remove and return one or more elements from the head of a list"),
     Group::List.command("rpop", -2, Handler::Collection(rpop))
         .flags("write fast").key_specs(&[key("RW access delete")]).events('l', |log| log.updated("rpop"))
         .arguments("key [count:integer]").since("1.0.0")
         .complexity("O(M log N) for M elements removed and a list of N elements")
-        .summary("Take one value, or up to a given number of values, off the tail of a list"),
+        .summary("Remove and return one or more elements from the tail of a list"),
     Group::List.command("llen", 2, Handler::Collection(llen))
         .flags("readonly fast").key_specs(&[key("RO")]).arguments("key").since("1.0.0")
         .summary("Report a list's element count"),

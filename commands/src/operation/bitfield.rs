@@ -184,7 +184,7 @@ pub(super) fn run(string: &StringEditor<'_>, subcommands: &[BitSubcommand]) -> R
         subcommands.iter().zip(&ranges).map(run).collect()
     });
     let reply = RmwReply::Replies(vec![Ok(CommandReply::Array(replies))]);
-    Ok(RmwEffect { row, reply, sibling_alert: None })
+    Ok(RmwEffect { row, reply, sibling_count_alert: None })
 }
 
 /// Converts a field's value to `i64`. The value always fits, because an unsigned field has at most 63 bits.

@@ -195,7 +195,7 @@ fn overwrite(
     let end = start.saturating_add(value.len());
     check_length(end, bytes_max)?;
     let (row, ()) = editor.edit(start..end, |bytes| bytes.copy_from_slice(value));
-    Ok(RmwEffect { row, reply: length_reply(editor.len().max(end)), sibling_alert: None })
+    Ok(RmwEffect { row, reply: length_reply(editor.len().max(end)), sibling_count_alert: None })
 }
 
 /// SETBIT. Pads the string with zero bytes to reach the bit, and creates the key even if the bit is set to 0.
@@ -211,7 +211,7 @@ pub(super) fn set_bit(editor: &StringEditor<'_>, offset: u64, bit: bool) -> Resu
             old_bit
         })
     });
-    Ok(RmwEffect { row, reply: RmwReply::Integer(old_bit.into()), sibling_alert: None })
+    Ok(RmwEffect { row, reply: RmwReply::Integer(old_bit.into()), sibling_count_alert: None })
 }
 
 /// Rejects a length above `bytes_max` or [`STRING_BYTES_MAX`].

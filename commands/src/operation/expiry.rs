@@ -31,11 +31,11 @@ pub(super) fn expire(
 /// is not written again either. This matters because writing the value again would discard the items that
 /// other nodes are concurrently adding with PFADD.
 fn row_with_expiry(live_value: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis) -> NewRow {
-    let keeps_value =
+    let can_omit_value =
         live_value.value.len() > EXPIRY_REWRITE_BYTES_MAX || parse_integer(&live_value.value).is_some();
     match at {
         Some(at) if at <= now => NewRow::tombstone(),
-        _ if keeps_value && !live_value.has_siblings => expiry_row(at),
+        _ if can_omit_value && !live_value.has_siblings => expiry_row(at),
         _ => NewRow::register(live_value.value.into_owned(), live_value.encoding, at, now),
     }
 }
@@ -67,11 +67,7 @@ pub(super) fn persist(live_value: Option<LiveValue<'_>>, now: UnixMillis) -> Rmw
 }
 
 /// GETEX. Writes nothing if the expiry stays the same.
-pub(super) fn get_expire(
-    live_value: Option<LiveValue<'_>>,
-    now: UnixMillis,
-    expiry: ExpiryChange,
-) -> RmwEffect {
+pub(super) fn getex(live_value: Option<LiveValue<'_>>, now: UnixMillis, expiry: ExpiryChange) -> RmwEffect {
     let Some(live_value) = live_value else { return RmwEffect::reply_only(RmwReply::Nil) };
     let reply = RmwReply::Bytes(live_value.value.to_vec());
     let new_expiry = match expiry {
@@ -80,7 +76,7 @@ pub(super) fn get_expire(
         ExpiryChange::At(at) => Some(at),
     };
     let row = (new_expiry != live_value.expiry).then(|| row_with_expiry(live_value, new_expiry, now));
-    RmwEffect { row, reply, sibling_alert: None }
+    RmwEffect { row, reply, sibling_count_alert: None }
 }
 
 /// A row that changes only the key's expiry.

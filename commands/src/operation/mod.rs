@@ -407,7 +407,7 @@ pub struct RmwEffect {
     /// The reply to send once the row is written.
     pub reply: RmwReply,
     /// A warning for the operator, if the key has many siblings.
-    pub sibling_alert: Option<SiblingAlert>,
+    pub sibling_count_alert: Option<SiblingAlert>,
 }
 
 /// An alert that a key has many siblings, because the clients that write it do not merge them.
@@ -431,11 +431,11 @@ impl RmwEffect {
     }
 
     fn reply_only(reply: RmwReply) -> RmwEffect {
-        RmwEffect { row: None, reply, sibling_alert: None }
+        RmwEffect { row: None, reply, sibling_count_alert: None }
     }
 
     fn write(row: NewRow, reply: RmwReply) -> RmwEffect {
-        RmwEffect { row: Some(row), reply, sibling_alert: None }
+        RmwEffect { row: Some(row), reply, sibling_count_alert: None }
     }
 }
 
@@ -548,7 +548,7 @@ pub(crate) fn apply_single(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> R
             Ok(set::set_if(is_unchanged, now, value, expiry))
         }
         Rmw::GetDelete => Ok(set::get_delete(live_value)),
-        Rmw::GetExpire { expiry } => Ok(expiry::get_expire(live_value, now, expiry)),
+        Rmw::GetExpire { expiry } => Ok(expiry::getex(live_value, now, expiry)),
         Rmw::Add { .. }
         | Rmw::Append { .. }
         | Rmw::SetRange { .. }

@@ -24,7 +24,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .events('z', |log| log.updated("zrem"))
         .arguments("key member...").since("1.2.0")
         .complexity("O(M log N) for M members given and a sorted set of N members")
-        .summary("Drop the named members, and report how many were present"),
+        .summary("Remove the given members, and report how many were present"),
     Group::SortedSet.command("zscore", 3, Handler::Collection(zscore))
         .flags("readonly fast").key_specs(&[key("RO access")]).named_elements(KIND, NameArgs::One(0))
         .arguments("key member").since("1.2.0").complexity("O(log N) for N members")

@@ -14,12 +14,12 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write fast").key_specs(&[key("RW access delete")]).events('z', |log| log.updated("zpopmin"))
         .arguments("key [count:integer]").since("5.0.0")
         .complexity("O(M log N) for M members removed and a sorted set of N members")
-        .summary("Take one member, or up to a given number of members, off the low-score end of a sorted set"),
+        .summary("Remove and return one or more members of a sorted set, lowest scores first"),
     Group::SortedSet.command("zpopmax", -2, Handler::Collection(|key, args| pop(key, args, true)))
         .flags("write fast").key_specs(&[key("RW access delete")]).events('z', |log| log.updated("zpopmax"))
         .arguments("key [count:integer]").since("5.0.0")
         .complexity("O(M log N) for M members removed and a sorted set of N members")
-        .summary("Take one member, or up to a given number of members, off the high-score end of a sorted set"),
+        .summary("Remove and return one or more members of a sorted set, highest scores first"),
     Group::SortedSet.command("zrandmember", -2, Handler::Collection(zrandmember))
         .flags("readonly").key_specs(&[key("RO access")]).random_elements()
         .tips(&["nondeterministic_output"])

@@ -17,17 +17,17 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
     Group::SortedSet.command("zcount", 4, Handler::Collection(zcount))
         .flags("readonly fast").key_specs(&[key("RO access")])
         .arguments("key min:double max:double").since("2.0.0").complexity("O(log N) for N members")
-        .summary("Report how many scores lie between min and max"),
+        .summary("Count the members whose scores are between min and max"),
     Group::SortedSet.command("zlexcount", 4, Handler::Collection(zlexcount))
         .flags("readonly fast").key_specs(&[key("RO access")])
         .arguments("key min max").since("2.8.9").complexity("O(log N) for N members")
-        .summary("Report how many member names lie between min and max; all scores must be equal"),
+        .summary("Count the members that are lexicographically between min and max; all scores must be equal"),
     Group::SortedSet.command("zrange", -4,
         Handler::Collection(|key, args| zrange(key, args, RangeForm::ZRANGE)))
         .flags("readonly").key_specs(&[key("RO access")])
         .arguments("key start stop [sortby:<BYSCORE|BYLEX>] [REV] [LIMIT offset-count:(offset:integer count:integer)] [WITHSCORES]")
         .since("1.2.0").complexity("O(log N + M) for M members returned and a sorted set of N members")
-        .summary("Read a range of members by rank, score or name, in either direction"),
+        .summary("Read a range of members by rank, by score or lexicographically, in either direction"),
     Group::SortedSet.command("zrevrange", -4,
         Handler::Collection(|key, args| zrange(key, args, RangeForm::ZREVRANGE)))
         .flags("readonly").key_specs(&[key("RO access")])
@@ -55,14 +55,14 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .arguments("key min max [LIMIT offset-count:(offset:integer count:integer)]").since("2.8.9")
         .complexity("O(log N + M) for M members returned and a sorted set of N members")
         .deprecated("6.2.0", "`ZRANGE ... BYLEX`")
-        .summary("Read the members between two member names, in byte order; all scores must be equal"),
+        .summary("Read the members in a lexicographic range, in byte order; all scores must be equal"),
     Group::SortedSet.command("zrevrangebylex", -4,
         Handler::Collection(|key, args| zrange(key, args, RangeForm::ZREVRANGEBYLEX)))
         .flags("readonly").key_specs(&[key("RO access")])
         .arguments("key max min [LIMIT offset-count:(offset:integer count:integer)]").since("2.8.9")
         .complexity("O(log N + M) for M members returned and a sorted set of N members")
         .deprecated("6.2.0", "`ZRANGE ... BYLEX REV`")
-        .summary("Read the members between two member names, in reverse byte order; all scores must be equal"),
+        .summary("Read the members in a lexicographic range, in reverse byte order; all scores must be equal"),
     Group::SortedSet.command("zremrangebyrank", 4,
         Handler::Collection(|key, args| remove(key, args, RangeBy::Rank)))
         .flags("write").key_specs(&[key("RW delete")]).events('z', |log| log.updated("zremrangebyrank"))
@@ -80,7 +80,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write").key_specs(&[key("RW delete")]).events('z', |log| log.updated("zremrangebylex"))
         .arguments("key min max").since("2.8.9")
         .complexity("O(M log N) for M members removed and a sorted set of N members")
-        .summary("Delete the members between two member names, and report how many there were; all scores must be equal"),
+        .summary("Delete the members in a lexicographic range, and report how many there were; all scores must be equal"),
 ];
 
 /// What the `start` and `stop` arguments of a range are: ranks, scores, or member names (`Lex`).

@@ -64,7 +64,7 @@ pub(super) fn count_before(key: &KeyView, id: Id) -> usize {
 }
 
 /// The number of entries whose IDs are lower than or equal to `id`.
-pub(super) fn count_through(key: &KeyView, id: Id) -> usize {
+pub(super) fn entry_count_up_to(key: &KeyView, id: Id) -> usize {
     id.next().map_or(key.len(ElementKind::StreamEntry), |next| count_before(key, next))
 }
 

@@ -6,7 +6,7 @@ use super::id::Id;
 use super::state::{Consumer, Group, StreamHeader, stream_exists};
 use crate::args::{is_keyword, parse_i64};
 use crate::key_view::KeyView;
-use crate::limits::check_stream_name;
+use crate::limits::check_group_or_consumer_name;
 use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::keys;
 use crate::spec::{self, CommandSpec, Handler};
@@ -90,7 +90,7 @@ impl Options {
 /// `XGROUP CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`.
 fn create(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [_, name, start, options @ ..] = args else { return Err(CollectionError::InvalidOptions) };
-    check_stream_name(name)?;
+    check_group_or_consumer_name(name)?;
     let (option_arg_count, options) = (options.len(), Options::parse(options, true)?);
     let stream_exists = stream_exists(key)?;
     if !stream_exists && !options.may_create {
@@ -152,7 +152,7 @@ fn destroy(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collection
 fn create_consumer(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[key_name, group, consumer] = args else { return Err(CollectionError::InvalidOptions) };
     let group = find(key, key_name, group)?;
-    check_stream_name(consumer)?;
+    check_group_or_consumer_name(consumer)?;
     let is_new = group.consumer(key, consumer).is_none();
     if is_new {
         let consumer = Consumer { name: consumer.to_vec(), seen_ms: key.now().0, active_ms: None };

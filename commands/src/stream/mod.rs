@@ -37,7 +37,7 @@ use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{CommandSpec, Group, Handler, Traits};
 use id::{Id, RequestedId};
-use state::{StreamHeader, stream_exists};
+use state::{KIND, StreamHeader, stream_exists};
 
 pub(crate) use dump::{from_rdb, to_rdb};
 pub use multi_key::NEWEST_ENTRY;
@@ -153,7 +153,7 @@ const XADD_ARITY_ERROR: CollectionError =
 /// `XLEN key`.
 fn xlen(key: &mut KeyView, _: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     // This call only checks the key's type.
-    stream_exists(key)?;
+    key.check_kind(KIND)?;
     Ok(CommandReply::count(key.len(ElementKind::StreamEntry)))
 }
 
@@ -192,7 +192,7 @@ fn range(
     if limit == Some(0) {
         return Ok(CommandReply::NilArray);
     }
-    let (first_index, end_index) = (entry::count_before(key, start), entry::count_through(key, end));
+    let (first_index, end_index) = (entry::count_before(key, start), entry::entry_count_up_to(key, end));
     let count = end_index.saturating_sub(first_index).min(limit.unwrap_or(usize::MAX));
     let start_index = if is_reversed { end_index - count } else { first_index };
     let mut entries: Vec<CommandReply> =

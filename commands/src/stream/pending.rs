@@ -9,10 +9,12 @@ use super::display_name;
 use super::entry::{element_id, fields_and_values, to_reply};
 use super::id::Id;
 use super::pending_list::PendingEntry;
-use super::state::{Consumer, Group, stream_exists};
+use super::state::{Consumer, Group, KIND};
 use crate::args::{is_keyword, parse_i64};
 use crate::key_view::KeyView;
-use crate::limits::{check_pending_name_bytes, check_repetitions, check_stream_name, pending_entries_max};
+use crate::limits::{
+    check_group_or_consumer_name, check_pending_name_bytes, check_repetitions, pending_entries_max,
+};
 use crate::reply::{CollectionError, CommandReply};
 use crate::spec::key_spec::key;
 use crate::spec::{self, CommandSpec, Handler};
@@ -49,7 +51,7 @@ const CANDIDATES_PER_ENTRY: usize = 10;
 /// `XACK key group id …`: returns how many of the given entries were pending.
 fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let [group, ids @ ..] = args else { return Err(CollectionError::SYNTAX) };
-    stream_exists(key)?;
+    key.check_kind(KIND)?;
     let Some(group) = Group::find(key, group) else { return Ok(CommandReply::Integer(0)) };
     let ids: Vec<Id> = ids.iter().map(|id| Id::parse(id, 0)).collect::<Result<_, _>>()?;
     Ok(CommandReply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
@@ -57,7 +59,7 @@ fn xack(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionErr
 
 /// Looks up the consumer group named `group`. `key_name` is used only in the error message.
 fn find(key: &KeyView, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
-    stream_exists(key)?;
+    key.check_kind(KIND)?;
     Group::find(key, group).ok_or_else(|| {
         CollectionError::Text(
             format!(
@@ -273,7 +275,7 @@ fn xclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionE
         ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
     let ids: Vec<Id> = remaining_args.iter().map_while(|arg| Id::parse(arg, 0).ok()).collect();
     claim_options.parse_options(key, remaining_args.get(ids.len()..).unwrap_or_default())?;
-    check_stream_name(consumer)?;
+    check_group_or_consumer_name(consumer)?;
     check_pending_name_bytes(ids.iter().map(|_| *consumer))?;
     if !claim_options.is_just_id {
         let reply_bytes = |entry: &Element| {
@@ -335,7 +337,7 @@ fn xautoclaim(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, Collect
         }
     }
     let group = find(key, key_name, group)?;
-    check_stream_name(consumer)?;
+    check_group_or_consumer_name(consumer)?;
     let count = count.min(pending_entries_max(consumer));
     let mut consumer = touch_consumer(key, &group, consumer);
     let (mut claimed_entries, mut deleted_ids, mut attempts_left) =

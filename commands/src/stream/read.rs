@@ -4,15 +4,15 @@
 
 use gyre_storage::{Element, ElementKind};
 
-use super::entry::{count_through, fields_reply, id_of, to_reply, writer_rank};
+use super::entry::{entry_count_up_to, fields_reply, id_of, to_reply, writer_rank};
 use super::id::Id;
 use super::info::StreamStats;
 use super::pending_list::PendingEntry;
-use super::state::{Consumer, Group, StreamHeader, stream_exists};
+use super::state::{Consumer, Group, KIND, StreamHeader};
 use super::{display_name, entry, gaps};
 use crate::args::{is_keyword, parse_i64};
 use crate::key_view::KeyView;
-use crate::limits::{check_stream_name, pending_entries_max};
+use crate::limits::{check_group_or_consumer_name, pending_entries_max};
 use crate::reply::{CollectionError, CommandReply};
 
 /// A read that returns no entries updates the consumer's `seen-time` (the time of its last request) only if
@@ -67,8 +67,8 @@ impl<'a> StreamReadRequest<'a> {
                     ));
                 }
                 [name, group, consumer, remaining_args @ ..] if is_keyword(name, "group") => {
-                    check_stream_name(group)?;
-                    check_stream_name(consumer)?;
+                    check_group_or_consumer_name(group)?;
+                    check_group_or_consumer_name(consumer)?;
                     request.group = Some((group, consumer));
                     remaining_args
                 }
@@ -104,7 +104,7 @@ pub struct ReadStart(Id);
 impl ReadStart {
     /// Parses the start argument of `XREAD`: an ID, or `$` for the stream's current last ID.
     pub fn parse(key: &KeyView, arg: &[u8]) -> Result<ReadStart, CollectionError> {
-        stream_exists(key)?;
+        key.check_kind(KIND)?;
         match arg {
             b"$" => Ok(ReadStart(StreamHeader::aggregate(key).last_id)),
             b">" => Err(CollectionError::text(
@@ -124,7 +124,7 @@ impl ReadStart {
 pub(super) fn xread(key: &mut KeyView, args: &[&[u8]]) -> Result<CommandReply, CollectionError> {
     let &[start, count] = args else { return Err(CollectionError::SYNTAX) };
     let (ReadStart(start), count) = (ReadStart::parse(key, start)?, parse_count(count)?);
-    let entries = key.iter(ElementKind::StreamEntry, count_through(key, start)).take(count);
+    let entries = key.iter(ElementKind::StreamEntry, entry_count_up_to(key, start)).take(count);
     Ok(array_or_nil(entries.map(to_reply).collect()))
 }
 
@@ -147,7 +147,7 @@ fn find_group(
     group: &[u8],
     start: &[u8],
 ) -> Result<(Group, Option<Id>), CollectionError> {
-    stream_exists(key)?;
+    key.check_kind(KIND)?;
     let consumer_group = Group::find(key, group).ok_or_else(|| {
         let (key_name, group) = (display_name(key_name), display_name(group));
         let text = format!(
@@ -236,7 +236,7 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
     let (late_count, count) = (delivered_entries.len(), count - delivered_entries.len());
     // Then deliver the entries after the cursors.
     let entries = key
-        .iter(ElementKind::StreamEntry, count_through(key, lowest_cursor))
+        .iter(ElementKind::StreamEntry, entry_count_up_to(key, lowest_cursor))
         .filter(is_after_cursor)
         .take(count);
     delivered_entries.extend(entries.map(|entry| (id_of(entry), to_reply(entry))));

@@ -63,7 +63,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
         .flags("write denyoom fast").key_specs(&[key("RW insert")]).events('$', |log| log.touched("append"))
         .arguments("key value").since("2.0.0")
         .complexity("O(B) for a string of B bytes; a string longer than 64 KiB is split into 4 KiB chunks on its first update, after which an update rewrites only the affected chunks")
-        .summary("Extend a string at its end, and report its new length"),
+        .summary("Append bytes to a string, and return its new length"),
     Group::String.command("strlen", 2, Handler::Key(|_, _| Ok(KeyOp::read(strlen))))
         .flags("readonly fast").key_specs(&[key("RO")]).arguments("key").since("2.2.0")
         .summary("Report how many bytes a string has"),

@@ -22,7 +22,7 @@ use super::{Attempt, AttemptHost, Interruption, ReadSource};
 pub const REMOTE_KEY_MARKER: u8 = 1;
 
 /// Asks the primary of `key` to read the key at `level` and return its [summary](Record::encode_summary).
-pub async fn fetch_summary(host: &impl AttemptHost, key: KeyRef<'_>, level: Level) -> Option<Record> {
+pub async fn fetch_record_summary(host: &impl AttemptHost, key: KeyRef<'_>, level: Level) -> Option<Record> {
     Record::decode_summary(&call_primary(host, key, level, &[]).await?)
 }
 
@@ -62,9 +62,9 @@ impl<S: Default> Attempt<S> {
     pub(super) async fn add_remote_key(&self, host: &impl AttemptHost<AttemptState = S>, key: KeyRef<'_>) {
         if self.read_source == ReadSource::AllReplicas {
             // This read serves only to trigger read repair on every replica.
-            fetch_summary(host, key, Level::strict(Consistency::All)).await;
+            fetch_record_summary(host, key, Level::strict(Consistency::All)).await;
         }
-        let summary = fetch_summary(host, key, self.level()).await;
+        let summary = fetch_record_summary(host, key, self.level()).await;
         if !summary.is_some_and(|summary| self.write_set.borrow_mut().add_summary(key, summary)) {
             self.fetch_whole(host, key).await;
         } else if let Err(error) = host.charge_read(&self.state, key, &Record::ABSENT) {

@@ -13,7 +13,7 @@ use crate::client::acl::selector::{Selector, has_whitespace_or_nul};
 use crate::client::acl::users::{USERS_DB, USERS_KEY, encoded_users};
 use crate::client::acl::{DEFAULT_USER_NAME, DeniedPart, User};
 use crate::client::acl_refresh::refresh;
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 use crate::client::state::CommandContext;
 
 const GENPASS_BITS_DEFAULT: i64 = 256;
@@ -24,7 +24,7 @@ const INVALID_BITS: CommandError = CommandError::text(
     "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
 );
 
-/// Whether the request `args` changes the ACL users.
+/// Whether `command` changes the ACL users.
 pub fn changes_users(command: &CommandSpec) -> bool {
     command.is(ServerCommand::AclSetuser) || command.is(ServerCommand::AclDeluser)
 }
@@ -87,7 +87,7 @@ pub async fn load(cx: &CommandContext) -> CommandResult {
 }
 
 /// `ACL GETUSER name`.
-pub fn getuser(cx: &ImmediateContext<'_>, args: Args<'_>) -> Reply {
+pub fn getuser(cx: &SyncCommandContext<'_>, args: Args<'_>) -> Reply {
     let Some(user) = cx.shared.users.get_with_requirepass(args.arg(2), &cx.node.config.load()) else {
         return Reply::Null;
     };
@@ -116,20 +116,20 @@ fn permissions(selector: &Selector) -> [(&'static str, Reply); 3] {
 }
 
 /// `ACL LIST`: a line of rules for each user.
-pub fn list(cx: &ImmediateContext<'_>) -> Reply {
+pub fn list(cx: &SyncCommandContext<'_>) -> Reply {
     let describe_user = |user: &User| [b"user ", user.name.as_slice(), b" ", &user.describe()].concat();
     let all_users = cx.shared.users.all(&cx.node.config.load());
     Reply::Array(all_users.iter().map(|user| Reply::Bulk(describe_user(user))).collect())
 }
 
 /// `ACL USERS`: the names of all users.
-pub fn users(cx: &ImmediateContext<'_>) -> Reply {
+pub fn users(cx: &SyncCommandContext<'_>) -> Reply {
     let all_users = cx.shared.users.all(&cx.node.config.load());
     Reply::Array(all_users.iter().map(|user| Reply::bulk(user.name.as_slice())).collect())
 }
 
 /// `ACL WHOAMI`.
-pub fn whoami(cx: &ImmediateContext<'_>) -> Reply {
+pub fn whoami(cx: &SyncCommandContext<'_>) -> Reply {
     Reply::bulk(cx.settings.user.name.as_slice())
 }
 
@@ -166,7 +166,7 @@ pub fn genpass(args: Args<'_>) -> CommandResult {
 }
 
 /// `ACL LOG [count | RESET]`.
-pub fn log(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
+pub fn log(cx: &SyncCommandContext<'_>, args: Args<'_>) -> CommandResult {
     let log = &cx.shared.users.log;
     let count = match (args.len(), args.arg(2)) {
         (2, _) => LOG_ENTRIES_DEFAULT,
@@ -198,7 +198,7 @@ fn entry_reply(entry: AclLogEntry, now_ms: u64) -> Reply {
 }
 
 /// `ACL DRYRUN name command [arg …]`: `OK`, or the reason why the user may not run the command.
-pub fn dryrun(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
+pub fn dryrun(cx: &SyncCommandContext<'_>, args: Args<'_>) -> CommandResult {
     let (name, request) = (args.arg(2), args.from(3));
     let Some(user) = cx.shared.users.get(name) else {
         return Err(text_error(format!("ERR User '{}' not found", printable(name))));

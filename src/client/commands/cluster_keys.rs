@@ -3,7 +3,7 @@
 
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{OwnedArgs, Reply, parse_i64};
-use gyre_storage::{SLOTS, Slot, SlotRun, SlotSet};
+use gyre_storage::{SLOTS, Slot, SlotRange, SlotSet};
 
 use crate::client::state::CommandContext;
 
@@ -18,7 +18,7 @@ const BITS_AFTER_SLOT: u32 = 18;
 pub async fn count_keys_in_slot(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
     let number = parse_i64(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let slot = to_slot(number).ok_or(CommandError::text("ERR Invalid slot"))?;
-    cx.count_keys_in_db(&SlotSet::from_runs(&[SlotRun { first: slot, last: slot }])).await
+    cx.count_keys_in_db(&SlotSet::from_ranges(&[SlotRange { first: slot, last: slot }])).await
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`.

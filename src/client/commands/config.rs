@@ -10,7 +10,7 @@ use gyre_commands::{CommandError, CommandResult, glob};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::Hlc;
 
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 use crate::client::rpc;
 use crate::client::state::CommandContext;
 use crate::config::Config;
@@ -100,7 +100,7 @@ fn set_locally(
 }
 
 /// `CONFIG RESETSTAT`.
-pub fn resetstat(cx: &ImmediateContext<'_>) -> Reply {
+pub fn resetstat(cx: &SyncCommandContext<'_>) -> Reply {
     cx.shared.metrics.reset_baseline(&cx.node.control_status.load());
     Reply::Ok
 }

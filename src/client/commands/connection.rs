@@ -10,7 +10,7 @@ use gyre_protocol::{Args, Reply, Resp, parse_i64};
 use crate::client::acl::log::AclViolation;
 use crate::client::acl::{CommandOrigin, DEFAULT_USER_NAME, Users};
 use crate::client::commands::args::{BAD_CLIENT_NAME, check_client_name_length, is_printable_word};
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 use crate::client::settings::{AuthState, ReplyMode, SessionSettings};
 use crate::client::{REDIS_VERSION, client_info};
 use crate::config::Config;
@@ -139,7 +139,7 @@ fn credentials(args: Args<'_>) -> Option<(&[u8], &[u8])> {
 }
 
 /// Records the request `args` in the ACL log if `result` is a `WRONGPASS` error. Returns `result` unchanged.
-pub fn log_failed_login(cx: &ImmediateContext<'_>, args: Args<'_>, result: CommandResult) -> CommandResult {
+pub fn log_failed_login(cx: &SyncCommandContext<'_>, args: Args<'_>, result: CommandResult) -> CommandResult {
     if result == Err(WRONG_PASSWORD)
         && let Some((name, _)) = credentials(args)
     {

@@ -2,7 +2,7 @@
 //! [`handlers`](crate::client::handlers) maps each command to its handler.
 //!
 //! An *immediate* command replies without waiting for anything. Its handler takes either an
-//! [`ImmediateContext`](super::context::ImmediateContext) or just the fields of it that the handler needs.
+//! [`SyncCommandContext`](super::context::SyncCommandContext) or just the fields of it that the handler needs.
 //! All other handlers are `async` functions that take a [`CommandContext`](super::state::CommandContext).
 
 pub mod acl;

@@ -11,7 +11,7 @@ use gyre_commands::{CommandError, CommandResult, glob};
 use gyre_protocol::{OwnedArgs, Reply};
 
 use crate::client::channels::{self, subscription_reply};
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 use crate::client::settings::SessionSettings;
 use crate::client::state::CommandContext;
 
@@ -142,6 +142,6 @@ pub async fn numsub(cx: &CommandContext, args: &OwnedArgs, kind: SubscriptionKin
 }
 
 /// `PUBSUB NUMPAT`.
-pub fn numpat(cx: &ImmediateContext<'_>) -> Reply {
+pub fn numpat(cx: &SyncCommandContext<'_>) -> Reply {
     Reply::count(cx.shared.pubsub.lock().pattern_count())
 }

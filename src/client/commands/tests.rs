@@ -10,7 +10,7 @@ use gyre_storage::{Store, UnixMillis};
 
 use crate::client::commands::fixtures::{connect, settings};
 use crate::client::commands::info;
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 use crate::client::handlers::{self, ServerHandler, server_handler};
 use crate::client::registry::ClientEntry;
 use crate::client::settings::SessionSettings;
@@ -53,8 +53,8 @@ impl Client {
         self.run_immediately(|cx| run(cx, args.args()).unwrap_or_else(Reply::from))
     }
 
-    fn run_immediately(&mut self, handler: impl FnOnce(&mut ImmediateContext<'_>) -> Reply) -> Reply {
-        handler(&mut ImmediateContext {
+    fn run_immediately(&mut self, handler: impl FnOnce(&mut SyncCommandContext<'_>) -> Reply) -> Reply {
+        handler(&mut SyncCommandContext {
             settings: &mut self.settings,
             node: &self.node,
             shared: &self.shared,

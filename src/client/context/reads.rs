@@ -28,7 +28,7 @@ impl CommandContext {
     /// that this node does not store.
     pub async fn read_summary(&self, key: KeyRef<'_>, read_mode: ReadMode) -> Result<Record, CommandError> {
         let tracking_handle = self.caches_key(key).then(|| self.begin_tracking(key));
-        let outcome = self.fetch_summary(key, read_mode).await;
+        let outcome = self.fetch_record_summary(key, read_mode).await;
         self.finish_tracking(key, tracking_handle, &outcome);
         self.count_lookup(outcome)
     }
@@ -94,7 +94,11 @@ impl CommandContext {
         if tracking_handle.is_some() && matches!(outcome, Outcome::Failed(Failure::LargeCollection)) {
             // The caller falls back to another kind of read, so this failure must not invalidate the client's
             // cache.
-            self.finish_tracking(key, tracking_handle, &Box::pin(self.fetch_summary(key, read_mode)).await);
+            self.finish_tracking(
+                key,
+                tracking_handle,
+                &Box::pin(self.fetch_record_summary(key, read_mode)).await,
+            );
         } else {
             self.finish_tracking(key, tracking_handle, &outcome);
         }
@@ -108,7 +112,7 @@ impl CommandContext {
         if tracking_handle.is_some() {
             // The tracking table needs the key's expiry. If the collection is gone, the result is already
             // stale, so report a failed read, which invalidates the client's cache entry.
-            let outcome = match Box::pin(self.fetch_summary(key, ReadMode::Versions)).await {
+            let outcome = match Box::pin(self.fetch_record_summary(key, ReadMode::Versions)).await {
                 Outcome::Record(record) if record.collection_kind(self.now()).is_some() => {
                     Outcome::Record(record)
                 }
@@ -144,7 +148,7 @@ impl CommandContext {
     /// As [`CommandContext::read_for_digest`], but does not count as a keyspace hit or miss, and does not
     /// track the key for the client. Returns `None` if the read fails.
     pub async fn peek(&self, db: u8, key: &[u8]) -> Option<Record> {
-        let outcome = self.fetch_summary(KeyRef::new(db, key), ReadMode::Versions).await;
+        let outcome = self.fetch_record_summary(KeyRef::new(db, key), ReadMode::Versions).await;
         if let Outcome::Record(record) = outcome { Some(record) } else { None }
     }
 
@@ -168,7 +172,7 @@ impl CommandContext {
         if let Reply::Integer(count) = reply { Some(count) } else { None }
     }
 
-    async fn fetch_summary(&self, key: KeyRef<'_>, read_mode: ReadMode) -> Outcome {
+    async fn fetch_record_summary(&self, key: KeyRef<'_>, read_mode: ReadMode) -> Outcome {
         let projection = match self.transaction {
             Some(_) => Projection::NO_ELEMENTS,
             None if self.worker.inspect(|core| core.is_replica_of(key)) => Projection::Whole,
@@ -177,7 +181,7 @@ impl CommandContext {
         let level = self.levels.read_level();
         let outcome = self.fetch(key.with_projection(projection), read_mode, level).await;
         let Outcome::Failed(Failure::LargeCollection) = outcome else { return outcome };
-        match Box::pin(gyre_executor::fetch_summary(self, key, level)).await {
+        match Box::pin(gyre_executor::fetch_record_summary(self, key, level)).await {
             Some(summary) => Outcome::Record(summary),
             None => self.fetch(key.with_projection(Projection::Whole), read_mode, level).await,
         }

@@ -47,7 +47,7 @@ impl Entry {
 }
 
 /// Encodes the result of merging `row` with `entry` into `scratch`. Returns the change in the key's effective
-/// expiry (the time from which the key no longer exists for reads), or `None` if the row leaves the entry
+/// expiry (the time from which reads treat the key as absent), or `None` if the row leaves the entry
 /// unchanged.
 pub(super) fn merge_into(
     entry: &Entry,
@@ -80,8 +80,8 @@ pub(super) fn merge_into(
     // An increment of an existing key leaves the effective expiry unchanged, but only if the counter row's
     // base (the register row that it adds to) is the key's current register row. If the base is a register
     // row that this node has not received yet, the counter row is invisible to reads. The new counter row
-    // nevertheless replaces the actor's previous one, which was visible, so the key may cease to exist for
-    // reads.
+    // nevertheless replaces the actor's previous one, which was visible, so reads may now treat the key
+    // as absent.
     let is_increment_of_live_key = expiry_before != EffectiveExpiry::ABSENT
         && matches!(row.body, Body::Counter { base, .. } if base == record.base());
     let expiry_after = if is_increment_of_live_key && !record.has_sibling_cells() {

@@ -14,7 +14,7 @@ use crate::family::Family;
 use crate::key::{KeyRef, Slot};
 use crate::key_counts::{KeyCount, RecountResult};
 use crate::scan::{self, Detail, ScanSpec};
-use crate::slots::{SlotRun, SlotSet};
+use crate::slots::{SlotRange, SlotSet};
 use crate::tree::PrefixRange;
 use crate::version::UnixMillis;
 use crate::visibility::Visibility;
@@ -113,14 +113,14 @@ impl Store {
         let _salvage_guard = self.salvage_lock.read();
         let (visibility, is_filling_filter) = (self.visibility(), self.is_filling_filter());
         let (mut results, mut keys_scanned, mut keys_max) = (Vec::new(), 0, keys_max);
-        for run in slots.runs() {
+        for range in slots.ranges() {
             if keys_max == 0 {
                 break;
             }
-            let mut pending_recount = self.key_counts.begin_recount(run);
+            let mut pending_recount = self.key_counts.begin_recount(range);
             let mut progress =
                 RecountProgress { now, keys_max, is_filling_filter, ..RecountProgress::default() };
-            self.scan_run(run, &visibility, &mut progress)?;
+            self.scan_slots(range, &visibility, &mut progress)?;
             keys_scanned += progress.keys_scanned;
             keys_max = keys_max.saturating_sub(progress.keys_scanned + SEEK_COST_KEYS);
             // If the scan stopped early, the result applies only to the slots that it covered.
@@ -142,15 +142,15 @@ impl Store {
         Ok(())
     }
 
-    /// Scans the consecutive slots `run` until `progress.keys_max` keys have been scanned, and then continues
+    /// Scans the consecutive slots `range` until `progress.keys_max` keys have been scanned, and then continues
     /// to the end of the current slot.
-    fn scan_run(
+    fn scan_slots(
         &self,
-        run: SlotRun,
+        range: SlotRange,
         visibility: &Visibility,
         progress: &mut RecountProgress,
     ) -> Result<(), StorageError> {
-        let PrefixRange { from, end } = run.prefixes();
+        let PrefixRange { from, end } = range.prefixes();
         let spec = ScanSpec { db: None, from, end, detail: Detail::Expiry(visibility) };
         scan::for_each_key(self.engine.as_ref(), spec, &|_, _| true, &mut |scanned_key| {
             let Some((db, key, record)) = scanned_key.entry else { return true };

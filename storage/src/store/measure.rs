@@ -9,7 +9,7 @@ use crate::access_stats::AccessStats;
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::scan::{self, Detail, PREFIX_END, ScanSpec};
-use crate::slots::{SlotRun, SlotSet};
+use crate::slots::{SlotRange, SlotSet};
 use crate::tree::PrefixRange;
 use crate::version::{UnixMillis, Version};
 
@@ -67,8 +67,9 @@ impl Store {
     /// runs, which is much later. May block; calls must not overlap.
     pub fn measure(&self, request: &MeasureRequest) -> Result<MeasuredPage, StorageError> {
         let (mut page, mut keys_left) = (MeasuredPage::default(), request.keys_max);
-        let runs = if request.with_samples { request.selected_slots.runs() } else { SlotSet::all().runs() };
-        for range in runs.into_iter().map(SlotRun::prefixes).filter(|range| range.end > request.from) {
+        let ranges =
+            if request.with_samples { request.selected_slots.ranges() } else { SlotSet::all().ranges() };
+        for range in ranges.into_iter().map(SlotRange::prefixes).filter(|range| range.end > request.from) {
             let range = PrefixRange { from: range.from.max(request.from), ..range };
             keys_left = keys_left.saturating_sub(self.measure_range(request, range, keys_left, &mut page)?);
             if keys_left == 0 {

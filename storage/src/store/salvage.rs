@@ -12,7 +12,7 @@ use crate::incomplete;
 use crate::key::{KeyRef, Projection, Slot};
 use crate::read::{self, IncludeStrings, RecordAssembler};
 use crate::record::Record;
-use crate::slots::{SlotRun, SlotSet};
+use crate::slots::{SlotRange, SlotSet};
 use crate::stats::CorruptionStats;
 use crate::version::Hlc;
 
@@ -48,8 +48,8 @@ impl Store {
         let mut lost_slots = SlotSet::default();
         self.engine.salvage(has_other_replicas, &mut |gaps, replace_database| {
             gaps.iter()
-                .filter_map(|gap| SlotRun::overlapping(*gap))
-                .for_each(|run| lost_slots.union_with(&SlotSet::from_runs(&[run])));
+                .filter_map(|gap| SlotRange::overlapping(*gap))
+                .for_each(|range| lost_slots.union_with(&SlotSet::from_ranges(&[range])));
             let incomplete_slots = if has_other_replicas { lost_slots.clone() } else { SlotSet::default() };
             let _salvage_guard = self.salvage_lock.write();
             // If a row was lost, an older version of it may become visible again, which changes the key
@@ -146,7 +146,7 @@ mod tests {
             batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") });
         }
         store.commit(&mut batch).unwrap();
-        let slots = SlotSet::from_runs(&[SlotRun { first: a.slot(), last: a.slot() }]);
+        let slots = SlotSet::from_ranges(&[SlotRange { first: a.slot(), last: a.slot() }]);
         store.mark_incomplete(&slots).unwrap();
         drop(store);
         disk.crash(0);

@@ -6,7 +6,7 @@ use crate::common::{
 use gyre_storage::siblings::NO_CONTEXT_ACTOR;
 use gyre_storage::tree::PrefixRange;
 use gyre_storage::{
-    KeyRef, PREFIX_END, Record, Row, SlotRun, SlotSet, Store, UnixMillis, ValueView, Version,
+    KeyRef, PREFIX_END, Record, Row, SlotRange, SlotSet, Store, UnixMillis, ValueView, Version,
 };
 
 const NOW: UnixMillis = UnixMillis(1_000);
@@ -266,8 +266,8 @@ fn a_scan_of_a_slot_returns_only_its_keys(disk: &Disk) {
     }
     let slot = u64::from(KeyRef::new(0, b"{tag}").slot());
     let (from, end) = (slot << 18, (slot + 1) << 18);
-    let run = SlotRun::overlapping(PrefixRange { from, end }).unwrap();
-    assert_eq!(store.count_keys(&SlotSet::from_runs(&[run]), NOW).unwrap()[0].keys, 50);
+    let run = SlotRange::overlapping(PrefixRange { from, end }).unwrap();
+    assert_eq!(store.count_keys(&SlotSet::from_ranges(&[run]), NOW).unwrap()[0].keys, 50);
     let page = store.scan(Some(0), from, end, 1000, 1 << 20, true).unwrap();
     assert_eq!((page.entries.len(), page.next), (50, None));
 }

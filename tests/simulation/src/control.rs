@@ -317,7 +317,7 @@ impl Node {
         let mut shared_slots: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
         for range in ring.ranges().filter(|range| range.replicas.contains(&node)) {
             for &peer in range.replicas.iter().filter(|&&peer| peer != node) {
-                shared_slots.entry(peer).or_default().insert_run(range.slots());
+                shared_slots.entry(peer).or_default().insert_range(range.slots());
             }
         }
         !is_marked

@@ -25,7 +25,7 @@ const WAIT_TIME_MAX: Micros = 15 * MINUTE;
 
 /// The result of the scenario.
 #[derive(Clone, Debug, PartialEq)]
-pub struct GrowReport {
+pub struct ScaleOutReport {
     /// The report of the whole run.
     pub run: SimulationReport,
     /// The number of owners before the transition, and the number of nodes that joined.
@@ -46,7 +46,7 @@ pub struct GrowReport {
 /// # Errors
 ///
 /// [`SeedFailure`] if a checker finds a violation, or the ring transition does not complete in time.
-pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
+pub fn grow(seed: u64, nodes: usize) -> Result<ScaleOutReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_grow(seed, nodes));
     let owners = world.plan.initial_owner_count;
     let failure = |message| SeedFailure { seed, message };
@@ -72,7 +72,7 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
     let run = world.run().map_err(failure)?;
     let mean_per_node =
         |total_before: u64, total_after: u64| (total_after - total_before) as f64 / nodes as f64;
-    Ok(GrowReport {
+    Ok(ScaleOutReport {
         run,
         node_counts: (owners, nodes - owners),
         transition_seconds: duration / SECOND,
@@ -111,9 +111,9 @@ impl World {
     }
 }
 
-impl fmt::Display for GrowReport {
+impl fmt::Display for ScaleOutReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let GrowReport {
+        let ScaleOutReport {
             run,
             node_counts,
             transition_seconds,

@@ -63,7 +63,9 @@ impl Process {
             }
             // While anti-entropy is disabled, report that no slot is marked for repair, because the control
             // plane would otherwise start an anti-entropy session for each marked slot.
-            StorageJob::ReadMarks if env.repair_interval.is_none() => JobResult::MarksRead(Ok(Vec::new())),
+            StorageJob::LoadRepairMarks if env.repair_interval.is_none() => {
+                JobResult::RepairMarksLoaded(Ok(Vec::new()))
+            }
             StorageJob::Repair { work_id, work } => {
                 let replica =
                     InstrumentedStore { store, env: RefCell::new(env), stored_rows: RefCell::default() };

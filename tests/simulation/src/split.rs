@@ -36,7 +36,7 @@ pub struct PartitionHalfStats {
 
 /// The result of the scenario.
 #[derive(Clone, Debug, PartialEq)]
-pub struct SplitReport {
+pub struct PartitionReport {
     /// The report of the whole run.
     pub run: SimulationReport,
     /// The statistics of each half.
@@ -62,7 +62,7 @@ pub struct SplitReport {
 ///
 /// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after all
 /// hints have been delivered.
-pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
+pub fn split(seed: u64, nodes: usize) -> Result<PartitionReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_split(seed, nodes));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let half_of = |operation: &Operation| usize::from(operation.node >= nodes / 2);
@@ -96,7 +96,7 @@ pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
     // including those that the same half had already overwritten.
     let discarded_count =
         |[a, b]: &[Vec<Version>; 2]| if a.iter().max() < b.iter().max() { a.len() } else { b.len() };
-    Ok(SplitReport {
+    Ok(PartitionReport {
         run,
         halves,
         contended_strings: contended_writes.clone().count() as u64,
@@ -123,7 +123,7 @@ impl PartitionHalfStats {
     }
 }
 
-impl fmt::Display for SplitReport {
+impl fmt::Display for PartitionReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, half) in ["first half", "second half"].iter().zip(self.halves) {
             writeln!(

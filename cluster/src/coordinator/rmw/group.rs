@@ -144,7 +144,7 @@ impl Group {
         let (row, replies) = rmw::apply_all(&rmws, record, now, actor);
         self.replies = replies;
         let last_reply = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
-        RmwEffect { row, reply: last_reply.cloned().unwrap_or(RmwReply::Nil), sibling_alert: None }
+        RmwEffect { row, reply: last_reply.cloned().unwrap_or(RmwReply::Nil), sibling_count_alert: None }
     }
 
     /// Derives the outcome of each RMW from the `outcome` of the whole group. Queues the outcomes of the

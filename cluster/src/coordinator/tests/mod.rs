@@ -237,8 +237,8 @@ impl Shell for MockShell {
         self.finished.push((tag, outcome));
     }
 
-    fn report_siblings(&mut self, _key: KeyRef<'_>, sibling_alert: SiblingAlert) {
-        self.sibling_alerts.push(sibling_alert);
+    fn report_siblings(&mut self, _key: KeyRef<'_>, sibling_count_alert: SiblingAlert) {
+        self.sibling_alerts.push(sibling_count_alert);
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::repair::work::{ElementsRequest, LargeKey};
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
-    BucketDiff, BucketDigests, ElementId, ElementKind, Hlc, PREFIX_END, Record, SLOTS, SlotRun, Version,
+    BucketDiff, BucketDigests, ElementId, ElementKind, Hlc, PREFIX_END, Record, SLOTS, SlotRange, Version,
 };
 use proptest::prelude::*;
 
@@ -85,10 +85,10 @@ fn output() -> impl Strategy<Value = WorkOutput> {
     ]
 }
 
-fn runs() -> impl Strategy<Value = Vec<SlotRun>> {
+fn slot_ranges() -> impl Strategy<Value = Vec<SlotRange>> {
     prop::collection::btree_set(0..SLOTS, 0..20).prop_map(|boundaries| {
         let boundaries: Vec<u16> = boundaries.into_iter().collect();
-        boundaries.chunks_exact(2).map(|pair| SlotRun { first: pair[0], last: pair[1] }).collect()
+        boundaries.chunks_exact(2).map(|pair| SlotRange { first: pair[0], last: pair[1] }).collect()
     })
 }
 
@@ -105,13 +105,11 @@ fn message() -> impl Strategy<Value = RepairMessage> {
             RepairMessage::Response { id, process_id, clock, output }
         }),
         (any::<u64>(), rejection).prop_map(|(id, reason)| RepairMessage::Rejected { id, reason }),
-        (any::<u64>(), any::<u64>(), runs()).prop_map(|(process_id, clock, runs)| RepairMessage::Verified {
-            process_id,
-            clock: Hlc(clock),
-            runs
+        (any::<u64>(), any::<u64>(), slot_ranges()).prop_map(|(process_id, clock, slot_ranges)| {
+            RepairMessage::Verified { process_id, clock: Hlc(clock), slot_ranges }
         }),
-        runs().prop_map(|runs| RepairMessage::RequestSession { runs }),
-        runs().prop_map(|runs| RepairMessage::RepairSlots { runs }),
+        slot_ranges().prop_map(|slot_ranges| RepairMessage::RequestSession { slot_ranges }),
+        slot_ranges().prop_map(|slot_ranges| RepairMessage::RepairSlots { slot_ranges }),
     ]
 }
 

@@ -261,12 +261,12 @@ impl World {
                 RepairEffect::Work { work_id, work } => {
                     self.schedule(WORK_US, Event::Work { node: id, work_id, work });
                 }
-                RepairEffect::ReadMarks => {
+                RepairEffect::LoadRepairMarks => {
                     let node = self.nodes.get_mut(&id).unwrap();
                     let marks = node.store.repair_marks().ok();
                     let mut effects = Vec::new();
                     let clock = node.clock.stamp(wall_time);
-                    node.core.on_marks_read(now, clock, marks, &mut effects);
+                    node.core.on_repair_marks_loaded(now, clock, marks, &mut effects);
                     self.perform(id, effects);
                 }
                 RepairEffect::ClearMarks(marks) => self.nodes[&id].store.clear_repair_marks(&marks).unwrap(),

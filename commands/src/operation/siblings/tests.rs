@@ -396,13 +396,16 @@ fn a_deletion_removes_a_sibling_even_if_the_primary_considers_it_expired() {
 fn many_siblings_raise_an_alert_and_at_the_limit_only_the_newest_is_kept() {
     let mut key = SingleWriter::default();
     for count in 1..SIBLINGS_MAX {
-        let sibling_alert = key.put(b"", count.to_string().as_bytes()).sibling_alert;
+        let sibling_count_alert = key.put(b"", count.to_string().as_bytes()).sibling_count_alert;
         let expected =
             (count >= SIBLINGS_WARN_THRESHOLD).then_some(SiblingAlert::Many { sibling_count: count });
-        assert_eq!((sibling_alert, key.values().len()), (expected, count));
+        assert_eq!((sibling_count_alert, key.values().len()), (expected, count));
     }
     let effect = key.put(b"", b"last");
-    assert_eq!(effect.sibling_alert, Some(SiblingAlert::OnlyNewestKept { dropped_count: SIBLINGS_MAX - 1 }));
+    assert_eq!(
+        effect.sibling_count_alert,
+        Some(SiblingAlert::OnlyNewestKept { dropped_count: SIBLINGS_MAX - 1 })
+    );
     assert_eq!(key.values(), [b"last"]);
 }
 
@@ -411,9 +414,12 @@ fn over_the_size_limit_only_the_newest_sibling_is_kept_and_an_oversized_value_is
     let mut key = SingleWriter::default();
     let longest_value = vec![b'x'; SIBLING_BYTES_MAX];
     for _ in 0..SIBLINGS_TOTAL_BYTES_MAX / SIBLING_BYTES_MAX {
-        assert_eq!(key.put(b"", &longest_value).sibling_alert, None);
+        assert_eq!(key.put(b"", &longest_value).sibling_count_alert, None);
     }
-    assert_eq!(key.put(b"", b"y").sibling_alert, Some(SiblingAlert::OnlyNewestKept { dropped_count: 4 }));
+    assert_eq!(
+        key.put(b"", b"y").sibling_count_alert,
+        Some(SiblingAlert::OnlyNewestKept { dropped_count: 4 })
+    );
     assert_eq!(key.values(), [b"y"]);
     let oversized_value = vec![b'x'; SIBLING_BYTES_MAX + 1];
     let set = Rmw::SetSibling { context: b"", value: &oversized_value, expiry: None };

@@ -16,7 +16,7 @@ use crate::client::client_info;
 use crate::client::commands::args::{
     BAD_CLIENT_NAME, check_client_name_length, is_printable_word, parse_switch,
 };
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 use crate::client::registry::{ClientEntry, ClientRegistry, UnblockReason};
 use crate::client::settings::{ReplyMode, SessionSettings};
 
@@ -75,7 +75,7 @@ pub fn unblock(clients: &ClientRegistry, args: Args<'_>) -> CommandResult {
 }
 
 /// `CLIENT INFO`.
-pub fn info(cx: &ImmediateContext<'_>) -> Reply {
+pub fn info(cx: &SyncCommandContext<'_>) -> Reply {
     let mut text = Vec::new();
     client_info::write(&mut text, cx.client, cx.settings, "client|info", cx.now.mono);
     text.push(b'\n');
@@ -83,7 +83,7 @@ pub fn info(cx: &ImmediateContext<'_>) -> Reply {
 }
 
 /// `CLIENT LIST [TYPE type] [ID id …]`.
-pub fn list(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
+pub fn list(cx: &SyncCommandContext<'_>, args: Args<'_>) -> CommandResult {
     let list_filter = filter::ListFilter::parse(args)?;
     let mut text = Vec::new();
     for entry in cx.shared.clients.all().iter().filter(|entry| list_filter.includes(entry)) {

@@ -19,31 +19,31 @@ use gyre_protocol::{Args, Reply};
 use gyre_storage::key::slot_of;
 use view::{AdvertisedCluster, AdvertisedNode};
 
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 
 /// `CLUSTER INFO`.
-pub fn info(cx: &ImmediateContext<'_>) -> Reply {
+pub fn info(cx: &SyncCommandContext<'_>) -> Reply {
     render::info(&view(cx), cx.node.clock.is_trusted() && cx.node.are_users_loaded.load(Ordering::Relaxed))
 }
 
 /// `CLUSTER NODES`.
-pub fn nodes(cx: &ImmediateContext<'_>) -> Reply {
+pub fn nodes(cx: &SyncCommandContext<'_>) -> Reply {
     render::nodes(&view(cx))
 }
 
 /// `CLUSTER SLOTS`.
-pub fn slots(cx: &ImmediateContext<'_>) -> Reply {
+pub fn slots(cx: &SyncCommandContext<'_>) -> Reply {
     render::slots(&view(cx))
 }
 
 /// `CLUSTER SHARDS`.
-pub fn shards(cx: &ImmediateContext<'_>) -> Reply {
+pub fn shards(cx: &SyncCommandContext<'_>) -> Reply {
     render::shards(&view(cx))
 }
 
 /// `CLUSTER MYID` and `CLUSTER MYSHARDID`. Both return the node ID, because each node is advertised as a
 /// separate shard.
-pub fn myid(cx: &ImmediateContext<'_>) -> Reply {
+pub fn myid(cx: &SyncCommandContext<'_>) -> Reply {
     Reply::text(cx.node.id.to_string())
 }
 
@@ -54,7 +54,7 @@ pub fn keyslot(args: Args<'_>) -> Reply {
 
 /// `CLUSTER LINKS`: returns one entry for each live peer. Each worker of this node has its own link to the
 /// peer, and the entry summarizes all of those links.
-pub fn links(cx: &ImmediateContext<'_>) -> Reply {
+pub fn links(cx: &SyncCommandContext<'_>) -> Reply {
     let link = |(id, queued_bytes): (NodeId, usize)| {
         Reply::map([
             ("direction", Reply::text("to")),
@@ -76,7 +76,7 @@ pub fn links(cx: &ImmediateContext<'_>) -> Reply {
 
 /// `CLUSTER COUNT-FAILURE-REPORTS id`: 1 if this node considers the node `id` down, and 0 otherwise. Unlike
 /// in Redis, failure reports from other nodes are not collected.
-pub fn count_failure_reports(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
+pub fn count_failure_reports(cx: &SyncCommandContext<'_>, args: Args<'_>) -> CommandResult {
     let view = view(cx);
     let node = find_node(&view, args.arg(2))?;
     Ok(Reply::Integer(i64::from(!node.is_up)))
@@ -84,7 +84,7 @@ pub fn count_failure_reports(cx: &ImmediateContext<'_>, args: Args<'_>) -> Comma
 
 /// `CLUSTER REPLICAS id`: always empty, because Gyre has no replicas in Redis's sense, that is, nodes that
 /// mirror another node.
-pub fn replicas(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
+pub fn replicas(cx: &SyncCommandContext<'_>, args: Args<'_>) -> CommandResult {
     find_node(&view(cx), args.arg(2))?;
     Ok(Reply::Array(Vec::new()))
 }
@@ -124,7 +124,7 @@ thread_local! {
 }
 
 /// The current view of the cluster, rebuilt only if its inputs have changed.
-pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
+pub fn view(cx: &SyncCommandContext<'_>) -> Rc<AdvertisedCluster> {
     let (ring, topology) = (cx.node.ring(), cx.node.topology.load_full());
     let members: Vec<&Member> =
         topology.as_ref().as_ref().map(|topology| topology.current_members().collect()).unwrap_or_default();
@@ -154,7 +154,7 @@ pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
 }
 
 /// Whether the client is connected to the TLS port.
-fn uses_tls(cx: &ImmediateContext<'_>) -> bool {
+fn uses_tls(cx: &SyncCommandContext<'_>) -> bool {
     cx.client.local_address.port() == cx.node.config.load().tls_port
 }
 
@@ -177,7 +177,7 @@ fn advertised_nodes(members: &[&Member], cache_key: &ViewCacheKey) -> Vec<Advert
 
 /// Describes this node before bootstrap, when there is no list of members yet. Unless `announce-host` is set,
 /// the advertised host is the address that the client connected to.
-fn standalone_node(cx: &ImmediateContext<'_>) -> AdvertisedNode {
+fn standalone_node(cx: &SyncCommandContext<'_>) -> AdvertisedNode {
     let config = cx.node.config.load();
     let tls_port = config.announce_tls_port.unwrap_or(config.tls_port);
     let port = config.announce_port.unwrap_or(config.client_port());

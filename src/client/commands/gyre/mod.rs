@@ -16,7 +16,7 @@ use gyre_commands::args::is_keyword;
 use gyre_commands::{CommandError, CommandResult};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::key::slot_of;
-use gyre_storage::{SLOTS, SlotRun, SlotSet};
+use gyre_storage::{SLOTS, SlotRange, SlotSet};
 
 use crate::worker::node::Node;
 
@@ -46,7 +46,7 @@ pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
         (4, option) if is_keyword(option, "SLOT") => {
             let slot = std::str::from_utf8(args.arg(3)).ok().and_then(|text| text.parse::<u16>().ok());
             let slot = slot.filter(|slot| *slot < SLOTS).ok_or(CommandError::text("ERR Invalid slot"))?;
-            ControlInput::RepairEverywhere(SlotSet::from_runs(&[SlotRun { first: slot, last: slot }]))
+            ControlInput::RepairEverywhere(SlotSet::from_ranges(&[SlotRange { first: slot, last: slot }]))
         }
         _ => return Err(CommandError::SYNTAX),
     };

@@ -18,7 +18,7 @@ use sections::Section;
 use text::{InfoText, format_ratio};
 
 use crate::client::commands::{cluster, gyre};
-use crate::client::context::ImmediateContext;
+use crate::client::context::SyncCommandContext;
 use crate::client::metrics::CommandStats;
 use crate::client::metrics::process::ProcessStats;
 use crate::client::state::CommandContext;
@@ -43,7 +43,7 @@ pub async fn info(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
 }
 
 /// Renders `sections`. `counts` holds the key counts by database.
-pub fn render(cx: &ImmediateContext<'_>, sections: &[Section], counts: &[KeyCount]) -> Reply {
+pub fn render(cx: &SyncCommandContext<'_>, sections: &[Section], counts: &[KeyCount]) -> Reply {
     let config = cx.node.config.load();
     let mut text = InfoText::default();
     for section in sections {
@@ -67,7 +67,7 @@ pub fn render(cx: &ImmediateContext<'_>, sections: &[Section], counts: &[KeyCoun
     Reply::verbatim(text.into_bytes())
 }
 
-fn server(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
+fn server(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
     let uptime = cx.node.uptime().as_secs();
     text.section("Server");
     text.field("redis_version", REDIS_VERSION);
@@ -104,7 +104,7 @@ fn os_name() -> &'static str {
     if cfg!(target_os = "linux") { "Linux" } else { std::env::consts::OS }
 }
 
-fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
+fn gyre(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
     let view = cluster::view(cx);
     text.section("Gyre");
     text.field("gyre_version", env!("CARGO_PKG_VERSION"));
@@ -142,7 +142,7 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
 
 /// Adds the counters of the coordinators, such as the number of read repairs. Each worker has its own
 /// counters, which start at zero when the node starts. Each field is the sum over all workers.
-fn coordinator_counters(text: &mut InfoText, cx: &ImmediateContext<'_>) {
+fn coordinator_counters(text: &mut InfoText, cx: &SyncCommandContext<'_>) {
     let statistics = cx.node.coordinator_statistics();
     text.field(
         "digest_mismatches",
@@ -167,7 +167,7 @@ fn coordinator_counters(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     );
 }
 
-fn clients(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
+fn clients(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
     text.section("Clients");
     text.field("connected_clients", cx.shared.clients.len());
     text.field("cluster_connections", cx.node.peers.link_count());
@@ -183,7 +183,7 @@ fn clients(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
 
 /// `used_memory` is the resident set size: all memory that the process occupies, including caches and
 /// RocksDB's memtables.
-fn memory(text: &mut InfoText, cx: &ImmediateContext<'_>) {
+fn memory(text: &mut InfoText, cx: &SyncCommandContext<'_>) {
     let (process, store) = (ProcessStats::read(), cx.node.store.stats());
     let config = cx.node.config.load();
     text.section("Memory");
@@ -206,7 +206,7 @@ fn memory(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     text.field("mem_allocator", "jemalloc");
 }
 
-fn persistence(text: &mut InfoText, cx: &ImmediateContext<'_>) {
+fn persistence(text: &mut InfoText, cx: &SyncCommandContext<'_>) {
     let status = if cx.node.store.poison_error().is_some() { "err" } else { "ok" };
     text.section("Persistence");
     text.zero_fields(&["loading", "async_loading", "current_cow_size", "current_fork_perc"]);
@@ -223,7 +223,7 @@ fn persistence(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     text.field("aof_last_write_status", status);
 }
 
-fn stats(text: &mut InfoText, cx: &ImmediateContext<'_>) {
+fn stats(text: &mut InfoText, cx: &SyncCommandContext<'_>) {
     let metrics = &cx.shared.metrics;
     let (totals, rates) =
         (metrics.totals(), metrics.rates(cx.node.uptime().as_millis().try_into().unwrap_or(u64::MAX)));
