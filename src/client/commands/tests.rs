@@ -174,7 +174,7 @@ fn info_has_the_fields_that_client_libraries_read() {
         "used_memory:",
         "tcp_port:6379",
         "cluster_enabled:0",
-        "cluster_formed:0",
+        "cluster_bootstrapped:0",
         "aof_enabled:1",
     ] {
         assert!(info.contains(&format!("\r\n{field}")), "{field}");

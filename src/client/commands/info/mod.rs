@@ -114,7 +114,7 @@ fn gyre(text: &mut InfoText, cx: &SyncCommandContext<'_>, config: &Config) {
     let health = health::check(cx.node);
     text.field("health", health.state.name());
     text.field("health_reason", health.reason);
-    text.field("cluster_formed", u8::from(cx.node.is_bootstrapped()));
+    text.field("cluster_bootstrapped", u8::from(cx.node.is_bootstrapped()));
     if let Some(topology) = cx.node.topology.load().as_ref() {
         text.field("cluster_id", format_args!("{:032x}", topology.cluster_id));
         text.field("topology_epoch", topology.plan.epoch);
