@@ -4,7 +4,7 @@ use gyre_cluster::level::Consistency;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::rmw::RmwReply;
 use gyre_commands::CommandReply;
-use gyre_storage::{ElementId, Record, Slot, UnixMillis, ValueView, Version};
+use gyre_storage::{ElementId, ElementKind, Record, Slot, UnixMillis, ValueView, Version};
 
 use super::elements::ElementChecker;
 use super::linearizability::LinearizabilityChecker;
@@ -89,7 +89,7 @@ impl KeyChecker {
         wall: UnixMillis,
         clocks_are_close: bool,
     ) -> Verdict {
-        operation.version = Some(record.base());
+        operation.version = Some(value_version(record));
         let lower_bound = operation.lower_bound;
         ensure!(
             self.contains_version(record, lower_bound.version, env),
@@ -137,7 +137,7 @@ impl KeyChecker {
             register_swept_early.is_none() || !clocks_are_close,
             "the expiry sweeper removed a value too early, at {wall:?}: {register_swept_early:?}\n{operation}"
         );
-        let mut observed_state = LowerBound { version: record.base(), counter_value: 0 };
+        let mut observed_state = LowerBound { version: value_version(record), counter_value: 0 };
         if self.kind == KeyKind::Counter {
             let value = counter_value(record)
                 .ok_or_else(|| format!("a counter is not a number: {record:?}\n{operation}"))?;
@@ -169,7 +169,7 @@ impl KeyChecker {
     /// and tombstone GC may have removed the key's rows.
     pub(crate) fn contains_version(&self, record: &Record, version: Version, env: &Env) -> bool {
         let is_purged = || env.journal.is_purgeable(self.index, version, env.gc_watermark(self.slot));
-        record.base() >= version || record.base() == Version::ZERO && is_purged()
+        value_version(record) >= version || record.base() == Version::ZERO && is_purged()
     }
 
     /// Checks for resurrection (invariant 4): every read, at any level, must observe the acknowledged writes
@@ -180,8 +180,8 @@ impl KeyChecker {
             self.acknowledged_versions.iter().filter(|version| version.hlc <= gc_watermark).max();
         let returned_register = record.register().filter(|register| register.value.is_some());
         ensure!(
-            fully_replicated_version.is_none_or(|fully_replicated_version| returned_register
-                .is_none_or(|returned_register| returned_register.version >= *fully_replicated_version)),
+            fully_replicated_version.is_none_or(|fully_replicated_version| returned_register.is_none()
+                || value_version(record) >= *fully_replicated_version),
             "a read saw {returned_register:?}, but all replicas have {fully_replicated_version:?} or later\n{operation}"
         );
         Ok(())
@@ -313,4 +313,14 @@ impl KeyChecker {
         }
         Ok(())
     }
+}
+
+/// The version of the latest write of the key's string. An `APPEND` to a long string writes only chunks, and
+/// leaves the version of the register unchanged.
+fn value_version(record: &Record) -> Version {
+    let chunks = record.elements().into_iter().flat_map(|elements| elements.iter(ElementKind::Chunk, 0));
+    chunks
+        .filter(|chunk| chunk.id != ElementId::REWRITTEN)
+        .map(|chunk| chunk.version)
+        .fold(record.base(), Version::max)
 }
