@@ -312,7 +312,7 @@ First letter: U = up, D = down.
 Second letter: N = normal, J = joining, L = leaving or left, F = store failed, R = read-only (disk full).
 PRIMARY: the share of all slots for which the node is the primary.
 OWNS: the share of all slots for which the node is a replica.
-PHI: the failure detector's suspicion level. Above phi-threshold, the node is marked as down.
+PHI: the failure detector's suspicion level. A node is shown as down above phi-threshold, or if it is disconnected.
 SKEW: how far the node's clock is ahead of the queried node's clock.
 QUEUED: the bytes that the queried node is waiting to send to the node.
 ";

@@ -295,7 +295,7 @@ fn stop(nodes: &mut [NodeProcess], signals: &mut Signals) {
     if running_count == 0 {
         return;
     }
-    print(&format!("Stopping {running_count} nodes\n"));
+    print(&format!("Stopping the running nodes ({running_count})\n"));
     nodes.iter_mut().for_each(NodeProcess::terminate);
     let started = Instant::now();
     while started.elapsed() < STOP_TIMEOUT && signals.pending().next().is_none() {
