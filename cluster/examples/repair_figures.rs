@@ -180,8 +180,8 @@ fn sampled_slots() -> SlotSet {
 /// The model parameters that describe how a session divides up the keys.
 #[derive(Clone, Copy)]
 struct SessionShape {
-    /// Number of *portions*: the groups of slots that the session compares one after another.
-    portions: f64,
+    /// Number of slot groups that the session compares one after another.
+    slot_groups: f64,
     /// Number of keys in each of the ranges whose digests are compared first, before any range is split.
     keys_per_range: f64,
 }
@@ -189,12 +189,12 @@ struct SessionShape {
 /// The model parameters for `key_count` keys spread over all slots.
 fn shape_over_all_slots(key_count: f64) -> SessionShape {
     let keys_per_slot = key_count / SLOTS;
-    // A portion has enough slots to hold about 65,536 keys, but at least one slot and at most 4,096 slots.
-    // The first portion of a session is an exception: it has 256 slots.
-    let slots_per_portion = (65_536.0 / keys_per_slot).floor().clamp(1.0, 4_096.0);
-    let first_portion_slots = 256.0f64;
-    let portions = 1.0 + ((SLOTS - first_portion_slots) / slots_per_portion).ceil();
-    SessionShape { portions, keys_per_range: (keys_per_slot * slots_per_portion).min(key_count) }
+    // A slot group has enough slots to hold about 65,536 keys, but at least one slot and at most 4,096 slots.
+    // The first slot group of a session is an exception: it has 256 slots.
+    let slots_per_group = (65_536.0 / keys_per_slot).floor().clamp(1.0, 4_096.0);
+    let first_group_slots = 256.0f64;
+    let slot_groups = 1.0 + ((SLOTS - first_group_slots) / slots_per_group).ceil();
+    SessionShape { slot_groups, keys_per_range: (keys_per_slot * slots_per_group).min(key_count) }
 }
 
 /// Predicts the bytes that a session transfers, including framing. The nodes hold `key_count` keys, of which
@@ -204,11 +204,11 @@ fn shape_over_all_slots(key_count: f64) -> SessionShape {
 fn predicted_bytes(
     key_count: f64,
     differing_keys: f64,
-    SessionShape { portions, mut keys_per_range }: SessionShape,
+    SessionShape { slot_groups, mut keys_per_range }: SessionShape,
 ) -> f64 {
-    // Three messages per portion: the request for the portion's digest, the reply, and the notification that
-    // the portion is verified.
-    let mut bytes = portions * (13.0 + 36.0 + 23.0 + 3.0 * MESSAGE_OVERHEAD_BYTES as f64);
+    // Three messages per slot group: the request for the slot group's digest, the reply, and the notification that
+    // the slot group is verified.
+    let mut bytes = slot_groups * (13.0 + 36.0 + 23.0 + 3.0 * MESSAGE_OVERHEAD_BYTES as f64);
     let differing_fraction = differing_keys / key_count;
     let difference_probability = |key_count: f64| 1.0 - (1.0 - differing_fraction).powf(key_count);
     // Each range that differs is split, and the digest and the number of keys of each subrange are sent. This
@@ -246,9 +246,10 @@ fn main() {
     measure(key_count, key_name, &SlotSet::all(), shape_over_all_slots(key_count as f64));
     println!("\n{key_count} keys in {SAMPLE_SLOTS} slots");
     // The sampled slots are not adjacent, so each of them is compared as a separate range. The number of
-    // portions is left at zero here, because `measure` derives it from the number of messages in the first
-    // session: no keys differ in that session, so it sends exactly three messages per portion.
-    let sample_shape = SessionShape { portions: 0.0, keys_per_range: key_count as f64 / SAMPLE_SLOTS as f64 };
+    // slot groups is left at zero here, because `measure` derives it from the number of messages in the first
+    // session: no keys differ in that session, so it sends exactly three messages per slot group.
+    let sample_shape =
+        SessionShape { slot_groups: 0.0, keys_per_range: key_count as f64 / SAMPLE_SLOTS as f64 };
     measure(key_count, sampled_key_name, &sampled_slots(), sample_shape);
     println!("\n| differing keys out of 1,000,000,000 | predicted bytes | bytes per differing key |");
     println!("|---|---|---|");
@@ -284,8 +285,8 @@ fn measure(key_count: u64, key_name_fn: fn(u64) -> String, slots: &SlotSet, mut 
         }
         let cost = pair.run_session(slots);
         assert_eq!(pair.digests()[0], pair.digests()[1]);
-        if shape.portions == 0.0 {
-            shape.portions = (cost.messages / 3) as f64;
+        if shape.slot_groups == 0.0 {
+            shape.slot_groups = (cost.messages / 3) as f64;
         }
         let predicted_bytes = predicted_bytes(key_count as f64, differing_keys as f64, shape);
         let rows_per_key = if differing_keys == 0 {

@@ -23,10 +23,10 @@
 //! ranges that it has yet to compare at each level of the current path. One token bucket per node limits the
 //! rate of all steps: those of the sessions that the node initiates, and those that it serves for its peers.
 //!
-//! A [session](session) processes the slots in *portions*: groups of slots with a limited number of keys.
-//! When a portion is complete, its slots are *verified* as of the time at which the portion started: both
+//! A [session](session) processes the slots in groups, each with a limited number of keys.
+//! When a group is complete, its slots are *verified* as of the time at which the group started: both
 //! nodes hold every row that either held at that time. That time is their *verified time*
-//! ([`VerifiedTimes`]). Verified times remain valid if a later portion fails, and are persisted across
+//! ([`VerifiedTimes`]). Verified times remain valid if a later group fails, and are persisted across
 //! restarts.
 //!
 //! A slot can also be marked for repair on a node that is not one of its replicas, because the node acted as

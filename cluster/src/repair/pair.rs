@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gyre_storage::{Hlc, SlotSet};
 
-use super::session::{PORTION_KEYS_MAX, RepairError, RepairSession};
+use super::session::{RepairError, RepairSession, SLOT_GROUP_KEYS_MAX};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
@@ -54,10 +54,10 @@ pub(super) struct Pair {
     /// When a session last finished bringing a group of slots in sync.
     pub(super) last_verified_at: Option<MonoMicros>,
     pub(super) completed_sessions: u64,
-    /// A session compares the slots in groups called *portions*. This is the target number of keys per
-    /// portion for the next session. The target shrinks after a timeout, and grows again after a completed
+    /// A session compares the slots in groups. This is the target number of keys per
+    /// group for the next session. The target shrinks after a timeout, and grows again after a completed
     /// session.
-    pub(super) portion_keys_target: u64,
+    pub(super) slot_group_keys_target: u64,
 }
 
 impl Pair {
@@ -78,7 +78,7 @@ impl Pair {
             session_requested_at: None,
             last_verified_at: None,
             completed_sessions: 0,
-            portion_keys_target: PORTION_KEYS_MAX,
+            slot_group_keys_target: SLOT_GROUP_KEYS_MAX,
         }
     }
 

@@ -12,7 +12,7 @@ use gyre_storage::{Hlc, Slot, SlotSet};
 use super::block_order::SlotComparisonOrder;
 use super::message::{RepairMessage, RepairRejection};
 use super::pair::{OutstandingStep, Pair};
-use super::session::{NextAction, PORTION_KEYS_MAX, PORTION_KEYS_MIN, RepairError, RepairSession};
+use super::session::{NextAction, RepairError, RepairSession, SLOT_GROUP_KEYS_MAX, SLOT_GROUP_KEYS_MIN};
 use super::work::{RepairWork, WorkOutput};
 use super::{MARKS_READ_INTERVAL, Repair, RepairEffect, Requester, SAVE_INTERVAL, WorkId};
 use crate::node::NodeId;
@@ -112,7 +112,7 @@ impl Repair {
                 // because it derives a new generator with a well-mixed seed.
                 let rng = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
                 pair.session =
-                    Some(RepairSession::new(slots, block_order, rng, pair.portion_keys_target, now));
+                    Some(RepairSession::new(slots, block_order, rng, pair.slot_group_keys_target, now));
                 running_sessions += 1;
             }
         }
@@ -279,13 +279,13 @@ impl Repair {
             pair.back_off(now);
             pair.last_error = Some(error);
             if error == RepairError::TimedOut {
-                pair.portion_keys_target = (pair.portion_keys_target / 4).max(PORTION_KEYS_MIN);
+                pair.slot_group_keys_target = (pair.slot_group_keys_target / 4).max(SLOT_GROUP_KEYS_MIN);
             }
             self.totals.failed_sessions += 1;
         } else {
             pair.completed_sessions += 1;
             pair.last_error = None;
-            pair.portion_keys_target = (pair.portion_keys_target * 2).min(PORTION_KEYS_MAX);
+            pair.slot_group_keys_target = (pair.slot_group_keys_target * 2).min(SLOT_GROUP_KEYS_MAX);
             self.totals.completed_sessions += 1;
             self.next_save_at = now;
         }

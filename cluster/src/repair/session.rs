@@ -2,8 +2,8 @@
 //! differ. The node that runs the session is the *initiator*. It proceeds in *steps*: operations of limited
 //! size on its own store, on the peer's store, or on both.
 //!
-//! The slots are processed in groups called *portions*. Both sides compute the Merkle digests of the ranges
-//! of ring positions that a portion covers. Ranges that differ are split and compared again, depth first,
+//! The slots are processed in groups. Both sides compute the Merkle digests of the ranges
+//! of ring positions that a group covers. Ranges that differ are split and compared again, depth first,
 //! until they hold only a few keys. Both sides then *list* those keys, that is, report the hash, digest and
 //! newest version of each. The output of one step is limited in size, and is called a *page*. If a key
 //! differs, the side with the newer version sends its record. If the receiver has rows of that key that the
@@ -14,9 +14,9 @@
 //! would receive them twice.
 //!
 //! A range is never compared again after its keys are sent, and a key is sent at most once in each direction,
-//! so concurrent writes cannot keep a portion from completing. A portion is complete when both sides hold
-//! every row that either held when the portion started. Its slots then count as *verified* as of that start
-//! time, even if a later portion fails.
+//! so concurrent writes cannot keep a group from completing. A group is complete when both sides hold
+//! every row that either held when the group started. Its slots then count as *verified* as of that start
+//! time, even if a later group fails.
 
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{BucketDigests, ElementId, Hlc, Slot, SlotRange, SlotSet};
@@ -32,15 +32,15 @@ use super::work::{
 };
 use crate::time::MonoMicros;
 
-/// Number of slots in the first portion. The size of each later portion is computed from the number of keys
-/// per slot in the portion before it. A portion always lies within one [block](super::block_order) of
+/// Number of slots in the first group. The size of each later group is computed from the number of keys
+/// per slot in the group before it. A group always lies within one [block](super::block_order) of
 /// consecutive slots.
-const FIRST_PORTION_SLOTS: usize = 256;
-/// Bounds of the target number of keys per portion. The target limits the duration of a step, because in a
-/// single step either side may have to rehash all keys of the portion to bring its Merkle digests up to date.
+const FIRST_SLOT_GROUP_LEN: usize = 256;
+/// Bounds of the target number of keys per group. The target limits the duration of a step, because in a
+/// single step either side may have to rehash all keys of the group to bring its Merkle digests up to date.
 /// The target starts at the maximum, and is reduced after a session times out.
-pub(super) const PORTION_KEYS_MAX: u64 = 1 << 16;
-pub(super) const PORTION_KEYS_MIN: u64 = 1 << 10;
+pub(super) const SLOT_GROUP_KEYS_MAX: u64 = 1 << 16;
+pub(super) const SLOT_GROUP_KEYS_MIN: u64 = 1 << 10;
 
 /// Why an anti-entropy session was aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -94,7 +94,7 @@ pub(super) enum NextAction {
     /// These slots are in sync as of `verified_time`. Notify the peer.
     Verified {
         slot_ranges: Vec<SlotRange>,
-        /// The start time of the portion. Neither side read any rows of these slots before this time.
+        /// The start time of the group. Neither side read any rows of these slots before this time.
         verified_time: Hlc,
         /// The ID of the peer's process.
         peer_process_id: u64,
@@ -157,9 +157,9 @@ enum PendingStep {
 
 /// Slots that are compared together.
 #[derive(Debug)]
-struct Portion {
+struct SlotGroup {
     slots: SlotSet,
-    /// The time on each side's hybrid logical clock just before that side first read rows of this portion.
+    /// The time on each side's hybrid logical clock just before that side first read rows of this group.
     local_clock: Hlc,
     peer_clock: Option<Hlc>,
     /// A stack of the ranges that have yet to be split or listed, grouped into batches that each fit in one
@@ -172,22 +172,22 @@ struct Portion {
     /// The pending transfers of elements of the large collection that is being repaired. The flag is `true`
     /// for a pull and `false` for a push.
     element_transfers: Vec<(ElementsRequest, bool)>,
-    /// The approximate number of keys in the portion, from which the size of the next portion is computed.
+    /// The approximate number of keys in the group, from which the size of the next group is computed.
     key_count: u64,
 }
 
 /// An anti-entropy session in progress.
 #[derive(Debug)]
 pub(super) struct RepairSession {
-    /// Slots not yet assigned to a portion.
+    /// Slots not yet assigned to a group.
     unstarted_slots: SlotSet,
     block_order: SlotComparisonOrder,
     rng: fastrand::Rng,
     total_slots: usize,
-    portion: Option<Portion>,
-    /// The maximum number of slots in the next portion.
-    next_portion_slots: usize,
-    portion_keys_target: u64,
+    group: Option<SlotGroup>,
+    /// The maximum number of slots in the next group.
+    next_slot_group_len: usize,
+    slot_group_keys_target: u64,
     step: PendingStep,
     /// The ID of the peer's process, from the peer's first reply. A different ID in a later reply means that
     /// the peer has restarted.
@@ -197,13 +197,13 @@ pub(super) struct RepairSession {
 }
 
 impl RepairSession {
-    /// Starts a session over `slots`, in `block_order` and in portions of about `portion_keys_target` keys.
-    /// `rng` randomizes the order in which the differing ranges of a portion are processed.
+    /// Starts a session over `slots`, in `block_order` and in groups of about `slot_group_keys_target` keys.
+    /// `rng` randomizes the order in which the differing ranges of a group are processed.
     pub(super) fn new(
         slots: SlotSet,
         block_order: SlotComparisonOrder,
         rng: fastrand::Rng,
-        portion_keys_target: u64,
+        slot_group_keys_target: u64,
         now: MonoMicros,
     ) -> RepairSession {
         RepairSession {
@@ -211,9 +211,9 @@ impl RepairSession {
             unstarted_slots: slots,
             block_order,
             rng,
-            portion: None,
-            next_portion_slots: FIRST_PORTION_SLOTS,
-            portion_keys_target,
+            group: None,
+            next_slot_group_len: FIRST_SLOT_GROUP_LEN,
+            slot_group_keys_target,
             step: PendingStep::Idle,
             peer_process_id: None,
             stats: TransferStats::default(),
@@ -223,17 +223,17 @@ impl RepairSession {
 
     /// The number of completed slots, and the total number of slots in the session.
     pub(super) fn progress(&self) -> (usize, usize) {
-        let started_slots = self.portion.as_ref().map_or(0, |portion| portion.slots.len());
+        let started_slots = self.group.as_ref().map_or(0, |group| group.slots.len());
         (self.total_slots - self.unstarted_slots.len() - started_slots, self.total_slots)
     }
 
     /// Whether the session has yet to complete `slot`.
     pub(super) fn has_yet_to_complete(&self, slot: Slot) -> bool {
         self.unstarted_slots.contains(slot)
-            || self.portion.as_ref().is_some_and(|portion| portion.slots.contains(slot))
+            || self.group.as_ref().is_some_and(|group| group.slots.contains(slot))
     }
 
-    /// The slots not yet assigned to a portion. Their comparison has not started, so it will cover every row
+    /// The slots not yet assigned to a group. Their comparison has not started, so it will cover every row
     /// that exists in these slots now.
     pub(super) fn unstarted_slots(&self) -> &SlotSet {
         &self.unstarted_slots
@@ -242,8 +242,8 @@ impl RepairSession {
     /// The slots that the session has not completed.
     pub(super) fn into_unfinished(self) -> SlotSet {
         let mut unfinished_slots = self.unstarted_slots;
-        if let Some(portion) = &self.portion {
-            unfinished_slots.union_with(&portion.slots);
+        if let Some(group) = &self.group {
+            unfinished_slots.union_with(&group.slots);
         }
         unfinished_slots
     }
@@ -257,46 +257,46 @@ impl RepairSession {
         if !rate_limiter.has_tokens(now) {
             return NextAction::Throttled;
         }
-        if self.portion.is_none() {
-            self.portion = self.next_portion(clock);
+        if self.group.is_none() {
+            self.group = self.next_slot_group(clock);
         }
-        let Some(portion) = &mut self.portion else { return NextAction::Done };
-        if let Some((requests, is_second_round)) = portion.pulls.take() {
+        let Some(group) = &mut self.group else { return NextAction::Done };
+        if let Some((requests, is_second_round)) = group.pulls.take() {
             rate_limiter.charge_records(count_keys(&requests));
             let remote = Some(RepairWork::Fetch(requests.clone()));
             self.step = PendingStep::Fetch { requests, is_second_round };
             return NextAction::Run { local: None, remote };
         }
-        if let Some((requests, is_second_round)) = portion.pushes.take() {
+        if let Some((requests, is_second_round)) = group.pushes.take() {
             rate_limiter.charge_records(count_keys(&requests));
             let local = Some(RepairWork::Fetch(requests.clone()));
             self.step = PendingStep::Load { requests, is_second_round };
             return NextAction::Run { local, remote: None };
         }
-        if let Some((request, is_pull)) = portion.element_transfers.pop() {
+        if let Some((request, is_pull)) = group.element_transfers.pop() {
             rate_limiter.charge_records(1);
             let work = Some(RepairWork::Elements(request.clone()));
             self.step = PendingStep::Elements(request);
             let (local, remote) = if is_pull { (None, work) } else { (work, None) };
             return NextAction::Run { local, remote };
         }
-        if let Some(key) = portion.large_keys.pop() {
+        if let Some(key) = group.large_keys.pop() {
             self.step = PendingStep::BucketDigests { key, other_side_digests: None };
             return NextAction::Run {
                 local: Some(RepairWork::BucketDigests(key)),
                 remote: Some(RepairWork::BucketDigests(key)),
             };
         }
-        match portion.pending_batches.pop() {
+        match group.pending_batches.pop() {
             Some(Batch::Split(splits)) => self.compare_digests(splits, rate_limiter),
             Some(Batch::List(ranges, keys)) => self.list_keys(ranges, keys, rate_limiter),
-            None => self.finish_portion(),
+            None => self.finish_slot_group(),
         }
     }
 
-    /// Starts the next portion; `None` if all slots are done.
-    fn next_portion(&mut self, local_clock: Hlc) -> Option<Portion> {
-        let slots = self.block_order.take_next_slots(&mut self.unstarted_slots, self.next_portion_slots);
+    /// Starts the next group; `None` if all slots are done.
+    fn next_slot_group(&mut self, local_clock: Hlc) -> Option<SlotGroup> {
+        let slots = self.block_order.take_next_slots(&mut self.unstarted_slots, self.next_slot_group_len);
         if slots.is_empty() {
             return None;
         }
@@ -305,7 +305,7 @@ impl RepairSession {
         let pending_batches = batches(slots.ranges().into_iter().map(whole_range_task));
         let (pulls, pushes) = (TransferQueue::default(), TransferQueue::default());
         let (large_keys, element_transfers) = (Vec::new(), Vec::new());
-        Some(Portion {
+        Some(SlotGroup {
             slots,
             local_clock,
             peer_clock: None,
@@ -339,16 +339,16 @@ impl RepairSession {
         NextAction::Run { local, remote: None }
     }
 
-    fn finish_portion(&mut self) -> NextAction {
-        let (Some(portion), Some(peer_process_id)) = (self.portion.take(), self.peer_process_id) else {
+    fn finish_slot_group(&mut self) -> NextAction {
+        let (Some(group), Some(peer_process_id)) = (self.group.take(), self.peer_process_id) else {
             return NextAction::Wait;
         };
-        let keys_per_slot = (portion.key_count / portion.slots.len() as u64).max(1);
+        let keys_per_slot = (group.key_count / group.slots.len() as u64).max(1);
         let slots =
-            usize::try_from(self.portion_keys_target / keys_per_slot).unwrap_or(SLOTS_PER_BLOCK_USIZE);
-        self.next_portion_slots = slots.clamp(1, SLOTS_PER_BLOCK_USIZE);
-        let verified_time = portion.peer_clock.unwrap_or_default().min(portion.local_clock);
-        NextAction::Verified { slot_ranges: portion.slots.ranges(), verified_time, peer_process_id }
+            usize::try_from(self.slot_group_keys_target / keys_per_slot).unwrap_or(SLOTS_PER_BLOCK_USIZE);
+        self.next_slot_group_len = slots.clamp(1, SLOTS_PER_BLOCK_USIZE);
+        let verified_time = group.peer_clock.unwrap_or_default().min(group.local_clock);
+        NextAction::Verified { slot_ranges: group.slots.ranges(), verified_time, peer_process_id }
     }
 
     /// Handles a reply from the peer. `peer_clock` is the time on the peer's clock before the peer read its
@@ -362,8 +362,8 @@ impl RepairSession {
         if *self.peer_process_id.get_or_insert(peer_process_id) != peer_process_id {
             return Err(RepairError::PeerLost);
         }
-        if let Some(portion) = &mut self.portion {
-            portion.peer_clock.get_or_insert(peer_clock);
+        if let Some(group) = &mut self.group {
+            group.peer_clock.get_or_insert(peer_clock);
         }
         match (std::mem::replace(&mut self.step, PendingStep::Idle), output) {
             (PendingStep::Digests { splits, ours, .. }, WorkOutput::Digests(theirs)) => {
@@ -398,15 +398,15 @@ impl RepairSession {
                 self.store_records(Vec::from_iter(entry), true)
             }
             (PendingStep::Fetch { requests, is_second_round }, WorkOutput::Records { entries, next }) => {
-                if let Some(portion) = &mut self.portion {
-                    portion.pulls.requeue(remaining_requests(&requests, next, &entries), is_second_round);
+                if let Some(group) = &mut self.group {
+                    group.pulls.requeue(remaining_requests(&requests, next, &entries), is_second_round);
                 }
                 self.store_records(entries, is_second_round)
             }
             (PendingStep::Send { requests, is_second_round }, WorkOutput::Merged(send_back_indexes)) => {
-                if let (Some(portion), false) = (&mut self.portion, is_second_round) {
+                if let (Some(group), false) = (&mut self.group, is_second_round) {
                     let request_for = |index: u16| requests.get(usize::from(index)).cloned();
-                    portion.pulls.add_second_round(send_back_indexes.into_iter().filter_map(request_for));
+                    group.pulls.add_second_round(send_back_indexes.into_iter().filter_map(request_for));
                 }
                 Ok(None)
             }
@@ -451,15 +451,15 @@ impl RepairSession {
                 Ok(self.send_records(Vec::from_iter(entry), true))
             }
             (PendingStep::Store { entries, is_second_round }, WorkOutput::Merged(send_back_indexes)) => {
-                if let (Some(portion), false) = (&mut self.portion, is_second_round) {
+                if let (Some(group), false) = (&mut self.group, is_second_round) {
                     let request_for = |index: u16| entries.get(usize::from(index)).map(KeyRecord::request);
-                    portion.pushes.add_second_round(send_back_indexes.into_iter().filter_map(request_for));
+                    group.pushes.add_second_round(send_back_indexes.into_iter().filter_map(request_for));
                 }
                 Ok(None)
             }
             (PendingStep::Load { requests, is_second_round }, WorkOutput::Records { entries, next }) => {
-                if let Some(portion) = &mut self.portion {
-                    portion.pushes.requeue(remaining_requests(&requests, next, &entries), is_second_round);
+                if let Some(group) = &mut self.group {
+                    group.pushes.requeue(remaining_requests(&requests, next, &entries), is_second_round);
                 }
                 Ok(self.send_records(entries, is_second_round))
             }
@@ -473,8 +473,8 @@ impl RepairSession {
         entries: Vec<KeyRecord>,
         is_second_round: bool,
     ) -> Result<Option<NextAction>, RepairError> {
-        let Some(portion) = self.portion.as_ref().filter(|_| !entries.is_empty()) else { return Ok(None) };
-        if !entries.iter().all(|entry| portion.slots.contains(entry.key().slot())) {
+        let Some(group) = self.group.as_ref().filter(|_| !entries.is_empty()) else { return Ok(None) };
+        if !entries.iter().all(|entry| group.slots.contains(entry.key().slot())) {
             return Err(RepairError::UnexpectedResponse);
         }
         self.stats.rows_pulled += count_rows(&entries);
@@ -503,7 +503,7 @@ impl RepairSession {
         bucket_digests: BucketDigests,
         is_local: bool,
     ) {
-        let (Some(other_side_digests), Some(portion)) = (other_side_digests, &mut self.portion) else {
+        let (Some(other_side_digests), Some(group)) = (other_side_digests, &mut self.group) else {
             return self.step = PendingStep::BucketDigests { key, other_side_digests: Some(bucket_digests) };
         };
         // The side with fewer elements, and hence fewer buckets, sends first. If it sent second, it would
@@ -514,7 +514,7 @@ impl RepairSession {
             differing_buckets: other_side_digests.diff(&bucket_digests),
             from: ElementId::FIRST,
         };
-        portion.element_transfers = vec![(request.clone(), is_local_smaller), (request, !is_local_smaller)];
+        group.element_transfers = vec![(request.clone(), is_local_smaller), (request, !is_local_smaller)];
     }
 
     /// If some of the requested elements did not fit in the last page, queues a transfer of those elements,
@@ -525,10 +525,10 @@ impl RepairSession {
         next: Option<ElementId>,
         is_pull: bool,
     ) -> Result<(), RepairError> {
-        match (next, &mut self.portion) {
+        match (next, &mut self.group) {
             (Some(from), _) if from <= request.from => return Err(RepairError::UnexpectedResponse),
-            (Some(from), Some(portion)) => {
-                portion.element_transfers.push((ElementsRequest { from, ..request }, is_pull));
+            (Some(from), Some(group)) => {
+                group.element_transfers.push((ElementsRequest { from, ..request }, is_pull));
             }
             _ => {}
         }
@@ -549,34 +549,34 @@ impl RepairSession {
         if ours.len() != subranges.len() || theirs.len() != subranges.len() {
             return Err(RepairError::UnexpectedResponse);
         }
-        let Some(portion) = &mut self.portion else { return Ok(None) };
+        let Some(group) = &mut self.group else { return Ok(None) };
         let is_unsplit = |split: &Split| split.subrange_count == 1;
         if splits.iter().all(is_unsplit) {
             let keys = ours.iter().zip(theirs).map(|(ours, theirs)| ours.keys.max(theirs.keys));
-            portion.key_count = keys.fold(portion.key_count, u64::saturating_add);
+            group.key_count = keys.fold(group.key_count, u64::saturating_add);
         }
         let tasks = subranges.into_iter().zip(ours).zip(theirs);
         let tasks = tasks.filter_map(|((range, &ours), &theirs)| task_for(range, ours, theirs));
         let mut batches = batches(tasks);
         self.rng.shuffle(&mut batches);
-        portion.pending_batches.extend(batches);
+        group.pending_batches.extend(batches);
         Ok(None)
     }
 
     fn queue_difference(&mut self, ranges: &[PrefixRange], ours: &[Vec<KeyEntry>], theirs: &[Vec<KeyEntry>]) {
         let difference = difference(ranges, ours, theirs);
-        if let Some(portion) = &mut self.portion {
-            portion.pulls.add(difference.to_pull);
-            portion.pushes.add(difference.to_push);
-            portion.large_keys.extend(difference.large_keys);
+        if let Some(group) = &mut self.group {
+            group.pulls.add(difference.to_pull);
+            group.pushes.add(difference.to_push);
+            group.large_keys.extend(difference.large_keys);
         }
     }
 
     /// Queues the ranges that did not fit in the last page of key lists, so that they are listed next.
     fn requeue_ranges(&mut self, ranges: Vec<PrefixRange>) {
-        if let Some(portion) = &mut self.portion {
+        if let Some(group) = &mut self.group {
             let tasks = ranges.into_iter().map(|range| RangeTask::List(range, LISTED_KEYS_MAX as u64));
-            portion.pending_batches.extend(batches(tasks).into_iter().rev());
+            group.pending_batches.extend(batches(tasks).into_iter().rev());
         }
     }
 }

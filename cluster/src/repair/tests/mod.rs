@@ -2,8 +2,8 @@
 //! sends few rows and messages to do so.
 //!
 //! In each pair of nodes, one node initiates the sessions and the other responds. A session compares the
-//! slots in groups called *portions*, and records each completed slot as *verified* (known to be in sync) as
-//! of the time at which the comparison of its portion started.
+//! slots in groups, and records each completed slot as *verified* (known to be in sync) as
+//! of the time at which the comparison of its group started.
 //!
 //! The simulated wall clock starts at 1,000,000 ms, so a time such as 1,060,000 is one minute into a test.
 
@@ -320,7 +320,7 @@ fn the_rate_limit_bounds_the_number_of_records_transferred() {
 }
 
 #[test]
-fn at_most_one_portion_is_compared_again_after_a_session_is_interrupted() {
+fn at_most_one_slot_group_is_compared_again_after_a_session_is_interrupted() {
     let mut world = World::new(2, 2);
     for n in 0..4_000 {
         world.put(&[1], &format!("key-{n}"), b"v", version(1_000, 1));
