@@ -65,7 +65,7 @@ quick: deps lint-pure ## check formatting, run the lints and tests that do not n
 nightly: test nightly-simulation nightly-blackbox faults nightly-compat nightly-mutants nightly-fuzz monitoring package-check ## run `make test` and all slow checks; each of its parts can run alone
 
 nightly-simulation: deps ## run the long simulations and model checks, and the planted bugs that take longest to catch
-	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition --test commit -- --ignored
+	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test planted_bugs --test transition --test commit -- --ignored
 	tests/models/rmw.py
 
 nightly-blackbox: build ## run the black-box tests that take minutes, and a short side-by-side benchmark

@@ -37,7 +37,7 @@ const CYCLIC_DIRECTORIES: &[(&str, &str)] = &[
     (
         "tests/simulation/src",
         "checkers client client_cache commit control environment event fault flush freeze history \
-         keyspace membership mutation network node operations plan rejections report runner shell split \
+         keyspace membership network node operations plan planted_bug rejections report runner shell split \
          time_check trace transactions workload world",
     ),
     ("tests/simulation/src/checkers", "key linearizability"),

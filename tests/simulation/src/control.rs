@@ -20,9 +20,9 @@ use gyre_storage::{Hint, Hlc, KeyRef, PREFIX_END, Record, SlotSet, Store};
 
 use crate::environment::Env;
 use crate::event::{Event, NodeEvent};
-use crate::mutation::Mutation;
 use crate::network::{WORKERS, WorkerAddress};
 use crate::node::{Node, Process, node_id};
+use crate::planted_bug::PlantedBug;
 use crate::queue::{MS, Micros};
 
 /// The worker whose links the control plane uses, and whose coordinator replays hints. To *replay* a hint is
@@ -270,7 +270,7 @@ impl Node {
 
     fn replay_hint(&mut self, env: &mut Env, target: NodeId, hint: &Hint) {
         let Some(Process { store, control, .. }) = &mut self.process else { return };
-        if env.mutation == Some(Mutation::HintDroppedEarly) {
+        if env.bug == Some(PlantedBug::HintDroppedEarly) {
             let _ = store.remove_delivered_hints(target.0, std::slice::from_ref(hint));
         }
         control.last_sequence_number += 1;

@@ -45,7 +45,7 @@ pub struct CrashReport {
 ///
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation.
-pub fn crash(seed: u64, nodes: usize) -> Result<CrashReport, SeedFailure> {
+pub fn run_crash_scenario(seed: u64, nodes: usize) -> Result<CrashReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_crash(seed, nodes));
     world.env.queue.after(FIRST_CRASH_AT, Event::Fault(FaultEvent::CrashTwo));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;

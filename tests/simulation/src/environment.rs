@@ -18,10 +18,10 @@ use crate::checkers::journal::Journal;
 use crate::checkers::receipts::ReceiptChecker;
 use crate::event::Event;
 use crate::history::Key;
-use crate::mutation::Mutation;
 use crate::network::Network;
 use crate::node::node_id;
 use crate::plan::RunPlan;
+use crate::planted_bug::PlantedBug;
 use crate::queue::{MS, Micros, Queue};
 use crate::random::Random;
 use crate::transactions::ForwardedRequest;
@@ -42,7 +42,7 @@ pub(crate) struct Env {
     pub(crate) receipts: ReceiptChecker,
     /// The *planted bug* that is enabled in this run, if any: a deliberate defect that the checkers must
     /// detect.
-    pub(crate) mutation: Option<Mutation>,
+    pub(crate) bug: Option<PlantedBug>,
     /// See [`SimulationOptions::trace`](crate::SimulationOptions::trace).
     pub(crate) trace: Option<crate::Trace>,
     /// The indices of the keys on which a write has exceeded the limit on siblings, so that only the newest
@@ -124,7 +124,7 @@ impl Env {
             journal: Journal::new(plan),
             handoff: HandoffChecker::default(),
             receipts: ReceiptChecker::default(),
-            mutation: plan.mutation,
+            bug: plan.bug,
             trace: plan.trace,
             keys_with_dropped_siblings: Vec::new(),
             are_keys_tracked: plan.has_client_caching,

@@ -65,7 +65,7 @@ pub struct FreezeReport {
 ///
 /// [`SeedFailure`] if a checker finds a violation, such as an increment that was applied twice, or
 /// one that was acknowledged but lost.
-pub fn freeze(seed: u64, nodes: usize) -> Result<FreezeReport, SeedFailure> {
+pub fn run_freeze_scenario(seed: u64, nodes: usize) -> Result<FreezeReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_freeze(seed, nodes));
     world.env.queue.after(FIRST_FREEZE_AT, crate::event::Event::Fault(FaultEvent::Freeze));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;

@@ -46,7 +46,7 @@ pub struct ScaleOutReport {
 /// # Errors
 ///
 /// [`SeedFailure`] if a checker finds a violation, or the ring transition does not complete in time.
-pub fn grow(seed: u64, nodes: usize) -> Result<ScaleOutReport, SeedFailure> {
+pub fn run_scale_out_scenario(seed: u64, nodes: usize) -> Result<ScaleOutReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_grow(seed, nodes));
     let owners = world.plan.initial_owner_count;
     let failure = |message| SeedFailure { seed, message };

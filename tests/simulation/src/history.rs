@@ -205,7 +205,7 @@ pub(crate) struct Operation {
     /// Whether the client has timed out and stopped waiting for the outcome.
     pub(crate) is_abandoned: bool,
     /// Whether the operation was executed a second time after it timed out. Only the planted bug
-    /// `Mutation::ForwardedTwice` (a deliberate defect that tests the checkers) does that.
+    /// `PlantedBug::ForwardedTwice` (a deliberate defect that tests the checkers) does that.
     pub(crate) was_executed_again: bool,
 }
 

@@ -14,11 +14,11 @@ use gyre_storage::{
 };
 
 use crate::environment::Env;
-use crate::mutation::{Mutation, StoreBug};
 use crate::node::{Node, Process, node_id};
+use crate::planted_bug::{PlantedBug, StoreBug};
 use crate::queue::Micros;
 
-/// With the planted bug `Mutation::TreeMissesLeaf`, one in this many slots has a Merkle tree that omits all
+/// With the planted bug `PlantedBug::TreeMissesLeaf`, one in this many slots has a Merkle tree that omits all
 /// of the slot's keys.
 const OMITTED_SLOT_STRIDE: Slot = 4;
 
@@ -37,7 +37,7 @@ impl Process {
         let Process { store, store_bug, .. } = self;
         match job {
             StorageJob::Sweep(sweep) => {
-                if env.mutation == Some(Mutation::SweepAssignsVersions) {
+                if env.bug == Some(PlantedBug::SweepAssignsVersions) {
                     self.sweep_with_new_versions(node, &sweep);
                 }
                 let result = StorageJob::Sweep(sweep).run(&self.store);
@@ -93,7 +93,7 @@ impl Process {
                 JobResult::Purged(steps)
             }
             job @ StorageJob::ComputeRetentionFloor { .. } => {
-                if env.mutation == Some(Mutation::PurgedByAge) {
+                if env.bug == Some(PlantedBug::PurgedByAge) {
                     purge_by_age(store, env, wall);
                 }
                 job.run(store)
@@ -152,7 +152,7 @@ impl StoreBug {
 
 /// The wrapper through which anti-entropy accesses a node's store. It checks that each received row is in the
 /// *journal* (the checkers' list of all rows ever created), and injects the planted bug
-/// `Mutation::TreeMissesLeaf` if that bug is enabled.
+/// `PlantedBug::TreeMissesLeaf` if that bug is enabled.
 struct InstrumentedStore<'a> {
     store: &'a Store,
     env: RefCell<&'a mut Env>,
@@ -163,7 +163,7 @@ struct InstrumentedStore<'a> {
 impl ReplicaStore for InstrumentedStore<'_> {
     fn digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
         let mut digests = self.store.range_digests(ranges)?;
-        if self.env.borrow().mutation == Some(Mutation::TreeMissesLeaf) {
+        if self.env.borrow().bug == Some(PlantedBug::TreeMissesLeaf) {
             for (range, digest) in ranges.iter().zip(&mut digests) {
                 for omitted_digest in self.store.range_digests(&omitted_ranges(*range))? {
                     digest.sum = digest.sum.wrapping_sub(omitted_digest.sum);
@@ -188,7 +188,7 @@ impl ReplicaStore for InstrumentedStore<'_> {
     }
 }
 
-/// The subranges of `range` that Merkle digests omit under `Mutation::TreeMissesLeaf`.
+/// The subranges of `range` that Merkle digests omit under `PlantedBug::TreeMissesLeaf`.
 fn omitted_ranges(range: PrefixRange) -> Vec<PrefixRange> {
     let slots = (0..SLOTS).filter(|slot| slot % OMITTED_SLOT_STRIDE == 1);
     let parts = slots.map(|slot| {

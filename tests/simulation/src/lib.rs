@@ -8,7 +8,7 @@
 //! the seed, and builds a *world* from that plan: the clients, the network and the nodes. Each node has a
 //! disk, a clock and possibly a running process. All events go through one queue, and the same seed produces
 //! the same events. Each operation has a unique number, its *tag*, and every value that an operation writes
-//! contains its tag. A *planted bug* ([`Mutation`]) is a deliberate defect that tests the checkers.
+//! contains its tag. A *planted bug* ([`PlantedBug`]) is a deliberate defect that tests the checkers.
 
 #![expect(
     clippy::indexing_slicing,
@@ -36,12 +36,12 @@ mod jobs;
 mod keyspace;
 mod local_events;
 mod membership;
-mod mutation;
 mod network;
 mod node;
 mod operations;
 mod phases;
 mod plan;
+mod planted_bug;
 mod queue;
 mod random;
 mod rejections;
@@ -57,13 +57,13 @@ mod workload;
 mod world;
 
 pub use checkers::convergence::ConvergenceCounts;
-pub use crash::{CrashReport, crash};
-pub use freeze::{FreezeReport, freeze};
-pub use grow::{ScaleOutReport, grow};
-pub use mutation::Mutation;
+pub use crash::{CrashReport, run_crash_scenario};
+pub use freeze::{FreezeReport, run_freeze_scenario};
+pub use grow::{ScaleOutReport, run_scale_out_scenario};
 pub use plan::SimulationOptions;
+pub use planted_bug::PlantedBug;
 pub use rejections::RejectionCounts;
 pub use report::SimulationReport;
 pub use runner::{SeedFailure, replay_command, run_seed, run_seeds};
-pub use split::{PartitionHalfStats, PartitionReport, split};
+pub use split::{PartitionHalfStats, PartitionReport, run_partition_scenario};
 pub use trace::Trace;

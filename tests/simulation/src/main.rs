@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use gyre_simulation::{
-    Mutation, SeedFailure, SimulationOptions, SimulationReport, Trace, crash, freeze, grow, replay_command,
-    run_seed, run_seeds, split,
+    PlantedBug, SeedFailure, SimulationOptions, SimulationReport, Trace, replay_command, run_crash_scenario,
+    run_freeze_scenario, run_partition_scenario, run_scale_out_scenario, run_seed, run_seeds,
 };
 
 const USAGE: &str = "usage: simulate [--seeds COUNT] [--from SEED] [--seed SEED] [--nodes 1-1000] [--hours HOURS] [--threads COUNT] \
-                     [--mutation NAME] [--trace FROM-TO] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--client-caching] [--transactions]";
+                     [--bug NAME] [--trace FROM-TO] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--client-caching] [--transactions]";
 /// The number of seeds between two progress lines.
 const PROGRESS_INTERVAL: u64 = 50;
 
@@ -102,10 +102,10 @@ fn run_each(
 /// Runs a scenario with one seed and returns its report as text.
 fn run_scenario(scenario: Scenario, seed: u64, nodes: Option<usize>) -> Result<String, SeedFailure> {
     match scenario {
-        Scenario::Split => split(seed, nodes.unwrap_or(50)).map(|report| report.to_string()),
-        Scenario::Freeze => freeze(seed, nodes.unwrap_or(3)).map(|report| report.to_string()),
-        Scenario::Crash => crash(seed, nodes.unwrap_or(5)).map(|report| report.to_string()),
-        Scenario::Grow => grow(seed, nodes.unwrap_or(60)).map(|report| report.to_string()),
+        Scenario::Split => run_partition_scenario(seed, nodes.unwrap_or(50)).map(|report| report.to_string()),
+        Scenario::Freeze => run_freeze_scenario(seed, nodes.unwrap_or(3)).map(|report| report.to_string()),
+        Scenario::Crash => run_crash_scenario(seed, nodes.unwrap_or(5)).map(|report| report.to_string()),
+        Scenario::Grow => run_scale_out_scenario(seed, nodes.unwrap_or(60)).map(|report| report.to_string()),
     }
 }
 
@@ -126,8 +126,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--client-caching" => has_client_caching = true,
             "--transactions" => has_transactions = true,
             "--keep-going" => keep_going = true,
-            "--seeds" | "--from" | "--seed" | "--nodes" | "--hours" | "--threads" | "--mutation"
-            | "--trace" => {
+            "--seeds" | "--from" | "--seed" | "--nodes" | "--hours" | "--threads" | "--bug" | "--trace" => {
                 let value = args.next().ok_or_else(|| format!("{name} needs a value"))?;
                 values.insert(name, value);
             }
@@ -141,7 +140,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
     let options = SimulationOptions {
         nodes: parse_option(&values, "--nodes")?,
         hours: parse_option(&values, "--hours")?,
-        mutation: parse_option::<Mutation>(&values, "--mutation")?,
+        bug: parse_option::<PlantedBug>(&values, "--bug")?,
         has_tombstone_gc,
         has_ring_changes,
         has_client_caching,

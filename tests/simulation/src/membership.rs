@@ -15,10 +15,10 @@ use crate::checkers::DataLoss;
 use crate::environment::Env;
 use crate::event::Event;
 use crate::fault::FaultEvent;
-use crate::mutation::Mutation;
 use crate::network::{LinkIndex, WORKERS, WorkerAddress};
 use crate::node::{META_INCARNATION, Node, Process, node_id};
 use crate::plan::RunPlan;
+use crate::planted_bug::PlantedBug;
 use crate::queue::{MS, Micros, SECOND};
 use crate::world::World;
 
@@ -90,7 +90,7 @@ impl Node {
         let mut topology = process.topology.clone();
         // Planted bug (a deliberate defect that tests the checkers): tombstone GC proceeds without the
         // member, but the topology does not record that the member has expired.
-        let is_recorded = env.mutation != Some(Mutation::WatermarkNotAgreed);
+        let is_recorded = env.bug != Some(PlantedBug::WatermarkNotAgreed);
         if is_recorded && topology.expire_member(vote.member, vote.incarnation) {
             self.install_topology(env, topology);
         }
@@ -121,8 +121,8 @@ impl Node {
         if topology.plan != process.topology.plan {
             process.rings = env.rings(&topology.plan);
             env.record_plan(&topology.plan);
-            let ring = match env.mutation {
-                Some(Mutation::JointQuorumIgnored) => &process.rings.current,
+            let ring = match env.bug {
+                Some(PlantedBug::JointQuorumIgnored) => &process.rings.current,
                 _ => &process.rings.routing,
             };
             let (ring, epoch) = (Arc::clone(ring), topology.plan.routing_epoch);
@@ -141,12 +141,12 @@ impl Node {
         true
     }
 
-    /// Passes the topology to the control plane. Under the planted bug [`Mutation::WatermarkNotAgreed`], the
+    /// Passes the topology to the control plane. Under the planted bug [`PlantedBug::WatermarkNotAgreed`], the
     /// control plane gets a distorted copy, which lists every unavailable peer as expired.
     pub(crate) fn publish_topology(&mut self, env: &mut Env) {
         let Some(process) = &self.process else { return };
         let (mut topology, ring) = (process.topology.clone(), Arc::clone(&process.rings.joint));
-        if env.mutation == Some(Mutation::WatermarkNotAgreed) {
+        if env.bug == Some(PlantedBug::WatermarkNotAgreed) {
             let peers = (0..env.network.nodes).filter(|&peer| peer != self.index);
             for peer in peers.filter(|&peer| !process.control.core.is_available(node_id(peer))) {
                 topology.expire_member(node_id(peer), env.incarnations[peer]);
@@ -155,10 +155,10 @@ impl Node {
         self.step_control(env, ControlInput::Topology { topology: Box::new(topology), ring });
     }
 
-    /// Under [`Mutation::WatermarkNotAgreed`], updates the control plane's distorted copy of the topology.
+    /// Under [`PlantedBug::WatermarkNotAgreed`], updates the control plane's distorted copy of the topology.
     /// Called when a peer goes down or returns.
     pub(crate) fn republish_distorted_topology(&mut self, env: &mut Env) {
-        if env.mutation == Some(Mutation::WatermarkNotAgreed) {
+        if env.bug == Some(PlantedBug::WatermarkNotAgreed) {
             self.publish_topology(env);
         }
     }
@@ -226,13 +226,13 @@ impl World {
         let verdict = self.check_outage_length(node);
         self.record_if_violation(verdict);
         self.stop_node(node, 50 * MS);
-        if self.env.mutation != Some(Mutation::ExpiredMemberKeepsData) {
+        if self.env.bug != Some(PlantedBug::ExpiredMemberKeepsData) {
             self.nodes[node].lose_disk(self.plan.has_cold_disk);
         }
         self.nodes_with_failed_sync.remove(&node);
         self.nodes[node].reset_for_rejoin(&rejoin);
         self.rows_lost_at[node] = Some(self.env.queue.now());
-        if self.env.mutation != Some(Mutation::ExpiredMemberKeepsData) {
+        if self.env.bug != Some(PlantedBug::ExpiredMemberKeepsData) {
             self.handle_data_loss(node, DataLoss::Disk);
         }
         self.report.members_rejoined += 1;

@@ -31,8 +31,8 @@ use crate::environment::Env;
 use crate::event::{Event, NodeEvent, WorkerEvent};
 use crate::fault::FaultEvent;
 use crate::membership;
-use crate::mutation::{Mutation, StoreBug};
 use crate::network::{LinkIndex, Network, Packet, WORKERS, WorkerAddress};
+use crate::planted_bug::{PlantedBug, StoreBug};
 use crate::queue::{MS, Micros, SECOND};
 use crate::shell::SimShell;
 use crate::time_check::TimeCheck;
@@ -84,7 +84,7 @@ pub(crate) struct Process {
     pub(crate) transactions: Arc<TransactionTable>,
     pub(crate) tracked_keys: TrackingTable,
     /// The hashes of the keys that were repaired on this node. The set is filled only under
-    /// [`Mutation::RepairSkipsInvalidation`].
+    /// [`PlantedBug::RepairSkipsInvalidation`].
     pub(crate) repaired_key_hashes: BTreeSet<u64>,
     /// How the enabled planted bug (a deliberate defect that tests the checkers) distorts the store.
     pub(crate) store_bug: StoreBug,
@@ -174,7 +174,7 @@ impl Node {
     /// Returns whether the start was rescheduled.
     fn postpone_start(&mut self, env: &mut Env, store: &Store) -> bool {
         let now = env.queue.now();
-        if self.starts_at.is_none() && env.mutation != Some(Mutation::ClockCeilingForgotten) {
+        if self.starts_at.is_none() && env.bug != Some(PlantedBug::ClockCeilingForgotten) {
             let delay = store.startup_delay(UnixMillis(self.clock.read_us(now) / MS));
             self.starts_at = Some(now + delay.as_micros() as Micros);
         }
@@ -196,7 +196,7 @@ impl Node {
         self.incarnation = incarnation;
         let id = node_id(self.index);
         let hlc = Arc::new(HybridClock::default());
-        if env.mutation != Some(Mutation::ClockCeilingForgotten) {
+        if env.bug != Some(PlantedBug::ClockCeilingForgotten) {
             hlc.raise_to(store.clock_ceiling());
         }
         hlc.set_trusted(false);
@@ -205,16 +205,16 @@ impl Node {
         // The real server picks a random actor ID. The simulation derives one from the node ID and the
         // incarnation number instead, so that the ID still differs on every start, but is reproducible.
         let actor_seed =
-            if env.mutation == Some(Mutation::ActorReused) { incarnation_from_disk } else { incarnation };
+            if env.bug == Some(PlantedBug::ActorReused) { incarnation_from_disk } else { incarnation };
         let actor = (murmur3_128(&[id.0.to_be_bytes(), actor_seed.to_be_bytes()].concat()) >> 64) as u64;
-        if env.mutation == Some(Mutation::HintLostInCrash) {
+        if env.bug == Some(PlantedBug::HintLostInCrash) {
             lose_hints(&store);
         }
         let Some(topology) = membership::load_topology(&store, id, incarnation, env) else { return false };
         topology.flush_versions.values().for_each(|flush_version| hlc.raise_to(flush_version.hlc));
         let rings = env.rings(&topology.plan);
         let log = store.transaction_log().expect("the in-memory disk is readable");
-        let log = if env.mutation == Some(Mutation::IntentLostInCrash) { BTreeMap::new() } else { log };
+        let log = if env.bug == Some(PlantedBug::IntentLostInCrash) { BTreeMap::new() } else { log };
         let transactions = Arc::new(TransactionTable::load(log).expect("the transaction log is well-formed"));
         let defaults = CoordinatorConfig::new(id, actor);
         let config = CoordinatorConfig {
@@ -246,7 +246,7 @@ impl Node {
             transactions,
             tracked_keys: TrackingTable::default(),
             repaired_key_hashes: BTreeSet::new(),
-            store_bug: StoreBug::new(env.mutation),
+            store_bug: StoreBug::new(env.bug),
             control,
             topology,
             rings,
@@ -380,7 +380,7 @@ impl Node {
         }
         let message = Message::decode(&packet.bytes).expect("peers send valid messages");
         let is_clock_probe = matches!(message, Message::Ping { .. } | Message::Pong { .. });
-        if env.mutation != Some(Mutation::ClockNotMerged)
+        if env.bug != Some(PlantedBug::ClockNotMerged)
             && !is_clock_probe
             && process.hlc.observe(packet.clock, wall).is_err()
         {
@@ -428,7 +428,7 @@ impl Node {
         packet: &Packet,
         message: Message<'_>,
     ) {
-        if env.mutation == Some(Mutation::RepairSkipsInvalidation)
+        if env.bug == Some(PlantedBug::RepairSkipsInvalidation)
             && let Message::MergeRows { key, .. } = &message
             && let Some(process) = &mut self.process
         {
@@ -439,16 +439,16 @@ impl Node {
         let message = match message {
             Message::Prepare { request, bytes }
                 if matches!(
-                    env.mutation,
-                    Some(Mutation::ValidationSkipped | Mutation::ValidationIgnoresIncrements)
+                    env.bug,
+                    Some(PlantedBug::ValidationSkipped | PlantedBug::ValidationIgnoresIncrements)
                 ) =>
             {
-                forged_intent = self
-                    .forge_read_digests(bytes, env.mutation == Some(Mutation::ValidationIgnoresIncrements));
+                forged_intent =
+                    self.forge_read_digests(bytes, env.bug == Some(PlantedBug::ValidationIgnoresIncrements));
                 Message::Prepare { request, bytes: &forged_intent }
             }
             Message::Paxos { request, transaction, step: PaxosRequest::RequestPromise(_), .. }
-                if env.mutation == Some(Mutation::IntentDropped) =>
+                if env.bug == Some(PlantedBug::IntentDropped) =>
             {
                 let cancel = Message::Cancel { request, transaction };
                 self.step(env, worker, |core, shell, now| {
@@ -456,10 +456,10 @@ impl Node {
                 });
                 message
             }
-            Message::Digest { request, key, .. } if env.mutation == Some(Mutation::ReadsDoNotWait) => {
+            Message::Digest { request, key, .. } if env.bug == Some(PlantedBug::ReadsDoNotWait) => {
                 Message::Digest { request, level: Consistency::One.into(), key }
             }
-            Message::Read { request, key, .. } if env.mutation == Some(Mutation::ReadsDoNotWait) => {
+            Message::Read { request, key, .. } if env.bug == Some(PlantedBug::ReadsDoNotWait) => {
                 Message::Read { request, level: Consistency::One.into(), key }
             }
             other => other,
@@ -517,7 +517,7 @@ fn lose_hints(store: &Store) {
 /// Increments and persists the node's incarnation number, as the server does. The new number is one more than
 /// the stored number or `known_to_peers`, whichever is greater. (In a real cluster, a node that has lost its
 /// disk learns `known_to_peers` from its peers.) Returns two numbers: the new one, and the stored one plus 1.
-/// Only [`Mutation::ActorReused`] uses the second. Returns `None` if the disk fails.
+/// Only [`PlantedBug::ActorReused`] uses the second. Returns `None` if the disk fails.
 fn next_incarnation(store: &Store, known_to_peers: u64) -> Option<(u64, u64)> {
     let stored_number = store
         .meta_get(META_INCARNATION)

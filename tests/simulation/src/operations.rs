@@ -17,8 +17,8 @@ use crate::control;
 use crate::event::Event;
 use crate::history::{Action, KeyKind, Operation, OperationStatus};
 use crate::keyspace::KEYSPACE_TAG;
-use crate::mutation::Mutation;
 use crate::node::node_id;
+use crate::planted_bug::PlantedBug;
 use crate::queue::{MS, Micros, SECOND};
 use crate::shell::SimShell;
 use crate::transactions::is_transaction_tag;
@@ -167,7 +167,7 @@ impl World {
         }
         // This planted bug (a deliberate defect that tests the checkers) sends an increment a second time if
         // the first attempt has timed out.
-        if self.env.mutation == Some(Mutation::ForwardedTwice)
+        if self.env.bug == Some(PlantedBug::ForwardedTwice)
             && let (Action::Increment { delta }, Outcome::Failed(Failure::Timeout { .. })) =
                 (operation.action, &outcome)
             && !std::mem::replace(&mut operation.was_executed_again, true)
@@ -197,7 +197,7 @@ impl World {
         }
         if let (Action::GetSiblings, Outcome::Record(record)) = (operation.action, &outcome) {
             let mut context = Vec::new();
-            Mutation::distort_context(self.env.mutation, CausalContext::of(record)).encode(&mut context);
+            PlantedBug::distort_context(self.env.bug, CausalContext::of(record)).encode(&mut context);
             self.causal_contexts.insert(tag.0, context);
         }
         if let Outcome::Record(record) = &outcome {
@@ -266,7 +266,7 @@ impl World {
         }
         let replicas = replicas.len();
         let level = if operation.action.is_read() { operation.levels.read } else { operation.levels.write };
-        let level = Mutation::distort_level(self.env.mutation, level);
+        let level = PlantedBug::distort_level(self.env.bug, level);
         if live_count >= level.needed(replicas) {
             return Err(format!(
                 "an operation was rejected although its coordinator knew of {live_count} live nodes\n{operation}"
@@ -356,10 +356,10 @@ fn start_operation(
     key: KeyRef<'_>,
     (value, context): (&[u8], &[u8]),
 ) -> Option<Version> {
-    let mutation: Option<Mutation> = shell.env.mutation;
+    let bug: Option<PlantedBug> = shell.env.bug;
     let levels = Levels {
-        read: Mutation::distort_level(mutation, operation.levels.read),
-        write: Mutation::distort_level(mutation, operation.levels.write),
+        read: PlantedBug::distort_level(bug, operation.levels.read),
+        write: PlantedBug::distort_level(bug, operation.levels.write),
         quorum_mode: operation.levels.quorum_mode,
     };
     let tag = operation.tag;

@@ -9,8 +9,8 @@ use gyre_storage::{FsyncPolicy, StoreOptions};
 
 use crate::fault::FaultKind;
 use crate::history::{Key, KeyKind};
-use crate::mutation::Mutation;
 use crate::network::NetworkConditions;
+use crate::planted_bug::PlantedBug;
 use crate::queue::{HOUR, MINUTE, MS, Micros, SECOND};
 use crate::random::{Random, mix};
 use crate::split::{PARTITION_DURATION, PARTITION_START};
@@ -24,7 +24,7 @@ pub struct SimulationOptions {
     /// The duration of the workload, in simulated hours.
     pub hours: Option<f64>,
     /// The planted bug (a deliberate defect that tests the checkers) to enable.
-    pub mutation: Option<Mutation>,
+    pub bug: Option<PlantedBug>,
     /// Whether to test tombstone GC. Such a run has long node outages, and lasts four hours by default.
     pub has_tombstone_gc: bool,
     /// Whether nodes join, leave or change their weight during the run.
@@ -54,7 +54,7 @@ pub(crate) struct RunPlan {
     pub(crate) replication_factor: usize,
     /// The duration of the workload.
     pub(crate) duration: Micros,
-    pub(crate) mutation: Option<Mutation>,
+    pub(crate) bug: Option<PlantedBug>,
     pub(crate) network_conditions: NetworkConditions,
     pub(crate) slow_commits_per_mille: u64,
     /// Whether idle workers wake up periodically to check their links for stalls. This is off in long runs
@@ -213,7 +213,7 @@ impl RunPlan {
             transactions: None,
             replication_factor: if random.chance(100) { 5 } else { 3 },
             duration,
-            mutation: options.mutation,
+            bug: options.bug,
             trace: options.trace,
             network_conditions: network_conditions(&mut random, is_fault_free || is_sparse),
             slow_commits_per_mille: random.pick(&[0, 2, 20]),
@@ -247,7 +247,7 @@ impl RunPlan {
             sloppy_per_mille: if is_sparse { 1_000 } else { random.pick(&[0, 200, 500, 1_000]) },
             hot_per_mille: random.pick(&[0, 100, 600]),
             faults: match (is_fault_free, is_sparse) {
-                _ if let Some(fault) = options.mutation.and_then(Mutation::triggering_fault) => vec![fault],
+                _ if let Some(fault) = options.bug.and_then(PlantedBug::triggering_fault) => vec![fault],
                 (true, _) => Vec::new(),
                 (false, true) => faults(&mut random, &SPARSE_FAULTS),
                 (false, false) if is_long || random.chance(100) => faults(&mut random, &FaultKind::ALL),
@@ -539,7 +539,7 @@ fn flushdb_interval(
     options: SimulationOptions,
 ) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
-    let has_flushdb = options.mutation.is_none() && random.chance(250);
+    let has_flushdb = options.bug.is_none() && random.chance(250);
     let gap_max = (duration / random.within(2..20)).max(2 * SECOND);
     has_flushdb.then_some(SECOND..gap_max)
 }

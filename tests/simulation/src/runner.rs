@@ -108,8 +108,8 @@ pub fn replay_command(seed: u64, options: SimulationOptions) -> String {
     if options.has_transactions {
         command.push_str(" --transactions");
     }
-    if let Some(mutation) = options.mutation {
-        command.push_str(&format!(" --mutation {}", mutation.name()));
+    if let Some(bug) = options.bug {
+        command.push_str(&format!(" --bug {}", bug.name()));
     }
     command
 }

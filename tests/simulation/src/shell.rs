@@ -20,9 +20,9 @@ use crate::commit::{CommitWaiter, PendingCommit};
 use crate::environment::Env;
 use crate::event::{Event, WorkerEvent};
 use crate::history::Key;
-use crate::mutation::{Mutation, StoreBug};
 use crate::network::{LinkIndex, WorkerAddress};
 use crate::node::{Locks, node_id};
+use crate::planted_bug::{PlantedBug, StoreBug};
 use crate::queue::{MS, Micros, SECOND};
 
 /// The maximum duration of a commit, however slow the disk is.
@@ -95,7 +95,7 @@ impl SimShell<'_> {
         self.pending.last_commit_at = self.pending.last_commit_at.max(now + delay);
         let time_until_commit = self.pending.last_commit_at - now;
         self.schedule(time_until_commit, WorkerEvent::Commit);
-        if self.env.mutation == Some(Mutation::AckBeforeApply) {
+        if self.env.bug == Some(PlantedBug::AckBeforeApply) {
             self.schedule(time_until_commit / 2, WorkerEvent::EarlyAcknowledgment);
         }
     }
@@ -137,12 +137,12 @@ impl Shell for SimShell<'_> {
         }
         // An enabled planted bug may alter or drop the message, or store the message's rows too early.
         let distorted_message;
-        let message = match (message, self.env.mutation) {
+        let message = match (message, self.env.bug) {
             (
                 &Message::Rmw {
                     request, key, requested_at, former_primary, may_fail_over, levels, rmw, ..
                 },
-                Some(Mutation::DeadlineIgnored),
+                Some(PlantedBug::DeadlineIgnored),
             ) => {
                 let deadline = UnixMillis(u64::MAX);
                 distorted_message = Message::Rmw {
@@ -168,7 +168,7 @@ impl Shell for SimShell<'_> {
                     former_primary: Some(_),
                     may_fail_over,
                 },
-                Some(Mutation::FailoverRunsTwice),
+                Some(PlantedBug::FailoverRunsTwice),
             ) => {
                 let former_primary = None;
                 distorted_message = Message::Rmw {
@@ -185,16 +185,16 @@ impl Shell for SimShell<'_> {
             }
             (
                 &Message::Cas { request, mode: CasMode::Store, row, .. },
-                Some(Mutation::CasConflictIgnored),
+                Some(PlantedBug::CasConflictIgnored),
             ) => {
                 distorted_message = Message::Apply { request, row, hints: HintTargets::NONE };
                 &distorted_message
             }
-            (Message::Cas { row, .. }, Some(Mutation::StoredBeforeAccepted)) => {
+            (Message::Cas { row, .. }, Some(PlantedBug::StoredBeforeAccepted)) => {
                 self.apply(CompletionTag::Ignored, row);
                 message
             }
-            (Message::Prepare { bytes, .. }, Some(Mutation::AppliedBeforePrepared)) => {
+            (Message::Prepare { bytes, .. }, Some(PlantedBug::AppliedBeforePrepared)) => {
                 for part in Intent::decode(bytes).expect("a sent intent is well-formed").parts {
                     part.rows.rows(part.key()).for_each(|row| self.apply(CompletionTag::Ignored, &row));
                 }
@@ -202,14 +202,14 @@ impl Shell for SimShell<'_> {
             }
             (
                 &Message::Cas { request, mode: CasMode::Store, row, .. },
-                Some(Mutation::IncrementWithoutCas),
+                Some(PlantedBug::IncrementWithoutCas),
             ) if matches!(row.cell, Cell::Counter { .. }) => {
                 distorted_message = Message::Apply { request, row, hints: HintTargets::NONE };
                 &distorted_message
             }
             (
                 Message::Paxos { transaction, step: PaxosRequest::RequestPromise(_), .. },
-                Some(Mutation::RecoveryDelayed),
+                Some(PlantedBug::RecoveryDelayed),
             ) if self.hlc.latest().millis() < transaction.0.hlc.millis() + 5_000 => {
                 return false;
             }
@@ -220,13 +220,13 @@ impl Shell for SimShell<'_> {
             // the ID leaves the node, so that a restarted process cannot use the same ID again.
             let _ = self.store.persist_clock(self.hlc.latest());
         }
-        let Env { queue, random, network, node_indices, mutation, .. } = &mut *self.env;
+        let Env { queue, random, network, node_indices, bug, .. } = &mut *self.env;
         let (to, clock) = (node_indices[&to], self.hlc.latest());
-        if let (Message::MergeRows { request, .. }, Some(Mutation::NoReadRepair)) = (message, *mutation) {
+        if let (Message::MergeRows { request, .. }, Some(PlantedBug::NoReadRepair)) = (message, *bug) {
             return *request == RequestId::NONE
                 || network.forge_response(queue, random, self.address, to, *request, clock);
         }
-        if let (Message::Cas { request, row, .. }, Some(Mutation::AcceptanceAssumed)) = (message, *mutation)
+        if let (Message::Cas { request, row, .. }, Some(PlantedBug::AcceptanceAssumed)) = (message, *bug)
             && row.cell == Cell::Patch
         {
             network.forge_response(queue, random, self.address, to, *request, clock);
@@ -245,7 +245,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn respond(&mut self, link: LinkId, message: &Message<'_>) {
-        if self.env.mutation == Some(Mutation::RejectionIgnored)
+        if self.env.bug == Some(PlantedBug::RejectionIgnored)
             && matches!(message, Message::Failed { reason: Reason::Busy, .. })
         {
             return;
@@ -255,13 +255,13 @@ impl Shell for SimShell<'_> {
     }
 
     fn may_have_newer_row(&self, row: &Row<'_>) -> bool {
-        self.env.mutation != Some(Mutation::SupersededIgnored)
+        self.env.bug != Some(PlantedBug::SupersededIgnored)
             && self.store.may_have_newer_row(row.key, row.version)
     }
 
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool {
         self.env.journal.record_reservation(self.address.node, key, version);
-        self.env.mutation == Some(Mutation::RmwNotRegistered) || self.store.begin_rmw(key, version)
+        self.env.bug == Some(PlantedBug::RmwNotRegistered) || self.store.begin_rmw(key, version)
     }
 
     fn record_unknown_outcome(&mut self, key: KeyRef<'_>, version: Version) {
@@ -273,7 +273,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool {
-        self.env.mutation != Some(Mutation::OldPrimaryAccepted)
+        self.env.bug != Some(PlantedBug::OldPrimaryAccepted)
             && self.store.may_have_failed_over(key_hash, requested_at)
     }
 
@@ -359,14 +359,14 @@ impl Shell for SimShell<'_> {
     }
 
     fn lock(&mut self, key_hash: u64, op: OpId, request: LockRequest) -> LockResult {
-        match self.env.mutation {
-            Some(Mutation::KeysUnlocked) => LockResult::Acquired,
+        match self.env.bug {
+            Some(PlantedBug::KeysUnlocked) => LockResult::Acquired,
             _ => self.locks.lock(key_hash, self.address.worker, op, request),
         }
     }
 
     fn unlock(&mut self, key_hash: u64) {
-        if self.env.mutation == Some(Mutation::KeysUnlocked) {
+        if self.env.bug == Some(PlantedBug::KeysUnlocked) {
             return;
         }
         if let Some((worker, op)) = self.locks.unlock(key_hash) {
@@ -385,7 +385,7 @@ impl Shell for SimShell<'_> {
 
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
         self.env.trace(format_args!("{}: {tag:x?} ends in {outcome:?}", self.address.node));
-        self.env.receipts.end(tag, &outcome, receipt, self.env.mutation, self.env.queue.now());
+        self.env.receipts.end(tag, &outcome, receipt, self.env.bug, self.env.queue.now());
         self.env.finished_operations.push((tag, outcome));
     }
 }

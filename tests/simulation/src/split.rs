@@ -62,7 +62,7 @@ pub struct PartitionReport {
 ///
 /// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after all
 /// hints have been delivered.
-pub fn split(seed: u64, nodes: usize) -> Result<PartitionReport, SeedFailure> {
+pub fn run_partition_scenario(seed: u64, nodes: usize) -> Result<PartitionReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_split(seed, nodes));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let half_of = |operation: &Operation| usize::from(operation.node >= nodes / 2);

@@ -6,9 +6,9 @@ use gyre_cluster::time::MonoMicros;
 
 use crate::clock::true_time_ms;
 use crate::environment::Env;
-use crate::mutation::Mutation;
 use crate::network::{Network, Packet};
 use crate::node::{Node, Process};
+use crate::planted_bug::PlantedBug;
 use crate::queue::{Micros, SECOND};
 
 /// How far the time that a node uses may be from the true time, as long as most wall clocks are correct. It
@@ -34,7 +34,7 @@ impl Node {
         self.latest_wall_ms = self.latest_wall_ms.max(self.now(now).wall.0);
         let wall_us = self.clock.read_us(now);
         let Some(Process { time_check, hlc, .. }) = &mut self.process else { return };
-        if env.mutation == Some(Mutation::OwnClockTrusted) {
+        if env.bug == Some(PlantedBug::OwnClockTrusted) {
             hlc.set_offset(wall_us.cast_signed() - now.cast_signed());
         }
         let is_due = time_check.checked_at.is_none_or(|checked_at| now >= checked_at + CHECK_INTERVAL);
@@ -44,7 +44,7 @@ impl Node {
         time_check.checked_at = Some(now);
         let error_ms = hlc.time_at(MonoMicros(now)).wall.0.abs_diff(true_time_ms(now));
         let is_correct = error_ms <= TIME_ERROR_MS_MAX;
-        if !is_correct && time_check.has_been_correct && env.mutation.is_none() {
+        if !is_correct && time_check.has_been_correct && env.bug.is_none() {
             env.journal.record_violation(format!("the time of node {} is off by {error_ms} ms", self.index));
         }
         if !is_correct {

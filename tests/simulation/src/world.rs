@@ -20,10 +20,10 @@ use crate::flush::KnownVersions;
 use crate::freeze::Freeze;
 use crate::history::{History, OperationStatus};
 use crate::membership::initial_topology;
-use crate::mutation::Mutation;
 use crate::network::{LinkIndex, Network, Packet};
 use crate::node::{Node, node_id};
 use crate::plan::RunPlan;
+use crate::planted_bug::PlantedBug;
 use crate::queue::{MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::transactions::{TransactionWorkload, is_transaction_tag};
@@ -355,7 +355,7 @@ impl World {
         self.cache_entries.retain(|(entry_node, _), _| *entry_node != node);
         self.record_outage_start(node);
         self.end_transactions_on_node(node);
-        if self.env.mutation == Some(Mutation::DirtyMarkLost) {
+        if self.env.bug == Some(PlantedBug::DirtyMarkLost) {
             self.nodes[node].disk.lose_dirty_marks();
         }
         for event in self.nodes[node].stop() {

@@ -4,8 +4,8 @@
 use std::ops::Range;
 
 use gyre_simulation::{
-    SeedFailure, SimulationOptions, SimulationReport, crash, freeze, grow, replay_command, run_seed,
-    run_seeds, split,
+    SeedFailure, SimulationOptions, SimulationReport, replay_command, run_crash_scenario,
+    run_freeze_scenario, run_partition_scenario, run_scale_out_scenario, run_seed, run_seeds,
 };
 
 /// The number of simulations that run in parallel. It equals the number of CPU cores in CI.
@@ -125,7 +125,8 @@ fn transactions_are_atomic_under_any_fault() {
 #[test]
 #[ignore = "long: make nightly"]
 fn ten_nodes_join_a_cluster_of_fifty_despite_a_partition_during_the_transition() {
-    let report = grow(0, 60).unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.message));
+    let report =
+        run_scale_out_scenario(0, 60).unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.message));
     println!("{report}");
     assert!(report.node_counts == (50, 10) && report.run.done > 10_000, "{report}");
     // `paxos_messages` is the mean number of Paxos messages per node. A ring transition has two steps, and to
@@ -144,8 +145,8 @@ fn simulations_of_a_cluster_of_100_nodes_pass() {
 #[test]
 fn a_frozen_node_or_link_delays_operations_on_other_nodes_by_less_than_one_and_a_half_seconds() {
     for (seed, nodes) in (0..12).zip([3, 3, 5, 4].into_iter().cycle()) {
-        let report =
-            freeze(seed, nodes).unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
+        let report = run_freeze_scenario(seed, nodes)
+            .unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
         println!("{nodes} nodes, seed {seed}: {report}");
         assert!(
             report.freezes > 5 && report.succeeded > 10_000 && report.failed_at_freeze_start > 0,
@@ -163,8 +164,8 @@ fn a_frozen_node_or_link_delays_operations_on_other_nodes_by_less_than_one_and_a
 fn reads_see_acknowledged_writes_while_nodes_crash_two_at_a_time() {
     let (mut stale_reads, mut reads) = (0, 0);
     for seed in 0..4 {
-        let report =
-            crash(seed, 5).unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
+        let report = run_crash_scenario(seed, 5)
+            .unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
         println!("{report}");
         assert!(report.crashes >= 5, "{report}");
         (stale_reads, reads) = (stale_reads + report.stale_reads, reads + report.reads);
@@ -175,8 +176,8 @@ fn reads_see_acknowledged_writes_while_nodes_crash_two_at_a_time() {
 #[test]
 fn both_sides_of_a_partition_serve_requests_and_converge_after_it_heals() {
     for seed in 0..3 {
-        let report =
-            split(seed, 50).unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
+        let report = run_partition_scenario(seed, 50)
+            .unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
         println!("{report}");
         for half in report.halves {
             assert!(half.done > 5_000, "both halves must serve requests: {report}");

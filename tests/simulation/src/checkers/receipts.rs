@@ -15,7 +15,7 @@ use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 use gyre_storage::Version;
 
-use crate::mutation::Mutation;
+use crate::planted_bug::PlantedBug;
 use crate::queue::Micros;
 
 /// The hash of a key, and the version of one of its rows.
@@ -36,7 +36,7 @@ struct IssuedReceipt {
     tag: Tag,
     receipt: Receipt,
     covered_rows: CoveredRows,
-    /// The amount that a planted bug adds to the receipt's count. A planted bug ([`Mutation`]) is a
+    /// The amount that a planted bug adds to the receipt's count. A planted bug ([`PlantedBug`]) is a
     /// deliberate defect that tests the checkers.
     overcount: usize,
 }
@@ -88,7 +88,7 @@ impl ReceiptChecker {
         tag: Tag,
         outcome: &Outcome,
         receipt: Option<Receipt>,
-        bug: Option<Mutation>,
+        bug: Option<PlantedBug>,
         now: Micros,
     ) {
         let (Some(covered_rows), Some(receipt)) = (self.writes_in_progress.remove(&tag.0), receipt) else {
@@ -96,8 +96,8 @@ impl ReceiptChecker {
         };
         let is_overcounted = match bug {
             None => false,
-            Some(Mutation::WaitOvercounts) => matches!(outcome, Outcome::RmwDone(_)),
-            Some(Mutation::WaitCountsIntents) => matches!(outcome, Outcome::Committed),
+            Some(PlantedBug::WaitOvercounts) => matches!(outcome, Outcome::RmwDone(_)),
+            Some(PlantedBug::WaitCountsIntents) => matches!(outcome, Outcome::Committed),
             // Skip the check under all other planted bugs. Several of those bugs forge acknowledgments. This
             // checker would report the forgery first, and the checker that the bug is meant to test would
             // never be exercised.

@@ -29,9 +29,9 @@ use gyre_storage::{KeyRef, Record, Store};
 use super::commands::run_transaction;
 use crate::environment::Env;
 use crate::event::WorkerEvent;
-use crate::mutation::Mutation;
 use crate::network::WorkerAddress;
 use crate::node::{Node, node_id};
+use crate::planted_bug::PlantedBug;
 use crate::queue::Micros;
 use crate::shell::SimShell;
 use crate::world::World;
@@ -78,7 +78,7 @@ pub(super) struct HostState {
     store: Arc<Store>,
     awaited: Arc<AwaitedTransactions>,
     /// The bug that is planted in this run to test the checkers, if any.
-    mutation: Option<Mutation>,
+    bug: Option<PlantedBug>,
     /// The start time of the most recently completed commit. [`Host::after_commit`] reads it within the same
     /// poll, before another commit can overwrite it.
     commit_started_at: Cell<Micros>,
@@ -108,7 +108,7 @@ impl SimHost {
             core: Rc::clone(&process.workers[worker].core),
             store: Arc::clone(&process.store),
             awaited,
-            mutation: env.mutation,
+            bug: env.bug,
             commit_started_at: Cell::new(0),
         }))
     }
@@ -288,8 +288,8 @@ impl Host for SimHost {
             shell.env.receipts.begin_transaction(tag, rows.collect());
             core.commit(shell, now, tag, parts, levels, has_fresh_reads, retry_id);
         });
-        let outcome = match (outcome.await, self.mutation) {
-            (Outcome::Failed(Failure::Timeout { .. }), Some(Mutation::TimeoutReportedAsAbort)) => {
+        let outcome = match (outcome.await, self.bug) {
+            (Outcome::Failed(Failure::Timeout { .. }), Some(PlantedBug::TimeoutReportedAsAbort)) => {
                 Outcome::Failed(Failure::TransactionAborted)
             }
             (outcome, _) => outcome,

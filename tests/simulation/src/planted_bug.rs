@@ -1,4 +1,4 @@
-//! Planted bugs (mutations, as in mutation testing), each of which the checkers must detect.
+//! Planted bugs, each of which the checkers must detect.
 //!
 //! All of them are injected in the shell around the production cores. For example, the shell acknowledges a
 //! row too early, reads from an old snapshot, or requests a lower consistency level than the client did. The
@@ -16,7 +16,7 @@ use crate::fault::FaultKind;
 
 /// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Mutation {
+pub enum PlantedBug {
     /// A replica acknowledges a row before its batch has reached the disk.
     AckBeforeApply,
     /// When a read finds that the replicas disagree, its coordinator returns the result without repairing the
@@ -122,114 +122,114 @@ pub enum Mutation {
     TimeoutReportedAsAbort,
 }
 
-impl Mutation {
+impl PlantedBug {
     /// All planted bugs.
-    pub const ALL: [Mutation; 44] = [
-        Mutation::AckBeforeApply,
-        Mutation::NoReadRepair,
-        Mutation::LastArrivalWins,
-        Mutation::ClockNotMerged,
-        Mutation::StaleCache,
-        Mutation::QuorumOffByOne,
-        Mutation::HintLostInCrash,
-        Mutation::HintDroppedEarly,
-        Mutation::OwnClockTrusted,
-        Mutation::ClockCeilingForgotten,
-        Mutation::SweepAssignsVersions,
-        Mutation::TreeMissesLeaf,
-        Mutation::DirtyMarkLost,
-        Mutation::ActorReused,
-        Mutation::ContextTooWide,
-        Mutation::ContextIgnored,
-        Mutation::ForwardedTwice,
-        Mutation::DeadlineIgnored,
-        Mutation::PurgedByAge,
-        Mutation::TombstonePurgedAlone,
-        Mutation::WatermarkNotAgreed,
-        Mutation::ExpiredMemberKeepsData,
-        Mutation::SupersededIgnored,
-        Mutation::CasConflictIgnored,
-        Mutation::StoredBeforeAccepted,
-        Mutation::RmwNotRegistered,
-        Mutation::OldPrimaryAccepted,
-        Mutation::FailoverRunsTwice,
-        Mutation::KeysUnlocked,
-        Mutation::JointQuorumIgnored,
-        Mutation::RepairSkipsInvalidation,
-        Mutation::AcceptanceAssumed,
-        Mutation::ValidationSkipped,
-        Mutation::AppliedBeforePrepared,
-        Mutation::ReadsDoNotWait,
-        Mutation::IntentLostInCrash,
-        Mutation::IntentDropped,
-        Mutation::RejectionIgnored,
-        Mutation::RecoveryDelayed,
-        Mutation::IncrementWithoutCas,
-        Mutation::ValidationIgnoresIncrements,
-        Mutation::WaitOvercounts,
-        Mutation::WaitCountsIntents,
-        Mutation::TimeoutReportedAsAbort,
+    pub const ALL: [PlantedBug; 44] = [
+        PlantedBug::AckBeforeApply,
+        PlantedBug::NoReadRepair,
+        PlantedBug::LastArrivalWins,
+        PlantedBug::ClockNotMerged,
+        PlantedBug::StaleCache,
+        PlantedBug::QuorumOffByOne,
+        PlantedBug::HintLostInCrash,
+        PlantedBug::HintDroppedEarly,
+        PlantedBug::OwnClockTrusted,
+        PlantedBug::ClockCeilingForgotten,
+        PlantedBug::SweepAssignsVersions,
+        PlantedBug::TreeMissesLeaf,
+        PlantedBug::DirtyMarkLost,
+        PlantedBug::ActorReused,
+        PlantedBug::ContextTooWide,
+        PlantedBug::ContextIgnored,
+        PlantedBug::ForwardedTwice,
+        PlantedBug::DeadlineIgnored,
+        PlantedBug::PurgedByAge,
+        PlantedBug::TombstonePurgedAlone,
+        PlantedBug::WatermarkNotAgreed,
+        PlantedBug::ExpiredMemberKeepsData,
+        PlantedBug::SupersededIgnored,
+        PlantedBug::CasConflictIgnored,
+        PlantedBug::StoredBeforeAccepted,
+        PlantedBug::RmwNotRegistered,
+        PlantedBug::OldPrimaryAccepted,
+        PlantedBug::FailoverRunsTwice,
+        PlantedBug::KeysUnlocked,
+        PlantedBug::JointQuorumIgnored,
+        PlantedBug::RepairSkipsInvalidation,
+        PlantedBug::AcceptanceAssumed,
+        PlantedBug::ValidationSkipped,
+        PlantedBug::AppliedBeforePrepared,
+        PlantedBug::ReadsDoNotWait,
+        PlantedBug::IntentLostInCrash,
+        PlantedBug::IntentDropped,
+        PlantedBug::RejectionIgnored,
+        PlantedBug::RecoveryDelayed,
+        PlantedBug::IncrementWithoutCas,
+        PlantedBug::ValidationIgnoresIncrements,
+        PlantedBug::WaitOvercounts,
+        PlantedBug::WaitCountsIntents,
+        PlantedBug::TimeoutReportedAsAbort,
     ];
 
     /// The bug's name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
-            Mutation::AckBeforeApply => "ack-before-apply",
-            Mutation::NoReadRepair => "no-read-repair",
-            Mutation::LastArrivalWins => "last-arrival-wins",
-            Mutation::ClockNotMerged => "clock-not-merged",
-            Mutation::StaleCache => "stale-cache",
-            Mutation::QuorumOffByOne => "quorum-off-by-one",
-            Mutation::HintLostInCrash => "hint-lost-in-crash",
-            Mutation::HintDroppedEarly => "hint-dropped-early",
-            Mutation::OwnClockTrusted => "own-clock-trusted",
-            Mutation::ClockCeilingForgotten => "clock-ceiling-forgotten",
-            Mutation::SweepAssignsVersions => "sweep-assigns-versions",
-            Mutation::TreeMissesLeaf => "tree-misses-leaf",
-            Mutation::DirtyMarkLost => "dirty-mark-lost",
-            Mutation::ActorReused => "actor-reused",
-            Mutation::ContextTooWide => "context-too-wide",
-            Mutation::ContextIgnored => "context-ignored",
-            Mutation::ForwardedTwice => "forwarded-twice",
-            Mutation::DeadlineIgnored => "deadline-ignored",
-            Mutation::PurgedByAge => "purged-by-age",
-            Mutation::TombstonePurgedAlone => "tombstone-purged-alone",
-            Mutation::WatermarkNotAgreed => "watermark-not-agreed",
-            Mutation::ExpiredMemberKeepsData => "expired-member-keeps-data",
-            Mutation::SupersededIgnored => "superseded-ignored",
-            Mutation::CasConflictIgnored => "cas-conflict-ignored",
-            Mutation::StoredBeforeAccepted => "stored-before-accepted",
-            Mutation::RmwNotRegistered => "rmw-not-registered",
-            Mutation::OldPrimaryAccepted => "old-primary-accepted",
-            Mutation::FailoverRunsTwice => "failover-runs-twice",
-            Mutation::KeysUnlocked => "keys-unlocked",
-            Mutation::JointQuorumIgnored => "joint-quorum-ignored",
-            Mutation::RepairSkipsInvalidation => "repair-skips-invalidation",
-            Mutation::AcceptanceAssumed => "acceptance-assumed",
-            Mutation::ValidationSkipped => "validation-skipped",
-            Mutation::AppliedBeforePrepared => "applied-before-prepared",
-            Mutation::ReadsDoNotWait => "reads-do-not-wait",
-            Mutation::IntentLostInCrash => "intent-lost-in-crash",
-            Mutation::IntentDropped => "intent-dropped",
-            Mutation::RejectionIgnored => "rejection-ignored",
-            Mutation::RecoveryDelayed => "recovery-delayed",
-            Mutation::IncrementWithoutCas => "increment-without-cas",
-            Mutation::ValidationIgnoresIncrements => "validation-ignores-increments",
-            Mutation::WaitOvercounts => "wait-overcounts",
-            Mutation::WaitCountsIntents => "wait-counts-intents",
-            Mutation::TimeoutReportedAsAbort => "timeout-reported-as-abort",
+            PlantedBug::AckBeforeApply => "ack-before-apply",
+            PlantedBug::NoReadRepair => "no-read-repair",
+            PlantedBug::LastArrivalWins => "last-arrival-wins",
+            PlantedBug::ClockNotMerged => "clock-not-merged",
+            PlantedBug::StaleCache => "stale-cache",
+            PlantedBug::QuorumOffByOne => "quorum-off-by-one",
+            PlantedBug::HintLostInCrash => "hint-lost-in-crash",
+            PlantedBug::HintDroppedEarly => "hint-dropped-early",
+            PlantedBug::OwnClockTrusted => "own-clock-trusted",
+            PlantedBug::ClockCeilingForgotten => "clock-ceiling-forgotten",
+            PlantedBug::SweepAssignsVersions => "sweep-assigns-versions",
+            PlantedBug::TreeMissesLeaf => "tree-misses-leaf",
+            PlantedBug::DirtyMarkLost => "dirty-mark-lost",
+            PlantedBug::ActorReused => "actor-reused",
+            PlantedBug::ContextTooWide => "context-too-wide",
+            PlantedBug::ContextIgnored => "context-ignored",
+            PlantedBug::ForwardedTwice => "forwarded-twice",
+            PlantedBug::DeadlineIgnored => "deadline-ignored",
+            PlantedBug::PurgedByAge => "purged-by-age",
+            PlantedBug::TombstonePurgedAlone => "tombstone-purged-alone",
+            PlantedBug::WatermarkNotAgreed => "watermark-not-agreed",
+            PlantedBug::ExpiredMemberKeepsData => "expired-member-keeps-data",
+            PlantedBug::SupersededIgnored => "superseded-ignored",
+            PlantedBug::CasConflictIgnored => "cas-conflict-ignored",
+            PlantedBug::StoredBeforeAccepted => "stored-before-accepted",
+            PlantedBug::RmwNotRegistered => "rmw-not-registered",
+            PlantedBug::OldPrimaryAccepted => "old-primary-accepted",
+            PlantedBug::FailoverRunsTwice => "failover-runs-twice",
+            PlantedBug::KeysUnlocked => "keys-unlocked",
+            PlantedBug::JointQuorumIgnored => "joint-quorum-ignored",
+            PlantedBug::RepairSkipsInvalidation => "repair-skips-invalidation",
+            PlantedBug::AcceptanceAssumed => "acceptance-assumed",
+            PlantedBug::ValidationSkipped => "validation-skipped",
+            PlantedBug::AppliedBeforePrepared => "applied-before-prepared",
+            PlantedBug::ReadsDoNotWait => "reads-do-not-wait",
+            PlantedBug::IntentLostInCrash => "intent-lost-in-crash",
+            PlantedBug::IntentDropped => "intent-dropped",
+            PlantedBug::RejectionIgnored => "rejection-ignored",
+            PlantedBug::RecoveryDelayed => "recovery-delayed",
+            PlantedBug::IncrementWithoutCas => "increment-without-cas",
+            PlantedBug::ValidationIgnoresIncrements => "validation-ignores-increments",
+            PlantedBug::WaitOvercounts => "wait-overcounts",
+            PlantedBug::WaitCountsIntents => "wait-counts-intents",
+            PlantedBug::TimeoutReportedAsAbort => "timeout-reported-as-abort",
         }
     }
 
     /// The causal context that the client receives when a read has returned `context`. It differs from
-    /// `context` only if `mutation` is one of the bugs that affect contexts.
-    pub(crate) fn distort_context(mutation: Option<Mutation>, context: CausalContext) -> CausalContext {
+    /// `context` only if `bug` is one of the bugs that affect contexts.
+    pub(crate) fn distort_context(bug: Option<PlantedBug>, context: CausalContext) -> CausalContext {
         // A `Dot` identifies one write by its actor and an event number, which is a timestamp. Adding this
         // value makes a context also cover the writes of the following 500 ms.
         const CONTEXT_WIDENING: u64 = Hlc::from_millis(500).0;
-        match mutation {
-            Some(Mutation::ContextIgnored) => CausalContext::default(),
-            Some(Mutation::ContextTooWide) => {
+        match bug {
+            Some(PlantedBug::ContextIgnored) => CausalContext::default(),
+            Some(PlantedBug::ContextTooWide) => {
                 let mut wider_context = context.clone();
                 for dot in context.seen_writes.iter() {
                     wider_context
@@ -243,25 +243,25 @@ impl Mutation {
     }
 
     /// The consistency level that the coordinator uses when a client asks for `level`. It is one step lower
-    /// under [`Mutation::QuorumOffByOne`].
-    pub(crate) fn distort_level(mutation: Option<Mutation>, level: Consistency) -> Consistency {
-        match (mutation, level) {
-            (Some(Mutation::QuorumOffByOne), Consistency::All) => Consistency::Quorum,
-            (Some(Mutation::QuorumOffByOne), Consistency::Quorum) => Consistency::One,
+    /// under [`PlantedBug::QuorumOffByOne`].
+    pub(crate) fn distort_level(bug: Option<PlantedBug>, level: Consistency) -> Consistency {
+        match (bug, level) {
+            (Some(PlantedBug::QuorumOffByOne), Consistency::All) => Consistency::Quorum,
+            (Some(PlantedBug::QuorumOffByOne), Consistency::Quorum) => Consistency::One,
             _ => level,
         }
     }
 }
 
-impl FromStr for Mutation {
+impl FromStr for PlantedBug {
     type Err = String;
 
-    fn from_str(name: &str) -> Result<Mutation, String> {
-        let names = || Mutation::ALL.map(Mutation::name).join(", ");
-        Mutation::ALL
+    fn from_str(name: &str) -> Result<PlantedBug, String> {
+        let names = || PlantedBug::ALL.map(PlantedBug::name).join(", ");
+        PlantedBug::ALL
             .into_iter()
-            .find(|mutation| mutation.name() == name)
-            .ok_or_else(|| format!("unknown mutation {name}; expected one of: {}", names()))
+            .find(|bug| bug.name() == name)
+            .ok_or_else(|| format!("unknown bug {name}; expected one of: {}", names()))
     }
 }
 
@@ -279,11 +279,11 @@ pub(crate) enum StoreBug {
 }
 
 impl StoreBug {
-    pub(crate) fn new(mutation: Option<Mutation>) -> StoreBug {
-        match mutation {
-            Some(Mutation::LastArrivalWins) => StoreBug::LastArrivalWins(BTreeMap::new()),
-            Some(Mutation::StaleCache) => StoreBug::StaleSnapshots(BTreeMap::new()),
-            Some(Mutation::TombstonePurgedAlone) => StoreBug::OldValuesKept(BTreeMap::new()),
+    pub(crate) fn new(bug: Option<PlantedBug>) -> StoreBug {
+        match bug {
+            Some(PlantedBug::LastArrivalWins) => StoreBug::LastArrivalWins(BTreeMap::new()),
+            Some(PlantedBug::StaleCache) => StoreBug::StaleSnapshots(BTreeMap::new()),
+            Some(PlantedBug::TombstonePurgedAlone) => StoreBug::OldValuesKept(BTreeMap::new()),
             _ => StoreBug::None,
         }
     }
@@ -321,15 +321,15 @@ impl StoreBug {
     }
 }
 
-impl Mutation {
+impl PlantedBug {
     /// Whether the bug appears only with tombstone GC.
     pub const fn needs_tombstone_gc(self) -> bool {
         matches!(
             self,
-            Mutation::PurgedByAge
-                | Mutation::TombstonePurgedAlone
-                | Mutation::WatermarkNotAgreed
-                | Mutation::ExpiredMemberKeepsData
+            PlantedBug::PurgedByAge
+                | PlantedBug::TombstonePurgedAlone
+                | PlantedBug::WatermarkNotAgreed
+                | PlantedBug::ExpiredMemberKeepsData
         )
     }
 
@@ -337,8 +337,8 @@ impl Mutation {
     /// run with this bug then injects no other kind of fault. `None` if the usual mix is sufficient.
     pub(crate) fn triggering_fault(self) -> Option<FaultKind> {
         match self {
-            Mutation::ActorReused => Some(FaultKind::DiskLosses),
-            Mutation::OldPrimaryAccepted => Some(FaultKind::FrozenLinks),
+            PlantedBug::ActorReused => Some(FaultKind::DiskLosses),
+            PlantedBug::OldPrimaryAccepted => Some(FaultKind::FrozenLinks),
             _ => None,
         }
     }
@@ -346,7 +346,7 @@ impl Mutation {
     /// Whether the bug appears only during ring transitions.
     #[must_use]
     pub const fn needs_ring_changes(self) -> bool {
-        matches!(self, Mutation::JointQuorumIgnored)
+        matches!(self, PlantedBug::JointQuorumIgnored)
     }
 
     /// Whether the bug appears only in transactions.
@@ -354,23 +354,23 @@ impl Mutation {
     pub const fn needs_transactions(self) -> bool {
         matches!(
             self,
-            Mutation::ValidationSkipped
-                | Mutation::AppliedBeforePrepared
-                | Mutation::WaitCountsIntents
-                | Mutation::TimeoutReportedAsAbort
-                | Mutation::ReadsDoNotWait
-                | Mutation::IntentLostInCrash
-                | Mutation::IntentDropped
-                | Mutation::RejectionIgnored
-                | Mutation::RecoveryDelayed
-                | Mutation::IncrementWithoutCas
-                | Mutation::ValidationIgnoresIncrements
+            PlantedBug::ValidationSkipped
+                | PlantedBug::AppliedBeforePrepared
+                | PlantedBug::WaitCountsIntents
+                | PlantedBug::TimeoutReportedAsAbort
+                | PlantedBug::ReadsDoNotWait
+                | PlantedBug::IntentLostInCrash
+                | PlantedBug::IntentDropped
+                | PlantedBug::RejectionIgnored
+                | PlantedBug::RecoveryDelayed
+                | PlantedBug::IncrementWithoutCas
+                | PlantedBug::ValidationIgnoresIncrements
         )
     }
 
     /// Whether the bug appears only with client-side caching.
     #[must_use]
     pub const fn needs_client_caching(self) -> bool {
-        matches!(self, Mutation::RepairSkipsInvalidation)
+        matches!(self, PlantedBug::RepairSkipsInvalidation)
     }
 }
