@@ -63,7 +63,7 @@ pub(crate) const COMMANDS: &[CommandSpec] = &[
 /// member names). For each ID, the reply has the member's value (its encoded score, or an empty string in a
 /// set), or nil if there is no such member.
 pub(crate) const PROBE: CollectionCommand = CollectionCommand::internal("gyre.probe", |key, args| {
-    let kind = Source::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
+    let kind = SourceKey::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
     let (ids, _) = args.first().ok_or(CollectionError::SYNTAX)?.as_chunks();
     let members = ids.iter().map(|id| key.get_by_id(ElementId { kind, raw: u128::from_le_bytes(*id) }));
     let value = |member: &Element| CommandReply::bytes(member.value());
@@ -73,7 +73,7 @@ pub(crate) const PROBE: CollectionCommand = CollectionCommand::internal("gyre.pr
 /// The internal command `gyre.ids key start count`: returns the IDs of up to `count` members, from index
 /// `start` on, in the form that [`PROBE`] takes.
 pub(crate) const MEMBER_IDS: CollectionCommand = CollectionCommand::internal("gyre.ids", |key, args| {
-    let kind = Source::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
+    let kind = SourceKey::new(key, &[ElementKind::Set, ElementKind::SortedSet])?.kind;
     let [start, count] = args else { return Err(CollectionError::SYNTAX) };
     let members =
         key.iter(kind, parse_element_count(start)?.min(key.len(kind))).take(parse_element_count(count)?);
@@ -157,16 +157,16 @@ fn key_positions_from_numkeys(args: &[&[u8]]) -> Result<KeyPositions, Collection
 
 /// A source key, and the kind of collection that it holds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Source<'a> {
+pub(crate) struct SourceKey<'a> {
     key: &'a KeyView,
     kind: ElementKind,
 }
 
-impl<'a> Source<'a> {
+impl<'a> SourceKey<'a> {
     /// Interprets `key` as the first of `kinds` that matches its type. A missing key is an empty source.
-    pub(crate) fn new(key: &'a KeyView, kinds: &[ElementKind]) -> Result<Source<'a>, CollectionError> {
+    pub(crate) fn new(key: &'a KeyView, kinds: &[ElementKind]) -> Result<SourceKey<'a>, CollectionError> {
         let kind = kinds.iter().copied().find(|kind| key.check_kind(*kind).is_ok());
-        kind.map(|kind| Source { key, kind }).ok_or(CollectionError::WrongType)
+        kind.map(|kind| SourceKey { key, kind }).ok_or(CollectionError::WrongType)
     }
 
     /// This source's element that has the same name as `element`, if any. `element` may come from another
@@ -186,38 +186,38 @@ impl<'a> Source<'a> {
 }
 
 /// Interprets each of `keys` as a set. Fails if a key holds another type.
-fn set_sources(keys: &[KeyView]) -> Result<Vec<Source<'_>>, CollectionError> {
-    keys.iter().map(|key| Source::new(key, &[ElementKind::Set])).collect()
+fn set_sources(keys: &[KeyView]) -> Result<Vec<SourceKey<'_>>, CollectionError> {
+    keys.iter().map(|key| SourceKey::new(key, &[ElementKind::Set])).collect()
 }
 
 /// The intersection: elements whose names are in all sources.
-pub(crate) fn intersect<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
+pub(crate) fn intersect<'a>(sources: &[SourceKey<'a>]) -> impl Iterator<Item = &'a Element> {
     let smallest_source = sources.iter().min_by_key(|source| source.len()).copied();
-    let elements = smallest_source.into_iter().flat_map(Source::iter);
+    let elements = smallest_source.into_iter().flat_map(SourceKey::iter);
     elements.filter(|element| sources.iter().all(|source| source.get(element).is_some()))
 }
 
 /// The union: one element for each name in any source.
-fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
-    let mut elements: Vec<&Element> = sources.iter().copied().flat_map(Source::iter).collect();
+fn union<'a>(sources: &[SourceKey<'a>]) -> impl Iterator<Item = &'a Element> {
+    let mut elements: Vec<&Element> = sources.iter().copied().flat_map(SourceKey::iter).collect();
     elements.sort_by_key(|element| element.id.raw);
     elements.dedup_by_key(|element| element.id.raw);
     elements.into_iter()
 }
 
 /// The difference: elements of the first source whose names are in no other source.
-pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
+pub(crate) fn diff<'a>(sources: &[SourceKey<'a>]) -> impl Iterator<Item = &'a Element> {
     let first_source = sources.first().copied();
     // Looking up every element of the first source in every other source would take O(elements × sources)
     // time. The sources that are smaller than the first are therefore merged into one set, `excluded_ids`,
     // which needs only one lookup per element.
     let is_smaller =
-        |source: &Source<'_>| first_source.is_some_and(|first_source| source.len() < first_source.len());
-    let (smaller_sources, larger_sources): (Vec<Source<'a>>, Vec<Source<'a>>) =
+        |source: &SourceKey<'_>| first_source.is_some_and(|first_source| source.len() < first_source.len());
+    let (smaller_sources, larger_sources): (Vec<SourceKey<'a>>, Vec<SourceKey<'a>>) =
         sources.iter().skip(1).copied().partition(is_smaller);
     let excluded_ids: BTreeSet<u128> =
-        smaller_sources.into_iter().flat_map(Source::iter).map(|element| element.id.raw).collect();
-    first_source.into_iter().flat_map(Source::iter).filter(move |element| {
+        smaller_sources.into_iter().flat_map(SourceKey::iter).map(|element| element.id.raw).collect();
+    first_source.into_iter().flat_map(SourceKey::iter).filter(move |element| {
         // The braces copy `raw`, because a field of a packed struct cannot be borrowed.
         !excluded_ids.contains(&{ element.id.raw })
             && larger_sources.iter().all(|source| source.get(element).is_none())

@@ -28,6 +28,6 @@ pub use chain::{RmwChain, RmwStep};
 pub use forwarding::{AwaitedTransactions, ForwardedBy};
 pub use host::{CommitRequest, Destination, Host};
 pub use plan::{ExecutionPlan, needs_transaction};
-pub use request::{ClientOptions, Request, Requirements, Transaction};
+pub use request::{ClientOptions, Request, Transaction, TransactionFlags};
 pub use scheduler::{Executor, KeyLatches};
 pub use watch::WatchedKey;

@@ -23,7 +23,7 @@ pub struct Transaction {
     keys: SmallVec<[DeclaredKey; 2]>,
     /// The total memory that the arguments take.
     argument_bytes: usize,
-    pub requirements: Requirements,
+    pub requirements: TransactionFlags,
     /// Whether the transaction is an `EXEC`, whose reply is an array.
     pub is_exec: bool,
     /// The keys that must not have changed since `WATCH`.
@@ -33,7 +33,7 @@ pub struct Transaction {
 bitflags::bitflags! {
     /// What a transaction needs, beyond reading its *declared keys*: the keys that its arguments name.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-    pub struct Requirements: u8 {
+    pub struct TransactionFlags: u8 {
         /// It may write.
         const WRITE = 1;
         /// It must not be reordered with the connection's other transactions, because it can access
@@ -44,15 +44,15 @@ bitflags::bitflags! {
     }
 }
 
-impl Requirements {
-    fn of(command: &CommandSpec) -> Requirements {
+impl TransactionFlags {
+    fn of(command: &CommandSpec) -> TransactionFlags {
         let is_per_key =
             matches!(command.handler, Handler::Key(_) | Handler::EachKey(_) | Handler::Collection(_));
-        let mut requirements = Requirements::empty();
-        requirements.set(Requirements::WRITE, !command.flags.contains(Flags::READONLY));
-        requirements.set(Requirements::ORDER, !is_per_key || command.has(Traits::SIGNALS));
+        let mut requirements = TransactionFlags::empty();
+        requirements.set(TransactionFlags::WRITE, !command.flags.contains(Flags::READONLY));
+        requirements.set(TransactionFlags::ORDER, !is_per_key || command.has(Traits::SIGNALS));
         requirements
-            .set(Requirements::CONNECTION, !command.is_data_command() && !command.has(Traits::PUBLISHES));
+            .set(TransactionFlags::CONNECTION, !command.is_data_command() && !command.has(Traits::PUBLISHES));
         requirements
     }
 }
@@ -86,7 +86,7 @@ impl Transaction {
                 self.keys.push(DeclaredKey { command_index, argument_index, ring_position });
             }
         }
-        self.requirements |= Requirements::of(command);
+        self.requirements |= TransactionFlags::of(command);
         self.argument_bytes += arguments.args().bytes() + ARGUMENT_OVERHEAD_BYTES * arguments.len();
         self.commands.push((command, arguments));
     }
@@ -182,18 +182,18 @@ impl Request {
     }
 
     /// Whether any transaction has any of `requirements`.
-    pub(crate) fn requires(&self, requirements: Requirements) -> bool {
+    pub(crate) fn requires(&self, requirements: TransactionFlags) -> bool {
         self.transactions.iter().any(|transaction| transaction.requirements.intersects(requirements))
     }
 
     /// Whether no transaction writes.
     pub fn is_read_only(&self) -> bool {
-        !self.requires(Requirements::WRITE)
+        !self.requires(TransactionFlags::WRITE)
     }
 
     /// Whether the request may continue on another node.
     pub(crate) fn may_move(&self) -> bool {
-        !self.is_pinned && !self.requires(Requirements::CONNECTION)
+        !self.is_pinned && !self.requires(TransactionFlags::CONNECTION)
     }
 
     /// The consistency levels at which the request commits. The client's write level does not affect a

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use crate::batch::{self, BatchResult, Entry};
 use crate::forwarding::{AwaitedTransactions, ForwardedBy};
 use crate::host::{Destination, Host};
-use crate::request::{Batching, Request, Requirements};
+use crate::request::{Batching, Request, TransactionFlags};
 use crate::routing::{self, Partition};
 
 /// A batch accepts no further request once its requests name this many keys. The records of a larger batch
@@ -136,7 +136,8 @@ impl<H: Host> Executor<H> {
     /// Runs `request`, which has been routed to this node. Returns the replies for a non-empty prefix of its
     /// transactions. The other transactions have had no effect, and must be submitted again.
     pub async fn run_here(self: &Rc<Self>, host: &H, mut request: Request) -> Vec<Reply> {
-        if request.requires(Requirements::CONNECTION) || request.memory_bytes() > SHARED_REQUEST_BYTES_MAX {
+        if request.requires(TransactionFlags::CONNECTION) || request.memory_bytes() > SHARED_REQUEST_BYTES_MAX
+        {
             request.batching = request.batching.max(Batching::ByKey);
         }
         let (sender, replies) = oneshot::channel();
@@ -196,7 +197,7 @@ impl<H: Host> Executor<H> {
     fn blocking_latch(&self, latches: &HashMap<u64, usize>, request: &Request) -> Option<(u64, usize)> {
         let may_defer = request.deferral_count < DEFERRALS_MAX;
         let count = if may_defer && request.batching == Batching::ByReplicas { usize::MAX } else { 1 };
-        let may_change_worker = may_defer && !request.requires(Requirements::CONNECTION);
+        let may_change_worker = may_defer && !request.requires(TransactionFlags::CONNECTION);
         let mut held =
             latches_of(request).take(count).filter_map(|latch| Some((latch, *latches.get(&latch)?)));
         held.find(|&(_, owner)| owner == self.worker_index || may_change_worker)

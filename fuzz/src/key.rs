@@ -40,7 +40,7 @@ impl Key {
         // in the dotted version vector.
         let timestamp = newest_version_in_context(rmw, &self.0).ok()?.hlc.0.checked_add(1)?;
         let effect = if rmw.has_causal_context() {
-            apply_in_context(rmw, &self.0, NOW, Dot { event: timestamp, actor: ACTOR }).ok()?
+            apply_in_context(rmw, &self.0, NOW, Dot { timestamp, actor: ACTOR }).ok()?
         } else {
             apply(rmw, &self.0, NOW, ACTOR).ok()?
         };

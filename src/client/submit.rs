@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
-use gyre_executor::{Request, Requirements, Transaction};
+use gyre_executor::{Request, Transaction, TransactionFlags};
 use gyre_protocol::Reply;
 
 use crate::client::script_state::running::SLOW_AFTER;
@@ -35,7 +35,7 @@ pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncF
 pub async fn submit_one(cx: &CommandContext, mut transaction: Transaction) -> Reply {
     if cx.is_result_cached() {
         // Run on the client's own worker, so that the reads are tracked for its client-side cache.
-        transaction.requirements |= Requirements::CONNECTION;
+        transaction.requirements |= TransactionFlags::CONNECTION;
     }
     let (request, reply) =
         (Request::new(rand::random(), cx.client_options(), [Rc::new(transaction)]), RefCell::new(None));

@@ -18,7 +18,7 @@ use gyre_cluster::time::Now;
 use gyre_cluster::wire::{Malformed, Reader};
 use gyre_commands::{CommandError, CommandSpec};
 use gyre_executor::{
-    AttemptHost, CommitRequest, Destination, Host, REMOTE_KEY_MARKER, Request, Requirements, Transaction,
+    AttemptHost, CommitRequest, Destination, Host, REMOTE_KEY_MARKER, Request, Transaction, TransactionFlags,
     serve_remote_key, wire,
 };
 use gyre_protocol::{OwnedArgs, Reply};
@@ -162,7 +162,7 @@ impl Host for CommandContext {
     async fn run(&self, attempt: &Rc<Attempt>, request: &Request, transaction: &Transaction) -> Reply {
         let (options, user) = (&request.options, self.restricted_user());
         if transaction.is_exec
-            && transaction.requirements.contains(Requirements::CONNECTION)
+            && transaction.requirements.contains(TransactionFlags::CONNECTION)
             && let Some(connection) = self.connection()
         {
             // Undo any `SELECT` of an earlier attempt.

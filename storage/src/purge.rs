@@ -15,7 +15,7 @@
 //!    cell, just as an increment of an expired key does.
 //! 2. `confirmed`: all replicas now hide the dead keys, so an increment can treat a dead key as a new key. It
 //!    writes only a counter cell, and no register row.
-//! 3. `purged`: no node can still write a counter cell that is based on the register row of a dead key, and a
+//! 3. `purgeable`: no node can still write a counter cell that is based on the register row of a dead key, and a
 //!    further anti-entropy session has confirmed that all replicas have the counter cells written earlier.
 //!    The dead keys' rows may now be removed ([`Store::purge`](crate::Store::purge)).
 //!
@@ -37,7 +37,7 @@ use crate::version::Hlc;
 const META_NAME_PREFIX: &str = "storage.purge.";
 
 /// A slot's GC watermark, with one timestamp for each of the three phases described in the
-/// [module documentation](self). The timestamps never decrease, and `purged <= confirmed <= hidden` always
+/// [module documentation](self). The timestamps never decrease, and `purgeable <= confirmed <= hidden` always
 /// holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GcWatermark {
@@ -46,7 +46,7 @@ pub struct GcWatermark {
     /// Increments treat keys that are dead at this timestamp as new keys.
     pub confirmed: Hlc,
     /// The rows of keys that are dead at this timestamp may be removed.
-    pub purged: Hlc,
+    pub purgeable: Hlc,
 }
 
 impl GcWatermark {
@@ -55,12 +55,12 @@ impl GcWatermark {
     fn merge(self, other: GcWatermark) -> GcWatermark {
         let hidden = self.hidden.max(other.hidden);
         let confirmed = self.confirmed.max(other.confirmed).min(hidden);
-        GcWatermark { hidden, confirmed, purged: self.purged.max(other.purged).min(confirmed) }
+        GcWatermark { hidden, confirmed, purgeable: self.purgeable.max(other.purgeable).min(confirmed) }
     }
 
     fn encode(self) -> [u8; 24] {
         let mut out = [0; 24];
-        for (field, hlc) in out.chunks_exact_mut(8).zip([self.hidden, self.confirmed, self.purged]) {
+        for (field, hlc) in out.chunks_exact_mut(8).zip([self.hidden, self.confirmed, self.purgeable]) {
             field.copy_from_slice(&hlc.0.to_be_bytes());
         }
         out
@@ -69,7 +69,7 @@ impl GcWatermark {
     fn decode(bytes: &[u8]) -> Option<GcWatermark> {
         let ([hidden, confirmed, purged], []) = bytes.as_chunks::<8>() else { return None };
         let hlc = |bytes: &[u8; 8]| Hlc(u64::from_be_bytes(*bytes));
-        Some(GcWatermark { hidden: hlc(hidden), confirmed: hlc(confirmed), purged: hlc(purged) })
+        Some(GcWatermark { hidden: hlc(hidden), confirmed: hlc(confirmed), purgeable: hlc(purged) })
     }
 }
 

@@ -5,17 +5,17 @@
 //! in the compact form of Almeida et al., *Scalable and Accurate Causality Tracking for Eventually Consistent
 //! Stores* (2014), section 5.
 //!
-//! Every write is a numbered *event* of one *actor*, and is identified by a *dot*: the pair of actor and
-//! event number. A *version vector* gives, for each actor, the number up to which all its events have been
-//! seen. The vector is said to *cover* the dots of those events. A sibling set consists of a version vector
+//! Every write is made by one *actor*, and is identified by a *dot*: the pair of the actor and the write's
+//! timestamp. A *version vector* gives, for each actor, the timestamp up to which all its writes have been
+//! seen. The vector is said to *cover* the dots of those writes. A sibling set consists of a version vector
 //! and the *siblings*: the values whose dots the vector covers and that have not been replaced. A read
 //! returns the set's version vector as its causal *context*. A client that passes this context to a later
 //! write replaces exactly the values that it has read. Two clients that write concurrently do not replace
 //! each other's values, even if the same actor executes both writes.
 //!
 //! Differences from the papers:
-//! - Event numbers are timestamps, which have gaps, whereas the papers count 1, 2, 3. Nothing relies on
-//!   consecutive numbers: a vector that covers an actor's event *n* covers all its earlier events, because an
+//! - Dots contain timestamps, which have gaps, whereas the papers count 1, 2, 3. Nothing relies on
+//!   consecutive numbers: a vector that covers a write of an actor covers all its earlier writes, because an
 //!   actor has seen all its own previous writes. Because of the gaps, a sibling's dot cannot be derived from
 //!   its position in the set, so each sibling stores its dot. The dot is encoded relative to the version
 //!   vector, so it usually takes only two bytes for an actor's newest sibling. Timestamps also give siblings
@@ -23,7 +23,7 @@
 //!   sibling.
 //! - Siblings may expire. The expiry sweeper frees the value of an expired sibling. Such a *swept* sibling
 //!   keeps its dot and its expiry.
-//! - A value written without a context (by `SET`) is not in the set. It is an event of the reserved actor
+//! - A value written without a context (by `SET`) is not in the set. It is a write of the reserved actor
 //!   [`NO_CONTEXT_ACTOR`], so that a context can cover it.
 
 use crate::version::UnixMillis;
@@ -46,18 +46,18 @@ pub const ENCODED_SIBLINGS_MAX: usize = 1_024;
 #[error("malformed sibling set")]
 pub struct MalformedSiblings;
 
-/// Identifies one write. Dots are ordered by event number, so all replicas agree on which of two is newer.
+/// Identifies one write. Dots are ordered by timestamp, so all replicas agree on which of two is newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// A hybrid logical clock timestamp (see [`crate::Hlc`]), greater than the event number of every write to
+    /// A hybrid logical clock timestamp (see [`crate::Hlc`]), greater than the timestamp of every write to
     /// the key that the actor had seen.
-    pub event: u64,
+    pub timestamp: u64,
     /// The actor that made the write.
     pub actor: u64,
 }
 
-/// For each actor, the event number up to which all the actor's events have been seen. Holds pairs of actor
-/// ID and event number, sorted by actor ID.
+/// For each actor, the timestamp up to which all the actor's writes have been seen. Holds pairs of actor
+/// ID and timestamp, sorted by actor ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionVector(Vec<(u64, u64)>);
 
@@ -79,7 +79,7 @@ pub struct Sibling<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiblingSet<'a> {
     version_vector: VersionVector,
-    /// Sorted by actor ID and then by event number. The version vector covers the dot of every sibling.
+    /// Sorted by actor ID and then by timestamp. The version vector covers the dot of every sibling.
     siblings: Vec<Sibling<'a>>,
 }
 
@@ -96,7 +96,7 @@ impl<'a> Sibling<'a> {
 }
 
 impl VersionVector {
-    /// Whether the vector covers no event.
+    /// Whether the vector covers no write.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -106,13 +106,13 @@ impl VersionVector {
         self.0.len()
     }
 
-    /// For each actor, the dot of the last event that has been seen, sorted by actor ID.
+    /// For each actor, the dot of the last write that has been seen, sorted by actor ID.
     pub fn iter(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.0.iter().map(|&(actor, event)| Dot { event, actor })
+        self.0.iter().map(|&(actor, timestamp)| Dot { timestamp, actor })
     }
 
-    /// The last event of `actor` that has been seen; 0 if there is none.
-    pub fn last_event_of(&self, actor: u64) -> u64 {
+    /// The timestamp of the last write of `actor` that has been seen; 0 if there is none.
+    pub fn last_timestamp_of(&self, actor: u64) -> u64 {
         self.0
             .binary_search_by_key(&actor, |entry| entry.0)
             .ok()
@@ -122,40 +122,40 @@ impl VersionVector {
 
     /// Whether the vector covers `dot`, that is, whether that write has been seen.
     pub fn covers(&self, dot: Dot) -> bool {
-        dot.event <= self.last_event_of(dot.actor)
+        dot.timestamp <= self.last_timestamp_of(dot.actor)
     }
 
-    /// Whether this vector covers every event that `other` covers.
+    /// Whether this vector covers every write that `other` covers.
     pub fn descends_from(&self, other: &VersionVector) -> bool {
         other.iter().all(|dot| self.covers(dot))
     }
 
-    /// The greatest event number of any actor; 0 if the vector is empty.
-    pub fn newest_event(&self) -> u64 {
+    /// The greatest timestamp of any actor; 0 if the vector is empty.
+    pub fn newest_timestamp(&self) -> u64 {
         self.0.iter().map(|entry| entry.1).max().unwrap_or(0)
     }
 
-    /// Advances the vector to cover `dot`, and therefore all earlier events of the same actor.
+    /// Advances the vector to cover `dot`, and therefore all earlier writes of the same actor.
     pub fn observe(&mut self, dot: Dot) {
-        if dot.event == 0 {
+        if dot.timestamp == 0 {
             return;
         }
         match self.0.binary_search_by_key(&dot.actor, |entry| entry.0) {
             Ok(index) => {
                 if let Some(entry) = self.0.get_mut(index) {
-                    entry.1 = entry.1.max(dot.event);
+                    entry.1 = entry.1.max(dot.timestamp);
                 }
             }
-            Err(index) => self.0.insert(index, (dot.actor, dot.event)),
+            Err(index) => self.0.insert(index, (dot.actor, dot.timestamp)),
         }
     }
 
-    /// Advances the vector to cover every event that `other` covers.
+    /// Advances the vector to cover every write that `other` covers.
     pub fn join(&mut self, other: &VersionVector) {
         other.iter().for_each(|dot| self.observe(dot));
     }
 
-    /// Keeps only the actors that satisfy `keep`. The result is a valid vector that covers fewer events. If
+    /// Keeps only the actors that satisfy `keep`. The result is a valid vector that covers fewer writes. If
     /// the vector belongs to a [`SiblingSet`], see [`SiblingSet::prune_other_actors`] for when that is safe.
     pub fn retain(&mut self, mut keep: impl FnMut(u64) -> bool) {
         self.0.retain(|entry| keep(entry.0));
@@ -168,7 +168,7 @@ impl<'a> SiblingSet<'a> {
         &self.version_vector
     }
 
-    /// The siblings, sorted by actor ID and then by event number.
+    /// The siblings, sorted by actor ID and then by timestamp.
     pub fn siblings(&self) -> &[Sibling<'a>] {
         &self.siblings
     }
@@ -273,7 +273,7 @@ impl<'a> SiblingSet<'a> {
     }
 }
 
-/// The sort key of a sibling: actor, then event.
+/// The sort key of a sibling: actor, then timestamp.
 fn sort_key(dot: Dot) -> (u64, u64) {
-    (dot.actor, dot.event)
+    (dot.actor, dot.timestamp)
 }

@@ -104,7 +104,7 @@ impl CoordinatorConfig {
 }
 
 /// All coordinator state except the operations.
-pub(crate) struct Environment {
+pub(crate) struct CoordinatorState {
     pub(crate) config: CoordinatorConfig,
     pub(crate) clock: Arc<HybridClock>,
     pub(crate) ring: Arc<Ring>,
@@ -139,9 +139,13 @@ const HEDGE_DELAY_US_MAX: u64 = 500_000;
 /// The delay before a read is hedged, as long as there are too few latency samples to compute a percentile.
 const HEDGE_DELAY_US_DEFAULT: u64 = 50_000;
 
-impl Environment {
-    pub(crate) fn new(config: CoordinatorConfig, clock: Arc<HybridClock>, ring: Arc<Ring>) -> Environment {
-        let mut env = Environment {
+impl CoordinatorState {
+    pub(crate) fn new(
+        config: CoordinatorConfig,
+        clock: Arc<HybridClock>,
+        ring: Arc<Ring>,
+    ) -> CoordinatorState {
+        let mut env = CoordinatorState {
             timers: Timers::new(config.request_timeout, config.scan_timeout),
             config,
             clock,
@@ -236,7 +240,7 @@ impl Environment {
 
 /// The context that an operation receives with every input.
 pub(crate) struct Context<'a> {
-    pub(crate) env: &'a mut Environment,
+    pub(crate) env: &'a mut CoordinatorState,
     pub(crate) shell: &'a mut dyn Shell,
     pub(crate) now: Now,
     pub(crate) op: OpId,
@@ -248,7 +252,7 @@ pub(crate) struct Context<'a> {
 
 impl<'a> Context<'a> {
     pub(crate) fn new(
-        env: &'a mut Environment,
+        env: &'a mut CoordinatorState,
         shell: &'a mut dyn Shell,
         now: Now,
         op: OpId,

@@ -10,7 +10,7 @@
 use gyre_storage::{Hlc, UnixMillis};
 
 use super::Coordinator;
-use super::context::{Context, Environment};
+use super::context::{Context, CoordinatorState};
 use super::operation::{Action, AnyOperation, Operation, Response, ResponseBody};
 use super::primary::{Failover, PreviousAttempt};
 use super::replicas::Replicas;
@@ -36,7 +36,7 @@ const RETAINED_BYTES_MAX: usize = 64 << 10;
 /// at which the forwarding node stops waiting, plus the maximum clock skew between members. With an earlier
 /// deadline, a primary that is merely busy could reject a request that the forwarding node is still waiting
 /// for.
-pub(crate) fn deadline(env: &Environment, now: Now, rmw: &Rmw<'_>) -> UnixMillis {
+pub(crate) fn deadline(env: &CoordinatorState, now: Now, rmw: &Rmw<'_>) -> UnixMillis {
     let timeout_ms = u64::try_from(env.timers.forwards.timeout.as_millis()).unwrap_or(u64::MAX);
     let transfer_ms = rmw.payload_len() as u64 / TRANSFER_BYTES_PER_MS;
     let wait_ms = timeout_ms.saturating_add(env.clock.skew_ms_max()).saturating_add(transfer_ms);

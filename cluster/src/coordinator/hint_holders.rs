@@ -18,7 +18,7 @@ use std::time::Duration;
 use gyre_storage::KeyRef;
 
 use super::Coordinator;
-use super::context::Environment;
+use super::context::CoordinatorState;
 use super::replicas::Replicas;
 use crate::gossip::HintTargetSet;
 use crate::level::QuorumMode;
@@ -67,7 +67,7 @@ impl HintHolders {
     }
 }
 
-impl Environment {
+impl CoordinatorState {
     /// For a read of `key`, marks which of `replicas` are stale, and adds their hint holders to `replicas`.
     pub(crate) fn add_hint_holders(&self, replicas: &mut Replicas, key: KeyRef<'_>, quorum_mode: QuorumMode) {
         let hint_holders = &self.peers.hint_holders;

@@ -88,7 +88,7 @@ pub use shell::{CompletionTag, LinkId, OpId, PeerReplyKind, ReadMode, Shell, Tag
 pub use statistics::{OperationClass, OutcomeCounts, Statistics};
 pub use transaction::TransactionTable;
 
-use context::Environment;
+use context::CoordinatorState;
 use fence::RoutingEpochs;
 use hot_keys::HotKeys;
 use ledger::Ledger;
@@ -107,7 +107,7 @@ use crate::time::{MonoMicros, Now};
 
 /// The coordinator of one worker. The [module documentation](self) explains how to drive it.
 pub struct Coordinator {
-    env: Environment,
+    env: CoordinatorState,
     operations: Operations,
     routing: RoutingEpochs,
     hot_keys: HotKeys,
@@ -118,7 +118,7 @@ impl Coordinator {
     /// Creates a coordinator without peers. `ring` is empty before the cluster has bootstrapped. All workers
     /// of a node share `clock`.
     pub fn new(config: CoordinatorConfig, clock: Arc<HybridClock>, ring: Arc<Ring>) -> Coordinator {
-        let (env, operations) = (Environment::new(config, clock, ring), Operations::default());
+        let (env, operations) = (CoordinatorState::new(config, clock, ring), Operations::default());
         Coordinator {
             env,
             operations,

@@ -16,13 +16,13 @@
 //! If this worker was itself paused, for example because its process was suspended, all its links appear to
 //! have stalled. The worker therefore measures stalls from the time at which it resumed. A pause has a second
 //! consequence: another node may have taken over as primary and modified the records that this worker read
-//! before the pause. Operations must check for that ([`Environment::has_paused_since`]).
+//! before the pause. Operations must check for that ([`CoordinatorState::has_paused_since`]).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Coordinator;
-use super::context::Environment;
+use super::context::CoordinatorState;
 use super::hint_holders::HintHolders;
 use super::operation::{Response, ResponseBody};
 use super::replicas::Replicas;
@@ -95,7 +95,7 @@ pub(crate) struct Peers {
     were_all_writable: bool,
 }
 
-impl Environment {
+impl CoordinatorState {
     /// Whether `node` is this node with a working store, or a linked peer that is neither suspected nor
     /// unresponsive.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {

@@ -20,7 +20,7 @@
 use gyre_storage::{EvictionSample, Hlc, KeyRef};
 
 use super::Coordinator;
-use super::context::{Context, Environment};
+use super::context::{Context, CoordinatorState};
 use super::forward::{self, ForwardOp};
 use super::operation::{AnyOperation, Origin};
 use super::replicas::Replicas;
@@ -178,7 +178,7 @@ impl Coordinator {
     }
 }
 
-impl Environment {
+impl CoordinatorState {
     /// The replica set of `key` for an RMW that a peer has forwarded to this node. Returns `None` if this
     /// node may not act as primary.
     ///

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::{Hlc, Version};
 
-use super::context::{Context, Environment};
+use super::context::{Context, CoordinatorState};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
@@ -95,7 +95,7 @@ impl Priority {
     }
 }
 
-impl Environment {
+impl CoordinatorState {
     /// Replaces the claim that the operation with `rank` has on this node by the one sent at `sent_at`.
     ///
     /// A delayed or duplicated message must not restore a released claim. The table remembers a release for

@@ -2,7 +2,7 @@
 
 use gyre_storage::{KeyRef, Slot};
 
-use super::context::Environment;
+use super::context::CoordinatorState;
 use crate::level::{Consistency, Quorum, QuorumMode, QuorumStatus};
 use crate::message::{HintTargets, Levels};
 use crate::node::NodeId;
@@ -370,7 +370,7 @@ impl Replicas {
     }
 }
 
-impl Environment {
+impl CoordinatorState {
     /// The replica set of `key`. Walks the ring for fallbacks only if a replica is down.
     pub(crate) fn replicas(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Replicas {
         let mut replicas = self.replicas_of_slot(key.slot());

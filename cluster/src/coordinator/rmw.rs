@@ -461,7 +461,7 @@ impl RmwOp {
         }
         let newest_known_version = rmw::newest_version_in_context(&rmw, record)?;
         let version = cx.env.new_version_after(cx.now, newest_known_version);
-        let dot = Dot { event: version.hlc.0, actor };
+        let dot = Dot { timestamp: version.hlc.0, actor };
         Ok((rmw::apply_in_context(&rmw, record, cx.now.wall, dot)?.check_limits(cx.key)?, version))
     }
 

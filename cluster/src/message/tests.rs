@@ -62,7 +62,7 @@ fn record() -> impl Strategy<Value = Record> {
 /// An encoded sibling set with one value.
 fn encoded_sibling_set(actor: u64, value: &[u8]) -> Vec<u8> {
     let mut set = SiblingSet::default();
-    set.put(Sibling::new(Dot { event: 7, actor }, None, value));
+    set.put(Sibling::new(Dot { timestamp: 7, actor }, None, value));
     let mut bytes = Vec::new();
     set.encode(&mut bytes);
     bytes
@@ -96,7 +96,7 @@ fn with_message(inputs: &MessageInputs, check: impl FnOnce(Message<'_>)) {
     let sibling_set = encoded_sibling_set(number | 1, value);
     let mut context = Vec::new();
     let mut version_vector = VersionVector::default();
-    version_vector.observe(Dot { event: number | 1, actor: *id });
+    version_vector.observe(Dot { timestamp: number | 1, actor: *id });
     CausalContext { base: version, seen_writes: version_vector }.encode(&mut context);
     check(match kind {
         0 => {

@@ -9,7 +9,7 @@
 //!
 //! Replicas learn of a new watermark at different times, so each new watermark goes through three phases. A
 //! slot stores the latest watermark that has reached each phase, in the fields `hidden`, `confirmed` and
-//! `purged` of [`gyre_storage::GcWatermark`]:
+//! `purgeable` of [`gyre_storage::GcWatermark`]:
 //!
 //! 1. **Hidden.** A replica hides the keys that are dead at the watermark: reads report them as absent, and
 //!    Merkle trees omit them. The watermark must be at least the grace period (`tombstone-grace`) in the
@@ -165,16 +165,18 @@ impl TombstoneGc {
             SlotState {
                 watermark,
                 confirmed_advanced_at: clock,
-                settled: watermark.purged,
+                settled: watermark.purgeable,
                 removed_up_to: Hlc::ZERO,
                 verified_time: Hlc::ZERO,
             }
         };
         let state: Vec<SlotState> = (0..SLOTS).map(state).collect();
         // The last removal pass may not have completed before the restart, so repeat it.
-        let slots_to_rescan = (0..SLOTS).zip(&state).filter(|(_, state)| state.watermark.purged > Hlc::ZERO);
-        let pending_passes =
-            slots_to_rescan.map(|(slot, state)| (slot, RemovalPass::new(state.watermark.purged))).collect();
+        let slots_to_rescan =
+            (0..SLOTS).zip(&state).filter(|(_, state)| state.watermark.purgeable > Hlc::ZERO);
+        let pending_passes = slots_to_rescan
+            .map(|(slot, state)| (slot, RemovalPass::new(state.watermark.purgeable)))
+            .collect();
         TombstoneGc {
             node,
             grace,
@@ -270,8 +272,8 @@ impl TombstoneGc {
             if watermark.confirmed > state.watermark.confirmed {
                 state.confirmed_advanced_at = clock;
             }
-            if watermark.purged > state.watermark.purged {
-                self.pending_passes.insert(slot, RemovalPass::new(watermark.purged));
+            if watermark.purgeable > state.watermark.purgeable {
+                self.pending_passes.insert(slot, RemovalPass::new(watermark.purgeable));
             }
             state.watermark = watermark;
         }

@@ -1,6 +1,6 @@
 //! Tests of tombstone GC on several replicas with in-memory stores. Some of the tests simulate failures. The
 //! [parent module](super) explains verified times, retention floors and the three phases of a GC watermark
-//! (`hidden`, `confirmed` and `purged`).
+//! (`hidden`, `confirmed` and `purgeable`).
 
 use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRange, Store, Version};
 
@@ -260,19 +260,21 @@ fn a_hidden_tombstone_is_purged_only_after_another_anti_entropy_session() {
     world.run(60_000, &[]);
     assert!(world.watermark(1, b"k").hidden < clock(0));
     // The current watermark is older than the tombstone. The first of the two anti-entropy sessions below
-    // lets the current watermark reach the `purged` phase. Only then can `hidden` advance past the tombstone.
+    // lets the current watermark reach the `purgeable` phase. Only then can `hidden` advance past the tombstone.
     world.repair(&[]);
     world.run(60_000, &[]);
     world.repair(&[]);
     world.run(150_000, &[]);
     let watermark = world.watermark(1, b"k");
     assert!(
-        watermark.hidden > clock(0) && watermark.confirmed == watermark.hidden && watermark.purged < clock(0),
+        watermark.hidden > clock(0)
+            && watermark.confirmed == watermark.hidden
+            && watermark.purgeable < clock(0),
         "{watermark:?}"
     );
     assert!(world.has_rows(1, b"k"));
     world.run(250_000, &[]);
-    assert!(world.watermark(1, b"k").purged >= watermark.hidden);
+    assert!(world.watermark(1, b"k").purgeable >= watermark.hidden);
     assert!(!world.has_rows(1, b"k"));
 }
 
@@ -283,7 +285,7 @@ fn a_restarted_node_resumes_purging() {
     let slot = KeyRef::new(0, b"k").slot();
     let timestamp = clock(1);
     let Replica { store, core, .. } = world.replicas.get_mut(&NodeId(1)).unwrap();
-    let watermark = GcWatermark { hidden: timestamp, confirmed: timestamp, purged: timestamp };
+    let watermark = GcWatermark { hidden: timestamp, confirmed: timestamp, purgeable: timestamp };
     store.raise_gc_watermarks(&[(slot, watermark)]).unwrap();
     let watermarks = |slot| store.gc_watermark(slot);
     *core = TombstoneGc::new(NodeId(1), GRACE, Arc::clone(&world.ring), watermarks, MonoMicros(0), clock(0));
@@ -334,7 +336,7 @@ fn only_recent_reports_from_live_peers_count_and_failed_storage_operations_make_
 fn a_removal_pass_is_repeated_until_it_skips_no_key() {
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
-    let watermark_at = |at| GcWatermark { hidden: clock(at), confirmed: clock(at), purged: clock(at) };
+    let watermark_at = |at| GcWatermark { hidden: clock(at), confirmed: clock(at), purgeable: clock(at) };
     let raise = |core: &mut TombstoneGc, at| {
         core.pending_watermarks = Some(vec![(3, watermark_at(at))]);
         core.on_watermarks_raised(MonoMicros(0), clock(0), true);
@@ -373,7 +375,7 @@ fn a_removal_pass_is_repeated_until_it_skips_no_key() {
 fn a_removal_step_covers_many_slots_and_resumes_where_the_previous_step_stopped() {
     let no_watermarks = |_| GcWatermark::default();
     let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
-    let watermark = GcWatermark { hidden: clock(1), confirmed: clock(1), purged: clock(1) };
+    let watermark = GcWatermark { hidden: clock(1), confirmed: clock(1), purgeable: clock(1) };
     core.pending_watermarks = Some((0..300).map(|slot| (slot, watermark)).collect());
     core.on_watermarks_raised(MonoMicros(0), clock(0), true);
     let at = MonoMicros(10_000_000);

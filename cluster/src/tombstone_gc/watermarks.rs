@@ -1,5 +1,5 @@
 //! Advances the GC watermarks of each slot to the minimum progress that its replicas have reported. The
-//! [parent module](super) explains the three watermarks (`hidden`, `confirmed` and `purged`), and the terms
+//! [parent module](super) explains the three watermarks (`hidden`, `confirmed` and `purgeable`), and the terms
 //! *dead*, *settled*, *verified time*, *retention floor* and *expired member*.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -189,7 +189,7 @@ impl TombstoneGc {
         GcWatermark {
             hidden: self.round_to_grid(slot, age_limit_ms.min(verified_limit_ms)).max(current.hidden),
             confirmed: min_progress.hidden.max(current.confirmed),
-            purged: min_progress.settled.max(current.purged),
+            purgeable: min_progress.settled.max(current.purgeable),
         }
     }
 

@@ -64,7 +64,7 @@ impl CausalContext {
 
     /// The greatest timestamp in the context.
     pub fn newest_hlc(&self) -> Hlc {
-        self.base.hlc.max(Hlc(self.seen_writes.newest_event()))
+        self.base.hlc.max(Hlc(self.seen_writes.newest_timestamp()))
     }
 
     /// Appends the encoded context to `out`. Unlike a token, this encoding has no header, so it is not tied
@@ -158,7 +158,7 @@ mod tests {
 
     fn context(actors: u64) -> CausalContext {
         let mut seen_writes = VersionVector::default();
-        (1..=actors).for_each(|actor| seen_writes.observe(Dot { event: 1_000 + actor, actor }));
+        (1..=actors).for_each(|actor| seen_writes.observe(Dot { timestamp: 1_000 + actor, actor }));
         CausalContext { base: Version { hlc: Hlc(7), node: 3 }, seen_writes }
     }
 

@@ -286,7 +286,7 @@ mod tests {
             let (mut record, mut model, mut now) = (Record::ABSENT, None, 1_000);
             for (step_index, step) in steps.into_iter().enumerate() {
                 let version = Version { hlc: Hlc(step_index as u64 + 1), node: 1 };
-                let result = apply_step(step, &record, UnixMillis(now), Dot { event: version.hlc.0, actor: 1 });
+                let result = apply_step(step, &record, UnixMillis(now), Dot { timestamp: version.hlc.0, actor: 1 });
                 match expected_state(model.clone(), step, now) {
                     None => {
                         let is_non_integer_string = matches!((step, &model), (Step::Increment, Some((Value::String(_), _))));
@@ -321,7 +321,7 @@ mod tests {
                 // Bit `step_index` of `replica_choices` selects which of the two replicas runs this step.
                 let replica = replica_choices >> step_index & 1;
                 let (version, record) = (Version { hlc: Hlc(step_index + 1), node: replica + 1 }, &mut records[usize::from(replica == 1)]);
-                let dot = Dot { event: version.hlc.0, actor: version.node };
+                let dot = Dot { timestamp: version.hlc.0, actor: version.node };
                 if let Ok(RmwEffect { row: Some(row), .. }) = apply_step(step, record, now, dot) {
                     *record = record.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version)));
                 }

@@ -83,9 +83,9 @@ pub(super) fn newest_version_in_record_or_context(
     // It is not enough to look at the versions of the record's rows, because the version vectors of the
     // record and of the context also list writes whose rows have been superseded.
     let state = record.sibling_state();
-    let event = state.set.version_vector().newest_event().max(context.seen_writes.newest_event());
-    let event = Version { hlc: Hlc(event), node: u64::MAX };
-    Ok(record.newest_version().max(state.base).max(context.base).max(event))
+    let timestamp = state.set.version_vector().newest_timestamp().max(context.seen_writes.newest_timestamp());
+    let timestamp = Version { hlc: Hlc(timestamp), node: u64::MAX };
+    Ok(record.newest_version().max(state.base).max(context.base).max(timestamp))
 }
 
 /// A key's sibling state, combined with the causal context of a write.
@@ -130,7 +130,7 @@ impl<'a> SiblingMerge<'a> {
     fn into_row(mut self, dot: Dot) -> (NewRow, Option<SiblingAlert>) {
         let sibling_count_alert = self.enforce_limits();
         if self.set.version_vector().len() > ACTORS_REBASE_THRESHOLD {
-            self.base = Version { hlc: Hlc(dot.event), node: 0 };
+            self.base = Version { hlc: Hlc(dot.timestamp), node: 0 };
             self.set.prune_other_actors(dot.actor);
         }
         let mut set = Vec::new();

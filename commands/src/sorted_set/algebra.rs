@@ -5,7 +5,7 @@ use gyre_storage::{Element, ElementKind, encode_score};
 
 use super::range::{RangeForm, select_range};
 use super::{KIND, NameAndScore, members_reply, name_and_score};
-use crate::algebra::{Source, diff, intersect, parse_limit};
+use crate::algebra::{SourceKey, diff, intersect, parse_limit};
 use crate::args::{is_keyword, parse_double, parse_i64};
 use crate::key_view::KeyView;
 use crate::multi_key::SourceScan::{FirstAndSmaller, Smallest, SmallestUntilLimit};
@@ -150,8 +150,8 @@ pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = NameAndScore
 }
 
 /// Interprets each of `keys` as a sorted set or a set. Fails if a key holds another type.
-fn to_sources(keys: &[KeyView]) -> Result<Vec<Source<'_>>, CollectionError> {
-    keys.iter().map(|key| Source::new(key, &[KIND, ElementKind::Set])).collect()
+fn to_sources(keys: &[KeyView]) -> Result<Vec<SourceKey<'_>>, CollectionError> {
+    keys.iter().map(|key| SourceKey::new(key, &[KIND, ElementKind::Set])).collect()
 }
 
 /// Parses `options`, and applies `operation` to `keys`. Returns the resulting members with their scores, in
@@ -227,7 +227,7 @@ fn score_of(member: &Element) -> f64 {
 /// A source key and the weight by which its scores are multiplied.
 #[derive(Clone, Copy, Debug)]
 struct WeightedSource<'a> {
-    source: Source<'a>,
+    source: SourceKey<'a>,
     weight: f64,
 }
 

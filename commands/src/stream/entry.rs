@@ -22,7 +22,7 @@ pub(super) fn id_of(entry: &Element) -> Id {
 }
 
 /// The primary rank of the node that added the entry.
-pub(super) fn writer_rank(entry: &Element) -> u8 {
+pub(super) fn primary_rank_of(entry: &Element) -> u8 {
     entry.name().first().copied().unwrap_or(0)
 }
 

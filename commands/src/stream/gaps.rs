@@ -13,7 +13,7 @@
 
 use gyre_storage::{Element, ElementKind, varint};
 
-use super::entry::{entry_count_up_to, id_of, writer_rank};
+use super::entry::{entry_count_up_to, id_of, primary_rank_of};
 use super::id::Id;
 use super::state::{VarintReader, gaps_element_id, put_id};
 use crate::KeyView;
@@ -46,7 +46,7 @@ pub(super) fn record_gap(key: &mut KeyView, previous_id: Id, new_id: Id) {
     // Entries of this rank that the stream already contains are not late, so the gap starts after them.
     let existing_entries = key
         .iter(ElementKind::StreamEntry, entry_count_up_to(key, previous_id))
-        .filter(|entry| writer_rank(entry) == rank);
+        .filter(|entry| primary_rank_of(entry) == rank);
     ranges.push((existing_entries.last().map_or(previous_id, id_of), new_id));
     let mut value = Vec::new();
     varint::put(&mut value, key.actor());
@@ -72,7 +72,7 @@ pub(super) fn late_entry_ids(key: &KeyView, ranks: impl Iterator<Item = u8>) -> 
                 .iter(ElementKind::StreamEntry, entry_count_up_to(key, gap_start))
                 .take(SEARCHED_ENTRIES_MAX);
             let entries_in_gap = entries.take_while(|entry| id_of(entry) < gap_end);
-            late_ids.extend(entries_in_gap.filter(|entry| writer_rank(entry) == rank).map(id_of));
+            late_ids.extend(entries_in_gap.filter(|entry| primary_rank_of(entry) == rank).map(id_of));
         }
     }
     late_ids.sort_unstable();

@@ -142,7 +142,7 @@ impl Group {
     /// `pending`.
     fn is_stale(&self, key: &KeyView, pending: &PendingEntry) -> bool {
         let ranks = pending.element_id.primary_rank().zip(self.delivery_history.rank_of(pending.id));
-        if ranks.is_none_or(|(writer_rank, recorded_rank)| writer_rank == recorded_rank) {
+        if ranks.is_none_or(|(entry_rank, recorded_rank)| entry_rank == recorded_rank) {
             return false;
         }
         // The primary that the delivery history names cannot have delivered an entry that was added on the
@@ -151,7 +151,7 @@ impl Group {
         key.get_by_id(entry::element_id(pending.id)).is_none_or(|entry| {
             self.cursors(key)
                 .iter()
-                .any(|(rank, cursor)| *rank == entry::writer_rank(entry) && pending.id <= *cursor)
+                .any(|(rank, cursor)| *rank == entry::primary_rank_of(entry) && pending.id <= *cursor)
         })
     }
 

@@ -4,7 +4,7 @@
 
 use gyre_storage::{Element, ElementKind};
 
-use super::entry::{entry_count_up_to, fields_reply, id_of, to_reply, writer_rank};
+use super::entry::{entry_count_up_to, fields_reply, id_of, primary_rank_of, to_reply};
 use super::id::Id;
 use super::info::StreamStats;
 use super::pending_list::PendingEntry;
@@ -221,7 +221,7 @@ fn deliver_new_entries(key: &mut KeyView, group: &mut Group, count: usize) -> Ve
             .map_or(group.last_delivered_id, |(_, cursor)| *cursor)
     };
     let lowest_cursor = cursors.iter().map(|(_, cursor)| *cursor).min().unwrap_or(group.last_delivered_id);
-    let is_after_cursor = |entry: &&Element| id_of(entry) > cursor_of(writer_rank(entry));
+    let is_after_cursor = |entry: &&Element| id_of(entry) > cursor_of(primary_rank_of(entry));
     // First deliver the entries that arrived late, after the group's cursor had passed their IDs.
     let late_ids = gaps::late_entry_ids(key, cursors.iter().map(|(rank, _)| *rank));
     group.delivered_late_ids.retain(|id| late_ids.contains(id));

@@ -14,7 +14,7 @@ use gyre_protocol::{OwnedArgs, Reply};
 use gyre_storage::KeysPage;
 use gyre_storage::key::slot_of;
 
-use crate::client::shared::read_ahead::{self, ScanSpec};
+use crate::client::shared::read_ahead::{self, ScanParameters};
 use crate::client::state::CommandContext;
 
 /// One past the last ring position prefix.
@@ -39,7 +39,7 @@ pub async fn scan(cx: &CommandContext, args: &OwnedArgs) -> CommandResult {
         return Ok(page_reply(0, Vec::new()));
     }
     let (count, cache) = (options.count.min(SCAN_KEYS_MAX), &cx.shared().scan_read_ahead);
-    let scan = ScanSpec { db: cx.db(), end, level: cx.levels().read_level() };
+    let scan = ScanParameters { db: cx.db(), end, level: cx.levels().read_level() };
     let (mut keys, next_cursor) = match cache.take(scan, cursor, count) {
         Some(keys_and_cursor) => keys_and_cursor,
         None => {

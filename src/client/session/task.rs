@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gyre_commands::{CommandSpec, Flags, ServerCommand, Traits};
-use gyre_executor::{Request, Requirements, Transaction, needs_transaction};
+use gyre_executor::{Request, Transaction, TransactionFlags, needs_transaction};
 use gyre_protocol::{Args, Reply};
 use smallvec::SmallVec;
 
@@ -31,7 +31,7 @@ impl Session {
     /// valid, and no queued command needs the connection's state, as `SELECT` does.
     pub(super) fn is_exec_forwardable(&self) -> bool {
         self.settings.multi.is_some_and(|multi| !multi.is_aborted)
-            && !self.queue.transaction.requirements.contains(Requirements::CONNECTION)
+            && !self.queue.transaction.requirements.contains(TransactionFlags::CONNECTION)
     }
 
     /// Adds `command`, or the queued commands if it is `EXEC`, to the [`OpenRequest`] as one transaction.

@@ -35,7 +35,7 @@ const REMAINDER_ID_COUNT: u64 = 1 << 21;
 /// The parameters of a scan. A cached remainder is used only for SCAN calls that have the same parameters as
 /// the call that read it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ScanSpec {
+pub struct ScanParameters {
     pub db: u8,
     /// The ring position prefix at which the scan ends (exclusive).
     pub end: u64,
@@ -47,7 +47,7 @@ pub struct ScanSpec {
 struct Remainder {
     /// The cursor with which the client asks for these keys.
     cursor: u64,
-    scan: ScanSpec,
+    scan: ScanParameters,
     keys: VecDeque<LiveKey>,
     /// The ring position prefix at which the next page begins; `None` if this is the last page.
     next_page_position: Option<u64>,
@@ -66,7 +66,7 @@ impl ReadAheadCache {
     /// Takes up to `keys_max` keys from the remainder for `cursor`, plus any further keys that have the same
     /// position prefix as the last key taken. Returns the keys and the next cursor, which is 0 at the end of
     /// the scan. Returns `None` if no such remainder is cached.
-    pub fn take(&self, scan: ScanSpec, cursor: u64, keys_max: usize) -> Option<(Vec<LiveKey>, u64)> {
+    pub fn take(&self, scan: ScanParameters, cursor: u64, keys_max: usize) -> Option<(Vec<LiveKey>, u64)> {
         let remainder = {
             let mut remainders = self.0.lock();
             let index = remainders
@@ -79,13 +79,13 @@ impl ReadAheadCache {
 
     /// Like [`ReadAheadCache::take`], but takes the keys from a newly read `page`, and caches the rest of the
     /// page. Returns the keys and the next cursor.
-    pub fn split_page(&self, scan: ScanSpec, page: KeysPage, keys_max: usize) -> (Vec<LiveKey>, u64) {
+    pub fn split_page(&self, scan: ScanParameters, page: KeysPage, keys_max: usize) -> (Vec<LiveKey>, u64) {
         self.split(scan, page.keys.into(), page.next, keys_max)
     }
 
     fn split(
         &self,
-        scan: ScanSpec,
+        scan: ScanParameters,
         mut keys: VecDeque<LiveKey>,
         next_page_position: Option<u64>,
         keys_max: usize,
@@ -123,7 +123,8 @@ mod tests {
 
     use super::*;
 
-    const SCAN: ScanSpec = ScanSpec { db: 0, end: 1 << 32, level: Level::strict(Consistency::One) };
+    const SCAN: ScanParameters =
+        ScanParameters { db: 0, end: 1 << 32, level: Level::strict(Consistency::One) };
 
     fn page_of(keys: u64, next_page_position: Option<u64>) -> KeysPage {
         let name = |number: u64| number.to_string().into_bytes();
@@ -159,8 +160,12 @@ mod tests {
         assert_eq!(position_of(cursor), position_of(second_cursor));
         assert_ne!(cursor, second_cursor);
         assert!(cache.take(SCAN, position_of(cursor), 5).is_none());
-        assert!(cache.take(ScanSpec { db: 1, ..SCAN }, cursor, 5).is_none());
-        assert!(cache.take(ScanSpec { level: Level::strict(Consistency::All), ..SCAN }, cursor, 5).is_none());
+        assert!(cache.take(ScanParameters { db: 1, ..SCAN }, cursor, 5).is_none());
+        assert!(
+            cache
+                .take(ScanParameters { level: Level::strict(Consistency::All), ..SCAN }, cursor, 5)
+                .is_none()
+        );
         assert_eq!(
             cache.take(SCAN, cursor, 50).unwrap().1,
             1 << 31,

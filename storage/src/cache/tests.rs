@@ -77,7 +77,7 @@ fn row(key: usize, cell: Cell, hlc: u64, base: u64) -> Row<'static> {
             // As in a real sibling cell, a later row replaces the actor's previous row, and never has an
             // older base version.
             let mut set = SiblingSet::default();
-            set.put(Sibling::new(Dot { event: hlc, actor }, None, b"value"));
+            set.put(Sibling::new(Dot { timestamp: hlc, actor }, None, b"value"));
             let mut bytes = Vec::new();
             set.encode(&mut bytes);
             let base = Version { hlc: Hlc(hlc / 64 * 32 + key as u64 * 4), node: 1 };

@@ -167,12 +167,12 @@ impl TrimWatermark {
     ) -> bool {
         // In a stream entry, the element's name field stores the rank of the primary that added the entry. An
         // empty name means rank 0.
-        let writer_rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
+        let entry_rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
         let is_row_writer = |origin| {
-            origin == WriteOrigin::Node(version.node) || Some(origin) == writer_rank.map(WriteOrigin::Rank)
+            origin == WriteOrigin::Node(version.node) || Some(origin) == entry_rank.map(WriteOrigin::Rank)
         };
         version.node == self.version.node
-            || writer_rank.is_some() && writer_rank == id.primary_rank()
+            || entry_rank.is_some() && entry_rank == id.primary_rank()
             || self
                 .observed_writes()
                 .any(|(origin, newest_hlc)| is_row_writer(origin) && version.hlc <= newest_hlc)

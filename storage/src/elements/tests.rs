@@ -172,7 +172,7 @@ proptest! {
         steps in steps(), hlc in 1u64..70, large_collection_threshold in 0usize..9
     ) {
         let (store, hlc) = (store_of(&steps, large_collection_threshold), Hlc(hlc));
-        let watermark = GcWatermark { hidden: hlc, confirmed: hlc, purged: hlc };
+        let watermark = GcWatermark { hidden: hlc, confirmed: hlc, purgeable: hlc };
         store.raise_gc_watermarks(&[(key().slot(), watermark)]).unwrap();
         store.purge(key().slot(), None, 9).unwrap();
         let stored_record = store.scan(None, 0, PREFIX_END, 9, 999, true).unwrap().entries.pop().unwrap_or_default().2;

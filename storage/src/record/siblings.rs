@@ -210,8 +210,8 @@ impl Record {
             .elements()
             .filter(|elements| elements.has_string())
             .map(|elements| elements.newest_version().hlc.0);
-        let event = counter_events.chain(register_event).chain(string_element_event).max()?;
-        Some(Dot { event, actor: NO_CONTEXT_ACTOR })
+        let timestamp = counter_events.chain(register_event).chain(string_element_event).max()?;
+        Some(Dot { timestamp, actor: NO_CONTEXT_ACTOR })
     }
 
     /// Returns the base for new siblings if the record is a [purge marker](Record::apply_gc_watermark), the

@@ -197,9 +197,9 @@ fn sibling_row(
 ) -> Row<'static> {
     let mut set = SiblingSet::default();
     let mut context = VersionVector::default();
-    seen_writes.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
+    seen_writes.iter().for_each(|&(actor, timestamp)| context.observe(Dot { timestamp, actor }));
     set.discard(&context);
-    set.put(Sibling::new(Dot { event: hlc, actor }, None, value));
+    set.put(Sibling::new(Dot { timestamp: hlc, actor }, None, value));
     let mut bytes = Vec::new();
     set.encode(&mut bytes);
     let body = Body::Siblings { base, set: Vec::leak(bytes) };
@@ -250,7 +250,7 @@ fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
     let row_without_values = |actor: u64, hlc: u64| {
         let mut set = SiblingSet::default();
         let mut context = VersionVector::default();
-        seen_writes.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
+        seen_writes.iter().for_each(|&(actor, timestamp)| context.observe(Dot { timestamp, actor }));
         set.discard(&context);
         let mut bytes = Vec::new();
         set.encode(&mut bytes);
@@ -273,9 +273,9 @@ fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
 #[test]
 fn the_newest_sibling_is_the_visible_value_until_it_expires() {
     let mut set = SiblingSet::default();
-    set.put(Sibling::new(Dot { event: 8, actor: 1 }, Some(NOW), b"newest"));
-    set.put(Sibling::new(Dot { event: 7, actor: 2 }, Some(UnixMillis(9_000)), b"middle"));
-    set.put(Sibling::new(Dot { event: 6, actor: 3 }, None, b"oldest"));
+    set.put(Sibling::new(Dot { timestamp: 8, actor: 1 }, Some(NOW), b"newest"));
+    set.put(Sibling::new(Dot { timestamp: 7, actor: 2 }, Some(UnixMillis(9_000)), b"middle"));
+    set.put(Sibling::new(Dot { timestamp: 6, actor: 3 }, None, b"oldest"));
     let mut bytes = Vec::new();
     set.encode(&mut bytes);
     let body = Body::Siblings { base: Version::ZERO, set: &bytes };
@@ -294,7 +294,7 @@ fn a_counter_is_a_sibling_of_values_that_were_written_with_a_causal_context() {
     let record = incremented.merge(&Record::from_row(&sibling_write));
     let values: Vec<ValueView<'_>> = record.siblings(NOW).iter().map(|sibling| sibling.value).collect();
     assert_eq!(values, [ValueView::Bytes(b"text"), ValueView::Integer(3)]);
-    assert_eq!(record.sibling_state().causal_context().last_event_of(NO_CONTEXT_ACTOR), 6);
+    assert_eq!(record.sibling_state().causal_context().last_timestamp_of(NO_CONTEXT_ACTOR), 6);
     let replacing_write = sibling_row(2, 8, Version::ZERO, &[(NO_CONTEXT_ACTOR, 6), (2, 7)], b"new");
     let record = record.merge(&Record::from_row(&replacing_write));
     assert_eq!(record.siblings(NOW).len(), 1);

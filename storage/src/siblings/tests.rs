@@ -96,11 +96,11 @@ impl World {
             Step::Put { client, replica, is_blind } => {
                 let (context, replaced_writes) =
                     if is_blind { Default::default() } else { self.contexts[client].clone() };
-                let event = self.next_event(replica, &context);
+                let timestamp = self.next_timestamp(replica, &context);
                 let set = &mut self.sets[replica];
                 set.discard(&context);
                 let value: &'static [u8] = Box::leak(Box::new(self.next_write.to_be_bytes()));
-                set.put(Sibling::new(Dot { event, actor: self.actors[replica] }, None, value));
+                set.put(Sibling::new(Dot { timestamp, actor: self.actors[replica] }, None, value));
                 self.record_write(replica, replaced_writes);
             }
             Step::Delete { client, replica } => {
@@ -122,11 +122,11 @@ impl World {
         }
     }
 
-    /// The event number for the next write at `replica`. Like real timestamps, the numbers have gaps, and
+    /// The timestamp for the next write at `replica`. As in production, they have gaps, and
     /// come from clocks that differ between replicas.
-    fn next_event(&self, replica: usize, context: &VersionVector) -> u64 {
+    fn next_timestamp(&self, replica: usize, context: &VersionVector) -> u64 {
         let hlc = self.next_write * 3 % 50 + replica as u64 * 7;
-        hlc.max(1 + self.sets[replica].version_vector().newest_event().max(context.newest_event()))
+        hlc.max(1 + self.sets[replica].version_vector().newest_timestamp().max(context.newest_timestamp()))
     }
 
     fn record_write(&mut self, replica: usize, replaced_writes: BTreeSet<u64>) {
@@ -189,7 +189,7 @@ proptest! {
         for (set, now) in world.sets.iter_mut().zip(&sweep_times) {
             for sibling in &mut set.siblings {
                 // All copies of a write have the same expiry.
-                let expiry = expiries[usize::try_from(sibling.dot.event + sibling.dot.actor).unwrap() % expiries.len()];
+                let expiry = expiries[usize::try_from(sibling.dot.timestamp + sibling.dot.actor).unwrap() % expiries.len()];
                 sibling.expiry = (expiry > 0).then_some(UnixMillis(expiry));
             }
             let expired_count = set.siblings.iter().filter(|sibling| !sibling.is_live(UnixMillis(*now))).count();
@@ -274,8 +274,8 @@ fn excessive_counts_and_other_malformed_encodings_are_rejected() {
 #[test]
 fn the_encoding_matches_the_documented_layout() {
     let mut set = SiblingSet::default();
-    set.put(Sibling::new(Dot { event: 3, actor: 7 }, None, b"ab"));
-    set.put(Sibling::new(Dot { event: 5, actor: 7 }, Some(UnixMillis(200)), b"c"));
+    set.put(Sibling::new(Dot { timestamp: 3, actor: 7 }, None, b"ab"));
+    set.put(Sibling::new(Dot { timestamp: 5, actor: 7 }, Some(UnixMillis(200)), b"c"));
     let mut bytes = Vec::new();
     set.encode(&mut bytes);
     let mut expected = vec![1, 1];
@@ -310,8 +310,8 @@ fn the_encoding_matches_the_documented_layout() {
 #[test]
 fn concurrent_writes_of_two_clients_are_both_kept_even_if_one_actor_executes_them() {
     let mut set = SiblingSet::default();
-    let put = |set: &mut SiblingSet<'static>, event, value| {
-        set.put(Sibling::new(Dot { event, actor: 1 }, None, value));
+    let put = |set: &mut SiblingSet<'static>, timestamp, value| {
+        set.put(Sibling::new(Dot { timestamp, actor: 1 }, None, value));
     };
     put(&mut set, 1, b"base");
     let context = set.version_vector().clone();

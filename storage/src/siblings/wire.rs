@@ -1,17 +1,15 @@
 //! The encoding of version vectors and sibling sets in rows, records, messages and causal contexts.
 //!
-//! In this layout, an *event* is the timestamp of a write. Together with the actor, it identifies the write.
-//!
 //! ```text
-//! vector   count varint | count × { actor u64 | event u64 }        by ascending actor
+//! vector   count varint | count × { actor u64 | timestamp u64 }        by ascending actor
 //! set      format u8 = 1 | vector
-//!          count varint | count × sibling header                    by ascending actor, then event
+//!          count varint | count × sibling header                    by ascending actor, then timestamp
 //!          values
-//! header   actor index varint | event offset varint | expiry ms varint (0: none) | value length varint
+//! header   actor index varint | timestamp offset varint | expiry ms varint (0: none) | value length varint
 //! ```
 //!
 //! In a sibling's header, `actor index` is the position of the sibling's actor in the vector, and
-//! `event offset` is that actor's event in the vector minus the sibling's event.
+//! `timestamp offset` is that actor's timestamp in the vector minus the sibling's timestamp.
 //!
 //! A set that has a *swept* sibling, one whose value has expired and was freed, uses format 2. Format 2
 //! differs from format 1 only in the field `value length`. That field is 0 for a swept sibling, and is the
@@ -34,13 +32,13 @@ const VECTOR_ENTRY_BYTES: usize = 16;
 
 impl VersionVector {
     /// Appends the encoded form. Only the first [`ACTORS_MAX`] actors are encoded. If there are more, the
-    /// encoded vector covers fewer events than `self`.
+    /// encoded vector covers fewer writes than `self`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let count = self.0.len().min(ACTORS_MAX);
         varint::put(out, count as u64);
-        for (actor, event) in self.0.iter().take(count) {
+        for (actor, timestamp) in self.0.iter().take(count) {
             out.extend_from_slice(&actor.to_le_bytes());
-            out.extend_from_slice(&event.to_le_bytes());
+            out.extend_from_slice(&timestamp.to_le_bytes());
         }
     }
 
@@ -51,8 +49,9 @@ impl VersionVector {
         let (entries, rest) = rest.split_at_checked(count * VECTOR_ENTRY_BYTES).ok_or(MalformedSiblings)?;
         let (words, _) = entries.as_chunks::<8>();
         let (pairs, _) = words.as_chunks::<2>();
-        let pairs =
-            pairs.iter().map(|[actor, event]| (u64::from_le_bytes(*actor), u64::from_le_bytes(*event)));
+        let pairs = pairs
+            .iter()
+            .map(|[actor, timestamp]| (u64::from_le_bytes(*actor), u64::from_le_bytes(*timestamp)));
         let vector = VersionVector(pairs.collect());
         let is_in_order = vector.0.is_sorted_by(|a, b| a.0 < b.0) && vector.0.iter().all(|entry| entry.1 > 0);
         if is_in_order { Ok((vector, rest)) } else { Err(MalformedSiblings) }
@@ -73,10 +72,10 @@ impl<'a> SiblingSet<'a> {
         self.version_vector.encode(out);
         varint::put(out, self.siblings.len() as u64);
         for sibling in &self.siblings {
-            let Dot { event, actor } = sibling.dot;
+            let Dot { timestamp, actor } = sibling.dot;
             let actor_index = self.version_vector.0.partition_point(|entry| entry.0 < actor);
             varint::put(out, actor_index as u64);
-            varint::put(out, self.version_vector.last_event_of(actor).saturating_sub(event));
+            varint::put(out, self.version_vector.last_timestamp_of(actor).saturating_sub(timestamp));
             varint::put(out, sibling.expiry.map_or(0, |at| at.0));
             let length = sibling.value.len() as u64;
             varint::put(out, if has_swept_sibling && !sibling.is_swept { length + 1 } else { length });
@@ -121,16 +120,19 @@ fn take_header<'a>(
     may_be_swept: bool,
 ) -> Result<(Sibling<'a>, usize, &'a [u8]), MalformedSiblings> {
     let (actor_index, rest) = take_varint(bytes)?;
-    let (event_offset, rest) = take_varint(rest)?;
+    let (timestamp_offset, rest) = take_varint(rest)?;
     let (expiry, rest) = take_varint(rest)?;
     let (length, rest) = take_varint(rest)?;
     let actor_index = usize::try_from(actor_index).map_err(|_| MalformedSiblings)?;
-    let &(actor, last_event) = version_vector
+    let &(actor, last_timestamp) = version_vector
         .0
         .get(actor_index)
         .filter(|entry| entry.0 != NO_CONTEXT_ACTOR)
         .ok_or(MalformedSiblings)?;
-    let event = last_event.checked_sub(event_offset).filter(|&event| event > 0).ok_or(MalformedSiblings)?;
+    let timestamp = last_timestamp
+        .checked_sub(timestamp_offset)
+        .filter(|&timestamp| timestamp > 0)
+        .ok_or(MalformedSiblings)?;
     let expiry = (expiry > 0).then_some(UnixMillis(expiry));
     let is_swept = may_be_swept && length == 0;
     if is_swept && expiry.is_none() {
@@ -138,7 +140,7 @@ fn take_header<'a>(
     }
     let length = if may_be_swept { length.saturating_sub(1) } else { length };
     let length = usize::try_from(length).map_err(|_| MalformedSiblings)?;
-    Ok((Sibling { dot: Dot { event, actor }, expiry, value: &[], is_swept }, length, rest))
+    Ok((Sibling { dot: Dot { timestamp, actor }, expiry, value: &[], is_swept }, length, rest))
 }
 
 fn take_count(bytes: &[u8], limit: usize) -> Result<(usize, &[u8]), MalformedSiblings> {

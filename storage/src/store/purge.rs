@@ -2,7 +2,7 @@
 //!
 //! A key is *dead* at a watermark if it was deleted or had expired by then. A slot's watermark advances in
 //! three phases, each with its own timestamp: `hidden` (this node hides the dead keys), `confirmed` (all
-//! replicas hide them) and `purged` (their rows may be removed). See [`crate::purge`].
+//! replicas hide them) and `purgeable` (their rows may be removed). See [`crate::purge`].
 
 use super::Store;
 use super::hints::{PASS_ATTEMPTS_MAX, delete_rows};
@@ -91,7 +91,7 @@ impl Store {
     /// To continue, call it again with [`PurgeStep::next`] as `from`. May block; calls must not overlap.
     pub fn purge(&self, slot: Slot, from: Option<u64>, keys_max: usize) -> Result<PurgeStep, StorageError> {
         self.check_poison()?;
-        let watermark = self.gc_watermarks.for_slot(slot).purged;
+        let watermark = self.gc_watermarks.for_slot(slot).purgeable;
         let slot_range = PrefixRange::of_slot(slot);
         let from = from.map_or(slot_range.from, |from| from.max(slot_range.from));
         if watermark == Hlc::ZERO || from >= slot_range.end {

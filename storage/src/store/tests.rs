@@ -145,7 +145,7 @@ fn a_crash_loses_only_unsynced_writes() {
 /// for the disk I/O of those operations.
 #[test]
 fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
-    let watermark = GcWatermark { hidden: Hlc(5), confirmed: Hlc(5), purged: Hlc(5) };
+    let watermark = GcWatermark { hidden: Hlc(5), confirmed: Hlc(5), purgeable: Hlc(5) };
     let slot = KeyRef::new(0, b"a").slot();
     type Operation = fn(&Store, Slot, GcWatermark);
     let operations: [(&str, Operation); 8] = [

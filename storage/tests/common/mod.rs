@@ -132,11 +132,11 @@ pub(crate) fn siblings<'a>(
     values: &[(u64, Option<u64>, &[u8])],
 ) -> Row<'a> {
     let mut context = VersionVector::default();
-    context_entries.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
+    context_entries.iter().for_each(|&(actor, timestamp)| context.observe(Dot { timestamp, actor }));
     let mut sibling_set = SiblingSet::default();
     sibling_set.discard(&context);
-    for &(event, expiry, value) in values {
-        sibling_set.put(Sibling::new(Dot { event, actor }, expiry.map(UnixMillis), value));
+    for &(timestamp, expiry, value) in values {
+        sibling_set.put(Sibling::new(Dot { timestamp, actor }, expiry.map(UnixMillis), value));
     }
     let mut bytes = Vec::new();
     sibling_set.encode(&mut bytes);

@@ -9,7 +9,7 @@
 //! 1. `hidden`: a read of a dead key returns a *purge marker*, a record without rows that counts as expired.
 //! 2. `confirmed`: a read reports a dead key as absent, so an increment starts a new counter, as on a key
 //!    that never existed.
-//! 3. `purged`: the rows of a dead key may be removed.
+//! 3. `purgeable`: the rows of a dead key may be removed.
 
 use crate::common::{
     self, Disk, commit, contract, counter, delete, expiring, read, scan_all_records, set, version,
@@ -33,8 +33,12 @@ const fn hlc_at(ms: u64) -> Hlc {
 }
 
 /// The GC watermarks of the three phases, from timestamps in milliseconds.
-fn watermark(hidden_ms: u64, confirmed_ms: u64, purged_ms: u64) -> GcWatermark {
-    GcWatermark { hidden: hlc_at(hidden_ms), confirmed: hlc_at(confirmed_ms), purged: hlc_at(purged_ms) }
+fn watermark(hidden_ms: u64, confirmed_ms: u64, purgeable_ms: u64) -> GcWatermark {
+    GcWatermark {
+        hidden: hlc_at(hidden_ms),
+        confirmed: hlc_at(confirmed_ms),
+        purgeable: hlc_at(purgeable_ms),
+    }
 }
 
 contract! {
@@ -492,7 +496,7 @@ proptest! {
             Body::Counter { base, .. } => !dead_bases.contains(&base),
             _ => true,
         }).collect();
-        // Store 0 never purges, because its `purged` watermark stays at zero. Store 1 purges both before and
+        // Store 0 never purges, because its `purgeable` watermark stays at zero. Store 1 purges both before and
         // after it receives the new rows. Store 2 purges once, either before or after it receives them.
         for (index, store) in stores.iter().enumerate() {
             commit(store, &old_rows);

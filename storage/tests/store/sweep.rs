@@ -195,14 +195,14 @@ fn counter_cells_based_on_a_swept_register_stay_invisible(disk: &Disk) {
 /// A row for `actor`'s sibling cell in the key `k`. The cell has one 100-byte sibling for each (event, expiry
 /// time) pair in `values`. An *event* is the number that identifies one write of an actor.
 fn siblings(actor: u64, hlc: u64, values: &[(u64, Option<u64>)]) -> Row<'static> {
-    let values: Vec<_> = values.iter().map(|&(event, expiry)| (event, expiry, LONG_VALUE)).collect();
+    let values: Vec<_> = values.iter().map(|&(timestamp, expiry)| (timestamp, expiry, LONG_VALUE)).collect();
     common::siblings(b"k", actor, hlc, Version::ZERO, &[], &values)
 }
 
 /// The event of each sibling in the record, and whether that sibling has been swept.
 fn sweep_states(record: &Record) -> Vec<(u64, bool)> {
     let set = record.sibling_state().set;
-    set.siblings().iter().map(|sibling| (sibling.dot.event, sibling.is_swept)).collect()
+    set.siblings().iter().map(|sibling| (sibling.dot.timestamp, sibling.is_swept)).collect()
 }
 
 fn siblings_are_swept_individually_and_keep_their_metadata(disk: &Disk) {
@@ -212,7 +212,7 @@ fn siblings_are_swept_individually_and_keep_their_metadata(disk: &Disk) {
     let before = read(&store, b"k");
     let (digest, merkle_digests) = (before.digest(), store.range_digests(&[PrefixRange::ALL]).unwrap());
     let visible_siblings = before.siblings(NOW);
-    assert_eq!(visible_siblings.iter().map(|sibling| sibling.dot.event).collect::<Vec<_>>(), [3, 2]);
+    assert_eq!(visible_siblings.iter().map(|sibling| sibling.dot.timestamp).collect::<Vec<_>>(), [3, 2]);
     let step = sweep(&store);
     assert_eq!(
         (step.due_entries, step.rows_swept, step.bytes_freed, step.earliest_expiry),

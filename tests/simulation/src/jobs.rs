@@ -124,7 +124,7 @@ impl Process {
 /// replicas.
 fn purge_by_age(store: &Store, env: &mut Env, wall: UnixMillis) {
     let cutoff = Hlc::from_millis(wall.0 - env.tombstone_grace.unwrap_or_default() / 1_000);
-    let gc_watermark = GcWatermark { hidden: cutoff, confirmed: cutoff, purged: cutoff };
+    let gc_watermark = GcWatermark { hidden: cutoff, confirmed: cutoff, purgeable: cutoff };
     for slot in env.slots.clone() {
         if store.raise_gc_watermarks(&[(slot, gc_watermark)]).is_ok() {
             env.keys_purged += store.purge(slot, None, usize::MAX).map_or(0, |step| step.keys_purged as u64);

@@ -234,7 +234,7 @@ impl PlantedBug {
                 for dot in context.seen_writes.iter() {
                     wider_context
                         .seen_writes
-                        .observe(Dot { event: dot.event.saturating_add(CONTEXT_WIDENING), ..dot });
+                        .observe(Dot { timestamp: dot.timestamp.saturating_add(CONTEXT_WIDENING), ..dot });
                 }
                 wider_context
             }

@@ -40,7 +40,7 @@ fn empty_context() -> CausalContext {
 /// A record with one sibling, `value`, in the cell of `actor`.
 fn sibling_record(actor: u64, hlc: u64, base: Version, value: &'static [u8]) -> Record {
     let mut set = SiblingSet::default();
-    set.put(Sibling::new(Dot { event: hlc, actor }, None, value));
+    set.put(Sibling::new(Dot { timestamp: hlc, actor }, None, value));
     let mut bytes = Vec::new();
     set.encode(&mut bytes);
     Record::from_row(&Row {

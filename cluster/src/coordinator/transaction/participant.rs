@@ -14,7 +14,7 @@ use super::log;
 use super::recovery::OTHER_PROPOSER_GRACE;
 use super::table::{Entry, HeldIntent, RecoveryState, TableState};
 use crate::coordinator::Coordinator;
-use crate::coordinator::context::Environment;
+use crate::coordinator::context::CoordinatorState;
 use crate::coordinator::operation::ResponseBody;
 use crate::coordinator::shell::{CompletionTag, LinkId, LogKey, Shell};
 use crate::message::{Message, Reason, RequestId};
@@ -50,7 +50,7 @@ pub(super) struct PendingWrite {
     /// How many results the store has yet to report for those steps.
     outstanding_results: usize,
     failure: Option<Reason>,
-    /// Whether the coordinator has [canceled](Environment::cancel_intent) the intent during the write.
+    /// Whether the coordinator has [canceled](CoordinatorState::cancel_intent) the intent during the write.
     is_canceled: bool,
 }
 
@@ -64,7 +64,7 @@ struct Steps {
     applies_rows: bool,
 }
 
-impl Environment {
+impl CoordinatorState {
     /// The extra time that a transaction gets for an intent of `bytes` bytes.
     pub(super) fn time_to_write(&self, bytes: usize) -> Duration {
         Duration::from_millis((bytes / INTENT_WRITE_BYTES_PER_MS) as u64)
@@ -100,7 +100,7 @@ impl Environment {
         None
     }
 
-    /// Persists the intent of the entry that was just [registered](Environment::register_transaction).
+    /// Persists the intent of the entry that was just [registered](CoordinatorState::register_transaction).
     /// Returns the reply if it is available immediately. Otherwise `requester` receives the reply once the
     /// intent is stored.
     pub(super) fn log_intent(
@@ -463,7 +463,7 @@ impl Coordinator {
     }
 }
 
-/// The reply message for a result of [`Environment::handle_paxos_request`] or [`Environment::log_intent`].
+/// The reply message for a result of [`CoordinatorState::handle_paxos_request`] or [`CoordinatorState::log_intent`].
 pub(super) fn reply_message(request: RequestId, body: &ResponseBody) -> Message<'static> {
     match *body {
         ResponseBody::Prepared => Message::Prepared { request },

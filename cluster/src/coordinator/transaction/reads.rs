@@ -11,7 +11,7 @@ use std::time::Duration;
 use gyre_storage::{KeyRef, Record};
 
 use crate::coordinator::Coordinator;
-use crate::coordinator::context::Environment;
+use crate::coordinator::context::CoordinatorState;
 use crate::coordinator::operation::ResponseBody;
 use crate::coordinator::shell::{CompletionTag, Shell};
 use crate::key::KeyBuf;
@@ -33,7 +33,7 @@ pub(super) struct BlockedRead {
     last_entry_sequence: u64,
 }
 
-impl Environment {
+impl CoordinatorState {
     /// Like [`Shell::read`], but a read at QUORUM or ALL first waits until the intents on `key` have been
     /// applied or discarded. Returns `None` if the result will be delivered later.
     ///

@@ -18,7 +18,7 @@ use gyre_storage::SLOTS;
 use super::participant::Requester;
 use super::table::{Entry, RecoveryState};
 use crate::coordinator::Coordinator;
-use crate::coordinator::context::{Context, Environment};
+use crate::coordinator::context::{Context, CoordinatorState};
 use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response, ResponseBody};
 use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::Shell;
@@ -69,7 +69,7 @@ impl RecoveryState {
     }
 }
 
-impl Environment {
+impl CoordinatorState {
     pub(in crate::coordinator) fn schedule_recovery_check(&mut self, now: MonoMicros) {
         self.transaction_state.check_table_at.get_or_insert(now + CHECK_INTERVAL);
     }

@@ -503,7 +503,7 @@ fn a_fallback_keeps_its_own_sibling_cell_after_the_handoff() {
     // 1,000 is node 1's own actor ID (see `world::config`).
     let (actor, version) = (1_000, version(1_060_000, 1));
     let (mut siblings, mut set) = (SiblingSet::default(), Vec::new());
-    siblings.put(Sibling::new(Dot { actor, event: version.hlc.0 }, None, b"v"));
+    siblings.put(Sibling::new(Dot { actor, timestamp: version.hlc.0 }, None, b"v"));
     siblings.encode(&mut set);
     let (key, body) = (KeyRef::new(0, name.as_bytes()), Body::Siblings { base: Version::ZERO, set: &set });
     world.node(1).put_row(&Row { key, cell: Cell::Siblings { actor }, version, expiry: None, body });

@@ -203,7 +203,7 @@ impl World {
         let (record, mut history) = self.read(read_from | 1 << node);
         let newest_known_hlc = newest_version_in_context(rmw, &record).unwrap().hlc.0;
         let hlc = self.next_timestamp(node, newest_known_hlc);
-        let dot = Dot { event: hlc, actor: self.nodes[node].actor };
+        let dot = Dot { timestamp: hlc, actor: self.nodes[node].actor };
         let effect = apply_in_context(rmw, &record, NOW, dot).unwrap();
         let base = history.base().max(context.base);
         let is_deletion = matches!(rmw, Rmw::DeleteSiblings { .. });
@@ -272,15 +272,15 @@ struct SingleWriter {
 
 impl SingleWriter {
     fn run(&mut self, rmw: &Rmw<'_>, actor: u64) -> RmwEffect {
-        let event = newest_version_in_context(rmw, &self.record).unwrap().hlc.0 + 1;
+        let timestamp = newest_version_in_context(rmw, &self.record).unwrap().hlc.0 + 1;
         let effect = if rmw.has_causal_context() {
-            apply_in_context(rmw, &self.record, NOW, Dot { event, actor }).unwrap()
+            apply_in_context(rmw, &self.record, NOW, Dot { timestamp, actor }).unwrap()
         } else {
             apply(rmw, &self.record, NOW, actor).unwrap()
         };
         if let Some(row) = &effect.row {
             self.writes += 1;
-            let version = Version { hlc: Hlc(event), node: 1 };
+            let version = Version { hlc: Hlc(timestamp), node: 1 };
             self.record = self.record.merge(&Record::from_row(&row.to_row(key(), version)));
         }
         effect
@@ -372,7 +372,7 @@ fn expired_siblings_are_hidden_and_removed_by_the_next_write() {
     assert_eq!(key.values(), [&b"stays"[..], b"soon"]);
     assert_eq!(key.record.siblings(soon).len(), 1);
     let new = Rmw::SetSibling { context: b"", value: b"new", expiry: None };
-    let effect = apply_in_context(&new, &key.record, soon, Dot { event: 1 << 40, actor: 1 }).unwrap();
+    let effect = apply_in_context(&new, &key.record, soon, Dot { timestamp: 1 << 40, actor: 1 }).unwrap();
     let NewBody::Siblings { set, .. } = &effect.row.unwrap().body else { panic!("not a sibling set") };
     let set = SiblingSet::decode(set).unwrap();
     let remaining: Vec<&[u8]> = set.siblings().iter().map(|sibling| sibling.value).collect();
@@ -387,7 +387,7 @@ fn a_deletion_removes_a_sibling_even_if_the_primary_considers_it_expired() {
     let (mut key, soon) = (SingleWriter::default(), UnixMillis(NOW.0 + 1));
     key.run(&Rmw::SetSibling { context: b"", value: b"soon", expiry: Some(soon) }, 1);
     let delete = Rmw::DeleteSiblings { context: &key.context() };
-    let effect = apply_in_context(&delete, &key.record, soon, Dot { event: 1 << 40, actor: 1 }).unwrap();
+    let effect = apply_in_context(&delete, &key.record, soon, Dot { timestamp: 1 << 40, actor: 1 }).unwrap();
     let NewBody::Siblings { set, .. } = &effect.row.unwrap().body else { panic!("not a sibling set") };
     assert!(SiblingSet::decode(set).unwrap().siblings().is_empty());
 }
@@ -423,7 +423,7 @@ fn over_the_size_limit_only_the_newest_sibling_is_kept_and_an_oversized_value_is
     assert_eq!(key.values(), [b"y"]);
     let oversized_value = vec![b'x'; SIBLING_BYTES_MAX + 1];
     let set = Rmw::SetSibling { context: b"", value: &oversized_value, expiry: None };
-    let dot = Dot { event: 1 << 40, actor: 1 };
+    let dot = Dot { timestamp: 1 << 40, actor: 1 };
     assert_eq!(apply_in_context(&set, &key.record, NOW, dot), Err(RmwError::SiblingTooLong));
 }
 

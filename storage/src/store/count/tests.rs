@@ -283,10 +283,12 @@ impl World {
 
     fn purge(&self, hidden: Hlc) {
         for slot in (0..6u8).map(|key| KeyRef::new(0, &[key]).slot()) {
-            let GcWatermark { confirmed: purged, .. } = self.store.gc_watermark(slot);
-            self.store.raise_gc_watermarks(&[(slot, GcWatermark { purged, ..Default::default() })]).unwrap();
+            let GcWatermark { confirmed: purgeable, .. } = self.store.gc_watermark(slot);
+            self.store
+                .raise_gc_watermarks(&[(slot, GcWatermark { purgeable, ..Default::default() })])
+                .unwrap();
             self.store.purge(slot, None, 100).unwrap();
-            let watermark = GcWatermark { hidden, confirmed: hidden, purged };
+            let watermark = GcWatermark { hidden, confirmed: hidden, purgeable };
             self.store.raise_gc_watermarks(&[(slot, watermark)]).unwrap();
         }
     }

@@ -379,7 +379,7 @@ fn content_hash(row: &Row<'_>) -> u64 {
             version_vector_dots
                 .chain(sibling_dots)
                 .fold(mix(4 ^ base.hlc.0) ^ base.node, |hash, (dot, detail)| {
-                    mix(mix(mix(hash ^ dot.actor) ^ dot.event) ^ detail)
+                    mix(mix(mix(hash ^ dot.actor) ^ dot.timestamp) ^ detail)
                 })
         }
         Body::Counter { base, sum } => mix(mix(mix(3 ^ base.hlc.0) ^ base.node) ^ sum as u64),

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use gyre_executor::{Requirements, Transaction};
+use gyre_executor::{Transaction, TransactionFlags};
 
 use super::invariants::TransactionStatus;
 use super::program::{Observations, Program};
@@ -57,7 +57,7 @@ impl Step {
     }
 
     fn must_precede(&self, later: &Step) -> bool {
-        (self.transaction.requirements | later.transaction.requirements).contains(Requirements::ORDER)
+        (self.transaction.requirements | later.transaction.requirements).contains(TransactionFlags::ORDER)
             || self.program.keys().iter().any(|key| later.program.keys().contains(key))
     }
 
@@ -71,7 +71,7 @@ impl Step {
 
 impl Pipeline {
     /// Checks that any two acknowledged transactions have committed in pipeline order if they share a key or
-    /// if one of them has [`Requirements::ORDER`]. In a serializable run, their replies must show that order
+    /// if one of them has [`TransactionFlags::ORDER`]. In a serializable run, their replies must show that order
     /// too.
     pub(super) fn check_order(&self, is_serializable: bool) -> Result<(), String> {
         let done = Vec::from_iter(self.steps.iter().filter(|step| step.is_done()));
