@@ -23,7 +23,7 @@ pub struct Transaction {
     keys: SmallVec<[DeclaredKey; 2]>,
     /// The total memory that the arguments take.
     argument_bytes: usize,
-    pub requirements: TransactionFlags,
+    pub flags: TransactionFlags,
     /// Whether the transaction is an `EXEC`, whose reply is an array.
     pub is_exec: bool,
     /// The keys that must not have changed since `WATCH`.
@@ -48,12 +48,12 @@ impl TransactionFlags {
     fn of(command: &CommandSpec) -> TransactionFlags {
         let is_per_key =
             matches!(command.handler, Handler::Key(_) | Handler::EachKey(_) | Handler::Collection(_));
-        let mut requirements = TransactionFlags::empty();
-        requirements.set(TransactionFlags::WRITE, !command.flags.contains(Flags::READONLY));
-        requirements.set(TransactionFlags::ORDER, !is_per_key || command.has(Traits::SIGNALS));
-        requirements
+        let mut flags = TransactionFlags::empty();
+        flags.set(TransactionFlags::WRITE, !command.flags.contains(Flags::READONLY));
+        flags.set(TransactionFlags::ORDER, !is_per_key || command.has(Traits::SIGNALS));
+        flags
             .set(TransactionFlags::CONNECTION, !command.is_data_command() && !command.has(Traits::PUBLISHES));
-        requirements
+        flags
     }
 }
 
@@ -86,7 +86,7 @@ impl Transaction {
                 self.keys.push(DeclaredKey { command_index, argument_index, ring_position });
             }
         }
-        self.requirements |= TransactionFlags::of(command);
+        self.flags |= TransactionFlags::of(command);
         self.argument_bytes += arguments.args().bytes() + ARGUMENT_OVERHEAD_BYTES * arguments.len();
         self.commands.push((command, arguments));
     }
@@ -181,9 +181,9 @@ impl Request {
         }
     }
 
-    /// Whether any transaction has any of `requirements`.
-    pub(crate) fn requires(&self, requirements: TransactionFlags) -> bool {
-        self.transactions.iter().any(|transaction| transaction.requirements.intersects(requirements))
+    /// Whether any transaction has any of `flags`.
+    pub(crate) fn requires(&self, flags: TransactionFlags) -> bool {
+        self.transactions.iter().any(|transaction| transaction.flags.intersects(flags))
     }
 
     /// Whether no transaction writes.

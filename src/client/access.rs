@@ -33,7 +33,7 @@ pub fn users_not_loaded_reason(node: &Node) -> String {
     if node.is_bootstrapped() {
         "this node has not loaded the ACL users yet: too few other nodes are reachable".into()
     } else {
-        format!("the cluster has not formed yet: {}", node.control_status.load().bootstrap_wait_reason)
+        format!("the cluster is still bootstrapping: {}", node.control_status.load().bootstrap_wait_reason)
     }
 }
 

@@ -131,7 +131,7 @@ fn evaluate(inputs: HealthInputs) -> Health {
     let (state, reason) = if let Some(store_failure) = store_failure {
         (HealthState::Failed, format!("the store has failed and rejects writes: {store_failure}"))
     } else if let Some(bootstrap_wait_reason) = bootstrap_wait_reason {
-        (HealthState::Bootstrapping, format!("the cluster has not formed yet: {bootstrap_wait_reason}"))
+        (HealthState::Bootstrapping, format!("the cluster is still bootstrapping: {bootstrap_wait_reason}"))
     } else if !coverage.has_majority_everywhere() {
         let slots_without_quorum = slot_count - coverage.majority_slots;
         (

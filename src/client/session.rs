@@ -190,7 +190,7 @@ impl Session {
         if !tick.core.has_ring() && handlers::runs_as_task(command) && !command.flags.contains(Flags::LOADING)
         {
             let text = format!(
-                "UNAVAILABLE the cluster has not formed yet: {}",
+                "UNAVAILABLE the cluster is still bootstrapping: {}",
                 tick.node.control_status.load().bootstrap_wait_reason
             );
             return self.reject_command(command, &Reply::error(text));

@@ -35,7 +35,7 @@ pub async fn submit(cx: &CommandContext, request: &Request, deliver: impl AsyncF
 pub async fn submit_one(cx: &CommandContext, mut transaction: Transaction) -> Reply {
     if cx.is_result_cached() {
         // Run on the client's own worker, so that the reads are tracked for its client-side cache.
-        transaction.requirements |= TransactionFlags::CONNECTION;
+        transaction.flags |= TransactionFlags::CONNECTION;
     }
     let (request, reply) =
         (Request::new(rand::random(), cx.client_options(), [Rc::new(transaction)]), RefCell::new(None));

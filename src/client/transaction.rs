@@ -162,7 +162,7 @@ impl Host for CommandContext {
     async fn run(&self, attempt: &Rc<Attempt>, request: &Request, transaction: &Transaction) -> Reply {
         let (options, user) = (&request.options, self.restricted_user());
         if transaction.is_exec
-            && transaction.requirements.contains(TransactionFlags::CONNECTION)
+            && transaction.flags.contains(TransactionFlags::CONNECTION)
             && let Some(connection) = self.connection()
         {
             // Undo any `SELECT` of an earlier attempt.

@@ -71,7 +71,7 @@ pub static SETTINGS: &[Setting] = &[
         "Addresses (host and peer port) of the seed nodes, which this node contacts to find its cluster",
         seeds, show_seeds, seeds),
     plain!("replication-factor" "N" "a number from 1 to 7" Startup,
-        "Number of replicas of each key when a new cluster is formed; change it later with gyre topology set",
+        "Number of replicas of each key when a new cluster is bootstrapped; change it later with gyre topology set",
         replication_factor, show, |text| integer_in_range(text, 1, gyre_cluster::level::REPLICAS_MAX)),
     setting!("node-id" "HEX" "16 hex digits, not all zero, or the 40-digit form that gyre status shows" Startup,
         "Node ID; if unset, a random one is generated at the first start",

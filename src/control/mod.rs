@@ -564,17 +564,17 @@ fn log_event(node: &Node, event: &ControlEvent) {
             tracing::warn!(%target, "a node has been down for longer than hint-window: no more hints are stored for it");
         }
         ControlEvent::RepairSessionEnded { peer, stats, error } => {
-            let (pulled, pushed) = (stats.rows_pulled, stats.rows_pushed);
+            let (rows_received, rows_sent) = (stats.rows_pulled, stats.rows_pushed);
             match error {
-                None if pulled + pushed > 0 => {
-                    tracing::info!(%peer, pulled, pushed, "anti-entropy has repaired differences with a peer");
+                None if rows_received + rows_sent > 0 => {
+                    tracing::info!(%peer, rows_received, rows_sent, "anti-entropy has repaired differences with a peer");
                 }
                 None => tracing::debug!(%peer, "anti-entropy found no differences with a peer"),
                 Some(RepairError::PeerLost | RepairError::RingChanged) => {
-                    tracing::debug!(%peer, ?error, pulled, pushed, "an anti-entropy session was aborted");
+                    tracing::debug!(%peer, ?error, rows_received, rows_sent, "an anti-entropy session was aborted");
                 }
                 Some(error) => {
-                    tracing::warn!(%peer, %error, pulled, pushed, "an anti-entropy session was aborted, and will be retried");
+                    tracing::warn!(%peer, %error, rows_received, rows_sent, "an anti-entropy session was aborted, and will be retried");
                 }
             }
         }

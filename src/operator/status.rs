@@ -348,7 +348,9 @@ fn state_code(node: &Json) -> String {
 }
 
 fn one_decimal(node: &Json, name: &str) -> String {
-    node.get(name).and_then(Json::as_f64).map_or_else(|| "-".into(), |number| format!("{number:.1}"))
+    // Adding zero turns a negative zero into a positive one.
+    let rounded = node.get(name).and_then(Json::as_f64).map(|number| (number * 10.0).round() / 10.0 + 0.0);
+    rounded.map_or_else(|| "-".into(), |number| format!("{number:.1}"))
 }
 
 fn percent(node: &Json, name: &str) -> String {

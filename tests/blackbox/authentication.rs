@@ -38,7 +38,7 @@ fn a_client_that_connects_to_a_joining_node_is_not_logged_in_automatically() {
     let mut early_client = cluster.nodes[1].client_when_listening();
     for line in ["PING", "CONFIG GET dir", "AUTH default x", "SUBSCRIBE news", "RESET"] {
         assert!(
-            early_client.run(line).error().starts_with("UNAVAILABLE the cluster has not formed"),
+            early_client.run(line).error().starts_with("UNAVAILABLE the cluster is still bootstrapping"),
             "{line}"
         );
     }

@@ -97,7 +97,7 @@ fn a_node_waiting_for_a_seed_reports_which_seed_it_cannot_reach_and_why() {
         });
         let text = String::from_utf8(node.run_cli(&["status"]).stderr).unwrap();
         assert!(
-            text.contains("has not formed yet") && text.contains(&seed) && text.contains(reason),
+            text.contains("is still bootstrapping") && text.contains(&seed) && text.contains(reason),
             "{text}"
         );
     }

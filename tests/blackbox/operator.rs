@@ -201,7 +201,7 @@ fn health_and_metrics_are_served_over_http() {
     nodes[0].start(&["--seeds", &seeds, "--http-port", &http_port_text]);
     let (status, body) = eventually("the node responds over HTTP", || http_get(http_port, "/healthz"));
     assert!(
-        status.contains(" 503 ") && body.starts_with("bootstrapping: the cluster has not formed yet"),
+        status.contains(" 503 ") && body.starts_with("bootstrapping: the cluster is still bootstrapping"),
         "{status} {body}"
     );
     nodes[1].start(&["--seeds", &seeds]);

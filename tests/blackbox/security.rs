@@ -84,7 +84,7 @@ fn assert_cannot_join(cluster: &mut Cluster, flags: &[&str], reason: &str) {
     outsider.start(&[&["--seeds", &seeds(&cluster.nodes)], flags].concat());
     let mut client = outsider.client_when_listening();
     outsider.wait_for_log(reason);
-    assert!(outsider.cluster_info().unwrap_err().contains("has not formed"));
+    assert!(outsider.cluster_info().unwrap_err().contains("is still bootstrapping"));
     let reply = client.run("GET k");
     assert!(reply.error().starts_with("UNAVAILABLE"), "{reply:?}");
     cluster.wait_until_ready();

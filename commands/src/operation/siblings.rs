@@ -84,8 +84,8 @@ pub(super) fn newest_version_in_record_or_context(
     // record and of the context also list writes whose rows have been superseded.
     let state = record.sibling_state();
     let timestamp = state.set.version_vector().newest_timestamp().max(context.seen_writes.newest_timestamp());
-    let timestamp = Version { hlc: Hlc(timestamp), node: u64::MAX };
-    Ok(record.newest_version().max(state.base).max(context.base).max(timestamp))
+    let newest_write = Version { hlc: Hlc(timestamp), node: u64::MAX };
+    Ok(record.newest_version().max(state.base).max(context.base).max(newest_write))
 }
 
 /// A key's sibling state, combined with the causal context of a write.

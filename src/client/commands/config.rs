@@ -43,7 +43,7 @@ pub async fn set(cx: &CommandContext, args: Args<'_>) -> CommandResult {
     };
     if !node.is_bootstrapped() && !cluster_settings(&node.config.load()).is_empty() {
         return Err(CommandError::text(
-            "UNAVAILABLE a cluster-wide setting cannot be changed before the cluster has formed",
+            "UNAVAILABLE a cluster-wide setting cannot be changed while the cluster is bootstrapping",
         ));
     }
     let changes = cluster_settings(&*set_locally(&node.config, &node.tls, args)?);

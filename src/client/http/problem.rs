@@ -55,7 +55,7 @@ impl Problem {
     }
 
     pub fn bootstrapping(wait_reason: &str) -> Problem {
-        Problem::unavailable(format!("the cluster has not formed yet: {wait_reason}"))
+        Problem::unavailable(format!("the cluster is still bootstrapping: {wait_reason}"))
     }
 
     pub fn into_response(self) -> HttpResponse {

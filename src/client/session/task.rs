@@ -31,7 +31,7 @@ impl Session {
     /// valid, and no queued command needs the connection's state, as `SELECT` does.
     pub(super) fn is_exec_forwardable(&self) -> bool {
         self.settings.multi.is_some_and(|multi| !multi.is_aborted)
-            && !self.queue.transaction.requirements.contains(TransactionFlags::CONNECTION)
+            && !self.queue.transaction.flags.contains(TransactionFlags::CONNECTION)
     }
 
     /// Adds `command`, or the queued commands if it is `EXEC`, to the [`OpenRequest`] as one transaction.

@@ -99,8 +99,8 @@ impl ProgressBars {
                     "node {} with peer {}: {} rows received, {} sent",
                     short_id(&node),
                     field(peer, "address"),
-                    field(peer, "rows-pulled"),
-                    field(peer, "rows-pushed")
+                    field(peer, "rows-received"),
+                    field(peer, "rows-sent")
                 );
                 if let Some(display) = &self.display {
                     let bar = self.bars.entry(key).or_insert_with(|| display.add(new_bar()));
@@ -213,7 +213,7 @@ mod tests {
     fn status_with_peer_state(state: &str) -> Json {
         json!({"node": "00ab00ab00ab", "interval-seconds": 600, "rate": 2000, "oldest-unrepaired-seconds": 61,
             "peers": [{"id": "00cd", "address": "a:1", "state": state, "initiator": true, "slots": 16384,
-                "slots-done": 5, "slots-total": 10, "rows-pulled": 7, "failures": 0, "last-error": null}]})
+                "slots-done": 5, "slots-total": 10, "rows-received": 7, "failures": 0, "last-error": null}]})
     }
 
     #[test]

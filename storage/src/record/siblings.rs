@@ -204,13 +204,14 @@ impl Record {
         if register != base {
             return None;
         }
-        let counter_events = self.active_counters().map(|cell| cell.version.hlc.0);
-        let register_event = self.register().filter(|register| register.value.is_some()).map(|_| base.hlc.0);
-        let string_element_event = self
+        let counter_timestamps = self.active_counters().map(|cell| cell.version.hlc.0);
+        let register_timestamp =
+            self.register().filter(|register| register.value.is_some()).map(|_| base.hlc.0);
+        let string_element_timestamp = self
             .elements()
             .filter(|elements| elements.has_string())
             .map(|elements| elements.newest_version().hlc.0);
-        let timestamp = counter_events.chain(register_event).chain(string_element_event).max()?;
+        let timestamp = counter_timestamps.chain(register_timestamp).chain(string_element_timestamp).max()?;
         Some(Dot { timestamp, actor: NO_CONTEXT_ACTOR })
     }
 

@@ -1,7 +1,7 @@
 //! The encoding of version vectors and sibling sets in rows, records, messages and causal contexts.
 //!
 //! ```text
-//! vector   count varint | count × { actor u64 | timestamp u64 }        by ascending actor
+//! vector   count varint | count × { actor u64 | timestamp u64 }    by ascending actor
 //! set      format u8 = 1 | vector
 //!          count varint | count × sibling header                    by ascending actor, then timestamp
 //!          values

@@ -141,7 +141,7 @@ fn update_topology(
         ));
     }
     let version = Version { hlc: node.clock.stamp(node.now().wall), node: node.id.0 };
-    let mut rejection = Some("the cluster has not formed yet".to_string());
+    let mut rejection = Some("the cluster is still bootstrapping".to_string());
     let install_result = node.install_topology(|current| {
         let mut topology = current?.clone();
         rejection = update(&mut topology, version).err();

@@ -57,7 +57,7 @@ impl Step {
     }
 
     fn must_precede(&self, later: &Step) -> bool {
-        (self.transaction.requirements | later.transaction.requirements).contains(TransactionFlags::ORDER)
+        (self.transaction.flags | later.transaction.flags).contains(TransactionFlags::ORDER)
             || self.program.keys().iter().any(|key| later.program.keys().contains(key))
     }
 
