@@ -38,6 +38,9 @@ pub enum ConnectError {
         "the peer runs as another Unix user and is not authenticated: set the same cluster-secret on all nodes"
     )]
     OtherUnixUser,
+    /// The peer is not authenticated, and its Unix user cannot be determined.
+    #[error("the peer has closed the connection, or is on another machine and needs a cluster-secret")]
+    UnknownUnixUser,
     /// The connection failed.
     #[error(transparent)]
     Connection(#[from] io::Error),

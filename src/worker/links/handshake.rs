@@ -138,10 +138,10 @@ async fn check_unix_user(stream: &NetStream, node: &Node) -> Result<(), ConnectE
         return Ok(());
     }
     let (local, remote) = (stream.socket().local_addr()?, stream.socket().peer_addr()?);
-    if blocking(move || owner::is_same_unix_user(local, remote)).await {
-        Ok(())
-    } else {
-        Err(ConnectError::OtherUnixUser)
+    match blocking(move || owner::is_same_unix_user(local, remote)).await {
+        Some(true) => Ok(()),
+        Some(false) => Err(ConnectError::OtherUnixUser),
+        None => Err(ConnectError::UnknownUnixUser),
     }
 }
 

@@ -21,11 +21,13 @@ struct SocketInfo {
 }
 
 /// Whether the Unix user of this process owns the socket at the address `remote` that is connected to the
-/// address `local`. Returns `false` if the kernel has no record of that socket. May block.
-pub(super) fn is_same_unix_user(local: SocketAddr, remote: SocketAddr) -> bool {
+/// address `local`. Returns `None` if that socket is closed or is not on this machine. May block.
+pub(super) fn is_same_unix_user(local: SocketAddr, remote: SocketAddr) -> Option<bool> {
     let [local, remote] = [local, remote].map(canonical);
     let remote_socket = query_sock_diag(remote, local).ok().or_else(|| search_proc_tables(remote, local));
-    remote_socket == Some(SocketInfo { uid: rustix::process::geteuid().as_raw(), is_open: true })
+    remote_socket
+        .filter(|socket| socket.is_open)
+        .map(|socket| socket.uid == rustix::process::geteuid().as_raw())
 }
 
 fn canonical(address: SocketAddr) -> SocketAddr {
@@ -101,11 +103,11 @@ mod tests {
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (server_socket, remote) = listener.accept().unwrap();
         let local = server_socket.local_addr().unwrap();
-        assert!(is_same_unix_user(local, remote) && is_same_unix_user(remote, local));
+        assert_eq!([is_same_unix_user(local, remote), is_same_unix_user(remote, local)], [Some(true); 2]);
         if let Ok(socket_info) = query_sock_diag(remote, local) {
             assert_eq!(Some(socket_info), search_proc_tables(remote, local));
         }
         drop(client);
-        assert!(!is_same_unix_user(local, remote));
+        assert_eq!(is_same_unix_user(local, remote), None);
     }
 }
