@@ -8,6 +8,7 @@ use gyre_cluster::outcome::Outcome;
 use gyre_cluster::tracking::{ClientId, Invalidation};
 use gyre_storage::Version;
 
+use crate::checkers::chunks::value_version;
 use crate::history::{Action, Key, KeyKind, Operation};
 use crate::queue::Micros;
 use crate::world::World;
@@ -72,7 +73,7 @@ impl World {
             self.cache_entries.remove(&(node, key));
             if let Some(record) = record.filter(|_| is_fresh) {
                 self.cache_entries
-                    .insert((node, key), CacheEntry { version: record.base(), stale_since: None });
+                    .insert((node, key), CacheEntry { version: value_version(record), stale_since: None });
                 self.report.cache_entries += 1;
             }
         }

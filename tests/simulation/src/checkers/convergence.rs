@@ -4,6 +4,7 @@
 
 use gyre_storage::{Body, Cell, ElementId, KeyRef, Record, UnixMillis};
 
+use super::chunks::has_obsolete_value;
 use super::quorum::counter_value;
 use super::{Checkers, Verdict, ensure};
 use crate::environment::Env;
@@ -101,10 +102,8 @@ pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
         record.register().is_some_and(|register| register.value.is_some() || register.expiry.is_some())
             || record.counters().any(|cell| cell.base >= base);
     let mut builder = gyre_storage::RecordBuilder::default();
-    let rewritten_at = record.elements().and_then(|elements| elements.version_of(ElementId::REWRITTEN));
     for mut row in record.rows(key) {
-        // Once a string has been copied into chunks, a store may omit the obsolete value of its register.
-        if row.cell == Cell::Register && row.body.bytes().is_some() && rewritten_at > Some(row.version) {
+        if has_obsolete_value(&row, record) {
             row.body = Body::Value(&[]);
         }
         let is_redundant = match row.cell {

@@ -16,6 +16,7 @@ use gyre_cluster::actor::has_own_cell;
 use gyre_cluster::ring::Ring;
 use gyre_storage::{KeyRef, PREFIX_END, Version, is_same_process};
 
+use super::chunks::value_version;
 use super::{Checkers, Verdict, ensure};
 use crate::history::{History, Key, OperationStatus};
 use crate::node::{Node, Process, node_id};
@@ -148,8 +149,10 @@ impl Checkers {
         let mut checked_keys = 0;
         for (index, key) in plan.keys.iter().enumerate() {
             let replicas = &self.key(index).replicas;
-            let versions: Vec<Version> =
-                replicas.iter().map(|&node| nodes[node].stored_record(key.key_ref()).base()).collect();
+            let versions: Vec<Version> = replicas
+                .iter()
+                .map(|&node| value_version(&nodes[node].stored_record(key.key_ref())))
+                .collect();
             let newest_version = versions.iter().copied().max().unwrap_or_default();
             let writer =
                 history.writer(index, newest_version).filter(|writer| writer.status == OperationStatus::Done);

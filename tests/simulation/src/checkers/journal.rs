@@ -13,6 +13,7 @@ use gyre_storage::{
     Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, PatchedElement, Record, Row, UnixMillis, Version,
 };
 
+use super::chunks::has_obsolete_value;
 use crate::history::Key;
 use crate::node::node_id;
 use crate::plan::RunPlan;
@@ -236,6 +237,11 @@ impl Journal {
     /// allowed: the expiry sweeper turns an expired value into a tombstone, and a store omits the value of a
     /// register that has been copied into chunks.
     pub(crate) fn check_received(&mut self, row: &Row<'_>) {
+        self.check_row(row, |rows| rows.is_rewritten_since(row.version));
+    }
+
+    /// Checks `row` against the journal. A register may lack its value only if `is_value_obsolete` holds.
+    fn check_row(&mut self, row: &Row<'_>, is_value_obsolete: impl Fn(&KeyRows) -> bool) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush_tombstone(row)) else { return };
         let entry = self.keys[key].rows.get(&(row.cell, row.version));
         let is_swept = |entry: &JournalEntry| {
@@ -246,7 +252,7 @@ impl Journal {
             row.cell == Cell::Register
                 && row.body.bytes().is_some_and(<[u8]>::is_empty)
                 && row.expiry.map(|at| at.0) == entry.expiry_ms
-                && self.keys[key].is_rewritten_since(row.version)
+                && is_value_obsolete(&self.keys[key])
         };
         if !entry.is_some_and(|entry| {
             entry.content_hash == content_hash(row) || is_swept(entry) || is_in_chunks(entry)
@@ -275,10 +281,11 @@ impl Journal {
         }
     }
 
-    /// Records that `node` returned `record` to a client.
+    /// Records that `node` returned `record` to a client. The register may lack its value only if the same
+    /// record shows that chunks have replaced it; otherwise the client has seen an empty string.
     pub(crate) fn record_returned(&mut self, key_ref: KeyRef<'_>, record: &Record, node: usize) {
         let Some(key) = Key::index_of(key_ref.key) else { return };
-        record.rows(key_ref).for_each(|row| self.check_received(&row));
+        record.rows(key_ref).for_each(|row| self.check_row(&row, |_| has_obsolete_value(&row, record)));
         let greatest_version = self.known_versions.entry((node, key)).or_default();
         *greatest_version = record.newest_version().max(*greatest_version);
     }
@@ -433,7 +440,37 @@ pub(crate) fn marker_tags(value: &[u8]) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
+    use gyre_storage::RecordBuilder;
+
     use super::*;
+    use crate::checkers::chunks::value_version;
+    use crate::plan::SimulationOptions;
+
+    #[test]
+    fn a_register_without_its_value_may_be_returned_only_with_the_chunks_that_replaced_it() {
+        let plan = RunPlan::new(0, SimulationOptions::default());
+        let (mut journal, key) = (Journal::new(&plan), plan.keys[0].key_ref());
+        let mut patch = Patch::default();
+        patch.put(ElementId::REWRITTEN, b"", b"");
+        patch.put(ElementId::chunk(0), b"", b"ab");
+        let patch = patch.into_bytes();
+        let row = |cell, time_ms, value| {
+            let version = Version { hlc: Hlc::from_millis(time_ms), node: node_id(0).0 };
+            Row { key, cell, version, expiry: None, body: Body::Value(value) }
+        };
+        let chunks = row(Cell::Patch, 2, &patch);
+        journal.record_sent(&row(Cell::Register, 1, b"a"), 0, 2, 0);
+        journal.record_sent(&chunks, 0, 2, 0);
+
+        let mut record = RecordBuilder::default();
+        record.add(&row(Cell::Register, 1, b""));
+        journal.record_returned(key, &record.build(), 0);
+        assert!(journal.take_violation().is_some());
+        record.add(&chunks);
+        journal.record_returned(key, &record.build(), 0);
+        assert_eq!(journal.take_violation(), None);
+        assert_eq!(value_version(&record.build()), chunks.version);
+    }
 
     #[test]
     fn tags_are_parsed_from_the_markers_in_a_value() {

@@ -4,8 +4,9 @@ use gyre_cluster::level::Consistency;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::rmw::RmwReply;
 use gyre_commands::CommandReply;
-use gyre_storage::{ElementId, ElementKind, Record, Slot, UnixMillis, ValueView, Version};
+use gyre_storage::{ElementId, Record, Slot, UnixMillis, ValueView, Version};
 
+use super::chunks::value_version;
 use super::elements::ElementChecker;
 use super::linearizability::LinearizabilityChecker;
 use super::order::OrderChecker;
@@ -313,14 +314,4 @@ impl KeyChecker {
         }
         Ok(())
     }
-}
-
-/// The version of the latest write of the key's string. An `APPEND` to a long string writes only chunks, and
-/// leaves the version of the register unchanged.
-fn value_version(record: &Record) -> Version {
-    let chunks = record.elements().into_iter().flat_map(|elements| elements.iter(ElementKind::Chunk, 0));
-    chunks
-        .filter(|chunk| chunk.id != ElementId::REWRITTEN)
-        .map(|chunk| chunk.version)
-        .fold(record.base(), Version::max)
 }

@@ -5,6 +5,7 @@
 //! completes it. That interval is shorter than the one that the client observes, which makes the checks
 //! stricter.
 
+pub(crate) mod chunks;
 pub(crate) mod convergence;
 mod elements;
 pub(crate) mod handoff;
@@ -370,7 +371,8 @@ impl Checkers {
             "after data loss on one node ({loss:?}), key {key} lacks {guaranteed_version:?}, which two nodes had acknowledged"
         );
         checker.acked_on_two_nodes = checker.acked_on_two_nodes.min(surviving_state.version);
-        let mut versions: Vec<Version> = node_records.iter().map(|record| record.base()).collect();
+        let mut versions: Vec<Version> =
+            node_records.iter().map(|record| chunks::value_version(record)).collect();
         versions.sort_unstable();
         let version_on_two_nodes = versions.iter().rev().nth(1).copied().unwrap_or_default();
         checker.still_on_two_nodes = checker.still_on_two_nodes.min(version_on_two_nodes);

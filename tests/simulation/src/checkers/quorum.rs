@@ -10,6 +10,8 @@
 
 use gyre_storage::{Record, UnixMillis, ValueView, Version, parse_integer};
 
+use super::chunks::value_version;
+
 /// A lower bound on the state that an operation must observe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LowerBound {
@@ -32,7 +34,7 @@ impl LowerBound {
 
     /// The version and counter value of `record`.
     pub(crate) fn from_record(record: &Record) -> LowerBound {
-        LowerBound { version: record.base(), counter_value: counter_value(record).unwrap_or(0) }
+        LowerBound { version: value_version(record), counter_value: counter_value(record).unwrap_or(0) }
     }
 }
 
