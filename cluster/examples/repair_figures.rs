@@ -206,8 +206,8 @@ fn predicted_bytes(
     differing_keys: f64,
     SessionShape { slot_groups, mut keys_per_range }: SessionShape,
 ) -> f64 {
-    // Three messages per slot group: the request for the slot group's digest, the reply, and the notification that
-    // the slot group is verified.
+    // Three messages per slot group: the request for the slot group's digest, the reply, and the notification
+    // that the slot group is verified.
     let mut bytes = slot_groups * (13.0 + 36.0 + 23.0 + 3.0 * MESSAGE_OVERHEAD_BYTES as f64);
     let differing_fraction = differing_keys / key_count;
     let difference_probability = |key_count: f64| 1.0 - (1.0 - differing_fraction).powf(key_count);

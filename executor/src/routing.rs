@@ -14,8 +14,9 @@ use crate::request::{ClientOptions, Request, Transaction, TransactionFlags};
 pub(crate) type Partition = SmallVec<[usize; 4]>;
 
 /// Splits `request` into partitions that may run concurrently. If the request writes, no transaction watches
-/// keys or requires [`TransactionFlags::ORDER`], and each transaction's keys have a common primary, there is one
-/// partition per primary, and no two partitions share a key. Otherwise all transactions form one partition.
+/// keys or requires [`TransactionFlags::ORDER`], and each transaction's keys have a common primary, there is
+/// one partition per primary, and no two partitions share a key. Otherwise all transactions form one
+/// partition.
 pub(crate) fn partition(core: &Coordinator, request: &Request) -> SmallVec<[Partition; 1]> {
     let single_partition = || SmallVec::from([Partition::from_iter(0..request.transactions.len())]);
     if request.transactions.len() == 1 || request.requires(TransactionFlags::ORDER) || request.is_read_only()

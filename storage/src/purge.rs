@@ -15,9 +15,9 @@
 //!    cell, just as an increment of an expired key does.
 //! 2. `confirmed`: all replicas now hide the dead keys, so an increment can treat a dead key as a new key. It
 //!    writes only a counter cell, and no register row.
-//! 3. `purgeable`: no node can still write a counter cell that is based on the register row of a dead key, and a
-//!    further anti-entropy session has confirmed that all replicas have the counter cells written earlier.
-//!    The dead keys' rows may now be removed ([`Store::purge`](crate::Store::purge)).
+//! 3. `purgeable`: no node can still write a counter cell that is based on the register row of a dead key,
+//!    and a further anti-entropy session has confirmed that all replicas have the counter cells written
+//!    earlier. The dead keys' rows may now be removed ([`Store::purge`](crate::Store::purge)).
 //!
 //! ```text
 //! "storage.purge.NNNNN" (slot) = hidden u64 BE | confirmed u64 BE | purged u64 BE   (`meta` column family)

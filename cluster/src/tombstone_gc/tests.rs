@@ -260,7 +260,8 @@ fn a_hidden_tombstone_is_purged_only_after_another_anti_entropy_session() {
     world.run(60_000, &[]);
     assert!(world.watermark(1, b"k").hidden < clock(0));
     // The current watermark is older than the tombstone. The first of the two anti-entropy sessions below
-    // lets the current watermark reach the `purgeable` phase. Only then can `hidden` advance past the tombstone.
+    // lets the current watermark reach the `purgeable` phase. Only then can `hidden` advance past the
+    // tombstone.
     world.repair(&[]);
     world.run(60_000, &[]);
     world.repair(&[]);

@@ -1,6 +1,6 @@
 //! Advances the GC watermarks of each slot to the minimum progress that its replicas have reported. The
-//! [parent module](super) explains the three watermarks (`hidden`, `confirmed` and `purgeable`), and the terms
-//! *dead*, *settled*, *verified time*, *retention floor* and *expired member*.
+//! [parent module](super) explains the three watermarks (`hidden`, `confirmed` and `purgeable`), and the
+//! terms *dead*, *settled*, *verified time*, *retention floor* and *expired member*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,8 +5,8 @@ use crate::spec::{CommandSpec, Group, Handler, ServerCommand, Traits};
 
 #[rustfmt::skip]
 pub(crate) const COMMANDS: &[CommandSpec] = &[
-    // In Gyre, the `loading` flag allows a command to run while the cluster is bootstrapping. Unlike in Redis,
-    // MONITOR does not have that flag, because a node loads the ACL users only once the cluster has
+    // In Gyre, the `loading` flag allows a command to run while the cluster is bootstrapping. Unlike in
+    // Redis, MONITOR does not have that flag, because a node loads the ACL users only once the cluster has
     // formed, and without them it cannot check who may run the command.
     Group::Server.command("monitor", 1, Handler::Server(ServerCommand::Monitor))
         .flags("admin noscript stale no_multi").since("1.0.0")

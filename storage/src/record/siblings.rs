@@ -197,7 +197,7 @@ impl Record {
         siblings
     }
 
-    /// The dot of the plain value. Its `event` field is the timestamp of the newest row that contributes to
+    /// The dot of the plain value. Its timestamp is that of the newest row that contributes to
     /// the plain value. `None` if the register's version is not `base`, or if the key has no plain value.
     fn plain_dot(&self, base: Version) -> Option<Dot> {
         let register = self.base();

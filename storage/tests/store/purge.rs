@@ -496,8 +496,8 @@ proptest! {
             Body::Counter { base, .. } => !dead_bases.contains(&base),
             _ => true,
         }).collect();
-        // Store 0 never purges, because its `purgeable` watermark stays at zero. Store 1 purges both before and
-        // after it receives the new rows. Store 2 purges once, either before or after it receives them.
+        // Store 0 never purges, because its `purgeable` watermark stays at zero. Store 1 purges both before
+        // and after it receives the new rows. Store 2 purges once, either before or after it receives them.
         for (index, store) in stores.iter().enumerate() {
             commit(store, &old_rows);
             if index == 2 && receives_new_rows_before_purge {

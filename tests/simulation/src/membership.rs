@@ -141,8 +141,8 @@ impl Node {
         true
     }
 
-    /// Passes the topology to the control plane. Under the planted bug [`PlantedBug::WatermarkNotAgreed`], the
-    /// control plane gets a distorted copy, which lists every unavailable peer as expired.
+    /// Passes the topology to the control plane. Under the planted bug [`PlantedBug::WatermarkNotAgreed`],
+    /// the control plane gets a distorted copy, which lists every unavailable peer as expired.
     pub(crate) fn publish_topology(&mut self, env: &mut Env) {
         let Some(process) = &self.process else { return };
         let (mut topology, ring) = (process.topology.clone(), Arc::clone(&process.rings.joint));

@@ -463,7 +463,8 @@ impl Coordinator {
     }
 }
 
-/// The reply message for a result of [`CoordinatorState::handle_paxos_request`] or [`CoordinatorState::log_intent`].
+/// The reply message for a result of [`CoordinatorState::handle_paxos_request`] or
+/// [`CoordinatorState::log_intent`].
 pub(super) fn reply_message(request: RequestId, body: &ResponseBody) -> Message<'static> {
     match *body {
         ResponseBody::Prepared => Message::Prepared { request },

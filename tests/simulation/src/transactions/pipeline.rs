@@ -71,8 +71,8 @@ impl Step {
 
 impl Pipeline {
     /// Checks that any two acknowledged transactions have committed in pipeline order if they share a key or
-    /// if one of them has [`TransactionFlags::ORDER`]. In a serializable run, their replies must show that order
-    /// too.
+    /// if one of them has [`TransactionFlags::ORDER`]. In a serializable run, their replies must show that
+    /// order too.
     pub(super) fn check_order(&self, is_serializable: bool) -> Result<(), String> {
         let done = Vec::from_iter(self.steps.iter().filter(|step| step.is_done()));
         for (index, later) in done.iter().enumerate() {
