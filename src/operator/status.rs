@@ -160,6 +160,20 @@ pub fn error_code(error: &redis::RedisError) -> ErrorCode {
     ErrorCode::from_parts(error.code(), error.detail())
 }
 
+/// The message of `error`. An error reply is shown as the server sent it, without the generic code `ERR`.
+pub fn error_text(error: &redis::RedisError) -> String {
+    match (error.code(), error.detail()) {
+        (Some("ERR"), Some(detail)) => detail.to_string(),
+        (Some(code), Some(detail)) => format!("{code} {detail}"),
+        _ => error.to_string(),
+    }
+}
+
+/// Formats a number of keys, such as "1 key" or "1,000 keys".
+pub fn key_count_text(count: u64) -> String {
+    format!("{} {}", indicatif::HumanCount(count), if count == 1 { "key" } else { "keys" })
+}
+
 /// Replaces a well-known error with a message that names its cause or remedy.
 fn explain_error(error: &redis::RedisError) -> String {
     // The `redis` crate wraps an I/O error in an `Arc`, and the I/O error may in turn wrap a TLS error.
@@ -179,7 +193,7 @@ fn explain_error(error: &redis::RedisError) -> String {
             "the connection was closed: either the node has stopped, or that port is its peer port rather \
              than its client port"
         }
-        _ => return error.to_string(),
+        _ => return error_text(error),
     };
     explanation.to_string()
 }
@@ -384,8 +398,8 @@ fn hints_text(hints: &Json) -> String {
         format!("Node     {node}\nSize     {bytes} bytes of hints, out of at most {max_bytes} bytes\n");
     let count = |name| field(hints, name);
     text += &format!(
-        "Totals   since startup: {} hints stored, {} replayed, {} dropped, {} expired\n\
-         Cleanup  {} keys held for other nodes were deleted after handoff\n\n",
+        "Totals   hints since startup: {} stored, {} replayed, {} dropped, {} expired\n\
+         Cleanup  keys held for other nodes and deleted after handoff: {}\n\n",
         count("stored"),
         count("replayed"),
         count("dropped"),
@@ -446,7 +460,8 @@ mod tests {
             explain_error(&redis::parse_redis_value(reply).and_then(Value::extract_error).unwrap_err())
         };
         assert!(explain_reply(b"-NOAUTH HELLO must be called\r\n").contains("--password"));
-        assert!(!explain_reply(b"-ERR no node is named NOAUTH\r\n").contains("--password"));
+        assert_eq!(explain_reply(b"-ERR no node is named NOAUTH\r\n"), "no node is named NOAUTH");
+        assert_eq!(explain_reply(b"-MISCONF the disk is full\r\n"), "MISCONF the disk is full");
         assert!(explain_reply(b"").contains("peer port"));
         // These bytes start a TLS alert record.
         assert!(explain_reply(&[21, 3, 3]).contains("--tls"));

@@ -69,7 +69,7 @@ fn keys_are_imported_from_and_exported_to_a_dump_file() {
     client.run("SET string mine");
     client.run("DEL empty");
     let text = expect_success(&node.run_cli(&["import", DUMP_PATH, "--keep"]));
-    assert!(text.starts_with(&format!("1 keys; {DUMP_KEYS_IN_DB_0} more already existed")), "{text}");
+    assert!(text.starts_with(&format!("1 key; {DUMP_KEYS_IN_DB_0} more already existed")), "{text}");
     assert_eq!(client.run("GET string"), Reply::bulk("mine"));
     expect_success(&node.run_cli(&["import", DUMP_PATH]));
     assert_eq!(client.run("GET string"), Reply::bulk("text"));
@@ -199,7 +199,7 @@ fn an_interrupted_import_of_a_log_is_reported_and_writes_no_key_to_the_cluster()
         input.write_all(&encode_commands(&lines)).unwrap();
         kill_process(Pid::from_child(&importer), signal).unwrap();
         let text = expect_failure(&importer.wait_with_output().unwrap());
-        assert!(text.contains("If no summary follows, keys are missing"), "{text}");
+        assert!(text.contains("without a summary, the import is incomplete"), "{text}");
         assert_eq!(text.contains("The import is unfinished"), signal != Signal::KILL, "{text}");
         assert_eq!(cluster.client(0).run("KEYS *").array(), []);
         eventually_equals("the importer's temporary files are removed", &0, || {

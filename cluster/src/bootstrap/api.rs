@@ -145,7 +145,7 @@ pub enum WaitReason {
     /// The seeds will form the cluster among themselves, and then invite or admit this node.
     #[error("waiting for the seeds to form the cluster")]
     AwaitingInvitation,
-    /// Another node is expected to propose the cluster.
+    /// Another node is expected to start the bootstrap.
     #[error("waiting for node {from:?} to propose the cluster")]
     AwaitingProposal {
         /// The expected proposer.

@@ -18,7 +18,7 @@ use crate::tombstone_gc::retention::{self, NodeAndActor};
 /// Name of the metadata record that holds the *verified times* of anti-entropy: when each slot was last known
 /// to be in sync with its other replicas.
 pub(super) const META_VERIFIED_TIMES: &str = "verified";
-/// Name of the metadata record that holds this node's Paxos vote.
+/// Name of the metadata record that holds this node's Paxos vote on a ring transition.
 pub(super) const META_VOTE: &str = "vote";
 /// Name of the metadata record that says how long members have been down.
 pub(super) const META_DOWNTIMES: &str = "absences";
@@ -71,7 +71,7 @@ pub enum StorageJob {
     DeleteRecords(Vec<KeyRecord>),
     /// Persist the verified times of anti-entropy. This also syncs all previously committed rows to disk.
     SaveVerifiedTimes(Vec<u8>),
-    /// Persist this node's Paxos vote durably.
+    /// Persist this node's Paxos vote on a ring transition.
     SaveVote(Vec<u8>),
     /// Raise the GC watermarks of these slots.
     RaiseWatermarks(Vec<(Slot, GcWatermark)>),
@@ -88,7 +88,7 @@ pub enum StorageJob {
     ComputeRetentionFloor {
         /// The replicas of each slot.
         ring: Arc<Ring>,
-        /// This node and its current actor (this run of the node's process).
+        /// This node, and the actor ID under which it currently writes counters and siblings.
         holder: NodeAndActor,
         /// The value of this node's hybrid logical clock when the job was created.
         hlc: Hlc,

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use gyre_storage::{Cell, KeyRef, Record, RecordBuilder, Row};
-use indicatif::HumanCount;
 use redis::{Connection, RedisError, Value};
 
 use super::contents::now;
@@ -16,7 +15,7 @@ use super::{Backup, BackupError, MANIFEST_FILE, down_owners, number_field};
 use crate::client::acl::users::is_users_key;
 use crate::operator::import::server::databases;
 use crate::operator::import::sink::{self, Sink};
-use crate::operator::status::{NodeClient, field, json};
+use crate::operator::status::{NodeClient, field, json, key_count_text};
 
 /// A collection is sent in chunks of about this many bytes, to keep the workers' event-loop iterations short.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -66,9 +65,9 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
     }
     summary.check_no_failures()?;
     println!(
-        "{}: {} keys in {:.1} s",
+        "{}: {} in {:.1} s",
         backup.dir.display(),
-        HumanCount(key_count),
+        key_count_text(key_count),
         started.elapsed().as_secs_f64()
     );
     if is_other_cluster && !is_new_cluster {

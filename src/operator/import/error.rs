@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use redis::RedisError;
 
 use super::UNFINISHED;
-use crate::operator::status::CliError;
+use crate::operator::status::{CliError, error_text};
 
 /// The reason why an import or export failed or is incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +59,7 @@ pub enum ImportError {
 impl ImportError {
     pub(super) fn server(name: &str, error: &RedisError) -> ImportError {
         let timeout_message = "the server timed out; if the URL is rediss://, check that the port uses TLS";
-        let reason = if error.is_timeout() { timeout_message.to_string() } else { error.to_string() };
+        let reason = if error.is_timeout() { timeout_message.to_string() } else { error_text(error) };
         ImportError::Server { name: name.to_string(), reason }
     }
 
@@ -69,7 +69,7 @@ impl ImportError {
 
     /// Converts the error to [`ImportError::Unfinished`], whose message also tells the operator that the
     /// cluster has only some of the keys.
-    pub(super) fn into_unfinished(self) -> ImportError {
+    pub(super) fn into_partial_import_error(self) -> ImportError {
         ImportError::Unfinished { reason: self.into_reason() }
     }
 

@@ -56,7 +56,7 @@ pub(super) fn import(
         summary.add(
             replay
                 .copy_to(target, keep_existing, &summary.incomplete_keys)
-                .map_err(ImportError::into_unfinished)?,
+                .map_err(ImportError::into_partial_import_error)?,
         );
         return Ok(summary);
     }
@@ -64,7 +64,7 @@ pub(super) fn import(
         let mut input = open(file, &bar)?;
         if begins_with_rdb(&mut input) {
             let import_result = import_rdb(target, (file, input), keep_existing, |at_ms| at_ms, &mut summary);
-            import_result.map_err(ImportError::into_unfinished)?;
+            import_result.map_err(ImportError::into_partial_import_error)?;
         }
     }
     bar.finish_and_clear();

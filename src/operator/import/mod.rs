@@ -27,15 +27,15 @@ pub use error::ImportError;
 pub use export::export;
 pub use staging::{SUPERVISOR_COMMAND, supervise};
 
-use super::status::NodeClient;
+use super::status::{NodeClient, key_count_text};
 
 /// Each failure is printed when it occurs. The summary at the end repeats at most this many of the failures.
 const EXAMPLE_FAILURES_MAX: usize = 10;
 
 /// Tells the operator how to recognize an unfinished import. It is printed before the import starts, because
 /// a process that is killed by SIGKILL cannot print anything.
-const START_NOTICE: &str = "Importing. If no summary follows, keys are missing because the import was \
-                            interrupted. In that case, run the same command again.";
+const START_NOTICE: &str = "Importing. If this command exits without a summary, the import is \
+                            incomplete: run the same command again.";
 /// The message that describes the state of the cluster after an import has stopped early.
 const UNFINISHED: &str = "The import is unfinished: keys are missing, but every key that was written is complete and has the right \
                           TTL. Run the same command again to finish it";
@@ -105,7 +105,7 @@ impl TransferSummary {
     }
 
     fn text(&self) -> String {
-        let mut text = format!("{} keys", HumanCount(self.keys_written));
+        let mut text = key_count_text(self.keys_written);
         if self.commands_replayed > 0 {
             text += &format!(", {} commands replayed", HumanCount(self.commands_replayed));
         }
@@ -130,7 +130,7 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
     target.connect()?;
     eprintln!("{START_NOTICE}");
     let summary = if is_server {
-        server::import(target, source, keep_existing).map_err(ImportError::into_unfinished)?
+        server::import(target, source, keep_existing).map_err(ImportError::into_partial_import_error)?
     } else {
         files::import(target, source.as_ref(), keep_existing)?
     };
