@@ -86,6 +86,7 @@ pub(crate) struct RmwOp {
     /// Set if the RMW has failed over to this node. Describes the first attempt, in which the former primary
     /// became unresponsive and may have applied the RMW.
     failover: Option<Failover>,
+    started_at: MonoMicros,
     /// When the operation started, or started its latest read.
     read_started_at: MonoMicros,
     phase: RmwPhase,
@@ -138,6 +139,7 @@ impl RmwOp {
             replicas,
             forwarder,
             failover,
+            started_at: MonoMicros::default(),
             read_started_at: MonoMicros::default(),
             phase: RmwPhase::Locking,
             acceptors: None,
@@ -299,13 +301,8 @@ impl RmwOp {
     /// Whether the operating system has suspended this worker for so long that a forwarding node has stopped
     /// waiting for its reply. This covers the forwarders of all RMWs in the group commit.
     fn has_forwarder_timed_out(&self, cx: &Context<'_>) -> bool {
-        self.forwarders().any(|forwarder| forwarder.deadline < cx.now.wall) && self.was_paused(cx)
-    }
-
-    /// Whether this worker has been suspended since the read began, so that another node may have acted as
-    /// primary meanwhile.
-    fn was_paused(&self, cx: &Context<'_>) -> bool {
-        cx.env.has_paused_since(self.read_started_at, cx.now.mono)
+        self.forwarders().any(|forwarder| forwarder.deadline < cx.now.wall)
+            && cx.env.has_paused_since(self.started_at, cx.now.mono)
     }
 
     /// Fails the operation before it has had any effect.
@@ -336,6 +333,9 @@ impl RmwOp {
 
     /// Continues once the local record has been read.
     fn on_local_record(&mut self, cx: &mut Context<'_>, record: Record) -> Action {
+        if self.has_forwarder_timed_out(cx) {
+            return self.fail_as_unavailable();
+        }
         if let Some(acceptors) = self.acceptors {
             return self.send_cas(cx, acceptors, &record);
         }
@@ -395,12 +395,12 @@ impl RmwOp {
     /// Continues after the quorum read: computes the result from `record`, then replies, writes the row, or
     /// retries the CAS.
     fn on_quorum_read(&mut self, cx: &mut Context<'_>, record: &Record) -> Action {
-        if self.was_paused(cx) {
-            return if self.has_forwarder_timed_out(cx) {
-                self.fail_as_unavailable()
-            } else {
-                self.start_quorum_read(cx)
-            };
+        if self.has_forwarder_timed_out(cx) {
+            return self.fail_as_unavailable();
+        }
+        if cx.env.has_paused_since(self.read_started_at, cx.now.mono) {
+            // Another node may have acted as primary while this worker was suspended.
+            return self.start_quorum_read(cx);
         }
         if let Some(rejection) = self.check_failover(cx, record) {
             return rejection;

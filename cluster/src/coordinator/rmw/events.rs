@@ -15,7 +15,7 @@ impl Operation for RmwOp {
             return self.finalize(cx, Action::fail(failure));
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
-        self.read_started_at = cx.now.mono;
+        (self.started_at, self.read_started_at) = (cx.now.mono, cx.now.mono);
         let action = self.lock(cx);
         self.finalize(cx, action)
     }

@@ -8,7 +8,7 @@ use gyre_storage::{KeyRef, Record, UnixMillis};
 use super::rmw::SET_NX;
 use super::{Harness, LINK, ONE, QUORUM, REQUESTED_AT, timeout, unavailable, value, version};
 use crate::coordinator::peers::IDLE_CHECK_INTERVAL;
-use crate::message::{Message, Reason, RequestId};
+use crate::message::{Levels, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::rmw::{Rmw, RmwReply};
@@ -214,9 +214,13 @@ fn a_primary_that_was_paused_reads_again_before_it_replies() {
 /// Delivers an increment that node 2 forwards at the level ONE. This node must not start the increment after
 /// `deadline`.
 fn receive_increment(harness: &mut Harness, request: u64, deadline: UnixMillis) {
+    receive_increment_at(harness, request, deadline, (ONE, ONE).into());
+}
+
+fn receive_increment_at(harness: &mut Harness, request: u64, deadline: UnixMillis, levels: Levels) {
     let key_name = harness.key.clone();
     let key = KeyRef::new(0, key_name.as_bytes());
-    let (request, levels) = (RequestId(request), (ONE, ONE).into());
+    let request = RequestId(request);
     let (requested_at, former_primary, rmw) = (REQUESTED_AT, None, Rmw::Add { delta: 1 });
     let message = Message::Rmw {
         request,
@@ -257,6 +261,42 @@ fn an_rmw_whose_deadline_passed_during_a_pause_of_the_primary_is_not_started() {
         harness.core.on_locked(&mut harness.shell, harness.now, op, hash);
         let has_started = !harness.shell.row_batch.is_empty();
         assert_eq!(has_started, pause_ms < 1_000);
+    }
+}
+
+/// Forwards an increment at QUORUM with a deadline of one second, and then pauses this node for `pause_ms`.
+fn receive_increment_and_pause(harness: &mut Harness, pause_ms: u64) {
+    let now = harness.now;
+    receive_increment_at(harness, 5, UnixMillis(now.wall.0 + 1_000), (QUORUM, QUORUM).into());
+    harness.now.mono = now.mono + Duration::from_millis(pause_ms);
+    harness.now.wall = UnixMillis(now.wall.0 + pause_ms);
+}
+
+fn has_proposed(harness: &Harness) -> bool {
+    harness.pending_requests(2).iter().any(|(_, message)| matches!(message, Message::Cas { .. }))
+}
+
+#[test]
+fn an_rmw_is_not_proposed_if_the_primary_was_paused_past_the_deadline_during_its_disk_read() {
+    for pause_ms in [10, 1_500] {
+        let mut harness = Harness::new();
+        harness.shell.record = None;
+        receive_increment_and_pause(&mut harness, pause_ms);
+        let completion = harness.shell.disk_reads.remove(0);
+        harness.core.on_local_record(&mut harness.shell, harness.now, completion, Some(Record::ABSENT));
+        assert_eq!(has_proposed(&harness), pause_ms < 1_000);
+    }
+}
+
+#[test]
+fn a_rejected_cas_is_not_retried_if_the_primary_was_paused_past_the_deadline() {
+    for pause_ms in [10, 1_500] {
+        let mut harness = Harness::new();
+        harness.disconnect(3);
+        receive_increment_and_pause(&mut harness, pause_ms);
+        harness.reply(2, |_, request| Message::Conflict { request });
+        harness.reply_as_replica(2, &Record::ABSENT);
+        assert_eq!(has_proposed(&harness), pause_ms < 1_000);
     }
 }
 
