@@ -26,7 +26,7 @@ use super::server::{self, ExpirySource};
 use super::sink::{self, Sink, is_permanent};
 use super::staging::StagingNode;
 use super::{ImportError, TransferSummary, progress_bar};
-use crate::operator::status::NodeClient;
+use crate::operator::status::{NodeClient, error_text};
 
 /// The amount added to every expiry time on the staging node: a thousand years.
 const POSTPONEMENT_MS: u64 = 1_000 * 365 * 86_400_000;
@@ -162,7 +162,10 @@ impl AofReplay {
                 Value::ServerError(error)
                     if !is_permanent(&error) || is_command(args.arg(0), ServerCommand::Select) =>
                 {
-                    return Err(ImportError::staging(super::failure_line(&label(), &error.to_string())));
+                    return Err(ImportError::staging(super::failure_line(
+                        &label(),
+                        &error_text(&error.into()),
+                    )));
                 }
                 _ if reads_incomplete_key(db, args, &summary.incomplete_keys) => {
                     ("the command reads a key that could not be imported".into(), true)

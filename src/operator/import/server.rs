@@ -21,7 +21,7 @@ use redis::{
 
 use super::sink::{IO_TIMEOUT, ImportValue, Sink, load_library};
 use super::{ImportError, TransferSummary, progress_bar};
-use crate::operator::status::{NodeClient, error_code};
+use crate::operator::status::{NodeClient, error_code, error_text};
 
 /// Timeout for connecting. Without it, a TLS connection to a port that does not use TLS would hang: the
 /// server treats the TLS handshake as an incomplete request, and waits indefinitely for the rest.
@@ -123,7 +123,7 @@ pub(super) fn import(
             libraries.iter().try_for_each(|library| load_library(target, library, &mut summary))?;
         }
         Err(error) if error.code().is_some() => {
-            summary.record_failure(b"function libraries (FUNCTION LIST)", &error.to_string());
+            summary.record_failure(b"function libraries (FUNCTION LIST)", &error_text(&error));
         }
         Err(error) => return Err(to_error(error)),
     }
