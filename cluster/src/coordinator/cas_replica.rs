@@ -128,9 +128,10 @@ impl Coordinator {
             // stored.
             Some(Phase::Storing) => {}
             // The row can no longer be committed: this node has dropped it, for example after a timeout, and
-            // may have accepted another row since.
+            // may have accepted another row since. As after any other conflict, the primary does not count
+            // this node toward the majority, and sends it the row as an ordinary write.
             _ if is_commit && request != RequestId::NONE => {
-                shell.respond(link, &Message::Failed { request, reason: Reason::Declined });
+                shell.respond(link, &Message::Conflict { request });
             }
             _ => {}
         }

@@ -233,7 +233,7 @@ impl CasRound {
             ResponseBody::Applied | ResponseBody::Superseded { .. } if has_no_conflict => {
                 self.acceptance_quorum.ack(index);
             }
-            ResponseBody::Conflict => {
+            ResponseBody::Conflict if !self.acceptance_quorum.has_acked(index) => {
                 self.conflict_mask |= bit(index);
                 self.acceptance_quorum.fail(index);
                 if self.is_decided {
