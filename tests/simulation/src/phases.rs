@@ -89,6 +89,22 @@ impl World {
         }
     }
 
+    /// Lets the operations and messages in flight end, after the clients have stopped.
+    ///
+    /// With transactions, the network creates no further duplicates meanwhile. A late duplicate of a decision
+    /// recreates the transaction's record, and the recovery that deletes it sends the decision again, so the
+    /// network could keep the cluster busy for any length of time.
+    fn drain(&mut self) -> Result<(), String> {
+        let duplicates_per_mille = self.env.network.conditions.duplicates_per_mille;
+        if self.plan.transactions.is_some() {
+            self.env.network.conditions.duplicates_per_mille = 0;
+        }
+        self.run_until(self.env.queue.now() + DRAIN_TIME)?;
+        self.wait_for_background_operations()?;
+        self.env.network.conditions.duplicates_per_mille = duplicates_per_mille;
+        Ok(())
+    }
+
     /// Waits until no node is still running an operation that its control plane has recently started, such as
     /// a hint replay. The control plane starts such operations even after the clients have stopped.
     fn wait_for_background_operations(&mut self) -> Result<(), String> {
@@ -119,8 +135,7 @@ impl World {
         (0..self.clients.len()).for_each(|client| self.env.queue.after(0, Event::ClientStep { client }));
         self.run_until(self.env.queue.now() + RUN_TIME_AFTER_RECOVERY + self.plan.think_time_max)?;
         self.are_clients_stopped = true;
-        self.run_until(self.env.queue.now() + DRAIN_TIME)?;
-        self.wait_for_background_operations()?;
+        self.drain()?;
         self.check_idle()?;
         self.check_linearizability()?;
         self.drain_hints()?;
