@@ -154,12 +154,12 @@ fn display_one(argument: &Argument<'_>) -> String {
     let text = match argument.token {
         Some(token) if body.is_empty() => token.to_owned(),
         Some(token) => format!("{token} {body}"),
-        None => body,
+        None => body.clone(),
     };
     match (argument.is_repeatable, argument.is_optional) {
         (false, false) => text,
         (false, true) => format!("[{text}]"),
-        (true, false) => format!("{text} [{text} ...]"),
+        (true, false) => format!("{text} [{body} ...]"),
         (true, true) => format!("[{text} ...]"),
     }
 }
@@ -191,6 +191,7 @@ mod tests {
         assert!(tree.iter().all(|argument| argument.is_repeatable));
         assert!(tree[2].is_optional);
         assert_eq!(display(&tree), "key [key ...] field value [field value ...] [word ...]");
+        assert_eq!(display(&parse("RECOVER node...").unwrap()), "RECOVER node [node ...]");
     }
 
     #[test]
