@@ -2,6 +2,7 @@
 //! `hot`, `repair`, `top`, `import`, `export`, `backup`, `restore`, `manual`, `version`.
 
 use std::ffi::OsString;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -165,7 +166,7 @@ fn command() -> Command {
             "Show the hints (markers for missed writes) that a node holds for other nodes",
         ))
         .subcommand(query_command("hot", "Show the most frequently accessed keys in the cluster"))
-        .subcommand(query_command("top", "Show a live view of nodes, commands, hot keys and slow commands"))
+        .subcommand(query_command("top", "Show a live view of nodes, commands, hot keys and slow commands (as JSON, once, if the output is not a terminal)"))
         .subcommand(repair_command())
         .subcommand(import_command())
         .subcommand(Command::new(import::SUPERVISOR_COMMAND).hide(true))
@@ -193,10 +194,14 @@ fn server_command() -> Command {
             (None, text) => format!(" [default: {}]", format_size(&text)),
         };
         let action = if setting.name == "seeds" { ArgAction::Append } else { ArgAction::Set };
+        let values = match setting.value_name {
+            "LEVEL" | "FORMAT" => format!(" [values: {}]", setting.expected),
+            _ => String::new(),
+        };
         Arg::new(setting.name)
             .long(setting.name)
             .value_name(setting.value_name)
-            .help(format!("{}{default}", setting.help))
+            .help(format!("{}{values}{default}", setting.help))
             .allow_negative_numbers(true)
             .action(action)
     });
@@ -235,7 +240,7 @@ fn dev_command() -> Command {
                 .long("nodes")
                 .value_name("N")
                 .default_value("3")
-                .value_parser(value_parser!(u16).range(1..=i64::from(DEV_NODES_MAX)))
+                .value_parser(number_in(1..=DEV_NODES_MAX))
                 .help("Number of nodes"),
         )
         .arg(
@@ -243,7 +248,7 @@ fn dev_command() -> Command {
                 .long("port")
                 .value_name("PORT")
                 .default_value("6379")
-                .value_parser(value_parser!(u16).range(1..))
+                .value_parser(number_in(1..=u16::MAX))
                 .help(
                     "Client port of the first node; each further node uses the next port. A node's \
                      peer port is its client port + 10000",
@@ -281,7 +286,7 @@ fn repair_command() -> Command {
     let slot = Arg::new("slot")
         .long("slot")
         .value_name("N")
-        .value_parser(value_parser!(u16).range(..i64::from(gyre_storage::SLOTS)))
+        .value_parser(number_in(0..=gyre_storage::SLOTS - 1))
         .conflicts_with("all")
         .help("Repair only this slot, on all of its replicas");
     let all = Arg::new("all").long("all").action(ArgAction::SetTrue).help("Repair all slots on all nodes");
@@ -317,7 +322,7 @@ fn backup_command() -> Command {
 fn restore_command() -> Command {
     let allow_resurrection =
         Arg::new("allow-resurrection").long("allow-resurrection").action(ArgAction::SetTrue);
-    client_command("restore", "Restore a backup into a cluster; changes made after the backup are kept")
+    client_command("restore", "Restore a backup into a cluster whose nodes are all up; writes and deletions made after the backup are kept")
         .arg(directory_argument("One backup, or a directory of backups (the newest one is restored)"))
         .arg(allow_resurrection.help("Proceed even if the backup is so old that deleted keys may reappear"))
 }
@@ -348,7 +353,7 @@ fn topology_command() -> Command {
         "Change the cluster's replication factor, or a node's rack or share of the data",
     )
     .arg(Arg::new("parts").value_name("[NODE] NAME=VALUE").num_args(1..=3).required(true).help(
-        "Either rf=N (the replication factor), or a node's ID or address followed by vnodes=N (its \
+        "Either replication-factor=N (rf=N for short), or a node's ID or address followed by vnodes=N (its \
          number of virtual nodes), rack=NAME or both",
     ));
     transition_command("topology", "Show or control ring transitions (rebalancing)")
@@ -374,7 +379,7 @@ fn topology_command() -> Command {
 
 fn run_topology(matches: &ArgMatches) -> Result<(), CliError> {
     match matches.subcommand() {
-        Some(("cancel", matches)) => change_topology(matches, &["CANCEL"]),
+        Some(("cancel", matches)) => status::topology::cancel(&node_client(matches), output_options(matches)),
         Some(("recover", matches)) => {
             let lost_nodes = matches.get_many::<String>("without").into_iter().flatten().map(String::as_str);
             change_topology(matches, &["RECOVER"].into_iter().chain(lost_nodes).collect::<Vec<_>>())
@@ -382,17 +387,32 @@ fn run_topology(matches: &ArgMatches) -> Result<(), CliError> {
         Some(("set", matches)) => {
             let parts: Vec<&str> =
                 matches.get_many::<String>("parts").into_iter().flatten().map(String::as_str).collect();
-            let mut args = Vec::new();
-            for part in parts {
-                match part.split_once('=') {
-                    Some(("rf", factor)) => args.extend(["FACTOR", factor]),
-                    Some((name, value)) => args.extend([name, value]),
-                    None => args.extend(["SET", part]),
-                }
-            }
-            change_topology(matches, &args)
+            change_topology(matches, &topology_set_arguments(&parts).ok_or(CliError::TopologySetUsage)?)
         }
         _ => status::topology::show(&node_client(matches), output_options(matches)),
+    }
+}
+
+/// Translates the arguments of `gyre topology set` to those of `GYRE TOPOLOGY`; `None` if they are malformed.
+fn topology_set_arguments<'a>(parts: &[&'a str]) -> Option<Vec<&'a str>> {
+    let (&first, settings) = parts.split_first()?;
+    if let Some((name, factor)) = first.split_once('=') {
+        let is_factor = matches!(name, "rf" | "replication-factor") && settings.is_empty();
+        return is_factor.then(|| vec!["FACTOR", factor]);
+    }
+    let mut args = vec!["SET", first];
+    for setting in settings {
+        let (name, value) = setting.split_once('=').filter(|(name, _)| matches!(*name, "vnodes" | "rack"))?;
+        args.extend([name, value]);
+    }
+    (!settings.is_empty()).then_some(args)
+}
+
+/// A parser for a flag whose value is a number in `range`.
+fn number_in(range: RangeInclusive<u16>) -> impl Fn(&str) -> Result<u16, String> + Clone {
+    move |text| {
+        let number = text.parse().ok().filter(|number| range.contains(number));
+        number.ok_or_else(|| format!("must be a number from {} to {}", range.start(), range.end()))
     }
 }
 
@@ -440,7 +460,7 @@ fn client_command(name: &'static str, about: &'static str) -> Command {
                 .short('p')
                 .value_name("PORT")
                 .default_value("6379")
-                .value_parser(value_parser!(u16).range(1..))
+                .value_parser(number_in(1..=u16::MAX))
                 .help("Client port of that node"),
         )
         .arg(
@@ -503,6 +523,15 @@ mod tests {
         .unwrap();
         assert_eq!((config.port, config.peer_port, config.seeds.len()), (7000, 17000, 3));
         assert_eq!(config.slowlog_log_slower_than_micros, -1);
+    }
+
+    #[test]
+    fn topology_set_takes_either_a_replication_factor_or_a_node_and_its_settings() {
+        assert_eq!(topology_set_arguments(&["replication-factor=2"]), Some(vec!["FACTOR", "2"]));
+        assert_eq!(topology_set_arguments(&["a:1", "vnodes=3"]), Some(vec!["SET", "a:1", "vnodes", "3"]));
+        for parts in [&["vnodes=3"][..], &["a:1"], &["a:1", "rf=2"], &["rf=2", "rack=a"], &["a:1", "b:2"]] {
+            assert_eq!(topology_set_arguments(parts), None, "{parts:?}");
+        }
     }
 
     #[test]

@@ -82,6 +82,11 @@ pub enum CliError {
     /// Anti-entropy is incomplete because some replicas are down.
     #[error("the repair is incomplete, because these replicas are down: {down}")]
     RepairIncomplete { down: String },
+    /// The arguments of `gyre topology set` are malformed.
+    #[error(
+        "use `gyre topology set replication-factor=N`, or `gyre topology set NODE` with vnodes=N, rack=NAME or both"
+    )]
+    TopologySetUsage,
     /// Writing to standard output failed.
     #[error("cannot write to standard output: {0}")]
     Output(#[from] io::Error),
@@ -183,6 +188,7 @@ fn explain_error(error: &redis::RedisError) -> String {
     let explanation = match error_code(error) {
         ErrorCode::NoAuth => "the node requires a password: use --password or set REDISCLI_AUTH",
         ErrorCode::WrongPass => "the password is wrong",
+        ErrorCode::UnknownCommand => "this server is not a Gyre node",
         _ if error.is_timeout() => "the node did not reply in time",
         _ if tls_error == Some(&InvalidMessage::InvalidContentType.into()) => "that port does not use TLS",
         // A TLS port replies with an alert record, which is not valid RESP.
@@ -323,7 +329,7 @@ fn status_text(status: &Json) -> String {
 /// Explains the table of nodes in the output of `gyre status`.
 const STATUS_LEGEND: &str = "
 First letter: U = up, D = down.
-Second letter: N = normal, J = joining, L = leaving or left, F = store failed, R = read-only (disk full).
+Second letter: N = normal (active), J = joining, L = leaving or left, F = store failed, R = read-only (disk full).
 PRIMARY: the share of all slots for which the node is the primary.
 OWNS: the share of all slots for which the node is a replica.
 PHI: the failure detector's suspicion level. A node is shown as down above phi-threshold, or if it is disconnected.
@@ -333,16 +339,17 @@ QUEUED: the bytes that the queried node is waiting to send to the node.
 
 /// The line about tombstone GC in the output of `gyre status`.
 fn tombstone_gc_text(status: &Json) -> String {
-    let grace = field(status, "tombstone-grace-seconds");
+    let duration = |seconds| indicatif::HumanDuration(Duration::from_secs(seconds));
+    let grace = duration(status["tombstone-grace-seconds"].as_u64().unwrap_or_default());
     let progress = match status.get("gc-watermark-age-seconds").and_then(Json::as_u64) {
-        Some(seconds) => format!("purges tombstones older than {seconds} s"),
+        Some(seconds) => format!("currently purges tombstones older than about {}", duration(seconds)),
         None => "nothing purged yet".into(),
     };
     let blocked_by = match field(status, "gc-blocked-by").as_str() {
         "-" => String::new(),
         nodes => format!("; blocked by {nodes}"),
     };
-    format!("Tombstone GC: {progress} (tombstone-grace {grace} s){blocked_by}\n")
+    format!("Tombstone GC: {progress} (the minimum, tombstone-grace, is {grace}){blocked_by}\n")
 }
 
 /// A two-letter code in the style of Cassandra's `nodetool status`: up or down, then the node's state.
@@ -504,7 +511,8 @@ mod tests {
             ("tombstone-grace-seconds", Value::Int(259_200)),
         ]);
         let text = status_text(&json(&status));
-        let line = "Tombstone GC: purges tombstones older than 400000 s (tombstone-grace 259200 s); blocked by 127.0.0.1:6380";
+        let line = "Tombstone GC: currently purges tombstones older than about 5 days (the minimum, tombstone-grace, \
+                    is 3 days); blocked by 127.0.0.1:6380";
         assert!(text.lines().any(|actual| actual == line), "{text}");
         assert!(text.contains("\nRing transition: streaming: 25 %, 2 MiB copied\n"), "{text}");
         assert!(text.contains("\nWARNING  the wall clock is wrong\n"), "{text}");

@@ -58,6 +58,7 @@ pub fn run(target: &NodeClient, scope: RepairScope, as_json: bool) -> Result<(),
     bars.finish();
     status(target, as_json)?;
     if down_addresses.is_empty() {
+        eprintln!("Repair complete.");
         return Ok(());
     }
     Err(CliError::RepairIncomplete { down: down_addresses.into_iter().collect::<Vec<_>>().join(", ") })
@@ -132,14 +133,15 @@ fn render_text(status: &Json) -> String {
         seconds => format!("every {seconds} s"),
     };
     let mut text = format!("Node     {}\n", get("node"));
-    text += &format!("Repair   runs {interval}, and transfers up to {} records/s\n", get("rate"));
+    text += &format!("Repair   runs {interval}, and transfers up to {} keys/s\n", get("rate"));
     let (oldest, slot) = (get("oldest-unrepaired-seconds"), get("oldest-unrepaired-slot"));
     text += &format!(
         "Slots    the least recently repaired is slot {slot} ({oldest} s ago); {} are marked for repair\n",
         get("marked-slots")
     );
     text += &format!(
-        "Totals   sessions: {} completed, {} failed; rows: {} sent, {} received; bytes: {} sent, {} received\n",
+        "Sessions {} completed and {} failed, counting only those that this node started\n\
+         Traffic  rows (values, collection elements and tombstones): {} sent, {} received; bytes: {} sent, {} received\n",
         get("completed"),
         get("failed"),
         get("rows-sent"),
@@ -181,7 +183,7 @@ fn render_text(status: &Json) -> String {
 
 /// Explains the table of peers in the output of `gyre repair`.
 const LEGEND: &str = "
-Each row is a peer that shares slots with this node. SLOTS: the number of shared slots.
+The table lists the peers that share slots with this node. SLOTS: the number of shared slots.
 INITIATOR: whether this node (local) or the peer starts the anti-entropy sessions between the two.
 DONE, TOTAL: the slots compared so far, and all slots to compare, in the running or requested session.
 OLDEST s: the seconds since the least recently repaired slot was compared with the peer.

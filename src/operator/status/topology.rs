@@ -44,6 +44,18 @@ pub fn request_change(target: &NodeClient, args: &[&str], output: OutputOptions)
     show(target, OutputOptions { should_wait, ..output })
 }
 
+/// Cancels the pending ring transitions, and reports whether there were any.
+pub fn cancel(target: &NodeClient, output: OutputOptions) -> Result<(), CliError> {
+    let was_pending = has_pending_change(&json(&target.query(&["GYRE", "TOPOLOGY"])?));
+    request_change(target, &["CANCEL"], output)?;
+    if was_pending {
+        eprintln!("The pending changes were canceled. A transition that has started is rolled back.");
+    } else {
+        eprintln!("Nothing to cancel.");
+    }
+    Ok(())
+}
+
 fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
     let style = ProgressStyle::with_template("{bar:30} {percent:>3} %  {elapsed}, {eta} left  {msg}");
     let bar = ProgressBar::new(100).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
@@ -69,14 +81,32 @@ fn nodes(status: &Json) -> &[Json] {
     status.get("nodes").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
+/// Whether a ring transition is in progress, or has been requested and has not started yet.
+fn has_pending_change(status: &Json) -> bool {
+    field(status, "step") != "none" || status["changing"] == true || !status["waiting"].is_null()
+}
+
+/// Describes the replication factor, with any requested change and any shortage of nodes.
+fn replication_factor_text(status: &Json) -> String {
+    let (factor, requested) = (&status["replication-factor"], &status["requested-replication-factor"]);
+    let mut text = field(status, "replication-factor");
+    if requested != factor {
+        text += &format!(" (changing to {requested})");
+    }
+    let node_count = nodes(status).iter().filter(|node| node["state"] != "left").count();
+    if requested.as_u64() > Some(node_count as u64) {
+        text += &format!(", but limited to {node_count} by the number of nodes");
+    }
+    text
+}
+
 fn render_text(status: &Json) -> String {
-    let (epoch, factor) = (field(status, "epoch"), field(status, "replication-factor"));
+    let (epoch, factor) = (field(status, "epoch"), replication_factor_text(status));
     let mut text = format!("Ring        epoch {epoch}, replication factor {factor}\n");
     text += &match field(status, "step").as_str() {
+        "none" if has_pending_change(status) => "Transition  requested, but not started yet\n".to_string(),
         "none" => "Transition  none in progress\n".to_string(),
-        step => {
-            format!("Transition  the current step is {step}, {} % done\n", lowest_progress_percent(status))
-        }
+        step => format!("Transition  step: {step} ({} % done)\n", lowest_progress_percent(status)),
     };
     text += &match field(status, "waiting").as_str() {
         "-" => String::new(),
@@ -96,7 +126,7 @@ fn render_text(status: &Json) -> String {
         };
         [
             field(node, "address"),
-            field(node, "state"),
+            field(node, "state") + if node["up"] == false { " (down)" } else { "" },
             progress,
             copied_bytes,
             speed,
@@ -112,6 +142,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_output_shows_a_requested_change_that_has_not_started_and_marks_nodes_that_are_down() {
+        let output = render_text(&serde_json::json!({
+            "epoch": 1, "replication-factor": 2, "requested-replication-factor": 3, "step": "none",
+            "changing": true, "nodes": [{"state": "active", "up": true}, {"state": "active", "up": false}],
+        }));
+        for part in
+            ["factor 2 (changing to 3), but limited to 2", "requested, but not started", "active (down)"]
+        {
+            assert!(output.contains(part), "{part} is missing from\n{output}");
+        }
+    }
+
+    #[test]
     fn the_output_shows_the_current_step_the_reason_for_waiting_and_the_progress_of_each_node() {
         let status = serde_json::json!({
             "epoch": 2, "replication-factor": 3, "step": "streaming", "waiting": "waiting for node 00ab",
@@ -123,7 +166,7 @@ mod tests {
         });
         let output = render_text(&status);
         for part in [
-            "the current step is streaming, 25 % done",
+            "step: streaming (25 % done)",
             "Status      waiting for node 00ab",
             "b:2      joining  25 %      2.00 KiB  1.00 KiB/s  6 s",
         ] {

@@ -66,10 +66,13 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
         topology.set_directive(id, version, Directive::Leave { is_dead });
         let desired_layout = topology.desired_layout();
         let (owners_left, factor) = (desired_layout.owners.len(), desired_layout.replication_factor);
+        if owners_left == 0 {
+            return Err("the last node cannot leave the cluster".into());
+        }
         if owners_left < usize::from(factor) && owners_left < topology.plan.layout.owners.len() {
             return Err(format!(
-                "only {owners_left} nodes would remain for {factor} replicas of each key: add a node first, or \
-                 lower the replication factor"
+                "too few nodes would remain ({owners_left}) for {factor} replicas of each key: add a node first, \
+                 or lower the replication factor"
             ));
         }
         Ok(())
@@ -210,7 +213,8 @@ fn status(node: &Node) -> Reply {
     };
     let plan = &topology.plan;
     let step = plan.phase().map_or("none", TransitionPhase::name);
-    let is_desired_ring = topology.desired_layout().is_same_ring(&plan.layout);
+    let desired_layout = topology.desired_layout();
+    let is_desired_ring = desired_layout.is_same_ring(&plan.layout);
     let is_changing =
         plan.transition.is_some() || (!is_desired_ring && control.transition_blocked_reason.is_none());
     let nodes = topology.members.values().filter_map(|member| {
@@ -220,6 +224,7 @@ fn status(node: &Node) -> Reply {
             ("id", Reply::text(member.id.to_string())),
             ("address", Reply::text(member.client_addr.to_string())),
             ("state", Reply::text(state.name())),
+            ("up", Reply::Boolean(member.id == node.id || node.peers.is_up(member.id))),
             ("percent", number(progress.percent().into())),
             ("bytes", number(progress.bytes_received)),
             (
@@ -242,6 +247,7 @@ fn status(node: &Node) -> Reply {
                 .map_or(Reply::Null, |blocked_reason| Reply::text(blocked_reason.to_string())),
         ),
         ("replication-factor", number(u64::from(plan.layout.replication_factor))),
+        ("requested-replication-factor", number(u64::from(desired_layout.replication_factor))),
         ("nodes", Reply::Array(nodes.collect())),
     ])
 }
