@@ -53,7 +53,7 @@ fn keys_are_imported_from_and_exported_to_a_dump_file() {
     let cluster = Cluster::start(3);
     let (node, mut client) = (&cluster.nodes[0], cluster.client(1));
     let text = expect_success(&node.run_cli(&["import", DUMP_PATH]));
-    assert!(text.starts_with(&format!("{} keys", DUMP_KEYS_IN_DB_0 + 1)), "{text}");
+    assert!(text.starts_with(&format!("Imported {} keys", DUMP_KEYS_IN_DB_0 + 1)), "{text}");
     assert_dump_contents(&mut client);
     assert_eq!(client.run("PEXPIRETIME expires"), Reply::Integer(4_102_444_800_000));
     let dir = tempfile::tempdir().unwrap();
@@ -69,7 +69,8 @@ fn keys_are_imported_from_and_exported_to_a_dump_file() {
     client.run("SET string mine");
     client.run("DEL empty");
     let text = expect_success(&node.run_cli(&["import", DUMP_PATH, "--keep"]));
-    assert!(text.starts_with(&format!("1 key; {DUMP_KEYS_IN_DB_0} more already existed")), "{text}");
+    assert!(text.starts_with("Imported 1 key in "), "{text}");
+    assert!(text.contains(&format!("skipped {DUMP_KEYS_IN_DB_0} keys that already existed")), "{text}");
     assert_eq!(client.run("GET string"), Reply::bulk("mine"));
     expect_success(&node.run_cli(&["import", DUMP_PATH]));
     assert_eq!(client.run("GET string"), Reply::bulk("text"));

@@ -56,11 +56,11 @@ pub enum BackupError {
     #[error("the ring changed during the backup: try again")]
     RingChanged,
     #[error(
-        "the backup could lack acknowledged writes, because it has complete data from too few replicas of \
-         slot {slot} (see gyre status)"
+        "the backup has failed, because too few replicas of slot {slot} supplied complete data (see \
+         gyre status)"
     )]
     TooFewReplicas { slot: Slot },
-    #[error("all nodes must be up; start or remove these nodes: {down_owners}")]
+    #[error("all nodes must be up; start these nodes, or replace them if they are lost: {down_owners}")]
     NodesDown { down_owners: String },
     #[error(
         "the backup is too old for this cluster: tombstones may have been purged since it was taken (see tombstone-grace), so deleted \

@@ -65,9 +65,9 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
     }
     summary.check_no_failures()?;
     println!(
-        "{}: {} in {:.1} s",
-        backup.dir.display(),
+        "Restored {} from {} in {:.1} s. Any newer writes and deletions were kept.",
         key_count_text(key_count),
+        backup.dir.display(),
         started.elapsed().as_secs_f64()
     );
     if is_other_cluster && !is_new_cluster {

@@ -48,6 +48,9 @@ pub enum ImportError {
     /// The import stopped early. Some keys may already have been written to the cluster.
     #[error("{reason}. {UNFINISHED}")]
     Unfinished { reason: String },
+    /// The export failed, and its partial output was deleted.
+    #[error("{reason}. The export has failed, and {} was not written", file.display())]
+    ExportFailed { file: PathBuf, reason: String },
     /// The handlers for SIGINT and SIGTERM cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),
@@ -71,6 +74,11 @@ impl ImportError {
     /// cluster has only some of the keys.
     pub(super) fn into_partial_import_error(self) -> ImportError {
         ImportError::Unfinished { reason: self.into_reason() }
+    }
+
+    /// Converts the error to [`ImportError::ExportFailed`], for an export to `file`.
+    pub(super) fn into_export_error(self, file: &Path) -> ImportError {
+        ImportError::ExportFailed { file: file.to_path_buf(), reason: self.into_reason() }
     }
 
     /// Converts an [`ImportError::Cluster`] to an [`ImportError::Staging`], and leaves other errors

@@ -28,7 +28,8 @@ pub fn export(client: &NodeClient, path: &Path) -> Result<(), ImportError> {
         // the export fail is reported below.
         let _ = fs::remove_file(partial_path);
     }
-    println!("{} in {:.1} s", write_result?.text(), started.elapsed().as_secs_f64());
+    let summary = write_result.map_err(|error| error.into_export_error(path))?;
+    println!("Exported {}", summary.text(started.elapsed()));
     Ok(())
 }
 

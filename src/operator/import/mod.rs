@@ -17,7 +17,7 @@ mod staging;
 use std::collections::HashSet;
 use std::io::Write;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -104,13 +104,13 @@ impl TransferSummary {
         }
     }
 
-    fn text(&self) -> String {
-        let mut text = key_count_text(self.keys_written);
+    fn text(&self, elapsed: Duration) -> String {
+        let mut text = format!("{} in {:.1} s", key_count_text(self.keys_written), elapsed.as_secs_f64());
         if self.commands_replayed > 0 {
-            text += &format!(", {} commands replayed", HumanCount(self.commands_replayed));
+            text += &format!("; commands replayed: {}", HumanCount(self.commands_replayed));
         }
         if self.keys_skipped > 0 {
-            text += &format!("; {} more already existed", HumanCount(self.keys_skipped));
+            text += &format!("; skipped {} that already existed", key_count_text(self.keys_skipped));
         }
         text
     }
@@ -134,7 +134,7 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
     } else {
         files::import(target, source.as_ref(), keep_existing)?
     };
-    println!("{} in {:.1} s", summary.text(), started.elapsed().as_secs_f64());
+    println!("Imported {}", summary.text(started.elapsed()));
     summary.check_no_failures()
 }
 
@@ -175,6 +175,9 @@ mod tests {
         summary.add(summary.clone());
         assert_eq!((summary.failure_count, summary.example_failures.len()), (40, EXAMPLE_FAILURES_MAX));
         assert_eq!(summary.example_failures[0], "key0: no");
-        assert_eq!(summary.text(), "2,000 keys; 4 more already existed");
+        assert_eq!(
+            summary.text(Duration::from_secs(1)),
+            "2,000 keys in 1.0 s; skipped 4 keys that already existed"
+        );
     }
 }

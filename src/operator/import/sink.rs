@@ -199,6 +199,9 @@ impl BatchWriter {
                 if attempts == ATTEMPTS_MAX {
                     return Err(error);
                 }
+                if attempts == 1 {
+                    eprintln!("retrying: {error}");
+                }
                 thread::sleep(BACKOFF_STEP * attempts);
                 attempts += 1;
             }
